@@ -21,6 +21,7 @@ mod client_exchange;
 mod error;
 mod frontend;
 mod message;
+mod scram_client;
 mod scram_server;
 mod startup;
 mod startup_response;

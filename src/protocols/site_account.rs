@@ -70,6 +70,12 @@ pub trait Password: Sync {
         method: AuthMethod,
         peer: Option<&TlsPeer>,
     ) -> Result<&[u8], SecretNotAllowed>;
+
+    /// Identifies the secret that holds the password, if there is one. Secrets with equal values
+    /// must not share cached keys, or a gateway could store a guess and confirm it by timing a login.
+    fn fingerprint(&self) -> u64 {
+        0
+    }
 }
 
 /// A literal password without a policy, for tests and fuzz targets.
@@ -132,8 +138,8 @@ pub enum LoginError {
          authentication for the database user"
     )]
     UnsupportedMethod(String),
-    #[error("failed to verify the server's SCRAM signature: {0}")]
-    InvalidServerSignature(io::Error),
+    #[error("failed to verify the server's SCRAM signature")]
+    InvalidServerSignature,
     #[error("unexpected response from the server; check the resource's type and target port")]
     Protocol,
     /// The server has accepted the account, but is a standby or in read-only mode.

@@ -4,10 +4,11 @@
 use std::io;
 
 use async_trait::async_trait;
+use aws_lc_rs::constant_time;
 use bytes::{Bytes, BytesMut};
 use postgres_protocol::authentication::{
     md5_hash,
-    sasl::{ChannelBinding, SCRAM_SHA_256, SCRAM_SHA_256_PLUS, ScramSha256},
+    sasl::{SCRAM_SHA_256, SCRAM_SHA_256_PLUS},
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -17,7 +18,8 @@ use warren_core::{config::TargetTls, secret_policy::AuthMethod};
 use warren_net::tls;
 
 use super::{
-    ALPN, FirstPacket, Startup, StartupError, TERMINATE, error::encode_fatal, message, writable,
+    ALPN, FirstPacket, Startup, StartupError, TERMINATE, error::encode_fatal, message,
+    scram_client::ScramChallenge, writable,
 };
 use crate::{
     backend::{Backend, BackendContext, LoginOutcome},
@@ -378,15 +380,16 @@ async fn authenticate_scram(
             .split(|byte| *byte == 0)
             .any(|offer| offer == name.as_bytes())
     };
-    let (mechanism, binding) = match stream.channel_binding() {
+    let (mechanism, header, binding) = match stream.channel_binding() {
         Some(certificate_hash) if offers(SCRAM_SHA_256_PLUS) => (
             SCRAM_SHA_256_PLUS,
-            ChannelBinding::tls_server_end_point(certificate_hash),
+            "p=tls-server-end-point,,",
+            certificate_hash,
         ),
         // The `y` flag lets a server that supports channel binding detect a downgrade (RFC 5802,
         // section 6).
-        Some(_) if offers(SCRAM_SHA_256) => (SCRAM_SHA_256, ChannelBinding::unrequested()),
-        None if offers(SCRAM_SHA_256) => (SCRAM_SHA_256, ChannelBinding::unsupported()),
+        Some(_) if offers(SCRAM_SHA_256) => (SCRAM_SHA_256, "y,,", Vec::new()),
+        None if offers(SCRAM_SHA_256) => (SCRAM_SHA_256, "n,,", Vec::new()),
         _ => {
             return Err(LoginError::UnsupportedMethod(
                 String::from_utf8_lossy(offered).replace('\0', " "),
@@ -397,40 +400,27 @@ async fn authenticate_scram(
         return Err(LoginError::ChannelBindingRequired);
     }
     let peer = stream.tls_peer();
-    let mut client = ScramSha256::new(
-        password.release(AuthMethod::ChallengeResponse, peer.as_ref())?,
-        binding,
-    );
-    let first = client.message();
+    let secret = password.release(AuthMethod::ChallengeResponse, peer.as_ref())?;
+    let nonce = hex::encode(rand::random::<[u8; 20]>());
+    let first = format!("{header}n=,r={nonce}").into_bytes();
     let length = u32::try_from(first.len()).unwrap_or(u32::MAX).to_be_bytes();
     write_and_flush(
         stream,
-        &message::encode(b'p', &[mechanism.as_bytes(), &[0], &length, first]),
+        &message::encode(b'p', &[mechanism.as_bytes(), &[0], &length, &first]),
     )
     .await?;
     let challenge = read_sasl_message(stream, 11).await?;
-    if iteration_count(&challenge).ok_or(LoginError::Protocol)? < MIN_SCRAM_ITERATIONS {
+    let challenge = ScramChallenge::parse(&challenge, &nonce).ok_or(LoginError::Protocol)?;
+    if challenge.iterations.get() < MIN_SCRAM_ITERATIONS {
         password.release(AuthMethod::Weak, peer.as_ref())?;
     }
-    client
-        .update(&challenge)
-        .map_err(|_| LoginError::Protocol)?;
-    write_and_flush(stream, &message::encode(b'p', &[client.message()])).await?;
-    client
-        .finish(&read_sasl_message(stream, 12).await?)
-        .map_err(LoginError::InvalidServerSignature)?;
+    let keys = challenge.load_keys(secret, password.fingerprint()).await;
+    let (response, expected) = challenge.respond(&keys, &[header.as_bytes(), &binding].concat());
+    write_and_flush(stream, &message::encode(b'p', &[response.as_bytes()])).await?;
+    let signature = read_sasl_message(stream, 12).await?;
+    constant_time::verify_slices_are_equal(&signature, expected.as_bytes())
+        .map_err(|_| LoginError::InvalidServerSignature)?;
     Ok(mechanism == SCRAM_SHA_256_PLUS)
-}
-
-/// Parses the iteration count from a SCRAM `server-first-message` (RFC 5802, section 7).
-fn iteration_count(challenge: &[u8]) -> Option<u32> {
-    std::str::from_utf8(challenge)
-        .ok()?
-        .split(',')
-        .nth(2)?
-        .strip_prefix("i=")?
-        .parse()
-        .ok()
 }
 
 /// Replaces the text of a server error, which may quote the password. Only the SQLSTATE is kept, if

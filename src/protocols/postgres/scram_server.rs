@@ -10,6 +10,7 @@ use aws_lc_rs::{constant_time, digest, hmac, pbkdf2, rand};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use postgres_protocol::authentication::sasl::{SCRAM_SHA_256, SCRAM_SHA_256_PLUS};
+use zeroize::Zeroizing;
 
 use super::{
     ClientLoginError,
@@ -45,22 +46,33 @@ pub struct ScramProof {
     proof: [u8; 32],
 }
 
+/// The `ClientKey` and `ServerKey` of a password (RFC 5802, section 3).
+pub(super) struct ScramKeys {
+    pub(super) client: Zeroizing<[u8; 32]>,
+    pub(super) server: Zeroizing<[u8; 32]>,
+}
+
+impl ScramKeys {
+    /// Runs PBKDF2, which is too slow for a runtime thread.
+    pub(super) fn derive(password: &[u8], salt: &[u8], iterations: NonZeroU32) -> Self {
+        let mut salted = Zeroizing::new([0_u8; 32]);
+        let algorithm = pbkdf2::PBKDF2_HMAC_SHA256;
+        pbkdf2::derive(algorithm, iterations, salt, password, salted.as_mut_slice());
+        Self {
+            client: Zeroizing::new(hmac_sha256(salted.as_slice(), b"Client Key")),
+            server: Zeroizing::new(hmac_sha256(salted.as_slice(), b"Server Key")),
+        }
+    }
+}
+
 impl ScramVerifier {
     /// Derives the verifier of a token, which takes about a millisecond.
     pub fn from_token(token: &str) -> Self {
-        let mut salted = [0; 32];
-        pbkdf2::derive(
-            pbkdf2::PBKDF2_HMAC_SHA256,
-            ITERATIONS,
-            SALT,
-            token.as_bytes(),
-            &mut salted,
-        );
-        let stored_key = sha256(&hmac_sha256(&salted, b"Client Key"));
+        let keys = ScramKeys::derive(token.as_bytes(), SALT, ITERATIONS);
         Self {
             token_hash: sha256(token.as_bytes()),
-            stored_key,
-            server_key: hmac_sha256(&salted, b"Server Key"),
+            stored_key: sha256(keys.client.as_slice()),
+            server_key: *keys.server,
         }
     }
 
@@ -207,12 +219,12 @@ impl<'a> ClientFirstMessage<'a> {
     }
 }
 
-fn hmac_sha256(key: &[u8], text: &[u8]) -> [u8; 32] {
+pub(super) fn hmac_sha256(key: &[u8], text: &[u8]) -> [u8; 32] {
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text);
     std::array::from_fn(|index| tag.as_ref()[index])
 }
 
-fn sha256(bytes: &[u8]) -> [u8; 32] {
+pub(super) fn sha256(bytes: &[u8]) -> [u8; 32] {
     let digest = digest::digest(&digest::SHA256, bytes);
     std::array::from_fn(|index| digest.as_ref()[index])
 }

@@ -101,29 +101,28 @@ impl LoginContext {
     }
 
     /// Fails if the password is unavailable or its policy rules out any login.
-    pub(super) async fn precheck_password(&self) -> Result<(), LoginFailure> {
+    pub(super) async fn precheck_password(&self) -> Result<Secret, LoginFailure> {
         let secret = self.load_password(false).await?;
-        TargetPassword::new(secret, &self.current)?;
-        Ok(())
+        Ok(TargetPassword::new(secret, &self.current)?.secret)
     }
 
     /// Where servers block hosts, fails unless a connection could lead to a login.
     pub(super) async fn admit_connection(&mut self) -> Result<(), LoginFailure> {
         if backend_for(self.configured.protocol).servers_block_hosts() {
-            self.precheck_password().await?;
-            self.begin_handshake().await?;
+            let password = self.precheck_password().await?;
+            self.begin_handshake(&password).await?;
             self.choose_password(false).await?;
         }
         Ok(())
     }
 
     /// Waits for this login's turn, unless it has done so before.
-    async fn begin_handshake(&mut self) -> Result<(), LoginFailure> {
+    async fn begin_handshake(&mut self, password: &Secret) -> Result<(), LoginFailure> {
         if self.handshake.is_some() {
             return Ok(());
         }
         let LoginTarget { target, login, .. } = &self.configured;
-        let password = self.load_password(false).await?.fingerprint();
+        let password = password.fingerprint();
         let ca = match &login.tls {
             TargetTls::Ca(name) => Some(self.logins.secrets.get(name, false).await?.fingerprint()),
             _ => None,
@@ -353,13 +352,17 @@ impl LoginContext {
     /// Chooses the password, after waiting for the account's other attempts if they could change
     /// the choice.
     async fn begin_attempt(&mut self) -> Result<PasswordChoice, LoginFailure> {
-        self.begin_handshake().await?;
+        let current = self.load_password(false).await?;
+        self.begin_handshake(&current).await?;
         // A recent success is no exemption from a lockout: the server's password can change at any
         // time.
         let locks_accounts = self.server_locks_accounts();
         let is_exclusive =
             |choice: &PasswordChoice| locks_accounts || choice.status != PasswordStatus::Accepted;
-        let choice = self.choose_password(false).await?;
+        let choice = match self.choose_current_or_previous(&current) {
+            Ok(choice) => choice,
+            Err(_) => self.choose_password(true).await?,
+        };
         if !is_exclusive(&choice) {
             return Ok(choice);
         }
@@ -575,6 +578,10 @@ impl TargetPassword {
 }
 
 impl Password for TargetPassword {
+    fn fingerprint(&self) -> u64 {
+        self.secret.fingerprint()
+    }
+
     fn release(
         &self,
         method: AuthMethod,
