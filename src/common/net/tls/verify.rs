@@ -26,8 +26,15 @@ use super::{
 #[cfg(test)]
 mod tests;
 
-pub(super) static PROVIDER: LazyLock<Arc<CryptoProvider>> =
-    LazyLock::new(|| Arc::new(default_provider()));
+pub(super) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
+    let mut provider = default_provider();
+    // Only the first group gets a key share, and a server without it sends a HelloRetryRequest.
+    // P-256 is mandatory (RFC 8446, section 9.1), and the only default of PostgreSQL before 18.
+    provider
+        .kx_groups
+        .sort_by_key(|group| group.name() != rustls::NamedGroup::secp256r1);
+    Arc::new(provider)
+});
 
 /// How a server's certificate is verified. Every mode verifies the handshake signature.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -39,6 +39,12 @@ fn verify(leaf: &CertificateDer<'_>, ca: String, name: &str) -> String {
 }
 
 #[test]
+fn key_share_is_for_the_mandatory_group_and_no_group_is_lost() {
+    assert_eq!(PROVIDER.kx_groups[0].name(), rustls::NamedGroup::secp256r1);
+    assert_eq!(PROVIDER.kx_groups.len(), default_provider().kx_groups.len());
+}
+
+#[test]
 fn legacy_certificates_are_checked_for_name_validity_and_usage() {
     let expired: Change = |params| params.not_after = date_time_ymd(2020, 1, 2);
     let future: Change = |params| params.not_before = date_time_ymd(2090, 1, 2);
