@@ -64,8 +64,7 @@ impl ChildProcess {
     }
 }
 
-/// A `bench target` or `bench relay` process. It exits when its stdin closes, so it never outlives
-/// the benchmark.
+/// A `bench target` process. It exits when its stdin closes, so it never outlives the benchmark.
 #[derive(Debug)]
 pub(crate) struct HelperProcess {
     _process: ChildGuard,

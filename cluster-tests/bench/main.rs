@@ -15,7 +15,6 @@ mod load;
 mod measure;
 mod peers;
 mod plan;
-mod relay;
 mod report;
 mod rounds;
 mod servers;
@@ -57,7 +56,7 @@ enum BenchCommand {
 
 #[derive(Args, Debug)]
 struct BenchArgs {
-    /// What to measure, of bulk1 bulk16 rr1 rr64 opens busy paced slow idle far http postgres
+    /// What to measure, of bulk1 bulk16 rr1 rr64 opens busy paced slow idle far http gets postgres
     /// [default: all]
     rows: Vec<String>,
     /// Number of rounds; the median is reported
@@ -91,9 +90,6 @@ enum HelperCommand {
     /// The target behind a tunnel
     #[command(hide = true)]
     Target,
-    /// A TCP relay that adds latency
-    #[command(hide = true)]
-    Relay { to: SocketAddr, delay_ms: u64 },
     /// One load against an address
     #[command(hide = true)]
     Load {
@@ -173,14 +169,6 @@ fn run_helper(part: HelperCommand) -> Result<()> {
     let result = runtime.block_on(async {
         match part {
             HelperCommand::Target => serve_until_stdin_closes(target::serve(print_address)).await,
-            HelperCommand::Relay { to, delay_ms } => {
-                serve_until_stdin_closes(relay::serve(
-                    to,
-                    Duration::from_millis(delay_ms),
-                    print_address,
-                ))
-                .await
-            }
             HelperCommand::Load { load } => {
                 println!("{}", load::run(load).await?);
                 Ok(())

@@ -3,6 +3,7 @@
 
 use std::{
     net::SocketAddr,
+    process::Command,
     time::{Duration, Instant},
 };
 
@@ -14,8 +15,8 @@ use warren_testkit::{usage, wait::sleep};
 use crate::{
     child::{LoadProcess, run_load},
     peers::{BenchEnv, RunningPeer},
-    plan::ONE_WAY_DELAY,
-    servers::CHUNK_SIZE,
+    plan::FAR_LINK,
+    servers::{CHUNK_SIZE, SMALL_BODY_SIZE},
 };
 
 /// Timeout for a whole load. Longer than the timeout of any single step in it.
@@ -173,6 +174,26 @@ pub(crate) fn download_throughput(testbed: &Testbed<'_>) -> Result<Sample> {
     })
 }
 
+pub(crate) fn small_requests(testbed: &Testbed<'_>) -> Result<Sample> {
+    let count = (10_000.0 * testbed.scale.request_seconds) as usize;
+    let run = |path: &str| -> Result<f64> {
+        let started_at = Instant::now();
+        let output = Command::new("timeout")
+            .args(["60", "h2load", "--h1", "-c16", &format!("-n{count}"), "-H"])
+            .arg(format!("Authorization: Bearer {}", testbed.peer.password))
+            .arg(format!("https://{}/{path}", testbed.peer.listen_addr))
+            .output()?;
+        let report = String::from_utf8_lossy(&output.stdout);
+        let is_complete = report.contains(&format!("({}) data", count * SMALL_BODY_SIZE));
+        ensure!(is_complete, "h2load failed ({}): {report}", output.status);
+        Ok(count as f64 / started_at.elapsed().as_secs_f64())
+    };
+    Ok(Sample {
+        values: vec![run("small")?, run("chunked")?],
+        detail: json!({"requests": count}),
+    })
+}
+
 pub(crate) fn single_session_round_trips(testbed: &Testbed<'_>) -> Result<Sample> {
     let detail = testbed.run_load("round-trips", &[&1, &testbed.scale.request_seconds])?;
     Ok(Sample {
@@ -307,8 +328,7 @@ pub(crate) fn high_latency_link(testbed: &Testbed<'_>) -> Result<Sample> {
         ],
     )?;
     let single = testbed.run_load("opens", &[&1, &SINGLE_OPENS, &testbed.scale.open_seconds])?;
-    let round_trips =
-        number_at(&single, "/times/p50_ms")? / (2.0 * ONE_WAY_DELAY.as_secs_f64() * 1e3);
+    let round_trips = number_at(&single, "/times/p50_ms")? / (FAR_LINK.rtt.as_secs_f64() * 1e3);
     let values = vec![
         number_at(&up, "/mb_s")?,
         number_at(&down, "/mb_s")?,

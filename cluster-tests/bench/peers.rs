@@ -9,8 +9,13 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use rustix::process::geteuid;
 use tempfile::TempDir;
-use warren_testkit::{Site, wait::sleep};
+use warren_testkit::{
+    Site,
+    faults::netns::{LinkProfile, LoopbackLink},
+    wait::sleep,
+};
 
 use crate::{
     child::{ChildProcess, HelperProcess},
@@ -75,15 +80,15 @@ pub(crate) struct BenchEnv {
     target: HelperProcess,
     /// A real server to use instead of `target`.
     pub(crate) server: Option<TargetServer>,
-    delay: Option<Duration>,
-    relays: RefCell<Vec<HelperProcess>>,
+    profile: Option<LinkProfile>,
+    link: RefCell<Option<LoopbackLink>>,
 }
 
 /// A running peer. Dropping it stops its processes.
 pub(crate) struct RunningPeer {
     /// Where callers connect.
     pub(crate) listen_addr: SocketAddr,
-    /// The password that callers use to log in to the database.
+    /// The password or token that callers present.
     pub(crate) password: String,
     /// PIDs on the caller's side of the tunnel.
     pub(crate) server: Vec<u32>,
@@ -102,15 +107,15 @@ pub(crate) struct Certificate {
 }
 
 impl BenchEnv {
-    /// `delay` applies to each direction between the two sides of the tunnel.
-    pub(crate) fn new(tools: &ToolFinder, delay: Option<Duration>) -> Result<Self> {
+    /// `profile` describes the link between the two sides of the tunnel.
+    pub(crate) fn new(tools: &ToolFinder, profile: Option<LinkProfile>) -> Result<Self> {
         Ok(Self {
             dir: tempfile::Builder::new().prefix("warren-bench-").tempdir()?,
             openssl: tools.find("openssl").ok(),
             target: HelperProcess::start(&["target".to_owned()])?,
             server: None,
-            delay,
-            relays: RefCell::default(),
+            profile,
+            link: RefCell::default(),
         })
     }
 
@@ -124,20 +129,13 @@ impl BenchEnv {
         self.dir.path()
     }
 
-    /// Returns the address to dial to reach `server`. If a delay is configured, starts a relay and
-    /// returns its address.
+    /// Puts `server` behind the emulated link, if there is one, and returns the address to dial.
     pub(crate) fn route_to(&self, server: SocketAddr) -> Result<SocketAddr> {
-        let Some(delay) = self.delay else {
-            return Ok(server);
-        };
-        let relay = HelperProcess::start(&[
-            "relay".to_owned(),
-            server.to_string(),
-            delay.as_millis().to_string(),
-        ])?;
-        let address = relay.address;
-        self.relays.borrow_mut().push(relay);
-        Ok(address)
+        if let Some(profile) = self.profile {
+            ensure!(geteuid().is_root(), "the emulated link needs root");
+            *self.link.borrow_mut() = Some(LoopbackLink::new(server.port(), profile));
+        }
+        Ok(server)
     }
 
     /// Writes a file for the peer and returns its path.
@@ -169,7 +167,7 @@ impl BenchEnv {
 
 impl RunningPeer {
     /// Wraps a server process and a client process, and waits until a session through them
-    /// succeeds.
+    /// succeeds. For a real server, adds the proxy that makes their work equal to Warren's.
     fn from_processes(
         env: &BenchEnv,
         listen_addr: SocketAddr,
@@ -185,6 +183,13 @@ impl RunningPeer {
             _site: None,
         };
         running.wait_until_ready(env)?;
+        if let Some(server) = &env.server {
+            let (address, proxy) = server.start_proxy(env, listen_addr)?;
+            running.listen_addr = address;
+            running.server.push(proxy.id());
+            running.children.push(proxy);
+            running.wait_until_ready(env)?;
+        }
         Ok(running)
     }
 

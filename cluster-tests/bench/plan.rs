@@ -4,14 +4,20 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use warren_testkit::faults::netns::LinkProfile;
 
 use crate::{
     measure::{self, Sample, Testbed},
     servers::ServerProtocol,
 };
 
-/// One-way delay between the ends of the tunnel in the high-latency topology.
-pub(crate) const ONE_WAY_DELAY: Duration = Duration::from_millis(25);
+/// The link between the ends of the tunnel in the high-latency topology.
+pub(crate) const FAR_LINK: LinkProfile = LinkProfile {
+    megabits: 1_000.0,
+    rtt: Duration::from_millis(50),
+    loss_percent: 0.0,
+    queue: Duration::from_millis(50),
+};
 
 /// Metrics that come from one measurement. `name` selects the group on the command line.
 pub(crate) struct MetricGroup {
@@ -28,7 +34,7 @@ pub(crate) enum Topology {
     Local,
     /// Like `Local`, but with new processes for this measurement.
     FreshLocal,
-    /// [`ONE_WAY_DELAY`] of delay in each direction between the two sides.
+    /// [`FAR_LINK`] between the two sides.
     HighLatency,
     /// Like `Local`, with a real server as the target.
     RealServer(ServerProtocol),
@@ -64,7 +70,7 @@ use Goal::{Absolute, RelativeToBest, RelativeToPeers};
 
 const FRP: &[&str] = &["frp", "frp-nomux"];
 
-pub(crate) const GROUPS: [MetricGroup; 12] = [
+pub(crate) const GROUPS: [MetricGroup; 13] = [
     MetricGroup {
         name: "bulk1",
         topology: Topology::Local,
@@ -167,17 +173,12 @@ pub(crate) const GROUPS: [MetricGroup; 12] = [
         name: "far",
         topology: Topology::HighLatency,
         metrics: &[
-            metric(
-                "far: bulk 1 up",
-                "MB/s",
-                Higher,
-                Some(RelativeToPeers(&["frp"], 5.0)),
-            ),
+            metric("far: bulk 1 up", "MB/s", Higher, Some(RelativeToBest(1.0))),
             metric(
                 "far: bulk 1 down",
                 "MB/s",
                 Higher,
-                Some(RelativeToPeers(&["frp"], 5.0)),
+                Some(RelativeToBest(1.0)),
             ),
             metric("far: opens", "/s", Higher, Some(RelativeToPeers(FRP, 1.0))),
             metric("far: opens p99", "ms", Lower, None),
@@ -199,6 +200,20 @@ pub(crate) const GROUPS: [MetricGroup; 12] = [
             ),
         ],
         measure: measure::download_throughput,
+    },
+    MetricGroup {
+        name: "gets",
+        topology: Topology::RealServer(ServerProtocol::Http),
+        metrics: &[
+            metric("http: GETs", "/s", Higher, Some(RelativeToBest(1.2))),
+            metric(
+                "http: chunked GETs",
+                "/s",
+                Higher,
+                Some(RelativeToBest(1.2)),
+            ),
+        ],
+        measure: measure::small_requests,
     },
     MetricGroup {
         name: "postgres",

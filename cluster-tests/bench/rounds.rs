@@ -7,13 +7,15 @@ use std::{
 };
 
 use anyhow::{Context, Error, Result};
+use rustix::process::geteuid;
 use serde_json::{Value, json};
+use warren_testkit::faults::netns::run_isolated;
 
 use crate::{
     background_load::{self, BackgroundCpuMeter},
     measure::{LoadScale, Sample, Testbed, values_by_metric},
     peers::{BenchEnv, Peer, PeerBinaries, RunningPeer},
-    plan::{MetricGroup, ONE_WAY_DELAY, Topology},
+    plan::{FAR_LINK, MetricGroup, Topology},
     servers::{ServerProtocol, TargetServer},
     tools::ToolFinder,
 };
@@ -62,7 +64,13 @@ impl BenchRun<'_> {
                     Topology::RealServer(ServerProtocol::Http),
                     Topology::RealServer(ServerProtocol::Postgres),
                 ] {
-                    self.run_topology(round, contender, topology, &mut results);
+                    let mut run = || self.run_topology(round, contender, topology, &mut results);
+                    let is_selected = self.groups.iter().any(|group| group.topology == topology);
+                    if topology == Topology::HighLatency && is_selected && geteuid().is_root() {
+                        run_isolated(run);
+                    } else {
+                        run();
+                    }
                 }
                 eprintln!("  {:.0} s", start.elapsed().as_secs_f64());
             }
@@ -117,7 +125,7 @@ impl BenchRun<'_> {
     fn try_start(&self, contender: &Contender, topology: Topology) -> Result<StartedPeer> {
         let mut env = BenchEnv::new(
             self.tools,
-            (topology == Topology::HighLatency).then_some(ONE_WAY_DELAY),
+            (topology == Topology::HighLatency).then_some(FAR_LINK),
         )?;
         if let Topology::RealServer(protocol) = topology {
             env.server = Some(TargetServer::start(protocol, self.tools, &env)?);

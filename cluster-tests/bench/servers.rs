@@ -1,8 +1,10 @@
-//! Real servers (nginx, PostgreSQL) as targets, and their clients. Every hop uses TLS: other
-//! tunnels pass it through, while Warren terminates and re-originates it.
+//! Real servers (nginx, PostgreSQL) as targets, and their clients. Every hop uses TLS. Warren
+//! terminates and re-originates it, so other tunnels get a proxy in front that does the same.
 
 use std::{
+    fs,
     net::SocketAddr,
+    path::PathBuf,
     process::{Command, Stdio},
 };
 
@@ -17,6 +19,7 @@ use crate::{
 
 /// Downloads are a multiple of this size, in bytes.
 pub(crate) const CHUNK_SIZE: usize = 16_000_000;
+pub(crate) const SMALL_BODY_SIZE: usize = 1_000;
 const ROW_SIZE: usize = 64_000;
 pub(crate) const PASSWORD: &str = "of-the-bench";
 
@@ -32,6 +35,8 @@ pub(crate) struct TargetServer {
     /// The flag and its value for `warren resources create`.
     pub(crate) resource_args: [String; 2],
     process: ServerProcess,
+    /// HAProxy or PgBouncer.
+    proxy: PathBuf,
 }
 
 enum ServerProcess {
@@ -45,10 +50,55 @@ impl TargetServer {
         tools: &ToolFinder,
         env: &BenchEnv,
     ) -> Result<Self> {
+        let Certificate { key, certificate } = env.create_certificate()?;
+        let pem = [fs::read_to_string(certificate)?, fs::read_to_string(key)?].concat();
+        env.write_file("proxy.pem", &pem)?;
         match protocol {
             ServerProtocol::Http => Self::start_nginx(tools, env),
-            ServerProtocol::Postgres => Self::start_postgres(),
+            ServerProtocol::Postgres => Self::start_postgres(tools),
         }
+    }
+
+    /// Starts a proxy that terminates the caller's TLS, checks its password, and opens its own TLS
+    /// connection through `tunnel`. Returns where it listens.
+    pub(crate) fn start_proxy(
+        &self,
+        env: &BenchEnv,
+        tunnel: SocketAddr,
+    ) -> Result<(SocketAddr, ChildProcess)> {
+        let address = ports::reserve();
+        let dir = env.path().display();
+        let mut proxy = Command::new(&self.proxy);
+        let config = if matches!(self.process, ServerProcess::Nginx { .. }) {
+            proxy.args(["-db", "-f"]);
+            format!(
+                "global\nmaxconn 200\ntune.bufsize 65536\nlisten bench\nmode http\n\
+                 option forwardfor\nhttp-reuse always\nbind {address} ssl crt {dir}/proxy.pem\n\
+                 http-request deny unless {{ http_auth_bearer -m str {PASSWORD} }}\n\
+                 server tunnel {tunnel} ssl verify none\n"
+            )
+        } else {
+            if rustix::process::geteuid().is_root() {
+                proxy.args(["-u", "nobody"]);
+            }
+            env.write_file("users", &format!("\"bench\" \"{PASSWORD}\"\n"))?;
+            format!(
+                "[databases]\npostgres = host=127.0.0.1 port={}\n[pgbouncer]\n\
+                 listen_addr = 127.0.0.1\nlisten_port = {}\nunix_socket_dir =\npkt_buf = 65536\n\
+                 auth_type = plain\nauth_file = {dir}/users\n\
+                 server_tls_sslmode = require\nclient_tls_sslmode = require\n\
+                 client_tls_key_file = {dir}/proxy.pem\nclient_tls_cert_file = {dir}/proxy.pem\n",
+                tunnel.port(),
+                address.port()
+            )
+        };
+        // OpenSSL would choose the slower AES-256.
+        let openssl = "openssl_conf = a\n[a]\nssl_conf = b\n[b]\nsystem_default = c\n[c]\n\
+                       Ciphersuites = TLS_AES_128_GCM_SHA256\n";
+        proxy.env("OPENSSL_CONF", env.write_file("proxy.cnf", openssl)?);
+        proxy.arg(env.write_file("proxy.conf", &config)?);
+        let child = ChildProcess::start("proxy", &mut proxy, env.path())?;
+        Ok((address, child))
     }
 
     /// Runs `clients` concurrent clients that each download `chunks` chunks. Both curl and psql
@@ -77,6 +127,7 @@ impl TargetServer {
                     "-o",
                     "/dev/null",
                 ]);
+                client.args(["-H", &format!("Authorization: Bearer {password}")]);
                 // curl repeats the request for each value in the range, and does not send the
                 // fragment.
                 client.arg(format!("https://{address}/portion#[1-{chunks}]"))
@@ -121,10 +172,14 @@ impl TargetServer {
         let address = ports::reserve();
         let dir = env.path().display();
         env.write_file("portion", &"x".repeat(CHUNK_SIZE))?;
+        let body = "x".repeat(SMALL_BODY_SIZE);
+        // With `ssi`, nginx does not know the length of a response in advance.
         let config = format!(
             "daemon off; master_process off; pid {dir}/nginx.pid; error_log stderr; events {{}}
              http {{ access_log off; ssl_protocols TLSv1.3; ssl_conf_command Ciphersuites TLS_AES_128_GCM_SHA256;
-             server {{ listen {address} ssl; root {dir}; ssl_certificate {certificate}; ssl_certificate_key {key}; }} }}"
+             server {{ listen {address} ssl; root {dir}; ssl_certificate {certificate}; ssl_certificate_key {key};
+             keepalive_requests 10000000; location /small {{ return 200 {body}; }}
+             location /chunked {{ ssi on; ssi_types *; return 200 {body}; }} }} }}"
         );
         let mut nginx = Command::new(tools.find("nginx")?);
         let mut child = ChildProcess::start(
@@ -155,10 +210,11 @@ impl TargetServer {
             address,
             resource_args: ["--http".into(), format!("tls=pin:{pin}")],
             process: ServerProcess::Nginx { _child: child },
+            proxy: tools.find("haproxy")?,
         })
     }
 
-    fn start_postgres() -> Result<Self> {
+    fn start_postgres(tools: &ToolFinder) -> Result<Self> {
         let postgres = Postgres::start(&["listen_addresses=127.0.0.1"]);
         postgres.sql(&format!("CREATE ROLE bench LOGIN PASSWORD '{PASSWORD}'"));
         postgres.enable_tls("hostssl all all 127.0.0.1/32 scram-sha-256");
@@ -170,6 +226,7 @@ impl TargetServer {
             ]
             .map(String::from),
             process: ServerProcess::Postgres(postgres),
+            proxy: tools.find("pgbouncer")?,
         })
     }
 }

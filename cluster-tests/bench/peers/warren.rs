@@ -137,7 +137,11 @@ fn start_site(tool: &PeerBinaries, bench_env: &BenchEnv) -> Result<RunningPeer> 
             String::new(),
         ),
         Some([flag, value]) => {
-            let entry = site.create_resource_with("bench", bench_env.target(), &[flag, value]);
+            let mut args = vec![flag.as_str(), value.as_str()];
+            if flag == "--http" {
+                args.extend(["--callers", "token"]);
+            }
+            let entry = site.create_resource_with("bench", bench_env.target(), &args);
             (entry, site.create_caller("bench", &["site/bench"]))
         }
     };

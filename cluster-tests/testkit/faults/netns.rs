@@ -24,7 +24,7 @@ mod wan;
 
 pub use lan::{Host, Lan};
 pub use link_emulator::LinkProfile;
-pub use wan::{Bbr, Wan};
+pub use wan::{Bbr, LoopbackLink, Wan};
 
 thread_local! {
     static IN_TEST_NAMESPACE: Cell<bool> = const { Cell::new(false) };

@@ -84,14 +84,41 @@ impl Wan {
     }
 }
 
+/// Routes the TCP packets to and from one port of `127.0.0.1` across an emulated link, with BBR as
+/// the default. A namespace can have one such link at a time.
+#[derive(Debug)]
+pub struct LoopbackLink {
+    _link: LinkEmulator,
+}
+
+impl LoopbackLink {
+    pub fn new(port: u16, profile: LinkProfile) -> Self {
+        assert!(IN_TEST_NAMESPACE.get(), "a link requires a test namespace");
+        let ends = [("wan0", "dport", 100), ("wan1", "sport", 101)];
+        let devices = ends.map(|(name, selector, table)| {
+            let device = create_tun(name);
+            // The rule must precede the one for local addresses, which is moved once.
+            let script = format!(
+                "cd /proc/sys/net/ipv4/conf
+                 echo 1 | tee {name}/route_localnet {name}/accept_local
+                 echo 0 | tee {name}/rp_filter all/rp_filter
+                 ip link set {name} txqueuelen 20000 up
+                 ip route add 127.0.0.1 dev {name} src 127.0.0.1 table {table} congctl bbr
+                 ip rule add pref 1 iif lo ipproto tcp {selector} {port} table {table}
+                 if ip rule add pref 2 table local; then ip rule del pref 0; fi"
+            );
+            run_command("sh", &["-ec", &script]);
+            device
+        });
+        Self {
+            _link: LinkEmulator::start(devices, profile),
+        }
+    }
+}
+
 /// Creates this namespace's end of the link. It disappears when the descriptor is closed.
 fn create_device(local: IpAddr, peer: IpAddr, bbr: Bbr) -> OwnedFd {
-    let device = Interface::new("wan0")
-        .and_then(Tun::new_named)
-        .expect("create a TUN device as root");
-    device
-        .set_nonblocking(true)
-        .expect("a TUN device can be nonblocking");
+    let device = create_tun("wan0");
     let lock = if bbr == Bbr::Available { "" } else { "lock" };
     // The device's own queue is long, so that only the emulator drops packets.
     let script = format!(
@@ -99,6 +126,16 @@ fn create_device(local: IpAddr, peer: IpAddr, bbr: Bbr) -> OwnedFd {
          ip route add {peer}/32 dev wan0 congctl {lock} cubic"
     );
     run_command("sh", &["-c", &script]);
+    device
+}
+
+fn create_tun(name: &str) -> OwnedFd {
+    let device = Interface::new(name)
+        .and_then(Tun::new_named)
+        .expect("create a TUN device as root");
+    device
+        .set_nonblocking(true)
+        .expect("a TUN device can be nonblocking");
     device
         .as_fd()
         .try_clone_to_owned()
