@@ -324,7 +324,7 @@ impl GuardedApplication {
                     ),
                     "",
                 )
-            } else if !self.accepts(credential, &challenge) {
+            } else if !self.accepts(credential, &challenge) || request_line.contains("/forbidden") {
                 self.rejections.fetch_add(1, SeqCst);
                 (
                     "401 No\r\nWWW-Authenticate: Basic realm=\"erp\"".to_owned(),
@@ -421,6 +421,17 @@ fn http_credentials_rotate_in_either_order() {
         let soap = url.replace("orders", "soap");
         let response = curl(&site, &["-H", &authorization, "-d", "a call", &soap]);
         assert!(response.ends_with("\r\n\r\na call"), "{name}: {response}");
+        if name == "basic" {
+            // One forbidden URL does not suspend a password that works.
+            let forbidden = url.replace("orders", "forbidden");
+            let responses = curl(&site, &["-H", &authorization, &forbidden, &forbidden]);
+            assert_eq!(
+                responses.matches("invalid_client").count(),
+                2,
+                "{responses}"
+            );
+            expect_success("after a forbidden URL");
+        }
         fs::write(site.path(name), "second").unwrap();
         expect_success("the secret has changed");
         application.set_password("second");

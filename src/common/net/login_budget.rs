@@ -126,6 +126,11 @@ impl LoginBudget {
         self.time_since_success().is_some()
     }
 
+    /// Returns whether any attempt has ever succeeded.
+    pub fn has_worked(&self) -> bool {
+        self.state.lock().failures.has_worked()
+    }
+
     pub fn record_success(&self) {
         self.state.lock().failures.record_success(Instant::now());
     }

@@ -26,7 +26,7 @@ pub enum AttemptFailure {
     RejectedByProxy,
     /// This side has ended the handshake, and will do so until somebody intervenes.
     Incompatible,
-    /// The handshake broke off or timed out, which may not happen again.
+    /// The attempt broke off, timed out or failed for a reason of its own, which may not happen again.
     Abandoned,
 }
 
@@ -77,6 +77,11 @@ impl FailureBudget {
         self.accepted_at.filter(|_| self.suspension.is_none())
     }
 
+    /// Returns whether any attempt has ever succeeded.
+    pub const fn has_worked(&self) -> bool {
+        self.accepted_at.is_some()
+    }
+
     pub fn record_success(&mut self, now: Instant) {
         *self = Self {
             accepted_at: Some(now),
@@ -121,7 +126,7 @@ impl FailureBudget {
     }
 
     fn may_retry_early(&self, failure: AttemptFailure, share: Option<BudgetShare>) -> bool {
-        let has_worked = self.accepted_at.is_some();
+        let has_worked = self.has_worked();
         let Some(share) = share else {
             return has_worked;
         };

@@ -228,11 +228,17 @@ impl CredentialRotation {
 }
 
 impl ChallengeEvidence {
-    /// Returns whether `request` is of a kind that has not been challenged yet.
-    pub(super) fn may_be_disproved_by(&self, request: RequestTraits) -> bool {
+    /// Returns whether `request` is of a kind that has not been challenged yet. Another caller
+    /// counts only if the password `has_worked`, or a typo would cost a failure for each of them.
+    pub(super) fn may_be_disproved_by(&self, request: RequestTraits, has_worked: bool) -> bool {
         let mut kinds = self.classify(request).into_iter().zip(self.challenged);
         let is_new_kind = kinds.any(|(is_kind, was_challenged)| is_kind && !was_challenged);
-        self.first_url.is_some() && (is_new_kind || self.has_try_for(request.caller))
+        let is_new_caller = has_worked && self.has_try_for(request.caller);
+        self.first_url.is_some() && (is_new_kind || is_new_caller)
+    }
+
+    pub(super) fn has_worked(&self, url: u64) -> bool {
+        self.known_urls.contains(&url)
     }
 
     fn has_try_for(&self, caller: u64) -> bool {
@@ -269,7 +275,7 @@ impl ChallengeEvidence {
     fn classify(&self, request: RequestTraits) -> [bool; 2] {
         [
             self.first_url.is_some_and(|first| first != request.url),
-            self.known_urls.contains(&request.url),
+            self.has_worked(request.url),
         ]
     }
 }
@@ -360,12 +366,19 @@ mod tests {
         ] {
             let request = RequestTraits { caller, url };
             assert_eq!(
-                evidence.may_be_disproved_by(request),
+                evidence.may_be_disproved_by(request, true),
                 is_sent,
                 "{request:?}"
             );
             evidence.record_challenge(request);
         }
+    }
+
+    #[test]
+    fn other_callers_get_no_try_with_a_password_that_has_never_worked() {
+        let mut evidence = ChallengeEvidence::default();
+        evidence.record_challenge(RequestTraits { caller: 1, url: 1 });
+        assert!(!evidence.may_be_disproved_by(RequestTraits { caller: 2, url: 1 }, false));
     }
 
     #[test]

@@ -133,7 +133,11 @@ impl HttpSessionProxy {
                 budget.record_success();
             } else if asks_for_password(response) {
                 rotation.evidence.record_challenge(request);
-                let failure = if is_undecided {
+                // With Basic, many applications also answer 401 for a URL that is forbidden.
+                let may_be_forbidden = !application.http.has_ntlm()
+                    && budget.has_worked()
+                    && !rotation.evidence.has_worked(request.url);
+                let failure = if is_undecided || may_be_forbidden {
                     AttemptFailure::Abandoned
                 } else {
                     AttemptFailure::Rejected
@@ -171,7 +175,9 @@ impl HttpSessionProxy {
         let turn = budget.wait_for_turn().await;
         let rotations = &self.applications.rotations;
         if !rotations.update(&key.target, current, |rotation| {
-            rotation.evidence.may_be_disproved_by(request)
+            rotation
+                .evidence
+                .may_be_disproved_by(request, budget.has_worked())
         }) {
             budget
                 .check()
