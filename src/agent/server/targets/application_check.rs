@@ -7,7 +7,7 @@ use std::{mem::discriminant, time::Duration};
 
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
-    time::timeout,
+    time::{Instant, timeout},
 };
 use warren_core::config::{ApplicationCheck, LoginTarget, Resource, ResourceKind, SendExpectCheck};
 use warren_net::login_budget::{AttemptFailure, LoginBudget};
@@ -120,7 +120,10 @@ pub(crate) async fn unless_mysql(
         ),
     );
     budget.check().map_err(LoginFailure::suspended(target))?;
+    let started = Instant::now();
     let result = check.await;
+    // A server that looks up its client's name greets late, as the check has just shown.
+    let time_limit = GREETING_TIMEOUT + started.elapsed() * 2;
     let is_garbled = matches!(
         result,
         Err(LoginFailure::Login { .. }
@@ -132,22 +135,24 @@ pub(crate) async fn unless_mysql(
     // The check's parser has consumed the response, so one more connection asks what it was.
     if is_garbled
         && !budget.is_working()
-        && let Ok(mut socket) = targets
-            .dial_for_caller(target, None, GREETING_TIMEOUT)
-            .await
+        && let Ok(socket) = targets.dial_for_caller(target, None, time_limit).await
     {
-        let mut start = [0; 6];
-        let _ = timeout(GREETING_TIMEOUT, socket.read_exact(&mut start)).await;
-        if is_mysql_greeting(&start) {
-            budget.record_failure(
-                AttemptFailure::Incompatible,
-                MysqlGreeting { is_expected: false },
-            );
+        if is_mysql_server(socket, time_limit).await {
+            let cause = MysqlGreeting { is_expected: false };
+            budget.record_failure(AttemptFailure::Incompatible, cause);
         } else {
             budget.record_success();
         }
     }
     result
+}
+
+/// Returns whether the server begins with a MySQL greeting, or with a MySQL error such as "Too many
+/// connections".
+async fn is_mysql_server(mut stream: impl AsyncRead + Unpin, time_limit: Duration) -> bool {
+    let mut start = [0; 6];
+    let read = timeout(time_limit, stream.read_exact(&mut start)).await;
+    read.is_ok() && (is_mysql_greeting(&start) || matches!(start, [_, 0, 0, 0, 0xff, _]))
 }
 
 /// Matches a short packet with sequence ID 0, protocol version 10 and the server's version.
@@ -200,6 +205,18 @@ mod tests {
         let result = send_and_expect(join(response, &mut sent), &check, &budget).await;
         assert_eq!(sent, b"PING");
         result.is_ok()
+    }
+
+    #[tokio::test]
+    async fn mysql_is_recognized_by_its_greeting_or_its_error() {
+        for (start, expected) in [
+            (&b"\x4a\0\0\0\x0a8.4.0"[..], true),
+            (b"\x17\0\0\0\xff\x10\x04Too many connections", true),
+            (b"SSH-2.0-OpenSSH", false),
+            (b"", false),
+        ] {
+            assert_eq!(is_mysql_server(start, GREETING_TIMEOUT).await, expected);
+        }
     }
 
     #[tokio::test]
