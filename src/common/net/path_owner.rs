@@ -29,7 +29,7 @@ static SWITCHED: OnceLock<(u32, String)> = OnceLock::new();
 pub fn explain(error: &str) -> Option<String> {
     let (uid, path) = SWITCHED.get()?;
     let is_related = error.contains("denied") || error.contains(path);
-    is_related.then(|| format!("root has acted as user {uid}, who controls `{path}`"))
+    is_related.then(|| format!("root has acted as user {uid}, who controls `{path}`; give that user the files that the command needs, or use a path that only root can change"))
 }
 
 #[cfg(not(target_os = "linux"))]
