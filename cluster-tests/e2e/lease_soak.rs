@@ -119,8 +119,8 @@ pub(crate) fn run_command(args: &SoakArgs) -> ExitCode {
 fn run_lease(api: &mut RestClient, resource: &str, number: usize, other_gateway: usize) {
     let name = format!("lease-{number:032x}");
     let request =
-        json!({ "name": name, "allow": [resource], "ttl": "300s", "dedicated_port": true });
-    let lease = api.call("POST", "callers", &name, &request);
+        json!({ "name": name, "resource": resource, "ttl": "300s", "dedicated_port": true });
+    let lease = api.call("POST", "leases", &name, &request);
     if number.is_multiple_of(LEASES_PER_SESSION) {
         let port = lease["endpoints"][0]["port"]
             .as_u64()
@@ -129,7 +129,7 @@ fn run_lease(api: &mut RestClient, resource: &str, number: usize, other_gateway:
         caller::open_echo(address).expect("the port is open at every gateway");
     }
     let id = lease["caller"]["id"].as_str().expect("a caller ID");
-    api.call("DELETE", &format!("callers/{id}"), "", &Value::Null);
+    api.call("DELETE", &format!("leases/{id}"), "", &Value::Null);
 }
 
 fn store_bytes(postgres: &Postgres, url: &str) -> u64 {

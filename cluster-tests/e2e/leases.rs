@@ -83,16 +83,18 @@ fn run_round(clients: &[RpcClient], count: usize, dedicated_port: bool) -> Durat
     started.elapsed()
 }
 
-fn run_execution(api: &RpcClient, name: String, dedicated_port: bool) {
-    let created = api
-        .create_caller(&name, "site/echo", Some(900), dedicated_port)
-        .expect("a caller");
-    if dedicated_port {
+fn run_execution(api: &RpcClient, name: String, is_lease: bool) {
+    if is_lease {
+        let created = api.create_lease(&name, "site/echo").expect("a lease");
         let endpoint = &created.endpoints[0];
         let address: SocketAddr = format!("{}:{}", endpoint.host, endpoint.port)
             .parse()
             .expect("an address");
         caller::open_echo(address).expect("the port serves the first connection");
+        api.release_lease(&name).expect("the lease is released");
+        return;
     }
+    api.create_caller(&name, "site/echo", Some(900), false)
+        .expect("a caller");
     api.delete_caller(&name).expect("the caller is deleted");
 }

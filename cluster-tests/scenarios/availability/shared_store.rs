@@ -120,7 +120,7 @@ fn racing_writers_never_share_a_port() {
 
     let lost = &["no_port_available", "revision_conflict"];
     let leased = race(deployment, admin, lost, |api, number| {
-        let lease = api.create_caller(&format!("lease-{number}"), "site/echo", Some(600), true)?;
+        let lease = api.create_lease(&format!("lease-{number}"), "site/echo")?;
         Ok(u16::try_from(lease.endpoints[0].port).unwrap())
     });
     assert!(leased.len() > 1, "{leased:?}");
@@ -186,7 +186,7 @@ fn gateway_serves_a_port_that_it_has_lost_to_a_peer() {
         .create_token_resource("echo", target::echo());
     let lease = |gateway, name| {
         let api = deployment.client(gateway, admin);
-        api.create_caller(name, "site/echo", Some(600), true)
+        api.create_lease(name, "site/echo")
     };
     // The request for this name waits for the open transaction, after it has reserved the port.
     postgres.sql(
@@ -235,10 +235,7 @@ fn gateways_work_through_pgbouncer_and_outlast_a_restart_of_the_store() {
     let lease = || {
         // An attempt that fails may have used its name.
         let name = || format!("lease-{}", attempts.replace(attempts.get() + 1));
-        let create = || {
-            api.create_caller(&name(), &format!("{GROUP}/echo"), Some(600), true)
-                .ok()
-        };
+        let create = || api.create_lease(&name(), &format!("{GROUP}/echo")).ok();
         let (lease, _) = eventually("the lease is created", TIMEOUT, create);
         u16::try_from(lease.endpoints[0].port).unwrap()
     };

@@ -25,37 +25,11 @@ fn caller_authenticates_with_scram() {
     let named = format!("{main_port} host=shop--site.db.example.com hostaddr=127.0.0.1");
     assert_eq!(query(&fixture.token, &named).unwrap(), "app|psql (etl)");
 
-    // A lease that gets its first PostgreSQL resource later.
-    fixture.site.create_token_resource("web", "web.corp:80");
-    let lease = [
-        "callers",
-        "create",
-        "lease-1",
-        "--allow",
-        "site/web",
-        "--expires",
-        "10m",
-    ];
-    let lease = fixture.site.run_json(&lease);
-    let update = ["callers", "update", "lease-1", "--allow", "site/shop"];
-    fixture.site.run_json(&update);
-    assert_eq!(
-        query(lease["token"].as_str().unwrap(), "user=scram.lease-1").unwrap(),
-        "app|psql (lease-1)"
-    );
-
-    // With dedicated ports, only a lease for PostgreSQL has a verifier.
+    // A lease has a verifier only if it is for PostgreSQL.
     let api = fixture.site.admin_client();
-    let lease = |name, resource| api.create_caller(name, resource, Some(600), true).unwrap();
-    let shop = lease("lease-2", "site/shop");
-    let login = format!("user=scram.lease-2 port={}", shop.endpoints[0].port);
-    assert_eq!(query(&shop.token, &login).unwrap(), "app|psql (lease-2)");
-    lease("lease-3", "site/web");
-    let update = ["callers", "update", "lease-3", "--allow", "site/shop"];
-    let refused = fixture.site.run(&update);
-    assert!(refused.stderr.contains("rotate it first"), "{refused:?}");
-    fixture.site.run_json(&["callers", "rotate", "lease-3"]);
-    fixture.site.run_json(&update);
+    let lease = api.create_lease("run-1", "site/shop").unwrap();
+    let login = format!("user=scram.run-1 port={}", lease.endpoints[0].port);
+    assert_eq!(query(&lease.token, &login).unwrap(), "app|psql (run-1)");
 
     let error = query(&fixture.token, "channel_binding=require").unwrap_err();
     assert!(

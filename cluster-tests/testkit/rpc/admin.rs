@@ -65,6 +65,30 @@ impl RpcClient {
         self.call("Callers/Create", request, CALLER_TIMEOUT)
     }
 
+    /// Calls `Leases/Create`, for a dedicated port and ten minutes.
+    pub fn create_lease(
+        &self,
+        name: &str,
+        resource: &str,
+    ) -> Result<CreateCallerResponse, RpcError> {
+        let request = CreateLeaseRequest {
+            resource: resource.to_owned(),
+            ttl: Some(Duration {
+                seconds: 600,
+                nanos: 0,
+            }),
+            name: name.to_owned(),
+            dedicated_port: true,
+        };
+        self.call("Leases/Create", request, CALLER_TIMEOUT)
+    }
+
+    /// Calls `Leases/Release`.
+    pub fn release_lease(&self, name: &str) -> Result<EmptyResponse, RpcError> {
+        // This encodes the name as field 1.
+        self.call("Leases/Release", name.to_owned(), CALLER_TIMEOUT)
+    }
+
     /// Calls `Callers/Delete`.
     pub fn delete_caller(&self, name: &str) -> Result<EmptyResponse, RpcError> {
         let caller = name.to_owned();
@@ -336,6 +360,19 @@ pub struct CreateCallerRequest {
     pub allow: Vec<String>,
     #[prost(message, optional, tag = "3")]
     pub ttl: Option<Duration>,
+    #[prost(bool, tag = "5")]
+    pub dedicated_port: bool,
+}
+
+/// `Leases/Create`.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct CreateLeaseRequest {
+    #[prost(string, tag = "1")]
+    pub resource: String,
+    #[prost(message, optional, tag = "2")]
+    pub ttl: Option<Duration>,
+    #[prost(string, tag = "3")]
+    pub name: String,
     #[prost(bool, tag = "5")]
     pub dedicated_port: bool,
 }

@@ -3,7 +3,6 @@
 import contextlib
 import threading
 import time
-import uuid
 from collections.abc import Generator, Iterator
 from dataclasses import dataclass, field
 from typing import Self
@@ -122,22 +121,20 @@ class Warren(Api):
             resource: `GROUP_ID/RESOURCE`. `CUSTOMER/GROUP/RESOURCE` also works, but names can be reused.
             customer: If set, the lease fails unless the resource belongs to this customer.
             ttl: Seconds after which the lease expires, even if this process dies or the block is still running.
-            name: A unique caller name, such as your execution's ID. It gets the prefix `lease-`. Defaults to a
-                random one.
+            name: A unique caller name, such as your execution's ID. Defaults to a random one.
             allowed_networks: The CIDR ranges that can connect to the dedicated port.
             local_port: Listen on 127.0.0.1 and forward through the gateway's HTTPS port, instead of opening a
                 dedicated port on the gateway.
         """
-        # To the API, 0 means that the caller never expires.
         if ttl < 1:
             raise ValueError("`ttl` must be at least 1 second")
         if resource.endswith("*"):
             raise ValueError("a lease is for exactly one resource")
         if customer == "":
             raise ValueError("`customer` must not be empty")
-        created = self.callers.create(
-            name=f"lease-{(name or uuid.uuid4().hex).removeprefix('lease-')}",
-            allow=[resource],
+        created = self.leases.create(
+            name=name,
+            resource=resource,
             customer=customer,
             ttl=f"{round(ttl)}s",
             dedicated_port=not local_port,
@@ -194,8 +191,8 @@ class Warren(Api):
 
     def _release(self, caller_id: str) -> None:
         try:
-            # Deleting by ID is idempotent, and a key would cost two more writes to the store.
-            self.callers.delete(caller_id, idempotency_key="")
+            # Releasing by ID is idempotent, and a key would cost a round trip to the store.
+            self.leases.release(caller_id, idempotency_key="")
         except NotFoundError:
             pass
         except WarrenError as error:

@@ -1,6 +1,5 @@
 // The client: the generated operations, and the tasks that take more than one request.
 
-import { randomUUID } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { NotFoundError, WaitTimeoutError, apiError, isTransient, messageOf, type TunnelError } from './errors.js';
 import { follow } from './events.js';
@@ -19,7 +18,7 @@ export interface LeaseOptions {
   customer?: string;
   /** When the lease expires, even if this process dies or still uses it. Defaults to 300. */
   ttlSeconds?: number;
-  /** A unique caller name, such as your execution's ID. It gets the prefix `lease-`. Defaults to a random one. */
+  /** A unique caller name, such as your execution's ID. Defaults to a random one. */
   name?: string;
   /** The CIDR ranges that can connect to the dedicated port. */
   allowedNetworks?: string[];
@@ -117,14 +116,13 @@ export class Warren extends Api {
    * Declare the result with `await using`, or call `withLease` instead, so that it is always released.
    */
   async lease(resource: string, options: LeaseOptions = {}): Promise<Lease> {
-    const { customer, ttlSeconds = 300, name = randomUUID(), allowedNetworks, localPort = false } = options;
-    // To the API, 0 means that the caller never expires.
+    const { customer, ttlSeconds = 300, name, allowedNetworks, localPort = false } = options;
     if (!(ttlSeconds >= 1)) throw new TypeError('`ttlSeconds` must be at least 1');
     if (resource.endsWith('*')) throw new TypeError('a lease is for exactly one resource');
     if (customer === '') throw new TypeError('`customer` must not be empty');
-    const { caller, token, endpoints } = await this.callers.create({
-      name: name.startsWith('lease-') ? name : `lease-${name}`,
-      allow: [resource],
+    const { caller, token, endpoints } = await this.leases.create({
+      name,
+      resource,
       customer,
       ttl: `${Math.round(ttlSeconds)}s`,
       dedicated_port: !localPort,
@@ -133,7 +131,7 @@ export class Warren extends Api {
     let local: LocalPort | undefined;
     const release = async () => {
       await local?.close();
-      await this.#deleteCaller(caller.id);
+      await this.#releaseLease(caller.id);
     };
     try {
       const [endpoint] = endpoints;
@@ -204,10 +202,10 @@ export class Warren extends Api {
     this.#transport.close();
   }
 
-  async #deleteCaller(id: string): Promise<void> {
+  async #releaseLease(id: string): Promise<void> {
     try {
-      // Deleting by ID is idempotent, and a key would cost two more writes to the store.
-      await this.callers.delete(id, { idempotencyKey: '' });
+      // Releasing by ID is idempotent, and a key would cost a round trip to the store.
+      await this.leases.release(id, { idempotencyKey: '' });
     } catch (error) {
       if (error instanceof NotFoundError) return;
       // Throwing would hide the execution's own result.

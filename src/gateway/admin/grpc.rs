@@ -31,6 +31,7 @@ mod customers;
 mod gateways;
 mod groups;
 pub(crate) mod health_reflection;
+mod leases;
 mod lifecycle_events;
 mod locks;
 mod notifications;
@@ -72,6 +73,7 @@ pub(crate) fn mount(routes: Routes, state: &ApiState) -> Routes {
         updates_server::UpdatesServer,
         users_server::UsersServer,
         callers_server::CallersServer,
+        leases_server::LeasesServer,
         locks_server::LocksServer,
         secrets_server::SecretsServer,
         notifications_server::NotificationsServer,

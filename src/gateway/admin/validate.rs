@@ -51,7 +51,7 @@ pub(crate) fn duration_seconds(
     }
     match max.as_secs() {
         max if seconds <= max => Ok(Some(seconds)),
-        max if max >= SECONDS_PER_DAY => Err(Problem::invalid_field(
+        max if max >= 2 * SECONDS_PER_DAY => Err(Problem::invalid_field(
             field,
             format!("must be at most {} days ({max}s)", max / SECONDS_PER_DAY),
         )),

@@ -58,6 +58,7 @@ pub fn test_caller_record(number: u8) -> crate::CallerRecord {
         created_s: 1,
         token_hash: [number; 32],
         is_token_declared: false,
+        is_lease: false,
         scram_verifier: None,
         expires_s: None,
         creator: None,

@@ -197,7 +197,7 @@ on_each_store![
     idempotency_key_is_claimed_once_per_day,
     leases_leave_nothing_behind_and_displace_nothing,
     busy_tenant_evicts_only_its_own_lease_entries,
-    long_lived_caller_with_the_name_of_a_lease_is_kept_like_others,
+    caller_with_the_name_of_a_lease_is_kept_like_others,
     cached_lists_reflect_changes_by_other_process,
     observations_are_deleted_with_their_gateway,
     start_under_a_wrong_clock_deletes_nothing,
@@ -895,6 +895,7 @@ async fn caller_token_is_valid_until_expired_or_rotated(fixture: TestStore) {
         created_s: NOW,
         token_hash: [number; 32],
         is_token_declared: false,
+        is_lease: false,
         scram_verifier: Some(format!("of {number}")),
         expires_s,
         creator: Some(Creator {
@@ -1712,7 +1713,7 @@ async fn leases_leave_nothing_behind_and_displace_nothing(fixture: TestStore) {
     store.audit_log().append(&audit_entry(1)).await.unwrap();
     for number in 1..=4 {
         let lease = CallerRecord {
-            name: name(&format!("lease-{number}")),
+            is_lease: true,
             created_s: start_s,
             expires_s: Some(start_s + 600),
             dedicated_port: None,
@@ -1796,12 +1797,12 @@ async fn busy_tenant_evicts_only_its_own_lease_entries(fixture: TestStore) {
     assert_eq!(kept, [28, 27, 26, 8, 7, 6, 2, 1]);
 }
 
-async fn long_lived_caller_with_the_name_of_a_lease_is_kept_like_others(fixture: TestStore) {
+async fn caller_with_the_name_of_a_lease_is_kept_like_others(fixture: TestStore) {
     let store = &fixture.store;
     let site = create_group(store, 1).await;
     let caller = CallerRecord {
         name: name("lease-accounting"),
-        created_s: 1,
+        created_s: NOW - 600,
         expires_s: Some(NOW),
         dedicated_port: None,
         ..dedicated_ports::caller(1, &site, &["db"])

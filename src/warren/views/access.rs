@@ -123,6 +123,7 @@ impl View for v1::Caller {
         // Viewers see only whether there are dedicated ports.
         let hidden = if self.dedicated_port { "yes" } else { "" };
         page.field("caller", format!("{} ({})", self.name, self.id));
+        page.field("type", if self.lease { "lease" } else { "" });
         page.field("allowed resources", self.allow.join(", "));
         page.field("dedicated ports", or(&ports.join(", "), hidden));
         page.field("allowed networks", self.allowed_networks.join(", "));

@@ -104,7 +104,7 @@ impl ScopedStore {
             .store
             .view()
             .read(|records| records.caller(id).cloned());
-        caller.filter(|caller| caller.is_lease() && self.scope.contains(&caller.scope))
+        caller.filter(|caller| caller.is_lease && self.scope.contains(&caller.scope))
     }
 
     pub(crate) fn customers(&self) -> Selection<'_, CustomerRecord> {

@@ -40,7 +40,7 @@ pub(crate) enum RoutingTarget {
     ConnectedAgent,
 }
 
-pub(crate) static METHODS: [MethodSpec; 82] = [
+pub(crate) static METHODS: [MethodSpec; 84] = [
     admin_method("Customers/Create").with_min_scope(ScopeLevel::All),
     viewer_method("Customers/List"),
     viewer_method("Customers/Get"),
@@ -134,6 +134,8 @@ pub(crate) static METHODS: [MethodSpec; 82] = [
     viewer_method("Callers/List"),
     viewer_method("Callers/Get"),
     operator_method("Callers/Delete").removing_access(),
+    operator_method("Leases/Create"),
+    operator_method("Leases/Release").removing_access(),
     operator_method("Locks/Create").removing_access(),
     viewer_method("Locks/List"),
     operator_method("Locks/Delete"),

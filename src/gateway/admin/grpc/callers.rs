@@ -12,7 +12,7 @@ use warren_api::{
     },
 };
 use warren_core::{
-    config::{LoginProtocol, ResourceType, SourceAcl, parse_network},
+    config::{SourceAcl, parse_network},
     id::{CallerId, GroupId, Name},
     limits::quota::Quota,
     metadata::MetadataFilter,
@@ -21,8 +21,7 @@ use warren_core::{
 use warren_identity::bearer_secret;
 use warren_protocols::postgres::{SCRAM_USER_PREFIX, ScramVerifier};
 use warren_store::{
-    CallerRecord, Creator, DedicatedPort, GroupRecord, ResourceGrant, Scope, UserRole,
-    audit_writer::amend_entry, clock::now_s,
+    CallerRecord, Creator, DedicatedPort, GroupRecord, ResourceGrant, Scope, UserRole, clock::now_s,
 };
 
 use super::{AdminServices, RpcResult};
@@ -34,7 +33,6 @@ use crate::{
     },
     error::Problem,
     limits::request_account::run_blocking,
-    rest::idempotency::stage_lease_response,
     validate,
 };
 
@@ -110,72 +108,98 @@ async fn create_caller(
     api: ScopedApi,
     params: CreateCallerRequest,
 ) -> Result<CallerToken, Problem> {
-    if params.name.starts_with(SCRAM_USER_PREFIX) {
+    let name = parse_caller_name(&params.name)?;
+    let mut groups = find_groups_granted_by_id(&api, &params.allow).await?;
+    let scope = find_caller_scope(&api, &params.customer, &groups).await?;
+    let allow = parse_grants(&api, &params.allow, &scope, &mut groups).await?;
+    let (mut caller, token) = new_caller(&api, name, scope, allow, params.ttl)?;
+    caller.dedicated_port = parse_port_sources(params.dedicated_port, &params.allowed_networks)?;
+    api.check_quota(Quota::Callers, 1).await?;
+    caller.scram_verifier = Some(derive_scram_verifier(&token).await?);
+    let ports = save_new_caller(&api, &caller, &params.allow, &|_| ()).await?;
+    Ok(build_token_response(&api, &caller, &groups, &ports, token))
+}
+
+pub(super) fn parse_caller_name(name: &str) -> Result<Name, Problem> {
+    if name.starts_with(SCRAM_USER_PREFIX) {
         let message = format!(
             "must not start with `{SCRAM_USER_PREFIX}`, which is reserved for SCRAM logins"
         );
         return Err(Problem::invalid_field("name", message));
     }
-    let mut groups = find_groups_granted_by_id(&api, &params.allow).await?;
-    let scope = find_caller_scope(&api, &params.customer, &groups).await?;
-    let allow = parse_grants(&api, &params.allow, &scope, &mut groups).await?;
-    api.check_quota(Quota::Callers, 1).await?;
+    validate::parse_field("name", name)
+}
+
+/// Returns a caller without dedicated ports or a SCRAM verifier, and its token.
+pub(super) fn new_caller(
+    api: &ScopedApi,
+    name: Name,
+    scope: Scope,
+    allow: Vec<ResourceGrant>,
+    ttl: Option<time::Duration>,
+) -> Result<(CallerRecord, String), Problem> {
     let token = bearer_secret::generate_secret();
     let created_s = now_s();
-    let mut caller = CallerRecord {
+    let caller = CallerRecord {
         id: CallerId::from_random(rand::random()),
-        name: validate::parse_field("name", &params.name)?,
+        name,
         scope,
         allow,
         created_s,
         token_hash: bearer_secret::hash_secret(&token),
         is_token_declared: false,
+        is_lease: false,
         scram_verifier: None,
-        expires_s: caller_token_expiry(&api, params.ttl, None, created_s)?,
+        expires_s: caller_token_expiry(api, ttl, None, created_s)?,
         creator: Some(Creator::from(&api.user)),
-        dedicated_port: parse_port_sources(&params)?,
+        dedicated_port: None,
     };
-    if needs_scram_verifier(&api, &caller) {
-        caller.scram_verifier = Some(derive_scram_verifier(&token).await?);
-    }
+    Ok((caller, token))
+}
+
+/// Creates `caller` with its audit entry, which quotes `grants` as the request had them. See
+/// [`save_caller`].
+pub(super) async fn save_new_caller(
+    api: &ScopedApi,
+    caller: &CallerRecord,
+    grants: &[String],
+    before_save: &(dyn Fn(&[DedicatedPort]) + Sync),
+) -> Result<Vec<DedicatedPort>, Problem> {
     api.audit.set_scope(&caller.scope);
     api.audit.record_new_value(format_args!(
         "caller {}, {}",
         caller.id,
         describe_expiry(caller.expires_s)
     ));
-    params
-        .allow
-        .iter()
-        .for_each(|grant| api.audit.record_new_value(format_args!("allow {grant}")));
+    for grant in grants {
+        api.audit.record_new_value(format_args!("allow {grant}"));
+    }
     if let Some(sources) = &caller.dedicated_port {
         // Viewers can read the audit log, so it omits the port numbers.
         api.audit
             .record_new_value(format_args!("dedicated ports, sources {sources}"));
     }
-    if caller.is_lease() {
-        amend_entry(|entry| entry.action = "leases.create".to_owned());
-    }
-    let stage_response = |ports: &[DedicatedPort]| {
-        if caller.is_lease() {
-            let response = build_token_response(&api, &caller, &groups, ports, token.clone());
-            stage_lease_response(&response);
+    let saved = save_caller(api, None, caller, before_save).await;
+    saved.map_err(|mut problem| {
+        if problem.code == Code::AlreadyExists {
+            problem.message = format!("caller `{}` already exists", caller.label());
         }
-    };
-    let ports = save_caller(&api, None, &caller, &stage_response)
-        .await
-        .map_err(|mut problem| {
-            let name = caller.label();
-            if problem.code == Code::AlreadyExists {
-                problem.message = format!("caller `{name}` already exists");
-            }
-            problem
-        })?;
-    Ok(build_token_response(&api, &caller, &groups, &ports, token))
+        problem
+    })
+}
+
+/// Finds a caller that may be updated or rotated.
+async fn find_changeable_caller(api: &ScopedApi, text: &str) -> Result<CallerRecord, Problem> {
+    let caller = api.find_caller(text).await?;
+    if caller.is_lease {
+        let message = "is a lease, which cannot be changed; create another lease instead";
+        return Err(Problem::invalid_field("caller", message));
+    }
+    Ok(caller)
 }
 
 async fn update_caller(api: ScopedApi, params: UpdateCallerRequest) -> Result<Caller, Problem> {
-    let previous = api.find_caller(&params.caller).await?;
+    let previous = find_changeable_caller(&api, &params.caller).await?;
     let mut caller = previous.clone();
     let groups = granted_groups(&api, slice::from_ref(&caller)).await?;
     caller_to_proto(&api, &caller, &groups, &[])
@@ -184,11 +208,6 @@ async fn update_caller(api: ScopedApi, params: UpdateCallerRequest) -> Result<Ca
         .for_each(|grant| api.audit.record_old_value(format_args!("allow {grant}")));
     let mut groups = find_groups_granted_by_id(&api, &params.allow).await?;
     caller.allow = parse_grants(&api, &params.allow, &caller.scope, &mut groups).await?;
-    // Only the token's hash is stored, so a verifier cannot be derived later.
-    if caller.is_lease() && caller.scram_verifier.is_none() && needs_scram_verifier(&api, &caller) {
-        let message = "this lease's token was not issued for PostgreSQL resources; rotate it first, or create another lease";
-        return Err(Problem::invalid_field("allow", message));
-    }
     // A token that predates the maximum lifetime must not gain access that lasts longer.
     let expires_s = cap_expiry(
         caller.expires_s,
@@ -213,7 +232,7 @@ async fn rotate_caller(
     api: ScopedApi,
     params: RotateCallerRequest,
 ) -> Result<CallerToken, Problem> {
-    let previous = api.find_caller(&params.caller).await?;
+    let previous = find_changeable_caller(&api, &params.caller).await?;
     // The caller starts to count if it had expired, or if a global user had created it.
     api.enforce_quota(Quota::Callers)?;
     let mut caller = previous.clone();
@@ -241,20 +260,18 @@ async fn delete_caller(
     api: ScopedApi,
     params: DeleteCallerRequest,
 ) -> Result<DeleteCallerResponse, Problem> {
-    let caller = match api.store.cached_lease(&params.caller) {
-        Some(lease) => lease,
-        None => api.find_caller(&params.caller).await?,
-    };
+    let caller = api.find_caller(&params.caller).await?;
+    remove_caller(&api, &caller).await?;
+    Ok(DeleteCallerResponse {})
+}
+
+/// Deletes `caller` with its audit entry.
+pub(super) async fn remove_caller(api: &ScopedApi, caller: &CallerRecord) -> Result<(), Problem> {
     api.audit.set_scope(&caller.scope);
     let store = api.store.checked_for_scope(&caller.scope)?;
     api.audit
         .record_old_value(format_args!("caller {}", caller.id));
-    if caller.is_lease() {
-        amend_entry(|entry| entry.action = "leases.release".to_owned());
-        stage_lease_response(&DeleteCallerResponse {});
-    }
-    store.callers().delete(caller.id).await?;
-    Ok(DeleteCallerResponse {})
+    Ok(store.callers().delete(caller.id).await?)
 }
 
 /// Creates `caller`, or saves either its new token or its new grants. Returns its dedicated ports.
@@ -351,7 +368,7 @@ fn caller_token_expiry(
 }
 
 /// Reads the groups that `entries` name by ID, as the SDKs do, with one statement.
-async fn find_groups_granted_by_id(
+pub(super) async fn find_groups_granted_by_id(
     api: &ScopedApi,
     entries: &[String],
 ) -> Result<BTreeMap<GroupId, GroupRecord>, Problem> {
@@ -361,7 +378,7 @@ async fn find_groups_granted_by_id(
 }
 
 /// Returns the scope of a new caller. The customer is looked up only if it owns none of `groups`.
-async fn find_caller_scope(
+pub(super) async fn find_caller_scope(
     api: &ScopedApi,
     customer: &str,
     groups: &BTreeMap<GroupId, GroupRecord>,
@@ -395,49 +412,61 @@ async fn parse_grants(
     let mut grants = Vec::new();
     for (index, text) in entries.iter().enumerate() {
         let field = format!("allow[{index}]");
-        let invalid = || {
-            Problem::invalid_field(
-                &field,
-                format!("expected GROUP/RESOURCE or GROUP/*, got `{text}`"),
-            )
-        };
-        let (group, resource) = text
-            .rsplit_once('/')
-            .filter(|(group, _)| !group.is_empty())
-            .ok_or_else(invalid)?;
-        let group = match group.parse().ok().and_then(|id| groups.get(&id)) {
-            Some(known) => known.clone(),
-            None => find_granted_group(api, group, scope).await?,
-        };
-        // The lookup assigned the audit entry to the group, whose users must not see the other
-        // grants.
-        api.audit.set_scope(scope);
-        if !scope.contains_group(&group) {
-            let message = format!(
-                "group `{}` does not belong to the same customer as the caller",
-                group.label()
-            );
-            return Err(Problem::invalid_field(&field, message));
-        }
-        let resource = match resource {
-            "*" => None,
-            name => Some(validate::parse_field::<Name>(&field, name)?),
-        };
-        // Any name is accepted before the group's first agent, which may declare the resource.
-        let table = api.routing_table(&group);
-        if resource
-            .as_ref()
-            .is_some_and(|name| !table.resources.contains_key(name) && !table.members.is_empty())
-        {
-            return Err(Problem::not_found("resource", text));
-        }
-        grants.push(ResourceGrant {
-            group: group.id,
-            resource,
-        });
-        groups.insert(group.id, group);
+        grants.push(parse_grant(api, &field, text, scope, groups).await?);
     }
     Ok(grants)
+}
+
+/// Like [`parse_grants`], for one grant in the request's `field`.
+pub(super) async fn parse_grant(
+    api: &ScopedApi,
+    field: &str,
+    text: &str,
+    scope: &Scope,
+    groups: &mut BTreeMap<GroupId, GroupRecord>,
+) -> Result<ResourceGrant, Problem> {
+    let invalid = || {
+        Problem::invalid_field(
+            field,
+            format!("expected GROUP/RESOURCE or GROUP/*, got `{text}`"),
+        )
+    };
+    let (group, resource) = text
+        .rsplit_once('/')
+        .filter(|(group, _)| !group.is_empty())
+        .ok_or_else(invalid)?;
+    let group = match group.parse().ok().and_then(|id| groups.get(&id)) {
+        Some(known) => known.clone(),
+        None => find_granted_group(api, group, scope).await?,
+    };
+    // The lookup assigned the audit entry to the group, whose users must not see the other
+    // grants.
+    api.audit.set_scope(scope);
+    if !scope.contains_group(&group) {
+        let message = format!(
+            "group `{}` does not belong to the same customer as the caller",
+            group.label()
+        );
+        return Err(Problem::invalid_field(field, message));
+    }
+    let resource = match resource {
+        "*" => None,
+        name => Some(validate::parse_field::<Name>(field, name)?),
+    };
+    // Any name is accepted before the group's first agent, which may declare the resource.
+    let table = api.routing_table(&group);
+    if resource
+        .as_ref()
+        .is_some_and(|name| !table.resources.contains_key(name) && !table.members.is_empty())
+    {
+        return Err(Problem::not_found("resource", text));
+    }
+    let grant = ResourceGrant {
+        group: group.id,
+        resource,
+    };
+    groups.insert(group.id, group);
+    Ok(grant)
 }
 
 /// Finds a group, preferring one of the caller's own customer. Many customers use the same group
@@ -459,7 +488,7 @@ async fn find_granted_group(
     api.find_group(text).await
 }
 
-fn build_token_response(
+pub(super) fn build_token_response(
     api: &ScopedApi,
     caller: &CallerRecord,
     groups: &BTreeMap<GroupId, GroupRecord>,
@@ -512,23 +541,8 @@ fn caller_to_proto(
             .map(SourceAcl::cidr_ranges)
             .unwrap_or_default(),
         dedicated_ports: ports.iter().map(port).collect(),
+        lease: caller.is_lease,
     }
-}
-
-/// Returns `false` for a lease whose dedicated ports cannot lead to PostgreSQL. A port closes when
-/// its resource changes type. PBKDF2 would be the largest cost of such a lease.
-fn needs_scram_verifier(api: &ScopedApi, caller: &CallerRecord) -> bool {
-    let may_be_postgres = |grant: &ResourceGrant| {
-        let table = api.context.registry.routing_table(grant.group);
-        let name = grant.resource.as_ref();
-        name.and_then(|name| table.resources.get(name))
-            .is_none_or(|entry| {
-                entry.resource.resource_type() == ResourceType::Login(LoginProtocol::Postgres)
-            })
-    };
-    !caller.is_lease()
-        || caller.dedicated_port.is_none()
-        || caller.allow.iter().any(may_be_postgres)
 }
 
 /// Runs PBKDF2 on a blocking thread, so that a burst of new callers does not delay other requests.
@@ -551,25 +565,22 @@ pub(super) fn cap_expiry(expires_s: Option<u64>, max: Option<Duration>, now_s: u
 }
 
 /// Returns who may connect to a new caller's dedicated ports, or `None` if it is to have none.
-fn parse_port_sources(params: &CreateCallerRequest) -> Result<Option<SourceAcl>, Problem> {
+pub(super) fn parse_port_sources(
+    is_dedicated: bool,
+    allowed: &[String],
+) -> Result<Option<SourceAcl>, Problem> {
     const FIELD: &str = "allowed_networks";
-    match (params.dedicated_port, params.allowed_networks.len()) {
+    match (is_dedicated, allowed.len()) {
         (false, 0) => Ok(None),
         (false, _) => Err(Problem::invalid_field(FIELD, "requires `dedicated_port`")),
         (true, 0) => Ok(Some(SourceAcl::Open)),
         (true, 1..=MAX_NETWORKS) => {
-            let networks = params
-                .allowed_networks
-                .iter()
-                .enumerate()
-                .map(|(index, text)| {
-                    let message = || {
-                        format!("invalid network `{text}`, expected an IP address or a CIDR range")
-                    };
-                    parse_network(text).ok_or_else(|| {
-                        Problem::invalid_field(&format!("{FIELD}[{index}]"), message())
-                    })
-                });
+            let networks = allowed.iter().enumerate().map(|(index, text)| {
+                let message =
+                    || format!("invalid network `{text}`, expected an IP address or a CIDR range");
+                parse_network(text)
+                    .ok_or_else(|| Problem::invalid_field(&format!("{FIELD}[{index}]"), message()))
+            });
             Ok(Some(SourceAcl::Networks(
                 networks.collect::<Result<_, _>>()?,
             )))

@@ -29,6 +29,7 @@ pub(super) fn for_field(method: &str, field: &str) -> Value {
     let (service, _) = method.split_once('/').unwrap_or_default();
     match (service, field) {
         ("Resources" | "Secrets", "name") => json!({ "pattern": NAME_PATTERN }),
+        ("Leases", "name") => json!({ "pattern": OPTIONAL_NAME_PATTERN }),
         (_, "name") if method.ends_with("/Create") => json!({ "pattern": NAME_PATTERN }),
         (_, "labels") if method.ends_with("/List") => json!({
             "maxItems": MAX_LABELS,
@@ -51,7 +52,7 @@ pub(super) fn for_field(method: &str, field: &str) -> Value {
         ("Resources", "resume_timeout") => json!({ "pattern": "^(default|[0-9]{1,4}[smh])$" }),
         ("Resources", "max_session_age") => json!({ "pattern": "^(none|[0-9]{1,7}[smhd])$" }),
         ("Resources", "listen") => json!({ "format": "listen" }),
-        ("Resources" | "Callers", "allowed_networks") => {
+        ("Resources" | "Callers" | "Leases", "allowed_networks") => {
             json!({ "items": { "type": "string", "format": "network" } })
         }
         ("Agents", "weight") => json!({ "minimum": 1, "maximum": MAX_WEIGHT }),

@@ -27,7 +27,7 @@ const HTTP_METHODS: [(&str, Method); 5] = [
 ];
 
 /// The required fields of each method, which proto3 cannot express.
-const REQUIRED_FIELDS: [(&str, &[&str]); 17] = [
+const REQUIRED_FIELDS: [(&str, &[&str]); 18] = [
     ("Customers/Create", &["name"]),
     ("Groups/Create", &["name"]),
     ("Agents/SetAdminState", &["admin_state"]),
@@ -42,6 +42,7 @@ const REQUIRED_FIELDS: [(&str, &[&str]); 17] = [
     ("Users/Create", &["name", "role"]),
     ("Callers/Create", &["name", "allow"]),
     ("Callers/Update", &["allow"]),
+    ("Leases/Create", &["resource", "ttl"]),
     ("Locks/Create", &["kind", "target"]),
     ("Secrets/Set", &["sealed_value"]),
     ("Webhooks/Create", &["url"]),

@@ -62,6 +62,23 @@ async fn caller_can_be_granted_what_a_document_can_grant() {
     assert_eq!(created.caller.unwrap().allow, ["acme/site/db"]);
 }
 
+#[tokio::test]
+async fn prune_keeps_leases() {
+    let gateway = TestGateway::new().await;
+    let admin = gateway.admin();
+    let document = "groups: {site: {}}";
+    apply(&admin, document).await.unwrap();
+    let lease = super::scopes::lease_request("run", "site", "db");
+    admin.leases().create(lease).await.unwrap();
+    let request = ApplyRequest {
+        document: document.into(),
+        prune: true,
+        ..Default::default()
+    };
+    let applied = admin.config().apply(request).await.unwrap().into_inner();
+    assert_eq!(applied.changes, []);
+}
+
 /// Returns the paths of the errors that a dry run reports.
 async fn list_errors(client: &TestClient, request: ApplyRequest) -> Vec<String> {
     let response = client

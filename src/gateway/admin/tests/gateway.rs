@@ -15,7 +15,7 @@ use warren_api::v1::{
     CreateGroupRequest, CreateTokenRequest, EnrollRequest, EnrollResponse, RenewRequest,
     RenewResponse, agents_client::AgentsClient, audit_client::AuditClient,
     callers_client::CallersClient, config_client::ConfigClient, customers_client::CustomersClient,
-    enrollment_client::EnrollmentClient, groups_client::GroupsClient,
+    enrollment_client::EnrollmentClient, groups_client::GroupsClient, leases_client::LeasesClient,
     resources_client::ResourcesClient, sessions_client::SessionsClient,
     tokens_client::TokensClient, updates_client::UpdatesClient, users_client::UsersClient,
     webhooks_client::WebhooksClient,
@@ -419,6 +419,7 @@ services! {
     updates: UpdatesClient,
     users: UsersClient,
     callers: CallersClient,
+    leases: LeasesClient,
     webhooks: WebhooksClient,
 }
 

@@ -105,20 +105,21 @@ async fn lease_is_replayed_and_has_its_own_audit_log() {
         json!({ "name": "site" }),
     )
     .await;
-    for (name, ttl) in [
-        ("lease-1", "600s"),
-        ("lease-1", "600s"),
-        ("lease-2", "90000s"),
-        ("etl", "600s"),
+    let lease = json!({ "name": "run-1", "resource": "site/db", "ttl": "600s" });
+    // A name does not turn a caller into a lease.
+    let caller = json!({ "name": "lease-2", "allow": ["site/db"], "ttl": "600s" });
+    for (path, body) in [
+        ("/v1/leases", &lease),
+        ("/v1/leases", &lease),
+        ("/v1/callers", &caller),
     ] {
-        let body = json!({ "name": name, "allow": ["site/db"], "ttl": ttl });
-        let request = hyper::Request::post("/v1/callers")
+        let request = hyper::Request::post(path)
             .header("authorization", format!("Bearer {admin}"))
-            .header("idempotency-key", name);
+            .header("idempotency-key", path);
         let response = gateway.handle_http(request.body(Body::from(body.to_string())).unwrap());
         assert!(response.await.status().is_success());
     }
-    send_rest(&gateway, admin, "DELETE /v1/callers/lease-1", Value::Null).await;
+    send_rest(&gateway, admin, "DELETE /v1/leases/run-1", Value::Null).await;
     let list = async |action: &str| {
         let action = Some(action.to_owned());
         let filter = AuditFilter {
@@ -139,22 +140,50 @@ async fn lease_is_replayed_and_has_its_own_audit_log() {
     };
     assert_eq!(
         list("leases").await,
-        ["leases.release lease-1", "leases.create lease-1"]
+        ["leases.release run-1", "leases.create run-1"]
     );
-    assert_eq!(
-        list("callers").await,
-        ["callers.create etl", "callers.create lease-2"]
-    );
+    assert_eq!(list("callers").await, ["callers.create lease-2"]);
+}
+
+#[tokio::test]
+async fn lease_is_short_unchangeable_and_for_one_resource() {
+    let gateway = TestGateway::new().await;
+    add_group(&gateway.admin(), "site", "").await;
+    let lease = |resource, ttl| json!({ "name": "run", "resource": resource, "ttl": ttl });
+    let allow = json!({ "allow": ["site/*"] });
+    let caller = json!({ "name": "etl", "allow": ["site/db"] });
+    for (request, body, status) in [
+        ("POST /v1/leases", json!({ "resource": "site/db" }), 400),
+        ("POST /v1/leases", lease("site/db", "0s"), 400),
+        ("POST /v1/leases", lease("site/db", "86401s"), 400),
+        ("POST /v1/leases", lease("site/*", "60s"), 400),
+        ("POST /v1/leases", lease("site/db", "86400s"), 201),
+        ("PATCH /v1/callers/run", allow, 400),
+        ("POST /v1/callers/run/rotate", json!({}), 400),
+        ("POST /v1/callers", caller, 201),
+        ("DELETE /v1/leases/etl", Value::Null, 404),
+        ("DELETE /v1/callers/run", Value::Null, 204),
+    ] {
+        let (method, path) = request.split_once(' ').unwrap();
+        let head = hyper::Request::builder()
+            .method(method)
+            .uri(path)
+            .header("authorization", format!("Bearer {}", gateway.admin_token()));
+        let content = body.as_object().map(|_| body.to_string());
+        let sent = head.body(Body::from(content.unwrap_or_default())).unwrap();
+        let response = gateway.handle_http(sent).await;
+        assert_eq!(response.status(), status, "{request} {body}");
+    }
 }
 
 #[tokio::test]
 async fn lease_commits_with_its_response() {
     let gateway = TestGateway::new().await;
     add_group(&gateway.admin(), "site", "").await;
-    let lease = json!({ "name": "lease-1", "allow": ["site/db"], "ttl": "600s" });
+    let lease = json!({ "name": "run-1", "resource": "site/db", "ttl": "600s" });
     for (method, path, body, status) in [
-        ("POST", "/v1/callers", lease.to_string(), 201),
-        ("DELETE", "/v1/callers/lease-1", String::new(), 204),
+        ("POST", "/v1/leases", lease.to_string(), 201),
+        ("DELETE", "/v1/leases/run-1", String::new(), 204),
     ] {
         let send = async || {
             let request = hyper::Request::builder()

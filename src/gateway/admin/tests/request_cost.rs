@@ -21,9 +21,10 @@ const PAGE_SIZE: u32 = 20;
 /// request passes if any one of this many walks is within the limit.
 const MAX_WALKS: usize = 5;
 /// The methods that remove what others need, in an order in which they succeed.
-pub(super) const LAST_METHODS: [&str; 9] = [
+pub(super) const LAST_METHODS: [&str; 10] = [
     "Locks/Delete",
     "Callers/Delete",
+    "Leases/Release",
     "Webhooks/Delete",
     "Secrets/Delete",
     "Resources/Delete",

@@ -30,6 +30,7 @@ pub(super) struct TenantNames {
     token: String,
     user: String,
     caller: String,
+    lease: String,
     session: String,
     webhook: String,
 }
@@ -40,6 +41,18 @@ pub(super) struct Tenant {
     ids: TenantNames,
     pub(super) names: TenantNames,
     _session: SessionRecorder,
+}
+
+pub(super) fn lease_request(name: &str, group: &str, resource: &str) -> CreateLeaseRequest {
+    CreateLeaseRequest {
+        name: name.into(),
+        resource: format!("{group}/{resource}"),
+        ttl: Some(warren_api::time::Duration {
+            seconds: 600,
+            nanos: 0,
+        }),
+        ..Default::default()
+    }
 }
 
 impl Tenant {
@@ -87,6 +100,12 @@ impl Tenant {
             .into_inner()
             .caller
             .unwrap();
+        let lease_name = format!("{group}-run");
+        let request = CreateLeaseRequest {
+            customer: customer.into(),
+            ..lease_request(&lease_name, &id, &resource)
+        };
+        let lease = admin.leases().create(request).await.unwrap().into_inner();
         let request = CreateTokenRequest {
             group: id.clone(),
             ..Default::default()
@@ -147,6 +166,7 @@ impl Tenant {
                 token: token.clone(),
                 user: created.id,
                 caller: caller.id,
+                lease: lease.caller.unwrap().id,
                 session: number.clone(),
                 webhook: webhook.clone(),
             },
@@ -154,6 +174,7 @@ impl Tenant {
                 customer: customer.into(),
                 user: format!("{label}/{user}"),
                 caller: format!("{customer}/{caller_name}"),
+                lease: format!("{customer}/{lease_name}"),
                 group: label,
                 agent,
                 resource,
@@ -232,6 +253,7 @@ fn nonexistent_names(names: &TenantNames) -> TenantNames {
             "nowhere/nothing/nobody",
         ),
         caller: pick(CallerId::from_random(99).to_string(), "nowhere/nobody"),
+        lease: pick(CallerId::from_random(98).to_string(), "nowhere/never"),
         webhook: WebhookId::from_random(99).to_string(),
         session: format!("99{}", names.session.trim_start_matches(|c| c != '@')),
     }
@@ -247,6 +269,7 @@ pub(super) fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
         token,
         user,
         caller,
+        lease,
         session,
         webhook,
     } = names.clone();
@@ -502,6 +525,8 @@ pub(super) fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
         .encode_to_vec(),
         "Callers/Rotate" => RotateCallerRequest { caller, ttl: None }.encode_to_vec(),
         "Callers/Delete" => DeleteCallerRequest { caller }.encode_to_vec(),
+        "Leases/Create" => lease_request("eve-run", &group, &resource).encode_to_vec(),
+        "Leases/Release" => ReleaseLeaseRequest { lease }.encode_to_vec(),
         "Secrets/Set" => {
             let policy =
                 SecretPolicy::from_json(br#"{"for":["db:5432"],"use":["database"]}"#).unwrap();
@@ -769,6 +794,7 @@ fn substitute_names(
     let pairs = [
         (&typed.user, &other.user),
         (&typed.caller, &other.caller),
+        (&typed.lease, &other.lease),
         (&typed.group, &other.group),
         (&typed.customer, &other.customer),
         (&typed.agent, &other.agent),

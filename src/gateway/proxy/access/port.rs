@@ -115,6 +115,7 @@ mod tests {
             created_s: 1,
             token_hash: [1; 32],
             is_token_declared: false,
+            is_lease: false,
             scram_verifier: None,
             expires_s: Some(100),
             creator: None,

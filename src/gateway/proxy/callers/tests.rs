@@ -74,6 +74,7 @@ async fn create_caller(
         created_s: 1,
         token_hash: bearer_secret::hash_secret(&token),
         is_token_declared: false,
+        is_lease: false,
         scram_verifier: None,
         expires_s,
         creator: None,

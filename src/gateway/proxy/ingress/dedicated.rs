@@ -369,6 +369,7 @@ mod tests {
             created_s: 1,
             token_hash: [token; 32],
             is_token_declared: false,
+            is_lease: false,
             scram_verifier: None,
             expires_s: None,
             creator: None,

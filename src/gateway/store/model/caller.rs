@@ -10,10 +10,6 @@ use warren_core::{
 
 use super::{Creator, Scope};
 
-/// The start of a lease's name.
-const LEASE_PREFIX: &str = "lease-";
-const MAX_LEASE_LIFETIME_S: u64 = 86_400;
-
 /// A client that has its own token and may use the resources it was granted. Gateways send
 /// these to each other as JSON, so a new field needs a default.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +27,9 @@ pub struct CallerRecord {
     pub token_hash: [u8; 32],
     /// Whether the token came from a setup file, instead of being generated.
     pub is_token_declared: bool,
+    /// Whether this is a *lease*: access to one resource for one execution. It is never changed,
+    /// and its records are kept only briefly.
+    pub is_lease: bool,
     /// The token's SCRAM verifier, for logins that do not send the token itself.
     pub scram_verifier: Option<String>,
     /// When the caller's token expires, in Unix seconds. `None` means never.
@@ -57,24 +56,6 @@ impl CallerRecord {
             Some(scope) => format!("{scope}/{}", self.name),
             None => self.name.to_string(),
         }
-    }
-
-    /// Returns whether this is a *lease*: a caller for one execution, as the SDKs create. Its name
-    /// starts with `lease-`, and it expires within a day. Its records are kept only briefly.
-    pub fn is_lease(&self) -> bool {
-        let lifetime_s = self
-            .expires_s
-            .map(|at_s| at_s.saturating_sub(self.created_s));
-        self.name.as_str().starts_with(LEASE_PREFIX)
-            && !self.is_token_declared
-            && lifetime_s.is_some_and(|lifetime_s| lifetime_s <= MAX_LEASE_LIFETIME_S)
-    }
-
-    /// Returns [`Self::is_lease`] as an SQL condition on the table `callers`.
-    pub(crate) fn is_lease_sql() -> String {
-        format!(
-            "name LIKE '{LEASE_PREFIX}%' AND token_declared = 0 AND expires_s - created_s <= {MAX_LEASE_LIFETIME_S}"
-        )
     }
 
     pub fn is_expired(&self, now_s: u64) -> bool {

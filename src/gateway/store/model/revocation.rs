@@ -80,7 +80,7 @@ impl Revocation {
         }
         let Some(after) = after else {
             // A lease that a restore brings back is useless without its token, and soon expires.
-            if !before.is_lease() {
+            if !before.is_lease {
                 lost.push(revoke(Credential::Caller(before.id)));
             }
             return lost;

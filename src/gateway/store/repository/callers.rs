@@ -140,8 +140,7 @@ impl CallerRepository<'_> {
     pub async fn delete_expired(self, before_s: u64, leases_before_s: u64) -> Result<u64> {
         let text = format!(
             "DELETE FROM callers WHERE expires_s < $2 AND id IN (SELECT id FROM callers WHERE expires_s < $2 \
-             AND dedicated_port IS NULL AND (expires_s < $1 OR {}) LIMIT {DELETE_BATCH_SIZE})",
-            CallerRecord::is_lease_sql()
+             AND dedicated_port IS NULL AND (expires_s < $1 OR lease = 1) LIMIT {DELETE_BATCH_SIZE})"
         );
         sql("delete expired callers", text)
             .bind(before_s)
@@ -305,8 +304,8 @@ async fn insert(tx: &mut Transaction, caller: &CallerRecord) -> Result<()> {
 fn insert_row(caller: &CallerRecord, on_conflict: &str) -> Statement {
     let (customer, group) = users::scope_columns(&caller.scope);
     let insert = "INSERT INTO callers (id, name, customer, group_id, allowed_resources, created_s, token_hash, expires_s, scram_verifier, \
-                  creator_id, creator_name, dedicated_port, token_declared, sort_key) \
-                  SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14 \
+                  creator_id, creator_name, dedicated_port, token_declared, sort_key, lease) \
+                  SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15 \
                   WHERE ($3 IS NULL OR EXISTS (SELECT 1 FROM customers WHERE id = $3 AND deleted_s IS NULL)) \
                   AND ($4 IS NULL OR EXISTS (SELECT 1 FROM groups WHERE id = $4 AND deleted_s IS NULL))";
     sql("create a caller", format!("{insert} {on_conflict}"))
@@ -323,6 +322,7 @@ fn insert_row(caller: &CallerRecord, on_conflict: &str) -> Statement {
         .bind_optional(caller.dedicated_port.as_ref())
         .bind(caller.is_token_declared)
         .bind(caller.scope.sort_key(caller.name.as_str()))
+        .bind(caller.is_lease)
 }
 
 fn encode_grants(grants: &[ResourceGrant]) -> String {
@@ -351,6 +351,7 @@ pub(super) fn caller_from_row(row: &DbRow) -> Result<CallerRecord> {
         created_s: row.number("created_s")?,
         token_hash: row.hash("token_hash")?,
         is_token_declared: row.flag("token_declared")?,
+        is_lease: row.flag("lease")?,
         scram_verifier: row.get("scram_verifier")?,
         expires_s: row.number_optional("expires_s")?,
         creator: users::creator_from_row(row)?,

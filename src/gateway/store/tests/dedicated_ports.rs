@@ -19,6 +19,7 @@ pub(super) fn caller(number: u8, group: &GroupRecord, resources: &[&str]) -> Cal
         created_s: 1,
         token_hash: [number; 32],
         is_token_declared: false,
+        is_lease: false,
         scram_verifier: None,
         expires_s: None,
         creator: None,

@@ -78,6 +78,7 @@ async fn populate(store: &Store) {
         created_s: NOW,
         token_hash: [7; 32],
         is_token_declared: false,
+        is_lease: false,
         scram_verifier: Some("of 7".to_owned()),
         expires_s: None,
         creator: None,

@@ -22,6 +22,7 @@ fn caller(number: u8, scope: Scope) -> CallerRecord {
         created_s: 1,
         token_hash: [number; 32],
         is_token_declared: false,
+        is_lease: false,
         scram_verifier: None,
         expires_s: None,
         creator: None,

@@ -32,9 +32,11 @@ export function show() {
     [t`Actions`, (caller) => menu(caller.name, [
       { label: t`Details`, onSelect: () => showDetails(caller) },
       { label: t`View sessions`, href: href('sessions', { view: 'history', caller: caller.name }) },
-      ...(can('operator') ? [
+      ...(can('operator') && !caller.lease ? [
         { label: t`Edit resources`, onSelect: () => editCaller(caller, list.refresh) },
         { label: t`Rotate token`, danger: true, onSelect: () => rotateCaller(caller, list.refresh) },
+      ] : []),
+      ...(can('operator') ? [
         { label: t`Delete`, danger: true, onSelect: () => deleteCaller(caller, list.refresh) },
       ] : []),
     ]), 'actions'],

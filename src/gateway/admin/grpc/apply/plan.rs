@@ -832,10 +832,11 @@ impl Planner<'_> {
         for caller in &self.current.callers {
             let is_declared =
                 declared.get(&(caller.scope.label(), &caller.name)) == Some(&&caller.scope);
-            // A document cannot declare a caller that belongs to a single group or has dedicated
-            // ports.
-            let is_declarable =
-                !matches!(caller.scope, Scope::Group(_)) && caller.dedicated_port.is_none();
+            // A document cannot declare a lease, or a caller that belongs to a single group or has
+            // dedicated ports.
+            let is_declarable = !matches!(caller.scope, Scope::Group(_))
+                && caller.dedicated_port.is_none()
+                && !caller.is_lease;
             if self.prune && !is_declared && is_declarable {
                 let changes = vec![change(
                     ChangeAction::Delete,
@@ -868,11 +869,11 @@ impl Planner<'_> {
             .cloned();
         if existing
             .as_ref()
-            .is_some_and(|caller| caller.dedicated_port.is_some())
+            .is_some_and(|caller| caller.is_lease || caller.dedicated_port.is_some())
         {
             return self.problems.report(
                 path,
-                "a caller with dedicated ports has this name; choose another name",
+                "a lease or a caller with dedicated ports has this name; choose another name",
             );
         }
         let hash = declared.token.as_deref().map(hash_secret);
@@ -920,6 +921,7 @@ impl Planner<'_> {
             created_s: self.now_s,
             token_hash: [0; 32],
             is_token_declared: false,
+            is_lease: false,
             scram_verifier: None,
             expires_s,
             creator: Some(Creator::from(self.user)),

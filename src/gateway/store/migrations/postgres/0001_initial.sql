@@ -267,6 +267,8 @@ CREATE TABLE callers (
     expires_s BIGINT,
     -- 1 if the token came from a setup file.
     token_declared BIGINT NOT NULL DEFAULT 0,
+    -- 1 if the caller is a lease.
+    lease BIGINT NOT NULL DEFAULT 0,
     -- SCRAM verifier of the token (RFC 5802, section 3).
     scram_verifier TEXT,
     -- Who may connect to the caller's dedicated ports: `open`, or CIDR ranges. NULL if it has none.

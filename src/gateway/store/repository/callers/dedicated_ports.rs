@@ -86,7 +86,7 @@ impl DedicatedPortRepository<'_> {
         // The revocation does not depend on the scope, whose names this cannot return.
         let text = "DELETE FROM callers WHERE id = $1 RETURNING id, name, NULL AS customer, NULL AS group_id, \
              allowed_resources, created_s, token_hash, token_declared, scram_verifier, expires_s, creator_id, \
-             creator_name, dedicated_port";
+             creator_name, dedicated_port, lease";
         let caller = sql(op, text)
             .bind(id)
             .fetch_optional(&mut tx, caller_from_row)

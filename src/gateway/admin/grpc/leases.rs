@@ -1,0 +1,109 @@
+//! The `Leases` service: access to one resource for one execution.
+//!
+//! Leases are traffic rather than administration. Each call is one commit, which also holds its
+//! audit entry and its response, and those records have their own short retention.
+
+use std::{slice, time::Duration};
+
+use tonic::{Code, Request};
+use warren_api::v1::{
+    CallerToken, CreateLeaseRequest, ReleaseLeaseRequest, ReleaseLeaseResponse,
+    leases_server::Leases,
+};
+use warren_core::{
+    config::{LoginProtocol, ResourceType},
+    limits::quota::Quota,
+};
+use warren_store::{DedicatedPort, ResourceGrant};
+
+use super::{
+    AdminServices, RpcResult,
+    callers::{
+        build_token_response, derive_scram_verifier, find_caller_scope, find_groups_granted_by_id,
+        new_caller, parse_caller_name, parse_grant, parse_port_sources, remove_caller,
+        save_new_caller,
+    },
+};
+use crate::{api::ScopedApi, error::Problem, rest::idempotency::stage_lease_response, validate};
+
+/// A restore can bring back a released lease, whose revocation is kept only until it expires.
+const MAX_LEASE_LIFETIME: Duration = Duration::from_secs(86_400);
+
+impl Leases for AdminServices {
+    async fn create(&self, mut request: Request<CreateLeaseRequest>) -> RpcResult<CallerToken> {
+        // The audit entry needs the name too.
+        let name = &mut request.get_mut().name;
+        if name.is_empty() {
+            *name = format!("lease-{:016x}", rand::random::<u64>());
+        }
+        self.run_change(request, create_lease, |params| params.name.clone())
+            .await
+    }
+
+    async fn release(
+        &self,
+        request: Request<ReleaseLeaseRequest>,
+    ) -> RpcResult<ReleaseLeaseResponse> {
+        self.run_change(request, release_lease, |params| params.lease.clone())
+            .await
+    }
+}
+
+async fn create_lease(api: ScopedApi, params: CreateLeaseRequest) -> Result<CallerToken, Problem> {
+    let name = parse_caller_name(&params.name)?;
+    // For other callers, no TTL means that the token never expires.
+    if validate::duration_seconds("ttl", params.ttl, MAX_LEASE_LIFETIME)?.unwrap_or(0) == 0 {
+        return Err(Problem::invalid_field("ttl", "must be at least 1s"));
+    }
+    if params.resource.ends_with('*') || !params.resource.contains('/') {
+        let message = "must name one resource, as GROUP/RESOURCE";
+        return Err(Problem::invalid_field("resource", message));
+    }
+    let resources = slice::from_ref(&params.resource);
+    let mut groups = find_groups_granted_by_id(&api, resources).await?;
+    let scope = find_caller_scope(&api, &params.customer, &groups).await?;
+    let grant = parse_grant(&api, "resource", &params.resource, &scope, &mut groups).await?;
+    let needs_verifier = may_be_postgres(&api, &grant);
+    let (mut lease, token) = new_caller(&api, name, scope, vec![grant], params.ttl)?;
+    lease.is_lease = true;
+    lease.dedicated_port = parse_port_sources(params.dedicated_port, &params.allowed_networks)?;
+    api.check_quota(Quota::Callers, 1).await?;
+    // PBKDF2 would be the largest cost of any other lease.
+    if needs_verifier {
+        lease.scram_verifier = Some(derive_scram_verifier(&token).await?);
+    }
+    let respond =
+        |ports: &[DedicatedPort]| build_token_response(&api, &lease, &groups, ports, token.clone());
+    let stage_response = |ports: &[DedicatedPort]| stage_lease_response(&respond(ports));
+    let ports = save_new_caller(&api, &lease, resources, &stage_response).await?;
+    Ok(respond(&ports))
+}
+
+async fn release_lease(
+    api: ScopedApi,
+    params: ReleaseLeaseRequest,
+) -> Result<ReleaseLeaseResponse, Problem> {
+    let found = match api.store.cached_lease(&params.lease) {
+        Some(lease) => Ok(lease),
+        None => api.find_caller(&params.lease).await,
+    };
+    let lease = match found {
+        // Any other caller must not be deleted without a lasting audit entry.
+        Ok(caller) if caller.is_lease => caller,
+        Err(problem) if problem.code != Code::NotFound => return Err(problem),
+        _ => return Err(Problem::not_found("lease", &params.lease)),
+    };
+    stage_lease_response(&ReleaseLeaseResponse {});
+    remove_caller(&api, &lease).await?;
+    Ok(ReleaseLeaseResponse {})
+}
+
+/// Also returns `true` for a resource that is not known yet.
+fn may_be_postgres(api: &ScopedApi, grant: &ResourceGrant) -> bool {
+    let table = api.context.registry.routing_table(grant.group);
+    let name = grant.resource.as_ref();
+    name.and_then(|name| table.resources.get(name))
+        .is_none_or(|entry| {
+            entry.resource.resource_type() == ResourceType::Login(LoginProtocol::Postgres)
+        })
+}
