@@ -259,10 +259,7 @@ fn rewrite_values(
 
 /// Removes hop-by-hop headers, including those that `Connection` names (RFC 9110, section 7.6.1).
 fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    let named: Vec<HeaderName> = header_tokens(headers, &header::CONNECTION)
-        .filter_map(|name| name.parse().ok())
-        .collect();
-    let standard = [
+    static STANDARD: [HeaderName; 10] = [
         header::CONNECTION,
         header::EXPECT,
         header::PROXY_AUTHENTICATE,
@@ -274,7 +271,11 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) {
         HeaderName::from_static("keep-alive"),
         HeaderName::from_static("proxy-connection"),
     ];
-    for name in named.iter().chain(&standard) {
+
+    let named: Vec<HeaderName> = header_tokens(headers, &header::CONNECTION)
+        .filter_map(|name| name.parse().ok())
+        .collect();
+    for name in named.iter().chain(&STANDARD) {
         headers.remove(name);
     }
 }

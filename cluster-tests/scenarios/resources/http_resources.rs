@@ -2,8 +2,8 @@
 
 use std::{
     fs,
-    io::{Read, Write},
-    net::SocketAddr,
+    io::{BufRead, BufReader, Read, Write},
+    net::{SocketAddr, TcpStream},
     process::Command,
     thread,
     time::{Duration, Instant},
@@ -373,6 +373,22 @@ fn requests_reuse_sessions_and_pick_up_config_changes() {
         ),
         50.0
     );
+    // The first body is buffered, the second is streamed, and the third has only a trailer.
+    for chunks in [1, 20, 0] {
+        let before = opened();
+        let url = format!("{url}chunks/{chunks}");
+        let response = curl(
+            &site,
+            &[
+                &["--http1.1", "-H", "TE: trailers", "-H", &bearer][..],
+                &[&*url; 20],
+            ]
+            .concat(),
+        );
+        assert_eq!(response.matches('#').count(), 20 * chunks, "{response}");
+        assert_eq!(response.matches(": chunked").count(), 20, "{response}");
+        assert!(opened() - before < 15.0, "{chunks}: {}", opened() - before);
+    }
     for round in 0..5 {
         let value = format!("value-{round}");
         fs::write(&secret, &value).unwrap();
@@ -390,6 +406,21 @@ fn requests_reuse_sessions_and_pick_up_config_changes() {
             2,
             "{response}"
         );
+    }
+
+    // A change also applies to a connection that stays open.
+    let address = site.create_resource_with("open", http_app::mirror(), &["--http", "on"]);
+    let mut connection = TcpStream::connect(address).unwrap();
+    connection.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let mut lines = BufReader::new(connection.try_clone().unwrap())
+        .lines()
+        .map(Result::unwrap);
+    for _ in 0..2 {
+        let target = http_app::mirror().to_string();
+        site.run_json(&["resources", "update", "open", "--target", &target]);
+        write!(connection, "GET / HTTP/1.1\r\nHost: {address}\r\n\r\n").unwrap();
+        let host = lines.find(|line| line.starts_with("Host: "));
+        assert_eq!(host, Some(format!("Host: {target}")));
     }
 }
 

@@ -127,6 +127,18 @@ fn respond(
         copy(reader, &mut io::sink())?;
         return Ok(false);
     }
+    if let Some(count) = path.and_then(|path| path.strip_prefix("/chunks/")?.parse().ok()) {
+        let chunks = "1\r\n#\r\n".repeat(count);
+        let (announced, trailer) = match count {
+            0 => ("Trailer: Sum\r\n", "Sum: 0\r\n"),
+            _ => ("", ""),
+        };
+        let response = format!(
+            "HTTP/1.1 200 OK\r\n{announced}Transfer-Encoding: chunked\r\n\r\n{chunks}0\r\n{trailer}\r\n"
+        );
+        socket.write_all(response.as_bytes())?;
+        return Ok(true);
+    }
     if path == Some("/large") {
         write!(
             socket,

@@ -679,8 +679,8 @@ impl SessionHandler {
         let source = session_source(&request.open.caller_name, name).to_owned();
         let is_current = Box::new(move || {
             targets
-                .selected_resource(&key)
-                .is_ok_and(|resource| resource == original)
+                .with_selected_resource(&key, |resource| *resource == original)
+                .unwrap_or(false)
                 && targets.states.current(&key, &original) == target.as_ref()
                 && targets.check_auditable(&source).is_ok()
         });

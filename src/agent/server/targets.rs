@@ -180,6 +180,15 @@ impl TargetDialer {
     /// label or its quick-start resource stops serving at once, even if the group has no quorum to
     /// record that.
     pub(crate) fn selected_resource(&self, name: &Name) -> Result<Resource, DialFailure> {
+        self.with_selected_resource(name, Resource::clone)
+    }
+
+    /// Like [`Self::selected_resource`], without a copy.
+    pub(crate) fn with_selected_resource<T>(
+        &self,
+        name: &Name,
+        read: impl FnOnce(&Resource) -> T,
+    ) -> Result<T, DialFailure> {
         self.check_open()?;
         if self.locks.current.borrow().covers(name) {
             return Err(DialFailure::Locked);
@@ -195,7 +204,7 @@ impl TargetDialer {
             None => view.state.selects(view.me, name),
         };
         if is_selected {
-            Ok(resource.clone())
+            Ok(read(resource))
         } else {
             Err(DialFailure::NotSelected(name.to_string()))
         }

@@ -20,6 +20,7 @@ pub mod listener;
 pub mod log_sampling;
 pub mod login_budget;
 pub mod path_owner;
+pub mod poll_on_wake;
 pub mod preauth_pool;
 pub mod tcp_info;
 pub mod text_file;

@@ -8,11 +8,12 @@
 //! Every session has an [`Access`], which repeats the decision whenever the policy or the
 //! credential changes.
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::sleep};
 use warren_core::id::{AgentId, Tenant};
+use warren_net::poll_on_wake::poll_on_wake;
 
 use crate::peering::store_isolation::Isolation;
 
@@ -137,7 +138,7 @@ impl Access {
 
     /// Like [`Self::denied`], for a session that has reached its target.
     pub(crate) async fn revoked(&self) -> Denial {
-        let denial = self.denied().await;
+        let denial = poll_on_wake(pin!(self.denied())).await;
         if denial == Denial::PortClosed {
             sleep(PORT_CLOSE_GRACE).await;
         }

@@ -127,15 +127,17 @@ pub fn remove_untrusted_headers(headers: &mut HeaderMap) {
 }
 
 pub(super) fn is_untrusted_header(name: &str) -> bool {
-    PROXY_HEADERS
-        .iter()
-        .chain(&METHOD_OVERRIDE_HEADERS)
+    // Every header of every request gets here, and the first letter rules out most comparisons.
+    let initial = normalize(name).next();
+    let candidates = |list: &'static [&str]| {
+        list.iter()
+            .filter(move |known| known.bytes().next() == initial)
+    };
+    candidates(&PROXY_HEADERS)
+        .chain(candidates(&METHOD_OVERRIDE_HEADERS))
         .any(|known| eq_normalized(name, known))
-        || PROXY_HEADER_PREFIXES
-            .iter()
-            .any(|prefix| starts_with_normalized(name, prefix))
-        || INTERPRETED_HEADERS
-            .iter()
+        || candidates(&PROXY_HEADER_PREFIXES).any(|prefix| starts_with_normalized(name, prefix))
+        || candidates(&INTERPRETED_HEADERS)
             .any(|known| name != *known && eq_normalized(name, known))
 }
 

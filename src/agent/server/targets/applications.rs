@@ -5,6 +5,7 @@
 
 use std::{fmt, net::IpAddr, time::Duration};
 
+use futures_util::future::BoxFuture;
 use hyper::{Request, header, http::request};
 use parking_lot::Mutex;
 use tokio::{net::TcpStream, time::timeout};
@@ -193,7 +194,7 @@ impl ApplicationClient {
     /// Checks the address that [`UpstreamConnection::reuse`] returned, if any.
     async fn is_current_address(&self, key: &ConnectionKey, address: Option<IpAddr>) -> bool {
         let Some(address) = address else { return true };
-        let is_current = self.targets.resolves_to(&key.target, address).await;
+        let is_current = Box::pin(self.targets.resolves_to(&key.target, address)).await;
         if !is_current {
             tracing::debug!(target = %key.target, %address, "target's address changed, closing idle connections");
             self.pool.clear(key);
@@ -268,7 +269,17 @@ impl ApplicationClient {
         }
     }
 
-    async fn connect_upstream(
+    /// Boxed, because every request would otherwise copy this large future.
+    fn connect_upstream<'a>(
+        &'a self,
+        upstream: &'a Upstream,
+        secrets: &'a ResourceSecrets,
+        time_limit: Duration,
+    ) -> BoxFuture<'a, Result<UpstreamConnection, LoginFailure>> {
+        Box::pin(self.open_connection(upstream, secrets, time_limit))
+    }
+
+    async fn open_connection(
         &self,
         upstream: &Upstream,
         secrets: &ResourceSecrets,

@@ -37,26 +37,28 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, trace};
 use warren_core::{
-    config::{Protocol, Resource, ResourceKind},
+    config::Protocol,
     id::{AgentId, Tenant},
     limits::preauth_admission::client_source_address,
 };
 use warren_identity::{CookieKey, bearer_secret, tls};
 use warren_net::{
     keyed_limiter::{KeyedLimiter, Permit},
+    poll_on_wake::poll_on_wake,
     preauth_pool::Ticket,
     tls::TlsStream,
 };
 use warren_protocols::{
     frontend::{ClientConnection, TLS_HANDSHAKE},
     http::{
-        ALPN, CredentialKind, Origin, OriginRewriter, find_method_override,
-        has_unsupported_transfer_coding, is_refused_method, sandbox_response,
+        ALPN, CredentialKind, find_method_override, has_unsupported_transfer_coding,
+        is_refused_method, sandbox_response,
     },
     s3::{headers_from_query, is_signed},
 };
 use warren_tunnel::RetirementHandle;
 
+use self::request_policy::RequestPolicy;
 use super::{CallerError, CallerServices};
 use crate::{
     access::{Access, AccessRequest, Credential, Denial, EntryPoint, Port, PortLease},
@@ -76,6 +78,8 @@ mod disconnect_monitor;
 mod draining_body;
 mod pool;
 mod preauthenticated;
+mod prefetched_body;
+mod request_policy;
 mod response_body;
 mod s3;
 mod token;
@@ -159,20 +163,7 @@ struct HttpConnection {
     busy: Arc<()>,
     /// The number of requests so far.
     request_count: Arc<AtomicU64>,
-}
-
-/// The settings of the resource as they apply to one request.
-struct RequestPolicy {
-    rewriter: OriginRewriter,
-    requires_token: bool,
-    /// Whether the resource serves requests with the site's own privileges: its credentials, files
-    /// or commands.
-    is_privileged: bool,
-    /// Whether the request's `Host` is safe from DNS rebinding.
-    is_trusted_host: bool,
-    /// Whether the resource is a folder, in which case it also accepts S3 requests.
-    is_folder: bool,
-    has_commands: bool,
+    last_policy: Arc<Mutex<Option<Arc<RequestPolicy>>>>,
 }
 
 /// The credential with which a request authenticates.
@@ -350,6 +341,7 @@ impl HttpConnection {
             tenant_permit: Arc::default(),
             busy: Arc::default(),
             request_count: Arc::default(),
+            last_policy: Arc::default(),
         }
     }
 
@@ -422,11 +414,13 @@ impl HttpConnection {
         let mut connection =
             pin!(builder.serve_connection_with_upgrades(TokioIo::new(downstream), service));
         let mut deadline = pin!(self.enforce_authentication_deadline(ticket));
+        let disconnected = pin!(monitor.wait_for_disconnect());
+        let closing = pin!(self.wait_until_idle_or_draining());
         let ended = tokio::select! {
             ended = connection.as_mut() => ended,
-            () = monitor.wait_for_disconnect() => return,
+            () = poll_on_wake(disconnected) => return,
             reason = &mut deadline => return count_rejected_request(reason),
-            () = self.wait_until_idle_or_draining() => {
+            () = poll_on_wake(closing) => {
                 connection.as_mut().graceful_shutdown();
                 tokio::select! {
                     ended = connection.as_mut() => ended,
@@ -503,12 +497,12 @@ impl HttpConnection {
         // hyper omits the body of a response to `HEAD` only in HTTP/1. In HTTP/2, it is a protocol
         // error.
         let omits_body = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
-        let response = if is_signed(request.uri(), request.headers()) {
-            let path = request.uri().path().to_owned();
-            s3::to_s3_error(self.proxy_request(request, true).await, &path).await
-        } else {
-            self.proxy_request(request, false).await
-        };
+        let s3_path =
+            is_signed(request.uri(), request.headers()).then(|| request.uri().path().to_owned());
+        let mut response = self.proxy_request(request, s3_path.is_some()).await;
+        if let Some(path) = s3_path {
+            response = s3::to_s3_error(response, &path).await;
+        }
         if omits_body {
             response.map(|_| Body::empty())
         } else {
@@ -524,36 +518,34 @@ impl HttpConnection {
         let _busy = self.busy.clone();
         self.request_count.fetch_add(1, Relaxed);
         let presented = PresentedToken::extract(request.headers_mut());
-        let authority = request_authority(&request).parse::<Authority>();
-        let host = authority.map(|host| host.to_string()).unwrap_or_default();
-        let origin = Origin::new(self.is_tls, &host);
         let dispatcher = &self.services().dispatcher;
-        let anonymous = self.access(None).check();
-        let policy = dispatcher.with_resource(&self.resource_key, |resource| {
-            self.request_policy(resource, &origin, anonymous == Err(Denial::TokenRequired))
-        });
-        let Some(Some(policy)) = policy else {
+        let mut access = self.access(None);
+        let anonymous = access.check();
+        let refuses_anonymous = anonymous == Err(Denial::TokenRequired);
+        let Some(policy) = self.request_policy(request_authority(&request), refuses_anonymous)
+        else {
             return rejection_response(
                 StatusCode::BAD_GATEWAY,
                 "unknown_resource",
                 "this HTTP resource no longer exists",
             );
         };
+        let RequestPolicy { host, origin, .. } = &*policy;
         if let Some(name) = self
             .server_name
             .as_deref()
-            .filter(|name| !matches_server_name(name, &host))
+            .filter(|name| !matches_server_name(name, host))
         {
             // Browsers coalesce connections to hosts that share a certificate, and open a new one
             // after a 421.
             let text = format!("this connection was established for a different host ({name})");
             return rejection_response(StatusCode::MISDIRECTED_REQUEST, "host_mismatch", &text);
         }
-        if let Some(response) = self.reject_other_resource_host(&origin) {
+        if let Some(response) = self.reject_other_resource_host(origin) {
             return response;
         }
         if policy.requires_token && !self.is_tls && !self.is_preauthenticated {
-            return tls_required_response(&request, &host);
+            return tls_required_response(&request, host);
         }
         if let Err(denial @ Denial::SourceNotAllowed) = anonymous {
             let reason = denial.failure().as_str();
@@ -576,11 +568,11 @@ impl HttpConnection {
         // Any page can send something that looks like a signature, and the browser would add its
         // cookie.
         let is_by_signature = is_s3 && !self.is_preauthenticated;
-        if is_by_signature && let Some(response) = self.reject_signature_for_other_port(&host) {
+        if is_by_signature && let Some(response) = self.reject_signature_for_other_port(host) {
             return response;
         }
         let presented = presented.filter(|_| !is_by_signature);
-        let session = self.read_session_cookie(request.headers(), &origin);
+        let session = self.read_session_cookie(request.headers(), origin);
         let is_basic = presented
             .as_ref()
             .is_some_and(|presented| presented.is_basic_auth);
@@ -677,22 +669,25 @@ impl HttpConnection {
                 "the request URI is too long",
             );
         }
-        if policy.is_folder && webdav::has_foreign_destination(request.headers(), &host) {
+        if policy.is_folder && webdav::has_foreign_destination(request.headers(), host) {
             let text = "the Destination header names another server; files can be copied and moved only within a folder";
             return rejection_response(StatusCode::BAD_GATEWAY, "invalid_request", text);
         }
         let signed_in = authenticated.as_ref().filter(|_| is_basic);
         let cookie = signed_in.and_then(|caller| {
-            self.issue_session_cookie(caller.principal().token_hash, session, &origin)
+            self.issue_session_cookie(caller.principal().token_hash, session, origin)
         });
         let is_served_by_agent = policy.is_folder || policy.has_commands;
         let is_index = policy.is_folder && !is_s3 && request.uri().path().ends_with('/');
-        let mut access = self.access(authenticated);
+        access.credential = authenticated;
         let command_access = policy.has_commands.then(|| access.clone());
         access.affinity = Some(self.affinity.clone());
-        let mut response = self.forward_request(request, policy, access).await;
+        let mut response = self.forward_request(request, &policy, access).await;
         if let Some(access) = command_access {
-            response = command_outcome::apply_cancel_headers(dispatcher, &access, response).await;
+            response = Box::pin(command_outcome::apply_cancel_headers(
+                dispatcher, &access, response,
+            ))
+            .await;
         }
         if is_served_by_agent {
             response.headers_mut().remove(header::SET_COOKIE);
@@ -704,54 +699,6 @@ impl HttpConnection {
             response.headers_mut().append(header::SET_COOKIE, cookie);
         }
         response
-    }
-
-    fn request_policy(
-        &self,
-        resource: &Resource,
-        origin: &Origin,
-        refuses_anonymous: bool,
-    ) -> Option<RequestPolicy> {
-        let public = origin.clone();
-        let rewriter = match &resource.kind {
-            ResourceKind::Http(target, http) => OriginRewriter::new(target, http, public),
-            ResourceKind::Folder(_) | ResourceKind::Commands(_) => {
-                OriginRewriter::served_by_agent(public)
-            }
-            ResourceKind::Tcp(_) | ResourceKind::Login(_) => return None,
-        };
-        let rewriter = rewriter.with_cookie_scope(self.cookie_scope(origin));
-        let resolver = &self.services().resolver;
-        let label = resolver
-            .registry
-            .directory()
-            .group_label(self.resource_key.group);
-        let full_name = format!("{}.{}", label.replace('/', "."), self.resource_key.resource);
-        let name = format!(
-            "{}.{}",
-            label.rsplit('/').next().unwrap_or_default(),
-            self.resource_key.resource
-        );
-        let target_host = resource
-            .target()
-            .map_or(name.as_str(), |target| target.server_name());
-        let is_trusted_host = rewriter.is_trusted_host(&[&name, &full_name, target_host]);
-        let is_folder = matches!(resource.kind, ResourceKind::Folder(_));
-        let has_commands = matches!(resource.kind, ResourceKind::Commands(_));
-        let is_privileged = resource.uses_site_privileges();
-        let requires_token = if self.lease.is_some() {
-            is_privileged
-        } else {
-            refuses_anonymous
-        };
-        Some(RequestPolicy {
-            rewriter,
-            requires_token,
-            is_privileged,
-            is_trusted_host,
-            is_folder,
-            has_commands,
-        })
     }
 
     /// Authenticates and authorizes a request. Returns `None` if it has no credential and needs
@@ -793,8 +740,10 @@ impl HttpConnection {
             ..
         } = self.services();
         let principal = match proof {
-            Some(RequestProof::Token(token)) => authenticator.authenticate_token(token).await?,
-            _ => authenticator.authenticate_token_hash(hash).await?,
+            Some(RequestProof::Token(token)) => {
+                Box::pin(authenticator.authenticate_token(token)).await?
+            }
+            _ => Box::pin(authenticator.authenticate_token_hash(hash)).await?,
         };
         if !resolver.is_allowed(&principal, &self.resource_key) {
             return Err(resolver.not_allowed_error(&principal, &self.resource_key));

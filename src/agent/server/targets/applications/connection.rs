@@ -49,6 +49,8 @@ const RECENT_USE_WINDOW: Duration = Duration::from_millis(500);
 /// The kernel starts to count `TCP_USER_TIMEOUT` at the first retransmission, which may take this
 /// long.
 const RETRANSMISSION_MARGIN: Duration = Duration::from_secs(1);
+/// Linux retransmits after 200 ms at the earliest, so a faster response needs no `TCP_USER_TIMEOUT`.
+const USER_TIMEOUT_DELAY: Duration = Duration::from_millis(100);
 /// The HTTP/2 receive window, in bytes.
 const HTTP2_WINDOW: u32 = 4 << 20;
 
@@ -277,13 +279,16 @@ impl UpstreamConnection {
         });
         let mut early = None;
         if let Some((peer, limit)) = self.peer.as_ref().zip(self.ack_timeout.take()) {
-            // The option must not stay set. It would also end a connection whose server reads
-            // slowly, or that loses one keepalive probe.
-            peer.set_user_timeout(Some(limit));
-            early = timeout(limit * 2 + RETRANSMISSION_MARGIN, &mut sending)
-                .await
-                .ok();
-            peer.set_user_timeout(None);
+            early = timeout(USER_TIMEOUT_DELAY, &mut sending).await.ok();
+            if early.is_none() {
+                // The option must not stay set. It would also end a connection whose server reads
+                // slowly, or that loses one keepalive probe.
+                peer.set_user_timeout(Some(limit));
+                early = timeout(limit * 2 + RETRANSMISSION_MARGIN, &mut sending)
+                    .await
+                    .ok();
+                peer.set_user_timeout(None);
+            }
         }
         let response = match early {
             Some(response) => response,

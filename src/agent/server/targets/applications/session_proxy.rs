@@ -328,10 +328,8 @@ impl HttpSessionProxy {
     /// Reloads the secrets for a later request. Fails if the resource, the target's address, the
     /// egress policy or the TLS secrets have changed.
     async fn reload_secrets(&self) -> Result<ResourceSecrets, StaleSession> {
-        let Application { http, key } = self.upstream.application().ok_or(StaleSession)?;
-        let current =
-            self.applications
-                .build_application(&key.resource, &key.target, http, self.is_http2);
+        let current = self.upstream.application().ok_or(StaleSession)?;
+        let key = &current.key;
         let tls = self
             .state
             .lock()
@@ -340,7 +338,7 @@ impl HttpSessionProxy {
             .ok_or(StaleSession)?
             .tls_info()
             .clone();
-        if !(self.is_current)() || current.key != *key {
+        if !(self.is_current)() || self.applications.targets.dial_rules() != key.rules {
             return Err(StaleSession);
         }
         let unchecked = self
@@ -355,11 +353,11 @@ impl HttpSessionProxy {
         }
         let secrets = self
             .applications
-            .read_secrets(&current)
+            .read_secrets(current)
             .await
             .map_err(|_| StaleSession)?;
         let authorizing = self.applications.release_request_credential(
-            &current,
+            current,
             &secrets,
             tls.peer.as_ref(),
             None,
@@ -567,7 +565,7 @@ impl HttpSessionProxy {
         Ok(match site_credential {
             Some(RequestCredential::Header(name, value)) => Some((name, Some(value))),
             Some(RequestCredential::Ntlm(account)) => {
-                let login = ntlm::log_in(connection, head, &account, was_refused);
+                let login = Box::pin(ntlm::log_in(connection, head, &account, was_refused));
                 let login = timeout(self.time_limit, login).await;
                 let login = login.unwrap_or(Err(ntlm::NtlmLoginError::Timeout));
                 let value = login.map_err(|error| RequestError::Upstream(error.to_string()))?;

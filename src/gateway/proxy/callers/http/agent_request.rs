@@ -14,7 +14,10 @@ use hyper::{
     upgrade::{OnUpgrade, on},
 };
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use tokio::{io::copy_bidirectional, time::timeout};
+use tokio::{
+    io::copy_bidirectional,
+    time::{sleep, timeout},
+};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::debug;
 use warren_core::{
@@ -37,7 +40,10 @@ use warren_tunnel::{ResetReason, SessionError};
 
 use super::{
     HttpConnection, MAX_HEAD_LEN, RequestPolicy, agent_error, command_outcome,
-    draining_body::DrainingBody, pool::PooledSession, response_body::StreamedBody,
+    draining_body::DrainingBody,
+    pool::PooledSession,
+    prefetched_body::PrefetchedBody,
+    response_body::{BodySource, StreamedBody},
 };
 use crate::{
     access::{Access, Denial},
@@ -55,6 +61,8 @@ const MAX_SUMMARY_LEN: usize = 200;
 const MAX_BUFFERED_BODY_LEN: u64 = 64 << 10;
 /// The HTTP/2 receive window, in bytes. Large enough for a site with a long round trip.
 const HTTP2_WINDOW: u32 = 4 << 20;
+/// How long a request on a pooled session can outlast its access.
+const WATCH_DELAY: Duration = Duration::from_millis(100);
 /// Timeout for reading the body of an agent's error response.
 const ERROR_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -69,8 +77,9 @@ enum UpstreamBody {
     /// during that read, the request can be retried, or the caller gets an error instead of a
     /// truncated response.
     Buffered(Bytes),
-    /// A streamed body, with the task that drives its connection.
-    Streaming(Incoming, AbortOnDropHandle<()>),
+    /// The same, for a body whose length the application has not announced.
+    BufferedChunks(Bytes),
+    Streaming(PrefetchedBody, BodySource),
 }
 
 /// Why a request got no usable response.
@@ -117,7 +126,7 @@ impl HttpConnection {
     pub(super) async fn forward_request(
         &self,
         mut request: Request<DrainingBody>,
-        policy: RequestPolicy,
+        policy: &RequestPolicy,
         access: Access,
     ) -> Response<Body> {
         let upgrading = is_upgrade_request(request.headers()).then(|| on(&mut request));
@@ -157,7 +166,7 @@ impl HttpConnection {
         };
         let result = self.send_with_retries(head, body, &access, preface).await;
         let key = &access.request.key;
-        if let Some(outcome) = caller_outcome(&result, &policy)
+        if let Some(outcome) = caller_outcome(&result, policy)
             && let Some(group) = self.services().dispatcher.registry.get_group(key.group)
         {
             group.record_outcome(&key.resource, access.caller_id(), outcome);
@@ -172,7 +181,7 @@ impl HttpConnection {
         } = match result {
             Ok(upstream) => upstream,
             Err(error) => {
-                let mut response = error.into_response(&summary, &policy);
+                let mut response = error.into_response(&summary, policy);
                 response.headers_mut().extend(close);
                 return response;
             }
@@ -189,10 +198,9 @@ impl HttpConnection {
             let context =
                 Box::new(self.failure_context(FailureHop::Gateway, "redirect_loop", &guard));
             guard.end(SessionOutcome::Closed, format!("{summary} 502: {detail}"));
-            return UpstreamError::RedirectLoop { context, detail }
-                .into_response(&summary, &policy);
+            return UpstreamError::RedirectLoop { context, detail }.into_response(&summary, policy);
         }
-        summary = format!("{summary} {}", response.status().as_u16());
+        summary.extend([" ", response.status().as_str()]);
         let application =
             (response.status() == StatusCode::SWITCHING_PROTOCOLS).then(|| on(&mut response));
         let (mut head, reply) = response.into_parts();
@@ -233,6 +241,11 @@ impl HttpConnection {
             (None, UpstreamBody::Buffered(bytes)) => {
                 guard.end(SessionOutcome::Closed, summary);
                 Body::from(bytes)
+            }
+            (None, UpstreamBody::BufferedChunks(bytes)) => {
+                guard.end(SessionOutcome::Closed, summary);
+                // The framing must not depend on timing, so hide the length.
+                Body::new(Body::from(bytes).map_frame(|frame| frame))
             }
             (None, UpstreamBody::Streaming(body, client)) => {
                 let mut streamed = StreamedBody::new(body, guard, summary, client, self, access);
@@ -295,7 +308,8 @@ impl HttpConnection {
                     is_idempotent,
                     routed: routed.take(),
                 };
-                self.send_on_new_session(request, access, preface, purpose, &mut progress)
+                // Boxed, because every request would otherwise copy this large future.
+                Box::pin(self.send_on_new_session(request, access, preface, purpose, &mut progress))
                     .await
             };
             match outcome {
@@ -368,10 +382,19 @@ impl HttpConnection {
             self.buffer_or_stream_response(result, session, access, &guard)
                 .await
         };
+        // Routing has just checked the access, and most responses arrive before it is worth watching.
+        let watch = async {
+            sleep(WATCH_DELAY).await;
+            let dispatcher = &self.services().dispatcher;
+            tokio::select! {
+                never = Box::pin(dispatcher.enforce_open_timeout(&guard)) => match never {},
+                denial = Box::pin(access.revoked()) => denial,
+            }
+        };
         let read = tokio::select! {
+            biased;
             read = exchange => read,
-            never = self.services().dispatcher.enforce_open_timeout(&guard) => match never {},
-            denial = access.revoked() => return Err(self.end_denied(guard, denial)),
+            denial = watch => return Err(self.end_denied(guard, denial)),
         };
         match read {
             Ok(response) => Ok(UpstreamResponse { response, guard }),
@@ -424,8 +447,14 @@ impl HttpConnection {
                     self.buffer_or_stream_response(result, session, access, &guard)
                         .await
                 }
-                None => result
-                    .map(|response| response.map(|body| UpstreamBody::Streaming(body, client))),
+                None => result.map(|response| {
+                    response.map(|body| {
+                        UpstreamBody::Streaming(
+                            PrefetchedBody::new(body),
+                            BodySource::Single(client),
+                        )
+                    })
+                }),
             }
         };
         let read = tokio::select! {
@@ -486,20 +515,27 @@ impl HttpConnection {
         guard: &RequestSession,
     ) -> hyper::Result<Response<UpstreamBody>> {
         let (head, body) = result?.into_parts();
-        let is_short = body
-            .size_hint()
-            .exact()
-            .is_some_and(|length| length <= MAX_BUFFERED_BODY_LEN);
-        if !is_short || head.status == StatusCode::SWITCHING_PROTOCOLS {
-            // The session ends when the client task does.
-            let body = UpstreamBody::Streaming(body, session.client);
+        let len = body.size_hint().exact();
+        let mut body = PrefetchedBody::new(body);
+        let buffered = match len {
+            _ if head.status == StatusCode::SWITCHING_PROTOCOLS => None,
+            Some(..=MAX_BUFFERED_BODY_LEN) => Some(UpstreamBody::Buffered(
+                (&mut body).collect().await?.to_bytes(),
+            )),
+            Some(_) => None,
+            None => body
+                .take_if_complete(MAX_BUFFERED_BODY_LEN)
+                .await?
+                .map(UpstreamBody::BufferedChunks),
+        };
+        let Some(buffered) = buffered else {
+            let body = UpstreamBody::Streaming(body, BodySource::Reusable(Box::new(session)));
             return Ok(Response::from_parts(head, body));
-        }
-        let bytes = body.collect().await?.to_bytes();
+        };
         self.frontend
             .session_pool
             .put(access, session, &self.busy, guard.share_permit());
-        Ok(Response::from_parts(head, UpstreamBody::Buffered(bytes)))
+        Ok(Response::from_parts(head, buffered))
     }
 }
 
@@ -516,6 +552,7 @@ async fn explain_agent_error(
         UpstreamBody::Buffered(bytes) => bytes,
         // A command's output can be long, and so can the result of a batch delete.
         streaming if is_command || head.status.is_success() => return streaming,
+        UpstreamBody::BufferedChunks(bytes) => bytes,
         UpstreamBody::Streaming(body, _client) => {
             let read = timeout(
                 ERROR_BODY_TIMEOUT,
@@ -737,12 +774,11 @@ impl UpstreamError {
 
 /// Returns the method and path for the session record. The query is omitted.
 fn request_summary(method: &Method, uri: &Uri) -> String {
-    let mut summary = format!(
-        "{method} {}",
-        uri.path()
-            .strip_prefix(s3::PATH_PREFIX)
-            .unwrap_or(uri.path())
-    );
+    let path = uri
+        .path()
+        .strip_prefix(s3::PATH_PREFIX)
+        .unwrap_or(uri.path());
+    let mut summary = [method.as_str(), " ", path].concat();
     summary.truncate(summary.floor_char_boundary(MAX_SUMMARY_LEN));
     summary
 }

@@ -1,4 +1,4 @@
-//! A streamed response body, which ends its session when it ends.
+//! A streamed response body, which ends its record and releases its session when it ends.
 
 use std::{
     pin::Pin,
@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::{
@@ -21,7 +21,7 @@ use warren_tunnel::ResetReason;
 
 use super::{
     HttpConnection, STALL_TIMEOUT, agent_request::describe_error, command_outcome,
-    upload::finish_upload,
+    pool::PooledSession, prefetched_body::PrefetchedBody, upload::finish_upload,
 };
 use crate::{access::Access, dispatch::RequestSession, sessions::SessionOutcome};
 
@@ -30,10 +30,17 @@ const MIN_PAUSE: Duration = Duration::from_secs(120);
 /// Keeps paused responses from holding all the memory that a tunnel's sessions share.
 const MAX_PAUSED_PER_TENANT: usize = 64;
 
+/// The session from which a body is read. Dropping it resets that session.
+pub(super) enum BodySource {
+    Reusable(Box<PooledSession>),
+    /// The task that drives an HTTP/2 connection, which carries one request.
+    Single(AbortOnDropHandle<()>),
+}
+
 pub(super) struct StreamedBody {
-    body: Incoming,
+    body: PrefetchedBody,
     session: Arc<Mutex<StreamedSession>>,
-    /// Owns the task that reads the response, and closes the session after a complete response.
+    /// Owns the task that reads the response, and releases the session after a complete response.
     finish: Option<BoxFuture<'static, ()>>,
     /// Ends the session when the caller loses access or stalls. It is a task, because the body is
     /// not polled while the caller is not reading.
@@ -61,22 +68,31 @@ pub(super) enum BodyError {
 
 impl StreamedBody {
     pub(super) fn new(
-        body: Incoming,
+        body: PrefetchedBody,
         session: RequestSession,
         summary: String,
-        client: AbortOnDropHandle<()>,
+        source: BodySource,
         connection: &HttpConnection,
         access: Access,
     ) -> Self {
-        let reader = client.abort_handle();
+        let reader = match &source {
+            BodySource::Reusable(pooled) => pooled.client.abort_handle(),
+            BodySource::Single(client) => client.abort_handle(),
+        };
         let finish = {
             let permit = session.share_permit();
             let session = session.reusable.clone();
             let access = access.clone();
             let busy = Arc::downgrade(&connection.busy);
+            let pool = connection.frontend.session_pool.clone();
             async move {
-                let _busy = busy.upgrade();
-                finish_upload(client, &session, &access, permit).await;
+                let busy = busy.upgrade().unwrap_or_default();
+                match source {
+                    BodySource::Reusable(pooled) => pool.put(&access, *pooled, &busy, permit),
+                    BodySource::Single(client) => {
+                        finish_upload(client, &session, &access, permit).await
+                    }
+                }
             }
         };
         let session = Arc::new(Mutex::new(StreamedSession {
@@ -101,6 +117,10 @@ impl StreamedBody {
                 ),
             };
             let mut session = watched.lock();
+            // After a complete body, the reader may already serve another request.
+            if session.open.is_none() {
+                return;
+            }
             session.is_aborted = true;
             session.end(SessionOutcome::Reset(reason), &detail);
             reader.abort();
@@ -117,10 +137,11 @@ impl StreamedBody {
     }
 
     fn complete(&mut self) {
+        // This comes first, because the record must not count the bytes of the next request.
+        self.end_session(SessionOutcome::Closed, "");
         if let Some((finish, runtime)) = self.finish.take().zip(Handle::try_current().ok()) {
             runtime.spawn(finish);
         }
-        self.end_session(SessionOutcome::Closed, "");
     }
 
     fn end_session(&self, outcome: SessionOutcome, detail: &str) {
@@ -169,7 +190,13 @@ impl Body for StreamedBody {
                 self.end_session(SessionOutcome::Closed, result.unwrap_or_default());
                 Poll::Ready(None)
             }
-            Some(Ok(frame)) => Poll::Ready(Some(Ok(frame))),
+            Some(Ok(frame)) => {
+                // hyper does not poll for the end after trailers.
+                if frame.is_trailers() {
+                    self.complete();
+                }
+                Poll::Ready(Some(Ok(frame)))
+            }
             Some(Err(error)) => {
                 self.end_session(
                     SessionOutcome::Reset(ResetReason::TargetReset),
