@@ -47,6 +47,7 @@ pub use handshake::NegotiatedTunnel;
 pub use open::{DelayedOpenError, IncomingSession, OpenError, PendingOpen};
 pub use retirement::RetirementHandle;
 pub use session_slot::SessionMeter;
+pub(crate) use session_slot::SessionSink;
 pub use stream::{SessionError, SessionResetter, SessionStream};
 use websocket_io::Transport;
 

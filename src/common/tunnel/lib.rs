@@ -29,6 +29,7 @@ pub mod machine;
 pub mod memory_budget;
 pub mod metrics;
 pub mod peer_relay;
+mod read_chunk;
 pub mod relay;
 pub mod replica;
 pub mod session;

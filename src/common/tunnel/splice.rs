@@ -2,21 +2,20 @@
 
 use std::{
     collections::VecDeque,
-    future::{Future, poll_fn},
+    future::poll_fn,
     io::{self, IoSlice},
-    net::Shutdown,
     pin::pin,
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
-    task::{Context, Poll, ready},
+    sync::Arc,
+    task::{Poll, ready},
     time::Duration,
 };
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 use futures_util::future::{BoxFuture, select};
 use socket2::SockRef;
 use tokio::{
-    io::{AsyncReadExt, Interest},
-    net::{TcpStream, tcp::ReadHalf},
+    io::Interest,
+    net::{TcpStream, tcp::OwnedReadHalf},
     sync::Notify,
     task::coop::consume_budget,
     time::{sleep, timeout},
@@ -26,22 +25,23 @@ use crate::{
     connection::{SessionError, SessionStream},
     frame::ResetReason,
     machine::PACKET_PAYLOAD_SIZE,
+    read_chunk::{SCRATCH_SIZE, poll_read_chunk},
 };
 
 mod layered_stream;
+mod socket_writer;
 mod urgent_data_recheck;
 
 pub use layered_stream::splice_stream;
+use socket_writer::SocketWriter;
 use urgent_data_recheck::{ReadWakeup, ShortReadGuard};
 
 /// The initial and smallest size of a socket read, in bytes. The size adapts to the traffic.
-const MIN_READ_SIZE: usize = 8 * 1024;
+const MIN_READ_SIZE: usize = SCRATCH_SIZE;
 const MAX_READ_SIZE: usize = 2 * PACKET_PAYLOAD_SIZE;
 /// Maximum size of one write, in bytes.
 const MAX_WRITE_SIZE: usize = 4 * PACKET_PAYLOAD_SIZE;
 const MAX_WRITE_SLICES: usize = 32;
-/// Bytes copied before yielding to other tasks.
-const YIELD_AFTER_BYTES: usize = 64 * 1024;
 /// Timeout for each step of delivering a failed socket's last bytes: reading them, sending them to
 /// the peer, and writing them to the peer's socket.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -87,24 +87,27 @@ pub fn splice(
     socket: TcpStream,
     on_socket_loss: ResetReason,
 ) -> BoxFuture<'static, SpliceReport> {
-    Box::pin(run_splice(session, socket, on_socket_loss))
-}
-
-async fn run_splice(
-    session: SessionStream,
-    mut socket: TcpStream,
-    on_socket_loss: ResetReason,
-) -> SpliceReport {
     if RESETS_WHEN_KILLED {
         reset_on_close(&socket, session.id());
     }
-    let end = match copy_bidirectional(&session, &mut socket).await {
+    let (read, write) = socket.into_split();
+    let writer = SocketWriter::attach(session, write);
+    Box::pin(run_splice(writer, read, on_socket_loss))
+}
+
+async fn run_splice(
+    writer: Arc<SocketWriter>,
+    mut read: OwnedReadHalf,
+    on_socket_loss: ResetReason,
+) -> SpliceReport {
+    let end = match copy_bidirectional(&writer, &mut read).await {
         SpliceOutcome::Session(reset) if reset.reason == ResetReason::Retired => {
             SpliceOutcome::Finished
         }
         end => end,
     };
-    finish_splice(&session, &socket, end, on_socket_loss).await
+    writer.detach();
+    finish_splice(&writer.session, writer.socket(), end, on_socket_loss).await
 }
 
 /// Passes the way in which one side has ended on to the other.
@@ -154,17 +157,16 @@ const fn is_remote_socket_failure(reason: ResetReason) -> bool {
 
 /// Runs both directions until they have closed or one side fails. Futures that are needed only at
 /// the end of a session are boxed, to keep idle sessions small.
-async fn copy_bidirectional(session: &SessionStream, socket: &mut TcpStream) -> SpliceOutcome {
+async fn copy_bidirectional(writer: &SocketWriter, read: &mut OwnedReadHalf) -> SpliceOutcome {
+    let session = &writer.session;
     let eof = Notify::new();
-    let write_failed = AtomicBool::new(false);
-    let (read, write) = socket.split();
-    let mut from = pin!(copy_from_socket(session, read, &eof, &write_failed));
-    let mut to = pin!(copy_to_socket(session, write.as_ref()));
+    let mut from = pin!(copy_from_socket(writer, read, &eof));
+    let mut to = pin!(writer.copy_all());
     // Until EOF, a read reports the socket's reset after its last bytes. After EOF, only this
     // future does.
     let mut error_after_eof = pin!(async {
         eof.notified().await;
-        Box::pin(wait_for_socket_error(write.as_ref())).await
+        Box::pin(wait_for_socket_error(writer.socket())).await
     });
     let mut reset = pin!(session.wait_for_reset());
     let mut read_all = false;
@@ -185,7 +187,6 @@ async fn copy_bidirectional(session: &SessionStream, socket: &mut TcpStream) -> 
                     continue;
                 }
                 Err(SpliceOutcome::Socket(error)) => {
-                    write_failed.store(true, Relaxed);
                     if !read_all {
                         // The socket accepts no more data, but what it already sent, such as an
                         // error message, can still be read.
@@ -214,17 +215,15 @@ async fn copy_bidirectional(session: &SessionStream, socket: &mut TcpStream) -> 
     SpliceOutcome::Finished
 }
 
-/// Copies from the socket to the session until EOF, then notifies `eof`. If `write_failed` is set,
-/// EOF is reported as a connection reset, because the failed write has already consumed the
-/// socket's error.
+/// Copies from the socket to the session until EOF, then notifies `eof`.
 async fn copy_from_socket(
-    session: &SessionStream,
-    mut socket: ReadHalf<'_>,
+    writer: &SocketWriter,
+    socket: &mut OwnedReadHalf,
     eof: &Notify,
-    write_failed: &AtomicBool,
 ) -> Result<(), SpliceOutcome> {
+    let session = &writer.session;
     let finish = || {
-        if write_failed.load(Relaxed) {
+        if writer.has_failed() {
             return Err(SpliceOutcome::Socket(io::ErrorKind::ConnectionReset.into()));
         }
         session.finish();
@@ -252,15 +251,16 @@ async fn copy_from_socket(
         if read_size > MIN_READ_SIZE {
             wait_until_backlog_sent(session, socket.as_ref()).await;
         }
-        // Allocated only when the socket is readable, so that an idle session holds no buffer.
-        let mut buffer = BytesMut::with_capacity(read_size);
-        let Poll::Ready(read) = try_read(&mut socket, &mut buffer).await else {
+        // tokio treats a short read as an empty socket, which saves a system call.
+        let try_read = poll_fn(|cx| Poll::Ready(poll_read_chunk(socket, cx, read_size)));
+        let Poll::Ready(read) = try_read.await else {
             // The socket was empty or the task's coop budget is exhausted. Waiting for readability
             // alone would never yield.
             consume_budget().await;
             continue;
         };
-        let count = read.map_err(SpliceOutcome::Socket)?;
+        let buffer = read.map_err(SpliceOutcome::Socket)?;
+        let count = buffer.len();
         if count == 0 {
             return finish();
         }
@@ -298,77 +298,20 @@ async fn wait_until_backlog_sent(session: &SessionStream, socket: &TcpStream) {
     }
 }
 
-/// Reads what is available without waiting. Uses `read_buf`, because tokio then treats a short read
-/// as an empty socket and saves a system call.
-async fn try_read(socket: &mut ReadHalf<'_>, buffer: &mut BytesMut) -> Poll<io::Result<usize>> {
-    poll_fn(|cx| Poll::Ready(pin!(socket.read_buf(buffer)).poll(cx))).await
-}
-
-async fn copy_to_socket(session: &SessionStream, socket: &TcpStream) -> Result<(), SpliceOutcome> {
-    let mut since_yield = 0;
-    let mut chunks = VecDeque::new();
-    while session
-        .recv_many(MAX_WRITE_SIZE, &mut chunks)
-        .await
-        .map_err(SpliceOutcome::Session)?
-    {
-        since_yield += write_all(&mut chunks, |cx, slices| poll_write(socket, cx, slices))
-            .await
-            .map_err(SpliceOutcome::Socket)?;
-        // An idle session holds no allocation.
-        chunks.shrink_to(0);
-        if since_yield >= YIELD_AFTER_BYTES {
-            since_yield = 0;
-            tokio::task::yield_now().await;
-        }
-    }
-    // An already closed socket is not an error, because all of its data was written.
-    match SockRef::from(socket).shutdown(Shutdown::Write) {
-        Err(error) if error.kind() != io::ErrorKind::NotConnected => {
-            Err(SpliceOutcome::Socket(error))
-        }
-        _ => Ok(()),
-    }
-}
-
-fn poll_write(
-    socket: &TcpStream,
-    cx: &mut Context<'_>,
-    slices: &[IoSlice<'_>],
-) -> Poll<io::Result<usize>> {
-    loop {
-        match socket.try_write_vectored(slices) {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                ready!(socket.poll_write_ready(cx))?
-            }
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            written => return Poll::Ready(written),
-        }
-    }
-}
-
-/// Writes all chunks with vectored writes, and returns the number of bytes.
-async fn write_all(
+/// Writes all chunks with vectored writes.
+fn poll_write_all(
     chunks: &mut VecDeque<Bytes>,
-    mut write: impl FnMut(&mut Context<'_>, &[IoSlice<'_>]) -> Poll<io::Result<usize>>,
-) -> io::Result<usize> {
-    let mut total = 0;
+    mut write: impl FnMut(&[IoSlice<'_>]) -> Poll<io::Result<usize>>,
+) -> Poll<io::Result<()>> {
     while !chunks.is_empty() {
-        // The slices are rebuilt on each poll, so that they do not enlarge an idle session's
-        // future.
-        let write_once = poll_fn(|cx| {
-            let mut slices = [IoSlice::new(&[]); MAX_WRITE_SLICES];
-            for (slice, chunk) in slices.iter_mut().zip(chunks.iter()) {
-                *slice = IoSlice::new(chunk);
-            }
-            write(cx, &slices[..chunks.len().min(MAX_WRITE_SLICES)])
-        });
-        let count = write_once.await?;
-        if count == 0 {
-            return Err(io::ErrorKind::WriteZero.into());
+        let mut slices = [IoSlice::new(&[]); MAX_WRITE_SLICES];
+        for (slice, chunk) in slices.iter_mut().zip(chunks.iter()) {
+            *slice = IoSlice::new(chunk);
         }
-        total += count;
-        let mut left = count;
+        let mut left = ready!(write(&slices[..chunks.len().min(MAX_WRITE_SLICES)]))?;
+        if left == 0 {
+            return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+        }
         while let Some(chunk) = chunks.front_mut().filter(|_| left > 0) {
             if chunk.len() > left {
                 chunk.advance(left);
@@ -378,7 +321,9 @@ async fn write_all(
             chunks.pop_front();
         }
     }
-    Ok(total)
+    // An idle session holds no allocation.
+    chunks.shrink_to(0);
+    Poll::Ready(Ok(()))
 }
 
 /// Resolves when the socket is reset.

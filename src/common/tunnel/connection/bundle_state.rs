@@ -13,7 +13,7 @@ use tokio::sync::{Notify, watch};
 
 use super::{
     PeerDrain, SessionError, TunnelClosed, TunnelHandle, TunnelStatus, resume_timeout,
-    session_slot::{OpenState, SessionSlot},
+    session_slot::{OpenState, SessionSink, SessionSlot},
 };
 use crate::{
     compression::FastLinkDetector,
@@ -21,6 +21,10 @@ use crate::{
     machine::{BulkCounts, Bundle, Liveness, SessionIdHasher, Tunnel, TunnelEvent, TunnelKey},
     metrics,
 };
+
+/// The driver serves this many sessions' sinks after one read, and wakes the readers of the others.
+/// That bounds its turn, and lets other threads share the work of a busy tunnel.
+const MAX_SINKS_PER_READ: usize = 4;
 
 /// Returns the current time from tokio's clock, which tests can pause.
 pub(super) fn now() -> Instant {
@@ -90,6 +94,8 @@ pub(super) struct TunnelState {
 #[derive(Debug, Default)]
 pub(super) struct DeferredActions {
     pub(super) wakers: Vec<Waker>,
+    /// Sinks that have data to read, each with the reader that it reads for.
+    sinks: Vec<(Weak<dyn SessionSink>, Waker)>,
     incoming: usize,
     changes: Vec<StatusChange>,
     start_expiry_task: bool,
@@ -208,6 +214,12 @@ impl SharedBundle {
         deferred: &mut DeferredActions,
     ) {
         deferred.wakers.drain(..).for_each(Waker::wake);
+        for (sink, reader) in deferred.sinks.drain(..) {
+            match sink.upgrade() {
+                Some(sink) => sink.read_for(reader),
+                None => reader.wake(),
+            }
+        }
         for _ in 0..std::mem::take(&mut deferred.incoming) {
             signals.incoming.notify_one();
         }
@@ -345,6 +357,16 @@ impl BundleState {
                     .incoming
                     .push_back((session, request));
                 deferred.incoming += 1;
+            }
+            TunnelEvent::Readable { session } if deferred.sinks.len() < MAX_SINKS_PER_READ => {
+                if let Some(slot) = self.slots.get_mut(&session)
+                    && let Some(reader) = slot.reader.take()
+                {
+                    match slot.sink.clone() {
+                        Some(sink) => deferred.sinks.push((sink, reader)),
+                        None => deferred.wakers.push(reader),
+                    }
+                }
             }
             TunnelEvent::RoundTrip { rtt } => metrics::record_rtt(rtt),
             TunnelEvent::Ready { peer } => deferred.changes.push(StatusChange::Ready(peer)),

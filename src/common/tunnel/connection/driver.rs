@@ -53,6 +53,8 @@ pub struct Driver<S> {
     bytes: (u64, u64),
     frames_reported: (u64, u64),
     coalescer: WriteCoalescer,
+    /// When the current turn began.
+    now: std::time::Instant,
 }
 
 /// Detects many sessions that each send a little. The driver then yields before writing, so that
@@ -105,6 +107,18 @@ enum DriverPhase {
     Done,
 }
 
+impl DriverPhase {
+    /// Starts closing the stream if the tunnel has ended.
+    fn begin_close_if_ended(&mut self, tunnel: Option<&Tunnel>) {
+        if matches!(self, Self::Starting | Self::Running)
+            && let Some(tunnel) = tunnel.filter(|tunnel| tunnel.is_ended())
+        {
+            let deadline = Instant::now() + tunnel.config().close_timeout;
+            *self = Self::Closing { deadline };
+        }
+    }
+}
+
 impl Driver<TlsStream> {
     /// Boxes the driver, so that its code is instantiated once and with this crate's optimization
     /// level.
@@ -140,6 +154,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             bytes: (0, 0),
             frames_reported: (0, 0),
             coalescer: WriteCoalescer::default(),
+            now: now(),
         }
     }
 
@@ -176,7 +191,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
 
     /// Passes the decoded frames to the state machine. Returns the number of bytes read.
     fn handle_received(&mut self, read_result: Result<ReadOutcome, ProtocolError>) -> usize {
-        let now = now();
+        let now = self.now;
         let role = self.role;
         let key = self.signals.key;
         let mut violation = None;
@@ -221,7 +236,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
                 "tunnel protocol violation"
             );
         }
-        self.begin_close_if_ended();
         count
     }
 
@@ -274,6 +288,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     fn fill_batch(&mut self) -> bool {
         let mut state = self.shared.state.lock();
         let key = self.signals.key;
+        let has_work = |tunnel: &Tunnel| {
+            tunnel.has_transmit() || tunnel.has_events() || tunnel.has_bundle_events()
+        };
+        if !state.bundle.tunnel(key).is_some_and(has_work) {
+            // A WebSocket pong may still be due.
+            return self.wire.fill_batch(|_| 0);
+        }
         if state
             .bundle
             .tunnel(key)
@@ -295,12 +316,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         let filled = self.wire.fill_batch(|batch| {
             bytes = state
                 .bundle
-                .poll_transmit(key, now(), MAX_BATCH_SIZE, batch);
+                .poll_transmit(key, self.now, MAX_BATCH_SIZE, batch);
             bytes
         });
         if filled {
             self.coalescer.record_batch(frames(&state) - before, bytes);
         }
+        self.phase.begin_close_if_ended(state.bundle.tunnel(key));
         state.dispatch_events(key, &mut self.deferred);
         drop(state);
         self.shared.run_deferred(&self.signals, &mut self.deferred);
@@ -318,40 +340,31 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         self.phase = DriverPhase::Done;
     }
 
-    fn handle_timeout(&mut self) {
+    /// Reads the clock for this turn, and handles the timeouts.
+    fn begin_turn(&mut self, cx: &Context<'_>) {
         let key = self.signals.key;
-        self.with_state(|state, _| state.bundle.handle_timeout(key, now()));
+        let now = now();
+        self.now = now;
+        self.with_state(|state, _| {
+            state.register_driver(key, cx);
+            state.bundle.handle_timeout(key, now);
+        });
     }
 
     /// Runs `act` under the lock, then dispatches the resulting events.
     fn with_state<T>(&mut self, act: impl FnOnce(&mut BundleState, &mut Vec<Frame>) -> T) -> T {
         let mut state = self.shared.state.lock();
         let result = act(&mut state, &mut self.frames);
+        self.phase
+            .begin_close_if_ended(state.bundle.tunnel(self.signals.key));
         state.dispatch_events(self.signals.key, &mut self.deferred);
         drop(state);
         self.shared.run_deferred(&self.signals, &mut self.deferred);
         result
     }
 
-    /// Starts closing the stream if the tunnel has ended.
-    fn begin_close_if_ended(&mut self) {
-        if matches!(self.phase, DriverPhase::Starting | DriverPhase::Running) {
-            let state = self.shared.state.lock();
-            if let Some(tunnel) = state
-                .bundle
-                .tunnel(self.signals.key)
-                .filter(|tunnel| tunnel.is_ended())
-            {
-                self.phase = DriverPhase::Closing {
-                    deadline: Instant::now() + tunnel.config().close_timeout,
-                };
-            }
-        }
-    }
-
     /// Closes the WebSocket and the stream, and waits for the peer to do the same.
     fn poll_close(&mut self, cx: &mut Context<'_>) {
-        self.begin_close_if_ended();
         if let DriverPhase::Closing { deadline } = self.phase
             && !self.wire.has_batch()
             && self.is_closed()
@@ -402,7 +415,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         let Some(deadline) = deadline else {
             return false;
         };
-        if self.timer.deadline() != deadline {
+        // A timer that fires early costs one empty turn, which is cheaper than moving it for each frame.
+        if deadline < self.timer.deadline() || self.timer.is_elapsed() {
             self.timer.as_mut().reset(deadline);
         }
         self.timer.as_mut().poll(cx).is_ready()
@@ -432,15 +446,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Future for Driver<S> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<TunnelClosed> {
         let this = self.get_mut();
-        this.shared
-            .state
-            .lock()
-            .register_driver(this.signals.key, cx);
         if this.coalescer.should_yield() {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        this.handle_timeout();
+        this.begin_turn(cx);
         loop {
             let more_in = this.read(cx);
             let more_out = this.write(cx);
@@ -450,7 +460,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Future for Driver<S> {
                 return Poll::Ready(this.close_reason());
             }
             if this.arm_timer(cx) {
-                this.handle_timeout();
+                this.begin_turn(cx);
             } else if more_in || more_out {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;

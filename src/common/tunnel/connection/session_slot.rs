@@ -2,7 +2,7 @@
 
 use std::{
     sync::{
-        Arc, OnceLock,
+        Arc, OnceLock, Weak,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     task::Waker,
@@ -70,11 +70,19 @@ impl SessionMeter {
     }
 }
 
+/// Takes a session's data in the tunnel's driver, which saves waking the task that waits for it.
+pub(crate) trait SessionSink: Send + Sync {
+    /// Does what `reader` would do if it were woken, without blocking. Afterward, `reader` must have
+    /// been woken or registered again. The caller holds no lock of the tunnel.
+    fn read_for(&self, reader: Waker);
+}
+
 /// The wakers and error state of one session. It exists while the application holds the session as
 /// an `IncomingSession` or a `SessionStream`.
 #[derive(Debug, Default)]
 pub(super) struct SessionSlot {
     pub(super) reader: Option<Waker>,
+    pub(super) sink: Option<Weak<dyn SessionSink>>,
     pub(super) writer: Option<Waker>,
     /// A task that waits for the session to be reset.
     pub(super) reset_watcher: Option<Waker>,

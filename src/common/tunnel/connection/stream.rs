@@ -5,7 +5,7 @@ use std::{
     future::poll_fn,
     io,
     pin::Pin,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::{Arc, Weak, atomic::Ordering::Relaxed},
     task::{Context, Poll, Waker, ready},
     time::Duration,
 };
@@ -20,7 +20,7 @@ use tokio::{
 };
 
 use super::{
-    FirstRead, RetirementHandle, SessionMeter,
+    FirstRead, RetirementHandle, SessionMeter, SessionSink,
     bundle_state::{BundleState, SharedBundle, now, register_waker},
 };
 use crate::{
@@ -236,6 +236,14 @@ impl SessionStream {
             .set_resume_timeout(self.session, timeout);
     }
 
+    /// Sets what reads for the session's reader when data arrives. Decompression would take too much
+    /// of the driver's time, so a compressed session ignores it.
+    pub(crate) fn set_sink(&self, sink: Option<Weak<dyn SessionSink>>) {
+        let mut state = self.shared.state.lock();
+        let slot = state.slots.entry(self.session).or_default();
+        slot.sink = sink.filter(|_| self.compressed.is_none());
+    }
+
     /// The session's byte counters, which outlive the stream.
     pub fn meter(&self) -> Arc<SessionMeter> {
         self.meter.clone()
@@ -307,7 +315,7 @@ impl SessionStream {
         poll_fn(|cx| self.poll_recv_many(cx, max, out)).await
     }
 
-    fn poll_recv_many(
+    pub(crate) fn poll_recv_many(
         &self,
         cx: &mut Context<'_>,
         max: usize,

@@ -2,27 +2,27 @@
 //! buffering.
 
 use std::{
-    future::Future,
     io::{self, IoSlice},
-    pin::{Pin, pin},
+    pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
 };
 
 use bytes::{Buf, Bytes, BytesMut};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite};
 use warren_net::{tcp_info::TcpEndpoints, tls::TlsStream};
 
 use super::tcp_stats::TrackedSocket;
 use crate::{
     frame::{Frame, FrameDecoder, Hello},
     machine::ProtocolError,
+    read_chunk::{SCRATCH_SIZE, poll_read_chunk},
     websocket::{self, Opcode, WebSocketItem, WebSocketSide},
 };
 
 /// Size of one read buffer, in bytes. A session that keeps a part of a buffer keeps all of it
 /// allocated, so a large read uses several small buffers.
-const READ_SIZE: usize = 16 * 1024;
+const READ_SIZE: usize = SCRATCH_SIZE;
 /// Maximum number of buffers in one read.
 const MAX_READ_CHUNKS: usize = 16;
 /// Maximum number of slices in one vectored write.
@@ -210,16 +210,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Transport<S> {
             return Poll::Ready(Err(error));
         }
         while self.chunks.len() < MAX_READ_CHUNKS {
-            let mut chunk = BytesMut::with_capacity(READ_SIZE);
-            let read = pin!(self.stream.read_buf(&mut chunk)).poll(cx);
-            match read {
-                Poll::Ready(Ok(1..)) => self.chunks.push(chunk),
-                _ if self.chunks.is_empty() => return read.map_ok(drop),
+            match poll_read_chunk(&mut self.stream, cx, READ_SIZE) {
+                Poll::Ready(Ok(chunk)) if !chunk.is_empty() => self.chunks.push(chunk),
+                read if self.chunks.is_empty() => return read.map_ok(drop),
                 Poll::Ready(Err(error)) => {
                     self.read_error = Some(error);
                     break;
                 }
-                Poll::Ready(Ok(0)) | Poll::Pending => break,
+                Poll::Ready(Ok(_)) | Poll::Pending => break,
             }
         }
         Poll::Ready(Ok(()))

@@ -1,25 +1,27 @@
 //! Copies data between a session and a stream that is layered on a socket, such as TLS.
 
 use std::{
-    future::{Future, poll_fn},
-    io::{self, IoSlice},
+    future::poll_fn,
+    io,
     pin::{Pin, pin},
-    task::{Context, Poll},
 };
 
-use bytes::BytesMut;
+use bytes::Bytes;
 use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf, split},
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf, split},
     time::timeout,
 };
 use warren_net::tls::SocketStream;
 
 use super::{
     FLUSH_TIMEOUT, MAX_WRITE_SIZE, MIN_READ_SIZE, RESETS_WHEN_KILLED, SpliceOutcome, SpliceReport,
-    YIELD_AFTER_BYTES, finish_splice, is_remote_socket_failure, next_read_size,
-    outcome_from_send_error, reset_on_close, write_all,
+    finish_splice, is_remote_socket_failure, next_read_size, outcome_from_send_error,
+    poll_write_all, reset_on_close,
 };
-use crate::{connection::SessionStream, frame::ResetReason};
+use crate::{connection::SessionStream, frame::ResetReason, read_chunk::poll_read_chunk};
+
+/// Bytes copied before yielding to other tasks.
+const YIELD_AFTER_BYTES: usize = 64 * 1024;
 
 /// Like [`splice`](super::splice()), for a stream that wraps a socket, such as TLS. Dropping the
 /// future resets both the session and the socket.
@@ -75,9 +77,8 @@ async fn copy_from_stream(
     read: &mut (impl AsyncRead + Unpin),
 ) -> Result<(), SpliceOutcome> {
     let mut read_size = MIN_READ_SIZE;
-    let mut is_busy = false;
     loop {
-        let buffer = read_chunk(read, read_size, is_busy)
+        let buffer = poll_fn(|cx| poll_read_chunk(read, cx, read_size))
             .await
             .map_err(SpliceOutcome::Socket)?;
         let count = buffer.len();
@@ -85,36 +86,12 @@ async fn copy_from_stream(
             session.finish();
             return Ok(());
         }
-        // A large read suggests that more is coming.
-        is_busy = count >= MIN_READ_SIZE;
         read_size = next_read_size(read_size, count);
         session
             .send_bytes(buffer.freeze())
             .await
             .map_err(outcome_from_send_error)?;
     }
-}
-
-/// Reads up to `read_size` bytes, and returns an empty buffer at EOF. While waiting for data, it
-/// keeps its buffer allocated only if `is_busy` is set.
-async fn read_chunk(
-    read: &mut (impl AsyncRead + Unpin),
-    read_size: usize,
-    is_busy: bool,
-) -> io::Result<BytesMut> {
-    let mut retained = None;
-    poll_fn(|cx| {
-        let mut buffer = retained
-            .take()
-            .unwrap_or_else(|| BytesMut::with_capacity(read_size));
-        let read = pin!(read.read_buf(&mut buffer)).poll(cx);
-        if read.is_pending() && is_busy {
-            retained = Some(buffer);
-            return Poll::Pending;
-        }
-        read.map_ok(|_| buffer)
-    })
-    .await
 }
 
 async fn copy_to_stream(
@@ -128,14 +105,14 @@ async fn copy_to_stream(
         .await
         .map_err(SpliceOutcome::Session)?
     {
-        let write_once = |cx: &mut Context<'_>, slices: &[IoSlice<'_>]| {
-            Pin::new(&mut *write).poll_write_vectored(cx, slices)
-        };
-        since_yield += write_all(&mut chunks, write_once)
-            .await
-            .map_err(SpliceOutcome::Socket)?;
+        since_yield += chunks.iter().map(Bytes::len).sum::<usize>();
+        let written = poll_fn(|cx| {
+            poll_write_all(&mut chunks, |slices| {
+                Pin::new(&mut *write).poll_write_vectored(cx, slices)
+            })
+        });
+        written.await.map_err(SpliceOutcome::Socket)?;
         write.flush().await.map_err(SpliceOutcome::Socket)?;
-        chunks.shrink_to(0);
         if since_yield >= YIELD_AFTER_BYTES {
             since_yield = 0;
             tokio::task::yield_now().await;

@@ -127,6 +127,30 @@ async fn copies_both_directions_and_closes_cleanly() {
 }
 
 #[tokio::test]
+async fn driver_writes_for_a_waiting_task_and_keeps_the_error() {
+    // The task polls its two directions in random order.
+    for _ in 0..8 {
+        let (near, far, _agent) = session().await;
+        let (mut caller, ingress) = socket_pair().await;
+        ingress.writable().await.unwrap();
+        let mut task = splice(near, ingress, ResetReason::CallerDisconnected);
+        assert!(futures_util::FutureExt::now_or_never(&mut task).is_none());
+        far.send_bytes(Bytes::from_static(b"a")).await.unwrap();
+        let read = timeout(Duration::from_secs(10), caller.read_u8()).await;
+        assert_eq!(read.unwrap().unwrap(), b'a');
+
+        caller.set_zero_linger().unwrap();
+        drop(caller);
+        far.send_bytes(Bytes::from_static(b"b")).await.unwrap();
+        while far.unacknowledged() > 0 {
+            sleep(FLUSH_POLL_INTERVAL).await;
+        }
+        tokio::spawn(task);
+        assert!(far.recv_bytes().await.is_err(), "a reset is not EOF");
+    }
+}
+
+#[tokio::test]
 async fn slow_reader_gets_all_data_after_clean_close() {
     let SpliceFixture {
         mut caller,

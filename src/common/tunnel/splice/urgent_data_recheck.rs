@@ -6,6 +6,7 @@
 //! one system call per idle period, not per read.
 
 use std::{
+    future::poll_fn,
     io::{self, Read},
     pin::Pin,
     time::Duration,
@@ -63,7 +64,7 @@ impl ShortReadGuard {
         while let Some(timer) = &mut self.timer {
             tokio::select! {
                 biased;
-                ready = socket.readable() => return ready.map(|()| ReadWakeup::Readable),
+                ready = poll_fn(|cx| socket.poll_read_ready(cx)) => return ready.map(|()| ReadWakeup::Readable),
                 () = timer.as_mut() => {}
             }
             if std::mem::take(&mut self.read_since_armed) {

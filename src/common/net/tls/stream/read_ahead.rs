@@ -1,6 +1,7 @@
 //! Batches the system calls below a TLS stream. By itself, rustls reads 4 KiB at a time.
 
 use std::{
+    cell::Cell,
     io::{self, IoSlice},
     pin::{Pin, pin},
     task::{Context, Poll, ready},
@@ -16,6 +17,11 @@ use crate::transport::Transport;
 
 /// Maximum size of one read from the transport, in bytes.
 const READ_SIZE: usize = 64 * 1024;
+
+thread_local! {
+    /// The buffer that was last emptied, which is still in this CPU's cache.
+    static SPARE: Cell<BytesMut> = Cell::default();
+}
 
 /// A buffered reader that, unlike [`tokio::io::BufReader`], holds no buffer while the connection is
 /// idle.
@@ -44,18 +50,20 @@ impl AsyncRead for ReadAhead {
         cx: &mut Context<'_>,
         out: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        let mut read = Poll::Ready(Ok(()));
         if self.unread.is_empty() {
-            let mut buffer = BytesMut::with_capacity(READ_SIZE);
-            ready!(pin!(self.transport.read_buf(&mut buffer)).poll(cx))?;
-            self.unread = buffer;
+            let Self { transport, unread } = &mut *self;
+            *unread = SPARE.take();
+            unread.reserve(READ_SIZE);
+            read = pin!(transport.read_buf(unread)).poll(cx).map_ok(drop);
         }
         let count = self.unread.len().min(out.remaining());
         out.put_slice(&self.unread[..count]);
         self.unread.advance(count);
         if self.unread.is_empty() {
-            self.unread = BytesMut::new();
+            SPARE.set(std::mem::take(&mut self.unread));
         }
-        Poll::Ready(Ok(()))
+        read
     }
 }
 
