@@ -23,7 +23,7 @@ fn each_target_failure_has_distinct_outcome() {
     let config_file = site.path("veto.yaml");
     std::fs::write(
         &config_file,
-        "dial_timeout: 1s\negress:\n  allow: ['*']\n  deny: [127.0.0.66/32, '*.forbidden.example']\n",
+        "dial_timeout: 1s\negress:\n  allow: ['*']\n  deny: ['127.0.0.66:80', '*.forbidden.example']\n",
     )
     .unwrap();
     site.add_agent("agent-1", &["--config", config_file.to_str().unwrap()]);
@@ -34,10 +34,12 @@ fn each_target_failure_has_distinct_outcome() {
         ("hole", target::black_hole().to_string(), "timeout"),
         (
             "nowhere",
-            "no-such-host.invalid:80".to_owned(),
+            "no-such-host.invalid:81".to_owned(),
             "dns_failed",
         ),
         ("vetoed", "127.0.0.66:80".to_owned(), "denied"),
+        // Had it resolved, this name might have been denied, so the result must not differ.
+        ("hidden", "no-such-host.invalid:80".to_owned(), "denied"),
     ];
     let cases_count = cases.len();
     for (name, target, result) in cases {
