@@ -13,7 +13,7 @@ use warren_proxy::{
 };
 use warren_store::Store;
 
-use crate::ApiThreads;
+use crate::{ApiThreads, enroll::EnrollmentContext};
 
 /// The gateway components that the admin API, the console and enrollment use.
 #[derive(Debug, Clone)]
@@ -36,4 +36,18 @@ pub struct AdminContext {
     pub threads: ApiThreads,
     /// Canceled when the gateway starts to drain.
     pub drain: CancellationToken,
+}
+
+impl AdminContext {
+    pub(crate) fn for_enrollment(&self) -> EnrollmentContext {
+        EnrollmentContext {
+            store: self.store.clone(),
+            registry: self.registry.clone(),
+            control: self.control.clone(),
+            sessions: self.sessions.clone(),
+            ca: self.ca.clone(),
+            key_ring: self.key_ring.clone(),
+            config: self.config.clone(),
+        }
+    }
 }

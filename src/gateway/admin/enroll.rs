@@ -59,17 +59,19 @@ use warren_tunnel::CloseReason;
 
 use crate::{
     auth::{BodyReceived, missing_address_error},
-    context::AdminContext,
     error::Problem,
     grpc::RpcResult,
 };
 
 mod certificate_attributes;
+mod context;
 pub(crate) mod downloads;
 pub(crate) mod install_commands;
 mod late_renewal;
 pub(crate) mod service_account_rule;
 mod service_accounts;
+
+pub(crate) use context::EnrollmentContext;
 
 use certificate_attributes::CertificateAttributes;
 use service_accounts::ServiceAccountVerifier;
@@ -108,7 +110,7 @@ pub(crate) struct EnrollmentService {
 }
 
 impl EnrollmentService {
-    pub(crate) fn new(context: &AdminContext) -> Self {
+    pub(crate) fn new(context: &EnrollmentContext) -> Self {
         Self {
             store: context.store.clone(),
             registry: context.registry.clone(),

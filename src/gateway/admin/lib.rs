@@ -40,7 +40,8 @@ pub use limits::api_threads::ApiThreads;
 /// [`ClientInfo`](warren_proxy::client::info::ClientInfo) extension.
 pub fn routes(context: AdminContext) -> Routes {
     let state = limits::preauth_limits::ApiState::new(context.clone());
-    let routes = Routes::new(enroll::EnrollmentService::new(&context).into_server());
+    let enrollment = context.for_enrollment();
+    let routes = Routes::new(enroll::EnrollmentService::new(&enrollment).into_server());
     let routes = grpc::mount(routes, &state);
     let routes = grpc::health_reflection::mount(routes, rest::DESCRIPTORS, context.drain);
     let threads = from_fn_with_state(context.threads.clone(), limits::api_threads::middleware);
@@ -60,7 +61,7 @@ pub fn routes(context: AdminContext) -> Routes {
         .merge(console::gateway_router(&state.context))
         .merge(auth::oidc::router(&state))
         .merge(auth::token_sign_in::router(&state))
-        .merge(enroll::downloads::router(&state.context));
+        .merge(enroll::downloads::router(&enrollment));
     Routes::from(grpc.merge(rest).merge(pages).layer(threads))
 }
 

@@ -15,7 +15,7 @@ use warren_store::{
 };
 
 use crate::{
-    EventTask,
+    EventContext,
     event_task::TICK,
     in_flight::{InFlight, MAX_PER_WEBHOOK_AND_CUSTOMER},
     lifecycle::event::sanitize_line,
@@ -37,11 +37,11 @@ struct Deliverer {
 }
 
 /// Delivers events until it is dropped, which aborts the requests in flight.
-pub(crate) async fn run(task: &Arc<EventTask>, recorded: &Notify) {
+pub(crate) async fn run(context: &Arc<EventContext>, recorded: &Notify) {
     let mut deliverer = Deliverer::default();
     let mut has_failed = false;
     loop {
-        let result = deliverer.save_and_start(task).await;
+        let result = deliverer.save_and_start(context).await;
         warn_once(
             &mut has_failed,
             result,
@@ -69,7 +69,7 @@ pub(crate) async fn run(task: &Arc<EventTask>, recorded: &Notify) {
 
 /// Delivers an event that the store could not take, with the usual retries.
 pub(crate) async fn deliver_from_memory(
-    task: &Arc<EventTask>,
+    context: &Arc<EventContext>,
     receiver: &Name,
     event: EventRecord,
 ) {
@@ -80,7 +80,7 @@ pub(crate) async fn deliver_from_memory(
         ..DeliveryRecord::default()
     };
     loop {
-        let result = attempt(task.clone(), destination.clone(), delivery.clone()).await;
+        let result = attempt(context.clone(), destination.clone(), delivery.clone()).await;
         let Some(next_ms) = result.next_attempt_ms else {
             return;
         };
@@ -91,10 +91,10 @@ pub(crate) async fn deliver_from_memory(
 }
 
 impl Deliverer {
-    async fn save_and_start(&mut self, task: &Arc<EventTask>) -> Result<()> {
-        let deliveries = task.store.deliveries();
+    async fn save_and_start(&mut self, context: &Arc<EventContext>) -> Result<()> {
+        let deliveries = context.store.deliveries();
         if !self.unsaved.is_empty() {
-            let saving = deliveries.record_attempts(task.gateway, &self.unsaved);
+            let saving = deliveries.record_attempts(context.gateway, &self.unsaved);
             if !saving.await? {
                 return Ok(());
             }
@@ -107,14 +107,14 @@ impl Deliverer {
             .await?
         {
             // A gateway without receivers leaves their deliveries for one that has them.
-            if matches!(due.destination, Destination::Receiver(_)) && task.receivers.is_empty() {
+            if matches!(due.destination, Destination::Receiver(_)) && context.receivers.is_empty() {
                 continue;
             }
             if self.in_flight.may_start(&due)
                 && let Some(delivery) = deliveries.get(&due.destination, due.event).await?
             {
                 self.requests
-                    .spawn(attempt(task.clone(), due.destination.clone(), delivery));
+                    .spawn(attempt(context.clone(), due.destination.clone(), delivery));
                 self.in_flight.start(due);
             }
         }
@@ -123,13 +123,13 @@ impl Deliverer {
 }
 
 async fn attempt(
-    task: Arc<EventTask>,
+    context: Arc<EventContext>,
     destination: Destination,
     mut delivery: DeliveryRecord,
 ) -> AttemptRecord {
     let result = with_timeout(
         ATTEMPT_TIMEOUT,
-        Box::pin(send(&task, &destination, &delivery)),
+        Box::pin(send(&context, &destination, &delivery)),
     )
     .await;
     let now_ms = now_ms();
@@ -137,7 +137,7 @@ async fn attempt(
     // receiver's certificate look expired.
     if result.is_err()
         && now_ms >= delivery.retry_until_ms
-        && let Ok(time) = task.store.read_retention_time().await
+        && let Ok(time) = context.store.read_retention_time().await
     {
         delivery.retry_until_ms += now_ms.saturating_sub(time.trusted_s * 1_000);
     }
@@ -147,20 +147,23 @@ async fn attempt(
 }
 
 async fn send(
-    task: &EventTask,
+    context: &EventContext,
     destination: &Destination,
     delivery: &DeliveryRecord,
 ) -> Result<Accepted, DeliveryError> {
     match destination {
         // An API user has chosen this URL, so the sender applies the egress policy for webhooks.
-        Destination::Webhook(id) => match task.store.webhooks().get(*id).await.map_err(internal)? {
-            Some(webhook) => task.sender.send(&webhook, &delivery.event).await,
-            None => Err(DeliveryError::Rejected(
-                "the webhook was deleted".to_owned(),
-            )),
-        },
+        Destination::Webhook(id) => {
+            match context.store.webhooks().get(*id).await.map_err(internal)? {
+                Some(webhook) => context.sender.send(&webhook, &delivery.event).await,
+                None => Err(DeliveryError::Rejected(
+                    "the webhook was deleted".to_owned(),
+                )),
+            }
+        }
         Destination::Receiver(name) => {
-            task.receivers
+            context
+                .receivers
                 .send(name, &delivery.event, &delivery.remaining)
                 .await
         }
@@ -252,12 +255,12 @@ mod tests {
     use super::*;
     use crate::{Receivers, testing::event_task};
 
-    async fn queue_notification(task: &EventTask) {
+    async fn queue_notification(context: &EventContext) {
         let event = warren_store::NewEvent {
             kind: "",
             subject: String::new(),
             data: String::new(),
-            receivers: task.receivers.names().cloned().collect(),
+            receivers: context.receivers.names().cloned().collect(),
         };
         let change = warren_store::LifecycleChange {
             group: None,
@@ -266,9 +269,10 @@ mod tests {
             events: vec![event],
         };
         assert!(
-            task.store
+            context
+                .store
                 .lifecycle_events()
-                .record(task.gateway, "", &[change], 0)
+                .record(context.gateway, "", &[change], 0)
                 .await
                 .unwrap()
         );
@@ -334,13 +338,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let with_receiver = event_task(&dir).await;
         queue_notification(&with_receiver).await;
-        let task = Arc::into_inner(with_receiver).unwrap();
-        let task = Arc::new(EventTask {
+        let context = Arc::into_inner(with_receiver).unwrap();
+        let context = Arc::new(EventContext {
             receivers: Receivers::new(Vec::new(), ""),
-            ..task
+            ..context
         });
         let mut deliverer = Deliverer::default();
-        deliverer.save_and_start(&task).await.unwrap();
+        deliverer.save_and_start(&context).await.unwrap();
         assert!(deliverer.requests.is_empty());
     }
 
@@ -360,14 +364,14 @@ mod tests {
         let now_s = now_ms() / 1_000;
         for (trusted_s, state) in [(60, DeliveryState::Pending), (now_s, DeliveryState::Failed)] {
             let dir = tempfile::tempdir().unwrap();
-            let task = event_task(&dir).await;
+            let context = event_task(&dir).await;
             let delivery = DeliveryRecord {
                 retry_until_ms: DeliveryRecord::RETRY_PERIOD_MS,
                 ..DeliveryRecord::default()
             };
-            warren_store::testing::set_trusted_time(&task.store, trusted_s).await;
+            warren_store::testing::set_trusted_time(&context.store, trusted_s).await;
             let receiver = Destination::Receiver("ops".parse().unwrap());
-            assert_eq!(attempt(task, receiver, delivery).await.state, state);
+            assert_eq!(attempt(context, receiver, delivery).await.state, state);
         }
     }
 }

@@ -33,10 +33,9 @@ pub(crate) const TICK: Duration = Duration::from_secs(1);
 /// Another gateway takes over if the lease is not renewed within this time.
 const LEASE_TTL: Duration = Duration::from_secs(12);
 
-/// Observes the groups on one gateway. While that gateway holds the lease, also records and
-/// delivers lifecycle events.
+/// The gateway components that observing, recording and delivering events use.
 #[derive(Debug)]
-pub struct EventTask {
+pub struct EventContext {
     pub registry: Registry,
     pub store: Store,
     pub gateway: GatewayId,
@@ -45,36 +44,7 @@ pub struct EventTask {
     pub sender: WebhookSender,
 }
 
-impl EventTask {
-    /// Runs until `stop` is canceled, then releases the lease so that another gateway can take
-    /// over.
-    pub async fn run(self, stop: CancellationToken) {
-        // Prometheus cannot compute a rate from a counter's first sample.
-        EVENT_TYPES
-            .into_iter()
-            .for_each(|kind| metrics::count_lifecycle_event(kind, 0));
-        metrics::count_webhook_attempts("delivered", 0);
-        ["failed", "evicted"]
-            .into_iter()
-            .for_each(|reason| metrics::count_abandoned_deliveries(reason, 0));
-        let task = Arc::new(self);
-        let observer = Observer::new(task.clone(), now_ms());
-        let mut outage_reporters = JoinSet::new();
-        for receiver in task.receivers.subscribed_to(&EventData::default()) {
-            outage_reporters.spawn(store_outage::report(task.clone(), receiver));
-        }
-        let work = async {
-            tokio::join!(
-                Box::pin(observer.run()),
-                Box::pin(task.run_while_leased(&observer)),
-            )
-        };
-        stop.run_until_cancelled(work).await;
-        if task.store.is_shared() {
-            drop(timeout(TICK, task.store.lease().release(task.gateway)).await);
-        }
-    }
-
+impl EventContext {
     /// Returns those of this gateway's warning and critical conditions that `filter` accepts. Their
     /// key omits this gateway, so a condition that several gateways raise is one problem.
     pub(crate) fn own_conditions(&self, filter: impl Fn(ConditionKind) -> bool) -> KeyedConditions {
@@ -108,67 +78,96 @@ impl EventTask {
             _ => false,
         }
     }
+}
 
-    async fn run_while_leased(self: &Arc<Self>, observer: &Observer) {
-        loop {
-            metrics::set_pending_deliveries(0);
-            if self.acquire_lease(observer).await == Some(true) {
-                if self.store.is_shared() {
-                    info!("event lease acquired; this gateway now sends lifecycle events");
-                }
-                let recorded = Notify::new();
-                tokio::select! {
-                    () = self.renew_lease_until_lost(observer) => {}
-                    () = Box::pin(recorder::run(self, observer, &recorded)) => {}
-                    () = Box::pin(deliverer::run(self, &recorded)) => {}
-                    () = Box::pin(retention::run(self)) => {}
-                }
-                self.receivers
-                    .names()
-                    .for_each(metrics::clear_pending_notifications);
-                info!("event lease lost; this gateway no longer sends lifecycle events");
+/// Observes the groups on one gateway. While that gateway holds the lease, also records and
+/// delivers lifecycle events. Once `stop` is canceled, releases the lease for another gateway.
+pub async fn run_events(context: EventContext, stop: CancellationToken) {
+    // Prometheus cannot compute a rate from a counter's first sample.
+    EVENT_TYPES
+        .into_iter()
+        .for_each(|kind| metrics::count_lifecycle_event(kind, 0));
+    metrics::count_webhook_attempts("delivered", 0);
+    ["failed", "evicted"]
+        .into_iter()
+        .for_each(|reason| metrics::count_abandoned_deliveries(reason, 0));
+    let context = Arc::new(context);
+    let observer = Observer::new(context.clone(), now_ms());
+    let mut outage_reporters = JoinSet::new();
+    for receiver in context.receivers.subscribed_to(&EventData::default()) {
+        outage_reporters.spawn(store_outage::report(context.clone(), receiver));
+    }
+    let work = async {
+        tokio::join!(
+            Box::pin(observer.run()),
+            Box::pin(run_while_leased(&context, &observer)),
+        )
+    };
+    stop.run_until_cancelled(work).await;
+    if context.store.is_shared() {
+        drop(timeout(TICK, context.store.lease().release(context.gateway)).await);
+    }
+}
+
+async fn run_while_leased(context: &Arc<EventContext>, observer: &Observer) {
+    loop {
+        metrics::set_pending_deliveries(0);
+        if acquire_lease(context, observer).await == Some(true) {
+            if context.store.is_shared() {
+                info!("event lease acquired; this gateway now sends lifecycle events");
             }
-            sleep(TICK).await;
+            let recorded = Notify::new();
+            tokio::select! {
+                () = renew_lease_until_lost(context, observer) => {}
+                () = Box::pin(recorder::run(context, observer, &recorded)) => {}
+                () = Box::pin(deliverer::run(context, &recorded)) => {}
+                () = Box::pin(retention::run(context)) => {}
+            }
+            context
+                .receivers
+                .names()
+                .for_each(metrics::clear_pending_notifications);
+            info!("event lease lost; this gateway no longer sends lifecycle events");
+        }
+        sleep(TICK).await;
+    }
+}
+
+async fn renew_lease_until_lost(context: &EventContext, observer: &Observer) {
+    let mut renewed_at = Instant::now();
+    loop {
+        sleep(LEASE_TTL / 4).await;
+        let started = Instant::now();
+        let acquired = acquire_lease(context, observer).await;
+        // Even if this renewal succeeded, another gateway may have held the lease since it
+        // expired.
+        if acquired == Some(false) || context.store.is_shared() && renewed_at.elapsed() >= LEASE_TTL
+        {
+            return;
+        }
+        if acquired.is_some() {
+            renewed_at = started;
         }
     }
+}
 
-    async fn renew_lease_until_lost(&self, observer: &Observer) {
-        let mut renewed_at = Instant::now();
-        loop {
-            sleep(LEASE_TTL / 4).await;
-            let started = Instant::now();
-            let acquired = self.acquire_lease(observer).await;
-            // Even if this renewal succeeded, another gateway may have held the lease since it
-            // expired.
-            if acquired == Some(false)
-                || self.store.is_shared() && renewed_at.elapsed() >= LEASE_TTL
-            {
-                return;
-            }
-            if acquired.is_some() {
-                renewed_at = started;
-            }
-        }
+/// Returns `None` if the store is unavailable, which the store's monitor reports.
+async fn acquire_lease(context: &EventContext, observer: &Observer) -> Option<bool> {
+    // Nobody would notify operators while a gateway without receivers held the lease.
+    if context.receivers.is_empty() && observer.peer_has_receivers() {
+        return Some(false);
     }
-
-    /// Returns `None` if the store is unavailable, which the store's monitor reports.
-    async fn acquire_lease(&self, observer: &Observer) -> Option<bool> {
-        // Nobody would notify operators while a gateway without receivers held the lease.
-        if self.receivers.is_empty() && observer.peer_has_receivers() {
-            return Some(false);
-        }
-        let acquired = self
-            .store
-            .lease()
-            .acquire(self.gateway, LEASE_TTL.as_secs())
-            .await;
-        acquired
-            .inspect_err(|error| {
-                debug!(
-                    error = error as &dyn Error,
-                    "failed to acquire the event lease"
-                )
-            })
-            .ok()
-    }
+    let acquired = context
+        .store
+        .lease()
+        .acquire(context.gateway, LEASE_TTL.as_secs())
+        .await;
+    acquired
+        .inspect_err(|error| {
+            debug!(
+                error = error as &dyn Error,
+                "failed to acquire the event lease"
+            )
+        })
+        .ok()
 }

@@ -5,7 +5,7 @@
 //! all gateways' ─▶ observer ─▶ lifecycle ─▶ events in ─▶ deliverer ─┬─▶ webhooks (from the API)
 //!    reports                                the store               └─▶ receivers (from the config)
 //! ```
-//! Every gateway runs the [`observer`]. Only the holder of the lease runs the rest ([`EventTask`]).
+//! Every gateway runs the [`observer`]. Only the holder of the lease runs the rest ([`run_events`]).
 //! An event is saved in one transaction with the state that it leads to, so it is recorded once. It
 //! is sent again, with the same ID, only if a delivery fails or the gateway crashes during it.
 
@@ -31,7 +31,7 @@ mod signature;
 mod testing;
 mod webhook;
 
-pub use event_task::EventTask;
+pub use event_task::{EventContext, run_events};
 pub use outcome::DeliveryError;
 pub use receivers::{Receivers, TestNotificationError};
 

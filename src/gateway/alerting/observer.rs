@@ -19,7 +19,7 @@ use warren_proxy::registry::describe_local_agents;
 use warren_store::clock::now_ms;
 
 use crate::{
-    EventTask,
+    EventContext,
     event_task::TICK,
     lifecycle::observation::{GroupReport, KeyedConditions, ObservedGroup},
     warn_once,
@@ -35,7 +35,7 @@ const GROUPS_PER_YIELD: usize = 16;
 
 /// What all live gateways observe.
 pub(crate) struct Observer {
-    task: Arc<EventTask>,
+    context: Arc<EventContext>,
     /// When this observer was created, in Unix milliseconds.
     started_ms: u64,
     peers: RwLock<BTreeMap<GatewayId, PeerReports>>,
@@ -50,9 +50,9 @@ pub(crate) async fn yield_periodically(index: usize) {
 }
 
 impl Observer {
-    pub(crate) fn new(task: Arc<EventTask>, now_ms: u64) -> Self {
+    pub(crate) fn new(context: Arc<EventContext>, now_ms: u64) -> Self {
         Self {
-            task,
+            context,
             started_ms: now_ms,
             peers: RwLock::default(),
             rounds: watch::Sender::new(()),
@@ -61,7 +61,7 @@ impl Observer {
 
     /// Exchanges reports with the peer gateways every second. Never returns.
     pub(crate) async fn run(&self) {
-        let mut exchange = self.task.store.is_shared().then(|| Exchange::new(self));
+        let mut exchange = self.context.store.is_shared().then(|| Exchange::new(self));
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut has_failed = false;
@@ -103,7 +103,7 @@ impl Observer {
             .iter()
             .map(|(id, peer)| (*id, peer.gateway.started_ms));
         peers
-            .chain([(self.task.gateway, self.started_ms)])
+            .chain([(self.context.gateway, self.started_ms)])
             .collect()
     }
 
@@ -118,13 +118,13 @@ impl Observer {
 
     /// Returns what lifecycle events are derived from, or `None` if the group does not exist.
     pub(crate) fn group_lifecycle(&self, id: GroupId, now_ms: u64) -> Option<ObservedGroup> {
-        let registry = &self.task.registry;
+        let registry = &self.context.registry;
         let (group, health) = registry.health().evaluate_stored_group(id, now_ms)?;
         let names = registry.health().agent_names(id);
         let own = GroupReport::new(&group, &health.evaluation, &names);
         let peers = self.peers.read();
         // In the order of the gateways, so that the result is the same whichever holds the lease.
-        let mut reports = BTreeMap::from([(self.task.gateway, &own)]);
+        let mut reports = BTreeMap::from([(self.context.gateway, &own)]);
         reports.extend(peers.iter().filter_map(|(gateway, peer)| {
             Some((*gateway, peer.groups.get(&id)?.lifecycle.as_ref()?))
         }));
@@ -134,20 +134,20 @@ impl Observer {
 
     fn describe_gateway(&self) -> PublishedGateway {
         // An unavailable port is reported as an outage of its resource.
-        let conditions = self.task.own_conditions(|kind| {
-            kind != ConditionKind::ResourcePortsUnavailable && !self.task.is_store_outage(kind)
+        let conditions = self.context.own_conditions(|kind| {
+            kind != ConditionKind::ResourcePortsUnavailable && !self.context.is_store_outage(kind)
         });
         PublishedGateway {
             started_ms: self.started_ms,
-            has_receivers: !self.task.receivers.is_empty(),
+            has_receivers: !self.context.receivers.is_empty(),
             conditions,
-            port_errors: self.task.registry.health().port_errors(),
+            port_errors: self.context.registry.health().port_errors(),
         }
     }
 
     /// Returns `None` if this gateway has neither tunnels nor sessions of the group.
     fn describe_group(&self, id: GroupId, now_ms: u64) -> Option<PublishedGroup> {
-        let registry = &self.task.registry;
+        let registry = &self.context.registry;
         let (group, health) = registry.health().evaluate_stored_group(id, now_ms)?;
         let names = registry.health().agent_names(id);
         let lifecycle = GroupReport::new(&group, &health.evaluation, &names);

@@ -6,7 +6,7 @@ use tokio::time::sleep;
 use tracing::{debug, warn};
 use warren_store::{Destination, Result, Store, clock::now_ms, log_purge};
 
-use crate::{EventTask, metrics};
+use crate::{EventContext, metrics};
 
 const RETENTION_MS: u64 = 7 * 86_400_000;
 /// Maximum number of events of one customer. The groups without a customer count as one.
@@ -17,10 +17,10 @@ const BATCH_PAUSE: Duration = Duration::from_millis(50);
 const GAUGE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs until it is dropped.
-pub(crate) async fn run(task: &EventTask) {
+pub(crate) async fn run(context: &EventContext) {
     tokio::join!(
-        prune_periodically(&task.store),
-        report_pending_periodically(task)
+        prune_periodically(&context.store),
+        report_pending_periodically(context)
     );
 }
 
@@ -59,11 +59,11 @@ async fn prune(store: &Store) -> Result<()> {
     }
 }
 
-async fn report_pending_periodically(task: &EventTask) {
+async fn report_pending_periodically(context: &EventContext) {
     loop {
-        match task.store.deliveries().count_pending().await {
+        match context.store.deliveries().count_pending().await {
             Ok(mut counts) => {
-                for name in task.receivers.names() {
+                for name in context.receivers.names() {
                     let count = counts.remove(&Destination::Receiver(name.clone()));
                     metrics::set_pending_notifications(name, count.unwrap_or_default());
                 }

@@ -9,9 +9,9 @@ use warren_gateway_config::config::notify::{
 use warren_identity::KeyRing;
 use warren_store::testing::{name, open_test_store};
 
-use crate::{EventTask, Receivers, lifecycle::WebhookSender};
+use crate::{EventContext, Receivers, lifecycle::WebhookSender};
 
-pub(crate) async fn event_task(dir: &tempfile::TempDir) -> Arc<EventTask> {
+pub(crate) async fn event_task(dir: &tempfile::TempDir) -> Arc<EventContext> {
     let url = WebhookUrlSource::File("unused".into());
     let transport = ReceiverTransport::Webhook(WebhookConfig {
         url,
@@ -25,7 +25,7 @@ pub(crate) async fn event_task(dir: &tempfile::TempDir) -> Arc<EventTask> {
         customers: Vec::new(),
         ca: None,
     };
-    Arc::new(EventTask {
+    Arc::new(EventContext {
         registry: Default::default(),
         store: open_test_store(dir).await,
         gateway: GatewayId::from_random(1),

@@ -21,9 +21,11 @@ mod credential;
 mod decision;
 mod port;
 
+pub use port::Port;
+
 pub(crate) use credential::{CallerPermissions, CallerState, Credential, Principal};
 pub(crate) use decision::{AccessRequest, Denial, EntryPoint, GroupPolicy};
-pub(crate) use port::{Port, PortLease};
+pub(crate) use port::PortLease;
 
 /// How long a session outlives its dedicated port. Clients release the port right after they
 /// disconnect, when their last bytes and their close may still be on the way to the target.

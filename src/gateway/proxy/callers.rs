@@ -27,13 +27,12 @@ use warren_core::{
     id::GatewayId,
     net::{resource_hostname::Domain, trusted_proxies::TrustedProxies},
 };
-use warren_identity::{AccessKeys, CookieKey};
+use warren_identity::CookieKey;
 use warren_net::{
     preauth_pool::{Pool, Ticket},
     tls::TlsStream,
 };
 use warren_protocols::{frontend::ClientConnection, stream::ProxyStream};
-use warren_store::Store;
 use warren_tunnel::{Budget, Config, accept_websocket::PendingUpgrade};
 
 use crate::{
@@ -58,13 +57,14 @@ mod cli_tunnels;
 mod error;
 mod http;
 mod logins;
+mod port_handler;
 mod rejections;
 mod resolve;
 mod revocation;
 mod sni;
 #[cfg(test)]
 mod tests;
-mod token_auth;
+pub mod token_auth;
 
 pub(crate) use sni::SniRoute;
 
@@ -91,8 +91,6 @@ pub struct Callers {
 pub struct CallersConfig {
     /// This gateway's ID.
     pub gateway: GatewayId,
-    /// Derives S3 secret keys from token hashes.
-    pub access_keys: AccessKeys,
     /// Encrypts browser session cookies.
     pub cookie_key: CookieKey,
     /// The base TLS config, from which each protocol derives its own. It must have no ALPN IDs and
@@ -136,7 +134,7 @@ impl CallerServices {
         from: SocketAddr,
         credential: Arc<Credential>,
     ) -> Access {
-        let protocol = self.dispatcher.protocol(&key);
+        let protocol = self.dispatcher.registry.protocol(&key);
         self.dispatcher.access(
             AccessRequest {
                 key,
@@ -154,12 +152,11 @@ impl Callers {
     /// rejected.
     pub fn new(
         config: CallersConfig,
-        store: Store,
+        authenticator: Authenticator,
         registry: Registry,
         dispatcher: Arc<Dispatcher>,
         draining: CancellationToken,
     ) -> Self {
-        let authenticator = Authenticator::new(store, config.access_keys);
         let resolver = ResourceResolver {
             registry,
             dispatcher: dispatcher.clone(),

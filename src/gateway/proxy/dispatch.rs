@@ -34,7 +34,6 @@ use tokio_util::{
 use tracing::debug;
 use warren_core::{
     balance::caller_key,
-    config::{Protocol, Resource},
     group::state::Revision,
     id::{AgentId, Tenant},
     limits::quota::Quota,
@@ -301,26 +300,6 @@ impl Dispatcher {
         recorder
     }
 
-    /// Returns the protocol that the gateway terminates for the resource, or `None` for plain TCP
-    /// or an unknown resource.
-    pub(crate) fn protocol(&self, key: &ResourceKey) -> Option<Protocol> {
-        self.with_resource(key, Resource::protocol).flatten()
-    }
-
-    /// Calls `read` with the resource's current config. Returns `None` if the resource does not
-    /// exist.
-    pub(crate) fn with_resource<T>(
-        &self,
-        key: &ResourceKey,
-        read: impl FnOnce(&Resource) -> T,
-    ) -> Option<T> {
-        let policy = self.registry.get_group(key.group)?.policy();
-        policy
-            .resources
-            .get(&key.resource)
-            .map(|known| read(&known.resource))
-    }
-
     /// Applies the resource's resume timeout to a session that arrives on a caller's or a peer
     /// gateway's tunnel. Returns `None` after rejecting a session that has already been delayed for
     /// too long.
@@ -330,6 +309,7 @@ impl Dispatcher {
         key: &ResourceKey,
     ) -> Option<IncomingSession> {
         let timeout = self
+            .registry
             .with_resource(key, |resource| resource.resume_timeout)
             .flatten();
         if let Some(Err(error)) = timeout.map(|timeout| incoming.set_resume_timeout(timeout)) {

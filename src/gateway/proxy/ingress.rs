@@ -11,7 +11,7 @@ use std::{
     collections::BTreeMap,
     io,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, OnceLock},
+    sync::Arc,
     time::Duration,
 };
 
@@ -35,16 +35,15 @@ use warren_gateway_config::config::{IngressConfig, PortRange};
 use warren_net::{
     descriptors,
     listener::{self, Listener},
+    preauth_pool::Pool,
 };
 use warren_store::{Store, StoreError};
 
 use crate::{
-    access::{Denial, EntryPoint, Port},
-    callers::Callers,
-    client::address::{TRUSTED_SILENCE, UNTRUSTED_SILENCE, read_client_address},
-    dispatch::Dispatcher,
+    access::{EntryPoint, Port},
+    peering::PeerGateways,
     registry::{PortErrors, Registry},
-    sessions::ResourceKey,
+    sessions::{ResourceKey, SessionLog},
 };
 
 pub(crate) mod accept;
@@ -53,6 +52,8 @@ pub mod bind;
 mod dedicated;
 mod port_allocator;
 mod reservation;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 #[cfg(test)]
 mod tests;
 
@@ -147,6 +148,28 @@ impl IngressError {
     }
 }
 
+/// Serves the connections that arrive at the ports.
+pub trait PortHandler: std::fmt::Debug + Send + Sync {
+    /// The connections that have not authenticated yet, on all of the gateway's ports.
+    fn unauthenticated_pool(&self) -> &Pool;
+
+    /// Takes over a connection, without blocking. Until a session has begun, its work runs in
+    /// `accepting`, which [`Ingress::wait_for_accept_loops`] waits for.
+    fn serve(&self, socket: TcpStream, from: SocketAddr, port: Port, accepting: &TaskTracker);
+}
+
+/// The gateway components that the ports work with.
+#[derive(Debug)]
+pub struct IngressContext {
+    pub store: Store,
+    pub registry: Registry,
+    pub sessions: SessionLog,
+    pub peers: PeerGateways,
+    /// How long a caller waits for an agent. A port without one refuses connections after that.
+    pub agent_wait_timeout: Duration,
+    pub handler: Arc<dyn PortHandler>,
+}
+
 /// Manages the resource listeners of one gateway.
 #[derive(Debug)]
 pub struct Ingress {
@@ -163,9 +186,10 @@ pub struct Ingress {
     dedicated: dedicated::DedicatedPorts,
     store: Store,
     registry: Registry,
-    dispatcher: Arc<Dispatcher>,
-    /// Handles callers of resources whose protocol the gateway terminates.
-    logins: OnceLock<Callers>,
+    sessions: SessionLog,
+    peers: PeerGateways,
+    agent_wait_timeout: Duration,
+    handler: Arc<dyn PortHandler>,
     tasks: TaskTracker,
     /// Canceled to stop all accept loops.
     stop: CancellationToken,
@@ -186,9 +210,7 @@ impl Ingress {
     /// Creates an ingress without listeners. Canceling `stop` stops all of its accept loops.
     pub fn new(
         config: &IngressConfig,
-        store: Store,
-        registry: Registry,
-        dispatcher: Arc<Dispatcher>,
+        context: IngressContext,
         stop: CancellationToken,
     ) -> Arc<Self> {
         let IngressConfig {
@@ -206,18 +228,15 @@ impl Ingress {
             range,
             dead_peer_timeout,
             dedicated: dedicated::DedicatedPorts::new(config),
-            store,
-            registry,
-            dispatcher,
-            logins: OnceLock::new(),
+            store: context.store,
+            registry: context.registry,
+            sessions: context.sessions,
+            peers: context.peers,
+            agent_wait_timeout: context.agent_wait_timeout,
+            handler: context.handler,
             tasks: TaskTracker::new(),
             stop,
         })
-    }
-
-    /// Sets the handler for callers that log in at the gateway. Only the first call has an effect.
-    pub fn set_login_handler(&self, callers: Callers) {
-        let _ = self.logins.set(callers);
     }
 
     /// Returns the resource's listen address, if it has one.
@@ -280,7 +299,7 @@ impl Ingress {
         let ingress = self.clone();
         self.tasks.spawn(async move {
             let on_accept = |socket, from| ingress.accept_caller(socket, from, port.clone());
-            let pool = ingress.logins.get().map(Callers::unauthenticated_pool);
+            let pool = Some(ingress.handler.unauthenticated_pool());
             let on_listen = |error: Option<String>| ingress.set_port_error(&key, error);
             accept::pausable_accept_loop(listener, on_accept, on_listen, pool, &stop, open.clone())
                 .await;
@@ -289,59 +308,12 @@ impl Ingress {
         });
     }
 
-    /// Starts to serve a connection to a resource's port, after looking for a PROXY header if any
-    /// proxy is trusted.
-    fn accept_caller(self: &Arc<Self>, mut socket: TcpStream, from: SocketAddr, port: Port) {
+    fn accept_caller(&self, socket: TcpStream, from: SocketAddr, port: Port) {
         if descriptors::check_socket(&socket).is_err() {
             let _ = socket.set_zero_linger();
             return crate::metrics::count_rejected_request("out_of_descriptors");
         }
-        let Some(callers) = self
-            .logins
-            .get()
-            .filter(|callers| !callers.trusted_proxies().is_empty())
-        else {
-            return self.dispatch_caller(socket, from, port);
-        };
-        let ticket = callers.admit_unauthenticated(from);
-        let callers = callers.clone();
-        let ingress = self.clone();
-        self.tasks.spawn(async move {
-            let trusted = callers.trusted_proxies();
-            let silence = if trusted.contains(from.ip()) {
-                TRUSTED_SILENCE
-            } else {
-                UNTRUSTED_SILENCE
-            };
-            if let Some(client) =
-                read_client_address(&mut socket, from, trusted, silence, ticket).await
-            {
-                ingress.dispatch_caller(socket, client, port);
-            }
-        });
-    }
-
-    fn dispatch_caller(&self, socket: TcpStream, from: SocketAddr, port: Port) {
-        let access = self.dispatcher.port_access(&port, from);
-        let Some(callers) = self.logins.get() else {
-            return self.dispatcher.spawn_tcp_session(socket, access);
-        };
-        // Each request from an HTTP proxy names its own client, and is checked by itself.
-        let is_http_proxy =
-            port.protocol == Some(Protocol::Http) && callers.trusted_proxies().contains(from.ip());
-        match (port.protocol, access.check()) {
-            (None, Ok(())) => self.dispatcher.spawn_tcp_session(socket, access),
-            (None, Err(denial)) => callers.deny(socket, access, denial),
-            (
-                Some(_),
-                Err(denial @ (Denial::SourceNotAllowed | Denial::SourceNotAllowedForCaller)),
-            ) if !is_http_proxy => {
-                callers.deny(socket, access, denial);
-            }
-            // These clients authenticate first, and learn of any other denial in their own
-            // protocol.
-            (Some(protocol), _) => callers.serve_resource_port(socket, from, protocol, port),
-        }
+        self.handler.serve(socket, from, port, &self.tasks);
     }
 
     /// Records why a resource's port is not listening, or that it is listening again.

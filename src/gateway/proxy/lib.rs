@@ -15,7 +15,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
-mod access;
+pub mod access;
 pub mod callers;
 pub mod client;
 pub mod cpu_time;
@@ -25,6 +25,7 @@ pub mod ingress;
 pub mod main_listener;
 pub mod metrics;
 pub mod peer_relay;
+pub mod peer_responder;
 pub mod peering;
 pub mod registry;
 pub mod sessions;

@@ -44,7 +44,7 @@ pub mod peer_listener;
 
 mod predecessors;
 pub(crate) mod store_isolation;
-mod view_sync;
+pub(crate) mod view_sync;
 
 pub use dialer::{PeerConnector, PeerGatewayDialer};
 pub(crate) use forwarded_name::ForwardedName;
@@ -272,7 +272,7 @@ impl PeerGateways {
         control_session::ask_any(&self.available(), TAKE_OVER).await
     }
 
-    fn can_take_over(&self) -> bool {
+    pub(crate) fn can_take_over(&self) -> bool {
         !self.inner.is_shutting_down.load(SeqCst) && !self.is_isolated()
     }
 }

@@ -27,14 +27,15 @@ use tonic::transport::Channel;
 use warren_api::{convert::Snapshot, v1::control_client::ControlClient};
 use warren_core::{
     balance::routing_inputs::RoutingInputs,
-    id::{AgentId, GroupId, Tenant},
+    config::{Protocol, Resource},
+    id::{AgentId, GroupId, Name, Tenant},
     net::tcp_stats::TunnelTcpStats,
 };
 use warren_identity::{KeyRing, PeerIdentity};
 use warren_net::handover::Generation;
 use warren_tunnel::{Bundles, CloseReason, Hello, Liveness, ResetReason, TunnelHandle};
 
-use crate::sessions::{SessionAttempt, SessionCounters, SessionMeters, SessionRecord};
+use crate::sessions::{ResourceKey, SessionCounters, SessionMeters};
 
 mod agent_usage;
 mod changes;
@@ -114,6 +115,17 @@ struct RegistryInner {
     advertised_urls: RwLock<Vec<String>>,
     /// Canceled once this process routes no more sessions, because its successor does.
     lingering: CancellationToken,
+}
+
+/// An open session, as far as the registry needs to know it to end it.
+#[derive(Debug, Clone)]
+pub struct CarriedSession {
+    pub group: GroupId,
+    pub resource: Name,
+    /// `None` until an agent has been tried, and if a peer gateway chooses the agent.
+    pub member: Option<AgentId>,
+    /// The agent that was asked last, and the session's ID in that agent's tunnels.
+    pub last_attempt: Option<(AgentId, u64)>,
 }
 
 impl Registry {
@@ -217,39 +229,53 @@ impl Registry {
     }
 
     /// Resets a session. Returns false if no locally connected agent carries it.
-    pub fn reset_session(&self, session: &SessionRecord, detail: &str) -> bool {
-        let Some(SessionAttempt {
-            chosen,
-            number: Some(number),
-            ..
-        }) = session.attempts.last()
-        else {
+    pub fn reset_session(&self, session: &CarriedSession, detail: &str) -> bool {
+        let Some((chosen, number)) = session.last_attempt else {
             return false;
         };
         let mut tunnels = self
             .get_group(session.group)
             .map(|group| group.all_tunnels())
             .unwrap_or_default();
-        tunnels.retain(|tunnel| tunnel.agent == *chosen);
+        tunnels.retain(|tunnel| tunnel.agent == chosen);
         // Only one of the agent's processes has the session, and the tunnels of the others ignore
         // this.
-        tunnels.iter().for_each(|tunnel| {
-            tunnel
-                .handle
-                .reset(*number, ResetReason::Terminated, detail)
-        });
+        tunnels
+            .iter()
+            .for_each(|tunnel| tunnel.handle.reset(number, ResetReason::Terminated, detail));
         !tunnels.is_empty()
     }
 
-    /// Returns whether the session may be connected to a target that its resource no longer has.
-    pub(crate) fn is_outdated(&self, session: &SessionRecord) -> bool {
-        let Some(policy) = self.get_group(session.group).map(|group| group.policy()) else {
+    /// Returns whether a session that was opened with these `targets` may be connected to one that
+    /// its resource no longer has.
+    pub(crate) fn is_outdated(&self, group: GroupId, resource: &Name, targets: &[String]) -> bool {
+        let Some(policy) = self.get_group(group).map(|group| group.policy()) else {
             return false;
         };
         policy
             .resources
-            .get(&session.resource)
-            .is_some_and(|current| !current.has_targets(&session.targets))
+            .get(resource)
+            .is_some_and(|current| !current.has_targets(targets))
+    }
+
+    /// Returns the protocol that the gateway terminates for the resource, or `None` for plain TCP
+    /// or an unknown resource.
+    pub(crate) fn protocol(&self, key: &ResourceKey) -> Option<Protocol> {
+        self.with_resource(key, Resource::protocol).flatten()
+    }
+
+    /// Calls `read` with the resource's current config. Returns `None` if the resource does not
+    /// exist.
+    pub(crate) fn with_resource<T>(
+        &self,
+        key: &ResourceKey,
+        read: impl FnOnce(&Resource) -> T,
+    ) -> Option<T> {
+        let policy = self.get_group(key.group)?.policy();
+        policy
+            .resources
+            .get(&key.resource)
+            .map(|known| read(&known.resource))
     }
 
     /// Closes all of a group's tunnels and removes the group. Returns the number of tunnels.

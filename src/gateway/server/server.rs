@@ -50,12 +50,13 @@ use warren_net::{
     preauth_pool::Pool,
 };
 use warren_proxy::{
-    callers::{Callers, CallersConfig},
+    callers::{Callers, CallersConfig, token_auth::Authenticator},
     dispatch::{DispatchLimits, Dispatcher, ShutdownPhases},
     group_metrics::GroupMetrics,
-    ingress::{Ingress, IngressError, bind},
+    ingress::{Ingress, IngressContext, IngressError, bind},
     main_listener::{ALPN, ListenerLimits, MainListener},
     peer_relay::PeerRelay,
+    peer_responder::PeerResponder,
     peering::{PeerConnector, PeerGateways, peer_listener::PeerListener},
     registry::Registry,
     sessions::{AccessLog, SessionLog, SessionTracer},
@@ -634,6 +635,7 @@ impl GatewayComponents {
             drain: shutdown.drain.clone(),
             stop: shutdown.terminate.clone(),
         };
+        let agent_wait_timeout = limits.agent_wait_timeout;
         let dispatcher = Dispatcher::new(
             registry.clone(),
             peers.clone(),
@@ -643,17 +645,10 @@ impl GatewayComponents {
         );
         let store = &state.store;
         let drain = &shutdown.drain;
-        let ingress = Ingress::new(
-            &config.ingress,
-            store.clone(),
-            registry.clone(),
-            dispatcher.clone(),
-            drain.clone(),
-        );
         let tunnel = tunnel_config(config);
         let budget = Budget::new(TUNNEL_BUDGET_BYTES);
         let inbound_peers = PeerListener::new(
-            store.clone(),
+            PeerResponder::new(store.clone(), registry.clone(), peers.clone()),
             registry.clone(),
             dispatcher.clone(),
             info.id,
@@ -668,7 +663,6 @@ impl GatewayComponents {
         };
         let callers_config = CallersConfig {
             gateway: info.id,
-            access_keys: state.key_ring.access_keys(),
             cookie_key: state.key_ring.cookie_key(),
             tls: login_tls,
             tunnel: tunnel.clone(),
@@ -681,12 +675,20 @@ impl GatewayComponents {
         };
         let callers = Callers::new(
             callers_config,
-            store.clone(),
+            Authenticator::new(store.clone(), state.key_ring.access_keys()),
             registry.clone(),
             dispatcher.clone(),
             drain.clone(),
         );
-        ingress.set_login_handler(callers.clone());
+        let ports = IngressContext {
+            store: store.clone(),
+            registry: registry.clone(),
+            sessions: sessions.clone(),
+            peers: peers.clone(),
+            agent_wait_timeout,
+            handler: Arc::new(callers.clone()),
+        };
+        let ingress = Ingress::new(&config.ingress, ports, drain.clone());
         let control = Control::new(
             store.clone(),
             registry.clone(),

@@ -34,7 +34,7 @@ use warren_net::{
 use warren_proxy::{client::info::ClientInfo, metrics::count_rejected_request};
 use warren_store::{StoreError, TokenState, clock::now_s, with_cached_reads};
 
-use crate::AdminContext;
+use super::context::EnrollmentContext;
 
 /// Maximum number of downloads at a time. One customer can have half of them.
 const MAX_DOWNLOADS: usize = 256;
@@ -79,7 +79,7 @@ fn verify_key(keys: &KeyRing, text: &str) -> Option<TokenId> {
     bearer_secret::matches_hash(secret, &expected).then_some(token)
 }
 
-pub(crate) fn router(context: &AdminContext) -> Router {
+pub(crate) fn router(context: &EnrollmentContext) -> Router {
     let limiter = KeyedLimiter::fair_share(MAX_DOWNLOADS, 1);
     Router::new()
         .route("/v1/downloads/{key}/{name}", get(download))
@@ -87,7 +87,7 @@ pub(crate) fn router(context: &AdminContext) -> Router {
 }
 
 async fn download(
-    State((context, limiter)): State<(AdminContext, KeyedLimiter<Tenant>)>,
+    State((context, limiter)): State<(EnrollmentContext, KeyedLimiter<Tenant>)>,
     Extension(client): Extension<ClientInfo>,
     Path((key, name)): Path<(String, String)>,
 ) -> Result<Response, (StatusCode, &'static str)> {
@@ -136,7 +136,10 @@ async fn download(
 }
 
 /// Returns `None` if the token has expired or was revoked, or if its group has been deleted.
-async fn find_tenant(context: &AdminContext, id: TokenId) -> Result<Option<Tenant>, StoreError> {
+async fn find_tenant(
+    context: &EnrollmentContext,
+    id: TokenId,
+) -> Result<Option<Tenant>, StoreError> {
     let Some(token) = context.store.tokens().get(id).await? else {
         return Ok(None);
     };

@@ -31,10 +31,9 @@ use warren_store::{
     audit_writer::{self, AuditDropReason, count_dropped_entries},
 };
 
-use super::AUDIT_DEDUP_INTERVAL;
+use super::{AUDIT_DEDUP_INTERVAL, context::EnrollmentContext};
 use crate::{
     audit::ANONYMOUS_ACTOR,
-    context::AdminContext,
     enroll::service_account_rule::{RemoteCluster, ServiceAccountRule},
     error::Problem,
 };
@@ -140,7 +139,7 @@ impl RuleIndex {
 }
 
 impl ServiceAccountVerifier {
-    pub(super) fn new(context: &AdminContext) -> Self {
+    pub(super) fn new(context: &EnrollmentContext) -> Self {
         let audit_limits = RejectionAuditLimits {
             dedup: RateLimit::new(AUDIT_DEDUP_INTERVAL, 1),
             per_source: RateLimit::new(Duration::from_secs(1), 50),

@@ -389,7 +389,7 @@ async fn late_renewal_needs_the_key_and_then_approval() {
             .issue_agent(&parse(&own), group, agent, issued_at, day)
             .unwrap()
     };
-    let service = EnrollmentService::new(&gateway.context);
+    let service = EnrollmentService::new(&gateway.context.for_enrollment());
     let renew = async |certificate: IssuedCertificate, key: &PrivateKey| {
         let csr = key.csr_der().unwrap().into();
         let certificate = certificate.der.to_vec().into();
@@ -452,7 +452,7 @@ async fn late_renewal_needs_the_key_and_then_approval() {
 #[tokio::test]
 async fn agent_of_a_forgotten_group_needs_approval_whenever_its_certificate_was_issued() {
     let gateway = TestGateway::new().await;
-    let service = EnrollmentService::new(&gateway.context);
+    let service = EnrollmentService::new(&gateway.context.for_enrollment());
     let minute = Duration::from_secs(60);
     // The clock may have been restored along with the store.
     let issue_times = [
@@ -740,7 +740,7 @@ async fn invalid_tokens_do_not_block_enrollment_from_the_same_address() {
 
 #[tokio::test]
 async fn each_credential_has_its_own_rate_limit() {
-    let service = EnrollmentService::new(&gateway_with_group().await.context);
+    let service = EnrollmentService::new(&gateway_with_group().await.context.for_enrollment());
     let call = |credential: &str| {
         service.check_rate_limit(credential.to_owned(), ([192, 0, 2, 1], 9).into())
     };

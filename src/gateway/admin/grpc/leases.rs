@@ -24,7 +24,9 @@ use super::{
         save_new_caller,
     },
 };
-use crate::{api::ScopedApi, error::Problem, rest::idempotency::stage_lease_response, validate};
+use crate::{
+    api::ScopedApi, error::Problem, limits::request_account::stage_lease_response, validate,
+};
 
 /// A restore can bring back a released lease, whose revocation is kept only until it expires.
 const MAX_LEASE_LIFETIME: Duration = Duration::from_secs(86_400);

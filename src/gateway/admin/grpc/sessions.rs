@@ -174,11 +174,10 @@ impl Sessions for AdminServices {
                     );
                     return Err(Problem::failed_precondition("session_ended", message));
                 }
-                if api
-                    .context
-                    .registry
-                    .reset_session(local, &format!("terminated by {}", api.user.label()))
-                {
+                if api.context.registry.reset_session(
+                    &local.to_carried(),
+                    &format!("terminated by {}", api.user.label()),
+                ) {
                     return Ok(TerminateSessionResponse {});
                 }
             }

@@ -9,7 +9,7 @@ use std::{
 use tokio::task::{JoinError, spawn_blocking};
 use warren_proxy::cpu_time::thread_cpu_time;
 
-use crate::{limits::api_quotas::ApiPermit, rest::idempotency::ResponseSealer};
+use crate::{framing::encode_frame, limits::api_quotas::ApiPermit};
 
 tokio::task_local! {
     static ACCOUNT: RequestAccount;
@@ -21,7 +21,21 @@ tokio::task_local! {
 pub(crate) struct RequestAccount {
     permit: Arc<OnceLock<ApiPermit>>,
     /// Set if the request has an idempotency key.
-    pub(crate) sealer: Arc<OnceLock<Arc<ResponseSealer>>>,
+    pub(crate) stager: Arc<OnceLock<Arc<dyn ResponseStager>>>,
+}
+
+/// Prepares a response to be saved under its request's idempotency key.
+pub(crate) trait ResponseStager: std::fmt::Debug + Send + Sync {
+    /// Makes the request's next commit save the message in the gRPC `frame`.
+    fn stage(&self, frame: &[u8]);
+}
+
+/// Makes the request's next commit save `message` as its response, if it has an idempotency key.
+pub(crate) fn stage_lease_response(message: &impl prost::Message) {
+    let account = RequestAccount::current().unwrap_or_default();
+    if let Some(stager) = account.stager.get() {
+        stager.stage(&encode_frame(message));
+    }
 }
 
 impl RequestAccount {

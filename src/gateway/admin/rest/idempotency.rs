@@ -45,9 +45,11 @@ use crate::{
         method_table::{MethodSpec, find_spec},
     },
     error::Problem,
-    framing::{MAX_REQUEST_BYTES, encode_frame, unreadable_body_error},
-    limits::preauth_limits::ApiState,
-    limits::request_account::RequestAccount,
+    framing::{MAX_REQUEST_BYTES, unreadable_body_error},
+    limits::{
+        preauth_limits::ApiState,
+        request_account::{RequestAccount, ResponseStager},
+    },
 };
 
 pub(super) const KEY_HEADER: &str = "Idempotency-Key";
@@ -76,7 +78,7 @@ pub(crate) fn key_to_claim(metadata: &MetadataMap, user: UserId) -> Option<Idemp
 
 /// Encrypts the response to one request.
 #[derive(Debug)]
-pub(crate) struct ResponseSealer {
+struct ResponseSealer {
     operation: Arc<RestOperation>,
     key: OperatorKey,
     /// Whether the request's transaction saves the response.
@@ -95,18 +97,16 @@ impl ResponseSealer {
     }
 }
 
-/// Makes the request's next commit save `message` as its response, if it has an idempotency key.
-/// Leases are traffic rather than administration, so their keys are kept only briefly.
-pub(crate) fn stage_lease_response(message: &impl prost::Message) {
-    let account = RequestAccount::current().unwrap_or_default();
-    let Some(sealer) = account.sealer.get() else {
-        return;
-    };
-    let response = SavedResponse::render(&sealer.operation, &encode_frame(message));
-    // Even without a response, the key keeps the change from being repeated.
-    let sealed = response.and_then(|response| sealer.seal(&response));
-    let is_staged = stage_idempotent_response(sealed.unwrap_or_default(), LEASE_KEY_RETENTION_MS);
-    sealer.is_staged.store(is_staged, Relaxed);
+impl ResponseStager for ResponseSealer {
+    /// Leases are traffic rather than administration, so their keys are kept only briefly.
+    fn stage(&self, frame: &[u8]) {
+        let response = SavedResponse::render(&self.operation, frame);
+        // Even without a response, the key keeps the change from being repeated.
+        let sealed = response.and_then(|response| self.seal(&response));
+        let is_staged =
+            stage_idempotent_response(sealed.unwrap_or_default(), LEASE_KEY_RETENTION_MS);
+        self.is_staged.store(is_staged, Relaxed);
+    }
 }
 
 pub(super) async fn idempotency_middleware(
@@ -178,7 +178,7 @@ async fn run_or_replay(
         is_staged: AtomicBool::new(false),
     });
     if let Some(account) = RequestAccount::current() {
-        account.sealer.get_or_init(|| sealer.clone());
+        account.stager.get_or_init(|| sealer.clone());
     }
     let attempt = KeyedAttempt {
         state,

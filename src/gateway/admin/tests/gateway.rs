@@ -32,8 +32,7 @@ use warren_gateway_config::{
 use warren_identity::{IdentityError, PeerIdentity, PrivateKey};
 use warren_proxy::{
     client::info::{ClientInfo, REASON_HEADER},
-    dispatch::{DispatchLimits, Dispatcher},
-    ingress::Ingress,
+    ingress::{Ingress, testing::echo_context},
     peering::forwarded_api,
     registry::Registry,
     sessions::SessionLog,
@@ -92,21 +91,9 @@ impl TestGateway {
         registry
             .quotas()
             .set_defaults(Quotas([(Quota::ApiCpuMsPerSecond, 10_000)].into()), 100_000);
-        let dispatcher = Dispatcher::new(
-            registry.clone(),
-            Default::default(),
-            sessions.clone(),
-            DispatchLimits::default(),
-            Default::default(),
-        );
         let store = foundation.store.clone();
-        let ingress = Ingress::new(
-            &config.ingress,
-            store.clone(),
-            registry.clone(),
-            dispatcher,
-            stop.clone(),
-        );
+        let ports = echo_context(store.clone(), registry.clone());
+        let ingress = Ingress::new(&config.ingress, ports, stop.clone());
         store.view().add_follower(registry.clone());
         ingress.follow_view();
         let limits = TunnelLimits {

@@ -20,7 +20,7 @@ use super::{
     tracker::{EventTracker, ReportedState, Subject, TrackerClock, Transition},
 };
 use crate::{
-    EventTask, metrics,
+    EventContext, metrics,
     observer::{Observer, yield_periodically},
     warn_once,
 };
@@ -33,7 +33,7 @@ const GROUPS_PER_TRANSACTION: usize = 16;
 
 /// The trackers of all groups. They run ahead of the store, so they are reloaded after any failure.
 struct Recorder<'a> {
-    task: &'a EventTask,
+    context: &'a EventContext,
     groups: BTreeMap<GroupId, VersionedTracker>,
     gateway_conditions: VersionedTracker,
     changed: ChangedGroups,
@@ -52,7 +52,7 @@ struct VersionedTracker {
 }
 
 /// Records events until it is dropped. Notifies `recorded` after each transaction.
-pub(crate) async fn run(task: &EventTask, observer: &Observer, recorded: &Notify) {
+pub(crate) async fn run(context: &EventContext, observer: &Observer, recorded: &Notify) {
     let mut recorder = None;
     let mut has_failed = false;
     let mut rounds = observer.subscribe();
@@ -60,7 +60,7 @@ pub(crate) async fn run(task: &EventTask, observer: &Observer, recorded: &Notify
         let result = async {
             let mut current = match recorder.take() {
                 Some(current) => current,
-                None => Recorder::load(task).await?,
+                None => Recorder::load(context).await?,
             };
             recorder = current.record(observer, recorded).await?.then_some(current);
             Ok(())
@@ -74,10 +74,10 @@ pub(crate) async fn run(task: &EventTask, observer: &Observer, recorded: &Notify
 }
 
 impl<'a> Recorder<'a> {
-    async fn load(task: &'a EventTask) -> Result<Self> {
+    async fn load(context: &'a EventContext) -> Result<Self> {
         let mut groups = BTreeMap::new();
         let mut gateway_conditions = VersionedTracker::default();
-        for (group, saved) in task.store.lifecycle_events().load_states().await? {
+        for (group, saved) in context.store.lifecycle_events().load_states().await? {
             let loaded = match group {
                 Some(id) => groups.entry(id).or_default(),
                 None => &mut gateway_conditions,
@@ -85,15 +85,15 @@ impl<'a> Recorder<'a> {
             loaded.tracker.reported = serde_json::from_str(&saved.state).unwrap_or_default();
             loaded.version = saved.version;
         }
-        let store_changes = task
+        let store_changes = context
             .store
             .changes()
             .subscribe(&[Table::Groups, Table::ResourceMetadata]);
         Ok(Self {
-            task,
+            context,
             groups,
             gateway_conditions,
-            changed: task.registry.subscribe(),
+            changed: context.registry.subscribe(),
             finished: BTreeSet::new(),
             gateways: BTreeMap::new(),
             started: Instant::now(),
@@ -107,7 +107,7 @@ impl<'a> Recorder<'a> {
 
     /// Returns `false` if the store has a different state, or the lease was lost.
     async fn record(&mut self, observer: &Observer, recorded: &Notify) -> Result<bool> {
-        let task = self.task;
+        let context = self.context;
         self.advance_clock(observer.gateway_start_times());
         if let Some(change) = self.update_gateways(observer)
             && !self.save(&[change], recorded).await?
@@ -118,14 +118,14 @@ impl<'a> Recorder<'a> {
         let mut changed = self
             .refresh_resource_metadata(in_store.keys(Table::ResourceMetadata))
             .await?;
-        let deleted = task
+        let deleted = context
             .store
             .lifecycle_events()
             .list_deleted_groups(&in_store.keys(Table::Groups))
             .await?;
         in_store.finish();
         self.finished
-            .retain(|id| task.registry.directory().is_stored(*id));
+            .retain(|id| context.registry.directory().is_stored(*id));
         for id in deleted {
             changed.insert(id, self.groups.entry(id).or_default().tracker.finish());
             self.finished.insert(id);
@@ -137,11 +137,11 @@ impl<'a> Recorder<'a> {
                 continue;
             };
             let tracker = &mut self.groups.entry(id).or_default().tracker;
-            let is_revoked = |agent| task.registry.is_revoked(agent);
+            let is_revoked = |agent| context.registry.is_revoked(agent);
             let conditions = tracker.reported.conditions.len();
             let transitions = tracker.update(&observed, is_revoked, self.clock);
             if tracker.has_pending_changes() {
-                task.registry.mark_group(id);
+                context.registry.mark_group(id);
             }
             // A condition that had no event of its own also ends without one.
             if !transitions.is_empty() || tracker.reported.conditions.len() != conditions {
@@ -162,9 +162,9 @@ impl<'a> Recorder<'a> {
     }
 
     async fn save(&self, changes: &[LifecycleChange], recorded: &Notify) -> Result<bool> {
-        let task = self.task;
-        let events = task.store.lifecycle_events();
-        let saving = events.record(task.gateway, task.sender.source(), changes, now_ms());
+        let context = self.context;
+        let events = context.store.lifecycle_events();
+        let saving = events.record(context.gateway, context.sender.source(), changes, now_ms());
         if !saving.await? {
             debug!("lifecycle state changed in the store, reloading");
             return Ok(false);
@@ -185,8 +185,14 @@ impl<'a> Recorder<'a> {
         if transitions.is_empty() {
             return None;
         }
-        let build =
-            |change| route_event(self.task, change, GATEWAYS_SUBJECT.to_owned(), &change.data);
+        let build = |change| {
+            route_event(
+                self.context,
+                change,
+                GATEWAYS_SUBJECT.to_owned(),
+                &change.data,
+            )
+        };
         *version += 1;
         Some(LifecycleChange {
             group: None,
@@ -210,7 +216,7 @@ impl<'a> Recorder<'a> {
         &mut self,
         groups: Keys<GroupId>,
     ) -> Result<BTreeMap<GroupId, Vec<Transition>>> {
-        let repository = self.task.store.resource_metadata();
+        let repository = self.context.store.resource_metadata();
         let mut metadata = BTreeMap::new();
         match groups {
             Keys::All => metadata = repository.list().await?,
@@ -242,14 +248,14 @@ impl<'a> Recorder<'a> {
                 Subject::Resource(_) | Subject::Group => None,
             });
         let agents: Vec<_> = agents.collect();
-        let store = &self.task.store;
+        let store = &self.context.store;
         let subjects = store.lifecycle_events().read_subjects(id, &agents).await?;
         let resources = store.resource_metadata().list_in_group(id).await?;
         let VersionedTracker { tracker, version } = self.groups.entry(id).or_default();
         let reported = &mut tracker.reported;
         let events = transitions
             .iter()
-            .map(|change| build_event(self.task, change, &subjects, &resources, reported))
+            .map(|change| build_event(self.context, change, &subjects, &resources, reported))
             .collect();
         remember_metadata(reported, &resources);
         reported
@@ -286,7 +292,7 @@ fn remember_metadata(reported: &mut ReportedState, current: &BTreeMap<Name, Meta
 }
 
 fn build_event(
-    task: &EventTask,
+    context: &EventContext,
     change: &Transition,
     subjects: &GroupSubjects,
     resources: &BTreeMap<Name, Metadata>,
@@ -331,11 +337,11 @@ fn build_event(
             id
         }
     };
-    route_event(task, change, subject, &data)
+    route_event(context, change, subject, &data)
 }
 
 fn route_event(
-    task: &EventTask,
+    context: &EventContext,
     change: &Transition,
     subject: String,
     data: &EventData,
@@ -345,7 +351,7 @@ fn route_event(
         subject,
         data: serde_json::to_string(data).unwrap_or_default(),
         receivers: match change.notifies_operators() {
-            true => task.receivers.subscribed_to(data),
+            true => context.receivers.subscribed_to(data),
             false => Vec::new(),
         },
     }

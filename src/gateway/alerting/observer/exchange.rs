@@ -69,7 +69,7 @@ impl<'a> Exchange<'a> {
     pub(super) fn new(observer: &'a Observer) -> Self {
         Self {
             observer,
-            changed: observer.task.registry.subscribe(),
+            changed: observer.context.registry.subscribe(),
             published: BTreeMap::new(),
             unsaved: BTreeSet::new(),
             saved: None,
@@ -100,7 +100,7 @@ impl<'a> Exchange<'a> {
             yield_periodically(index).await;
             self.apply_group(group);
         }
-        self.observer.task.registry.confirm_peer_reports();
+        self.observer.context.registry.confirm_peer_reports();
         Ok(is_complete)
     }
 
@@ -139,11 +139,11 @@ impl<'a> Exchange<'a> {
             let text = self.published.get(subject).map_or("", String::as_str);
             changes.push((subject.as_str(), text));
         }
-        let task = &self.observer.task;
-        let is_saved = task
+        let context = &self.observer.context;
+        let is_saved = context
             .store
             .observations()
-            .save(task.gateway, version, &changes)
+            .save(context.gateway, version, &changes)
             .await?;
         self.saved = is_saved.then_some(version);
         Ok(())
@@ -151,12 +151,12 @@ impl<'a> Exchange<'a> {
 
     async fn load_peers(&mut self) -> Result<bool> {
         let observer = self.observer;
-        let live = observer.task.store.observations().list().await?;
+        let live = observer.context.store.observations().list().await?;
         let mut gone: BTreeSet<_> = observer.peers.read().keys().copied().collect();
         let mut is_complete = true;
         for summary in live {
             gone.remove(&summary.gateway);
-            if summary.gateway == observer.task.gateway {
+            if summary.gateway == observer.context.gateway {
                 // The store may have been restored from a backup.
                 self.saved.take_if(|saved| summary.version != Some(*saved));
             } else if let Some(version) = summary.version {
@@ -186,7 +186,7 @@ impl<'a> Exchange<'a> {
             known.filter(|known| known.epoch == version.epoch && known.number < version.number);
         let after = base.map_or(0, |base| base.number);
         let changes = observer
-            .task
+            .context
             .store
             .observations()
             .list_changes(gateway, after)
@@ -219,13 +219,13 @@ impl<'a> Exchange<'a> {
     /// Records that a peer's report about the group has changed.
     fn touch(&mut self, group: GroupId) {
         self.unapplied.insert(group);
-        self.observer.task.registry.mark_group(group);
+        self.observer.context.registry.mark_group(group);
     }
 
     fn apply_gateways(&mut self) {
         let observer = self.observer;
-        let task = &observer.task;
-        let available: BTreeSet<_> = task
+        let context = &observer.context;
+        let available: BTreeSet<_> = context
             .peers
             .available()
             .iter()
@@ -248,8 +248,8 @@ impl<'a> Exchange<'a> {
             }
         }
         self.available = available;
-        task.registry.health().set_peer_port_errors(port_errors);
-        task.peers.set_peers_with_agents(with_agents);
+        context.registry.health().set_peer_port_errors(port_errors);
+        context.peers.set_peers_with_agents(with_agents);
     }
 
     fn apply_group(&self, group: GroupId) {
@@ -284,7 +284,7 @@ impl<'a> Exchange<'a> {
                 }
             }
         }
-        self.observer.task.registry.set_peer_reports(group, all);
+        self.observer.context.registry.set_peer_reports(group, all);
     }
 }
 

@@ -9,25 +9,25 @@ use crate::testing::event_task;
 
 /// Returns the observer of a gateway with 50 offline groups. Those of one `dir` share a store.
 async fn start_observer(dir: &tempfile::TempDir, number: u64) -> Observer {
-    let mut task = Arc::into_inner(event_task(dir).await).unwrap();
-    task.gateway = GatewayId::from_random(number);
+    let mut context = Arc::into_inner(event_task(dir).await).unwrap();
+    context.gateway = GatewayId::from_random(number);
     let others = (1_001..1_050).map(GroupId::from_random);
     for group in others.chain([test_group_id()]) {
-        add_offline_group(&task.registry, group);
+        add_offline_group(&context.registry, group);
     }
-    Observer::new(Arc::new(task), 0)
+    Observer::new(Arc::new(context), 0)
 }
 
 async fn run_round(observer: &Observer, exchange: &mut Exchange<'_>, now_ms: u64) -> bool {
     let record = GatewayRecord {
-        id: observer.task.gateway,
+        id: observer.context.gateway,
         url: String::new(),
         address: String::new(),
         version: String::new(),
         heartbeat_age_s: 0,
     };
     observer
-        .task
+        .context
         .store
         .gateways()
         .heartbeat(&record)
@@ -49,21 +49,23 @@ async fn only_changed_groups_are_exchanged() {
         assert!(run_round(&near, &mut near_exchange, now_ms).await);
     };
     let count_rows_after = async |version| {
-        let observations = far.task.store.observations();
-        let rows = observations.list_changes(far.task.gateway, version).await;
+        let observations = far.context.store.observations();
+        let rows = observations
+            .list_changes(far.context.gateway, version)
+            .await;
         rows.unwrap().len()
     };
     let is_down = || {
         let group = near.group_lifecycle(test_group_id(), now_ms).unwrap();
         group.status.reason == "no_agents_serving"
     };
-    let mut changed = near.task.registry.subscribe();
+    let mut changed = near.context.registry.subscribe();
     exchange().await;
     assert_eq!(changed.take(now_ms).len(), 50);
     assert_eq!(count_rows_after(0).await, 1, "the gateway's own report");
     assert!(is_down());
 
-    let registry = &far.task.registry;
+    let registry = &far.context.registry;
     let agent = connect_agent(registry, 1, echo_handler).await;
     group_at(1, &[1], &["db"]).report(registry, &agent.tunnel);
     exchange().await;
@@ -76,10 +78,10 @@ async fn only_changed_groups_are_exchanged() {
     assert!(changed.take(now_ms).is_empty());
 
     // The store loses the reports, and the gateway publishes them again.
-    far.task
+    far.context
         .store
         .gateways()
-        .deregister(far.task.gateway)
+        .deregister(far.context.gateway)
         .await
         .unwrap();
     for _ in 0..2 {
@@ -97,7 +99,7 @@ async fn only_changed_groups_are_exchanged() {
 async fn second_offline_gateway_is_another_problem() {
     let dir = tempfile::tempdir().unwrap();
     let observer = start_observer(&dir, 1).await;
-    let own = observer.task.registry.health().gateway_conditions();
+    let own = observer.context.registry.health().gateway_conditions();
     own.set(ConditionKind::PeerGatewayOffline, Some("b at x"));
     let first = observer.gateway_conditions();
     own.set(ConditionKind::PeerGatewayOffline, Some("a at y, b at x"));

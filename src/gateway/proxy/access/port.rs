@@ -14,7 +14,7 @@ use crate::sessions::ResourceKey;
 
 /// A resource's own port, or a dedicated one.
 #[derive(Debug, Clone)]
-pub(crate) struct Port {
+pub struct Port {
     pub(crate) key: ResourceKey,
     pub(crate) entry: EntryPoint,
     /// The protocol for which the port was opened, whatever the resource's type is by now.

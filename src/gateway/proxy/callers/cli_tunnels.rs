@@ -50,6 +50,7 @@ use super::{
 };
 use crate::{
     access::Denial,
+    callers::token_auth::AuthError,
     metrics::count_rejected_request,
     tunnels::{SHUTDOWN_DETAIL, handshake},
 };
@@ -388,7 +389,7 @@ impl CallerTunnels {
         let mut token = String::new();
         let received = timeout(CONTROL_READ_TIMEOUT, request.read_to_string(&mut token)).await;
         if !matches!(received, Ok(Ok(_))) {
-            return Err(CallerError::MissingToken);
+            return Err(CallerError::Auth(AuthError::MissingToken));
         }
         let principal = self
             .services

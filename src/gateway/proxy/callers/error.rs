@@ -9,31 +9,18 @@ use warren_protocols::{
     rejection::{FailureContext, Rejection, RejectionKind},
     s3::SignatureError,
 };
-use warren_store::{ResourceGrant, StoreError};
 use warren_tunnel::accept_websocket::UpgradeError;
 
-use crate::{client::error_response::failure_response, dispatch::OpenFailure};
+use crate::{
+    callers::token_auth::AuthError, client::error_response::failure_response, dispatch::OpenFailure,
+};
 
 #[derive(Debug, Error)]
 pub(super) enum CallerError {
-    #[error("token required; send a caller token as the password or as `Bearer TOKEN`")]
-    MissingToken,
-    #[error("invalid token")]
-    UnknownToken,
-    #[error("invalid caller name or token")]
-    InvalidProof,
-    #[error("this is an agent registration token; use a caller token instead")]
-    RegistrationToken,
+    #[error(transparent)]
+    Auth(#[from] AuthError),
     #[error("CONNECT requires HTTP/1.1")]
     HttpVersion,
-    #[error("the token for `{caller}` has expired")]
-    TokenExpired {
-        caller: String,
-        /// What the token used to allow. Empty for a user's token.
-        grants: Box<[ResourceGrant]>,
-    },
-    #[error("`{caller}` has the viewer role; connecting to resources requires the operator role")]
-    ViewerRole { caller: String },
     #[error(
         "resource `{requested}` does not exist or `{caller}` is not allowed to use it; allowed resources include {example}"
     )]
@@ -88,8 +75,6 @@ pub(super) enum CallerError {
     Stopping,
     #[error("the gateway has reached the maximum number of caller tunnels")]
     TunnelLimit,
-    #[error("the gateway's store is unavailable")]
-    Store(#[source] StoreError),
     #[error(transparent)]
     Upgrade(#[from] UpgradeError),
 }
@@ -98,9 +83,13 @@ impl CallerError {
     /// Returns a stable identifier for metrics and clients.
     pub(super) const fn reason(&self) -> &'static str {
         match self {
-            Self::MissingToken => "missing_token",
-            Self::UnknownToken | Self::InvalidProof => "invalid_token",
-            Self::RegistrationToken | Self::NotAToken | Self::InvalidAccessKey => "invalid_token",
+            Self::Auth(AuthError::MissingToken) => "missing_token",
+            Self::Auth(AuthError::UnknownToken) | Self::Auth(AuthError::InvalidProof) => {
+                "invalid_token"
+            }
+            Self::Auth(AuthError::RegistrationToken) | Self::NotAToken | Self::InvalidAccessKey => {
+                "invalid_token"
+            }
             Self::Signature(error) => error.reason(),
             Self::UnknownHost { .. } => "unknown_resource",
             Self::LoginUnsupported { .. } => "not_a_database",
@@ -108,14 +97,14 @@ impl CallerError {
             Self::WrongResource => "wrong_resource",
             Self::ResourceNotNamed { .. } | Self::CustomerNotNamed { .. } => "resource_not_named",
             Self::HttpVersion => "unsupported_http_version",
-            Self::TokenExpired { .. } => "token_expired",
-            Self::ViewerRole { .. } => "permission_denied",
+            Self::Auth(AuthError::TokenExpired { .. }) => "token_expired",
+            Self::Auth(AuthError::ViewerRole { .. }) => "permission_denied",
             Self::NotAllowed { .. } | Self::NoResources { .. } => "resource_not_allowed",
             Self::Ambiguous { .. } | Self::AmbiguousDatabase { .. } => "ambiguous_resource",
             Self::OpenFailed(error) => error.failure.as_str(),
             Self::Stopping => "stopping",
             Self::TunnelLimit => "tunnel_limit",
-            Self::Store(_) => "store_unavailable",
+            Self::Auth(AuthError::Store(_)) => "store_unavailable",
             Self::Upgrade(_) => "invalid_upgrade",
         }
     }
@@ -124,8 +113,8 @@ impl CallerError {
     pub(super) const fn is_after_authentication(&self) -> bool {
         matches!(
             self,
-            Self::TokenExpired { .. }
-                | Self::ViewerRole { .. }
+            Self::Auth(AuthError::TokenExpired { .. })
+                | Self::Auth(AuthError::ViewerRole { .. })
                 | Self::NotAllowed { .. }
                 | Self::NoResources { .. }
                 | Self::Ambiguous { .. }
@@ -144,12 +133,14 @@ impl CallerError {
     pub(super) fn to_rejection(&self, context: FailureContext) -> Rejection {
         let kind = match self {
             Self::TunnelLimit => RejectionKind::Overloaded,
-            Self::Stopping | Self::Store(_) => RejectionKind::Unavailable,
+            Self::Stopping | Self::Auth(AuthError::Store(_)) => RejectionKind::Unavailable,
             _ if self.status() == StatusCode::UNAUTHORIZED => RejectionKind::InvalidToken,
             _ => RejectionKind::Forbidden,
         };
         let message = match self {
-            Self::MissingToken => "token required; use a caller token as the password".to_owned(),
+            Self::Auth(AuthError::MissingToken) => {
+                "token required; use a caller token as the password".to_owned()
+            }
             _ => self.to_string(),
         };
         Rejection {
@@ -162,14 +153,14 @@ impl CallerError {
     fn status(&self) -> StatusCode {
         match self {
             Self::HttpVersion => StatusCode::HTTP_VERSION_NOT_SUPPORTED,
-            Self::MissingToken
-            | Self::UnknownToken
-            | Self::InvalidProof
-            | Self::RegistrationToken
+            Self::Auth(AuthError::MissingToken)
+            | Self::Auth(AuthError::UnknownToken)
+            | Self::Auth(AuthError::InvalidProof)
+            | Self::Auth(AuthError::RegistrationToken)
             | Self::NotAToken
-            | Self::TokenExpired { .. } => StatusCode::UNAUTHORIZED,
+            | Self::Auth(AuthError::TokenExpired { .. }) => StatusCode::UNAUTHORIZED,
             Self::UnknownHost { .. } => StatusCode::NOT_FOUND,
-            Self::ViewerRole { .. }
+            Self::Auth(AuthError::ViewerRole { .. })
             | Self::NotAllowed { .. }
             | Self::NoResources { .. }
             | Self::ApiTokenAsPassword
@@ -183,7 +174,9 @@ impl CallerError {
             | Self::LoginUnsupported { .. }
             | Self::Upgrade(_) => StatusCode::BAD_REQUEST,
             Self::OpenFailed(error) => error.failure.http_status(),
-            Self::Stopping | Self::TunnelLimit | Self::Store(_) => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Stopping | Self::TunnelLimit | Self::Auth(AuthError::Store(_)) => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
         }
     }
 

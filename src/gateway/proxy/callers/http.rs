@@ -62,6 +62,7 @@ use self::request_policy::RequestPolicy;
 use super::{CallerError, CallerServices};
 use crate::{
     access::{Access, AccessRequest, Credential, Denial, EntryPoint, Port, PortLease},
+    callers::token_auth::AuthError,
     client::{
         address::{peek_first_byte, request_address},
         error_response::rejection_response,
@@ -605,7 +606,7 @@ impl HttpConnection {
             Err(mut error) => {
                 // `Authorization` can hold the application's own login. Without a token elsewhere,
                 // it was meant as one.
-                if has_login && matches!(error, CallerError::MissingToken) {
+                if has_login && matches!(error, CallerError::Auth(AuthError::MissingToken)) {
                     error = CallerError::NotAToken;
                 }
                 let context = self.services().report_http_rejection(
@@ -714,10 +715,12 @@ impl HttpConnection {
             .clone()
             .filter(|credential| !credential.has_ended());
         if self.is_preauthenticated {
-            return last.map(Some).ok_or(CallerError::UnknownToken);
+            return last
+                .map(Some)
+                .ok_or(CallerError::Auth(AuthError::UnknownToken));
         }
         let hash = match (&proof, &self.lease) {
-            (None, _) if requires_token => return Err(CallerError::MissingToken),
+            (None, _) if requires_token => return Err(CallerError::Auth(AuthError::MissingToken)),
             (None, None) => return Ok(None),
             (None, Some(lease)) => lease.token_hash(),
             (Some(RequestProof::Token(token)), _) => bearer_secret::hash_secret(token),
@@ -727,7 +730,7 @@ impl HttpConnection {
             let is_own = hash == lease.token_hash() && !lease.credential.has_ended();
             return is_own
                 .then(|| Some(lease.credential.clone()))
-                .ok_or(CallerError::UnknownToken);
+                .ok_or(CallerError::Auth(AuthError::UnknownToken));
         }
         if let Some(credential) =
             last.filter(|credential| credential.principal().token_hash == hash)

@@ -9,7 +9,9 @@ use warren_net::{
 use warren_protocols::rejection::FailureContext;
 
 use super::{CallerServices, error::CallerError};
-use crate::{metrics::count_rejected_request, sessions::ResourceKey};
+use crate::{
+    callers::token_auth::AuthError, metrics::count_rejected_request, sessions::ResourceKey,
+};
 
 impl CallerServices {
     /// Reports a rejected caller in the metrics, the log and the list of failed sessions. Returns
@@ -76,7 +78,7 @@ impl CallerServices {
         key: Option<&ResourceKey>,
     ) -> FailureContext {
         match error {
-            CallerError::MissingToken => {
+            CallerError::Auth(AuthError::MissingToken) => {
                 count_rejected_request(error.reason());
                 FailureContext::gateway(error.reason())
             }
@@ -92,7 +94,7 @@ fn attribute_rejection<'a>(
     error: &'a CallerError,
     requested: Option<&ResourceKey>,
 ) -> (Option<ResourceKey>, Option<&'a str>) {
-    let CallerError::TokenExpired { caller, grants } = error else {
+    let CallerError::Auth(AuthError::TokenExpired { caller, grants }) = error else {
         return (requested.cloned(), None);
     };
     let key = requested.cloned().or_else(|| match &**grants {
@@ -115,9 +117,11 @@ fn attribute_rejection<'a>(
 /// it sent.
 fn customer_visible_detail(error: &CallerError) -> String {
     let text = match error {
-        CallerError::MissingToken => "the caller sent no token",
-        CallerError::TokenExpired { .. } => "the token has expired",
-        CallerError::ViewerRole { .. } => "the token belongs to a user with the viewer role",
+        CallerError::Auth(AuthError::MissingToken) => "the caller sent no token",
+        CallerError::Auth(AuthError::TokenExpired { .. }) => "the token has expired",
+        CallerError::Auth(AuthError::ViewerRole { .. }) => {
+            "the token belongs to a user with the viewer role"
+        }
         CallerError::NotAllowed { .. } | CallerError::NoResources { .. } => {
             "the token does not allow this resource"
         }
@@ -133,9 +137,9 @@ fn customer_visible_detail(error: &CallerError) -> String {
         CallerError::InvalidAccessKey => "invalid S3 access key",
         CallerError::Signature(_) => "invalid or expired S3 signature",
         CallerError::Upgrade(_) => "invalid tunnel request",
-        CallerError::UnknownToken
-        | CallerError::InvalidProof
-        | CallerError::RegistrationToken
+        CallerError::Auth(AuthError::UnknownToken)
+        | CallerError::Auth(AuthError::InvalidProof)
+        | CallerError::Auth(AuthError::RegistrationToken)
         | CallerError::NotAToken
         | CallerError::ApiTokenAsPassword
         | CallerError::WrongResource
@@ -143,7 +147,7 @@ fn customer_visible_detail(error: &CallerError) -> String {
         | CallerError::OpenFailed(_)
         | CallerError::Stopping
         | CallerError::TunnelLimit
-        | CallerError::Store(_) => return error.to_string(),
+        | CallerError::Auth(AuthError::Store(_)) => return error.to_string(),
     };
     text.to_owned()
 }
@@ -161,12 +165,14 @@ mod tests {
             group: test_group_id(),
             resource: name(resource),
         };
-        let expired = |resource: Option<&str>| CallerError::TokenExpired {
-            caller: "etl".to_owned(),
-            grants: Box::new([ResourceGrant {
-                group: test_group_id(),
-                resource: resource.map(name),
-            }]),
+        let expired = |resource: Option<&str>| {
+            CallerError::Auth(AuthError::TokenExpired {
+                caller: "etl".to_owned(),
+                grants: Box::new([ResourceGrant {
+                    group: test_group_id(),
+                    resource: resource.map(name),
+                }]),
+            })
         };
         let one = expired(Some("db"));
         let all = expired(None);

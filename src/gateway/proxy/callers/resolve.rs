@@ -236,7 +236,10 @@ impl ResourceResolver {
             .into_iter()
             .map(|resource| ResourceKey { group, resource });
         keys.find(|key| {
-            let resource_type = self.dispatcher.with_resource(key, Resource::resource_type);
+            let resource_type = self
+                .dispatcher
+                .registry
+                .with_resource(key, Resource::resource_type);
             resource_type.is_some_and(|known| {
                 domain.resource_host(group, &label, &key.resource, known) == host
             })
@@ -268,8 +271,13 @@ impl ResourceResolver {
             .1
             .into_iter();
         let key = matches.next()?;
-        (matches.next().is_none() && self.dispatcher.with_resource(&key, |_| ()).is_some())
-            .then_some(key)
+        (matches.next().is_none()
+            && self
+                .dispatcher
+                .registry
+                .with_resource(&key, |_| ())
+                .is_some())
+        .then_some(key)
     }
 
     /// Returns the caller's only resource with this protocol. `requested` is for the error message.

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use tracing::info;
 use warren_store::{Records, Store};
 
-use super::{error::CallerError, token_auth::to_principal};
+use super::token_auth::{AuthError, to_principal};
 use crate::access::{CallerState, Credential, Denial, Principal};
 
 const REVALIDATE_INTERVAL: Duration = Duration::from_millis(500);
@@ -106,7 +106,7 @@ impl RevocationTracker {
                     principal: principal.into(),
                     ended: None,
                 }),
-                Some(Err(CallerError::TokenExpired { .. })) => {
+                Some(Err(AuthError::TokenExpired { .. })) => {
                     self.revoke(&token, Denial::TokenExpired)
                 }
                 Some(Err(_)) | None => {

@@ -107,6 +107,7 @@ impl Callers {
         let protocol = self
             .services
             .dispatcher
+            .registry
             .with_resource(&key, Resource::protocol)?;
         let is_routable = match protocol {
             Some(protocol) => protocol.routes_by_host_name(),

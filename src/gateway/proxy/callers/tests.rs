@@ -6,10 +6,11 @@ use axum::http::{HeaderMap, HeaderValue, header};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use warren_core::id::{CallerId, GroupId, Name};
 use warren_identity::{KeyRing, bearer_secret};
-use warren_store::{CallerRecord, ResourceGrant, Scope, clock::now_s};
+use warren_store::{CallerRecord, ResourceGrant, Scope, Store, clock::now_s};
 
 use super::*;
 use crate::{
+    callers::token_auth::AuthError,
     dispatch::DispatchLimits,
     testing::{
         connect_agent, echo_handler, enroll_agents, group_at, name, open_test_store, test_group_id,
@@ -163,17 +164,17 @@ async fn wrong_and_expired_tokens_never_lock_out_a_valid_one() {
             .authenticator
             .authenticate_headers(&HeaderMap::new())
             .await,
-        Err(CallerError::MissingToken)
+        Err(AuthError::MissingToken)
     ));
     let attempts = (0..200).map(|_| async {
         let wrong = bearer(&bearer_secret::generate_secret());
         assert!(matches!(
             fixture.authenticator.authenticate_headers(&wrong).await,
-            Err(CallerError::UnknownToken)
+            Err(AuthError::UnknownToken)
         ));
         assert!(matches!(
             fixture.authenticator.authenticate_headers(&expired).await,
-            Err(CallerError::TokenExpired { .. })
+            Err(AuthError::TokenExpired { .. })
         ));
     });
     futures_util::future::join_all(attempts).await;

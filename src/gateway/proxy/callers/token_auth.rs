@@ -3,34 +3,64 @@
 use std::sync::Arc;
 
 use axum::http::{HeaderMap, header};
+use thiserror::Error;
 use warren_core::{config::SourceAcl, id::Name};
 use warren_identity::{AccessKeys, bearer_secret};
 use warren_protocols::{frontend::TokenProof, http::parse_token};
-use warren_store::{CallerRecord, Store, TokenOwner, UserRole, clock::now_s};
+use warren_store::{
+    CallerRecord, ResourceGrant, Store, StoreError, TokenOwner, UserRole, clock::now_s,
+};
 
-use super::{error::CallerError, revocation::RevocationTracker};
+use super::revocation::RevocationTracker;
 use crate::access::{CallerPermissions, Principal};
 
 /// Maximum length of a token, in bytes. Longer ones are rejected without a lookup.
 pub(super) const MAX_TOKEN_LEN: usize = 256;
 
+/// Why a caller could not be authenticated.
+#[derive(Debug, Error)]
+pub(crate) enum AuthError {
+    #[error("token required; send a caller token as the password or as `Bearer TOKEN`")]
+    MissingToken,
+    #[error("invalid token")]
+    UnknownToken,
+    #[error("invalid caller name or token")]
+    InvalidProof,
+    #[error("this is an agent registration token; use a caller token instead")]
+    RegistrationToken,
+    #[error("the token for `{caller}` has expired")]
+    TokenExpired {
+        caller: String,
+        /// What the token used to allow. Empty for a user's token.
+        grants: Box<[ResourceGrant]>,
+    },
+    #[error("`{caller}` has the viewer role; connecting to resources requires the operator role")]
+    ViewerRole { caller: String },
+    #[error("the gateway's store is unavailable")]
+    Store(#[source] StoreError),
+}
+
 /// Verifies credentials, and revokes the sessions of callers whose tokens become invalid.
 #[derive(Debug)]
-pub(super) struct Authenticator {
+pub struct Authenticator {
     store: Store,
-
     pub(super) revocations: Arc<RevocationTracker>,
     /// Derives S3 secret keys from token hashes.
     pub(super) access_keys: AccessKeys,
 }
 
 impl Authenticator {
-    pub(super) fn new(store: Store, access_keys: AccessKeys) -> Self {
+    pub fn new(store: Store, access_keys: AccessKeys) -> Self {
         Self {
             store,
             revocations: Arc::default(),
             access_keys,
         }
+    }
+
+    /// Returns the Unix time in seconds by which tokens expire, on which all gateways agree.
+    pub(super) fn now_s(&self) -> u64 {
+        now_s()
     }
 
     /// Revalidates the tokens of connected callers. Never returns.
@@ -42,23 +72,21 @@ impl Authenticator {
     pub(super) async fn authenticate_headers(
         &self,
         headers: &HeaderMap,
-    ) -> Result<Principal, CallerError> {
+    ) -> Result<Principal, AuthError> {
         let value = headers
             .get(header::PROXY_AUTHORIZATION)
             .or_else(|| headers.get(header::AUTHORIZATION));
-        let token = value
-            .and_then(parse_token)
-            .ok_or(CallerError::MissingToken)?;
+        let token = value.and_then(parse_token).ok_or(AuthError::MissingToken)?;
         self.authenticate_token(&token).await
     }
 
-    pub(super) async fn authenticate_token(&self, token: &str) -> Result<Principal, CallerError> {
+    pub(super) async fn authenticate_token(&self, token: &str) -> Result<Principal, AuthError> {
         // Registration tokens are JWTs.
         if token.starts_with("eyJ") {
-            return Err(CallerError::RegistrationToken);
+            return Err(AuthError::RegistrationToken);
         }
         if token.len() > MAX_TOKEN_LEN || !token.starts_with(bearer_secret::PREFIX) {
-            return Err(CallerError::UnknownToken);
+            return Err(AuthError::UnknownToken);
         }
         self.authenticate_token_hash(bearer_secret::hash_secret(token))
             .await
@@ -69,16 +97,16 @@ impl Authenticator {
         &self,
         name: &str,
         proof: &dyn TokenProof,
-    ) -> Result<Principal, CallerError> {
-        let name: Name = name.parse().map_err(|_| CallerError::InvalidProof)?;
+    ) -> Result<Principal, AuthError> {
+        let name: Name = name.parse().map_err(|_| AuthError::InvalidProof)?;
         let is_proven = |caller: &Arc<CallerRecord>| {
             let verifier = caller.scram_verifier.as_deref();
             verifier.is_some_and(|verifier| proof.verify(&caller.token_hash, verifier))
         };
         let view = self.store.view();
         let found = view.find(|records| records.callers_named(&name).find(is_proven));
-        let caller = found.await.map_err(CallerError::Store)?;
-        let caller = caller.ok_or(CallerError::InvalidProof)?;
+        let caller = found.await.map_err(AuthError::Store)?;
+        let caller = caller.ok_or(AuthError::InvalidProof)?;
         to_principal(caller.token_hash, &TokenOwner::Caller(caller))
     }
 
@@ -86,28 +114,28 @@ impl Authenticator {
     pub(super) async fn authenticate_token_hash(
         &self,
         hash: [u8; 32],
-    ) -> Result<Principal, CallerError> {
+    ) -> Result<Principal, AuthError> {
         let found = self.store.view().find_token(&hash).await;
-        let owner = found.map_err(CallerError::Store)?;
-        to_principal(hash, &owner.ok_or(CallerError::UnknownToken)?)
+        let owner = found.map_err(AuthError::Store)?;
+        to_principal(hash, &owner.ok_or(AuthError::UnknownToken)?)
     }
 }
 
 /// Returns what the token with this hash allows now, for new and open sessions alike.
-pub(super) fn to_principal(hash: [u8; 32], owner: &TokenOwner) -> Result<Principal, CallerError> {
+pub(super) fn to_principal(hash: [u8; 32], owner: &TokenOwner) -> Result<Principal, AuthError> {
     let expires_s = owner.expires_s(&hash);
     let is_expired = expires_s <= now_s();
     match owner {
-        TokenOwner::Caller(caller) if is_expired => Err(CallerError::TokenExpired {
+        TokenOwner::Caller(caller) if is_expired => Err(AuthError::TokenExpired {
             caller: caller.label(),
             grants: caller.allow.as_slice().into(),
         }),
         TokenOwner::Caller(caller) => Ok(caller.as_ref().into()),
-        TokenOwner::User(user) if is_expired => Err(CallerError::TokenExpired {
+        TokenOwner::User(user) if is_expired => Err(AuthError::TokenExpired {
             caller: user.label(),
             grants: Box::default(),
         }),
-        TokenOwner::User(user) if user.role < UserRole::Operator => Err(CallerError::ViewerRole {
+        TokenOwner::User(user) if user.role < UserRole::Operator => Err(AuthError::ViewerRole {
             caller: user.label(),
         }),
         TokenOwner::User(user) => Ok(Principal {

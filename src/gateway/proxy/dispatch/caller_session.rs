@@ -148,9 +148,12 @@ impl Dispatcher {
             .watch_resource(&access.request.key)
             .map(|(revision, _)| revision);
         // An idle session would keep other requests from getting the resource's slots.
-        let may_pool = self.with_resource(&access.request.key, |resource| {
-            resource.max_sessions.is_none()
-        }) == Some(true);
+        let may_pool = self
+            .registry
+            .with_resource(&access.request.key, |resource| {
+                resource.max_sessions.is_none()
+            })
+            == Some(true);
         let session = self
             .open_with_permit(EarlyDataSource::Request(stream), access, purpose)
             .await?;

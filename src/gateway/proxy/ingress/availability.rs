@@ -142,12 +142,12 @@ impl GroupPortCheck {
             ResourceAvailability::Available => false,
             // A peer gateway may have agents that reach the target.
             ResourceAvailability::Down { everywhere } => {
-                ingress.dispatcher.peers.is_standalone() || everywhere
+                ingress.peers.is_standalone() || everywhere
             }
             ResourceAvailability::NoAgent => {
                 self.no_agent_since.insert(key.resource.clone(), since);
-                let is_standalone = ingress.dispatcher.peers.is_standalone();
-                let is_overdue = since.elapsed() > ingress.dispatcher.limits.agent_wait_timeout;
+                let is_standalone = ingress.peers.is_standalone();
+                let is_overdue = since.elapsed() > ingress.agent_wait_timeout;
                 self.is_waiting |= is_standalone && !is_overdue;
                 is_standalone && is_overdue
             }
@@ -180,7 +180,6 @@ impl GroupPortCheck {
                           those connections are not listed individually";
             let nobody = ([0; 4], 0).into();
             ingress
-                .dispatcher
                 .sessions
                 .record_rejection(Some(key), nobody, "port_closed", detail);
         }

@@ -38,7 +38,6 @@ use super::{
 };
 use crate::{
     access::{EntryPoint, Port, PortLease},
-    callers::Callers,
     metrics::{DedicatedPortEvent, count_dedicated_port_event, count_rejected_request},
     sessions::ResourceKey,
 };
@@ -258,9 +257,9 @@ impl Ingress {
         let stop = self.stop.child_token();
         leased.listening = Some(stop.clone().drop_guard());
         leased.may_have_sessions = true;
-        *lease.protocol.lock() = self.dispatcher.protocol(&lease.key);
+        *lease.protocol.lock() = self.registry.protocol(&lease.key);
         self.tasks.spawn(async move {
-            let pool = ingress.logins.get().map(Callers::unauthenticated_pool);
+            let pool = Some(ingress.handler.unauthenticated_pool());
             accept_loop(
                 &listener,
                 |socket, from| ingress.accept_if_current(socket, from, &lease),
@@ -278,19 +277,16 @@ impl Ingress {
         from: SocketAddr,
         lease: &Arc<PortLease>,
     ) {
-        let protocol = self.dispatcher.protocol(&lease.key);
+        let protocol = self.registry.protocol(&lease.key);
         // If the protocol differs, only a later read shows whether the lease is from before or
         // after the change.
         let is_same_protocol = protocol == *lease.protocol.lock();
         if is_same_protocol && !self.store.view().is_stale() {
             return self.accept_for_lease(socket, from, lease.clone(), protocol);
         }
-        let Some(callers) = self.logins.get() else {
-            return;
-        };
         let ingress = self.clone();
         let lease = lease.clone();
-        let mut ticket = callers.admit_unauthenticated(from);
+        let mut ticket = self.handler.unauthenticated_pool().admit(from.ip());
         self.tasks.spawn(async move {
             let is_verified = tokio::select! {
                 is_verified = ingress.verify_leases(is_same_protocol) => is_verified,
@@ -304,7 +300,7 @@ impl Ingress {
             count_rejected_request(reason);
             let detail =
                 "the gateway could not verify the dedicated port, because its store is not responding";
-            ingress.dispatcher.sessions.record_rejection(Some(&lease.key), from, reason, detail);
+            ingress.sessions.record_rejection(Some(&lease.key), from, reason, detail);
         });
     }
 

@@ -13,7 +13,7 @@ use warren_gateway_config::config::GatewayConfig;
 use warren_store::{CustomerRef, GroupRecord, PortOwner};
 
 use super::*;
-use crate::{dispatch::DispatchLimits, sessions::SessionLog, testing::*};
+use crate::testing::*;
 
 const LOOPBACK: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
@@ -40,27 +40,14 @@ impl IngressFixture {
     async fn new(ports: PortRange) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let registry = Registry::default();
-        let limits = DispatchLimits::default();
-        let dispatcher = Dispatcher::new(
-            registry.clone(),
-            Default::default(),
-            SessionLog::default(),
-            limits,
-            Default::default(),
-        );
         let config = IngressConfig {
             host: LOOPBACK,
             ports,
             ..GatewayConfig::default().ingress
         };
         let store = open_test_store(&dir).await;
-        let ingress = Ingress::new(
-            &config,
-            store,
-            registry.clone(),
-            dispatcher,
-            CancellationToken::new(),
-        );
+        let context = super::testing::echo_context(store, registry.clone());
+        let ingress = Ingress::new(&config, context, CancellationToken::new());
         Self {
             ingress,
             registry,

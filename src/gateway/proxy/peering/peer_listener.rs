@@ -21,7 +21,6 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{debug, info};
 use warren_core::id::GatewayId;
 use warren_identity::GatewayIdentity;
-use warren_store::{Store, StoreError};
 use warren_tunnel::{
     Budget, Bundles, Config, Hello, IncomingSession, OpenResult, SessionKind, TunnelHandle,
     TunnelRole,
@@ -34,14 +33,8 @@ use crate::{
     client::error_response::text_response,
     dispatch::{CANCEL_LOOKUP, Dispatcher},
     metrics::count_rejected_request,
-    peer_relay::PeerRelay,
-    peering::{
-        ForwardedName, PeerGateways, TAKE_OVER,
-        control_session::answer,
-        forwarded_api,
-        store_isolation::{HAS_STORE, HAS_TIME, SUCCESSOR_HAS_STORE, has_store},
-        view_sync::REFRESH_VIEW,
-    },
+    peer_responder::PeerResponder,
+    peering::{ForwardedName, control_session::answer, forwarded_api},
     registry::Registry,
     tunnels::{SHUTDOWN_DETAIL, handshake},
 };
@@ -64,7 +57,7 @@ enum PeerTunnelRejection {
     #[error("gateway {0} is not registered in this store")]
     Unknown(GatewayId),
     #[error("the gateway's store is unavailable")]
-    Store(#[source] StoreError),
+    Store(#[source] Box<dyn Error + Send + Sync>),
     #[error("the gateway has reached its limit of tunnels from peer gateways")]
     TunnelLimit,
     #[error(transparent)]
@@ -75,10 +68,9 @@ enum PeerTunnelRejection {
 #[derive(Debug)]
 pub struct PeerListener {
     pub(crate) own: GatewayId,
-    store: Store,
+    responder: PeerResponder,
     pub(crate) registry: Registry,
     pub(crate) dispatcher: Arc<Dispatcher>,
-    relay: PeerRelay,
     bundles: Bundles,
     connections: AtomicU64,
     tunnel_permits: Arc<Semaphore>,
@@ -88,7 +80,7 @@ pub struct PeerListener {
 
 impl PeerListener {
     pub fn new(
-        store: Store,
+        responder: PeerResponder,
         registry: Registry,
         dispatcher: Arc<Dispatcher>,
         own: GatewayId,
@@ -98,10 +90,7 @@ impl PeerListener {
     ) -> Arc<Self> {
         Arc::new(Self {
             own,
-            // A forwarded stream is not forwarded again, so this relay needs no peer gateways.
-            relay: PeerRelay::new(registry.clone(), store.clone(), PeerGateways::default()),
-            store,
-
+            responder,
             registry,
             dispatcher,
             bundles: Bundles::with_side(
@@ -206,10 +195,11 @@ impl PeerListener {
         if !validity.contains(SystemTime::now()) {
             return Err(PeerTunnelRejection::Expired(gateway));
         }
-        let view = self.store.view();
-        let found = view.find(|records| records.has_gateway(gateway).then_some(()));
-        let found = found.await.map_err(PeerTunnelRejection::Store)?;
-        found.ok_or(PeerTunnelRejection::Unknown(gateway))
+        match self.responder.is_registered(gateway).await {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(PeerTunnelRejection::Unknown(gateway)),
+            Err(error) => Err(PeerTunnelRejection::Store(error.into())),
+        }
     }
 
     async fn serve_tunnel(&self, upgrading: PendingUpgrade, gateway: GatewayId, api: &Router) {
@@ -253,7 +243,7 @@ impl PeerListener {
             SessionKind::Control => self.spawn_control_session(incoming, api),
             SessionKind::Relay => drop(
                 self.tasks
-                    .spawn(self.relay.clone().serve_forwarded(incoming)),
+                    .spawn(self.responder.relay.clone().serve_forwarded(incoming)),
             ),
             SessionKind::Resource => {
                 let Some(name) = ForwardedName::parse(&incoming.request().name) else {
@@ -273,22 +263,13 @@ impl PeerListener {
 
     fn spawn_control_session(&self, incoming: IncomingSession, api: &Router) {
         let tasks = &self.tasks;
-        let peers = &self.dispatcher.peers;
-        let store = self.store.clone();
-        match incoming.request().name.as_str() {
-            CANCEL_LOOKUP => tasks.spawn(self.dispatcher.clone().serve_cancel_lookup(incoming)),
-            REFRESH_VIEW => tasks.spawn(async move {
-                answer(incoming, store.view().try_refresh().await).await;
-            }),
-            HAS_STORE => tasks.spawn(answer(incoming, has_store(&store))),
-            HAS_TIME => tasks.spawn(answer(incoming, peers.has_time(&store))),
-            SUCCESSOR_HAS_STORE => {
-                peers.inner.has_current_successor.store(true, Relaxed);
-                tasks.spawn(answer(incoming, true))
-            }
-            TAKE_OVER => tasks.spawn(answer(incoming, peers.can_take_over())),
-            _ => tasks.spawn(forwarded_api::serve_request(incoming, api.clone())),
-        };
+        if let Some(is_yes) = self.responder.find_answer(&incoming) {
+            tasks.spawn(async move { answer(incoming, is_yes.await).await });
+        } else if incoming.request().name == CANCEL_LOOKUP {
+            tasks.spawn(self.dispatcher.clone().serve_cancel_lookup(incoming));
+        } else {
+            tasks.spawn(forwarded_api::serve_request(incoming, api.clone()));
+        }
     }
 }
 

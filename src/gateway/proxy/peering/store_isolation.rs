@@ -22,11 +22,11 @@ use super::{PeerGateways, control_session::ask_any};
 use crate::registry::Registry;
 
 /// Name of the question whether a gateway's view is fresh.
-pub(super) const HAS_STORE: &str = "has-store";
+pub(crate) const HAS_STORE: &str = "has-store";
 /// Name of the question whether a gateway is current, has the store's time and can take over.
-pub(super) const HAS_TIME: &str = "has-time";
+pub(crate) const HAS_TIME: &str = "has-time";
 /// Name of the notice that a successor's view is fresh. Its predecessors have no tunnel to ask on.
-pub(super) const SUCCESSOR_HAS_STORE: &str = "successor-has-store";
+pub(crate) const SUCCESSOR_HAS_STORE: &str = "successor-has-store";
 pub(crate) const ISOLATION_DETAIL: &str =
     "this gateway is out of sync with its store; connect to another gateway";
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -160,8 +160,13 @@ impl PeerGateways {
         }
     }
 
+    /// Takes note of [`SUCCESSOR_HAS_STORE`].
+    pub(crate) fn record_current_successor(&self) {
+        self.inner.has_current_successor.store(true, Relaxed);
+    }
+
     /// Answers [`HAS_TIME`].
-    pub(super) fn has_time(&self, store: &Store) -> bool {
+    pub(crate) fn has_time(&self, store: &Store) -> bool {
         has_store(store) && !clock::is_skewed() && self.can_take_over()
     }
 
@@ -183,7 +188,7 @@ impl PeerGateways {
     }
 }
 
-pub(super) fn has_store(store: &Store) -> bool {
+pub(crate) fn has_store(store: &Store) -> bool {
     !store.view().is_older_than(MAX_VIEW_AGE) && !store.changes().is_from_standby()
 }
 

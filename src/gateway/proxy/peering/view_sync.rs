@@ -9,7 +9,7 @@ use super::{PeerGateways, control_session::ask};
 use crate::metrics::count_unconfirmed_change;
 
 /// Name of the question whether a gateway's view has every change so far. It reads them first.
-pub(super) const REFRESH_VIEW: &str = "refresh-view";
+pub(crate) const REFRESH_VIEW: &str = "refresh-view";
 
 impl PeerGateways {
     /// Waits briefly until this gateway and its peers have read the store's latest changes. One that

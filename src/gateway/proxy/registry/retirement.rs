@@ -16,8 +16,9 @@ use warren_core::{
     id::{AgentId, GroupId, Name},
 };
 
-use super::{AgentUsage, GroupEntry, Registry, RoutingTable, group::GroupEntryState};
-use crate::sessions::{SessionAttempt, SessionRecord};
+use super::{
+    AgentUsage, CarriedSession, GroupEntry, Registry, RoutingTable, group::GroupEntryState,
+};
 
 /// How often a session on a draining agent checks whether another agent has become available.
 const SUBSTITUTE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -49,7 +50,7 @@ impl Registry {
     /// `open` holds this gateway's open sessions of the group, newest first. Those are retired
     /// first, because old sessions are more likely to be streams or to hold state. Every gateway
     /// must do the same for its own.
-    pub fn rebalance(&self, group: GroupId, open: &[SessionRecord], dry_run: bool) -> u32 {
+    pub fn rebalance(&self, group: GroupId, open: &[CarriedSession], dry_run: bool) -> u32 {
         let Some(group) = self.get_group(group) else {
             return 0;
         };
@@ -72,20 +73,15 @@ impl Registry {
         let tunnels = group.all_tunnels();
         let mut retired = 0;
         for session in excess {
-            let Some(SessionAttempt {
-                chosen,
-                number: Some(number),
-                ..
-            }) = session.attempts.last()
-            else {
+            let Some((chosen, number)) = session.last_attempt else {
                 continue;
             };
             let delay = delay_for_request(rand::random());
-            let mut tunnels = tunnels.iter().filter(|tunnel| tunnel.agent == *chosen);
+            let mut tunnels = tunnels.iter().filter(|tunnel| tunnel.agent == chosen);
             retired += u32::from(tunnels.any(|tunnel| {
                 tunnel
                     .handle
-                    .retire(*number, delay, "group is being rebalanced")
+                    .retire(number, delay, "group is being rebalanced")
             }));
         }
         retired
@@ -147,11 +143,11 @@ impl GroupEntryState {
     /// that it carries.
     fn select_excess_sessions<'a>(
         &self,
-        open: &'a [SessionRecord],
+        open: &'a [CarriedSession],
         now: Instant,
-    ) -> Vec<&'a SessionRecord> {
+    ) -> Vec<&'a CarriedSession> {
         let usage = self.total_usage(now);
-        let mut by_agent = BTreeMap::<AgentId, Vec<&SessionRecord>>::new();
+        let mut by_agent = BTreeMap::<AgentId, Vec<&CarriedSession>>::new();
         for session in open {
             // A forwarded session belongs to the gateway that knows its agent.
             if let Some(agent) = session.member {
@@ -207,7 +203,7 @@ impl GroupEntryState {
             / f64::from(sessions.max(1))
     }
 
-    fn can_move(&self, session: &SessionRecord) -> bool {
+    fn can_move(&self, session: &CarriedSession) -> bool {
         let known = self.table.resources.get(&session.resource);
         session.member.is_some() && known.is_some_and(|known| can_rebalance(&known.resource))
     }

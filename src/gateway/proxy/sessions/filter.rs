@@ -75,10 +75,9 @@ impl SessionFilter {
                 .outcome
                 .as_deref()
                 .is_none_or(|outcome| outcome == record.outcome.as_str())
-            && self
-                .outdated_in
-                .as_ref()
-                .is_none_or(|registry| registry.is_outdated(record))
+            && self.outdated_in.as_ref().is_none_or(|registry| {
+                registry.is_outdated(record.group, &record.resource, &record.targets)
+            })
             && self.text.matches(record)
     }
 

@@ -14,6 +14,7 @@ use warren_core::{
 };
 
 use super::{ResourceKey, SessionOutcome};
+use crate::registry::CarriedSession;
 
 /// The record of one open or ended session.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -74,6 +75,17 @@ impl SessionRecord {
     pub fn compression_ratio(&self) -> Option<f64> {
         let compressed = self.compressed_bytes?.get();
         Some((self.bytes_up + self.bytes_down) as f64 / compressed as f64)
+    }
+
+    /// Returns what the registry needs to reset or retire the session.
+    pub fn to_carried(&self) -> CarriedSession {
+        let last = self.attempts.last();
+        CarriedSession {
+            group: self.group,
+            resource: self.resource.clone(),
+            member: self.member,
+            last_attempt: last.and_then(|attempt| Some((attempt.chosen, attempt.number?))),
+        }
     }
 
     /// Creates the record of a caller that has just connected.

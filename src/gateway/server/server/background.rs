@@ -11,7 +11,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
-use warren_alerting::EventTask;
+use warren_alerting::{EventContext, run_events};
 use warren_core::{group::timing::Timing, status::ConditionKind};
 use warren_gateway_config::setup::{self, CallerCertificate, SetupError};
 use warren_net::offload;
@@ -71,7 +71,7 @@ pub(super) async fn run_maintenance(
 
 /// Records and delivers lifecycle events until the gateway starts draining.
 pub(super) async fn send_events(components: GatewayComponents) {
-    let task = EventTask {
+    let context = EventContext {
         registry: components.registry.clone(),
         store: components.state.store.clone(),
         gateway: components.record.id,
@@ -79,7 +79,7 @@ pub(super) async fn send_events(components: GatewayComponents) {
         receivers: components.admin.receivers.clone(),
         sender: components.admin.webhooks.clone(),
     };
-    task.run(components.shutdown.resign.clone()).await;
+    run_events(context, components.shutdown.resign.clone()).await;
 }
 
 fn find_routes(components: &GatewayComponents) -> Routes {

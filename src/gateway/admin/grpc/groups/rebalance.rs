@@ -1,7 +1,7 @@
 //! Rebalances a group's database sessions, on all gateways.
 
 use warren_api::v1::{RebalanceGroupRequest, RebalanceGroupResponse};
-use warren_proxy::sessions::SessionFilter;
+use warren_proxy::sessions::{SessionFilter, SessionRecord};
 
 use crate::{api::ScopedApi, error::Problem, peers::fanout::unreachable_gateways};
 
@@ -16,6 +16,7 @@ pub(super) async fn rebalance_group(
         ..Default::default()
     };
     let (open, _) = api.store.sessions(filter).await?;
+    let open: Vec<_> = open.iter().map(SessionRecord::to_carried).collect();
     let count = api
         .context
         .registry

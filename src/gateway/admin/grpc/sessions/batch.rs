@@ -48,8 +48,13 @@ pub(super) async fn terminate(
     let mut response = BatchTerminateSessionsResponse::default();
     // A forwarded session counts at the gateway that knows its agent.
     for session in sessions.iter().filter(|session| session.member.is_some()) {
-        response.count +=
-            u32::from(dry_run || api.context.registry.reset_session(session, &detail));
+        response.count += u32::from(
+            dry_run
+                || api
+                    .context
+                    .registry
+                    .reset_session(&session.to_carried(), &detail),
+        );
     }
     if let Some(mut fanout) = api.fanout.clone() {
         fanout.head.uri = Uri::from_static(GRPC_PATH);

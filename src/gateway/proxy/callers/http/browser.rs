@@ -19,7 +19,6 @@ use warren_core::limits::preauth_admission::client_source_address;
 use warren_identity::BrowserSession;
 use warren_net::sampled;
 use warren_protocols::http::{BrowserPolicy, CookieScope, CredentialKind, Origin};
-use warren_store::clock::now_s;
 
 use super::{HttpConnection, RequestPolicy};
 use crate::{client::error_response::rejection_response, metrics::count_rejected_request};
@@ -121,7 +120,7 @@ impl HttpConnection {
         self.frontend.cookie_key.open(
             str::from_utf8(value).ok()?,
             &self.cookie_audience(origin),
-            now_s(),
+            self.frontend.services.authenticator.now_s(),
         )
     }
 
@@ -135,7 +134,7 @@ impl HttpConnection {
         origin: &Origin,
     ) -> Option<HeaderValue> {
         self.server_name.as_ref()?;
-        let now_s = now_s();
+        let now_s = self.frontend.services.authenticator.now_s();
         let is_fresh = |session: BrowserSession| {
             session.token_hash == token_hash && session.expires_s > now_s + SESSION_LIFETIME_S / 2
         };

@@ -50,9 +50,12 @@ impl AuthorizedCaller for LoginCaller {
 
     fn has_fallback_targets(&self) -> bool {
         let dispatcher = &self.server.services.dispatcher;
-        dispatcher.with_resource(&self.access.request.key, |resource| {
-            !resource.fallback_targets.is_empty()
-        }) == Some(true)
+        dispatcher
+            .registry
+            .with_resource(&self.access.request.key, |resource| {
+                !resource.fallback_targets.is_empty()
+            })
+            == Some(true)
     }
 
     async fn open_session(&self, preface: Bytes) -> Result<Box<dyn AgentSession>, Rejection> {

@@ -28,7 +28,7 @@ use warren_protocols::{
 use super::{LoginRoute, LoginServer, authorized_caller::LoginCaller, scoped_cancel_key};
 use crate::{
     access::{AccessRequest, CallerPermissions, Credential, EntryPoint, PortLease, Principal},
-    callers::CallerError,
+    callers::{CallerError, token_auth::AuthError},
     dispatch::SessionPurpose,
     metrics::count_rejected_request,
     sessions::ResourceKey,
@@ -123,7 +123,7 @@ impl ConnectionContext {
             .as_ref()
             .is_some_and(|lease| lease.token_hash() != principal.token_hash)
         {
-            return Err(CallerError::UnknownToken);
+            return Err(CallerError::Auth(AuthError::UnknownToken));
         }
         let services = &self.server.services;
         let resolver = &services.resolver;
@@ -158,7 +158,7 @@ impl ConnectionContext {
                 .user_for(resource_key.group, &resource_key.resource);
             return Err(CallerError::ResourceNotNamed { user });
         }
-        if services.dispatcher.protocol(&resource_key) != Some(protocol) {
+        if services.dispatcher.registry.protocol(&resource_key) != Some(protocol) {
             return Err(CallerError::LoginUnsupported {
                 resource: resolver.full_name(&resource_key),
             });
@@ -210,7 +210,7 @@ impl FrontendContext for ConnectionContext {
         let services = &self.server.services;
         let named = self.named_resources(hint);
         let principal = match credential {
-            ClientCredential::Missing => Err(CallerError::MissingToken),
+            ClientCredential::Missing => Err(AuthError::MissingToken),
             ClientCredential::Token(token) => {
                 services.authenticator.authenticate_token(token).await
             }
@@ -221,6 +221,7 @@ impl FrontendContext for ConnectionContext {
                     .await
             }
         };
+        let principal = principal.map_err(CallerError::Auth);
         match principal.and_then(|principal| self.authorize(principal, &named, hint.database)) {
             Ok(caller) => {
                 self.authenticated.cancel();
@@ -231,7 +232,7 @@ impl FrontendContext for ConnectionContext {
                     .resource
                     .iter()
                     .chain(&named)
-                    .find(|key| services.dispatcher.protocol(key).is_some());
+                    .find(|key| services.dispatcher.registry.protocol(key).is_some());
                 let resource_key = addressed.cloned().or_else(|| {
                     services
                         .resolver

@@ -24,7 +24,6 @@ use warren_store::{GatewayRecord, Store};
 use warren_tunnel::{Budget, Config, Hello, IncomingSession, OpenResult, TunnelHandle};
 
 use super::PeerListener;
-use crate::registry::RemoteAgent;
 use crate::{
     access::loopback_access,
     dispatch::{DispatchLimits, Dispatcher, SessionPurpose, ShutdownPhases},
@@ -34,6 +33,7 @@ use crate::{
     sessions::{ResourceKey, SessionFailure, SessionLog, SessionOutcome, SessionRecord},
     testing::*,
 };
+use crate::{peer_responder::PeerResponder, registry::RemoteAgent};
 
 struct TestGateway {
     id: GatewayId,
@@ -73,7 +73,7 @@ impl TestGateway {
             shutdown.clone(),
         );
         let peer_listener = PeerListener::new(
-            store.clone(),
+            PeerResponder::new(store.clone(), registry.clone(), peers.clone()),
             registry.clone(),
             dispatcher.clone(),
             id,
