@@ -108,7 +108,7 @@ test-sdks:
 # Run the slow simulation that CI skips
 [group("test")]
 test-slow:
-    cargo test -p warren-core -- --ignored manual::
+    cargo test -p warren-world -- --ignored manual::
 
 # Run the database scenarios against PostgreSQL 18 and MySQL 9 (needs micromamba)
 [group("test")]

@@ -11,7 +11,7 @@ use super::{Options, schedule::CERTIFICATE_LIFETIME};
 use crate::{cluster::Cluster, oracle::ledger::DRAIN_TIMEOUT};
 
 /// Detailed logs, so that a logged secret is found.
-const LOG_FILTER: &str = "info,warren_admin=debug,warren_gateway=debug,warren_proxy=debug,warren_agent=debug,warren_exec=debug,warren_files=debug,warren_secrets=debug,warren_group=debug,warren_identity=debug";
+const LOG_FILTER: &str = "info,warren_admin=debug,warren_gateway=debug,warren_proxy=debug,warren_fleet=debug,warren_records=debug,warren_access=debug,warren_ports=debug,warren_enroll=debug,warren_agent=debug,warren_exec=debug,warren_files=debug,warren_secrets=debug,warren_group=debug,warren_identity=debug";
 /// Denied addresses: the first by the agents' egress policy, the second by the group config.
 pub(super) const EGRESS_DENIED_IP: &str = "127.0.0.2";
 pub(super) const GROUP_DENIED_IP: &str = "127.0.0.3";

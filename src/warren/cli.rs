@@ -1,32 +1,29 @@
 //! The top-level command line: its subcommands and their help. [`dispatch`] runs them.
 
 use clap::{Args, Parser, Subcommand};
+use warren_client::ConnectionArgs;
+use warren_demo::DemoArgs;
+use warren_install::service::AgentServiceCommand;
+use warren_process::serve::{AgentArgs, GatewayArgs};
+use warren_terminal::output::OutputFormat;
 
-use crate::{
-    client::ConnectionArgs,
-    commands::{
-        ApiCommand,
-        access::{ca, callers, contexts, locks, login, tokens, users},
-        agents, apply, config, connect, customers, groups,
-        monitoring::{audit, events, gateways, notifications, readiness_probe, status, webhooks},
-        resources, secrets, sessions,
-        site::{doctor, site_key},
-        updates, version,
-    },
-    demo::DemoArgs,
-    install::AgentServiceCommand,
-    output::OutputFormat,
-    serve::{AgentArgs, GatewayArgs},
+use crate::commands::{
+    ApiCommand,
+    access::{ca, callers, contexts, locks, login, tokens, users},
+    agents, apply, config, connect, customers, groups,
+    monitoring::{audit, events, gateways, notifications, readiness_probe, status, webhooks},
+    resources, secrets, sessions,
+    site::{doctor, site_key},
+    updates, version,
 };
 
 #[cfg(unix)]
-use crate::install::GatewayServiceCommand;
+use warren_install::service::GatewayServiceCommand;
 
 pub(crate) mod completion;
 pub(crate) mod dispatch;
 pub(crate) mod help;
 pub(crate) mod man;
-pub(crate) mod value_parsers;
 #[cfg(windows)]
 mod windows_service;
 

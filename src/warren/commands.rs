@@ -1,8 +1,7 @@
 //! Implementations of the CLI commands, one module per top-level command.
 
 use clap::{Args, Subcommand};
-
-use crate::client::ConnectionArgs;
+use warren_client::ConnectionArgs;
 
 pub(crate) mod access;
 pub(crate) mod agents;

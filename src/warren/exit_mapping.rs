@@ -2,14 +2,11 @@
 
 use std::error::Error;
 
+use warren_client::RpcError;
 use warren_core::settings::config_reader::ConfigError;
 use warren_gateway::{GatewayStartError, setup::SetupError, store::StoreError};
 use warren_identity::{CaError, SealError, TokenError};
-
-use crate::{
-    client::RpcError,
-    exit::{CliError, Exit},
-};
+use warren_terminal::exit::{CliError, Exit};
 
 /// Returns the exit code of the outermost cause that has one, or else [`Exit::Failed`].
 pub(crate) fn exit_code_of(error: &anyhow::Error) -> Exit {

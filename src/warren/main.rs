@@ -3,11 +3,11 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `cli` | Defines the command line and dispatches commands |
-//! | `commands` | Admin commands, which call the API through `client` and print `views` through `output` |
-//! | `serve` | Runs a gateway or an agent, with `telemetry`, `otlp`, `metrics_server` and `signals` |
-//! | `install` | Installs a gateway or an agent as a system service |
-//! | `demo` | Runs a gateway, three agents and sample services on loopback |
-//! | `exit`, `exit_mapping` | Exit codes, and the mapping from errors to them |
+//! | `commands` | Admin and site commands, which call the API through `warren_client` |
+//! | `exit_mapping` | The mapping from errors to exit codes |
+//!
+//! The crates in `src/binary` have the rest: running a gateway or an agent, the installers, the demo
+//! and terminal output.
 //!
 //! Commands return their errors, and only `main` prints them.
 
@@ -21,27 +21,18 @@ use clap::{
     error::ErrorKind,
 };
 use warren_core::group::timing::Timing;
+use warren_terminal::{
+    exit::{self, Exit},
+    output,
+};
 
-use crate::{cli::Cli, exit::Exit};
+use crate::cli::Cli;
 
 mod cli;
-mod client;
 mod commands;
-mod demo;
-mod exit;
 mod exit_mapping;
-mod files;
-#[cfg_attr(windows, path = "install/windows.rs")]
-mod install;
-mod output;
-mod ready_file;
-mod runtime;
-mod serve;
-mod signals;
-mod telemetry;
 #[cfg(test)]
 mod tests;
-mod views;
 
 // glibc's allocator returns tunnel buffers to the OS and soon faults them in again, which costs
 // about 10% of CPU time under load.

@@ -25,9 +25,10 @@ use warren_api::{
     },
 };
 use warren_core::{
+    config::feature_level::FeatureLevel,
     group::{
         instance::{AgentInstance, INSTANCE_HEADER},
-        state::{FeatureLevel, GroupCommand, GroupState, Proposal, RequestId},
+        state::{GroupCommand, GroupState, Proposal, RequestId},
         view::{GroupView, MembershipRole},
     },
     id::AgentId,

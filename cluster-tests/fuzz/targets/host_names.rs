@@ -1,12 +1,12 @@
 //! Host names and destinations, as they arrive in SNI, `Host` headers and requests.
 
 use warren_core::{
-    config::ResourceType,
-    id::{GroupId, Name},
-    net::{
-        destination::{DestinationPattern, Target as Destination},
+    config::{
+        ResourceType,
         resource_hostname::{Domain, HostLabel},
     },
+    id::{GroupId, Name},
+    net::destination::{DestinationPattern, Target as Destination},
 };
 
 use crate::Target;

@@ -11,7 +11,7 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process};
-use warren_core::{config::ResourceType, net::resource_hostname::Domain};
+use warren_core::config::{ResourceType, resource_hostname::Domain};
 use warren_testkit::{LaunchEnv, Postgres, Site, assert_holds, eventually, target};
 
 pub(crate) const PASSWORD: &str = "only-the-site-knows-this";

@@ -10,10 +10,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use cap_std::fs::{Dir, Metadata};
+use cap_std::fs::{Dir, Metadata, Permissions};
 use thiserror::Error;
 
-use super::{ignore_not_found, is_reserved_temp_name, permissions_without_setuid};
+use super::{ignore_not_found, is_reserved_temp_name};
 
 #[cfg(test)]
 #[cfg(target_os = "linux")]
@@ -95,7 +95,7 @@ pub(crate) fn check_writable(dir: &Dir, path: &Path) -> io::Result<()> {
         io::Errno,
     };
     // `accessat` is not confined to the folder, so it gets only the last component.
-    let parent = dir.open_dir(super::temp_file::parent_or_dot(path))?;
+    let parent = dir.open_dir(parent_or_dot(path))?;
     let name = path.file_name().ok_or(io::ErrorKind::IsADirectory)?;
     let check = |flags| accessat(&parent, name, Access::WRITE_OK, flags);
     // `EACCESS` needs `faccessat2`, which older seccomp profiles answer with `EPERM`.
@@ -260,4 +260,22 @@ fn copy_extended_attributes(dir: &Dir, path: &Path, new: &File) -> io::Result<Ve
 #[cfg(all(unix, not(target_os = "linux")))]
 fn copy_extended_attributes(_: &Dir, _: &Path, _: &File) -> io::Result<Vec<u8>> {
     Ok(Vec::new())
+}
+
+/// Returns the permissions to copy to a caller's file. The setuid and setgid bits are dropped, so
+/// that the file cannot run as the agent's user, which may be root.
+pub(crate) fn permissions_without_setuid(existing: &Metadata) -> Permissions {
+    #[cfg(unix)]
+    {
+        use cap_std::fs::PermissionsExt;
+        Permissions::from_mode(existing.permissions().mode() & 0o777)
+    }
+    #[cfg(not(unix))]
+    existing.permissions()
+}
+
+pub(crate) fn parent_or_dot(path: &Path) -> &Path {
+    path.parent()
+        .filter(|parent| !parent.as_os_str().is_empty())
+        .unwrap_or(Path::new("."))
 }

@@ -41,7 +41,6 @@ mod xml;
 
 use error::S3Error;
 pub(crate) use name_cache::NameCache;
-pub(crate) use request_body::ChecksumHasher;
 use request_body::S3Body;
 use xml::{XML_DECLARATION, XmlWriter};
 

@@ -6,10 +6,11 @@ use std::{
     sync::Arc,
 };
 
-use cap_std::fs::{Dir, Metadata, OpenOptions, Permissions};
+use cap_std::fs::{Dir, Metadata, OpenOptions};
 use tokio::runtime::Handle;
 
 use super::{TEMP_PREFIX, dead_properties, overwrite};
+use crate::overwrite::parent_or_dot;
 
 /// A temporary file that is removed on drop, unless it has been renamed into place.
 #[derive(Debug)]
@@ -96,24 +97,6 @@ impl TempFile {
             Err(_) => Err(io::ErrorKind::AlreadyExists.into()),
         }
     }
-}
-
-/// Returns the permissions to copy to a caller's file. The setuid and setgid bits are dropped, so
-/// that the file cannot run as the agent's user, which may be root.
-pub(crate) fn permissions_without_setuid(existing: &Metadata) -> Permissions {
-    #[cfg(unix)]
-    {
-        use cap_std::fs::PermissionsExt;
-        Permissions::from_mode(existing.permissions().mode() & 0o777)
-    }
-    #[cfg(not(unix))]
-    existing.permissions()
-}
-
-pub(crate) fn parent_or_dot(path: &Path) -> &Path {
-    path.parent()
-        .filter(|parent| !parent.as_os_str().is_empty())
-        .unwrap_or(Path::new("."))
 }
 
 /// Syncs the parent directory of `path`, so that a rename survives a power failure.

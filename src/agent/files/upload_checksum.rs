@@ -1,10 +1,13 @@
 //! Verifies the checksums that a WebDAV `PUT` declares in `Content-MD5` (RFC 1864) and ownCloud's
 //! `OC-Checksum`.
 
+use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
 use base64::{Engine, prelude::BASE64_STANDARD};
+use crc::{CRC_32_ISCSI, CRC_32_ISO_HDLC, CRC_64_NVME, Crc, Table};
 use hyper::HeaderMap;
+use md5::{Digest, Md5};
 
-use super::{UploadError, s3::ChecksumHasher};
+use super::UploadError;
 
 /// Computes the checksums that a client has declared, as its upload arrives.
 #[derive(Clone, Default)]
@@ -73,3 +76,49 @@ impl std::fmt::Debug for ChecksumVerifier {
         f.debug_struct("ChecksumVerifier").finish_non_exhaustive()
     }
 }
+
+#[derive(Clone)]
+pub(crate) enum ChecksumHasher {
+    Crc32(crc::Digest<'static, u32, Table<16>>),
+    Crc64(crc::Digest<'static, u64, Table<16>>),
+    Sha(Context),
+    Md5(Md5),
+}
+
+impl ChecksumHasher {
+    pub(crate) fn for_header(name: &str) -> Option<Self> {
+        Some(match name {
+            "x-amz-checksum-crc32" => Self::Crc32(CRC32.digest()),
+            "x-amz-checksum-crc32c" => Self::Crc32(CRC32C.digest()),
+            "x-amz-checksum-crc64nvme" => Self::Crc64(CRC64NVME.digest()),
+            "x-amz-checksum-sha1" => Self::Sha(Context::new(&SHA1_FOR_LEGACY_USE_ONLY)),
+            "x-amz-checksum-sha256" | "x-amz-content-sha256" => Self::Sha(Context::new(&SHA256)),
+            "content-md5" => Self::Md5(Md5::new()),
+            _ => return None,
+        })
+    }
+
+    pub(crate) fn update(&mut self, bytes: &[u8]) {
+        match self {
+            Self::Crc32(digest) => digest.update(bytes),
+            Self::Crc64(digest) => digest.update(bytes),
+            Self::Sha(digest) => digest.update(bytes),
+            Self::Md5(digest) => digest.update(bytes),
+        }
+    }
+
+    pub(crate) fn finish(self) -> String {
+        match self {
+            Self::Crc32(digest) => BASE64_STANDARD.encode(digest.finalize().to_be_bytes()),
+            Self::Crc64(digest) => BASE64_STANDARD.encode(digest.finalize().to_be_bytes()),
+            Self::Sha(digest) => BASE64_STANDARD.encode(digest.finish()),
+            Self::Md5(digest) => BASE64_STANDARD.encode(digest.finalize()),
+        }
+    }
+}
+
+static CRC32: Crc<u32, Table<16>> = Crc::<u32, Table<16>>::new(&CRC_32_ISO_HDLC);
+
+static CRC32C: Crc<u32, Table<16>> = Crc::<u32, Table<16>>::new(&CRC_32_ISCSI);
+
+static CRC64NVME: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_NVME);

@@ -24,6 +24,7 @@ use super::{
     dav_fs::LISTING_BATCH_SIZE,
     mark_as_error, modified_time,
 };
+use crate::doctype::may_have_doctype;
 
 /// Maximum size of an XML request body, in bytes.
 const MAX_XML_SIZE: usize = 64 << 10;
@@ -267,13 +268,6 @@ fn error_response(status: StatusCode, message: &str) -> FolderResponse {
     *response.status_mut() = status;
     mark_as_error(&mut response, message);
     response
-}
-
-/// Returns whether an XML document may contain a DOCTYPE, which would allow entity expansion
-/// attacks. Also returns `true` if there is a NUL byte, because UTF-16 text could hide a DOCTYPE.
-pub(crate) fn may_have_doctype(text: &[u8]) -> bool {
-    const DOCTYPE: &[u8] = b"<!DOCTYPE";
-    text.contains(&0) || text.windows(DOCTYPE.len()).any(|part| part == DOCTYPE)
 }
 
 fn is_too_deep(text: &[u8]) -> bool {

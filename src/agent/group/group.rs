@@ -33,16 +33,13 @@ use crate::{
     membership::join,
     metrics::GROUP_PROPOSALS_TOTAL,
     options::{Options, PeerDialer, Tuning},
-    peer::{
-        bandwidth_exchange::{self, PeerDemands},
-        message_limits::SizeLimitedPeerService,
-        ping,
-        pool::PeerPool,
-    },
-    proposals::{leader_message_types::LeaderRequest, route_to_leader},
-    raft::leader_transfer,
+    peer::{pool::PeerPool, table::PeerDemands},
+    proposals::leader_message_types::LeaderRequest,
+    route_to_leader,
+    service::message_limits::SizeLimitedPeerService,
     store::{self, LogLocation, config_file},
     supervisor::Supervisor,
+    tasks::{bandwidth_exchange, leader_transfer, ping},
     trust::peer_trust::TrustUpdate,
     view_publisher::ViewPublisher,
 };
@@ -516,4 +513,9 @@ fn submit_to_leader<'a>(
     deadline: Instant,
 ) -> BoxFuture<'a, Result<ProposalResult, ProposeError>> {
     Box::pin(route_to_leader::submit(member, request, deadline))
+}
+
+/// Returns this member's current view of the group.
+pub fn current_view(group: &Group) -> Arc<GroupView> {
+    group.watch_view().borrow().clone()
 }

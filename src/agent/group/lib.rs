@@ -16,27 +16,32 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
+mod channel;
 mod error;
 mod group;
 mod local_member_state;
 mod membership;
 pub mod metrics;
+mod network;
 mod options;
 mod peer;
 mod proposals;
 mod raft;
+mod route_to_leader;
+mod service;
 mod store;
 mod supervisor;
+mod tasks;
 mod trust;
 mod view_publisher;
 
 #[cfg(test)]
 mod tests;
 
+pub use channel::PeerChannel;
 pub use error::{JoinError, OpenLogError, ProposeError};
-pub use group::{Group, ReleasedLog};
+pub use group::{Group, ReleasedLog, current_view};
 pub use options::{Options, PeerCaller, PeerDialer, ProfileError, RaftProfile};
-pub use peer::bandwidth_exchange::PeerDemands;
-pub use peer::channel::PeerChannel;
-pub use peer::message_limits::SizeLimitedPeerService;
+pub use peer::table::PeerDemands;
+pub use service::message_limits::SizeLimitedPeerService;
 pub use trust::peer_trust::TrustUpdate;

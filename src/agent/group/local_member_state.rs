@@ -18,18 +18,18 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use warren_core::{
-    group::{
-        epoch_grant::RaftReport,
-        signed_config::SignedConfig,
-        state::{FeatureLevel, GroupState},
-    },
+    config::feature_level::FeatureLevel,
+    group::{epoch_grant::RaftReport, signed_config::SignedConfig, state::GroupState},
     id::AgentId,
 };
 
 use crate::{
     error::ProposeError,
     options::{Options, RaftTiming, Tuning},
-    peer::{bandwidth_exchange::PeerDemands, pool::PeerPool, table::PeerTable},
+    peer::{
+        pool::PeerPool,
+        table::{PeerDemands, PeerTable},
+    },
     raft::types::{RaftMembership, RaftMetrics, RaftNode, Types, agent_id, describe_log},
     store::{AppliedState, LogStore, StateMachine, disk_latency},
     trust::peer_trust::PeerTrust,

@@ -20,9 +20,9 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 use warren_core::{
+    config::feature_level::FeatureLevel,
     group::state::{
-        AppliedProposal, FeatureLevel, GroupCommand, MAX_GROUP_MEMBERS, ProposalRejection,
-        ProposalResult,
+        AppliedProposal, GroupCommand, MAX_GROUP_MEMBERS, ProposalRejection, ProposalResult,
     },
     id::AgentId,
 };

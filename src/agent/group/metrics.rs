@@ -122,3 +122,7 @@ pub const CATALOG: &[MetricInfo] = &[
 pub(crate) fn count_repair(reason: &'static str) {
     metrics::counter!(RAFT_REPAIRS_TOTAL, "reason" => reason).increment(1);
 }
+
+pub(crate) fn count_rejection(reason: &'static str) {
+    metrics::counter!(GROUP_PEER_REQUESTS_REJECTED_TOTAL, "reason" => reason).increment(1);
+}

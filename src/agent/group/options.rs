@@ -11,11 +11,11 @@ use bytes::Bytes;
 use thiserror::Error;
 use tonic::transport::Channel;
 use warren_core::{
-    group::state::FeatureLevel,
+    config::feature_level::FeatureLevel,
     id::{AgentId, GroupId},
 };
 
-use crate::peer::channel::PeerChannel;
+use crate::channel::PeerChannel;
 
 /// A member's identity, data directory and timing profile.
 #[derive(Debug, Clone)]

@@ -1,7 +1,4 @@
-//! The adapters for openraft, and the decisions that it leaves to the application.
+//! The types that Warren gives openraft, and the check for a log that has diverged.
 
 pub(crate) mod divergence;
-pub(crate) mod election_timer;
-pub(crate) mod leader_transfer;
-pub(crate) mod network;
 pub(crate) mod types;

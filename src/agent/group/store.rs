@@ -18,7 +18,6 @@ mod database;
 pub(crate) mod disk_latency;
 mod fsync_failure_flag;
 mod log;
-pub(crate) mod metadata_persistence;
 mod offline;
 mod snapshot;
 mod state_machine;

@@ -40,16 +40,12 @@ use crate::{
     },
     membership::{autopilot, join, recover},
     metrics::count_repair,
+    network::PeerNetwork,
     options::{Options, RaftTiming, Tuning},
-    peer::{ping, pool::PeerPool, table::PeerTable},
-    raft::{
-        election_timer,
-        network::PeerNetwork,
-        types::{RaftMembership, RaftNode},
-    },
-    store::{
-        LogLocation, LogWriter, RaftStore, STALL_TIMEOUT, STALLED_MESSAGE, metadata_persistence,
-    },
+    peer::{pool::PeerPool, table::PeerTable},
+    raft::types::{RaftMembership, RaftNode},
+    store::{LogLocation, LogWriter, RaftStore, STALL_TIMEOUT, STALLED_MESSAGE},
+    tasks::{election_timer, metadata_persistence, ping},
     trust::persisted_gateway_trust::PersistedTrust,
     view_publisher::ViewPublisher,
 };

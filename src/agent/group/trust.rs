@@ -1,7 +1,5 @@
 //! Decides which peers and which of their requests a member accepts.
 
-pub(crate) mod authorize_proposal;
-pub(crate) mod authorize_raft_rpc;
 mod epoch_claims;
 pub(crate) mod peer_trust;
 pub(crate) mod persisted_gateway_trust;

@@ -4,13 +4,13 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use tokio::{sync::watch, time::Instant};
 use warren_core::{
+    condition::ConditionKind,
     group::{
         epoch_grant::RaftReport,
         state::{GroupState, HealthState},
         view::{GroupView, MembershipRole},
     },
     id::AgentId,
-    status::ConditionKind,
 };
 
 use crate::{

@@ -8,12 +8,18 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use warren_agent_config::{AgentConfig, ReloadableConfig};
+use warren_agent_records::audit_log::{
+    AuditEntry, AuditLog, entry::LockSet, record_config_changes,
+};
+use warren_agent_targets::{locks::record_lock_changes, probes::HealthChecker};
 use warren_core::{
+    condition::{ConditionKind, ConditionSet},
     group::signed_config::SignedConfig,
     message_formatting,
-    status::{ConditionKind, ConditionSet},
     trace::Tracer,
 };
+use warren_group::current_view;
 use warren_net::{
     block_in_place,
     conditions::ProcessConditions,
@@ -25,12 +31,11 @@ use warren_net::{
 use warren_secrets::{SealedCounters, VaultClient};
 
 use crate::{
-    audit_log::{AuditEntry, AuditLog, record_config_changes},
-    config::{AgentConfig, ReloadableConfig},
+    control_service::log_buffer::LogBuffer,
     identity::cert_renewal::RenewalTask,
     membership::{
         declaration_task::DeclarationTask,
-        membership_task::{MembershipTask, current_view},
+        membership_task::MembershipTask,
         pause::PauseTask,
         self_decommission::{self, Decommission},
         statefulset_scaledown_check::wait_until_drain_blocks_service,
@@ -38,24 +43,17 @@ use crate::{
     peers::{PeerListener, PeerPaths},
     sessions::{SessionHandler, bandwidth::BandwidthTask},
     system_usage::{disk_monitor::DiskMonitor, sampler::UsageMonitor},
-    targets::{
-        locks::{LockSet, record_lock_changes},
-        probes::HealthChecker,
-    },
     update::UpdateTask,
     uplink::{Uplink, UplinkStatus},
 };
-use log_buffer::LogBuffer;
 use status::{AgentInfo, StatusReader};
 
 mod build;
 mod conditions;
 mod handover;
-pub(crate) mod log_buffer;
 pub(crate) mod status;
 
-pub use build::StartError;
-pub(crate) use build::{load_extra_ca, read_ca_file};
+pub use build::{StartError, load_extra_ca, read_ca_file};
 pub use handover::AgentHandover;
 use handover::Phase;
 

@@ -27,8 +27,8 @@
 //! version.
 
 pub(crate) mod cert_renewal;
-pub(crate) mod enroll;
-pub(crate) mod enrollment_client;
+pub mod enroll;
+pub mod enrollment_client;
 pub(crate) mod uninstall_guard;
 
 use std::{
@@ -45,6 +45,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use warren_agent_records::time::unix_ms;
 use warren_core::{
     group::instance::AgentInstance,
     id::{AgentId, GroupId},
@@ -58,8 +59,6 @@ use warren_identity::{
     permissions, tls,
 };
 use warren_net::{block_in_place, offload};
-
-use crate::time::unix_ms;
 
 const LEFT_GROUP_FILE: &str = "left-group";
 const PENDING_APPROVAL_FILE: &str = "pending-approval";
@@ -107,7 +106,7 @@ pub enum StoredIdentityError {
 
 /// The IDs that the gateway assigned at enrollment, stored in `agent.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct AgentIds {
+pub struct AgentIds {
     pub agent: AgentId,
     pub group: GroupId,
     /// The group's name at enrollment. It is for display only, because the group may have been
@@ -124,12 +123,12 @@ pub(crate) struct IssuedCertificate {
 
 /// The agent's data directory.
 #[derive(Debug, Clone)]
-pub(crate) struct DataDir(PathBuf);
+pub struct DataDir(PathBuf);
 
 #[allow(clippy::disallowed_methods, reason = "blocking API")]
 impl DataDir {
     /// Creates the directory if necessary, and restricts it to its owner.
-    pub(crate) fn open(path: &Path) -> Result<Self, StoredIdentityError> {
+    pub fn open(path: &Path) -> Result<Self, StoredIdentityError> {
         let failed = |action| {
             move |source| StoredIdentityError::Io {
                 action,
@@ -146,7 +145,7 @@ impl DataDir {
     }
 
     /// Opens the directory for inspection, without creating it or changing its permissions.
-    pub(crate) fn open_read_only(path: &Path) -> Self {
+    pub fn open_read_only(path: &Path) -> Self {
         Self(path.to_owned())
     }
 
@@ -157,7 +156,7 @@ impl DataDir {
 
     /// Returns whether the agent has left its group permanently. If so, the next start enrolls
     /// again.
-    pub(crate) fn has_left_group(&self) -> bool {
+    pub fn has_left_group(&self) -> bool {
         self.path(LEFT_GROUP_FILE).exists()
     }
 
@@ -174,7 +173,7 @@ impl DataDir {
     }
 
     /// Loads the stored identity, or returns `None` if the agent is not enrolled.
-    pub(crate) fn load_identity(
+    pub fn load_identity(
         &self,
         ca: Option<&str>,
     ) -> Result<Option<AgentIdentity>, StoredIdentityError> {
@@ -294,7 +293,7 @@ impl DataDir {
     }
 
     /// Returns the pending-approval message, if enrollment is waiting for an operator.
-    pub(crate) fn pending_approval(&self) -> Option<String> {
+    pub fn pending_approval(&self) -> Option<String> {
         let text = fs::read_to_string(self.path(PENDING_APPROVAL_FILE)).ok()?;
         Some(text.trim().to_owned())
     }
@@ -464,14 +463,14 @@ impl CaRevocations {
 /// An enrolled agent's TLS identity. The certificate and CA bundle can be replaced without
 /// affecting established connections, unless the bundle revokes a trusted CA.
 #[derive(Debug)]
-pub(crate) struct AgentIdentity {
-    pub(crate) ids: AgentIds,
+pub struct AgentIdentity {
+    pub ids: AgentIds,
     /// The agent's certificate and key.
-    pub(crate) certificate: Arc<SwappableKey>,
+    pub certificate: Arc<SwappableKey>,
     /// The CA certificates that verify peers.
-    pub(crate) peer_cas: Arc<TrustStore>,
+    pub peer_cas: Arc<TrustStore>,
     /// The CA certificates that verify gateways.
-    pub(crate) gateway_cas: Arc<TrustStore>,
+    pub gateway_cas: Arc<TrustStore>,
     pub(crate) ca_revocations: CaRevocations,
     key: PrivateKey,
     ca: Option<String>,
@@ -488,7 +487,7 @@ impl AgentIdentity {
         Ok(self.key.csr_der()?)
     }
 
-    pub(crate) fn validity(&self) -> Result<Validity, StoredIdentityError> {
+    pub fn validity(&self) -> Result<Validity, StoredIdentityError> {
         Ok(self.certificate.validity()?)
     }
 

@@ -4,6 +4,5 @@ pub(crate) mod advertise_address;
 pub(crate) mod declaration_task;
 pub(crate) mod membership_task;
 pub(crate) mod pause;
-pub(crate) mod revocation_proofs;
 pub(crate) mod self_decommission;
 pub(crate) mod statefulset_scaledown_check;

@@ -18,6 +18,18 @@ use tokio::{
     sync::{Semaphore, watch},
     time::timeout,
 };
+use warren_agent_config::ReloadableConfig;
+use warren_agent_records::{
+    audit_log::{AuditLog, session_source, session_summary::SessionSummary},
+    metrics,
+};
+use warren_agent_targets::{
+    DialFailure, ProxySource, TargetDialer,
+    application_check::ApplicationChecker,
+    applications::{ApplicationClient, HttpSessionProxy},
+    failover::TargetFailover,
+    logins::{LoginCaller, LoginClient, LoginFailure, TargetLogin},
+};
 use warren_core::{
     config::{ApplicationCheck, HealthCheckMode, Resource, ResourceKind},
     group::{state::Revision, view::GroupView},
@@ -41,27 +53,13 @@ use warren_tunnel::{
     splice::{SpliceOutcome, SpliceReport, splice},
 };
 
-use crate::{
-    audit_log::{AuditLog, session_source},
-    config::ReloadableConfig,
-    metrics,
-    targets::{
-        DialFailure, ProxySource, TargetDialer,
-        application_check::ApplicationChecker,
-        applications::{ApplicationClient, HttpSessionProxy},
-        failover::TargetFailover,
-        logins::{LoginCaller, LoginClient, LoginFailure, TargetLogin},
-    },
-    uplink::{control_service::ControlContext, tunnel_verified_flag::TunnelVerification},
-};
+use crate::control_service::{ControlContext, tunnel_verified_flag::TunnelVerification};
 use bandwidth::SessionShapers;
-use spans::{SessionSummary, SessionTrace};
+use spans::SessionTrace;
 
 pub(crate) mod bandwidth;
-pub(crate) mod folders;
 mod grant;
 mod lingering;
-pub(crate) mod local_services;
 pub(crate) mod spans;
 mod status_page_tracker;
 

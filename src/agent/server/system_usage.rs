@@ -69,7 +69,7 @@ impl DiskSpace {
 
 /// Returns the used and the usable bytes of the file system that contains `path`.
 #[allow(clippy::disallowed_methods, reason = "blocking API")]
-pub(crate) fn disk_usage(path: &Path) -> Option<(u64, u64)> {
+pub fn disk_usage(path: &Path) -> Option<(u64, u64)> {
     DiskSpace::of(path).map(|space| {
         (
             space.used_bytes,

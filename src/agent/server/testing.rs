@@ -13,6 +13,12 @@ use tokio::{
     time::timeout,
 };
 use tokio_util::sync::CancellationToken;
+use warren_agent_config::{AgentConfig, ConfigOverrides, HealthCheckConfig, ReloadableConfig};
+use warren_agent_records::audit_log::AuditLog;
+use warren_agent_targets::{
+    EgressPolicy, TargetDialer, applications::ApplicationClient, local_services::LocalServices,
+    logins::LoginClient, probes::HealthChecker,
+};
 use warren_core::{
     config::Resource,
     group::{
@@ -27,18 +33,11 @@ use warren_secrets::{SealedSecrets, SecretStore};
 use warren_tunnel::{Bundles, TunnelRole};
 
 use crate::{
-    audit_log::AuditLog,
-    config::HealthCheckConfig,
-    config::{AgentConfig, ConfigOverrides, ReloadableConfig},
+    control_service::ControlContext,
+    gateway_list::GatewayList,
     identity::{AgentIdentity, AgentIds, DataDir, IssuedCertificate},
     peers::{PeerListener, TlsPeerDialer},
-    sessions::local_services::LocalServices,
-    targets::{
-        EgressPolicy, TargetDialer, applications::ApplicationClient, logins::LoginClient,
-        probes::HealthChecker,
-    },
     update::UpdateProgress,
-    uplink::{control_service::ControlContext, gateway_list::GatewayList},
 };
 
 pub(crate) mod gateway;

@@ -33,8 +33,12 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tracing::{info, warn};
+use warren_agent_config::{AgentConfig, ReloadableConfig};
+use warren_agent_records::audit_log::{AuditEntry, AuditLog};
+use warren_agent_targets::probes::HealthReport;
 use warren_api::{convert::update_state_to_proto, v1};
 use warren_core::{
+    condition::ConditionKind,
     group::{timing::Timing, view::GroupView},
     id::Name,
     message_formatting::error_chain,
@@ -42,24 +46,17 @@ use warren_core::{
         self, MAX_BINARY_BYTES, Version,
         rollout::{AttemptReport, UpdateState},
     },
-    status::ConditionKind,
 };
 use warren_net::{block_in_place, conditions::ProcessConditions, offload};
 use warren_tunnel::shaper::Shaper;
 
-use crate::{
-    audit_log::{AuditEntry, AuditLog},
-    config::{AgentConfig, ReloadableConfig},
-    system_usage::DiskSpace,
-    targets::probes::HealthReport,
-};
+use crate::system_usage::DiskSpace;
 
 mod release_dir;
 mod signature;
 
 use release_dir::{ReleaseDir, Trial, UpdateRecord};
 pub use release_dir::{admit_release_start, find_current_release};
-pub use signature::ReleaseKey;
 use signature::SignatureError;
 
 /// Timeout for each part of a binary.

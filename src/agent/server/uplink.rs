@@ -12,37 +12,27 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::{mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
-use warren_core::{
-    group::instance::AgentInstance,
-    message_formatting,
-    status::ConditionKind,
-    uplink::{self, DisconnectReason, UplinkCommand},
+use warren_agent_config::GatewayUrl;
+use warren_agent_reconnect::{DisconnectReason, UplinkCommand};
+use warren_agent_records::{
+    metrics,
+    time::{now_ms, sleep_until_deadline},
 };
+use warren_core::{condition::ConditionKind, group::instance::AgentInstance, message_formatting};
 use warren_net::{dial::Connector, handover::Generation};
 use warren_tunnel::{Bundles, CloseReason, TunnelHandle, replica::GatewaySelector};
 
 use crate::{
-    config::GatewayUrl,
-    identity::AgentIdentity,
-    metrics,
-    peers::RelayEndpoint,
-    sessions::SessionHandler,
-    time::{now_ms, sleep_until_deadline},
+    control_service::ControlContext, gateway_list::GatewayList, gateway_tls::GatewayTls,
+    identity::AgentIdentity, peers::RelayEndpoint, sessions::SessionHandler,
 };
-use control_service::ControlContext;
-use gateway_list::GatewayList;
-use gateway_tls::GatewayTls;
 
-pub(crate) mod control_service;
-pub(crate) mod gateway_list;
-pub(crate) mod gateway_tls;
 mod tunnel;
-pub(crate) mod tunnel_verified_flag;
 
 use tunnel::{TunnelEvent, TunnelTask, TunnelUpdate};
 
 /// The ALPN protocols of tunnel connections, which start as an HTTP/1.1 WebSocket upgrade.
-pub(crate) const ALPN: &[&str] = &["http/1.1"];
+pub const ALPN: &[&str] = &["http/1.1"];
 /// Capacity of the tunnel event queue. Each tunnel sends only a few events, and waits if the queue
 /// is full.
 const EVENT_QUEUE_LEN: usize = 64;
@@ -67,7 +57,7 @@ pub(crate) struct GatewayOutage {
     /// When the outage began, in milliseconds since the Unix epoch.
     #[serde(
         rename = "start_time",
-        serialize_with = "crate::time::serialize_rfc3339"
+        serialize_with = "warren_agent_records::time::serialize_rfc3339"
     )]
     since_ms: u64,
     /// The error of the last connection attempt. Empty until one has failed.
@@ -138,7 +128,7 @@ impl ConnectedTunnels {
 #[derive(Debug)]
 pub(crate) struct Uplink {
     context: TunnelContext,
-    machine: uplink::Uplink<GatewayUrl>,
+    machine: warren_agent_reconnect::Uplink<GatewayUrl>,
     tunnels: ConnectedTunnels,
     refusal: Option<ConditionKind>,
     is_displaced: bool,
@@ -158,9 +148,12 @@ impl Uplink {
             bundles: context.bundles.clone(),
             draining: context.draining.clone(),
         };
-        let machine =
-            uplink::Uplink::with_addresses(slots, context.gateways.addresses(), Instant::now())
-                .spread_by(rand::random());
+        let machine = warren_agent_reconnect::Uplink::with_addresses(
+            slots,
+            context.gateways.addresses(),
+            Instant::now(),
+        )
+        .spread_by(rand::random());
         let uplink = Self {
             context,
             machine,

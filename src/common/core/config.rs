@@ -13,6 +13,7 @@ use crate::{
 mod agent_selector;
 mod application_check;
 mod document;
+pub mod feature_level;
 mod flag_syntax;
 mod health_options;
 mod http;
@@ -21,6 +22,7 @@ mod login;
 mod login_protocol;
 mod oauth;
 mod resource;
+pub mod resource_hostname;
 mod resource_kind;
 mod source_acl;
 pub mod spec;
@@ -46,8 +48,7 @@ pub use login_protocol::{DatabaseUse, LoginProtocol, Protocol, ProtocolInfo, res
 pub use oauth::{OAuthConfig, TokenUrl, TokenUrlError};
 pub use resource::{Compression, MAX_RESUME_TIMEOUT, Resource, ResourceSpec};
 pub use resource_kind::{LoginTarget, ResourceKind, ResourceType};
-pub use source_acl::{IpNetwork, IpNetworkError, SourceAcl, SourceAclError, parse_network};
-pub(crate) use source_acl::{canonical_network, network_contains};
+pub use source_acl::{SourceAcl, SourceAclError};
 
 /// Maximum number of resources in a group. The whole state must fit in one snapshot.
 pub const MAX_RESOURCES: usize = 1_000;

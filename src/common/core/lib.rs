@@ -5,8 +5,8 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
-pub mod balance;
 pub mod bandwidth;
+pub mod condition;
 pub mod config;
 pub mod group;
 pub mod id;
@@ -15,13 +15,13 @@ pub mod message_formatting;
 pub mod metadata;
 pub mod metric_description;
 pub mod net;
+pub mod random;
 pub mod release;
 pub mod secret_policy;
 pub mod settings;
 pub mod status;
 pub mod trace;
 pub mod trusted_clock;
-pub mod uplink;
 
 /// For [`text_value!`], so that its users need not depend on schemars.
 #[doc(hidden)]

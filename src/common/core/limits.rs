@@ -5,4 +5,8 @@ pub mod failure_budget;
 pub mod keyed_rate_limit;
 pub mod preauth_admission;
 pub mod quota;
+pub mod retirement;
 pub mod weak_map;
+
+/// Maximum number of URLs in one advertisement. Further ones are ignored.
+pub const MAX_ADVERTISED_URLS: usize = 16;

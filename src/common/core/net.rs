@@ -2,7 +2,8 @@
 
 pub mod caller_address;
 pub mod destination;
-pub mod resource_hostname;
+pub mod early_data;
+pub mod ip_network;
 pub mod tcp_stats;
 mod tls_verifier_macro;
 pub mod trusted_proxies;

@@ -8,7 +8,6 @@
 //! Conditions explain a state, and say what to do about it.
 
 mod change_time;
-mod condition;
 mod deployment;
 mod group;
 pub mod host_usage;
@@ -22,9 +21,6 @@ pub mod target_usage;
 mod testing;
 
 pub use change_time::ChangeTracker;
-pub use condition::{
-    Condition, ConditionKind, ConditionScope, ConditionSet, MAX_CONDITION_DETAIL_LEN, Severity,
-};
 pub use deployment::assess_deployment;
 pub use group::{GroupObservations, MAX_EXPECTED_AGENTS, assess_group, group_conditions};
 pub use member::{

@@ -2,7 +2,7 @@
 //! them.
 
 use tokio::sync::watch;
-use warren_core::status::{ConditionKind, ConditionSet, Severity};
+use warren_core::condition::{ConditionKind, ConditionSet, Severity};
 
 /// A handle to the conditions of this agent or gateway. Cheap to clone.
 ///

@@ -12,7 +12,7 @@ use std::{
 
 use socket2::{Domain, SockRef, Socket, Type};
 use tokio::time::sleep;
-use warren_core::status::ConditionKind;
+use warren_core::condition::ConditionKind;
 
 use crate::conditions::ProcessConditions;
 

@@ -19,10 +19,10 @@ use tokio::{
 };
 pub use warren_core::limits::failure_budget::AttemptFailure;
 use warren_core::{
+    condition::ConditionKind,
     group::view::GroupView,
     limits::failure_budget::{BudgetShare, FailureBudget},
     message_formatting::display_duration,
-    status::ConditionKind,
 };
 
 use crate::conditions::ProcessConditions;

@@ -29,6 +29,7 @@ mod first_read;
 mod handle;
 mod handshake;
 mod open;
+pub(crate) mod read_chunk;
 mod resume_timeout;
 mod retirement;
 mod session_slot;

@@ -31,14 +31,15 @@ use warren_net::{
 use crate::{
     accept_websocket,
     websocket::{WebSocketSide, accept_key},
-    websocket_transport,
 };
 
+pub mod congestion_control;
 mod diagnostic_steps;
 mod grpc_channel;
 mod response;
 #[cfg(test)]
 mod tests;
+pub mod websocket_transport;
 
 pub use diagnostic_steps::{GatewayResponse, probe_authorization, probe_tls, probe_websocket};
 pub use grpc_channel::GatewayChannel;

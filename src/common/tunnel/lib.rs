@@ -19,7 +19,6 @@
 
 pub mod accept_websocket;
 pub mod compression;
-pub mod congestion_control;
 pub mod connection;
 pub mod dial;
 pub mod echo;
@@ -29,14 +28,12 @@ pub mod machine;
 pub mod memory_budget;
 pub mod metrics;
 pub mod peer_relay;
-mod read_chunk;
 pub mod relay;
 pub mod replica;
 pub mod session;
 pub mod shaper;
 pub mod splice;
 pub mod websocket;
-pub mod websocket_transport;
 
 pub use connection::{
     Bundles, DelayedOpenError, Driver, FirstRead, IncomingSession, NegotiatedTunnel, OpenError,

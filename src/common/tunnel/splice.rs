@@ -22,10 +22,12 @@ use tokio::{
 };
 
 use crate::{
-    connection::{SessionError, SessionStream},
+    connection::{
+        SessionError, SessionStream,
+        read_chunk::{SCRATCH_SIZE, poll_read_chunk},
+    },
     frame::ResetReason,
     machine::PACKET_PAYLOAD_SIZE,
-    read_chunk::{SCRATCH_SIZE, poll_read_chunk},
 };
 
 mod layered_stream;

@@ -2,23 +2,27 @@
 
 use std::sync::Arc;
 
-use warren_alerting::{Receivers, lifecycle::WebhookSender};
+use warren_alerting::{Receivers, sender::WebhookSender};
 use warren_control::runtime::Control;
 use warren_core::{
     group::signed_config::{Setting, SignedConfig},
     id::GatewayId,
     limits::quota::{Quota, QuotaExceeded},
 };
+use warren_fleet::{peering::PeerGateways, registry::Registry};
 use warren_gateway_config::{config::GatewayConfig, setup::Ca};
 use warren_identity::KeyRing;
-use warren_proxy::{ingress::Ingress, peering::PeerGateways, registry::Registry};
+use warren_ports::Ingress;
+use warren_problem::Problem;
 use warren_store::{UserRecord, audit_writer::AuditRecorder};
 
-use crate::{context::AdminContext, error::Problem, peers::forward::FanoutContext};
+use crate::context::AdminContext;
+use fanout::FanoutContext;
 use scoped_store::ScopedStore;
 
 pub(crate) mod access_choice;
 pub(crate) mod config_editor;
+pub(crate) mod fanout;
 pub(crate) mod group_agent_status;
 pub(crate) mod group_summary;
 mod lookup;

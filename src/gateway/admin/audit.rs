@@ -2,15 +2,17 @@
 
 use futures_util::future::BoxFuture;
 use warren_core::message_formatting::truncate;
+use warren_problem::Problem;
 use warren_store::{
     AuditRecord, UserRecord,
-    audit_writer::{self, AuditDropReason, AuditRecorder, MAX_FIELD_BYTES, count_dropped_entries},
+    audit_writer::{
+        self, ANONYMOUS_ACTOR, AuditDropReason, AuditRecorder, MAX_FIELD_BYTES,
+        count_dropped_entries,
+    },
 };
 
-use crate::{error::Problem, limits::preauth_limits::ApiState};
+use crate::api_state::ApiState;
 
-/// The actor of a failed sign-in. No user can have this name.
-pub(super) const ANONYMOUS_ACTOR: &str = "(anonymous)";
 /// The change line that marks a request whose outcome is unknown.
 const MAYBE_APPLIED_LINE: &str = "? may have been applied";
 

@@ -1,6 +1,5 @@
 //! Authenticates and authorizes API requests before their body is read.
 
-pub(crate) mod method_table;
 pub(crate) mod oidc;
 pub(crate) mod token_sign_in;
 
@@ -14,27 +13,28 @@ use axum::{
 };
 use hyper::header::AUTHORIZATION;
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, body::Body};
 use tracing::debug;
 use warren_core::{
     id::{Tenant, UserId},
     limits::quota::{Quota, QuotaExceeded},
 };
+use warren_fleet::{
+    client::info::{BodyReceived, ClientInfo},
+    metrics::count_rejected_request,
+};
 use warren_identity::bearer_secret;
-use warren_proxy::{client::info::ClientInfo, metrics::count_rejected_request};
+use warren_problem::{Problem, missing_address_error};
 use warren_store::{
     LockTarget, Scope, TokenOwner, UserRecord, UserRole, UserToken,
     audit_writer::with_client_address, clock::now_s, has_read_local_copy, with_cached_reads,
 };
 
 use crate::{
-    error::Problem,
-    limits::{
-        api_quotas::REMOVAL_FACTOR, preauth_limits::ApiState, request_account::RequestAccount,
-    },
+    api_state::ApiState,
+    limits::{api_quotas::REMOVAL_FACTOR, request_account::RequestAccount},
+    method_table::{self, MethodSpec},
 };
-use method_table::MethodSpec;
 
 /// Deadline for an authenticated request, including its body. It exceeds the timeout of any
 /// proposal.
@@ -79,12 +79,6 @@ impl Actor {
             .ok_or_else(|| Status::unauthenticated("request is not authenticated"))
     }
 }
-
-/// A request extension that signals that an anonymous request's whole body has arrived. The handler
-/// signals this by canceling the `CancellationToken`. From then on, the request cannot be evicted
-/// to make room for other anonymous requests.
-#[derive(Debug, Clone, Default)]
-pub(super) struct BodyReceived(pub(super) CancellationToken);
 
 /// Middleware that passes authorized requests on to the services and rejects all others.
 pub(super) async fn auth_middleware(
@@ -396,11 +390,6 @@ async fn with_timeout<T>(
     timeout(limit, future)
         .await
         .unwrap_or_else(|_| Err(timeout_error()))
-}
-
-pub(super) fn missing_address_error() -> Problem {
-    let message = "internal error: the request has no remote address";
-    Problem::new(Code::Internal, "missing_remote_address", message)
 }
 
 pub(super) fn timeout_error() -> Problem {

@@ -3,17 +3,18 @@
 use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
-use warren_alerting::{Receivers, lifecycle::WebhookSender};
+use warren_alerting::{Receivers, sender::WebhookSender};
 use warren_control::runtime::Control;
 use warren_core::id::GatewayId;
+use warren_enroll::EnrollmentContext;
+use warren_fleet::{peering::PeerGateways, registry::Registry};
 use warren_gateway_config::{config::GatewayConfig, setup::Ca};
 use warren_identity::KeyRing;
-use warren_proxy::{
-    ingress::Ingress, peering::PeerGateways, registry::Registry, sessions::SessionLog,
-};
+use warren_ports::Ingress;
+use warren_records::SessionLog;
 use warren_store::Store;
 
-use crate::{ApiThreads, enroll::EnrollmentContext};
+use crate::ApiThreads;
 
 /// The gateway components that the admin API, the console and enrollment use.
 #[derive(Debug, Clone)]

@@ -2,8 +2,7 @@
 //! limits.
 
 use prost::{Message, bytes::Bytes};
-
-use crate::error::Problem;
+use warren_problem::Problem;
 
 /// Maximum request size in bytes. A config with a thousand resources fits.
 pub(crate) const MAX_REQUEST_BYTES: usize = 4 << 20;

@@ -7,6 +7,7 @@ use tokio::sync::oneshot;
 use tonic::{Request, Response, Status, service::Routes};
 use tracing::error;
 use warren_api::v1;
+use warren_problem::{Problem, RpcResult};
 use warren_store::{
     IdempotentRequest, UserRecord,
     audit_writer::{AuditRecorder, client_address, with_client_address},
@@ -14,12 +15,8 @@ use warren_store::{
 };
 
 use crate::{
-    api::ScopedApi,
-    auth::{Actor, method_table::MethodSpec},
-    error::Problem,
-    framing::MAX_REQUEST_BYTES,
-    limits::preauth_limits::ApiState,
-    rest::idempotency,
+    api::ScopedApi, api_state::ApiState, auth::Actor, framing::MAX_REQUEST_BYTES,
+    limits::request_account::key_to_claim, method_table::MethodSpec,
 };
 
 mod agents;
@@ -43,9 +40,6 @@ mod traffic;
 mod updates;
 mod users;
 pub(crate) mod webhooks;
-
-/// The result of a unary gRPC method.
-pub(crate) type RpcResult<T> = Result<Response<T>, Status>;
 
 /// Adds every admin service to `routes`.
 pub(crate) fn mount(routes: Routes, state: &ApiState) -> Routes {
@@ -115,7 +109,7 @@ impl AdminServices {
         let api = self.scoped_api(&request)?;
         let user = api.user.clone();
         let spec = *request.extensions().get().ok_or_else(internal_error)?;
-        let key = idempotency::key_to_claim(request.metadata(), user.id);
+        let key = key_to_claim(request.metadata(), user.id);
         let params = request.into_inner();
         let recorder = api.audit.clone();
         let subject = subject(&params);

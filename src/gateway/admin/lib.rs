@@ -1,33 +1,35 @@
-//! The gateway's APIs: the admin API (gRPC and REST), the web console, SSO and agent enrollment.
+//! The gateway's APIs: the admin API (gRPC and REST), the web console and SSO.
 //!
 //! ```text
-//! rest ─▶ auth ─▶ peers::forward ─▶ grpc ─▶ api ─▶ store, or the group's controller
+//! rest ─▶ auth ─▶ forward ─▶ grpc ─▶ api ─▶ store, or the group's controller
 //! ```
 //! [`rest`] transcodes JSON requests to gRPC, so every request takes the same path. [`auth`]
-//! authenticates the user and checks the role that [`auth::method_table`] requires. [`peers`]
-//! involves other gateways where needed. [`grpc`] has one module per service, built on the
-//! scope-checked operations in [`api`]. [`audit`] records every attempted change, and [`error`]
+//! authenticates the user and checks the role that [`method_table`] requires. [`forward`]
+//! hands a request to the gateway that can serve it. [`grpc`] has one module per service, built on the
+//! scope-checked operations in [`api`]. [`audit`] records every attempted change, and [`warren_problem`]
 //! gives all errors one form.
 //!
 //! [`console`] serves the web UI, [`auth::oidc`] and [`auth::token_sign_in`] sign its users in,
-//! [`enroll`] issues agent certificates, and [`reconcilers`] holds the background work.
+//! and [`reconcilers`] holds the background work.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 use axum::middleware::from_fn_with_state;
 use tonic::service::Routes;
+use warren_enroll::{EnrollmentService, downloads};
 
 mod api;
+mod api_state;
 mod audit;
 mod auth;
 pub mod console;
 mod context;
-mod enroll;
-mod error;
+mod forward;
 mod framing;
 mod grpc;
 mod limits;
-mod peers;
+mod method_table;
+mod peer_request;
 pub mod reconcilers;
 mod rest;
 mod validate;
@@ -37,11 +39,11 @@ pub use grpc::apply::external_values::{list_external_sources, read_external_valu
 pub use limits::api_threads::ApiThreads;
 
 /// Builds the routes for enrollment, the admin API and the console. Every request must carry a
-/// [`ClientInfo`](warren_proxy::client::info::ClientInfo) extension.
+/// [`ClientInfo`](warren_fleet::client::info::ClientInfo) extension.
 pub fn routes(context: AdminContext) -> Routes {
-    let state = limits::preauth_limits::ApiState::new(context.clone());
+    let state = api_state::ApiState::new(context.clone());
     let enrollment = context.for_enrollment();
-    let routes = Routes::new(enroll::EnrollmentService::new(&enrollment).into_server());
+    let routes = Routes::new(EnrollmentService::new(&enrollment).into_server());
     let routes = grpc::mount(routes, &state);
     let routes = grpc::health_reflection::mount(routes, rest::DESCRIPTORS, context.drain);
     let threads = from_fn_with_state(context.threads.clone(), limits::api_threads::middleware);
@@ -49,7 +51,7 @@ pub fn routes(context: AdminContext) -> Routes {
         .into_axum_router()
         .layer(from_fn_with_state(
             state.clone(),
-            peers::forward::forward_middleware,
+            forward::forward_middleware,
         ))
         .layer(from_fn_with_state(state.clone(), auth::auth_middleware));
     let rest = rest::router(&grpc, &state);
@@ -61,7 +63,7 @@ pub fn routes(context: AdminContext) -> Routes {
         .merge(console::gateway_router(&state.context))
         .merge(auth::oidc::router(&state))
         .merge(auth::token_sign_in::router(&state))
-        .merge(enroll::downloads::router(&enrollment));
+        .merge(downloads::router(&enrollment));
     Routes::from(grpc.merge(rest).merge(pages).layer(threads))
 }
 

@@ -2,6 +2,5 @@
 
 pub(crate) mod api_quotas;
 pub(crate) mod api_threads;
-mod document_workers;
-pub(crate) mod preauth_limits;
+pub(crate) mod document_workers;
 pub(crate) mod request_account;

@@ -36,15 +36,19 @@ use tonic::{Code, Status};
 use tower::ServiceExt;
 use warren_api::json::Json;
 use warren_core::settings::duplicate_keys;
+use warren_problem::{
+    Problem,
+    http::{METHOD_NOT_ALLOWED, from_status},
+};
 
 use crate::{
+    api_state::ApiState,
     console,
-    error::Problem,
     framing::{
         FRAME_HEADER_BYTES, MAX_REQUEST_BYTES, MAX_RESPONSE_BYTES, encode_frame,
         unreadable_body_error,
     },
-    limits::{preauth_limits::ApiState, request_account::run_blocking},
+    limits::request_account::{CLAIM_HEADER, run_blocking},
 };
 pub(super) use operations::DESCRIPTORS;
 use operations::RestOperation;
@@ -55,7 +59,6 @@ pub(super) mod idempotency;
 pub(super) mod json;
 pub(super) mod openapi;
 pub(super) mod operations;
-mod problem;
 
 /// The response fields that supply the `ETag`, in order of preference. `config_revision` comes
 /// first, because a resource's `revision` is its own and not that of the group's config.
@@ -125,7 +128,7 @@ async fn method_not_allowed(request: Request) -> Response {
     let method = request.method();
     let path = request.uri().path();
     let message = format!("method {method} is not allowed for `{path}`; see /v1/openapi.json");
-    Problem::new(Code::Unimplemented, problem::METHOD_NOT_ALLOWED, message).into_response()
+    Problem::new(Code::Unimplemented, METHOD_NOT_ALLOWED, message).into_response()
 }
 
 async fn unknown_path(request: Request) -> Response {
@@ -176,7 +179,7 @@ async fn transcode(
         Some(problem) => Err(Status::from(problem.clone())),
         None => to_json_response(&operation, response).await,
     };
-    outcome.unwrap_or_else(|status| problem::from_status(status, is_conditional))
+    outcome.unwrap_or_else(|status| from_status(status, is_conditional))
 }
 
 fn grpc_headers(head: &Parts) -> HeaderMap {
@@ -187,7 +190,7 @@ fn grpc_headers(head: &Parts) -> HeaderMap {
             .map(|token| (AUTHORIZATION, token.clone())),
     );
     if let Some(idempotency::KeyToClaim(value)) = head.extensions.get() {
-        headers.insert(idempotency::CLAIM_HEADER, value.clone());
+        headers.insert(CLAIM_HEADER, value.clone());
     }
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     headers.insert(TE, HeaderValue::from_static("trailers"));

@@ -14,8 +14,8 @@ use warren_api::{
     },
 };
 use warren_control::runtime::RevokedMemberRemover;
+use warren_fleet::{client::info::REASON_HEADER, testing::wait_until};
 use warren_identity::PrivateKey;
-use warren_proxy::{client::info::REASON_HEADER, testing::wait_until};
 
 use fake_site::FakeSite;
 use gateway::{TestClient, TestGateway};
@@ -24,6 +24,7 @@ mod apply;
 mod atomicity;
 mod audit_log;
 mod declarative_tools;
+mod enrollment;
 pub(crate) mod fake_site;
 pub(crate) mod gateway;
 mod health_reflection;

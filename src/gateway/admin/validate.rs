@@ -4,8 +4,7 @@ use std::{fmt::Display, str::FromStr, time::Duration};
 
 use warren_api::time;
 use warren_core::id::Name;
-
-use crate::error::Problem;
+use warren_problem::Problem;
 
 const SECONDS_PER_DAY: u64 = 86_400;
 

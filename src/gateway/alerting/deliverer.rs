@@ -16,7 +16,7 @@ use warren_store::{
 
 use crate::{
     EventContext,
-    event_task::TICK,
+    context::TICK,
     in_flight::{InFlight, MAX_PER_WEBHOOK_AND_CUSTOMER},
     lifecycle::event::sanitize_line,
     metrics,

@@ -23,9 +23,9 @@ use warren_net::{offload, tls::TlsFailure};
 use warren_store::EventRecord;
 
 use crate::{
-    outcome::{Accepted, DeliveryError},
+    outcome::{Accepted, DeliveryError, ReceiverError},
     render::TextMessage,
-    webhook::{ReceiverError, read_file},
+    webhook::read_file,
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

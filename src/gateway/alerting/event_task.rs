@@ -9,76 +9,19 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
-use warren_core::{
-    id::GatewayId,
-    status::{Condition, ConditionKind, Severity},
-};
-use warren_proxy::{peering::PeerGateways, registry::Registry};
-use warren_store::{Store, clock::now_ms};
+use warren_store::clock::now_ms;
 
 use crate::{
-    Receivers, deliverer,
-    lifecycle::{
-        EVENT_TYPES, EventCondition, EventData, WebhookSender, observation::KeyedConditions,
-        recorder, store_outage,
-    },
+    context::{EventContext, TICK},
+    deliverer,
+    lifecycle::{EVENT_TYPES, EventData},
     metrics,
     observer::Observer,
-    retention,
+    recorder, retention, store_outage,
 };
 
-/// Interval between evaluations of changed groups, polls for due deliveries, and attempts to acquire
-/// the lease.
-pub(crate) const TICK: Duration = Duration::from_secs(1);
 /// Another gateway takes over if the lease is not renewed within this time.
 const LEASE_TTL: Duration = Duration::from_secs(12);
-
-/// The gateway components that observing, recording and delivering events use.
-#[derive(Debug)]
-pub struct EventContext {
-    pub registry: Registry,
-    pub store: Store,
-    pub gateway: GatewayId,
-    pub peers: PeerGateways,
-    pub receivers: Receivers,
-    pub sender: WebhookSender,
-}
-
-impl EventContext {
-    /// Returns those of this gateway's warning and critical conditions that `filter` accepts. Their
-    /// key omits this gateway, so a condition that several gateways raise is one problem.
-    pub(crate) fn own_conditions(&self, filter: impl Fn(ConditionKind) -> bool) -> KeyedConditions {
-        let id = self.gateway.to_string();
-        let all = self.registry.health().gateway_conditions().current();
-        let describe = |one: &Condition| EventCondition::new(&id, &format!("gateway {id}"), one);
-        let mut keyed = KeyedConditions::new();
-        for one in all
-            .iter()
-            .filter(|one| one.kind.severity() > Severity::Info && filter(one.kind))
-        {
-            if one.kind == ConditionKind::PeerGatewayOffline {
-                // Each gateway in the list is an outage of its own.
-                for peer in one.detail.split(", ") {
-                    keyed.insert(peer.to_owned(), describe(&Condition::new(one.kind, peer)));
-                }
-            } else {
-                keyed.insert(one.kind.code().to_owned(), describe(one));
-            }
-        }
-        keyed
-    }
-
-    /// Returns whether a condition of this gateway prevents it from recording events.
-    pub(crate) fn is_store_outage(&self, kind: ConditionKind) -> bool {
-        match kind {
-            ConditionKind::StoreUnreachable
-            | ConditionKind::StoreStalled
-            | ConditionKind::StoreReadOnly => true,
-            ConditionKind::GatewayDiskUnwritable => !self.store.is_shared(),
-            _ => false,
-        }
-    }
-}
 
 /// Observes the groups on one gateway. While that gateway holds the lease, also records and
 /// delivers lifecycle events. Once `stop` is canceled, releases the lease for another gateway.

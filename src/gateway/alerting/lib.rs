@@ -15,6 +15,7 @@ use std::error::Error;
 
 use warren_store::StoreError;
 
+mod context;
 mod deliverer;
 mod email;
 mod event_task;
@@ -24,14 +25,18 @@ pub mod metrics;
 mod observer;
 mod outcome;
 mod receivers;
+mod recorder;
 mod render;
 mod retention;
+pub mod sender;
 mod signature;
+mod store_outage;
 #[cfg(test)]
 mod testing;
 mod webhook;
 
-pub use event_task::{EventContext, run_events};
+pub use context::EventContext;
+pub use event_task::run_events;
 pub use outcome::DeliveryError;
 pub use receivers::{Receivers, TestNotificationError};
 

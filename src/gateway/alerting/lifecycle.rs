@@ -10,10 +10,6 @@
 
 pub(crate) mod event;
 pub(crate) mod observation;
-pub(crate) mod recorder;
-mod sender;
-pub(crate) mod store_outage;
-mod tracker;
+pub(crate) mod tracker;
 
 pub use event::{EVENT_TYPES, EventCondition, EventData, SPEC_VERSION};
-pub use sender::{SigningSecret, WebhookSender, WebhookUrlError};

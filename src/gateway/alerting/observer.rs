@@ -12,15 +12,15 @@ use tokio::{
     time::{MissedTickBehavior, interval},
 };
 use warren_core::{
+    condition::ConditionKind,
     id::{GatewayId, GroupId},
-    status::ConditionKind,
 };
-use warren_proxy::registry::describe_local_agents;
+use warren_fleet::registry::describe_local_agents;
 use warren_store::clock::now_ms;
 
 use crate::{
     EventContext,
-    event_task::TICK,
+    context::TICK,
     lifecycle::observation::{GroupReport, KeyedConditions, ObservedGroup},
     warn_once,
 };

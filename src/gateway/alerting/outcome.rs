@@ -6,7 +6,7 @@ use thiserror::Error;
 use tokio::time::timeout;
 use warren_net::http_client::HttpError;
 
-use crate::webhook::ReceiverError;
+use crate::signature::InvalidWebhookSecret;
 
 /// Timeout for a test event, for which a user is waiting.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(8);
@@ -86,4 +86,21 @@ pub(crate) async fn with_timeout(
     timeout(limit, attempt)
         .await
         .map_err(|_| DeliveryError::Timeout(limit))?
+}
+
+/// Why a receiver's files or its webhook could not be used. Messages never include the URL's path,
+/// which may be a secret.
+#[derive(Debug, Error)]
+pub enum ReceiverError {
+    #[error("failed to read {path}: {source}")]
+    Read { path: String, source: io::Error },
+    #[error("invalid webhook secret in {path}: {source}")]
+    Secret {
+        path: String,
+        source: InvalidWebhookSecret,
+    },
+    #[error("{path} does not contain a valid webhook URL")]
+    Url { path: String },
+    #[error("{}{}", .0, .0.ca_advice("ca"))]
+    Http(HttpError),
 }

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use serde_json::json;
-use warren_core::status::{ConditionKind, Severity};
+use warren_core::condition::{ConditionKind, Severity};
 use warren_store::EventRecord;
 
 use crate::lifecycle::event::{CONDITION_CLEARED, EventData, TEST, to_timestamp};
@@ -70,7 +70,7 @@ fn summarize(data: &EventData) -> String {
 
 #[cfg(test)]
 mod tests {
-    use warren_core::status::Condition;
+    use warren_core::condition::Condition;
     use warren_store::EventSubject;
 
     use super::*;

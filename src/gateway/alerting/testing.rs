@@ -9,7 +9,7 @@ use warren_gateway_config::config::notify::{
 use warren_identity::KeyRing;
 use warren_store::testing::{name, open_test_store};
 
-use crate::{EventContext, Receivers, lifecycle::WebhookSender};
+use crate::{EventContext, Receivers, sender::WebhookSender};
 
 pub(crate) async fn event_task(dir: &tempfile::TempDir) -> Arc<EventContext> {
     let url = WebhookUrlSource::File("unused".into());

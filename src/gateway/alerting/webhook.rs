@@ -1,46 +1,28 @@
 //! Webhook delivery: one POST per connection. Redirects are not followed and the response body is
 //! ignored.
 
-use std::{io, path::Path, time::Duration};
+use std::{path::Path, time::Duration};
 
 use hyper::{
     Request,
     header::{CONTENT_TYPE, RETRY_AFTER},
     http::request,
 };
-use thiserror::Error;
 use warren_gateway_config::config::notify::{
     WebhookConfig, WebhookFormat, WebhookUrl, WebhookUrlSource,
 };
 use warren_net::{
-    http_client::{self, HttpError, HttpResponse, ProxySelection, ServerTrust},
+    http_client::{self, HttpResponse, ProxySelection, ServerTrust},
     offload, text_file,
 };
 use warren_store::{EventRecord, clock::now_s};
 
 use crate::{
     lifecycle::event::{CLOUD_EVENT_CONTENT_TYPE, render_body},
-    outcome::{Accepted, DeliveryError},
+    outcome::{Accepted, DeliveryError, ReceiverError},
     render::TextMessage,
-    signature::{InvalidWebhookSecret, WebhookSigner},
+    signature::WebhookSigner,
 };
-
-/// Why a receiver's files or its webhook could not be used. Messages never include the URL's path,
-/// which may be a secret.
-#[derive(Debug, Error)]
-pub enum ReceiverError {
-    #[error("failed to read {path}: {source}")]
-    Read { path: String, source: io::Error },
-    #[error("invalid webhook secret in {path}: {source}")]
-    Secret {
-        path: String,
-        source: InvalidWebhookSecret,
-    },
-    #[error("{path} does not contain a valid webhook URL")]
-    Url { path: String },
-    #[error("{}{}", .0, .0.ca_advice("ca"))]
-    Http(HttpError),
-}
 
 pub(crate) async fn send(
     webhook: &WebhookConfig,

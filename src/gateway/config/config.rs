@@ -16,12 +16,12 @@ use serde_json::json;
 use smart_default::SmartDefault;
 use thiserror::Error;
 use warren_core::{
-    config::IpNetwork,
+    config::resource_hostname::Domain,
     group::timing::Timing,
     limits::quota::{MAX_LIMIT, Quota, Quotas},
     net::{
         destination::{PublicEgress, Target},
-        resource_hostname::Domain,
+        ip_network::IpNetwork,
         trusted_proxies::TrustedProxies,
     },
     settings::{

@@ -21,8 +21,10 @@ use std::{
     sync::Arc,
 };
 
+use warren_balance::routing_inputs::RoutingInputs;
 use warren_core::{
-    balance::routing_inputs::RoutingInputs,
+    condition::ConditionKind,
+    config::feature_level::FeatureLevel,
     group::{
         epoch_grant::{EpochGrant, GrantReason, SignedGrant},
         membership::{VoterSet, VoterStatement},
@@ -30,16 +32,15 @@ use warren_core::{
         signed_config::{
             ConfigUpdate, ConfigVersion, Conflict, RevisionInput, Setting, SettingKey, SignedConfig,
         },
-        state::{Declarations, FeatureLevel, Revision},
+        state::{Declarations, Revision},
     },
     id::{AgentId, GroupId, Name},
     message_formatting::join,
-    status::ConditionKind,
 };
 
 use crate::{
     delivery::{AgentLink, InstallResult, Pacer},
-    edit::EditError,
+    edit_error::EditError,
     recovery::{Evidence, RecoveryTimer},
     report::{AgentReport, Contacts, reports},
     site::{Membership, SiteRecord, majority},

@@ -14,6 +14,7 @@
 mod controller;
 mod delivery;
 mod edit;
+mod edit_error;
 mod recovery;
 mod report;
 mod restore;
@@ -26,7 +27,8 @@ pub use controller::{
     StoredState, Surroundings, Task,
 };
 pub use delivery::InstallResult;
-pub use edit::{Edit, EditError, EditMode, EditOutcome, EditStep};
+pub use edit::{Edit, EditMode, EditOutcome, EditStep};
+pub use edit_error::EditError;
 pub use recovery::{Evidence, RecoveryRefused};
 pub use report::{AgentContact, AgentReport, Contacts, ReportedMembers};
 pub use site::{Membership, SiteRecord};

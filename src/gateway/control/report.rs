@@ -9,12 +9,12 @@ use std::{
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use warren_core::{
+    config::feature_level::FeatureLevel,
     group::{
         epoch_grant::RaftReport,
         membership::{Members, VoterStatement},
         signed::Signed,
         signed_config::ConfigVersion,
-        state::FeatureLevel,
     },
     id::AgentId,
 };

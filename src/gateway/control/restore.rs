@@ -9,11 +9,6 @@ use warren_core::{
 
 use crate::{ConfigWrite, GroupController, Now, controller::GATEWAY_AUTHOR};
 
-#[cfg(feature = "runtime")]
-pub(crate) mod config;
-#[cfg(feature = "runtime")]
-pub(crate) mod revocations;
-
 /// How long a resource waits for its port after a restore of the store. The store may only seem to
 /// have given it to a resource of a group whose agents have not reconnected yet.
 pub(crate) const PORT_WAIT_MS: u64 = 60_000;

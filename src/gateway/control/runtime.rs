@@ -20,8 +20,9 @@ use warren_core::{
     group::timing::millis,
     id::{GatewayId, GroupId},
 };
+use warren_fleet::registry::Registry;
 use warren_net::sampled;
-use warren_proxy::{ingress::Ingress, registry::Registry};
+use warren_ports::Ingress;
 use warren_store::{Keys, Store, StoreError, Subscription, Table, clock::now_ms};
 
 use crate::{Contacts, GatewayKey, Now};
@@ -34,15 +35,19 @@ pub(crate) mod group;
 mod release_transfer;
 mod releases;
 mod remove_revoked;
+#[cfg(feature = "runtime")]
+pub(crate) mod restore_config;
+#[cfg(feature = "runtime")]
+pub(crate) mod restore_revocations;
 mod rollout;
 
-pub use crate::restore::revocations::RevocationRepair;
 pub use agent_requests::{fetch_agent_log, probe_resource};
 pub use editor::{CommitError, Editor, EditorStep, PortPolicy};
 pub use first_join::FirstJoin;
 pub use group::GroupHandle;
 pub use releases::{Releases, checksum};
 pub use remove_revoked::{RevokedMemberRemover, remove_member};
+pub use restore_revocations::RevocationRepair;
 pub use rollout::{RolloutTask, change_rollout, load_rollout};
 
 /// Interval between comparisons of the controllers with the registry. They differ only if a request

@@ -8,11 +8,11 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 use warren_core::{
+    config::feature_level::FeatureLevel,
     group::{
         epoch_grant::SignedGrant,
         membership::{Members, VoterSet, voters_of},
         signed_config::ConfigVersion,
-        state::FeatureLevel,
     },
     id::AgentId,
 };

@@ -22,10 +22,19 @@ use rustls::ServerConfig;
 use tokio::{net::TcpStream, time::timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::debug;
+use warren_access::{
+    Access, AccessRequest, Credential, Denial, EntryPoint, Port, Principal,
+    token_auth::Authenticator,
+};
 use warren_core::{
-    config::{LoginProtocol, Protocol},
+    config::{LoginProtocol, Protocol, resource_hostname::Domain},
     id::GatewayId,
-    net::{resource_hostname::Domain, trusted_proxies::TrustedProxies},
+    net::trusted_proxies::TrustedProxies,
+};
+use warren_fleet::{
+    client::{error_response::rejection_response, info::ClientInfo},
+    registry::Registry,
+    resource_key::ResourceKey,
 };
 use warren_identity::CookieKey;
 use warren_net::{
@@ -36,22 +45,14 @@ use warren_protocols::{frontend::ClientConnection, stream::ProxyStream};
 use warren_tunnel::{Budget, Config, accept_websocket::PendingUpgrade};
 
 use crate::{
-    access::{Access, AccessRequest, Credential, Denial, EntryPoint, Port, Principal},
-    client::{
-        error_response::rejection_response,
-        info::ClientInfo,
-        tcp_check::{TCP_CHECK_WINDOW, is_tcp_check},
-    },
     dispatch::{Dispatcher, SessionPurpose},
-    registry::Registry,
-    sessions::ResourceKey,
+    tcp_check::{TCP_CHECK_WINDOW, is_tcp_check},
 };
 use cli_tunnels::CallerTunnels;
 use error::CallerError;
 use http::HttpFrontend;
 use logins::{LoginRoute, LoginServer};
 use resolve::ResourceResolver;
-use token_auth::Authenticator;
 
 mod cli_tunnels;
 mod error;
@@ -60,11 +61,9 @@ mod logins;
 mod port_handler;
 mod rejections;
 mod resolve;
-mod revocation;
 mod sni;
 #[cfg(test)]
 mod tests;
-pub mod token_auth;
 
 pub(crate) use sni::SniRoute;
 
@@ -347,7 +346,7 @@ impl Callers {
         // credentials.
         if request.headers().contains_key(header::ORIGIN) {
             let refusal = warren_protocols::http::BrowserRefusal::CrossOrigin;
-            crate::metrics::count_rejected_request(refusal.reason());
+            warren_fleet::metrics::count_rejected_request(refusal.reason());
             return rejection_response(
                 refusal.status(),
                 refusal.reason(),

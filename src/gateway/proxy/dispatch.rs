@@ -32,28 +32,27 @@ use tokio_util::{
     task::{TaskTracker, task_tracker::TaskTrackerToken},
 };
 use tracing::debug;
+use warren_access::{Access, AccessRequest, Credential, Denial, Port};
+use warren_balance::caller_key;
 use warren_core::{
-    balance::caller_key,
     group::state::Revision,
     id::{AgentId, Tenant},
     limits::quota::Quota,
     trace::TraceId,
 };
+use warren_fleet::{
+    peering::PeerGateways,
+    registry::{AgentLease, ChosenAgent, Registry, session_meters::SessionMeters},
+    resource_key::ResourceKey,
+};
 use warren_net::keyed_limiter::{KeyedLimiter, Permit};
+use warren_records::{SessionFailure, SessionLog, SessionOutcome, SessionRecorder};
 use warren_tunnel::{
     IncomingSession, OpenResult, ResetReason, SessionStream,
     splice::{SpliceOutcome, splice},
 };
 
-use crate::{
-    access::{Access, AccessRequest, Credential, Denial, Port},
-    client::tcp_check::is_tcp_check,
-    peering::PeerGateways,
-    registry::{AgentLease, ChosenAgent, Registry},
-    sessions::{
-        ResourceKey, SessionFailure, SessionLog, SessionMeters, SessionOutcome, SessionRecorder,
-    },
-};
+use crate::tcp_check::is_tcp_check;
 
 mod attempt;
 mod caller_session;
@@ -61,6 +60,7 @@ mod cancel_keys;
 mod early_data;
 mod early_write_stream;
 mod forward_to_peer;
+pub(crate) mod forwarded_name;
 mod greeting;
 mod lingering;
 mod open;
@@ -498,4 +498,28 @@ fn sticky_routing_key(from: SocketAddr) -> u64 {
         IpAddr::V4(ip) => caller_key(&ip.octets()),
         IpAddr::V6(ip) => caller_key(&ip.octets()),
     }
+}
+
+/// Returns the access of a caller at the loopback port of the TCP resource `db`. It is anonymous if
+/// `caller` is empty.
+#[cfg(test)]
+pub(crate) fn loopback_access(dispatcher: &Dispatcher, from: SocketAddr, caller: &str) -> Access {
+    use warren_access::{EntryPoint, Principal};
+    use warren_fleet::testing::{name, test_group_id};
+
+    let key = ResourceKey {
+        group: test_group_id(),
+        resource: name("db"),
+    };
+    let credential =
+        (!caller.is_empty()).then(|| Credential::new(Principal::for_resource(caller.into(), &key)));
+    dispatcher.access(
+        AccessRequest {
+            key,
+            from,
+            entry: EntryPoint::LoopbackPort,
+            protocol: None,
+        },
+        credential,
+    )
 }

@@ -1,35 +1,20 @@
-//! The gateway's data plane: listeners, caller authentication, the agent registry, dispatch and
-//! session records.
+//! The gateway's data path: it takes a caller's connection to an agent.
 //!
 //! ```text
-//! caller ─▶ ingress ─▶ dispatch ─▶ registry (tunnels and group state) ─▶ tunnel ─▶ agent ─▶ target
-//! agent ──▶ listener ─▶ tunnels ─▶ registry ◀─ control (streams the group's state over the tunnel)
-//! agent ──▶ tunnels ─▶ peer_relay ─▶ tunnel ─▶ another agent of its group
-//! peer gateways ─▶ store ─▶ store_sync ─▶ registry
-//! warren_control ─▶ registry (the routing table), ingress (the ports)
-//! dispatch ─▶ peering ═▶ peer gateway's peer_listener ─▶ its dispatch (if the group has no local tunnel)
+//! resource port ─▶ callers ─▶ dispatch ─▶ agent's tunnel ─▶ agent ─▶ target
+//!                     ▲          └─▶ peer gateway's peer_listener ─▶ its dispatch
+//! main_listener ──────┘
 //! ```
+//! [`callers`] speaks each client's protocol until the client has authenticated, and [`dispatch`]
+//! opens and copies its session. [`main_listener`] also passes agents' tunnels and API requests on.
 //!
-//! Invariants: this crate decides nothing about a group's config or members, and only
-//! `warren_core::balance` decides which agent gets a session.
+//! Invariant: this crate never reads the store. It routes by the tables of `warren_fleet`, and
+//! `warren_access` decides who may connect.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
-pub mod access;
 pub mod callers;
-pub mod client;
-pub mod cpu_time;
 pub mod dispatch;
-pub mod group_metrics;
-pub mod ingress;
 pub mod main_listener;
-pub mod metrics;
-pub mod peer_relay;
-pub mod peer_responder;
-pub mod peering;
-pub mod registry;
-pub mod sessions;
-mod store_sync;
-#[cfg(any(test, feature = "testing"))]
-pub mod testing;
-pub mod tunnels;
+pub mod peer_listener;
+mod tcp_check;

@@ -47,29 +47,31 @@ use tonic::Code;
 use tower::ServiceExt;
 use tracing::{debug, trace};
 use warren_core::{config::LoginProtocol, id::Tenant};
-use warren_identity::{GatewayIdentity, PeerIdentity, tls::failure_reason};
-use warren_net::{
-    descriptors, keyed_limiter::KeyedLimiter, listen::is_disconnect, listener::Listener,
-    preauth_pool::Ticket, sampled, tls::TlsStream,
-};
-use warren_protocols::http::BrowserRefusal;
-use warren_tunnel::{
-    accept_websocket::{self, PendingUpgrade, upgrade},
-    websocket::WebSocketSide,
-    websocket_transport,
-};
-
-use crate::{
-    callers::{CallerRequestKind, Callers, ENDPOINTS_PATH, SniRoute},
+use warren_fleet::{
     client::{
         address::{HEADER_TIMEOUT, peek_first_byte, read_client_address, request_address},
         error_response::text_response,
         info::{ClientInfo, REASON_HEADER},
     },
-    ingress::accept,
     metrics::count_rejected_request,
-    peering::peer_listener::PeerListener,
     tunnels::AgentTunnels,
+};
+use warren_identity::{GatewayIdentity, PeerIdentity, tls::failure_reason};
+use warren_net::{
+    descriptors, keyed_limiter::KeyedLimiter, listen::is_disconnect, listener::Listener,
+    preauth_pool::Ticket, sampled, tls::TlsStream,
+};
+use warren_ports::accept;
+use warren_protocols::http::BrowserRefusal;
+use warren_tunnel::{
+    accept_websocket::{self, PendingUpgrade, upgrade},
+    dial::websocket_transport,
+    websocket::WebSocketSide,
+};
+
+use crate::{
+    callers::{CallerRequestKind, Callers, ENDPOINTS_PATH, SniRoute},
+    peer_listener::PeerListener,
 };
 
 mod tunnel_routing;

@@ -14,11 +14,12 @@ pub mod server;
 
 pub use warren_admin::{console, list_external_sources, read_external_values};
 pub use warren_alerting::metrics as notification_metrics;
+pub use warren_fleet::{client::address::skip_proxy_header, metrics};
 pub use warren_gateway_config::{
     config::{self, GatewayConfig},
     setup,
 };
-pub use warren_proxy::{client::address::skip_proxy_header, group_metrics::GroupMetrics, metrics};
+pub use warren_records::group_metrics::GroupMetrics;
 pub use warren_store as store;
 
 pub use server::{Gateway, GatewayHandover, GatewayInfo, GatewayStartError};

@@ -26,16 +26,24 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
+use warren_access::token_auth::Authenticator;
 use warren_admin::{
     AdminContext, ApiThreads,
     reconcilers::{apply_file, publish_ca},
 };
-use warren_alerting::{Receivers, lifecycle::WebhookSender};
+use warren_alerting::{Receivers, sender::WebhookSender};
 use warren_control::runtime::{Control, RevocationRepair, RevokedMemberRemover, RolloutTask};
 use warren_core::{
+    condition::{ConditionKind, ConditionSet},
     id::GatewayId,
-    status::{ConditionKind, ConditionSet},
     trace::Tracer,
+};
+use warren_fleet::{
+    peer_relay::PeerRelay,
+    peer_responder::PeerResponder,
+    peering::{PeerConnector, PeerGateways},
+    registry::Registry,
+    tunnels::{AgentTunnels, TunnelLimits, agent_monitor::AgentMonitor},
 };
 use warren_gateway_config::{
     config::{GatewayConfig, PublicUrl},
@@ -49,20 +57,17 @@ use warren_net::{
     listener::Listener,
     preauth_pool::Pool,
 };
+use warren_ports::{Ingress, IngressContext, IngressError, bind};
 use warren_proxy::{
-    callers::{Callers, CallersConfig, token_auth::Authenticator},
+    callers::{Callers, CallersConfig},
     dispatch::{DispatchLimits, Dispatcher, ShutdownPhases},
-    group_metrics::GroupMetrics,
-    ingress::{Ingress, IngressContext, IngressError, bind},
     main_listener::{ALPN, ListenerLimits, MainListener},
-    peer_relay::PeerRelay,
-    peer_responder::PeerResponder,
-    peering::{PeerConnector, PeerGateways, peer_listener::PeerListener},
-    registry::Registry,
-    sessions::{AccessLog, SessionLog, SessionTracer},
-    tunnels::{AgentTunnels, TunnelLimits, agent_monitor::AgentMonitor},
+    peer_listener::PeerListener,
 };
-use warren_store::{GatewayRecord, StoreError, StoreMonitor, audit_writer, with_cached_reads};
+use warren_records::{AccessLog, SessionLog, SessionTracer, group_metrics::GroupMetrics};
+use warren_store::{
+    GatewayRecord, StoreError, StoreMonitor, audit_writer, retention, with_cached_reads,
+};
 use warren_tunnel::Budget;
 
 mod acme;
@@ -440,7 +445,7 @@ impl Gateway {
             RolloutTask::new(registry.clone(), store.clone(), config.release_dir())
                 .run()
                 .boxed(),
-            audit_writer::enforce_retention(store.clone(), config.audit_retention).boxed(),
+            retention::audit_log::enforce_retention(store.clone(), config.audit_retention).boxed(),
         ]
         .map(tokio::spawn);
         let background_tasks = [
@@ -452,7 +457,11 @@ impl Gateway {
             components
                 .peers
                 .clone()
-                .drain_while_isolated(store.clone(), registry.clone(), config.drain_timeout)
+                .drain_while_isolated(
+                    store.clone(),
+                    registry.health().gateway_conditions().clone(),
+                    config.drain_timeout,
+                )
                 .boxed(),
             components.ingress.clone().run_dedicated_ports().boxed(),
             monitor.run().boxed(),

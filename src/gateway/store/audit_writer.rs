@@ -13,12 +13,13 @@ use crate::{AuditRecord, Scope, Store, clock::now_ms};
 
 mod file;
 mod recorder;
-mod retention;
 
 pub use file::{flush_file, open_file};
 pub(crate) use recorder::unaudited;
 pub use recorder::{AuditRecorder, amend_entry, audited};
-pub use retention::enforce_retention;
+
+/// The actor of a failed sign-in. No user can have this name.
+pub const ANONYMOUS_ACTOR: &str = "(anonymous)";
 
 /// Name of the metric that counts dropped audit entries.
 pub const AUDIT_ENTRIES_DROPPED_TOTAL: &str = "warren_gateway_audit_entries_dropped_total";

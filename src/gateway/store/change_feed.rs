@@ -17,7 +17,6 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use strum::{EnumString, IntoStaticStr};
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
@@ -27,6 +26,7 @@ use tracing::{debug, warn};
 use crate::{
     CallerRecord, PortRecord, Result,
     db::{ChangeListener, Database, sql},
+    model::table::{Keys, Table},
 };
 
 mod cursor;
@@ -39,55 +39,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const BATCH_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of changes in a read or a subscription. More become a reset.
 const MAX_CHANGES: usize = 50_000;
-
-/// A table whose changes are in the feed. Unless noted, its key is the ID of the row.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    EnumString,
-    IntoStaticStr,
-    strum::VariantArray,
-)]
-#[strum(serialize_all = "snake_case")]
-pub enum Table {
-    /// By the key of the setting.
-    Settings,
-    Customers,
-    Groups,
-    /// By group.
-    Agents,
-    /// By group.
-    GroupStates,
-    /// By group.
-    ResourceMetadata,
-    Locks,
-    Callers,
-    /// By port number.
-    Ports,
-    /// By row number.
-    RevokedCredentials,
-    /// Heartbeats are not changes.
-    Gateways,
-    Users,
-    /// By user.
-    ConsoleSessions,
-    /// On PostgreSQL only, like the following one.
-    Tokens,
-    /// By group.
-    ConfigEntries,
-}
-
-/// The rows of one table that must be read again.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Keys<K> {
-    All,
-    Only(BTreeSet<K>),
-}
 
 /// Returned by [`Store::changes`](crate::Store::changes). Clones share one position in the feed.
 #[derive(Debug, Clone)]
@@ -179,7 +130,7 @@ impl ChangeFeed {
             let cursor = self.0.cursor.lock().clone();
             let (next, rows) = cursor::read(&self.0.db, cursor.as_ref()).await?;
             if rows.is_reset {
-                crate::repository::settings::check_deployment(&self.0.db).await?;
+                crate::db::deployment::check_deployment(&self.0.db).await?;
             }
             *self.0.cursor.lock() = Some(next);
             self.0.inboxes.lock().retain(|inbox| {
@@ -342,42 +293,6 @@ impl Changes {
 impl Drop for Changes {
     fn drop(&mut self) {
         self.inbox.add(&self.rows);
-    }
-}
-
-impl<K: Ord + Clone> Keys<K> {
-    pub fn contains(&self, key: &K) -> bool {
-        match self {
-            Self::All => true,
-            Self::Only(keys) => keys.contains(key),
-        }
-    }
-
-    /// Returns those of these keys that `map` has.
-    pub fn among<V>(&self, map: &BTreeMap<K, V>) -> Vec<K> {
-        let is_known = |key: &&K| map.contains_key(key);
-        match self {
-            Self::All => map.keys().cloned().collect(),
-            Self::Only(keys) => keys.iter().filter(is_known).cloned().collect(),
-        }
-    }
-
-    /// Removes the entries that have these keys, and returns their values.
-    pub fn remove_from<V>(&self, map: &mut BTreeMap<K, V>) -> Vec<V> {
-        let keys = self.among(map);
-        keys.iter().filter_map(|key| map.remove(key)).collect()
-    }
-
-    /// Adds keys to read.
-    #[must_use]
-    pub fn union(self, other: Self) -> Self {
-        match (self, other) {
-            (Self::Only(mut keys), Self::Only(other)) => {
-                keys.extend(other);
-                Self::Only(keys)
-            }
-            _ => Self::All,
-        }
     }
 }
 

@@ -18,6 +18,7 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use quota_check::QuotaCheck;
 use sqlx::{
     AssertSqlSafe, Either, Sqlite, SqlitePool,
     migrate::MigrateError,
@@ -33,18 +34,20 @@ use warren_identity::owner_only_file;
 
 use crate::{
     AuditRecord, Result, Revocation, RevocationJournal, StoreError, StoreLocation,
-    audit_writer::AuditRecorder,
-    clock::now_s,
-    repository::{
-        audit_log, idempotency_keys,
-        usage::{self, QuotaCheck},
-    },
+    audit_writer::AuditRecorder, clock::now_s,
 };
 
+pub(crate) mod audit_entry;
 mod batched_fsync;
+pub(crate) mod copy_log;
+pub(crate) mod deployment;
+pub(crate) mod idempotency;
+pub(crate) mod json_row;
 mod listen_notify;
 mod migrations;
+pub(crate) mod position_file;
 mod postgres;
+pub(crate) mod quota_check;
 mod replica;
 mod row;
 mod sqlite;
@@ -423,7 +426,7 @@ impl Database {
         lock: WriteLock,
     ) -> BoxFuture<'_, Result<Transaction>> {
         Box::pin(async move {
-            let mut checks = usage::quota_checks();
+            let mut checks = quota_check::quota_checks();
             let for_quota = checks
                 .first()
                 .map(|check| WriteLock::Exclusive(check.tenant.into()));
@@ -594,10 +597,10 @@ impl Transaction {
         let mut entries = std::mem::take(&mut self.audit_entries);
         entries.extend(recorder.and_then(|recorder| recorder.entry_for_commit(self.changed_rows)));
         for entry in &mut entries {
-            audit_log::insert(self, entry).await?;
+            audit_entry::insert(self, entry).await?;
         }
         if recorder.is_some() {
-            idempotency_keys::claim_for_request(self).await?;
+            idempotency::claim_for_request(self).await?;
         }
         if let Some(last) = self.deferred.pop() {
             last.execute_with_deferred(self).await?;
@@ -884,6 +887,15 @@ async fn close_idle(pool: &SqlitePool) -> usize {
 /// sample them and unauthenticated clients can cause them.
 fn pool_options<D: sqlx::Database>() -> PoolOptions<D> {
     PoolOptions::new().acquire_slow_level(log::LevelFilter::Debug)
+}
+
+impl Database {
+    /// Adds an entry to the file, if there is one.
+    pub(crate) fn copy_to_audit_file(&self, entry: &AuditRecord) {
+        if let Some(file) = self.audit_file.get() {
+            file.append(Box::new(entry.clone()));
+        }
+    }
 }
 
 #[cfg(test)]

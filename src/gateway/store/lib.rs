@@ -28,18 +28,19 @@ mod import_export;
 mod location;
 mod model;
 mod monitor;
-mod position_file;
 mod relocate;
 pub mod repository;
-mod retention;
+pub mod retention;
 mod retention_clock;
 mod revocation_journal;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 mod view;
 
-pub use cache_file::StoreCacheConfig;
-pub use change_feed::{ChangeFeed, Changes, Keys, Subscription, Table};
+pub use change_feed::{ChangeFeed, Changes, Subscription};
+pub use db::copy_log::StoreCacheConfig;
+pub use db::idempotency::{stage_idempotent_response, with_idempotency_key};
+pub use db::quota_check::with_tenant_account;
 pub use db::work_counter::{
     STORE_ERRORS_TOTAL, STORE_ROWS_TOTAL, STORE_STATEMENTS_TOTAL, StoreWork,
 };
@@ -48,12 +49,11 @@ pub use db::{has_read_local_copy, with_cached_reads};
 pub use error::{Result, StoreError};
 pub use import_export::{ExportFormatError, RowCounts, StoreExport};
 pub use location::{PostgresUrl, StoreLocation, StoreUrlError};
+pub use model::table::{Keys, Table};
 pub use model::*;
 pub use monitor::{StoreHealth, StoreMonitor};
-pub use repository::idempotency_keys::{stage_idempotent_response, with_idempotency_key};
 pub use repository::listeners::{PortOwner, QUARANTINE_S, RetiredPort};
 pub use repository::selection::{Page, Selection};
-pub use repository::usage::with_tenant_account;
 pub use retention::log_purge;
 use retention_clock::RetentionClock;
 pub use revocation_journal::RevocationJournal;

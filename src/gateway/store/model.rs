@@ -16,6 +16,7 @@ mod lifecycle_event;
 mod lock;
 mod revocation;
 mod scope;
+pub(crate) mod table;
 mod user;
 mod webhook;
 

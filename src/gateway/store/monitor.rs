@@ -32,11 +32,14 @@ use tracing::{debug, warn};
 
 use crate::{
     Changes, Follower, Result, Store, StoreError, StoreLocation,
-    cache_file::{CopyLog, StoreCacheConfig},
     clock::{host_time, now_s},
-    db::{Database, Replica, with_cached_reads},
-    position_file::PositionFile,
-    repository::settings::check_deployment,
+    db::{
+        Database, Replica,
+        copy_log::{CopyLog, StoreCacheConfig},
+        deployment::check_deployment,
+        position_file::PositionFile,
+        with_cached_reads,
+    },
 };
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);

@@ -4,9 +4,8 @@ use std::path::Path;
 
 use crate::{
     Result, Store,
-    db::{WriteLock, sql},
+    db::{WriteLock, position_file::PositionFile, sql},
     import_export::TABLES,
-    position_file::PositionFile,
 };
 
 const OPERATION: &str = "move the store";

@@ -3,21 +3,20 @@
 //! A repository borrows the [`Store`] and costs nothing to create. Each method is one
 //! transaction. Times are Unix seconds unless their name ends in `_ms`.
 
+use std::time::Duration;
+
 use crate::{Store, db::Database};
 
-mod agent_history;
 pub mod agents;
 pub mod alert_observations;
 pub mod audit_log;
 pub mod callers;
-pub mod connected_agents;
 pub mod customers;
 pub mod daily_usage;
-mod enrollment;
 pub mod gateways;
 pub mod group_states;
 pub mod groups;
-pub mod idempotency_keys;
+mod idempotency_keys;
 pub mod key_rotation;
 pub mod leases;
 pub mod lifecycle_events;
@@ -30,9 +29,8 @@ mod restores;
 pub mod revocations;
 pub mod selection;
 pub mod settings;
-pub mod usage;
+mod usage;
 pub mod users;
-pub mod webhook_deliveries;
 pub mod webhooks;
 
 pub use callers::dedicated_ports;
@@ -112,3 +110,8 @@ repositories! {
     /// The audit log.
     audit_log: AuditLogRepository,
 }
+
+/// Number of rows deleted per statement, which keeps other writers waiting only for milliseconds.
+pub(crate) const DELETE_BATCH_SIZE: u64 = 1_000;
+
+pub(crate) const BATCH_PAUSE: Duration = Duration::from_millis(50);

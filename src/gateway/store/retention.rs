@@ -9,13 +9,12 @@ use warren_net::sampled;
 use crate::{
     Result, Store,
     audit_writer::{AuditRecorder, new_entry},
-    repository::daily_usage::SECONDS_PER_DAY,
+    repository::{BATCH_PAUSE, DELETE_BATCH_SIZE, daily_usage::SECONDS_PER_DAY},
 };
 
-/// Number of rows deleted per statement, which keeps other writers waiting only for milliseconds.
-pub(crate) const DELETE_BATCH_SIZE: u64 = 1_000;
+pub mod audit_log;
+
 const INTERVAL: Duration = Duration::from_secs(60);
-pub(crate) const BATCH_PAUSE: Duration = Duration::from_millis(50);
 /// How long an expired caller is kept, so that its client learns why its token fails. In seconds.
 const CALLER_RETENTION_S: u64 = 86_400;
 const LEASE_RETENTION_S: u64 = 60;

@@ -3,8 +3,7 @@
 use anyhow::Context;
 use clap::{Args, Command};
 use clap_complete::Shell;
-
-use crate::output;
+use warren_terminal::output;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\

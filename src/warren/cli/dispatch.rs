@@ -1,12 +1,16 @@
 //! Runs a parsed command on the runtime that it needs.
 
 use clap::CommandFactory;
+use warren_install::service;
+use warren_process::serve;
+use warren_terminal::{
+    output::{OutputFormat, print_stderr},
+    runtime,
+};
 
 #[cfg(windows)]
 use super::windows_service::run_agent;
 use super::{AgentSubcommand, Cli, CliCommand};
-#[cfg(not(windows))]
-use crate::serve::agent as run_agent;
 use crate::{
     cli::{completion, man},
     commands::{
@@ -17,10 +21,9 @@ use crate::{
         site::{self, doctor, site_key},
         version,
     },
-    demo, install,
-    output::{OutputFormat, print_stderr},
-    runtime, serve,
 };
+#[cfg(not(windows))]
+use warren_process::serve::agent as run_agent;
 
 /// Runs the command to completion.
 ///
@@ -33,15 +36,15 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<()> {
         CliCommand::Gateway(gateway) => {
             #[cfg(unix)]
             if let Some(subcommand) = gateway.service {
-                return runtime::run_command(install::run_gateway(subcommand, cli.output));
+                return runtime::run_command(service::run_gateway(subcommand, cli.output));
             }
             serve::gateway(&gateway.run, cli.output)
         }
         CliCommand::Agent(agent) => match agent.command {
             Some(AgentSubcommand::Site(subcommand)) => site::run(&subcommand, cli.output),
             Some(AgentSubcommand::Service(subcommand)) => {
-                install::hide_secrets()?;
-                runtime::run_command(install::run(subcommand, cli.output))
+                service::hide_secrets()?;
+                runtime::run_command(service::run(subcommand, cli.output))
             }
             None => {
                 hide_secrets_if_possible();
@@ -68,7 +71,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<()> {
 /// Hides secrets from the process list, or only warns if re-executing the binary fails (for
 /// example, without /proc).
 fn hide_secrets_if_possible() {
-    if let Err(error) = install::hide_secrets() {
+    if let Err(error) = service::hide_secrets() {
         print_stderr(format_args!(
             "warning: other users on this machine can read a secret because it could not be hidden from the process list: {error:#}"
         ));
@@ -84,7 +87,7 @@ async fn run_client_command(command: CliCommand, format: OutputFormat) -> anyhow
         | CliCommand::Version(_) => {
             unreachable!("these commands start their own runtime")
         }
-        CliCommand::Demo(args) => Box::pin(demo::run(args)).await,
+        CliCommand::Demo(args) => Box::pin(warren_demo::run(args)).await,
         CliCommand::Login(args) => login::login(args, format).await,
         CliCommand::Logout(args) => login::logout(&args, format),
         CliCommand::Whoami(args) => whoami::run(args, format).await,

@@ -5,6 +5,11 @@ use std::{env, ffi::OsString, process, sync::OnceLock, time::Duration};
 
 use anyhow::Context;
 use clap::Parser;
+use warren_process::{
+    serve::{self, AgentArgs},
+    telemetry::log_file,
+};
+use warren_terminal::{exit::Exit, signals};
 use windows_service::{
     define_windows_service,
     service::{
@@ -16,13 +21,7 @@ use windows_service::{
 };
 
 use super::{Cli, CliCommand};
-use crate::{
-    exit::Exit,
-    exit_mapping::exit_code_of,
-    serve::{self, AgentArgs},
-    signals,
-    telemetry::log_file,
-};
+use crate::exit_mapping::exit_code_of;
 
 /// How long the Service Control Manager should wait for the service to stop. Covers the drain plus
 /// a margin.

@@ -4,17 +4,18 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use warren_api::v1;
+use warren_client::{AdminClient, with_deadline};
+use warren_terminal::{
+    exit::CliError,
+    output::{OutputFormat, PaginationArgs, confirm, print_stderr},
+    timestamp::short_time,
+    value_parsers::parse_lifetime,
+    views::is_agent_online,
+};
 
 use super::{
     ApiCommand,
     metadata_flags::{FilterArgs, MetadataArgs},
-};
-use crate::{
-    cli::value_parsers::parse_lifetime,
-    client::{AdminClient, with_deadline},
-    exit::CliError,
-    output::{OutputFormat, PaginationArgs, confirm, print_stderr},
-    views::{is_agent_online, short_time},
 };
 
 mod logs;

@@ -5,16 +5,14 @@ use std::{path::PathBuf, time::Duration};
 use clap::Args;
 use serde::Serialize;
 use warren_api::{enum_names::ApiEnum, v1};
+use warren_client::{AdminClient, ConnectionArgs, with_custom_deadline};
 use warren_core::settings::config_reader::{
     ConfigError, ConfigProblem, ProblemLocation, parse_yaml,
 };
 use warren_gateway::{list_external_sources, read_external_values};
+use warren_terminal::output::{OutputFormat, TextPage, View};
 
 use super::config::document;
-use crate::{
-    client::{AdminClient, ConnectionArgs, with_custom_deadline},
-    output::{OutputFormat, TextPage, View},
-};
 
 /// A document may change many groups, one after the other. The gateway has the same limit.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(30);

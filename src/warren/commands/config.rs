@@ -4,14 +4,14 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use warren_api::v1;
-
-use super::ApiCommand;
-use crate::{
-    client::{AdminClient, with_deadline},
-    commands::sessions::print_outdated_sessions,
+use warren_client::{AdminClient, with_deadline};
+use warren_terminal::{
     output::{OutputFormat, print_stderr},
     views::ConfigDocumentView,
 };
+
+use super::ApiCommand;
+use crate::commands::sessions::print_outdated_sessions;
 
 mod diff;
 pub(super) mod document;

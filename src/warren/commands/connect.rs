@@ -15,15 +15,14 @@ use std::{
 use clap::Args;
 use serde::Serialize;
 use tokio::time::sleep;
+use warren_client::ConnectionArgs;
 use warren_core::config::Protocol;
-
-use crate::{
-    cli::value_parsers::{InvalidValue, parse_timeout},
-    client::ConnectionArgs,
+use warren_terminal::{
     exit::CliError,
     output::{OutputFormat, print_stderr},
     ready_file,
     signals::ShutdownSignals,
+    value_parsers::{InvalidValue, parse_timeout},
 };
 
 mod exec;

@@ -2,15 +2,13 @@
 
 use clap::Subcommand;
 use warren_api::v1;
+use warren_client::with_deadline;
 use warren_core::limits::quota::Quota;
+use warren_terminal::output::{OutputFormat, PaginationArgs};
 
 use super::{
     ApiCommand,
     metadata_flags::{FilterArgs, MetadataArgs},
-};
-use crate::{
-    client::with_deadline,
-    output::{OutputFormat, PaginationArgs},
 };
 
 #[derive(Debug, Subcommand)]

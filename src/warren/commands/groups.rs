@@ -2,20 +2,20 @@
 
 use clap::{Subcommand, ValueEnum};
 use warren_api::v1;
+use warren_client::{ConnectionArgs, with_deadline};
 use warren_core::{
     bandwidth::BandwidthLimit,
     config::{GroupConfig, GroupDocument},
+};
+use warren_terminal::{
+    exit::CliError,
+    output::{OutputFormat, PaginationArgs},
 };
 
 use super::{
     ApiCommand,
     metadata_flags::{FilterArgs, MetadataArgs},
     sessions::{count_sessions, fail_if_unreachable},
-};
-use crate::{
-    client::{ConnectionArgs, with_deadline},
-    exit::CliError,
-    output::{OutputFormat, PaginationArgs},
 };
 
 mod recover;

@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use crate::{client::RpcError, output::print_stderr};
+use warren_client::RpcError;
+use warren_terminal::output::print_stderr;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Long enough for the host of a gateway or an agent to reboot.

@@ -3,6 +3,7 @@
 use anyhow::bail;
 use clap::{ArgGroup, Args, Subcommand};
 use warren_api::v1;
+use warren_client::with_deadline;
 use warren_core::{
     bandwidth::BandwidthLimit,
     config::{
@@ -13,6 +14,11 @@ use warren_core::{
     id::Name,
     net::destination::Target,
     status::target_usage::DEVICE_ADVICE,
+};
+use warren_terminal::{
+    exit::CliError,
+    output::{OutputFormat, PaginationArgs, print, print_stderr},
+    views::no_auth_warning,
 };
 
 mod hosts_file;
@@ -27,12 +33,6 @@ use super::{
     ApiCommand,
     metadata_flags::{FilterArgs, MetadataArgs},
     sessions::print_outdated_sessions,
-};
-use crate::{
-    client::with_deadline,
-    exit::CliError,
-    output::{OutputFormat, PaginationArgs, print, print_stderr},
-    views::no_auth_warning,
 };
 
 #[derive(Debug, Subcommand)]

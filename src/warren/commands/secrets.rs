@@ -8,20 +8,20 @@ use std::{
 
 use clap::{Args, Subcommand};
 use warren_api::{convert, v1};
+use warren_client::{AdminClient, with_deadline};
 use warren_core::{
     id::Name,
     secret_policy::{ValueKind, sealed_secret_format::MAX_SEALED_VALUE_LEN},
     settings::text_file::decode_secret,
 };
+use warren_terminal::{
+    exit::{CliError, OrUsage},
+    output::OutputFormat,
+};
 use zeroize::Zeroizing;
 
 use self::policy_flags::PolicyFlags;
 use super::ApiCommand;
-use crate::{
-    client::{AdminClient, with_deadline},
-    exit::{CliError, OrUsage},
-    output::OutputFormat,
-};
 
 mod policy_flags;
 mod sealing_key;

@@ -5,10 +5,10 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use warren_agent::{PauseRequest, config::DEFAULT_DATA_DIR};
+use warren_agent::PauseRequest;
+use warren_agent_config::DEFAULT_DATA_DIR;
 use warren_core::id::Name;
-
-use crate::output::OutputFormat;
+use warren_terminal::output::OutputFormat;
 
 mod accept_folder;
 mod audit;
@@ -43,7 +43,7 @@ pub(crate) enum SiteCommand {
     #[command(
         after_help = "Examples:\n  sudo warren agent upgrade\n  warren agent upgrade --data-dir ./agent"
     )]
-    Upgrade(crate::serve::hot_restart::command::UpgradeArgs),
+    Upgrade(warren_process::serve::hot_restart::command::UpgradeArgs),
     /// Search this agent's audit log of sessions, config changes and uses of secrets
     ///
     /// Prints the matching entries, oldest first. With `--output json`, each is one line of JSON.
@@ -86,16 +86,20 @@ pub(crate) fn run(command: &SiteCommand, format: OutputFormat) -> anyhow::Result
         SiteCommand::Upgrade(_) => {}
     }
     match command {
-        SiteCommand::Pause(dir) => {
-            crate::runtime::run_command(pause::request(PauseRequest::Pause, &dir.data_dir, format))
-        }
-        SiteCommand::Resume(dir) => {
-            crate::runtime::run_command(pause::request(PauseRequest::Resume, &dir.data_dir, format))
-        }
+        SiteCommand::Pause(dir) => warren_terminal::runtime::run_command(pause::request(
+            PauseRequest::Pause,
+            &dir.data_dir,
+            format,
+        )),
+        SiteCommand::Resume(dir) => warren_terminal::runtime::run_command(pause::request(
+            PauseRequest::Resume,
+            &dir.data_dir,
+            format,
+        )),
         #[cfg(unix)]
         SiteCommand::Upgrade(args) => {
             let default_dir = DEFAULT_DATA_DIR.as_ref();
-            crate::serve::hot_restart::command::run(args, "agent", default_dir, format)
+            warren_process::serve::hot_restart::command::run(args, "agent", default_dir, format)
         }
         SiteCommand::Audit(args) => audit::search(args, format),
         SiteCommand::AcceptFolder { folder, dir } => {

@@ -6,12 +6,10 @@ use anyhow::anyhow;
 use clap::Args;
 use serde::Serialize;
 use tokio::time::timeout;
+use warren_client::{AdminClient, ConnectionArgs};
+use warren_terminal::output::{OutputFormat, TextPage, View, print_stderr};
 
 use super::access::whoami::CurrentUser;
-use crate::{
-    client::{AdminClient, ConnectionArgs},
-    output::{OutputFormat, TextPage, View, print_stderr},
-};
 
 /// How long to wait for the gateway's version. It is short, so that the command stays usable
 /// offline.

@@ -11,7 +11,7 @@ use schemars::{
     transform::{RecursiveTransform, Transform},
 };
 use serde_json::{Map, Value, json};
-use warren_agent::{AgentConfig, ReloadableConfig};
+use warren_agent_config::{AgentConfig, ReloadableConfig};
 use warren_core::{
     config::GroupDocument,
     settings::config_reader::{ConfigError, ProblemLocation, parse_yaml},

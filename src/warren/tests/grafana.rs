@@ -4,9 +4,9 @@ use std::{collections::BTreeSet, fs, path::PathBuf};
 
 use serde_json::Value;
 use warren_core::metric_description::{MetricInfo, MetricKind};
+use warren_process::telemetry::metrics_catalog;
 
 use super::repo_root;
-use crate::telemetry::metrics_catalog;
 
 /// Labels that a scraper adds to every series.
 const TARGET_LABELS: [&str; 2] = ["job", "instance"];

@@ -5,12 +5,13 @@ use std::{env, fs};
 
 use clap::{Command, CommandFactory};
 use warren_core::{
+    condition::{ConditionKind, ConditionScope},
     metric_description::MetricKind,
-    status::{ConditionKind, ConditionScope},
 };
+use warren_process::telemetry::metrics_catalog;
 
 use super::repo_root;
-use crate::{cli::Cli, telemetry::metrics_catalog};
+use crate::cli::Cli;
 
 #[test]
 fn cli_reference_matches_the_code() {

@@ -1,24 +1,19 @@
 //! Reads S3 request bodies: decodes `aws-chunked` framing, and verifies the checksums in headers
 //! and trailers.
 
-use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256, SHA256_OUTPUT_LEN};
+use aws_lc_rs::digest::SHA256_OUTPUT_LEN;
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::{Bytes, BytesMut};
-use crc::{CRC_32_ISCSI, CRC_32_ISO_HDLC, CRC_64_NVME, Crc, Table};
 use http_body_util::BodyExt;
 use hyper::{
     HeaderMap,
     body::Incoming,
     header::{HeaderName, HeaderValue},
 };
-use md5::{Digest, Md5};
 use warren_protocols::s3::AwsChunkedDecoder;
 
 use super::error::S3Error;
-
-static CRC32: Crc<u32, Table<16>> = Crc::<u32, Table<16>>::new(&CRC_32_ISO_HDLC);
-static CRC32C: Crc<u32, Table<16>> = Crc::<u32, Table<16>>::new(&CRC_32_ISCSI);
-static CRC64NVME: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_NVME);
+use crate::upload_checksum::ChecksumHasher;
 
 const CHECKSUM_PREFIX: &str = "x-amz-checksum-";
 
@@ -38,14 +33,6 @@ struct Checksum {
     hasher: ChecksumHasher,
     /// The expected checksum in base64, or `None` if it will arrive in an HTTP trailer.
     expected: Option<String>,
-}
-
-#[derive(Clone)]
-pub(crate) enum ChecksumHasher {
-    Crc32(crc::Digest<'static, u32, Table<16>>),
-    Crc64(crc::Digest<'static, u64, Table<16>>),
-    Sha(Context),
-    Md5(Md5),
 }
 
 impl S3Body {
@@ -222,38 +209,6 @@ fn add_checksum(checksums: &mut Vec<Checksum>, name: &str, expected: Option<Stri
         hasher,
         expected,
     });
-}
-
-impl ChecksumHasher {
-    pub(crate) fn for_header(name: &str) -> Option<Self> {
-        Some(match name {
-            "x-amz-checksum-crc32" => Self::Crc32(CRC32.digest()),
-            "x-amz-checksum-crc32c" => Self::Crc32(CRC32C.digest()),
-            "x-amz-checksum-crc64nvme" => Self::Crc64(CRC64NVME.digest()),
-            "x-amz-checksum-sha1" => Self::Sha(Context::new(&SHA1_FOR_LEGACY_USE_ONLY)),
-            "x-amz-checksum-sha256" | "x-amz-content-sha256" => Self::Sha(Context::new(&SHA256)),
-            "content-md5" => Self::Md5(Md5::new()),
-            _ => return None,
-        })
-    }
-
-    pub(crate) fn update(&mut self, bytes: &[u8]) {
-        match self {
-            Self::Crc32(digest) => digest.update(bytes),
-            Self::Crc64(digest) => digest.update(bytes),
-            Self::Sha(digest) => digest.update(bytes),
-            Self::Md5(digest) => digest.update(bytes),
-        }
-    }
-
-    pub(crate) fn finish(self) -> String {
-        match self {
-            Self::Crc32(digest) => BASE64_STANDARD.encode(digest.finalize().to_be_bytes()),
-            Self::Crc64(digest) => BASE64_STANDARD.encode(digest.finalize().to_be_bytes()),
-            Self::Sha(digest) => BASE64_STANDARD.encode(digest.finish()),
-            Self::Md5(digest) => BASE64_STANDARD.encode(digest.finalize()),
-        }
-    }
 }
 
 /// Converts a hex SHA-256 digest to base64. Returns `None` for other values, such as

@@ -6,7 +6,8 @@ use jiff::Timestamp;
 use warren_protocols::s3::escape_xml;
 use xml::reader::{EventReader, XmlEvent};
 
-use super::{super::webdav::may_have_doctype, error::S3Error, request_body::S3Body, run_blocking};
+use super::{error::S3Error, request_body::S3Body, run_blocking};
+use crate::doctype::may_have_doctype;
 
 /// Maximum size of a request document, in bytes.
 const MAX_DOCUMENT_SIZE: usize = 4 << 20;

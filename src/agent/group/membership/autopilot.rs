@@ -7,7 +7,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use warren_core::{
-    group::state::{FeatureLevel, GroupCommand, GroupState, HealthChange, HealthState},
+    config::feature_level::FeatureLevel,
+    group::state::{GroupCommand, GroupState, HealthChange, HealthState},
     id::AgentId,
 };
 

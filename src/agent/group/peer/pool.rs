@@ -12,8 +12,8 @@ use warren_api::v1::{Envelope, peer_client::PeerClient};
 use warren_core::id::{AgentId, GroupId};
 
 use crate::{
+    channel::{PeerChannel, direct_channel},
     options::PeerDialer,
-    peer::channel::{PeerChannel, direct_channel},
     store::disk_latency::DiskLatency,
     trust::rpc_epoch_fence::LogIdentity,
 };

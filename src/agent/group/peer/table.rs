@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use warren_api::v1;
 use warren_core::{
-    group::state::{FeatureLevel, HealthState},
+    bandwidth::DemandReport, config::feature_level::FeatureLevel, group::state::HealthState,
     id::AgentId,
 };
 
@@ -278,6 +278,9 @@ impl PeerRecord {
         }
     }
 }
+
+/// The latest report of each other member, and when it arrived.
+pub type PeerDemands = BTreeMap<AgentId, (Instant, DemandReport)>;
 
 #[cfg(test)]
 mod tests {

@@ -19,7 +19,8 @@ use redb::{
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use thiserror::Error;
 use warren_core::{
-    group::state::{FeatureLevel, GroupState},
+    config::feature_level::FeatureLevel,
+    group::state::GroupState,
     id::{AgentId, GroupId},
 };
 use warren_identity::permissions;

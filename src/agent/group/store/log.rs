@@ -9,7 +9,7 @@ use openraft::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use warren_core::{group::state::FeatureLevel, id::AgentId};
+use warren_core::{config::feature_level::FeatureLevel, id::AgentId};
 
 use super::{
     database::{DatabaseContents, DiskError, LogHeader, WriteOp, to_json},

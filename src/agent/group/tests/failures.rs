@@ -5,11 +5,11 @@ use std::time::Duration;
 use openraft::ChangeMembers;
 use tokio::time::{Instant, sleep, timeout};
 use warren_core::{
+    condition::ConditionKind,
     group::{
         state::{HealthState, RequestId},
         view::GroupView,
     },
-    status::ConditionKind,
 };
 
 use super::harness::{TEST_TIMEOUT, TestCluster, agent, has_resource};

@@ -9,9 +9,10 @@ use openraft::{EntryPayload, raft::AppendEntriesRequest};
 use tonic::Code;
 use warren_api::v1::{self, peer_client::PeerClient};
 use warren_core::{
+    config::feature_level::FeatureLevel,
     group::{
         signed_config::{MemberSettings, Setting},
-        state::{FeatureLevel, GroupCommand, Proposal, ProposalRejection, RequestId},
+        state::{GroupCommand, Proposal, ProposalRejection, RequestId},
         view::MembershipRole,
     },
     id::AgentId,

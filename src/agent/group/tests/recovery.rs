@@ -3,12 +3,12 @@
 use std::{fs, net::SocketAddr, time::Duration};
 
 use warren_core::{
+    condition::ConditionKind,
     group::{
         epoch_grant::{EpochGrant, GrantReason, SignedGrant},
         signed::Signed,
         view::GroupView,
     },
-    status::ConditionKind,
 };
 use warren_identity::KeyRing;
 

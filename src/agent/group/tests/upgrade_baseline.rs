@@ -14,6 +14,7 @@ use openraft::{
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use warren_core::{
+    config::feature_level::FeatureLevel,
     group::{
         membership::MemberRemoval,
         signed::Signed,
@@ -22,8 +23,8 @@ use warren_core::{
             testing::{self, TestKey},
         },
         state::{
-            FeatureLevel, GroupCommand, GroupState, HealthChange, HealthState, MemberAdminState,
-            Proposal, RequestId,
+            GroupCommand, GroupState, HealthChange, HealthState, MemberAdminState, Proposal,
+            RequestId,
         },
     },
     id::{AgentId, GroupId},
@@ -31,10 +32,10 @@ use warren_core::{
 use warren_testkit::release_fixtures::{ADVICE, ReleaseFixtures};
 
 use crate::{
+    network::InstallSnapshotHeader,
     proposals::leader_message_types::LeaderRequest,
-    raft::{
-        network::InstallSnapshotHeader,
-        types::{AppendResponse, LogEntry, RaftNode, SnapshotMeta, StoredMembership, Types, Vote},
+    raft::types::{
+        AppendResponse, LogEntry, RaftNode, SnapshotMeta, StoredMembership, Types, Vote,
     },
 };
 

@@ -13,7 +13,19 @@ use std::{
 use thiserror::Error;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
-use warren_core::{status::ConditionKind, trace::Tracer};
+use warren_agent_config::{
+    AgentConfig, RegistrationToken, ReloadableConfig, token_claims::claimed_group,
+};
+use warren_agent_records::{
+    audit_log::{AuditEntry, AuditLog, entry::DialPurpose},
+    metrics,
+};
+use warren_agent_targets::{
+    EgressPolicy, OwnDeclaration, TargetDialer, applications::ApplicationClient,
+    local_services::LocalServices, locks::ReportedLocks, logins::LoginClient,
+    probes::HealthChecker,
+};
+use warren_core::{condition::ConditionKind, trace::Tracer};
 use warren_group::{Group, OpenLogError, Options};
 use warren_identity::{TlsError, TrustStore};
 use warren_net::{
@@ -27,12 +39,10 @@ use warren_tunnel::{Budget, Bundles, Config as TunnelConfig, MAX_BULK_CONNECTION
 
 use super::{Agent, AgentHandover, BackgroundTasks, Phase, conditions::ConditionTask};
 use crate::{
-    agent::{
-        log_buffer::LogBuffer,
-        status::{AgentInfo, StatusReader},
-    },
-    audit_log::{AuditEntry, AuditLog},
-    config::{AgentConfig, RegistrationToken, ReloadableConfig},
+    agent::status::{AgentInfo, StatusReader},
+    control_service::{ControlContext, MAX_ON_DEMAND_PROBES, log_buffer::LogBuffer},
+    gateway_list::{GatewayConnector, GatewayList},
+    gateway_tls::GatewayTls,
     identity::{
         AgentIdentity, DataDir, StoredIdentityError,
         cert_renewal::RenewalTask,
@@ -47,24 +57,14 @@ use crate::{
         pause::{PauseRequest, PauseState, PauseTask},
         self_decommission::Decommission,
     },
-    metrics,
     peers::{PeerListener, PeerPaths, RelayEndpoint, TlsPeerDialer},
     sessions::{
         MAX_PENDING_DIALS, SessionHandler, SessionLimits, SessionRecorders,
-        bandwidth::BandwidthTask, local_services::LocalServices,
+        bandwidth::BandwidthTask,
     },
     system_usage::{disk_monitor::DiskMonitor, sampler::UsageMonitor},
-    targets::{
-        DialPurpose, EgressPolicy, OwnDeclaration, TargetDialer, applications::ApplicationClient,
-        locks::ReportedLocks, logins::LoginClient, probes::HealthChecker,
-    },
     update::{UpdateProgress, UpdateTask},
-    uplink::{
-        self, TunnelContext, Uplink,
-        control_service::{ControlContext, MAX_ON_DEMAND_PROBES},
-        gateway_list::{GatewayConnector, GatewayList},
-        gateway_tls::GatewayTls,
-    },
+    uplink::{self, TunnelContext, Uplink},
 };
 
 /// The agent failed to start.
@@ -505,7 +505,7 @@ async fn load_or_enroll(
 fn warn_if_token_is_for_other_group(identity: &AgentIdentity, token: Option<&RegistrationToken>) {
     let claimed = token
         .and_then(|token| token.read().ok())
-        .and_then(|text| enroll::claimed_group(&text));
+        .and_then(|text| claimed_group(&text));
     let own = identity.ids.group;
     if let Some(other) = claimed.filter(|group| *group != own) {
         tracing::warn!(group = %own, token_group = %other, "ignoring the registration token because this agent is already enrolled in a different group");
@@ -513,7 +513,7 @@ fn warn_if_token_is_for_other_group(identity: &AgentIdentity, token: Option<&Reg
 }
 
 /// Loads the `extra_ca` certificates, which belong to TLS inspection proxies, into one trust store.
-pub(crate) fn load_extra_ca(config: &AgentConfig) -> Result<Option<Arc<TrustStore>>, StartError> {
+pub fn load_extra_ca(config: &AgentConfig) -> Result<Option<Arc<TrustStore>>, StartError> {
     let files = config.extra_ca.iter().map(|path| read_ca_file(path));
     let pem = files.collect::<Result<Vec<_>, _>>()?;
     Ok(if pem.is_empty() {
@@ -523,7 +523,7 @@ pub(crate) fn load_extra_ca(config: &AgentConfig) -> Result<Option<Arc<TrustStor
     })
 }
 
-pub(crate) fn read_ca_file(path: &Path) -> Result<String, StartError> {
+pub fn read_ca_file(path: &Path) -> Result<String, StartError> {
     text_file::read(path).map_err(|source| StartError::Ca {
         path: path.to_owned(),
         source,

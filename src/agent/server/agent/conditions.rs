@@ -6,19 +6,17 @@ use std::{
 };
 
 use tokio::sync::watch;
+use warren_agent_records::time::sleep_until_deadline;
 use warren_core::{
+    condition::{ConditionKind, ConditionSet},
     group::{
         state::MemberAdminState,
         view::{GroupView, MembershipRole},
     },
-    status::{ConditionKind, ConditionSet},
 };
 use warren_net::conditions::ProcessConditions;
 
-use crate::{
-    time::sleep_until_deadline,
-    uplink::{GatewayOutage, UplinkStatus},
-};
+use crate::uplink::{GatewayOutage, UplinkStatus};
 
 /// How long quorum must be missing before that is reported. An ordinary election takes less time.
 const NO_QUORUM_DELAY: Duration = Duration::from_secs(5);

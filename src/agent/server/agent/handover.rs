@@ -17,8 +17,9 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
-use warren_core::status::{ConditionKind, ConditionSet};
-use warren_group::{Group, ReleasedLog};
+use warren_agent_targets::probes::HealthChecker;
+use warren_core::condition::{ConditionKind, ConditionSet};
+use warren_group::{Group, ReleasedLog, current_view};
 use warren_net::{
     conditions::ProcessConditions,
     handover::{Generation, ReleasedState},
@@ -26,10 +27,8 @@ use warren_net::{
 
 use crate::{
     identity::AgentIdentity,
-    membership::membership_task::current_view,
     peers::PeerListener,
     sessions::SessionHandler,
-    targets::probes::HealthChecker,
     update::RestartRequest,
     uplink::{ConnectedTunnels, UplinkStatus},
 };

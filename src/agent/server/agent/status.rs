@@ -5,20 +5,22 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use serde::Serialize;
 use tokio::sync::watch;
+use warren_agent_config::{ReloadableConfig, StatusPageAccess};
+use warren_agent_targets::probes::HealthResults;
 use warren_core::{
+    condition::{Condition, ConditionKind, ConditionScope, ConditionSet, Severity},
     group::{
         state::{HealthState, MemberAdminState, MemberRecord},
         view::GroupView,
     },
     id::{AgentId, GroupId},
-    status::{Condition, ConditionKind, ConditionScope, ConditionSet, MemberStatus, Severity},
+    status::MemberStatus,
 };
 
 use crate::{
-    config::{ReloadableConfig, StatusPageAccess},
+    gateway_list::GatewayList,
     sessions::{SessionHandler, SessionLists},
-    targets::probes::HealthResults,
-    uplink::{GatewayOutage, gateway_list::GatewayList},
+    uplink::GatewayOutage,
 };
 
 /// Maximum number of resources, and of open sessions, on the page.
@@ -140,7 +142,7 @@ pub struct LocalConfigStatus {
 struct LocalHistoryEntry {
     revision: u64,
     author: String,
-    #[serde(serialize_with = "crate::time::serialize_rfc3339")]
+    #[serde(serialize_with = "warren_agent_records::time::serialize_rfc3339")]
     create_time: u64,
     diff: Vec<String>,
 }

@@ -10,18 +10,16 @@ use tokio::{
     time::timeout,
 };
 use tonic::transport::{Channel, Endpoint};
+use warren_agent_config::ConfigOverrides;
 use warren_api::v1::{self, control_client::ControlClient};
 use warren_core::{config::Resource, id::GroupId};
 use warren_tunnel::{OpenError, OpenRequest, OpenResult};
 
 use super::*;
-use crate::{
-    config::ConfigOverrides,
-    testing::{
-        TEST_TIMEOUT, TestSite,
-        gateway::{FakeGateway, VALID_TOKEN, closed_port},
-        start_echo_server, with_signed_resource,
-    },
+use crate::testing::{
+    TEST_TIMEOUT, TestSite,
+    gateway::{FakeGateway, VALID_TOKEN, closed_port},
+    start_echo_server, with_signed_resource,
 };
 
 fn overrides(
@@ -307,9 +305,9 @@ async fn enrollment_waits_for_approval_and_reports_it() {
         message,
         "agt-1 needs approval (run `warren agents approve agt-1`)"
     );
-    let report = crate::doctor::run_doctor(
+    let report = warren_agent_doctor::run_doctor(
         &config,
-        crate::doctor::DoctorOptions {
+        warren_agent_doctor::DoctorOptions {
             total_timeout: TEST_TIMEOUT,
             test_throughput: false,
         },
@@ -319,7 +317,7 @@ async fn enrollment_waits_for_approval_and_reports_it() {
     let identity = report
         .checks
         .iter()
-        .find(|check| check.name == crate::doctor::CheckKind::Identity)
+        .find(|check| check.name == warren_agent_doctor::CheckKind::Identity)
         .unwrap();
     assert!(
         identity.message.contains("warren agents approve agt-1"),

@@ -19,7 +19,8 @@ use std::{
 
 use tokio::{io::AsyncReadExt, sync::mpsc, task::JoinSet, time};
 use tokio_util::sync::CancellationToken;
-use warren_agent::{Agent, AgentConfig, ConfigOverrides};
+use warren_agent::Agent;
+use warren_agent_config::{AgentConfig, ConfigOverrides};
 
 const USAGE: &str = "usage: herd GATEWAY CA TOKENS DATA_DIR FIRST COUNT
   GATEWAY   https://HOST:PORT

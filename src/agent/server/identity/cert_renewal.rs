@@ -16,21 +16,19 @@ use tokio::{
     time::sleep,
 };
 use tokio_util::sync::CancellationToken;
+use warren_agent_config::RegistrationToken;
+use warren_agent_records::metrics;
 use warren_api::v1;
 use warren_core::{
-    group::timing::Timing, limits::backoff::Backoff, message_formatting, status::ConditionKind,
+    condition::ConditionKind, group::timing::Timing, limits::backoff::Backoff, message_formatting,
 };
 use warren_identity::{Validity, ca::CLOCK_SKEW_ALLOWANCE, tls};
 use warren_net::{block_in_place, conditions::ProcessConditions};
 
-use crate::{
-    config::RegistrationToken,
-    identity::{
-        AgentIdentity, IssuedCertificate, StoredIdentityError,
-        enroll::{self, EnrollError},
-        enrollment_client::{FailoverClient, GatewayRequestError, error_chain},
-    },
-    metrics,
+use crate::identity::{
+    AgentIdentity, IssuedCertificate, StoredIdentityError,
+    enroll::{self, EnrollError},
+    enrollment_client::{FailoverClient, GatewayRequestError, error_chain},
 };
 
 /// Maximum sleep before checking the wall clock again, since it can jump.
@@ -427,12 +425,12 @@ mod tests {
 
     use super::*;
     use crate::{
+        gateway_tls::GatewayTls,
         identity::enrollment_client::ALPN,
         testing::{
             TestSite,
             gateway::{FakeGateway, VALID_TOKEN},
         },
-        uplink::gateway_tls::GatewayTls,
     };
 
     const DAY: Duration = Duration::from_secs(86_400);

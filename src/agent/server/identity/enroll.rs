@@ -5,31 +5,30 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use thiserror::Error;
 use tokio::time::sleep;
+use warren_agent_config::{AgentConfig, RegistrationToken};
 use warren_api::v1;
 use warren_core::{
+    condition::ConditionKind,
     id::{AgentId, GroupId},
     limits::backoff::Backoff,
     message_formatting,
-    status::ConditionKind,
 };
 use warren_identity::{TlsError, TrustStore, tls};
 use warren_net::conditions::ProcessConditions;
 
 use crate::{
-    config::{AgentConfig, RegistrationToken},
+    gateway_tls::GatewayTls,
     identity::{
         AgentIds, DataDir, IssuedCertificate, StoredIdentityError,
         enrollment_client::{ALPN, FailoverClient, GatewayRequestError, error_chain},
     },
-    uplink::gateway_tls::GatewayTls,
 };
 
 mod gateway_ca;
 
-pub(crate) use gateway_ca::discover_ca;
+pub use gateway_ca::discover_ca;
 
 /// Enrollment failed.
 #[derive(Debug, Error)]
@@ -170,17 +169,6 @@ async fn attempt_enrollment(
         })
 }
 
-/// Returns the group that a token claims, without verifying the signature.
-pub(crate) fn claimed_group(token: &str) -> Option<GroupId> {
-    decode_claims(token)?.get("sub")?.as_str()?.parse().ok()
-}
-
-/// Returns a token's claims, without verifying the signature.
-pub(crate) fn decode_claims(token: &str) -> Option<serde_json::Value> {
-    let body = token.split('.').nth(1)?;
-    serde_json::from_slice(&URL_SAFE_NO_PAD.decode(body).ok()?).ok()
-}
-
 /// Builds the enrollment request. `csr` is DER-encoded.
 pub(crate) fn build_enroll_request(
     token: &RegistrationToken,
@@ -213,7 +201,7 @@ pub(crate) async fn send_enroll_request(
 
 /// Returns the token's text, reading its file if necessary. An empty token is an error, and so
 /// is a user or caller token.
-pub(crate) fn read_registration_token(token: &RegistrationToken) -> Result<String, EnrollError> {
+pub fn read_registration_token(token: &RegistrationToken) -> Result<String, EnrollError> {
     let contents = token.read().map_err(|source| {
         let path = token.file().unwrap_or(std::path::Path::new("")).to_owned();
         EnrollError::TokenFile { path, source }
@@ -259,19 +247,6 @@ mod tests {
             build_enroll_request(&token, Vec::new(), "a"),
             Err(EnrollError::WrongTokenType)
         ));
-    }
-
-    #[test]
-    fn claimed_group_is_read_from_token_subject() {
-        let group = GroupId::from_random(5);
-        let body = URL_SAFE_NO_PAD.encode(format!("{{\"sub\":\"{group}\"}}"));
-        assert_eq!(
-            claimed_group(&format!("head.{body}.signature")),
-            Some(group)
-        );
-        for text in ["", "a.b.c", "a", "a..c"] {
-            assert_eq!(claimed_group(text), None, "{text}");
-        }
     }
 
     #[test]

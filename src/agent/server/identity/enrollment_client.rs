@@ -12,6 +12,7 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 use tower::service_fn;
+use warren_agent_config::GatewayUrl;
 use warren_api::v1::enrollment_client::EnrollmentClient;
 use warren_core::{
     group::instance::{AgentInstance, INSTANCE_HEADER},
@@ -20,11 +21,7 @@ use warren_core::{
 use warren_net::{dial::Connector, tls::TlsStream};
 use warren_tunnel::dial::{GatewayChannel, dial_grpc};
 
-use crate::{
-    config::GatewayUrl,
-    identity::CaRevocations,
-    uplink::{gateway_list::GatewayList, gateway_tls::GatewayTls},
-};
+use crate::{gateway_list::GatewayList, gateway_tls::GatewayTls, identity::CaRevocations};
 
 /// Timeout for the HTTP/2 handshake. Dialing has its own timeout.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -283,7 +280,7 @@ async fn channel(
 }
 
 /// Formats an error and its chain of sources as `a: b: c`, omitting repeated messages.
-pub(crate) fn error_chain(error: &dyn Error) -> String {
+pub fn error_chain(error: &dyn Error) -> String {
     let mut chain = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {

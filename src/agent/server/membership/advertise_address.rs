@@ -11,12 +11,12 @@ use std::{
 };
 
 use tokio::time::timeout;
+use warren_agent_config::{AgentConfig, GatewayUrl, ProxySettings, RELAY_ONLY_ADDRESS};
 use warren_net::dial::resolve_host;
 
 use crate::{
-    config::{AgentConfig, GatewayUrl, ProxySettings, RELAY_ONLY_ADDRESS},
+    gateway_list::GatewayList,
     identity::{DataDir, warn_if_not_saved},
-    uplink::gateway_list::GatewayList,
 };
 
 /// Timeout for detecting this host's address.
@@ -214,8 +214,9 @@ fn source_ip_to(destination: IpAddr) -> Option<IpAddr> {
 
 #[cfg(test)]
 mod tests {
+    use warren_agent_config::ConfigOverrides;
+
     use super::*;
-    use crate::config::ConfigOverrides;
 
     #[test]
     fn advertised_address_is_accepted_by_the_socket_and_usable_by_peers() {

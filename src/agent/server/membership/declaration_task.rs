@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use tokio::{sync::watch, time::sleep};
 use warren_core::{
+    condition::ConditionKind,
     config::{AgentAttributes, QuickStartDeclaration},
     group::{
         state::{GroupCommand, GroupState, QuickStartStatus, RequestId},
         view::GroupView,
     },
     limits::backoff::Backoff,
-    status::ConditionKind,
 };
 use warren_group::Group;
 use warren_net::conditions::ProcessConditions;

@@ -16,10 +16,10 @@ use tokio::{
 };
 use warren_api::v1;
 use warren_core::{
-    group::view::GroupView, id::AgentId, limits::backoff::Backoff, message_formatting,
-    status::ConditionKind,
+    condition::ConditionKind, group::view::GroupView, id::AgentId, limits::backoff::Backoff,
+    message_formatting,
 };
-use warren_group::{Group, JoinError};
+use warren_group::{Group, JoinError, current_view};
 use warren_net::conditions::ProcessConditions;
 use warren_tunnel::peer_relay::APPROVAL_REQUIRED;
 
@@ -53,7 +53,7 @@ pub(crate) struct MembershipTask {
     pub(crate) address_detector: Option<AddressDetector>,
     pub(crate) conditions: ProcessConditions,
     pub(crate) uplink: watch::Receiver<UplinkStatus>,
-    pub(crate) config: watch::Receiver<Arc<crate::config::ReloadableConfig>>,
+    pub(crate) config: watch::Receiver<Arc<warren_agent_config::ReloadableConfig>>,
 }
 
 /// The gateway's response to a discovery request: bootstrap the group, or join through these peers.
@@ -340,11 +340,6 @@ pub(crate) async fn wait_until_member(mut view: watch::Receiver<Arc<GroupView>>,
     {
         std::future::pending().await
     }
-}
-
-/// Returns this member's current view of the group.
-pub(crate) fn current_view(group: &Group) -> Arc<GroupView> {
-    group.watch_view().borrow().clone()
 }
 
 /// Returns whether the agent that holds this view is a member of the group.

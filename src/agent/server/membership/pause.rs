@@ -16,7 +16,10 @@ use tokio::{
     sync::{Mutex, watch},
     time::sleep,
 };
+use warren_agent_config::ReloadableConfig;
+use warren_agent_records::audit_log::{AuditEntry, AuditLog};
 use warren_core::{
+    condition::ConditionKind,
     group::{
         pause::{PauseLedger, PauseNotice},
         state::{GroupCommand, RequestId},
@@ -24,18 +27,12 @@ use warren_core::{
     },
     id::GroupId,
     message_formatting::error_chain,
-    status::ConditionKind,
 };
-use warren_group::Group;
+use warren_group::{Group, current_view};
 use warren_identity::owner_only_file;
 use warren_net::{conditions::ProcessConditions, offload};
 
-use crate::{
-    audit_log::{AuditEntry, AuditLog},
-    config::ReloadableConfig,
-    identity::remove_if_present,
-    membership::membership_task::current_view,
-};
+use crate::identity::remove_if_present;
 
 const STATE_FILE: &str = "agent.pause";
 const REQUEST_POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -12,13 +12,13 @@
 use std::time::{Duration, SystemTime};
 
 use tokio::time::{Instant, sleep, timeout};
+use warren_agent_config::KubernetesConfig;
 use warren_api::v1;
 use warren_core::{group::state::ProposalRejection, id::AgentId, message_formatting};
 use warren_group::{Group, ProposeError};
 use warren_net::{block_in_place, offload};
 
 use crate::{
-    config::KubernetesConfig,
     identity::{
         DataDir,
         enrollment_client::{FailoverClient, GatewayRequestError, error_chain},

@@ -11,10 +11,9 @@ use std::{sync::Arc, time::Duration};
 use serde::Deserialize;
 use thiserror::Error;
 use tokio::time::sleep;
+use warren_agent_config::{KubernetesConfig, PodName};
 use warren_core::group::view::GroupView;
 use warren_net::kubernetes::KubernetesError;
-
-use crate::config::{KubernetesConfig, PodName};
 
 /// How often a draining agent checks whether another pod is ready.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -18,6 +18,9 @@ use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
+use warren_agent_config::{DEFAULT_PEER_PORT, RELAY_ONLY_ADDRESS};
+use warren_agent_records::metrics;
+use warren_agent_targets::{CanonicalResolver, EgressPolicy, RuleSet};
 use warren_core::{id::AgentId, net::destination::Target};
 use warren_group::{PeerCaller, PeerChannel, PeerDialer};
 use warren_identity::{
@@ -26,12 +29,7 @@ use warren_identity::{
 use warren_net::dial::connect_first;
 
 use super::{ALPN, dial_backoff::PeerBackoffs, paths::PeerPaths, stream::PeerStream};
-use crate::{
-    config::{DEFAULT_PEER_PORT, RELAY_ONLY_ADDRESS},
-    identity::{AgentIdentity, CaRevocations},
-    metrics,
-    targets::{CanonicalResolver, EgressPolicy, RuleSet},
-};
+use crate::identity::{AgentIdentity, CaRevocations};
 
 /// Timeout for DNS, TCP and TLS together. Peers are normally on the same network.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

@@ -24,6 +24,7 @@ use tokio_rustls::TlsConnector;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status, body::Body};
 use tower::{ServiceExt, service_fn};
+use warren_agent_records::metrics;
 use warren_core::{id::AgentId, limits::backoff::Backoff};
 use warren_group::PeerChannel;
 use warren_identity::ca::agent_server_name;
@@ -33,7 +34,7 @@ use super::{
     path_selector::{PathSelector, PeerPath},
     relay_endpoint::RelayEndpoint,
 };
-use crate::{identity::enrollment_client::error_chain, metrics};
+use crate::identity::enrollment_client::error_chain;
 
 const PING_METHOD: &str = "/warren.v1.Peer/Ping";
 const APPEND_METHOD: &str = "/warren.v1.Peer/Append";

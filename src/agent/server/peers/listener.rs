@@ -13,6 +13,7 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::{either::Either, sync::CancellationToken};
 use tonic::transport::{Server, server::Connected};
+use warren_agent_records::metrics;
 use warren_core::id::{AgentId, GroupId};
 use warren_group::{Group, PeerCaller};
 use warren_identity::{PeerIdentity, TlsError, tls};
@@ -27,10 +28,7 @@ use warren_tunnel::SessionStream;
 
 use super::ALPN;
 use super::{relay_endpoint::RelayedStream, site_key_binding::SiteKeyBinding, stream::PeerStream};
-use crate::{
-    identity::{AgentIdentity, CaRevocations, enrollment_client::error_chain},
-    metrics,
-};
+use crate::identity::{AgentIdentity, CaRevocations, enrollment_client::error_chain};
 
 /// Timeout for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);

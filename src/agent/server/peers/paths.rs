@@ -9,12 +9,12 @@ use std::{
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 use tokio::{sync::watch, time::sleep};
-use warren_core::{group::view::GroupView, id::AgentId, status::ConditionKind};
+use warren_agent_records::metrics;
+use warren_core::{condition::ConditionKind, group::view::GroupView, id::AgentId};
 use warren_group::PeerChannel;
 use warren_net::conditions::ProcessConditions;
 
 use super::{link::PeerLink, relay_endpoint::RelayEndpoint};
-use crate::metrics;
 
 /// Maximum number of links. Further peers are reached only directly.
 const MAX_LINKS: usize = 1_024;

@@ -5,13 +5,13 @@ use std::{collections::VecDeque, io, sync::Arc};
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
+use warren_agent_config::ReloadableConfig;
 use warren_core::id::AgentId;
 use warren_tunnel::{
     IncomingSession, Liveness, OpenResult, SessionStream, TunnelHandle, peer_relay,
 };
 
 use super::site_key_binding::SiteKeyBinding;
-use crate::config::ReloadableConfig;
 
 /// Maximum number of unused offers. A gateway keeps one on each tunnel.
 const MAX_OFFERS: usize = 32;

@@ -10,9 +10,8 @@ use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     sync::watch,
 };
+use warren_agent_config::ReloadableConfig;
 use warren_identity::{SiteKey, bearer_secret};
-
-use crate::config::ReloadableConfig;
 
 const PROOF_LEN: usize = 64;
 

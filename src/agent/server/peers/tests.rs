@@ -8,15 +8,15 @@ use tokio::{
     time::timeout,
 };
 use tokio_rustls::TlsConnector;
+use warren_agent_config::ReloadableConfig;
 use warren_api::v1::{self, peer_client::PeerClient};
 use warren_core::id::AgentId;
-use warren_group::PeerDialer;
+use warren_group::{PeerDialer, current_view};
 use warren_identity::{ca::agent_server_name, tls};
 
 use super::*;
 use crate::{
-    config::ReloadableConfig,
-    membership::membership_task::{current_view, wait_until_member},
+    membership::membership_task::wait_until_member,
     testing::{TEST_TIMEOUT, TestSite, fixed_egress_policy, permissive_config},
 };
 

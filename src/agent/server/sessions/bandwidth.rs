@@ -13,6 +13,8 @@ use tokio::{
     sync::watch,
     time::{Instant, sleep_until},
 };
+use warren_agent_config::ReloadableConfig;
+use warren_agent_records::metrics;
 use warren_core::{
     bandwidth::{
         BandwidthLimit, Demand, DemandReport, LimitKey, TrafficDirection, fair_share, process_share,
@@ -25,8 +27,6 @@ use warren_tunnel::{
     SessionStream,
     shaper::{Shaper, ShaperPair},
 };
-
-use crate::{config::ReloadableConfig, metrics};
 
 /// How often the agent measures its demand while a limit is set.
 const MEASUREMENT_INTERVAL: Duration = Duration::from_millis(100);

@@ -7,17 +7,14 @@ use std::{borrow::Cow, net::IpAddr, path::PathBuf};
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
+use warren_agent_config::ReloadableConfig;
+use warren_agent_targets::{DialFailure, filter_allowed_addresses};
 use warren_core::{
     config::{GroupConfig, ResourceKind, ResourceType},
     id::Name,
     net::destination::{ResolvedNames, Target},
     secret_policy::SecretPolicy,
     status::target_usage::is_device_port,
-};
-
-use crate::{
-    config::ReloadableConfig,
-    targets::{DialFailure, filter_allowed_addresses},
 };
 
 /// What an open session uses. After a hot restart, the next version reads its serialized form.

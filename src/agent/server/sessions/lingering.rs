@@ -13,6 +13,7 @@ use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader, split},
     time::sleep,
 };
+use warren_agent_targets::ConnectionGuard;
 use warren_core::bandwidth::{Demand, LimitKey};
 use warren_exec::ExternalCalls;
 use warren_net::handover::write_json_lines;
@@ -23,7 +24,6 @@ use super::{
     grant::SessionGrant,
     status_page_tracker::{ByteCounts, ExportedSession, TrackedSession},
 };
-use crate::targets::ConnectionGuard;
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 

@@ -2,20 +2,13 @@
 
 use std::{net::SocketAddr, ops::Range, time::SystemTime};
 
+use warren_agent_records::audit_log::session_summary::SessionSummary;
+use warren_agent_targets::DialFailure;
 use warren_core::{
     net::destination::Target,
     trace::{AttributeValue, Span, SpanId, SpanSide, TraceId, Tracer},
 };
-use warren_tunnel::{
-    OpenRequest, OpenResult, ResetReason,
-    splice::{SpliceOutcome, SpliceReport},
-};
-
-use crate::targets::DialFailure;
-
-/// The outcome of a session that the gateway abandoned before the target was reached.
-const CANCELED: &str = "cancelled";
-const CLOSED: &str = "closed";
+use warren_tunnel::{OpenRequest, OpenResult};
 
 /// The trace context of a sampled session.
 #[derive(Debug)]
@@ -29,16 +22,6 @@ pub(crate) struct SessionTrace {
 
 /// The address that a dial has reached, if it is known, or why the dial has failed.
 type DialResult<'a> = Result<Option<SocketAddr>, &'a DialFailure>;
-
-/// A session's outcome and byte counts.
-#[derive(Debug, Clone, Default, serde::Serialize)]
-pub(crate) struct SessionSummary {
-    pub(crate) outcome: &'static str,
-    #[serde(rename = "message")]
-    pub(crate) detail: String,
-    bytes_to_target: u64,
-    bytes_to_caller: u64,
-}
 
 impl SessionTrace {
     /// Starts tracing session `session` of gateway `gateway`, or returns `None` if its trace is not
@@ -156,59 +139,6 @@ impl SessionTrace {
     }
 }
 
-impl SessionSummary {
-    /// Summarizes a session that was relayed to its end.
-    pub(crate) fn from_report(report: &SpliceReport) -> Self {
-        let (outcome, detail) = match &report.end {
-            SpliceOutcome::Finished => (CLOSED, String::new()),
-            SpliceOutcome::Session(reset) => (reset.reason.as_str(), reset.detail.clone()),
-            SpliceOutcome::Socket(error)
-                if error.kind() == std::io::ErrorKind::ConnectionRefused =>
-            {
-                (OpenResult::Refused.as_str(), error.to_string())
-            }
-            SpliceOutcome::Socket(error) => (ResetReason::TargetReset.as_str(), error.to_string()),
-        };
-        Self {
-            outcome,
-            detail,
-            bytes_to_target: report.to_socket,
-            bytes_to_caller: report.from_socket,
-        }
-    }
-
-    /// Summarizes a session that was rejected.
-    pub(crate) fn rejected(result: OpenResult, detail: &str) -> Self {
-        Self {
-            outcome: result.as_str(),
-            detail: detail.to_owned(),
-            ..Self::default()
-        }
-    }
-
-    /// Summarizes a session that is still open.
-    pub(crate) fn in_progress(bytes_to_target: u64, bytes_to_caller: u64) -> Self {
-        Self {
-            outcome: "open",
-            bytes_to_target,
-            bytes_to_caller,
-            ..Self::default()
-        }
-    }
-
-    /// Returns whether the session failed. A disconnect by the caller is not a failure.
-    pub(crate) fn is_failure(&self) -> bool {
-        ![CLOSED, CANCELED, ResetReason::CallerDisconnected.as_str()].contains(&self.outcome)
-    }
-
-    pub(crate) fn canceled() -> Self {
-        Self {
-            outcome: CANCELED,
-            ..Self::default()
-        }
-    }
-}
-
 /// Adds `detail` and, on failure, `error.type` to `attributes`. Returns the span's error message.
 fn add_error_attributes(
     is_success: bool,
@@ -232,6 +162,8 @@ fn add_error_attributes(
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
+
+    use warren_agent_records::audit_log::session_summary::CLOSED;
 
     use super::*;
 

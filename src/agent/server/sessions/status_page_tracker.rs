@@ -8,6 +8,12 @@ use std::{
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use warren_agent_records::{
+    audit_log::{
+        AuditEntry, AuditLog, AuditedSession, SessionTarget, session_summary::SessionSummary,
+    },
+    time::now_ms,
+};
 use warren_core::{config::ResourceKind, message_formatting::truncate, trace::TraceId};
 use warren_tunnel::{
     IncomingSession, OpenRequest, ResetReason, SessionMeter, SessionResetter, SessionStream,
@@ -15,11 +21,6 @@ use warren_tunnel::{
 };
 
 use super::grant::SessionGrant;
-use crate::{
-    audit_log::{AuditEntry, AuditLog, AuditedSession, SessionTarget},
-    sessions::spans::SessionSummary,
-    time::now_ms,
-};
 
 /// Maximum number of ended sessions to remember. Failed sessions are also kept in a second list of
 /// this size, so that successful ones cannot displace them.
@@ -54,7 +55,7 @@ struct SessionInfo {
     /// When the session opened, in milliseconds since the Unix epoch.
     #[serde(
         rename = "start_time",
-        serialize_with = "crate::time::serialize_rfc3339"
+        serialize_with = "warren_agent_records::time::serialize_rfc3339"
     )]
     opened_ms: u64,
     #[serde(serialize_with = "serialize_trace_id")]

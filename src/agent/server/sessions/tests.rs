@@ -1,6 +1,7 @@
 //! Tests of session handling over an in-memory tunnel.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use warren_agent_targets::{EgressPolicy, local_services::LocalServices};
 use warren_core::{
     config::LoginTarget,
     trace::{Span, SpanId, SpanSink},
@@ -11,11 +12,7 @@ use warren_tunnel::{
 };
 
 use super::*;
-use crate::{
-    sessions::local_services::LocalServices,
-    targets::EgressPolicy,
-    testing::{TEST_TIMEOUT, TestMember, TestSite, permissive_config, start_echo_server},
-};
+use crate::testing::{TEST_TIMEOUT, TestMember, TestSite, permissive_config, start_echo_server};
 
 #[cfg(unix)]
 mod hostile_gateway;
@@ -160,10 +157,7 @@ async fn session_relays_bytes_in_both_directions() {
 
 #[tokio::test]
 async fn database_is_not_contacted_without_an_authenticated_caller() {
-    use warren_core::{
-        config::{LoginConfig, LoginProtocol, TargetTls},
-        group::state::FeatureLevel,
-    };
+    use warren_core::config::{LoginConfig, LoginProtocol, TargetTls, feature_level::FeatureLevel};
 
     let site = TestSite::new();
     let agent = start_agent(&site, HIGH_LIMITS).await;
@@ -306,9 +300,7 @@ async fn session_waits_for_pending_config_revision() {
     let member = bootstrap_member(&site).await;
     // The revision is committed first and held back, because an fsync can outlast the session's
     // wait.
-    let (view_tx, view) = watch::channel(crate::membership::membership_task::current_view(
-        &member.group,
-    ));
+    let (view_tx, view) = watch::channel(warren_group::current_view(&member.group));
     member
         .put_tcp_resource("echo", &start_echo_server().await.to_string())
         .await;
@@ -318,9 +310,7 @@ async fn session_waits_for_pending_config_revision() {
         while agent.sessions.0.dial_permits.available_permits() == HIGH_LIMITS.pending_dials {
             tokio::task::yield_now().await;
         }
-        view_tx.send_replace(crate::membership::membership_task::current_view(
-            &agent.member.group,
-        ));
+        view_tx.send_replace(warren_group::current_view(&agent.member.group));
     };
     let request = OpenRequest {
         min_revision: 1,

@@ -7,16 +7,14 @@ use std::{
 };
 
 use tokio::time::{sleep, timeout};
+use warren_agent_records::audit_log::AuditLog;
 use warren_core::{
-    group::instance::AgentInstance, message_formatting::error_chain, status::ConditionKind,
+    condition::ConditionKind, group::instance::AgentInstance, message_formatting::error_chain,
 };
 use warren_net::{conditions::ProcessConditions, descriptors, offload};
 
 use super::DiskSpace;
-use crate::{
-    audit_log::AuditLog,
-    identity::{AgentIdentity, DataDir},
-};
+use crate::identity::{AgentIdentity, DataDir};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Time between test writes while the disk works and has room. Each one costs a journal commit.

@@ -64,7 +64,7 @@ impl UsageMonitor {
     /// Takes one sample. A value that cannot be read is reported as unknown, and its health stays
     /// unchanged.
     fn sample(&mut self) {
-        let now_ms = crate::time::now_ms();
+        let now_ms = warren_agent_records::time::now_ms();
         let readings = [
             (UsageMetric::Cpu, self.sample_cpu()),
             (UsageMetric::Memory, system_usage::memory_usage()),

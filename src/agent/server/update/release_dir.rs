@@ -18,6 +18,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use tokio::{io::AsyncWriteExt, task::spawn_blocking};
+use warren_agent_config::release_key::ReleaseKey;
 use warren_core::{
     id::Name,
     release::{
@@ -27,7 +28,7 @@ use warren_core::{
 };
 use warren_identity::owner_only_file::write_private;
 
-use super::signature::{self, ReleaseKey, SignatureError};
+use super::signature::{self, SignatureError};
 
 const STATE_FILE: &str = "state.json";
 const STARTS_FILE: &str = "starts";

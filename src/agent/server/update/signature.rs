@@ -4,40 +4,15 @@
 //! name. That name has the version and the platform, so a gateway cannot pass off an old release as
 //! a new one.
 
-use std::{
-    io::{self, BufRead},
-    str::FromStr,
-};
+use std::io::{self, BufRead};
 
 use minisign_verify::{PublicKey, Signature};
 use thiserror::Error;
-use warren_core::{
-    release::{BinaryName, Version},
-    text_value,
-};
+use warren_agent_config::release_key::ReleaseKey;
+use warren_core::release::{BinaryName, Version};
 
 /// Several times the length of a signature file, in bytes.
 const MAX_SIGNATURE_BYTES: usize = 4 << 10;
-
-/// A minisign public key: the line of the key file that starts with `RW`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReleaseKey {
-    text: String,
-    key: PublicKey,
-}
-
-text_value!(ReleaseKey => |key| key.text);
-
-impl FromStr for ReleaseKey {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let key = PublicKey::from_base64(text)
-            .map_err(|_| "expected a minisign public key: 56 characters that start with RW")?;
-        let text = text.to_owned();
-        Ok(Self { text, key })
-    }
-}
 
 /// Why a binary cannot be trusted.
 #[derive(Debug, Error)]

@@ -7,7 +7,9 @@ use std::{
 
 use hyper::header::{HeaderMap, HeaderValue};
 use tokio::sync::mpsc;
-use warren_core::{group::instance::INSTANCE_HEADER, uplink::DisconnectReason};
+use warren_agent_config::GatewayUrl;
+use warren_agent_reconnect::DisconnectReason;
+use warren_core::group::instance::INSTANCE_HEADER;
 use warren_net::{dial::DialError, tls::TlsFailure};
 use warren_tunnel::{
     CloseReason, Hello, IncomingSession, SessionKind, TunnelClosed, TunnelHandle,
@@ -18,9 +20,9 @@ use warren_tunnel::{
 
 use super::{ConnectedTunnels, TunnelContext};
 use crate::{
-    config::GatewayUrl,
+    control_service::tunnel_verified_flag::TunnelVerification,
+    gateway_tls::HandshakeObserver,
     identity::enrollment_client::{REVOKED, error_chain},
-    uplink::{gateway_tls::HandshakeObserver, tunnel_verified_flag::TunnelVerification},
 };
 
 /// The HTTP status with which a gateway reports a missing client certificate.

@@ -1,7 +1,8 @@
 //! Encodes states and severities, and encodes and decodes conditions.
 
-use warren_core::status::{
-    Condition, ConditionKind, ConditionScope, ConditionSet, ServiceState, Severity,
+use warren_core::{
+    condition::{Condition, ConditionKind, ConditionScope, ConditionSet, Severity},
+    status::ServiceState,
 };
 
 use crate::v1;

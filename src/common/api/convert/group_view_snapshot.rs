@@ -8,17 +8,21 @@ use std::{
 use prost::Message;
 use warren_core::{
     bandwidth::BandwidthLimit,
-    config::{AgentAttributes, MAX_LABELS, MAX_RESOURCES, QuickStartDeclaration},
+    condition::{ConditionKind, ConditionScope},
+    config::{
+        AgentAttributes, MAX_LABELS, MAX_RESOURCES, QuickStartDeclaration,
+        feature_level::FeatureLevel,
+    },
     group::{
         epoch_grant::RaftReport,
         membership::{MemberInfo, Members, VoterStatement},
         signed::Signed,
         signed_config::ConfigVersion,
-        state::{FeatureLevel, HealthRecord, HealthState},
+        state::{HealthRecord, HealthState},
         view::GroupView,
     },
     id::{AgentId, Name},
-    status::{ConditionKind, ConditionScope, host_usage::HostUsage},
+    status::host_usage::HostUsage,
 };
 
 use super::{

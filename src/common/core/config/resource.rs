@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     bandwidth::BandwidthLimit,
-    group::state::FeatureLevel,
+    config::feature_level::FeatureLevel,
     net::destination::Target,
     settings::config_reader::{format_duration, parse_duration},
 };

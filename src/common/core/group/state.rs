@@ -11,7 +11,7 @@ use std::{
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::{
-    config::{AgentAttributes, GroupConfig},
+    config::{AgentAttributes, GroupConfig, feature_level::FeatureLevel},
     group::{
         pause::PauseNotice,
         signed_config::{MemberSettings, SignedConfig, StoredSecret},
@@ -21,12 +21,11 @@ use crate::{
 
 mod apply;
 mod declaration;
-mod feature_level;
 mod folder_claims;
 mod proposal;
+pub(crate) mod required_level;
 
 pub use declaration::{Declarations, QuickStartStatus};
-pub use feature_level::{FeatureLevel, FeatureLevelError};
 pub use folder_claims::{FolderClaim, FolderIdentity};
 pub use proposal::{
     AppliedProposal, GroupCommand, HealthChange, Proposal, ProposalRejection, ProposalResult,

@@ -8,6 +8,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    condition::ConditionSet,
     group::{
         epoch_grant::RaftReport,
         membership::VoterStatement,
@@ -16,7 +17,6 @@ use crate::{
         state::{GroupState, HealthState, MemberAdminState},
     },
     id::AgentId,
-    status::ConditionSet,
 };
 
 /// A member's role in the Raft membership.

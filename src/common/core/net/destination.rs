@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::config::{canonical_network, parse_network};
+use crate::net::ip_network::{canonical_network, parse_network};
 
 mod denied_name_cache;
 mod embedded_ipv4;

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::config::{IpNetwork, network_contains};
+use crate::net::ip_network::{IpNetwork, network_contains};
 
 pub mod proxy_header;
 

@@ -1,6 +1,7 @@
 //! The state of the gateways together.
 
-use super::{Condition, ConditionKind, ConditionSet, Severity, StateReason, count, decide_state};
+use super::{StateReason, count, decide_state};
+use crate::condition::{Condition, ConditionKind, ConditionSet, Severity};
 
 /// Decides the state of the deployment from each gateway's conditions, which are `None` for one that
 /// does not respond.

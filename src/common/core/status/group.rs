@@ -1,10 +1,10 @@
 //! The status of a group.
 
-use super::{
-    ConditionKind, ConditionSet, MemberObservations, MemberStatus, ServiceState, Severity,
-    StateReason, count, decide_state,
+use super::{MemberObservations, MemberStatus, ServiceState, StateReason, count, decide_state};
+use crate::{
+    condition::{ConditionKind, ConditionSet, Severity},
+    group::state::MemberAdminState,
 };
-use crate::group::state::MemberAdminState;
 
 /// The largest number of agents that a group can be expected to have.
 pub const MAX_EXPECTED_AGENTS: u32 = 1_000;

@@ -2,8 +2,9 @@
 
 use std::time::SystemTime;
 
-use super::{Condition, ConditionKind, ConditionSet, Severity, pluralize};
+use super::pluralize;
 use crate::{
+    condition::{Condition, ConditionKind, ConditionSet, Severity},
     group::state::{HealthState, MemberAdminState},
     id::AgentId,
     message_formatting::display_timestamp,

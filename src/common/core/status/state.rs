@@ -7,7 +7,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Severity, pluralize};
+use super::pluralize;
+use crate::condition::Severity;
 
 /// What callers can expect from a resource, a group or the deployment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, strum::IntoStaticStr)]

@@ -4,7 +4,7 @@ use std::{fmt, num::NonZeroU64, str::FromStr};
 
 use thiserror::Error;
 
-use crate::balance::random::splitmix64;
+use crate::random::splitmix64;
 
 /// Identifies one session across processes: 16 random bytes. All zeros means no trace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

@@ -19,7 +19,7 @@ use tokio::{
     sync::{Semaphore, watch},
     time::{Instant, sleep, timeout},
 };
-use warren_core::status::ConditionKind;
+use warren_core::condition::ConditionKind;
 
 use crate::conditions::ProcessConditions;
 

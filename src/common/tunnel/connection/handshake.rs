@@ -10,7 +10,7 @@ use warren_net::tls::TlsStream;
 
 use super::{Transport, TunnelClosed, bundle_state::now};
 use crate::{
-    congestion_control,
+    dial::congestion_control,
     frame::{CloseReason, Frame, Hello},
     machine::{Tunnel, TunnelEvent, TunnelRole},
 };

@@ -8,7 +8,7 @@ use std::{
 };
 
 use tokio::time::sleep_until;
-use warren_core::balance::retirement::time_for_drain;
+use warren_core::limits::retirement::time_for_drain;
 
 use super::{
     bundle_state::{SharedBundle, now, register_waker},

@@ -14,9 +14,9 @@ use warren_net::{tcp_info::TcpEndpoints, tls::TlsStream};
 
 use super::tcp_stats::TrackedSocket;
 use crate::{
+    connection::read_chunk::{SCRATCH_SIZE, poll_read_chunk},
     frame::{Frame, FrameDecoder, Hello},
     machine::ProtocolError,
-    read_chunk::{SCRATCH_SIZE, poll_read_chunk},
     websocket::{self, Opcode, WebSocketItem, WebSocketSide},
 };
 

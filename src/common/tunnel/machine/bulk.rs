@@ -15,7 +15,7 @@ use super::{
     queue_delay::QueueDelayMeter,
 };
 use crate::{
-    congestion_control::SenderPath,
+    dial::congestion_control::SenderPath,
     frame::{Frame, Hello, SessionKind},
     session::SessionViolation,
 };

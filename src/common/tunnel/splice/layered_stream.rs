@@ -18,7 +18,10 @@ use super::{
     finish_splice, is_remote_socket_failure, next_read_size, outcome_from_send_error,
     poll_write_all, reset_on_close,
 };
-use crate::{connection::SessionStream, frame::ResetReason, read_chunk::poll_read_chunk};
+use crate::{
+    connection::{SessionStream, read_chunk::poll_read_chunk},
+    frame::ResetReason,
+};
 
 /// Bytes copied before yielding to other tasks.
 const YIELD_AFTER_BYTES: usize = 64 * 1024;

@@ -9,8 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use tonic::Code;
 use warren_core::config::Resource;
-
-use crate::error::Problem;
+use warren_problem::Problem;
 
 /// What to do about a port that needs a choice.
 pub(crate) const ACCESS_ADVICE: &str = "set `callers` to `token` to admit only tokens and dedicated ports, set \

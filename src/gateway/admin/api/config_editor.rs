@@ -4,8 +4,8 @@ use std::{net::SocketAddr, sync::Arc};
 
 use tonic::Code;
 use warren_control::{
-    EditError, EditMode, EditOutcome,
-    runtime::{CommitError, Editor, EditorStep, PortPolicy},
+    EditMode, EditOutcome,
+    runtime::{Editor, EditorStep, PortPolicy},
 };
 use warren_core::{
     config::{GroupDocument, ListenAddress},
@@ -15,11 +15,11 @@ use warren_core::{
     },
 };
 use warren_gateway_config::config::IngressConfig;
-use warren_proxy::ingress::{IngressError, bind::parse_listen_address};
+use warren_ports::{IngressError, bind::parse_listen_address};
+use warren_problem::Problem;
 use warren_store::{GroupRecord, Scope, UserRecord, UserRole};
 
 use super::ScopedApi;
-use crate::error::Problem;
 
 /// Decides on the changes to a config. It is called again if another gateway commits first.
 type Changes<'a> = &'a (dyn Fn(&SignedConfig) -> Result<Vec<Setting>, Problem> + Sync);
@@ -237,33 +237,4 @@ pub(crate) fn check_listen_allowed(
         allowed.join(", ")
     );
     Err(Problem::permission_denied("listen_denied", message))
-}
-
-impl From<CommitError> for Problem {
-    fn from(error: CommitError) -> Self {
-        let error = match error {
-            CommitError::Edit(error) => error,
-            CommitError::Port(error) => return error.into(),
-            CommitError::Read(error) | CommitError::Write(error) => return error.into(),
-        };
-        let code = match error {
-            EditError::NoQuorum { .. }
-            | EditError::InConflict(_)
-            | EditError::Level { .. }
-            | EditError::TooManyResources
-            | EditError::TooManySecrets
-            | EditError::TooLarge => Code::FailedPrecondition,
-            EditError::NoAgent
-            | EditError::NoLeader
-            | EditError::Restoring
-            | EditError::AwaitingReport
-            | EditError::Contended
-            | EditError::Unconfirmed { .. } => Code::Unavailable,
-        };
-        let maybe_applied = matches!(error, EditError::Unconfirmed { .. });
-        Self {
-            maybe_applied,
-            ..Self::new(code, error.reason(), error.to_string())
-        }
-    }
 }

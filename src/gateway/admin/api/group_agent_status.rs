@@ -11,23 +11,24 @@ use warren_api::{
     v1::{self, AgentStatus, GroupMember, GroupStatus, MemberRole, ResourceHealth, UsageKind},
 };
 use warren_core::{
+    condition::{Condition, ConditionKind, ConditionSet},
     group::{
         state::{DEFAULT_WEIGHT, HealthState, Revision},
         view::MembershipRole,
     },
     id::{AgentId, Name},
     status::{
-        Condition, ConditionKind, ConditionSet, MemberAssessment, MemberStatus as Status,
+        MemberAssessment, MemberStatus as Status,
         host_usage::{HostUsage, UsageMetric},
     },
 };
-use warren_proxy::registry::{
+use warren_fleet::registry::{
     AgentObservation, GroupHealthReport, GroupObservation, RemoteAgent, RoutingTable,
 };
+use warren_problem::{NO_AGENT_AVAILABLE, Problem};
 use warren_store::{AgentRecord, GroupRecord, clock::now_ms};
 
 use super::{ScopedApi, pagination::count_u32};
-use crate::error::{NO_AGENT_AVAILABLE, Problem};
 
 /// Everything that this gateway knows about a group at one point in time.
 pub(crate) struct GroupOverview {

@@ -11,7 +11,8 @@ use warren_api::{
     v1::{GetOverviewRequest, Group, Overview, ServiceState, Severity},
 };
 use warren_core::id::GroupId;
-use warren_proxy::registry::HealthSummary;
+use warren_fleet::registry::HealthSummary;
+use warren_problem::Problem;
 use warren_store::clock::now_ms;
 
 use super::{
@@ -20,7 +21,7 @@ use super::{
     pagination::count_u32,
     scoped_store::ListedGroup,
 };
-use crate::{error::Problem, validate};
+use crate::validate;
 
 /// Maximum number of entries in a `group_ids` filter.
 pub(crate) const MAX_GROUP_IDS: usize = 1_000;

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use warren_core::id::{AgentId, CustomerId, GroupId, Name, TokenId};
+use warren_problem::Problem;
 use warren_store::{
     AgentRecord, CallerRecord, CustomerRecord, CustomerRef, GroupRecord, Scope, TokenRecord,
     UserRecord, WebhookRecord, clock::format_timestamp,
 };
 
 use super::ScopedApi;
-use crate::error::Problem;
 
 mod resolve_in_scope;
 

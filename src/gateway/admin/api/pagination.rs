@@ -7,9 +7,10 @@
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use warren_identity::bearer_secret::hash_secret;
+use warren_problem::Problem;
 use warren_store::{Page, Selection};
 
-use crate::{error::Problem, validate};
+use crate::validate;
 
 const CHECKSUM_BYTES: usize = 4;
 /// The longest key is that of an SSO user.

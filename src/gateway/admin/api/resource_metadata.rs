@@ -8,10 +8,10 @@ use warren_core::{
     id::{GroupId, Name},
     metadata::{Metadata, MetadataUpdate},
 };
+use warren_problem::Problem;
 use warren_store::{GroupRecord, StoreError};
 
 use super::ScopedApi;
-use crate::error::Problem;
 
 /// The metadata of the resources of some groups.
 #[derive(Debug, Default)]

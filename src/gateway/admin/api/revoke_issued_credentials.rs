@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use warren_api::v1::DeleteUserResponse;
 use warren_core::id::UserId;
+use warren_problem::Problem;
 use warren_store::{
     Creator, TokenState,
     clock::{format_timestamp, now_s},
 };
 
 use super::ScopedApi;
-use crate::error::Problem;
 
 /// Returns the value of a `created_by` field.
 pub(crate) fn creator_name(creator: Option<&Creator>) -> String {

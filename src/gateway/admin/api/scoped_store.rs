@@ -14,10 +14,9 @@ use warren_core::{
     metadata::{Metadata, MetadataFilter},
     trace::TraceId,
 };
-use warren_proxy::{
-    registry::Registry,
-    sessions::{SessionCounts, SessionFilter, SessionLog, SessionRecord},
-};
+use warren_fleet::registry::Registry;
+use warren_problem::Problem;
+use warren_records::{SessionCounts, SessionFilter, SessionLog, SessionRecord};
 use warren_store::{
     AgentRecord, AuditFilter, AuditRecord, CallerRecord, CustomerRecord, EventFilter, EventRecord,
     GatewayRecord, GroupRecord, LockRecord, LockTarget, Result, Scope, Selection, Store,
@@ -25,7 +24,7 @@ use warren_store::{
 };
 
 use super::{resource_metadata::ResourceMetadata, scoped_traffic::ScopedTraffic};
-use crate::{context::AdminContext, error::Problem};
+use crate::context::AdminContext;
 
 #[derive(Debug, Clone)]
 pub(crate) struct ScopedStore {

@@ -1,7 +1,7 @@
 //! Access to the traffic history, filtered by a user's scope.
 
 use parking_lot::RwLockReadGuard;
-use warren_proxy::sessions::{
+use warren_records::{
     NO_GROUP, SessionLog,
     traffic::{GroupHistory, HistoryRange, RecentFailure, Timeline, TrafficHistory, TrafficSeries},
 };

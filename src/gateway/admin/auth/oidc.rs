@@ -25,17 +25,17 @@ use axum::{
 };
 use serde::Deserialize;
 use tracing::{debug, info, warn};
+use warren_fleet::client::info::ClientInfo;
 use warren_gateway_config::config::{OidcConfig, PublicUrl, RoleRule};
 use warren_identity::bearer_secret;
 use warren_net::sampled;
-use warren_proxy::client::info::ClientInfo;
 use warren_store::{
     Scope, StoreError, UserToken,
     audit_writer::{audited, new_entry, with_client_address},
     clock::now_s,
 };
 
-use crate::{console, limits::preauth_limits::ApiState};
+use crate::{api_state::ApiState, console};
 
 mod attempt;
 mod claim_mapping;

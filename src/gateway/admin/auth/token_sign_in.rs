@@ -12,12 +12,13 @@ use axum::{
 };
 use serde_json::json;
 use tonic::Code;
+use warren_fleet::{client::info::ClientInfo, metrics::count_rejected_request};
 use warren_identity::bearer_secret;
 use warren_net::sampled;
-use warren_proxy::{client::info::ClientInfo, metrics::count_rejected_request};
+use warren_problem::Problem;
 use warren_store::{UserToken, audit_writer::with_client_address, clock::now_s};
 
-use crate::{auth, error::Problem, limits::preauth_limits::ApiState};
+use crate::{api_state::ApiState, auth};
 
 const PATH: &str = "/console/session";
 /// How long a session lasts, unless its API token expires sooner.
@@ -35,7 +36,7 @@ async fn start_session(State(state): State<ApiState>, head: Parts) -> Result<Res
     let address = head
         .extensions
         .get::<ClientInfo>()
-        .ok_or_else(auth::missing_address_error)?
+        .ok_or_else(warren_problem::missing_address_error)?
         .address;
     if !state.admit_sign_in(user.id) {
         count_rejected_request("rate_limited");

@@ -22,7 +22,8 @@ use warren_core::{
     id::{AgentId, Name},
     metadata::MetadataUpdate,
 };
-use warren_proxy::registry::RoutingTable;
+use warren_fleet::registry::RoutingTable;
+use warren_problem::{Problem, RpcResult};
 use warren_store::{
     AgentRecord, ForgottenAgent, GroupRecord, Scope, Updated,
     audit_writer::{audited, group_entry},
@@ -30,11 +31,8 @@ use warren_store::{
 };
 use warren_tunnel::CloseReason;
 
-use super::{AdminServices, RpcResult};
-use crate::{
-    api::{ScopedApi, config_editor::ConfigEditor, group_agent_status::GroupOverview},
-    error::Problem,
-};
+use super::AdminServices;
+use crate::api::{ScopedApi, config_editor::ConfigEditor, group_agent_status::GroupOverview};
 
 mod list;
 mod log;

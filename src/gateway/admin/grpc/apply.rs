@@ -25,11 +25,11 @@ use warren_core::{
         ConfigError, ConfigProblem, ProblemCollector, ProblemLocation, parse_yaml,
     },
 };
+use warren_enroll::service_account_rule::ServiceAccountRule;
+use warren_fleet::registry::Registry;
 use warren_identity::bearer_secret;
-use warren_proxy::{
-    ingress::{PortBinder, Reservation},
-    registry::Registry,
-};
+use warren_ports::{PortBinder, Reservation};
+use warren_problem::Problem;
 use warren_store::{
     CallerRecord, PortOwner, Scope, UserRecord, audit_writer::amend_entry, clock::now_s,
 };
@@ -40,11 +40,9 @@ use crate::{
         ScopedApi,
         config_editor::{ConfigEditor, check_listen_allowed},
     },
-    auth::method_table,
-    enroll::service_account_rule::ServiceAccountRule,
-    error::Problem,
+    api_state::ApiState,
     grpc::groups::delete_group,
-    limits::preauth_limits::ApiState,
+    method_table,
 };
 
 mod current_state;

@@ -8,10 +8,11 @@ use warren_api::{
     v1::{AuditEntry, ListAuditRequest, ListAuditResponse, audit_server::Audit},
 };
 use warren_core::id::AgentId;
+use warren_problem::{Problem, RpcResult};
 use warren_store::{AgentRecord, AuditFilter, AuditRecord};
 
-use super::{AdminServices, RpcResult};
-use crate::{error::Problem, validate};
+use super::AdminServices;
+use crate::validate;
 
 const DEFAULT_PAGE_SIZE: u32 = 100;
 const MAX_PAGE_SIZE: u32 = 10_000;

@@ -12,26 +12,27 @@ use warren_api::{
     },
 };
 use warren_core::{
-    config::{SourceAcl, parse_network},
+    config::SourceAcl,
     id::{CallerId, GroupId, Name},
     limits::quota::Quota,
     metadata::MetadataFilter,
+    net::ip_network::parse_network,
     settings::config_reader::format_duration,
 };
 use warren_identity::bearer_secret;
+use warren_problem::{Problem, RpcResult};
 use warren_protocols::postgres::{SCRAM_USER_PREFIX, ScramVerifier};
 use warren_store::{
     CallerRecord, Creator, DedicatedPort, GroupRecord, ResourceGrant, Scope, UserRole, clock::now_s,
 };
 
-use super::{AdminServices, RpcResult};
+use super::AdminServices;
 use crate::{
     api::{
         ScopedApi,
         pagination::PageRequest,
         revoke_issued_credentials::{creator_name, describe_expiry},
     },
-    error::Problem,
     limits::request_account::run_blocking,
     validate,
 };

@@ -17,10 +17,11 @@ use warren_core::{
     group::{signed_config::SignedConfig, state::Revision},
     settings::config_reader::{ConfigError, ConfigProblem, ProblemLocation},
 };
+use warren_problem::{Problem, RpcResult};
 use warren_store::{GroupRecord, repository::group_states::HistoryRecord};
 
 use super::{
-    AdminServices, RpcResult, apply,
+    AdminServices, apply,
     sessions::batch::{count_left_behind, count_outdated},
 };
 use crate::{
@@ -30,7 +31,6 @@ use crate::{
         config_editor::{ConfigEditor, settings_of_document},
     },
     auth::Actor,
-    error::Problem,
 };
 
 const DEFAULT_HISTORY_LIMIT: u32 = 20;

@@ -16,16 +16,16 @@ use warren_core::{
     limits::quota::{MAX_LIMIT, Quota, Quotas},
     metadata::{Metadata, MetadataFilter, MetadataUpdate},
 };
+use warren_problem::{Problem, RpcResult};
 use warren_store::{
     CustomerRecord, Scope, Updated,
     clock::now_s,
     repository::daily_usage::{RETENTION_DAYS, SECONDS_PER_DAY},
 };
 
-use super::{AdminServices, RpcResult};
+use super::AdminServices;
 use crate::{
     api::{ScopedApi, pagination::PageRequest},
-    error::Problem,
     validate,
 };
 

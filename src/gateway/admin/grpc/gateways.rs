@@ -11,11 +11,15 @@ use warren_api::{
         gateways_server::Gateways,
     },
 };
-use warren_core::status::{Condition, ConditionKind, ConditionSet, assess_deployment};
+use warren_core::{
+    condition::{Condition, ConditionKind, ConditionSet},
+    status::assess_deployment,
+};
+use warren_problem::{Problem, RpcResult};
 use warren_store::{GatewayRecord, clock::now_s};
 
-use super::{AdminServices, RpcResult};
-use crate::{api::ScopedApi, error::Problem, peers::fanout::PeerFailures};
+use super::AdminServices;
+use crate::api::{ScopedApi, fanout::PeerFailures};
 
 impl Gateways for AdminServices {
     async fn list(&self, request: Request<ListGatewaysRequest>) -> RpcResult<ListGatewaysResponse> {

@@ -10,10 +10,11 @@ use warren_api::v1::{
 use warren_core::{
     id::GroupId, limits::quota::Quota, metadata::MetadataUpdate, status::MAX_EXPECTED_AGENTS,
 };
+use warren_problem::{Problem, RpcResult};
 use warren_store::{GroupRecord, Scope, Updated, clock::now_s};
 
-use super::{AdminServices, RpcResult, resources};
-use crate::{api::ScopedApi, error::Problem, validate};
+use super::{AdminServices, resources};
+use crate::{api::ScopedApi, validate};
 
 mod list;
 mod rebalance;

@@ -14,19 +14,18 @@ use warren_core::{
     config::{LoginProtocol, ResourceType},
     limits::quota::Quota,
 };
+use warren_problem::{Problem, RpcResult};
 use warren_store::{DedicatedPort, ResourceGrant};
 
 use super::{
-    AdminServices, RpcResult,
+    AdminServices,
     callers::{
         build_token_response, derive_scram_verifier, find_caller_scope, find_groups_granted_by_id,
         new_caller, parse_caller_name, parse_grant, parse_port_sources, remove_caller,
         save_new_caller,
     },
 };
-use crate::{
-    api::ScopedApi, error::Problem, limits::request_account::stage_lease_response, validate,
-};
+use crate::{api::ScopedApi, limits::request_account::stage_lease_response, validate};
 
 /// A restore can bring back a released lease, whose revocation is kept only until it expires.
 const MAX_LEASE_LIFETIME: Duration = Duration::from_secs(86_400);

@@ -9,10 +9,11 @@ use warren_api::{
         ListLifecycleEventsResponse, lifecycle_events_server::LifecycleEvents,
     },
 };
+use warren_problem::{Problem, RpcResult};
 use warren_store::{EventFilter, EventId, EventRecord, EventSubject};
 
-use super::{AdminServices, RpcResult};
-use crate::{api::pagination::PageRequest, error::Problem, validate};
+use super::AdminServices;
+use crate::{api::pagination::PageRequest, validate};
 
 const DEFAULT_PAGE_SIZE: u32 = 100;
 const MAX_PAGE_SIZE: u32 = 1_000;

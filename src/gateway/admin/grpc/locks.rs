@@ -11,12 +11,12 @@ use warren_api::{
     },
 };
 use warren_core::{id::LockId, limits::quota::Quota};
+use warren_problem::{Problem, RpcResult};
 use warren_store::{LockRecord, LockTarget, Scope, audit_writer::scope_ids, clock::now_s};
 
-use super::{AdminServices, RpcResult};
+use super::AdminServices;
 use crate::{
     api::{ScopedApi, pagination::PageRequest},
-    error::Problem,
     validate,
 };
 

@@ -6,10 +6,11 @@ use warren_api::v1::{
     ListReceiversRequest, ListReceiversResponse, TestReceiverRequest, TestReceiverResponse,
     notifications_server::Notifications,
 };
+use warren_problem::{Problem, RpcResult};
 use warren_store::Scope;
 
-use super::{AdminServices, RpcResult};
-use crate::{api::ScopedApi, error::Problem};
+use super::AdminServices;
+use crate::api::ScopedApi;
 
 impl Notifications for AdminServices {
     async fn list(

@@ -25,11 +25,12 @@ use warren_core::{
     status::StateReason,
     status::target_usage::device_warning,
 };
+use warren_fleet::registry::RoutedResource;
 use warren_gateway_config::config::IngressConfig;
-use warren_proxy::registry::RoutedResource;
+use warren_problem::{Problem, RpcResult};
 use warren_store::GroupRecord;
 
-use super::{AdminServices, RpcResult};
+use super::AdminServices;
 use crate::{
     api::{
         ScopedApi,
@@ -39,7 +40,6 @@ use crate::{
         pagination::count_u32,
         resource_metadata::{check_resource_metadata, update_resource_metadata},
     },
-    error::Problem,
     grpc::{
         callers::endpoints::{format_address, resource_host_name},
         sessions::batch::count_left_behind,

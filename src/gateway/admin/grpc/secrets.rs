@@ -17,12 +17,12 @@ use warren_core::{
     secret_policy::sealed_secret_format::SealedSecret,
 };
 use warren_identity::SitePublicKey;
+use warren_problem::{Problem, RpcResult};
 use warren_store::{GroupRecord, clock::now_ms};
 
-use super::{AdminServices, RpcResult};
+use super::AdminServices;
 use crate::{
     api::{ScopedApi, config_editor::ConfigEditor},
-    error::Problem,
     validate,
 };
 

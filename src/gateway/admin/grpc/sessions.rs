@@ -18,13 +18,15 @@ use warren_core::{
     metadata::MetadataFilter,
     trace::TraceId,
 };
-use warren_proxy::sessions::{CallerFilter, SessionFilter, TextSearch};
+use warren_problem::{Problem, RpcResult};
+use warren_records::{CallerFilter, SessionFilter, TextSearch};
 
-use super::{AdminServices, RpcResult};
+use super::AdminServices;
 use crate::{
-    api::ScopedApi,
-    error::Problem,
-    peers::fanout::{PeerFailures, unreachable_gateways},
+    api::{
+        ScopedApi,
+        fanout::{PeerFailures, unreachable_gateways},
+    },
     validate,
 };
 

@@ -15,20 +15,20 @@ use warren_api::{
 use warren_core::{
     id::TokenId, limits::quota::Quota, message_formatting::error_chain, metadata::MetadataUpdate,
 };
+use warren_enroll::{
+    downloads::{download_path, list_downloads},
+    install_commands::{InstallRequest, build_install_commands},
+};
 use warren_identity::TokenClaims;
+use warren_problem::{Problem, RpcResult};
 use warren_store::{
     Creator, GroupRecord, TokenRecord,
     clock::{format_timestamp, now_s},
 };
 
-use super::{AdminServices, RpcResult};
+use super::AdminServices;
 use crate::{
     api::{ScopedApi, pagination::PageRequest, revoke_issued_credentials::creator_name},
-    enroll::{
-        downloads::{download_path, list_downloads},
-        install_commands::{InstallRequest, build_install_commands},
-    },
-    error::Problem,
     validate,
 };
 

@@ -8,15 +8,12 @@ use warren_api::{
         Topology, TrafficSeries, traffic_server::Traffic,
     },
 };
-use warren_proxy::sessions::traffic::{GroupHistory, HistoryRange, TrafficCounts};
+use warren_problem::{Problem, RpcResult};
+use warren_records::traffic::{GroupHistory, HistoryRange, TrafficCounts};
 use warren_store::GroupRecord;
 
-use super::{AdminServices, RpcResult};
-use crate::{
-    api::{ScopedApi, scoped_store::ListedGroup},
-    error::Problem,
-    peers::fanout::unreachable_gateways,
-};
+use super::AdminServices;
+use crate::api::{ScopedApi, fanout::unreachable_gateways, scoped_store::ListedGroup};
 
 mod convert;
 mod merge;

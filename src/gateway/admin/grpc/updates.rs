@@ -16,10 +16,11 @@ use warren_core::{
     id::GroupId,
     release::{Version, rollout::Rollout},
 };
+use warren_problem::{Problem, RpcResult};
 use warren_store::Scope;
 
-use super::{AdminServices, RpcResult};
-use crate::{api::ScopedApi, error::Problem, validate};
+use super::AdminServices;
+use crate::{api::ScopedApi, validate};
 
 const MAX_GROUPS: usize = 1_000;
 

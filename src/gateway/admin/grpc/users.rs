@@ -14,9 +14,10 @@ use warren_api::{
 };
 use warren_core::{id::UserId, limits::quota::Quota, metadata::MetadataFilter};
 use warren_identity::bearer_secret;
+use warren_problem::{Problem, RpcResult};
 use warren_store::{Creator, Scope, UserRecord, UserRole, UserToken, clock::now_s};
 
-use super::{AdminServices, RpcResult};
+use super::AdminServices;
 use crate::{
     api::{
         ScopedApi,
@@ -25,9 +26,7 @@ use crate::{
             creator_name, describe_expiry, find_deleted_creator, list_or_revoke_issued_credentials,
         },
     },
-    auth,
-    error::Problem,
-    validate,
+    auth, validate,
 };
 
 pub(crate) const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(3_650 * 86_400);

@@ -5,7 +5,7 @@ use std::{error::Error, time::Duration};
 
 use tonic::{Code, Request, Response};
 use tracing::error;
-use warren_alerting::{DeliveryError, lifecycle::SigningSecret};
+use warren_alerting::{DeliveryError, sender::SigningSecret};
 use warren_api::{
     time,
     v1::{
@@ -20,18 +20,18 @@ use warren_core::id::WebhookId;
 use warren_gateway_config::config::notify::WebhookUrl;
 use warren_identity::SealError;
 use warren_net::sampled;
+use warren_problem::{Problem, RpcResult};
 use warren_store::{
     Creator, DeliveryRecord, DeliveryState, Destination, EventId, WebhookChange, WebhookRecord,
     clock::{now_ms, now_s},
 };
 
 use super::{
-    AdminServices, RpcResult,
+    AdminServices,
     lifecycle_events::{EventPage, check_event_type, event_to_proto},
 };
 use crate::{
     api::{ScopedApi, pagination::PageRequest, revoke_issued_credentials::creator_name},
-    error::Problem,
     validate,
 };
 

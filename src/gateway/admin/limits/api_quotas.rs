@@ -16,9 +16,9 @@ use warren_core::{
     id::Tenant,
     limits::quota::{Quota, QuotaExceeded},
 };
-use warren_proxy::registry::Registry;
+use warren_fleet::registry::Registry;
 
-use crate::auth::method_table::MethodSpec;
+use crate::method_table::MethodSpec;
 
 /// A tenant that has been idle may send this many seconds' worth of requests at once.
 const REQUEST_BURST_S: f64 = 10.0;
@@ -247,7 +247,7 @@ mod tests {
     use warren_core::id::CustomerId;
 
     use super::*;
-    use crate::auth::method_table::find_spec;
+    use crate::method_table::find_spec;
 
     fn customer(number: u64) -> Tenant {
         Tenant::Customer(CustomerId::from_random(number))

@@ -10,9 +10,10 @@ use tokio::{
 use tonic::Code;
 use warren_core::{id::Tenant, limits::weak_map::WeakMap};
 use warren_net::sampled;
+use warren_problem::Problem;
 use warren_store::Scope;
 
-use crate::{error::Problem, limits::request_account::run_blocking};
+use crate::limits::request_account::run_blocking;
 
 /// Maximum number of documents in progress. Each can take seconds of CPU time and 200 MiB.
 const WORKERS: usize = 2;

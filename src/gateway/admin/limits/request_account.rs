@@ -6,8 +6,12 @@ use std::{
     time::Instant,
 };
 
+use base64::{Engine, engine::general_purpose::STANDARD};
 use tokio::task::{JoinError, spawn_blocking};
-use warren_proxy::cpu_time::thread_cpu_time;
+use tonic::metadata::MetadataMap;
+use warren_core::id::UserId;
+use warren_fleet::cpu_time::thread_cpu_time;
+use warren_store::IdempotentRequest;
 
 use crate::{framing::encode_frame, limits::api_quotas::ApiPermit};
 
@@ -82,4 +86,16 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
         account.run(work)
     })
     .await
+}
+
+/// Carries a [`KeyToClaim`] to the gRPC method, which may run on a peer gateway. A client that sends
+/// it can only use up its own keys.
+pub(crate) const CLAIM_HEADER: &str = "warren-idempotency-claim";
+
+/// Returns the key that the change of a gRPC request has to claim.
+pub(crate) fn key_to_claim(metadata: &MetadataMap, user: UserId) -> Option<IdempotentRequest> {
+    let hashes = STANDARD.decode(metadata.get(CLAIM_HEADER)?).ok()?;
+    let (&key, request) = hashes.split_first_chunk()?;
+    let request = request.try_into().ok()?;
+    Some(IdempotentRequest { user, key, request })
 }

@@ -19,19 +19,19 @@ use tokio::{
 };
 use tracing::{info, warn};
 use warren_api::{enum_names::ApiEnum, v1::ApplyRequest};
-use warren_core::{limits::backoff::Backoff, status::ConditionKind};
+use warren_core::{condition::ConditionKind, limits::backoff::Backoff};
+use warren_fleet::metrics::set_setup_file_applied;
 use warren_net::text_file;
-use warren_proxy::metrics::set_setup_file_applied;
+use warren_problem::Problem;
 
 use crate::{
+    api_state::ApiState,
     auth::Actor,
     context::AdminContext,
-    error::Problem,
     grpc::apply::{
         self,
         external_values::{list_external_sources, read_external_values},
     },
-    limits::preauth_limits::ApiState,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

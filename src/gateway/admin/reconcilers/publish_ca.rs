@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 use tracing::info;
-use warren_core::{message_formatting::error_chain, status::ConditionKind};
+use warren_core::{condition::ConditionKind, message_formatting::error_chain};
 use warren_gateway_config::setup::{DEPLOYMENT_ID_KEY, deployment_id};
 use warren_net::kubernetes::{CA_CONFIG_MAP_KEY, ConfigMapName, KubernetesApi, KubernetesError};
 

@@ -29,10 +29,10 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::time::timeout;
-use tonic::{Code, metadata::MetadataMap};
+use tonic::Code;
 use tracing::warn;
-use warren_core::id::UserId;
 use warren_identity::{OperatorKey, bearer_secret::hash_secret};
+use warren_problem::Problem;
 use warren_store::{
     IdempotencyState, IdempotentRequest, StoreError, UserRecord, clock::now_ms,
     stage_idempotent_response,
@@ -40,16 +40,11 @@ use warren_store::{
 
 use super::{RestOperation, frame_to_json};
 use crate::{
-    auth::{
-        self,
-        method_table::{MethodSpec, find_spec},
-    },
-    error::Problem,
+    api_state::ApiState,
+    auth,
     framing::{MAX_REQUEST_BYTES, unreadable_body_error},
-    limits::{
-        preauth_limits::ApiState,
-        request_account::{RequestAccount, ResponseStager},
-    },
+    limits::request_account::{RequestAccount, ResponseStager},
+    method_table::{MethodSpec, find_spec},
 };
 
 pub(super) const KEY_HEADER: &str = "Idempotency-Key";
@@ -60,21 +55,10 @@ const SEAL_CONTEXT: &str = "answer to a change with an idempotency key";
 const MAX_SAVED_BYTES: usize = 64 << 10;
 /// How long the key of a lease is kept, in milliseconds. The SDKs retry for less than a minute.
 const LEASE_KEY_RETENTION_MS: u64 = 600_000;
-/// Carries a [`KeyToClaim`] to the gRPC method, which may run on a peer gateway. A client that sends
-/// it can only use up its own keys.
-pub(super) const CLAIM_HEADER: &str = "warren-idempotency-claim";
 
 /// A request extension with the hashes of the key and the request, in Base64.
 #[derive(Clone)]
 pub(super) struct KeyToClaim(pub(super) HeaderValue);
-
-/// Returns the key that the change of a gRPC request has to claim.
-pub(crate) fn key_to_claim(metadata: &MetadataMap, user: UserId) -> Option<IdempotentRequest> {
-    let hashes = STANDARD.decode(metadata.get(CLAIM_HEADER)?).ok()?;
-    let (&key, request) = hashes.split_first_chunk()?;
-    let request = request.try_into().ok()?;
-    Some(IdempotentRequest { user, key, request })
-}
 
 /// Encrypts the response to one request.
 #[derive(Debug)]

@@ -8,9 +8,10 @@ use std::collections::BTreeMap;
 use prost_reflect::{DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value};
 use warren_api::{enum_names::json_name, time};
+use warren_problem::Problem;
 
 use super::operations::{OUTPUT_ONLY, has_behavior, request_fields};
-use crate::{error::Problem, validate};
+use crate::validate;
 
 /// The largest integer in a request. Some languages have no unsigned 64-bit type.
 pub(super) const MAX_INTEGER: u64 = i64::MAX as u64;

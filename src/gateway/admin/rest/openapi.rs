@@ -10,7 +10,7 @@ use super::{
     json::{DURATION, MAX_INTEGER, TIMESTAMP, enum_names},
     operations::{INPUT_ONLY, RestOperation, has_behavior, leading_comment, request_fields},
 };
-use crate::auth::method_table;
+use crate::method_table;
 
 const DESCRIPTION: &str = "The Warren admin API. Authenticate with the header `Authorization: Bearer TOKEN`.\n\n\
     You can refer to groups, customers and agents by name or by ID. In a URL path, encode a slash in a name as `%2F`.\n\n\

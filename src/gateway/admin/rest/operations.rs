@@ -174,7 +174,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::auth::method_table::METHODS;
+    use crate::method_table::METHODS;
 
     #[test]
     fn every_method_has_unique_rest_path() {

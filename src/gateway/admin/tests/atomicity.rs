@@ -10,7 +10,7 @@ use super::{
     request_cost::LAST_METHODS,
     scopes::{Tenant, build_request},
 };
-use crate::auth::method_table::METHODS;
+use crate::method_table::METHODS;
 
 /// The methods for which the test's tenant has nothing to change.
 const WITHOUT_EFFECT: [&str; 5] = [

@@ -205,7 +205,7 @@ impl FakeSite {
 impl FakeAgent {
     fn new(agent: AgentId) -> Self {
         let mut state = GroupState::default();
-        state.level = warren_core::group::state::FeatureLevel::NEWEST;
+        state.level = warren_core::config::feature_level::FeatureLevel::NEWEST;
         let command = GroupCommand::Join {
             member: agent,
             name: "first".into(),

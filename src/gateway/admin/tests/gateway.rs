@@ -10,7 +10,7 @@ use tonic::{
     service::{Interceptor, Routes, interceptor::InterceptedService},
 };
 use tower::ServiceExt;
-use warren_alerting::{Receivers, lifecycle::WebhookSender};
+use warren_alerting::{Receivers, sender::WebhookSender};
 use warren_api::v1::{
     CreateGroupRequest, CreateTokenRequest, EnrollRequest, EnrollResponse, RenewRequest,
     RenewResponse, agents_client::AgentsClient, audit_client::AuditClient,
@@ -25,20 +25,20 @@ use warren_core::{
     id::{AgentId, GatewayId},
     limits::quota::{Quota, Quotas},
 };
+use warren_fleet::{
+    client::info::{ClientInfo, REASON_HEADER},
+    peering::forwarded_api,
+    registry::Registry,
+    testing,
+    tunnels::{AgentTunnels, TunnelLimits},
+};
 use warren_gateway_config::{
     config::{GatewayConfig, GatewayOverrides},
     setup::GatewayState,
 };
 use warren_identity::{IdentityError, PeerIdentity, PrivateKey};
-use warren_proxy::{
-    client::info::{ClientInfo, REASON_HEADER},
-    ingress::{Ingress, testing::echo_context},
-    peering::forwarded_api,
-    registry::Registry,
-    sessions::SessionLog,
-    testing,
-    tunnels::{AgentTunnels, TunnelLimits},
-};
+use warren_ports::{Ingress, testing::echo_context};
+use warren_records::SessionLog;
 use warren_tunnel::Hello;
 
 use super::fake_site::FakeSite;
@@ -103,7 +103,7 @@ impl TestGateway {
             max_tunnels: 100,
             budget: warren_tunnel::Budget::new(64 << 20),
         };
-        let relay = warren_proxy::peer_relay::PeerRelay::new(
+        let relay = warren_fleet::peer_relay::PeerRelay::new(
             registry.clone(),
             store.clone(),
             Default::default(),

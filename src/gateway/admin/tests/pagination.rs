@@ -1,7 +1,8 @@
 //! Tests that the pages of each list add up to the whole list.
 
 use serde_json::{Value, json};
-use warren_proxy::sessions::{ResourceKey, SessionFailure, SessionMeters, SessionOutcome};
+use warren_fleet::{registry::session_meters::SessionMeters, resource_key::ResourceKey};
+use warren_records::{SessionFailure, SessionOutcome};
 
 use super::{gateway::TestGateway, rest::send_rest};
 

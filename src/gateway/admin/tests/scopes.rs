@@ -7,9 +7,8 @@ use warren_core::{
     id::{AgentId, CallerId, CustomerId, GroupId, TokenId, UserId, WebhookId},
     secret_policy::SecretPolicy,
 };
-use warren_proxy::sessions::{
-    ResourceKey, SessionFailure, SessionMeters, SessionOutcome, SessionRecorder,
-};
+use warren_fleet::{registry::session_meters::SessionMeters, resource_key::ResourceKey};
+use warren_records::{SessionFailure, SessionOutcome, SessionRecorder};
 use warren_store::{Scope, Store, UserRole, clock::now_s};
 
 use super::{
@@ -18,7 +17,7 @@ use super::{
     transport::Transport,
     webhooks::record_event,
 };
-use crate::auth::method_table::METHODS;
+use crate::method_table::METHODS;
 
 /// The IDs or the names of one tenant's records.
 #[derive(Debug, Clone, Default)]

@@ -5,10 +5,8 @@ use warren_api::{
     v1::{GetSessionRequest, ListSessionsRequest},
 };
 use warren_core::id::GatewayId;
-use warren_proxy::{
-    sessions::{ResourceKey, SessionFailure, SessionMeters, SessionOutcome},
-    testing,
-};
+use warren_fleet::{registry::session_meters::SessionMeters, resource_key::ResourceKey, testing};
+use warren_records::{SessionFailure, SessionOutcome};
 use warren_store::GatewayRecord;
 use warren_tunnel::{CloseReason, Hello};
 

@@ -3,9 +3,9 @@
 use axum::{body::Body, http::StatusCode};
 use warren_api::v1::{DeleteGroupRequest, SetAgentVersionRequest};
 use warren_control::runtime::load_rollout;
+use warren_enroll::downloads::download_path;
 
 use super::{add_group, gateway::TestGateway, newest_audit_entries};
-use crate::enroll::downloads::download_path;
 
 async fn hold(gateway: &TestGateway, group: &str) {
     let request = SetAgentVersionRequest {

@@ -5,15 +5,15 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use warren_core::{
+    condition::{Condition, Severity},
     message_formatting::{join, truncate},
-    status::{Condition, Severity},
 };
 use warren_store::{EventId, EventRecord, EventSubject, clock::now_ms};
 
 const MAX_MESSAGE_BYTES: usize = 300;
 pub(crate) const CLOUD_EVENT_CONTENT_TYPE: &str = "application/cloudevents+json; charset=utf-8";
 /// The subject of events about the gateways themselves.
-pub(super) const GATEWAYS_SUBJECT: &str = "gateways";
+pub(crate) const GATEWAYS_SUBJECT: &str = "gateways";
 
 /// The CloudEvents version.
 pub const SPEC_VERSION: &str = "1.0";
@@ -24,7 +24,7 @@ pub(super) const GROUP_STATE_CHANGED: &str = "warren.group.state_changed";
 pub(super) const GROUP_DELETED: &str = "warren.group.deleted";
 pub(super) const RESOURCE_UP: &str = "warren.resource.up";
 pub(super) const RESOURCE_DOWN: &str = "warren.resource.down";
-pub(super) const RESOURCE_DELETED: &str = "warren.resource.deleted";
+pub(crate) const RESOURCE_DELETED: &str = "warren.resource.deleted";
 pub(super) const CONDITION_RAISED: &str = "warren.condition.raised";
 pub(crate) const CONDITION_CLEARED: &str = "warren.condition.cleared";
 pub(crate) const TEST: &str = "warren.test";

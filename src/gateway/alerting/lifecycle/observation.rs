@@ -7,10 +7,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use warren_core::{
+    condition::{ConditionKind, ConditionSet, Severity},
     id::{AgentId, Name},
-    status::{ConditionKind, ConditionSet, MemberStatus, ServiceState, Severity, StateReason},
+    status::{MemberStatus, ServiceState, StateReason},
 };
-use warren_proxy::registry::{GroupObservation, HealthEvaluation, RoutingTable};
+use warren_fleet::registry::{GroupObservation, HealthEvaluation, RoutingTable};
 
 use super::event::EventCondition;
 
@@ -206,7 +207,7 @@ fn is_in_maintenance(group: &GroupObservation, health: &HealthEvaluation) -> boo
 
 #[cfg(test)]
 mod tests {
-    use warren_proxy::testing::group_at;
+    use warren_fleet::testing::group_at;
     use warren_store::testing::{name, test_agent_id};
 
     use super::*;

@@ -8,10 +8,11 @@ use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use warren_core::{
+    condition::{ConditionKind, Severity},
     group::timing::{Timing, millis},
     id::{AgentId, Name},
     metadata::Metadata,
-    status::{ConditionKind, ServiceState, Severity, StateReason},
+    status::{ServiceState, StateReason},
 };
 
 use super::{
@@ -35,7 +36,7 @@ const DELETION_DELAY: Duration = Duration::from_millis(2_500);
 /// What the events so far have said about a group. Saved in the store.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct ReportedState {
+pub(crate) struct ReportedState {
     status: ObservedStatus,
     /// Whether each agent is connected.
     agents: BTreeMap<AgentId, bool>,
@@ -49,7 +50,7 @@ pub(super) struct ReportedState {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Subject {
+pub(crate) enum Subject {
     Agent(AgentId),
     Resource(Name),
     Group,
@@ -57,7 +58,7 @@ pub(super) enum Subject {
 
 /// A change that is to be recorded as an event.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Transition {
+pub(crate) struct Transition {
     pub kind: &'static str,
     pub subject: Subject,
     /// Lacks the customer, group, agent and resource, which are read from the store.
@@ -66,14 +67,14 @@ pub(super) struct Transition {
 
 /// Times in milliseconds on a monotonic clock.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct TrackerClock {
+pub(crate) struct TrackerClock {
     pub now_ms: u64,
     /// When a gateway last started or disappeared, or observations resumed after a gap.
     pub disrupted_ms: u64,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct EventTracker {
+pub(crate) struct EventTracker {
     pub reported: ReportedState,
     timers: Debouncer,
     due: Vec<Transition>,
@@ -98,7 +99,7 @@ struct Debouncer {
 
 impl EventTracker {
     /// Returns the changes of a group that are due, causes first, and counts them as reported.
-    pub(super) fn update(
+    pub(crate) fn update(
         &mut self,
         observed: &ObservedGroup,
         is_revoked: impl Fn(AgentId) -> bool,
@@ -121,7 +122,7 @@ impl EventTracker {
     }
 
     /// Like [`Self::update`], for the gateways, which have only conditions.
-    pub(super) fn update_gateways(
+    pub(crate) fn update_gateways(
         &mut self,
         observed: &KeyedConditions,
         delay: Duration,
@@ -133,12 +134,12 @@ impl EventTracker {
     }
 
     /// Returns whether a change is waiting for its delay, so that time alone may make it due.
-    pub(super) fn has_pending_changes(&self) -> bool {
+    pub(crate) fn has_pending_changes(&self) -> bool {
         !self.timers.pending.is_empty()
     }
 
     /// Returns the last events of a group that was deleted.
-    pub(super) fn finish(&self) -> Vec<Transition> {
+    pub(crate) fn finish(&self) -> Vec<Transition> {
         let reported = &self.reported;
         let agents = reported
             .agents
@@ -298,7 +299,7 @@ impl EventTracker {
 impl Transition {
     /// Returns whether the event also goes to the configured receivers. Those of agents and
     /// resources do not, because the group's event covers them.
-    pub(super) fn notifies_operators(&self) -> bool {
+    pub(crate) fn notifies_operators(&self) -> bool {
         let severity = self.data.severity;
         self.subject == Subject::Group
             && (severity != self.data.previous_severity || severity == Severity::Critical)

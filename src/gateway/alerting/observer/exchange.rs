@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use tracing::debug;
 use warren_core::id::{AgentId, GatewayId, GroupId};
-use warren_proxy::registry::{
+use warren_fleet::registry::{
     AgentUsage, ChangedGroups, PeerGroupReports, PortErrors, RemoteAgent, ResourceOutcomes,
 };
 use warren_store::{ObservationVersion, Result};

@@ -1,5 +1,5 @@
 use warren_core::group::timing::{Timing, millis};
-use warren_proxy::testing::{
+use warren_fleet::testing::{
     add_offline_group, connect_agent, echo_handler, group_at, test_group_id,
 };
 use warren_store::GatewayRecord;

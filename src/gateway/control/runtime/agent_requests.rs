@@ -16,7 +16,7 @@ use warren_core::{
     id::{AgentId, GroupId, Name},
     message_formatting::display_duration,
 };
-use warren_proxy::registry::Registry;
+use warren_fleet::registry::Registry;
 
 /// Delay before a request is also sent to the next member. A group replaces a hung leader faster
 /// than this.
@@ -120,7 +120,7 @@ pub async fn fetch_agent_log(
         wait_for_control_clients(registry, group, Instant::now() + AGENT_REQUEST_TIMEOUT).await;
     let (_, mut client) = controls.into_iter().find(|(id, _)| *id == agent)?;
     client = client.max_decoding_message_size(
-        warren_proxy::tunnels::agent_control_client::MAX_AGENT_MESSAGE_BYTES,
+        warren_fleet::tunnels::agent_control_client::MAX_AGENT_MESSAGE_BYTES,
     );
     let result = timeout_at(Instant::now() + AGENT_REQUEST_TIMEOUT, client.log(request)).await;
     let result =

@@ -8,7 +8,7 @@ use warren_core::{
     },
     id::GroupId,
 };
-use warren_proxy::metrics::{count_config_restore, count_epoch_grant};
+use warren_fleet::metrics::{count_config_restore, count_epoch_grant};
 use warren_store::{AuditRecord, Store, audit_writer};
 
 use crate::Notice;

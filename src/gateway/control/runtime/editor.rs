@@ -13,12 +13,10 @@ use warren_core::{
     group::signed_config::{Setting, SignedConfig},
     limits::quota::{Quota, QuotaExceeded},
 };
+use warren_fleet::metrics::{count_config_failure, count_exceeded_quota, count_rejected_request};
 use warren_net::sampled;
-pub use warren_proxy::ingress::PortPolicy;
-use warren_proxy::{
-    ingress::IngressError,
-    metrics::{count_config_failure, count_exceeded_quota, count_rejected_request},
-};
+use warren_ports::IngressError;
+pub use warren_ports::PortPolicy;
 use warren_store::{
     StoreError,
     audit_writer::{amend_entry, audited},

@@ -25,8 +25,8 @@ use warren_api::{
     convert::{self, Snapshot},
     v1::{self, propose_response::Outcome},
 };
+use warren_balance::routing_inputs::RoutingInputs;
 use warren_core::{
-    balance::routing_inputs::RoutingInputs,
     group::{
         epoch_grant::{EpochGrant, GrantReason},
         signed_config::{ConfigUpdate, ConfigVersion, SignedConfig},
@@ -37,11 +37,11 @@ use warren_core::{
     limits::keyed_rate_limit::RateLimit,
     message_formatting::truncate,
 };
-use warren_net::sampled;
-use warren_proxy::{
+use warren_fleet::{
     metrics::count_config_failure,
     registry::{AgentObservation, ConditionSubject},
 };
+use warren_net::sampled;
 use warren_store::{
     Store, StoreError,
     audit_writer::amend_entry,
@@ -446,7 +446,7 @@ impl GroupHandle {
             .control_client(self.id, agent)
             .ok_or("the agent is not connected")?;
         let mut client = client.max_decoding_message_size(
-            warren_proxy::tunnels::agent_control_client::MAX_AGENT_MESSAGE_BYTES,
+            warren_fleet::tunnels::agent_control_client::MAX_AGENT_MESSAGE_BYTES,
         );
         let request = v1::ExportConfigRequest {
             version: Some(convert::config_version_to_proto(version)),

@@ -17,7 +17,7 @@ use warren_core::{
     group::{membership::MemberRemoval, signed::Signed, timing::Timing},
     id::{AgentId, GroupId},
 };
-use warren_proxy::registry::{ChangedGroups, Registry};
+use warren_fleet::registry::{ChangedGroups, Registry};
 use warren_store::{Store, audit_writer, clock::now_ms};
 
 use super::agent_requests::{GroupRequestError, request_removal};

@@ -26,11 +26,11 @@ use warren_core::{
         rollout::{Attempt, Rollout, UpdateState},
     },
 };
-use warren_net::sampled;
-use warren_proxy::{
+use warren_fleet::{
     metrics::count_agent_updates,
     registry::{ChangedGroups, GroupObservation, Registry},
 };
+use warren_net::sampled;
 use warren_store::{
     Store, StoreError, Table,
     audit_writer::{audited, group_entry},

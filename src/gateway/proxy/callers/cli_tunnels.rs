@@ -24,9 +24,14 @@ use tokio::{
     time::timeout,
 };
 use tracing::{debug, info};
+use warren_access::{Denial, token_auth::MAX_TOKEN_LEN, token_owner::AuthError};
 use warren_core::{
     config::Protocol,
     id::{GatewayId, Tenant},
+};
+use warren_fleet::{
+    handshake::{self, SHUTDOWN_DETAIL},
+    metrics::count_rejected_request,
 };
 use warren_identity::s3_access_key::access_key_id_for_hash;
 use warren_net::{
@@ -44,16 +49,7 @@ use warren_tunnel::{
     websocket::WebSocketSide,
 };
 
-use super::{
-    CallerError, CallerServices, Principal, http::HttpFrontend, logins::LoginServer,
-    token_auth::MAX_TOKEN_LEN,
-};
-use crate::{
-    access::Denial,
-    callers::token_auth::AuthError,
-    metrics::count_rejected_request,
-    tunnels::{SHUTDOWN_DETAIL, handshake},
-};
+use super::{CallerError, CallerServices, Principal, http::HttpFrontend, logins::LoginServer};
 
 mod client;
 

@@ -5,15 +5,15 @@ use axum::{
     http::{HeaderValue, Response, StatusCode, header},
 };
 use thiserror::Error;
+use warren_access::token_owner::AuthError;
+use warren_fleet::client::error_response::failure_response;
 use warren_protocols::{
     rejection::{FailureContext, Rejection, RejectionKind},
     s3::SignatureError,
 };
 use warren_tunnel::accept_websocket::UpgradeError;
 
-use crate::{
-    callers::token_auth::AuthError, client::error_response::failure_response, dispatch::OpenFailure,
-};
+use crate::dispatch::OpenFailure;
 
 #[derive(Debug, Error)]
 pub(super) enum CallerError {

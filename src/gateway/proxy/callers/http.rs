@@ -36,10 +36,21 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, trace};
+use warren_access::{
+    Access, AccessRequest, Credential, Denial, EntryPoint, Port, PortLease, token_owner::AuthError,
+};
 use warren_core::{
     config::Protocol,
     id::{AgentId, Tenant},
     limits::preauth_admission::client_source_address,
+};
+use warren_fleet::{
+    client::{
+        address::{peek_first_byte, request_address},
+        error_response::rejection_response,
+    },
+    metrics::count_rejected_request,
+    resource_key::ResourceKey,
 };
 use warren_identity::{CookieKey, bearer_secret, tls};
 use warren_net::{
@@ -60,16 +71,6 @@ use warren_tunnel::RetirementHandle;
 
 use self::request_policy::RequestPolicy;
 use super::{CallerError, CallerServices};
-use crate::{
-    access::{Access, AccessRequest, Credential, Denial, EntryPoint, Port, PortLease},
-    callers::token_auth::AuthError,
-    client::{
-        address::{peek_first_byte, request_address},
-        error_response::rejection_response,
-    },
-    metrics::count_rejected_request,
-    sessions::ResourceKey,
-};
 
 mod agent_error;
 mod agent_request;

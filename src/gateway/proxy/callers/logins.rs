@@ -15,7 +15,9 @@ use parking_lot::Mutex;
 use rustls::{ServerConfig, server::ClientHello};
 use tokio::{io::AsyncWriteExt, time::timeout};
 use tracing::debug;
+use warren_access::{Access, PortLease};
 use warren_core::{config::LoginProtocol, limits::keyed_rate_limit::RateLimit};
+use warren_fleet::{metrics::count_rejected_request, resource_key::ResourceKey};
 use warren_net::{listen::is_disconnect, preauth_pool::Ticket, tls::TlsStream};
 use warren_protocols::{
     frontend::{
@@ -27,11 +29,6 @@ use warren_protocols::{
 use warren_tunnel::{IncomingSession, RetirementHandle, accept_websocket::PendingUpgrade};
 
 use super::CallerServices;
-use crate::{
-    access::{Access, PortLease},
-    metrics::count_rejected_request,
-    sessions::ResourceKey,
-};
 
 mod authorized_caller;
 mod frontend_context;

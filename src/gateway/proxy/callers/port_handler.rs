@@ -5,15 +5,13 @@ use std::net::SocketAddr;
 
 use tokio::net::TcpStream;
 use tokio_util::task::TaskTracker;
+use warren_access::{Denial, Port};
 use warren_core::config::Protocol;
+use warren_fleet::client::address::{TRUSTED_SILENCE, UNTRUSTED_SILENCE, read_client_address};
 use warren_net::preauth_pool::Pool;
+use warren_ports::PortHandler;
 
 use super::Callers;
-use crate::{
-    access::{Denial, Port},
-    client::address::{TRUSTED_SILENCE, UNTRUSTED_SILENCE, read_client_address},
-    ingress::PortHandler,
-};
 
 impl PortHandler for Callers {
     fn unauthenticated_pool(&self) -> &Pool {

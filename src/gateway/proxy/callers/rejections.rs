@@ -2,6 +2,8 @@
 
 use std::{error::Error, net::SocketAddr};
 
+use warren_access::token_owner::AuthError;
+use warren_fleet::{metrics::count_rejected_request, resource_key::ResourceKey};
 use warren_net::{
     log_sampling::{LogSampler, failed_session_sampler},
     sampled,
@@ -9,9 +11,6 @@ use warren_net::{
 use warren_protocols::rejection::FailureContext;
 
 use super::{CallerServices, error::CallerError};
-use crate::{
-    callers::token_auth::AuthError, metrics::count_rejected_request, sessions::ResourceKey,
-};
 
 impl CallerServices {
     /// Reports a rejected caller in the metrics, the log and the list of failed sessions. Returns
@@ -154,10 +153,10 @@ fn customer_visible_detail(error: &CallerError) -> String {
 
 #[cfg(test)]
 mod tests {
+    use warren_fleet::testing::{name, test_group_id};
     use warren_store::ResourceGrant;
 
     use super::*;
-    use crate::testing::{name, test_group_id};
 
     #[test]
     fn expired_caller_is_named_only_where_it_had_access() {

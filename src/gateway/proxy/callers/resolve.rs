@@ -12,22 +12,19 @@ use std::{
 };
 
 use serde::Serialize;
+use warren_access::{CallerPermissions, EntryPoint, Principal, revocation::RevocationTracker};
 use warren_core::{
-    config::{Protocol, Resource},
-    id::{GroupId, Name},
-    net::{
-        destination::without_final_dot,
+    config::{
+        Protocol, Resource,
         resource_hostname::{Domain, HostLabel},
     },
+    id::{GroupId, Name},
+    net::destination::without_final_dot,
 };
+use warren_fleet::{registry::Registry, resource_key::ResourceKey};
 
-use super::{error::CallerError, revocation::RevocationTracker};
-use crate::{
-    access::{CallerPermissions, EntryPoint, Principal},
-    dispatch::Dispatcher,
-    registry::Registry,
-    sessions::ResourceKey,
-};
+use super::error::CallerError;
+use crate::dispatch::Dispatcher;
 
 /// Resolves names and host names to resources, and checks callers' permissions.
 #[derive(Debug)]

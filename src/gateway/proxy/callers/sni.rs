@@ -6,7 +6,7 @@
 //! tcp--cache-….apps.example.com     TCP     only from allowed networks, with `trust_source_networks`
 //! ```
 //!
-//! [`warren_core::net::resource_hostname`] defines the host names. A client that names no resource
+//! [`warren_core::config::resource_hostname`] defines the host names. A client that names no resource
 //! but offers a login protocol's ALPN ID, as PostgreSQL's direct TLS and TDS 8.0 do, selects the
 //! resource in its login.
 
@@ -21,17 +21,14 @@ use axum::{
 };
 use bytes::Bytes;
 use rustls::{ServerConfig, server::ClientHello};
+use warren_access::{Access, AccessRequest, Denial};
 use warren_core::config::{LoginProtocol, Protocol, Resource};
+use warren_fleet::{client::error_response::rejection_response, resource_key::ResourceKey};
 use warren_net::{preauth_pool::Ticket, tls::TlsStream};
 use warren_protocols::{frontend::ClientConnection, stream::ProxyStream};
 
 use super::{Callers, LoginRoute};
-use crate::{
-    access::{Access, AccessRequest, Denial},
-    client::error_response::rejection_response,
-    dispatch::SessionPurpose,
-    sessions::ResourceKey,
-};
+use crate::dispatch::SessionPurpose;
 
 /// Where a client's SNI or ALPN ID leads.
 #[derive(Debug)]

@@ -4,18 +4,16 @@ use std::collections::BTreeSet;
 
 use axum::http::{HeaderMap, HeaderValue, header};
 use rand::{Rng, SeedableRng, rngs::StdRng};
+use warren_access::token_owner::AuthError;
 use warren_core::id::{CallerId, GroupId, Name};
+use warren_fleet::testing::{
+    connect_agent, echo_handler, enroll_agents, group_at, name, open_test_store, test_group_id,
+};
 use warren_identity::{KeyRing, bearer_secret};
 use warren_store::{CallerRecord, ResourceGrant, Scope, Store, clock::now_s};
 
 use super::*;
-use crate::{
-    callers::token_auth::AuthError,
-    dispatch::DispatchLimits,
-    testing::{
-        connect_agent, echo_handler, enroll_agents, group_at, name, open_test_store, test_group_id,
-    },
-};
+use crate::dispatch::DispatchLimits;
 
 const RESOURCES: usize = 50;
 
@@ -30,7 +28,7 @@ async fn fixture(folder: &tempfile::TempDir) -> Fixture {
     let store = open_test_store(folder).await;
     let record = store.groups().get(test_group_id()).await.unwrap().unwrap();
     registry.directory().set_group_record(&record);
-    enroll_agents(&store, &[crate::testing::test_agent_id(1)]).await;
+    enroll_agents(&store, &[warren_fleet::testing::test_agent_id(1)]).await;
     let member = connect_agent(&registry, 1, echo_handler).await;
     let names: Vec<_> = (0..RESOURCES).map(|number| format!("r{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();

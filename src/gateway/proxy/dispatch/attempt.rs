@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use warren_records::SessionFailure;
 use warren_tunnel::{OpenError, OpenRequest, OpenResult, ResetReason, SessionStream, TunnelHandle};
 
 use super::early_data::{EarlyData, EarlyDataSource};
-use crate::sessions::SessionFailure;
 
 /// Why an attempt failed.
 #[derive(Debug)]

@@ -12,7 +12,9 @@ use futures_util::FutureExt;
 use tokio::io::copy_bidirectional;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::debug;
+use warren_access::{Access, Denial};
 use warren_core::trace::TraceId;
+use warren_fleet::{registry::ChosenAgent, resource_key::ResourceKey};
 use warren_protocols::{
     activity::ActivityTracker,
     backend,
@@ -20,6 +22,7 @@ use warren_protocols::{
     rejection::{FailureContext, FailureHop, MAX_MESSAGE_LEN},
     stream::{ByteStream, ProxyStream},
 };
+use warren_records::{SessionFailure, SessionOutcome, SessionRecorder};
 use warren_tunnel::{
     IncomingSession, OpenResult, ResetReason, RetirementHandle, SessionError, SessionStream,
     relay::{RelayOutcome, relay},
@@ -33,11 +36,6 @@ use super::{
     retirement::{Retirement, RetirementTriggers},
     session_limits::SessionPermit,
     session_outcome_of_splice,
-};
-use crate::{
-    access::{Access, Denial},
-    registry::ChosenAgent,
-    sessions::{ResourceKey, SessionFailure, SessionOutcome, SessionRecorder},
 };
 
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);

@@ -17,18 +17,18 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::timeout};
 use tokio_util::sync::CancellationToken;
-use warren_tunnel::{IncomingSession, TunnelHandle};
-
-use super::{CallerSession, Dispatcher};
-use crate::{
-    access::Access,
+use warren_access::Access;
+use warren_fleet::{
     peering::{
         PeerGateway,
         control_session::{first_response, read_message, request},
         format_resource_path, parse_resource_path,
     },
-    sessions::ResourceKey,
+    resource_key::ResourceKey,
 };
+use warren_tunnel::{IncomingSession, TunnelHandle};
+
+use super::{CallerSession, Dispatcher};
 
 /// Name of the control session in which a peer gateway looks up a key.
 pub(crate) const CANCEL_LOOKUP: &str = "cancel-key";

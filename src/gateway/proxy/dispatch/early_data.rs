@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use bytes::Bytes;
 use socket2::SockRef;
 use tokio::{io::Interest, net::TcpStream};
-use warren_core::balance::is_ssh_identification;
+use warren_core::net::early_data::is_ssh_identification;
 use warren_tunnel::IncomingSession;
 
 use super::early_write_stream::PendingStream;
@@ -151,9 +151,9 @@ mod tests {
     use std::time::Duration;
 
     use tokio::{io::AsyncWriteExt, time::timeout};
+    use warren_fleet::testing::tcp_pair;
 
     use super::*;
-    use crate::testing::tcp_pair;
 
     const TEST_TIMEOUT: Duration = Duration::from_secs(5);
 

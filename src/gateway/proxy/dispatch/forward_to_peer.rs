@@ -7,11 +7,14 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use tracing::debug;
+use warren_access::Access;
 use warren_core::{
     id::{AgentId, GatewayId, Tenant},
     trace::TraceId,
 };
+use warren_fleet::{metrics, peering::PeerGateway};
 use warren_net::keyed_limiter::Permit;
+use warren_records::{ForwardAttempt, SessionRecorder};
 use warren_tunnel::{Liveness, OpenRequest, OpenResult, RELAYED_OPEN_TIMEOUT, SessionStream};
 
 use super::{
@@ -20,12 +23,7 @@ use super::{
     early_data::{EarlyData, EarlyDataSource},
     preface_len,
 };
-use crate::{
-    access::Access,
-    metrics,
-    peering::{ForwardedName, PeerGateway},
-    sessions::{ForwardAttempt, SessionRecorder},
-};
+use crate::dispatch::forwarded_name::ForwardedName;
 
 /// Forwards one caller's session.
 pub(super) struct SessionForwarder<'a> {

@@ -7,7 +7,7 @@
 use std::{io, pin::pin, time::Duration};
 
 use tokio::time::sleep;
-use warren_core::balance::{PathFault, Response};
+use warren_balance::{PathFault, Response};
 use warren_tunnel::SessionStream;
 
 use super::{

@@ -16,13 +16,11 @@ use tokio::{
     time::timeout,
 };
 use tokio_util::task::task_tracker::TaskTrackerToken;
+use warren_fleet::{registry::CountedSession, resource_key::ResourceKey};
 use warren_net::{handover::write_json_lines, keyed_limiter::Permit};
+use warren_records::SessionUsage;
 
 use super::{Dispatcher, session_limits::SessionPermit};
-use crate::{
-    registry::CountedSession,
-    sessions::{ResourceKey, SessionUsage},
-};
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -3,12 +3,19 @@
 use std::{sync::Arc, time::Instant};
 
 use tracing::debug;
+use warren_access::Access;
+use warren_balance::{OpenOutcome, PathFault, PathOutcome, Response};
 use warren_core::{
-    balance::{OpenOutcome, PathFault, PathOutcome, Response, is_replayable},
     id::{AgentId, GatewayId, Tenant},
+    net::early_data::is_replayable,
     trace::TraceId,
 };
+use warren_fleet::{
+    metrics,
+    registry::{ChosenAgent, GroupEntry, RouteRequest},
+};
 use warren_net::keyed_limiter::Permit;
+use warren_records::{SessionAttempt, SessionFailure, SessionRecorder};
 use warren_tunnel::{OpenRequest, OpenResult, SessionStream};
 
 use super::{
@@ -20,12 +27,6 @@ use super::{
     preface_len,
     select::SelectedRoute,
     sticky_routing_key,
-};
-use crate::{
-    access::Access,
-    metrics,
-    registry::{ChosenAgent, GroupEntry, RouteRequest},
-    sessions::{SessionAttempt, SessionFailure, SessionRecorder},
 };
 
 /// Maximum number of retries after the first attempt.

@@ -7,16 +7,11 @@ use std::{
 };
 
 use tokio::time::{sleep, timeout};
-use warren_core::{
-    balance::{PathFault, Response, ResponseExpectation, RoutedSession},
-    status::CallerOutcome,
-};
+use warren_balance::{PathFault, Response, ResponseExpectation, RoutedSession};
+use warren_core::status::CallerOutcome;
+use warren_fleet::registry::GroupEntry;
+use warren_records::{MIN_CALLER_WAIT, MIN_IDLE_TIMEOUT};
 use warren_tunnel::{FirstRead, ResetReason, SessionMeter, SessionStream};
-
-use crate::{
-    registry::GroupEntry,
-    sessions::{MIN_CALLER_WAIT, MIN_IDLE_TIMEOUT},
-};
 
 /// How many deadlines may pass while the caller is idle or still sending. After that, the session
 /// says nothing about its agent.

@@ -9,17 +9,17 @@ use std::{sync::Arc, time::Instant};
 use futures_util::future::OptionFuture;
 use tokio::time::sleep_until;
 use tokio_util::task::AbortOnDropHandle;
-use warren_core::{balance::retirement::time_for_age, id::AgentId};
+use warren_access::Access;
+use warren_core::{id::AgentId, limits::retirement::time_for_age};
+use warren_fleet::{
+    peering::{PeerGateways, store_isolation::ISOLATION_DETAIL},
+    registry::{GroupEntry, Registry},
+};
 use warren_protocols::{activity::ActivityTracker, idle_gate::IdleGate};
+use warren_records::SessionOutcome;
 use warren_tunnel::RetirementHandle;
 
 use super::{Dispatcher, OpenedSession};
-use crate::{
-    access::Access,
-    peering::{PeerGateways, store_isolation::ISOLATION_DETAIL},
-    registry::{GroupEntry, Registry},
-    sessions::SessionOutcome,
-};
 
 /// A session's gate, and the task that tells it when to close. As a separate task, it adds no work
 /// to copying.

@@ -9,16 +9,14 @@ use std::{
     time::{Duration, Instant},
 };
 
+use warren_access::{Access, AccessRequest};
 use warren_core::{group::state::Revision, id::AgentId};
+use warren_fleet::registry::{AgentTunnel, ChosenAgent, RouteRequest, RouteResult};
 use warren_net::handover::Generation;
+use warren_records::SessionAttempt;
 use warren_tunnel::{OpenResult, SessionMeter, SessionResetter};
 
 use super::{Dispatcher, RequestSession, ResponseObserver, SessionSlot, sticky_routing_key};
-use crate::{
-    access::{Access, AccessRequest},
-    registry::{AgentTunnel, ChosenAgent, RouteRequest, RouteResult},
-    sessions::SessionAttempt,
-};
 
 /// A request reuses only a session that it could have opened itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,15 +6,13 @@ use std::{
 };
 
 use tokio::{sync::watch, time::timeout_at};
+use warren_fleet::registry::{ChosenAgent, GroupEntry, RouteRequest, RouteResult};
+use warren_records::SessionFailure;
 
 use super::{
     DispatchError, Dispatcher, SessionOpenOptions,
     early_data::EarlyData,
     forward_to_peer::{ForwardOutcome, ForwardedSession, PeerRejection, SessionForwarder},
-};
-use crate::{
-    registry::{ChosenAgent, GroupEntry, RouteRequest, RouteResult},
-    sessions::SessionFailure,
 };
 
 /// How long a session waits for a resource that the connected agents have not reported. It may have
@@ -170,7 +168,7 @@ impl Dispatcher {
                 "no agent in the group matches the resource's agent selector".to_owned(),
             ),
             RouteResult::NoAgent(plan) => {
-                let describe = |record: &warren_core::balance::CandidateRecord| {
+                let describe = |record: &warren_balance::CandidateRecord| {
                     let excluded = record.excluded.map_or("", |excluded| excluded.into_str());
                     format!("{}: {excluded}", record.member)
                 };

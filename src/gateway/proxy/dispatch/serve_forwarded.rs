@@ -12,11 +12,13 @@ use std::{
 use tokio::time::timeout;
 use tokio_util::task::{AbortOnDropHandle, task_tracker::TaskTrackerToken};
 use tracing::debug;
+use warren_access::{Access, AccessRequest, Credential, EntryPoint, Principal};
 use warren_core::{
     config::Protocol,
     id::AgentId,
     trace::{SpanId, TraceId},
 };
+use warren_records::{SessionFailure, SessionOutcome, SessionRecorder};
 use warren_tunnel::{
     IncomingSession, OpenResult, ResetReason, RetirementHandle,
     relay::{RelayOutcome, relay},
@@ -26,11 +28,7 @@ use super::{
     DispatchError, Dispatcher, EarlyDataSource, OpenedSession, SessionOpenOptions,
     retirement::RetirementTriggers,
 };
-use crate::{
-    access::{Access, AccessRequest, Credential, EntryPoint, Principal},
-    peering::ForwardedName,
-    sessions::{SessionFailure, SessionOutcome, SessionRecorder},
-};
+use crate::dispatch::forwarded_name::ForwardedName;
 
 impl Dispatcher {
     /// Spawns a task that opens and relays a forwarded session. `gateway` is the peer's numeric ID.

@@ -6,14 +6,12 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     time::sleep,
 };
+use warren_fleet::testing::*;
+use warren_records::{SessionFilter, SessionRecord};
 use warren_tunnel::{CloseReason, IncomingSession};
 
 use super::*;
-use crate::{
-    access::loopback_access,
-    sessions::{SessionFilter, SessionRecord},
-    testing::*,
-};
+use crate::dispatch::loopback_access;
 
 struct DispatchFixture {
     registry: Registry,
@@ -425,7 +423,7 @@ async fn agent_with_bad_path_is_excluded_only_for_that_resource() {
         });
         let out = |record: &SessionRecord| {
             let first = &record.attempts[0].candidates[0];
-            first.excluded == Some(warren_core::balance::Exclusion::Unreachable)
+            first.excluded == Some(warren_balance::Exclusion::Unreachable)
         };
         if records.iter().any(out) {
             excluded = true;

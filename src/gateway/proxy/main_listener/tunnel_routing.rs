@@ -10,17 +10,17 @@ use axum::{
 use hyper::body::Incoming;
 use rustls::pki_types::CertificateDer;
 use warren_core::id::GatewayId;
+use warren_fleet::{
+    client::{error_response::text_response, info::ClientInfo},
+    metrics::count_forwarded_tunnel,
+    peering::forwarded_tunnel::{ForwardTunnelError, forwarded_client},
+};
 use warren_identity::{GatewayIdentity, IdentityError};
 use warren_net::sampled;
 use warren_tunnel::replica::{GATEWAY_DOWN, TunnelRoute, requested_generation};
 
 use super::{MainListener, MainPortClient};
-use crate::{
-    callers::{CallerRequestKind, Callers},
-    client::{error_response::text_response, info::ClientInfo},
-    metrics::count_forwarded_tunnel,
-    peering::forwarded_tunnel::{ForwardTunnelError, forwarded_client},
-};
+use crate::callers::{CallerRequestKind, Callers};
 
 /// Who asks for a tunnel, even if another gateway process has forwarded the request.
 struct TunnelClient {

@@ -19,18 +19,18 @@ use thiserror::Error;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 use warren_core::{
+    condition::ConditionKind,
     group::timing::Timing,
     id::GatewayId,
     message_formatting::{error_chain, truncate},
     net::destination::without_final_dot,
-    status::ConditionKind,
 };
+use warren_fleet::registry::Registry;
 use warren_gateway_config::{
     config::AcmeConfig,
     setup::{CertificateProblem, check_certificate},
 };
 use warren_identity::{IdentityError, OperatorKey, SealError, SwappableKey, TlsError, Validity};
-use warren_proxy::registry::Registry;
 use warren_store::{Store, StoreError, Table, clock::format_timestamp, with_cached_reads};
 
 use super::{GatewayComponents, PublicCertificate};

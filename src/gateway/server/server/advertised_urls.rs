@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use warren_core::uplink::MAX_ADVERTISED_URLS;
+use warren_core::limits::MAX_ADVERTISED_URLS;
 use warren_gateway_config::config::GatewayConfig;
 
 /// What a gateway advertises, according to its config.

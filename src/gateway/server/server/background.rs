@@ -12,10 +12,11 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use warren_alerting::{EventContext, run_events};
-use warren_core::{group::timing::Timing, status::ConditionKind};
+use warren_core::{condition::ConditionKind, group::timing::Timing};
+use warren_fleet::{metrics, registry::ChangedGroups};
 use warren_gateway_config::setup::{self, CallerCertificate, SetupError};
 use warren_net::offload;
-use warren_proxy::{metrics, registry::ChangedGroups, sessions::traffic::SAMPLE_INTERVAL_S};
+use warren_records::traffic::SAMPLE_INTERVAL_S;
 use warren_store::{StoreHealth, Table, clock::now_ms};
 
 use super::{

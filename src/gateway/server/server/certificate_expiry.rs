@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use warren_core::{message_formatting::display_timestamp, status::ConditionKind};
+use warren_core::{condition::ConditionKind, message_formatting::display_timestamp};
 use warren_identity::Validity;
 
 use super::GatewayComponents;

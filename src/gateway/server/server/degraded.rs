@@ -6,10 +6,10 @@ use std::{
 };
 
 use tokio::time::timeout;
-use warren_core::{message_formatting::display_duration, status::ConditionKind};
+use warren_core::{condition::ConditionKind, message_formatting::display_duration};
+use warren_fleet::registry::Registry;
 use warren_identity::owner_only_file::check_dir_writable;
 use warren_net::{descriptors, offload};
-use warren_proxy::registry::Registry;
 use warren_store::{Store, StoreHealth, clock};
 
 const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(5);

@@ -16,12 +16,13 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tracing::{info, warn};
+use warren_fleet::peering::PeerGatewayDialer;
 use warren_net::{
     handover::{Generation, MAX_LINGER_TIME, MIN_LINGER_TIME, ReleasedState},
     listen,
     listener::Listener,
 };
-use warren_proxy::{main_listener::MainListener, peering::PeerGatewayDialer};
+use warren_proxy::main_listener::MainListener;
 
 use super::GatewayComponents;
 

@@ -12,10 +12,10 @@ use rustls::{
     server::{ClientHello, ResolvesServerCert},
     sign::CertifiedKey,
 };
-use warren_core::status::ConditionKind;
+use warren_core::condition::ConditionKind;
+use warren_fleet::{metrics, registry::Registry};
 use warren_gateway_config::setup::{ServerCertificate, check_certificate};
 use warren_identity::{SwappableKey, TlsError, Validity, tls::GatewayCertResolver};
-use warren_proxy::{metrics, registry::Registry};
 
 /// The ALPN ID with which a CA validates a TLS-ALPN-01 challenge (RFC 8737, section 3).
 pub(super) const ACME_ALPN: &str = "acme-tls/1";

@@ -16,10 +16,10 @@ use warren_core::{
     config::QuickStartDeclaration,
     id::{AgentId, GroupId, Name},
 };
+use warren_fleet::testing::{group_at, wait_until};
 use warren_gateway_config::config::GatewayOverrides;
 use warren_identity::{PrivateKey, SwappableKey, TrustStore};
 use warren_net::dial::{DialError, Direct};
-use warren_proxy::testing::{group_at, wait_until};
 use warren_tunnel::{
     Budget, CloseReason, Hello, SessionKind, TunnelHandle, TunnelRole, dial::dial, echo::serve_echo,
 };

@@ -5,7 +5,7 @@ use std::{error::Error, time::Duration};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
-use warren_proxy::sessions::SessionLog;
+use warren_records::SessionLog;
 use warren_store::{Store, clock::now_s, repository::daily_usage::UnsavedUsage};
 
 /// A crash loses at most this much usage, while the store is available.

@@ -8,7 +8,7 @@ use warren_core::id::GatewayId;
 use warren_net::line_appender::{AppenderOptions, Gap, LineAppender, LineResult, LogRotation};
 
 use super::{AuditDropReason, count_dropped_entries};
-use crate::{AuditRecord, Store, db::Database};
+use crate::{AuditRecord, Store};
 
 /// Starts copying entries to the file at `path`, which an external program rotates.
 pub fn open_file(store: &Store, path: &Path, gateway: GatewayId) -> io::Result<()> {
@@ -23,15 +23,6 @@ pub fn open_file(store: &Store, path: &Path, gateway: GatewayId) -> io::Result<(
     })?;
     store.database.audit_file.get_or_init(|| file);
     Ok(())
-}
-
-impl Database {
-    /// Adds an entry to the file, if there is one.
-    pub(crate) fn copy_to_audit_file(&self, entry: &AuditRecord) {
-        if let Some(file) = self.audit_file.get() {
-            file.append(Box::new(entry.clone()));
-        }
-    }
 }
 
 /// Waits until all earlier entries are in the file.

@@ -8,7 +8,7 @@ use sqlx::{
 use tokio::{sync::Mutex, task::spawn_blocking};
 
 use super::{DbRow, POSTGRES_UNIX_TIME, SQLITE_UNIX_TIME, Statement, migrations::sqlite_schema};
-use crate::cache_file::{COPIED_TABLES, CopyLog};
+use crate::db::copy_log::{COPIED_TABLES, CopyLog};
 
 const LIST_OBJECTS: &str = "SELECT type, name FROM sqlite_schema \
      WHERE type IN ('table', 'trigger') AND name NOT LIKE 'sqlite_%' ORDER BY type DESC";

@@ -17,6 +17,10 @@ use crate::{
     db::{DbRow, Owner, Transaction, WriteLock, not_found, sql},
 };
 
+pub mod connected;
+pub(crate) mod enrollment;
+pub(crate) mod history;
+
 /// Selects the agents of groups that have not been deleted.
 const SELECT: &str =
     "SELECT a.* FROM agents a JOIN groups g ON g.id = a.group_id AND g.deleted_s IS NULL";

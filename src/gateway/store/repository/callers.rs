@@ -7,7 +7,7 @@ use crate::{
     CallerRecord, Credential, Keys, PortRecord, ResourceGrant, Result, Revocation, StoreError,
     clock::now_ms,
     db::{DbRow, Owner, Statement, Transaction, WriteLock, map_unique_violation, not_found, sql},
-    retention::DELETE_BATCH_SIZE,
+    repository::DELETE_BATCH_SIZE,
 };
 
 pub mod dedicated_ports;

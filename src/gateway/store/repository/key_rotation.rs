@@ -26,7 +26,7 @@ impl SettingRepository<'_> {
     ) -> Result<bool> {
         let mut tx = self.db.begin(OP, WriteLock::Named("settings")).await?;
         for (key, before, after) in settings {
-            if super::settings::fetch(&mut tx, key).await? != *before {
+            if crate::db::deployment::fetch(&mut tx, key).await? != *before {
                 return tx.rollback().await.map(|()| false);
             }
             sql(OP, UPSERT)

@@ -11,7 +11,7 @@ use super::{
     LeaseRepository, LifecycleEventRepository,
     metadata::metadata_from_row,
     users::scope_columns,
-    webhook_deliveries::{enqueue, enqueue_for_receiver, event_from_row, schedule_oldest},
+    webhooks::deliveries::{enqueue, enqueue_for_receiver, event_from_row, schedule_oldest},
 };
 use crate::{
     Destination, EventFilter, EventId, EventRecord, EventSubject, GroupSubjects, Keys,

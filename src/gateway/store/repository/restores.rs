@@ -3,7 +3,7 @@
 //! A store recognizes that it is a copy by a mark that copying does not preserve: the creation time
 //! of its SQLite file, or the ID of the PostgreSQL transaction that wrote the mark's row. A disk
 //! snapshot or a base backup preserves both. It shows when a group has a config that the store
-//! lacks, or in a gateway's [`PositionFile`](crate::position_file::PositionFile).
+//! lacks, or in a gateway's [`PositionFile`](crate::db::position_file::PositionFile).
 
 use std::time::UNIX_EPOCH;
 

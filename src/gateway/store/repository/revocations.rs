@@ -12,15 +12,14 @@ use warren_core::group::signed_config::{Setting, SignedConfig};
 use warren_identity::bearer_secret::hash_secret;
 
 use super::{
-    RevocationRepository, agents, callers, groups, locks, registration_tokens, usage, users,
-    webhooks,
+    RevocationRepository, agents, callers, groups, locks, registration_tokens, users, webhooks,
 };
 use crate::{
     Changes, Credential, Result, Revocation, RevocationJournal, StoreError, Table,
     audit_writer::amend_entry,
     clock::now_s,
-    db::{DbRow, Owner, Statement, Transaction, WriteLock, sql},
-    retention::DELETE_BATCH_SIZE,
+    db::{DbRow, Owner, Statement, Transaction, WriteLock, quota_check, sql},
+    repository::DELETE_BATCH_SIZE,
 };
 
 /// Maximum number of revocations that one transaction applies again. Their descriptions fit in one
@@ -172,7 +171,7 @@ pub(super) fn unusable_hash() -> [u8; 32] {
 pub(super) fn insert_row(revocation: &Revocation) -> Statement {
     let text = "INSERT INTO revoked_credentials (credential, created_ms, effective_s, expires_s, tenant) \
                 VALUES ($1, $2, $3, $4, $5) ON CONFLICT (credential, created_ms, effective_s) DO NOTHING";
-    let tenant = usage::charged_tenant();
+    let tenant = quota_check::charged_tenant();
     sql("record a revocation", text)
         .bind(revocation.credential.to_string())
         .bind(revocation.created_ms)

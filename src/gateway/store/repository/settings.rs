@@ -4,10 +4,13 @@ use super::SettingRepository;
 use crate::{
     Result, StoreError,
     audit_writer::unaudited,
-    db::{Database, SqlExecutor, WriteLock, sql},
+    db::{
+        WriteLock,
+        deployment::{DEPLOYMENT_KEY, fetch},
+        sql,
+    },
 };
 
-const DEPLOYMENT_KEY: &str = "deployment_id";
 pub(super) const UPSERT: &str = "INSERT INTO settings (key, value) VALUES ($1, $2) \
     ON CONFLICT (key) DO UPDATE SET value = excluded.value";
 
@@ -67,29 +70,4 @@ impl SettingRepository<'_> {
             .await?;
         Ok(replaced > 0)
     }
-}
-
-/// Fails if the database cannot be read, or is not the one that was pinned.
-pub(crate) async fn check_deployment(db: &Database) -> Result<()> {
-    let stored = fetch(db, DEPLOYMENT_KEY).await?;
-    match db.deployment.get() {
-        Some(pinned) if stored.as_ref() != Some(pinned) => Err(StoreError::Unavailable {
-            operation: "identify the store",
-            source: "it is empty or belongs to another deployment; restore a backup".into(),
-        }),
-        _ => Ok(()),
-    }
-}
-
-pub(super) async fn fetch(
-    executor: impl Into<SqlExecutor<'_>>,
-    key: &str,
-) -> Result<Option<String>> {
-    sql(
-        "read a setting",
-        "SELECT value FROM settings WHERE key = $1",
-    )
-    .bind(key)
-    .fetch_optional(executor, |row| row.text("value"))
-    .await
 }

@@ -1,82 +1,12 @@
-//! Measures what a tenant has in the store, and keeps its requests within its quotas.
+//! What each tenant uses of its quotas.
 
-use std::{cell::RefCell, collections::BTreeMap};
-
-use warren_core::{
-    id::Tenant,
-    limits::quota::{Quota, QuotaExceeded},
-};
+use warren_core::{id::Tenant, limits::quota::Quota};
 
 use super::UsageRepository;
 use crate::{
     Result,
-    clock::now_s,
-    db::{SqlExecutor, Transaction, sql},
+    db::quota_check::{measure, with_account},
 };
-
-/// Selects the IDs of the tenant's groups.
-const GROUPS: &str = "SELECT id FROM groups WHERE coalesce(customer, '') = $1 AND deleted_s IS NULL \
-                      UNION ALL SELECT id FROM groups WHERE id = $1";
-
-tokio::task_local! {
-    static ACCOUNT: Option<TenantAccount>;
-}
-
-/// The tenant that a request acts for.
-#[derive(Debug)]
-struct TenantAccount {
-    tenant: Tenant,
-    /// The limits that the request's transactions must keep.
-    limits: RefCell<BTreeMap<Quota, u64>>,
-}
-
-/// Keeps one transaction from taking a tenant beyond a quota. It must have the tenant's lock.
-#[derive(Debug)]
-pub(crate) struct QuotaCheck {
-    pub(crate) tenant: Tenant,
-    quota: Quota,
-    limit: u64,
-    used_before: u64,
-}
-
-/// Runs a request of `tenant`. The revocations that it records count against that tenant's quota,
-/// and [`UsageRepository::enforce`] applies to it. Neither extends to tasks that it spawns.
-pub fn with_tenant_account<F: Future>(
-    tenant: Option<Tenant>,
-    future: F,
-) -> impl Future<Output = F::Output> {
-    let account = tenant.map(|tenant| TenantAccount {
-        tenant,
-        limits: RefCell::default(),
-    });
-    ACCOUNT.scope(account, future)
-}
-
-/// Returns the tenant of the current request.
-pub(super) fn charged_tenant() -> Option<Tenant> {
-    with_account(|account| account.tenant)
-}
-
-/// Returns the checks that a transaction of the current request needs.
-pub(crate) fn quota_checks() -> Vec<QuotaCheck> {
-    let list = |TenantAccount { tenant, limits }: &TenantAccount| {
-        let check = |(&quota, &limit)| QuotaCheck {
-            tenant: *tenant,
-            quota,
-            limit,
-            used_before: 0,
-        };
-        limits.borrow().iter().map(check).collect()
-    };
-    with_account(list).unwrap_or_default()
-}
-
-fn with_account<T>(action: impl FnOnce(&TenantAccount) -> T) -> Option<T> {
-    ACCOUNT
-        .try_with(|account| account.as_ref().map(action))
-        .ok()
-        .flatten()
-}
 
 impl UsageRepository<'_> {
     /// Returns how much of a quota the tenant uses, or 0 if the quota is not about stored data.
@@ -90,83 +20,4 @@ impl UsageRepository<'_> {
     pub fn enforce(self, quota: Quota, limit: u64) {
         with_account(|account| account.limits.borrow_mut().insert(quota, limit));
     }
-}
-
-impl QuotaCheck {
-    pub(crate) async fn start(&mut self, tx: &mut Transaction) -> Result<()> {
-        self.used_before = measure(tx, self.tenant, self.quota).await?;
-        Ok(())
-    }
-
-    /// A tenant that is beyond its quota already, because that was lowered, may still use less.
-    pub(crate) async fn finish(self, tx: &mut Transaction) -> Result<()> {
-        let Self {
-            tenant,
-            quota,
-            limit,
-            used_before,
-        } = self;
-        if measure(tx, tenant, quota).await? > limit.max(used_before) {
-            return Err(QuotaExceeded { quota, limit }.into());
-        }
-        Ok(())
-    }
-}
-
-async fn measure(
-    executor: impl Into<SqlExecutor<'_>>,
-    tenant: Tenant,
-    quota: Quota,
-) -> Result<u64> {
-    let now_s = now_s();
-    let owned = format!("coalesce(group_id, customer, '') IN (SELECT $1 UNION ALL {GROUPS})");
-    let used = match quota {
-        Quota::Groups => format!("SELECT count(*) FROM ({GROUPS}) AS own"),
-        Quota::Agents => {
-            format!(
-                "SELECT count(*) FROM agents WHERE group_id IN ({GROUPS}) AND revoked_s IS NULL"
-            )
-        }
-        Quota::EnrollmentsPerDay => {
-            format!(
-                "SELECT count(*) FROM agents WHERE group_id IN ({GROUPS}) AND enrolled_s > {now_s} - 86400"
-            )
-        }
-        Quota::Users => format!("SELECT count(*) FROM users WHERE {owned}"),
-        // The callers that global users create for a customer, such as leases, are not the
-        // customer's doing. Only the names of other users start with a scope. Their own rows
-        // may be gone, as after signing out of SSO.
-        Quota::Callers => format!(
-            "SELECT count(*) FROM callers WHERE {owned} AND (expires_s IS NULL OR expires_s > {now_s}) \
-                 AND creator_name LIKE '%/%'"
-        ),
-        Quota::Tokens => format!(
-            "SELECT count(*) FROM tokens t JOIN groups g ON g.id = t.group_id WHERE t.group_id IN ({GROUPS}) \
-             AND t.revoked_s IS NULL AND t.expires_s > {now_s} AND t.generation = g.generation \
-             AND (t.max_uses IS NULL OR t.uses < t.max_uses)"
-        ),
-        Quota::ConfigBytes => format!(
-            "SELECT (SELECT coalesce(sum(octet_length(entry)), 0) FROM config_entries WHERE group_id IN ({GROUPS})) \
-             + (SELECT coalesce(sum(size), 0) FROM config_history WHERE group_id IN ({GROUPS}))"
-        ),
-        Quota::Locks => "SELECT count(*) FROM locks WHERE tenant = $1".to_owned(),
-        Quota::Revocations => format!(
-            "SELECT count(*) FROM revoked_credentials WHERE tenant = $1 AND (expires_s IS NULL OR expires_s > {now_s})"
-        ),
-        Quota::Sessions
-        | Quota::ReportBytes
-        | Quota::AuditBytesPerDay
-        | Quota::ApiRequestsPerSecond
-        | Quota::ApiCpuMsPerSecond
-        | Quota::ApiConcurrentRequests => return Ok(0),
-    };
-    let query = sql(
-        "measure a quota",
-        format!("SELECT CAST(({used}) AS BIGINT) AS used"),
-    )
-    .bind(tenant.to_string());
-    Ok(query
-        .fetch_optional(executor, |row| row.number("used"))
-        .await?
-        .unwrap_or_default())
 }

@@ -12,6 +12,8 @@ use crate::{
     db::{DbRow, Owner, Transaction, WriteLock, not_found, sql},
 };
 
+pub mod deliveries;
+
 /// Maximum number of webhooks per customer, and of webhooks for all groups.
 pub const MAX_WEBHOOKS: u32 = 16;
 

@@ -7,7 +7,7 @@ use warren_core::{
 };
 
 use super::*;
-use crate::repository::{connected_agents::AgentProcesses, group_states::CommitOutcome};
+use crate::repository::{agents::connected::AgentProcesses, group_states::CommitOutcome};
 
 /// Tries to commit the revision after `base` in which `resource` has the address `listen`.
 pub(super) async fn commit(

@@ -7,7 +7,7 @@ use warren_core::message_formatting::error_chain;
 use warren_testkit::PgBouncer;
 
 use super::*;
-use crate::cache_file::{COPIED_TABLES, CopyLog};
+use crate::db::copy_log::{COPIED_TABLES, CopyLog};
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]

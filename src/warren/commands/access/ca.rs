@@ -5,8 +5,7 @@ use std::path::PathBuf;
 use anyhow::Context;
 use clap::Args;
 use warren_identity::CaFingerprint;
-
-use crate::output;
+use warren_terminal::output;
 
 /// Run this on the gateway's machine. It also works in container images that have no shell.
 #[derive(Debug, Args)]

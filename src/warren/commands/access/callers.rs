@@ -4,15 +4,16 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use warren_api::v1;
+use warren_client::with_deadline;
+use warren_terminal::{
+    output::{OutputFormat, print, print_stderr},
+    timestamp::long_time,
+    value_parsers::parse_lifetime,
+    views::describe_port,
+};
 
 use super::tokens::to_api_seconds;
 use crate::commands::ApiCommand;
-use crate::{
-    cli::value_parsers::parse_lifetime,
-    client::with_deadline,
-    output::{OutputFormat, print, print_stderr},
-    views::{describe_port, long_time},
-};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CallersCommand {

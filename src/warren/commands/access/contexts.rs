@@ -2,11 +2,8 @@
 
 use clap::Subcommand;
 use serde::Serialize;
-
-use crate::{
-    client::context_file::{self, ContextFile, SavedContext},
-    output::{OutputFormat, TableRow, print_stderr},
-};
+use warren_client::context_file::{self, ContextFile, SavedContext};
+use warren_terminal::output::{OutputFormat, TableRow, print_stderr};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ContextCommand {

@@ -5,12 +5,10 @@ use warren_api::{
     enum_names::ApiEnum,
     v1::{self, LockKind},
 };
+use warren_client::with_deadline;
+use warren_terminal::output::{OutputFormat, PaginationArgs};
 
 use crate::commands::ApiCommand;
-use crate::{
-    client::with_deadline,
-    output::{OutputFormat, PaginationArgs},
-};
 
 #[derive(Debug, Args)]
 #[command(

@@ -9,20 +9,20 @@ use anyhow::Context as _;
 use clap::Args;
 use serde::Serialize;
 use warren_api::enum_names::ApiEnum;
+use warren_client::{
+    AdminClient, ConnectionConfig, RpcError,
+    context_file::{self, ContextFile, SavedContext},
+    resolve_token,
+};
 use warren_net::text_file;
-
-use super::whoami::CurrentUser;
-use crate::{
-    client::{
-        AdminClient, ConnectionConfig, RpcError,
-        context_file::{self, ContextFile, SavedContext},
-        resolve_token,
-    },
+use warren_terminal::{
     exit::CliError,
     files::absolute,
     output::{OutputFormat, print_stderr},
-    serve::nonempty_env_var,
+    value_parsers::nonempty_env_var,
 };
+
+use super::whoami::CurrentUser;
 
 /// Maximum size of a token read from stdin.
 const MAX_TOKEN_BYTES: u64 = 4096;

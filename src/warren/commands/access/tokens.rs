@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use warren_api::{time, v1};
+use warren_client::{AdminClient, with_deadline};
+use warren_terminal::{
+    output::{OutputFormat, print, print_stderr},
+    timestamp::long_time,
+    value_parsers::parse_lifetime,
+    views::describe_max_uses,
+};
 
 use crate::commands::{ApiCommand, metadata_flags::parse_label};
-use crate::{
-    cli::value_parsers::parse_lifetime,
-    client::{AdminClient, with_deadline},
-    output::{OutputFormat, print, print_stderr},
-    views::{describe_max_uses, long_time},
-};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokensCommand {

@@ -5,15 +5,15 @@ use std::time::Duration;
 use clap::{Subcommand, ValueEnum};
 use serde::Serialize;
 use warren_api::v1;
+use warren_client::with_deadline;
+use warren_terminal::{
+    output::{OutputFormat, print, print_stderr},
+    value_parsers::parse_lifetime,
+    views::describe_user,
+};
 
 use super::tokens::to_api_seconds;
 use crate::commands::ApiCommand;
-use crate::{
-    cli::value_parsers::parse_lifetime,
-    client::with_deadline,
-    output::{OutputFormat, print, print_stderr},
-    views::describe_user,
-};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum UsersCommand {

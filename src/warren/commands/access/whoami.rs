@@ -2,11 +2,10 @@
 
 use serde::Serialize;
 use warren_api::{enum_names::ApiEnum, v1};
-
-use crate::{
-    client::{AdminClient, ConnectionArgs, ConnectionConfig, with_deadline},
+use warren_client::{AdminClient, ConnectionArgs, ConnectionConfig, with_deadline};
+use warren_terminal::{
     output::{OutputFormat, TextPage, View},
-    views::long_time,
+    timestamp::long_time,
 };
 
 /// The user that a token authenticates, and the gateway that accepted it.

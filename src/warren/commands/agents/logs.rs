@@ -6,13 +6,11 @@ use clap::Args;
 use tokio::time::sleep;
 use tracing::Level;
 use warren_api::v1;
+use warren_client::{AdminClient, with_deadline};
+use warren_terminal::output::{OutputFormat, print};
 
 use super::AgentSelector;
-use crate::{
-    client::{AdminClient, with_deadline},
-    commands::polling::{Outage, POLL_INTERVAL},
-    output::{OutputFormat, print},
-};
+use crate::commands::polling::{Outage, POLL_INTERVAL};
 
 /// Maximum number of log lines in one response.
 const MAX_LOG_LINES: u32 = 1_000;

@@ -5,12 +5,8 @@ use std::time::Duration;
 use anyhow::bail;
 use tokio::time::{sleep, timeout};
 use warren_api::v1;
-
-use crate::{
-    client::{AdminClient, with_deadline},
-    exit::Exit,
-    output::print_stderr,
-};
+use warren_client::{AdminClient, with_deadline};
+use warren_terminal::{exit::Exit, output::print_stderr};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The largest page that the gateway returns.

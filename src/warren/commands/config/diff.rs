@@ -6,15 +6,15 @@ use std::{
 };
 
 use warren_api::v1;
+use warren_client::{AdminClient, ConnectionArgs, with_deadline};
 use warren_core::config::GroupDocument;
-
-use super::{DiffArgs, document, get_config};
-use crate::{
-    client::{AdminClient, ConnectionArgs, with_deadline},
+use warren_terminal::{
     exit::CliError,
     output::{OutputFormat, print_stderr},
     views::ConfigDiffView,
 };
+
+use super::{DiffArgs, document, get_config};
 
 /// The revisions to compare. `to` defaults to the current revision, and `from` to the one before
 /// `to`.

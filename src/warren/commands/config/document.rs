@@ -12,8 +12,7 @@ use warren_core::{
     settings::config_reader::{ConfigError, parse_yaml},
 };
 use warren_net::text_file;
-
-use crate::exit::{CliError, OrUsage};
+use warren_terminal::exit::{CliError, OrUsage};
 
 /// Maximum size of a document, in bytes. The gateway has the same limit.
 const MAX_DOCUMENT_BYTES: u64 = 4 * 1024 * 1024;

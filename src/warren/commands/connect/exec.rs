@@ -4,13 +4,13 @@ use std::{collections::BTreeMap, net::SocketAddr, process::ExitStatus};
 
 use tokio::process::Command;
 use warren_core::config::{LoginProtocol, Protocol};
-
-use super::LocalEndpoint;
-use crate::{
+use warren_terminal::{
     exit::{ChildExitCode, OrUsage},
     output::print_stderr,
     signals::survive_interrupts,
 };
+
+use super::LocalEndpoint;
 
 #[cfg(unix)]
 mod sigterm;

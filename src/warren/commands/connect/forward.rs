@@ -14,14 +14,14 @@ use warren_core::config::Protocol;
 use warren_identity::bearer_secret::hash_secret;
 use warren_net::listen::accept_with_retry;
 use warren_protocols::caller_tunnel::reject_client;
+use warren_terminal::{
+    exit::{CliError, OrUsage},
+    output::print_stderr,
+};
 use warren_tunnel::{OpenError, ResetReason, SessionStream, splice::splice};
 
 use super::tunnel::{
     AllowedResource, ClientTunnel, OpenFailure, client_rejection, report_lost_session,
-};
-use crate::{
-    exit::{CliError, OrUsage},
-    output::print_stderr,
 };
 
 /// The range of local ports that are derived from a resource's name.

@@ -7,14 +7,14 @@ use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
 use warren_net::listen::accept_with_retry;
 use warren_protocols::frontend::send_rejection;
 use warren_protocols::local_proxy::{read_request, strip_trailing_dot};
+use warren_terminal::{
+    exit::{CliError, Exit, OrUsage},
+    output::print_stderr,
+};
 use warren_tunnel::{OpenResult, ResetReason, splice::splice};
 
 use super::tunnel::{
     ClientTunnel, OpenFailure, client_rejection, describe_open_error, report_lost_session,
-};
-use crate::{
-    exit::{CliError, Exit, OrUsage},
-    output::print_stderr,
 };
 
 /// How long a client may take to send its proxy request.

@@ -3,13 +3,11 @@
 use anyhow::Context;
 use clap::Args;
 use serde::{Deserialize, Serialize};
+use warren_client::ConnectionArgs;
 use warren_protocols::s3::KEYS_SESSION;
+use warren_terminal::output::{OutputFormat, print, print_stderr};
 
 use super::{ClientTunnel, STOP_TIMEOUT};
-use crate::{
-    client::ConnectionArgs,
-    output::{OutputFormat, print, print_stderr},
-};
 
 #[derive(Debug, Args)]
 #[command(

@@ -18,16 +18,21 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use warren_client::{ConnectionConfig, GatewayDialer};
 use warren_core::{
-    balance::is_replayable,
     config::{LoginProtocol, Protocol},
     limits::backoff::Backoff,
     message_formatting::display_duration,
+    net::early_data::is_replayable,
 };
 use warren_net::{block_in_place, dial::DialError, offload};
 use warren_protocols::{
     caller_tunnel::RENEW_TOKEN_SESSION,
     rejection::{Rejection, RejectionKind},
+};
+use warren_terminal::{
+    exit::{CliError, Exit},
+    output::print_stderr,
 };
 use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Hello, MAX_BULK_CONNECTIONS, OpenError, OpenRequest,
@@ -37,12 +42,6 @@ use warren_tunnel::{
     replica::{GATEWAY_DOWN, GatewaySelector, resume_sessions},
     splice::SpliceOutcome,
     websocket::WebSocketSide,
-};
-
-use crate::{
-    client::{ConnectionConfig, GatewayDialer},
-    exit::{CliError, Exit},
-    output::print_stderr,
 };
 
 /// Buffer memory for all sessions together, in bytes.

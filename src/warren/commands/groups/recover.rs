@@ -3,9 +3,8 @@
 
 use clap::Args;
 use warren_api::v1;
-
-use crate::{
-    client::{ConnectionArgs, with_deadline},
+use warren_client::{ConnectionArgs, with_deadline};
+use warren_terminal::{
     exit::CliError,
     output::{OutputFormat, confirm, print_stderr},
     views::explain_recovery,

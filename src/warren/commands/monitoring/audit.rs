@@ -3,13 +3,13 @@
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use warren_api::{time, v1};
+use warren_client::with_deadline;
+use warren_terminal::{
+    output::{OutputFormat, print_stderr},
+    value_parsers::parse_since,
+};
 
 use crate::commands::ApiCommand;
-use crate::{
-    cli::value_parsers::parse_since,
-    client::with_deadline,
-    output::{OutputFormat, print_stderr},
-};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AuditCommand {

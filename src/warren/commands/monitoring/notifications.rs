@@ -2,9 +2,10 @@
 
 use clap::Subcommand;
 use warren_api::v1;
+use warren_client::with_deadline;
+use warren_terminal::output::OutputFormat;
 
 use crate::commands::ApiCommand;
-use crate::{client::with_deadline, output::OutputFormat};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum NotificationsCommand {

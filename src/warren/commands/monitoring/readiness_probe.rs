@@ -10,8 +10,7 @@ use tokio::{
     net::{TcpStream, lookup_host},
     time::{Instant, sleep, timeout},
 };
-
-use crate::{cli::value_parsers::parse_timeout, exit::CliError, output};
+use warren_terminal::{exit::CliError, output, value_parsers::parse_timeout};
 
 mod setup_file;
 mod unserved;
@@ -196,10 +195,12 @@ fn parse_response(response: &str) -> Option<(u16, &str)> {
 #[cfg(test)]
 mod tests {
     use tokio::{net::TcpListener, sync::watch};
-    use warren_core::status::{Condition, ConditionKind, ConditionSet};
+    use warren_core::condition::{Condition, ConditionKind, ConditionSet};
+    use warren_process::serve::metrics_server::MetricsServer;
+    use warren_terminal::exit::Exit;
 
     use super::*;
-    use crate::{exit::Exit, exit_mapping::exit_code_of, telemetry::metrics_server::MetricsServer};
+    use crate::exit_mapping::exit_code_of;
 
     async fn probe(metrics: String, live: bool) -> Result<(), (Exit, String)> {
         let probed = run(ProbeArgs {

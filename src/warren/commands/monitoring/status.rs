@@ -7,18 +7,17 @@ use warren_api::{
     enum_names::{ApiEnum, label},
     v1,
 };
+use warren_client::{AdminClient, ConnectionArgs, with_deadline};
+use warren_terminal::{
+    exit::Exit,
+    output::{OutputFormat, TextPage, View},
+    timestamp::DisplayTime,
+    views::{describe_condition, describe_state, is_agent_online, qualified_group_name},
+};
 
 use crate::commands::{
     access::whoami::{CurrentUser, GatewayInfo},
     groups::GroupStateArg,
-};
-use crate::{
-    client::{AdminClient, ConnectionArgs, with_deadline},
-    exit::Exit,
-    output::{OutputFormat, TextPage, View},
-    views::{
-        DisplayTime, describe_condition, describe_state, is_agent_online, qualified_group_name,
-    },
 };
 
 /// Maximum number of groups to show. Each costs a request, and the overview should fit on one

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use clap::{Subcommand, ValueEnum};
 use warren_api::{time, v1};
+use warren_client::with_deadline;
+use warren_terminal::{
+    output::{OutputFormat, PaginationArgs, print, print_stderr},
+    value_parsers::parse_lifetime,
+};
 
 use super::events::EventPageArgs;
 use crate::commands::ApiCommand;
-use crate::{
-    cli::value_parsers::parse_lifetime,
-    client::with_deadline,
-    output::{OutputFormat, PaginationArgs, print, print_stderr},
-};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum WebhooksCommand {

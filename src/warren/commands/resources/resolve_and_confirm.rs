@@ -3,12 +3,8 @@
 use std::io::{IsTerminal, stdin};
 
 use warren_api::v1;
-
-use crate::{
-    client::{AdminClient, with_deadline},
-    exit::CliError,
-    output::confirm,
-};
+use warren_client::{AdminClient, with_deadline};
+use warren_terminal::{exit::CliError, output::confirm};
 
 /// Maximum number of open sessions counted for the confirmation prompt.
 const MAX_SESSIONS_COUNTED: u32 = 1_000;

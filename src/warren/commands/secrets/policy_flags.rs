@@ -12,8 +12,7 @@ use warren_core::{
     },
 };
 use warren_net::text_file;
-
-use crate::exit::{CliError, OrUsage};
+use warren_terminal::exit::{CliError, OrUsage};
 
 #[derive(Debug, Args)]
 pub(super) struct PolicyFlags {

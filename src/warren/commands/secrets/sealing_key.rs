@@ -7,15 +7,15 @@ use std::{
 };
 
 use warren_api::v1;
+use warren_client::site_key_pins::{PinStatus, SiteKeyPin, SiteKeyPins};
 use warren_core::id::GroupId;
 use warren_identity::SitePublicKey;
-
-use crate::{
-    client::site_key_pins::{PinStatus, SiteKeyPin, SiteKeyPins},
-    commands::site::site_key::{parse_site_key, read_key_file},
+use warren_terminal::{
     exit::CliError,
     output::{confirm, print_stderr},
 };
+
+use crate::commands::site::site_key::{parse_site_key, read_key_file};
 
 /// Returns the public key that `--site-key` gives, either directly or as a file. Without the flag,
 /// returns `None` if stdin is a terminal and fails otherwise.

@@ -4,14 +4,12 @@ use std::collections::BTreeMap;
 
 use tokio::time::sleep;
 use warren_api::{time, v1};
+use warren_client::AuthChannel;
 use warren_gateway::store::clock::now_ms;
+use warren_terminal::output::{OutputFormat, TableRow, print};
 
 use super::paginate;
-use crate::{
-    client::AuthChannel,
-    commands::polling::POLL_INTERVAL,
-    output::{OutputFormat, TableRow, print},
-};
+use crate::commands::polling::POLL_INTERVAL;
 
 /// Tolerated clock skew. Each gateway timestamps sessions with its own clock.
 const CLOCK_SKEW_ALLOWANCE_MS: u64 = 60_000;

@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 
 use warren_api::v1::{ListSessionsRequest, ListSessionsResponse, sessions_client::SessionsClient};
-
-use crate::client::{AuthChannel, with_deadline};
+use warren_client::{AuthChannel, with_deadline};
 
 /// Fetches pages until it has `request.page_size` sessions or none remain. If a session appears on
 /// two pages, only the first record is kept.

@@ -5,8 +5,7 @@ use std::path::Path;
 use anyhow::Context;
 use serde::Serialize;
 use warren_core::id::Name;
-
-use crate::{exit::CliError, output::OutputFormat};
+use warren_terminal::{exit::CliError, output::OutputFormat};
 
 #[derive(Debug, Serialize)]
 struct AcceptResult<'a> {

@@ -10,15 +10,15 @@ use anyhow::Context;
 use clap::Args;
 use jiff::Timestamp;
 use serde_json::{Map, Value};
-use warren_agent::AuditFile;
-
-use super::DataDirArg;
-use crate::{
-    cli::value_parsers::parse_since,
+use warren_agent_records::audit_log::AuditFile;
+use warren_terminal::{
     exit::CliError,
     files::if_exists,
     output::{self, OutputFormat, print_stderr},
+    value_parsers::parse_since,
 };
+
+use super::DataDirArg;
 
 const EVENTS: [&str; 20] = [
     "session_opened",

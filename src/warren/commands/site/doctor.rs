@@ -7,22 +7,18 @@ use std::{
 
 use clap::Args;
 use tokio::{process::Command, time::timeout};
-use warren_agent::{
-    AgentConfig,
-    config::DEFAULT_DATA_DIR,
-    doctor::{
-        CheckKind, CheckResult, CheckStatus, DoctorOptions, DoctorOutcome, DoctorReport,
-        invalid_config_report, run_doctor,
-    },
+use warren_agent_config::{AgentConfig, DEFAULT_DATA_DIR};
+use warren_agent_doctor::{
+    CheckKind, CheckResult, CheckStatus, DoctorOptions, DoctorOutcome, DoctorReport,
+    invalid_config_report, run_doctor,
 };
 use warren_core::{id::Name, settings::config_reader::parse_yaml};
-
-use crate::{
-    cli::value_parsers::parse_nonzero_timeout,
+use warren_process::serve::{SiteArgs, overrides_from_site_and_env};
+use warren_terminal::{
     exit::{CliError, Exit},
     output::{self, OutputFormat, TextPage, View, print_stderr},
     runtime::{run_as_owner, run_command_without_joining},
-    serve::{SiteArgs, overrides_from_site_and_env},
+    value_parsers::parse_nonzero_timeout,
 };
 
 mod bundle;
@@ -113,7 +109,7 @@ async fn diagnose(
         print_check(report.add_stopped_service_failure(unit, &state));
     }
     if prints_report && !format.is_table() {
-        print_error = format.show(&report).err();
+        print_error = format.show(&ReportView(&report)).err();
     } else if prints_report && report.ok && print_error.is_none() {
         print_error = output::print(&format!("\n{}\n", success_summary(&report))).err();
     }
@@ -200,10 +196,14 @@ fn report_to_result(report: &DoctorReport) -> anyhow::Result<()> {
     .into())
 }
 
-impl View for DoctorReport {
+#[derive(serde::Serialize)]
+#[serde(transparent)]
+struct ReportView<'a>(&'a DoctorReport);
+
+impl View for ReportView<'_> {
     fn render(&self, page: &mut TextPage) {
         let mut layout = CheckLayout::default();
-        page.lines(self.checks.iter().flat_map(|check| layout.lines(check)));
+        page.lines(self.0.checks.iter().flat_map(|check| layout.lines(check)));
     }
 }
 
@@ -323,7 +323,7 @@ fn check_title(check: &CheckResult) -> String {
 
 #[cfg(test)]
 mod tests {
-    use warren_agent::ConfigOverrides;
+    use warren_agent_config::ConfigOverrides;
 
     use super::*;
 

@@ -6,8 +6,7 @@ use anyhow::Context;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 use warren_agent::{PauseRequest, PauseState};
-
-use crate::{exit::CliError, output::OutputFormat};
+use warren_terminal::{exit::CliError, output::OutputFormat};
 
 /// How long to wait for the agent, and for its group.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -6,12 +6,11 @@ use clap::Subcommand;
 use serde::Serialize;
 use warren_identity::SiteKey;
 use warren_net::text_file;
-use zeroize::Zeroizing;
-
-use crate::{
+use warren_terminal::{
     exit::{CliError, OrUsage},
     output::{OutputFormat, print, print_stderr},
 };
+use zeroize::Zeroizing;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SiteKeyCommand {

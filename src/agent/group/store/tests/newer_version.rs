@@ -1,7 +1,7 @@
 //! Tests for opening a log that a newer version wrote.
 
 use openraft::storage::RaftLogStorageExt;
-use warren_core::group::state::FeatureLevel;
+use warren_core::config::feature_level::FeatureLevel;
 
 use super::{GROUP, ME, entry};
 use crate::store::{

@@ -7,28 +7,29 @@
 use std::sync::Arc;
 
 use serde_json::Value;
+use warren_agent_config::{AgentConfig, token_claims::decode_claims};
 use warren_api::v1;
 use warren_identity::{CaFingerprint, TrustStore, tls};
 use warren_net::kubernetes::{CA_CONFIG_MAP_KEY, ConfigMapName, KubernetesApi};
 
-use super::{EnrollError, decode_claims};
+use super::EnrollError;
 use crate::{
-    config::AgentConfig,
+    gateway_tls::GatewayTls,
     identity::enrollment_client::{ALPN, FailoverClient, GatewayRequestError, error_chain},
-    uplink::gateway_tls::GatewayTls,
 };
 
 /// The CA that a fingerprint or a ConfigMap has identified.
-pub(crate) struct DiscoveredCa {
+#[derive(Debug)]
+pub struct DiscoveredCa {
     /// Where it came from, for messages.
-    pub(crate) description: String,
-    pub(crate) roots: Arc<TrustStore>,
+    pub description: String,
+    pub roots: Arc<TrustStore>,
     /// `extra_ca` and the system's CAs, which may verify a load balancer but never the gateway.
-    pub(crate) load_balancer_cas: Option<Arc<TrustStore>>,
+    pub load_balancer_cas: Option<Arc<TrustStore>>,
 }
 
 /// Returns `None` if nothing identifies the CA, in which case the system's CA store applies.
-pub(crate) async fn discover_ca(
+pub async fn discover_ca(
     config: &AgentConfig,
     token: &str,
     extra_ca: Option<&Arc<TrustStore>>,

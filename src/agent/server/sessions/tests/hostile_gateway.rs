@@ -4,11 +4,11 @@
 use std::{fs, os::unix::fs::symlink};
 
 use serde_json::json;
-use warren_core::group::state::FeatureLevel;
+use warren_agent_config::AgentConfig;
+use warren_core::config::feature_level::FeatureLevel;
 use warren_protocols::s3::{BUCKET_HEADER, PATH_PREFIX};
 
 use super::*;
-use crate::config::AgentConfig;
 
 /// Creates a resource such as `folder drop`, and sends one request to it. Returns the response, or
 /// the rejection.

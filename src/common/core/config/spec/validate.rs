@@ -16,11 +16,10 @@ use crate::{
         SendExpectCheck, SourceAcl, TargetTls,
         http::{parse_header_name, parse_host_name},
         login::{AccountName, parse_sha256_hex},
-        source_acl::parse_network,
     },
     id::Name,
     message_formatting::join,
-    net::destination::Target,
+    net::{destination::Target, ip_network::parse_network},
 };
 
 /// One invalid field.

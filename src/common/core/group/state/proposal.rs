@@ -5,9 +5,9 @@ use std::{fmt, str::FromStr};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::{FeatureLevel, FolderIdentity, HealthState, PasswordResult, Revision};
+use super::{FolderIdentity, HealthState, PasswordResult, Revision};
 use crate::{
-    config::AgentAttributes,
+    config::{AgentAttributes, feature_level::FeatureLevel},
     group::{
         pause::PauseNotice,
         signed_config::{ConfigUpdate, ConfigVersion},

@@ -7,7 +7,7 @@ use ipnet::{Ipv4Net, Ipv6Net};
 use serde::Serialize;
 
 use super::{embedded_ipv4, metadata_endpoints::find_metadata_network};
-use crate::config::{IpNetwork, canonical_network};
+use crate::net::ip_network::{IpNetwork, canonical_network};
 
 /// The blocks of the IANA IPv4 Special-Purpose Address Registry (RFC 6890) that are not globally
 /// reachable, and multicast.

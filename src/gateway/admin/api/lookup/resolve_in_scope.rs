@@ -7,9 +7,8 @@ use warren_core::{
     id::{CallerId, GroupId, Name, UserId},
     metadata::MetadataFilter,
 };
+use warren_problem::Problem;
 use warren_store::{CallerRecord, GroupRecord, Scope, Selection, UserRecord};
-
-use crate::error::Problem;
 
 /// Maximum number of suggestions in a "not found" error.
 const MAX_SUGGESTIONS: u32 = 5;

@@ -3,10 +3,10 @@
 use axum::http::StatusCode;
 use thiserror::Error;
 use warren_identity::IdTokenError;
+use warren_problem::Problem;
 use warren_store::StoreError;
 
 use super::provider_request::{ProviderRequestError, sanitize};
-use crate::error::Problem;
 
 #[derive(Debug, Error)]
 pub(super) enum SignInError {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use warren_api::v1::{Agent, ListAgentsRequest, ListAgentsResponse};
 use warren_core::metadata::MetadataFilter;
+use warren_problem::Problem;
 use warren_store::{GroupRecord, Scope};
 
 use super::agent_to_proto;
@@ -13,7 +14,6 @@ use crate::{
         group_summary::{format_group_ids, parse_group_ids},
         pagination::PageRequest,
     },
-    error::Problem,
     validate,
 };
 

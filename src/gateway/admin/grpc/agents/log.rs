@@ -4,8 +4,9 @@ use tonic::Code;
 use warren_api::v1::{AgentLog, GetAgentLogRequest, LogRequest};
 use warren_control::runtime;
 use warren_core::message_formatting::truncate;
+use warren_problem::Problem;
 
-use crate::{api::ScopedApi, error::Problem};
+use crate::api::ScopedApi;
 
 const DEFAULT_LINES: u32 = 100;
 const MAX_LINES: u32 = 1_000;

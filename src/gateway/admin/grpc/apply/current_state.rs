@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::task::yield_now;
 use warren_core::id::Name;
+use warren_enroll::service_account_rule::ServiceAccountRule;
 use warren_identity::bearer_secret::hash_secret;
+use warren_problem::Problem;
 use warren_store::{CallerRecord, CustomerRecord, GroupRecord, Scope};
 
 use super::{
@@ -13,7 +15,7 @@ use super::{
     patch::tree_of,
     plan::{CurrentState, GroupSetup},
 };
-use crate::{api::ScopedApi, enroll::service_account_rule::ServiceAccountRule, error::Problem};
+use crate::api::ScopedApi;
 
 pub(super) async fn load_current_state(
     api: &ScopedApi,

@@ -13,16 +13,14 @@ use warren_core::{
     settings::config_reader::{ProblemCollector, SectionReader, keys_of},
     status::MAX_EXPECTED_AGENTS,
 };
+use warren_enroll::service_account_rule::{RemoteCluster, ServiceAccountRule};
 use warren_identity::{bearer_secret, service_account_token::parse_cluster_keys};
 use warren_net::kubernetes::is_object_name;
 use warren_protocols::postgres::SCRAM_USER_PREFIX;
 
 use super::external_values::source_of;
 use super::patch::ConfigTree;
-use crate::{
-    enroll::service_account_rule::{RemoteCluster, ServiceAccountRule},
-    grpc::callers::MAX_GRANTS,
-};
+use crate::grpc::callers::MAX_GRANTS;
 
 const DEFAULT_AUDIENCE: &str = "warren";
 /// Maximum number of ServiceAccount rules per group. Every enrollment may be checked against all

@@ -12,9 +12,10 @@ use warren_core::{
     metadata::{Metadata, MetadataUpdate},
     settings::config_reader::{ProblemCollector, format_duration},
 };
+use warren_enroll::service_account_rule::ServiceAccountRule;
 use warren_gateway_config::config::GatewayConfig;
 use warren_identity::bearer_secret::hash_secret;
-use warren_proxy::ingress::IngressError;
+use warren_ports::IngressError;
 use warren_store::{
     CallerRecord, Creator, Credential, CustomerRecord, CustomerRef, GroupRecord, PortOwner,
     ResourceGrant, RevocationJournal, Scope, StoreError, UserRecord, UserRole,
@@ -28,9 +29,8 @@ use crate::{
         resource_metadata::ResourceMetadata,
         revoke_issued_credentials::describe_expiry,
     },
-    auth::method_table,
-    enroll::service_account_rule::ServiceAccountRule,
     grpc::callers::cap_expiry,
+    method_table,
     validate::NAME_IS_ID,
 };
 

@@ -4,15 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use warren_api::v1::{Group, ListGroupsRequest, ListGroupsResponse};
 use warren_core::metadata::MetadataFilter;
+use warren_problem::Problem;
 
-use crate::{
-    api::{
-        ScopedApi,
-        group_agent_status::GroupOverview,
-        group_summary::{StateFilter, format_group_ids, parse_group_ids},
-        pagination::PageRequest,
-    },
-    error::Problem,
+use crate::api::{
+    ScopedApi,
+    group_agent_status::GroupOverview,
+    group_summary::{StateFilter, format_group_ids, parse_group_ids},
+    pagination::PageRequest,
 };
 
 pub(super) async fn list_groups(

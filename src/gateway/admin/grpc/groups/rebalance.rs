@@ -1,9 +1,10 @@
 //! Rebalances a group's database sessions, on all gateways.
 
 use warren_api::v1::{RebalanceGroupRequest, RebalanceGroupResponse};
-use warren_proxy::sessions::{SessionFilter, SessionRecord};
+use warren_problem::Problem;
+use warren_records::{SessionFilter, SessionRecord};
 
-use crate::{api::ScopedApi, error::Problem, peers::fanout::unreachable_gateways};
+use crate::api::{ScopedApi, fanout::unreachable_gateways};
 
 pub(super) async fn rebalance_group(
     api: &ScopedApi,

@@ -5,11 +5,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Code;
 use warren_api::v1::{RecoverGroupRequest, RecoverGroupResponse, RecoveryCandidate};
-use warren_control::{Evidence, GroupController, RecoveryRefused};
+use warren_control::{Evidence, GroupController};
 use warren_core::{group::epoch_grant::GrantReason, id::AgentId};
+use warren_problem::Problem;
 use warren_store::AgentRecord;
 
-use crate::{api::ScopedApi, error::Problem};
+use crate::api::ScopedApi;
 
 /// How long to wait for the other gateways to publish which agents they can reach.
 const INQUIRY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -125,15 +126,5 @@ fn describe_agent(agent: &AgentRecord, evidence: &Evidence) -> RecoveryCandidate
         epoch: report.epoch,
         last_log_term: report.raft.last_log_term,
         last_log_index: report.raft.last_log_index,
-    }
-}
-
-impl From<RecoveryRefused> for Problem {
-    fn from(refused: RecoveryRefused) -> Self {
-        let reason = match refused {
-            RecoveryRefused::HasQuorum => "has_quorum",
-            RecoveryRefused::NoSurvivor | RecoveryRefused::NotEligible(_) => "no_survivor",
-        };
-        Self::failed_precondition(reason, refused.to_string())
     }
 }

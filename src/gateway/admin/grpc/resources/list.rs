@@ -8,13 +8,11 @@ use warren_core::{
     id::Name,
     metadata::{Metadata, MetadataFilter},
 };
+use warren_problem::Problem;
 use warren_store::Scope;
 
 use super::resource_to_proto;
-use crate::{
-    api::{ScopedApi, pagination::PageRequest, scoped_store::ListedGroup},
-    error::Problem,
-};
+use crate::api::{ScopedApi, pagination::PageRequest, scoped_store::ListedGroup};
 
 pub(super) async fn list_resources(
     api: &ScopedApi,

@@ -5,8 +5,9 @@ use std::{collections::BTreeMap, time::Duration};
 use warren_api::v1::{ProbeResult, TestResourceRequest, TestResourceResponse};
 use warren_control::runtime::probe_resource;
 use warren_core::{id::Name, message_formatting::truncate};
+use warren_problem::Problem;
 
-use crate::{api::ScopedApi, error::Problem};
+use crate::api::ScopedApi;
 
 const NO_TUNNEL: &str = "no_tunnel";
 /// Maximum length of an agent's message, in bytes.

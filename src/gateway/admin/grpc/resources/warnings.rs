@@ -1,7 +1,7 @@
 //! Warnings about agent selections that are valid but probably not intended.
 
 use warren_core::config::{AgentRef, Resource, ResourceKind};
-use warren_proxy::registry::RoutingTable;
+use warren_fleet::registry::RoutingTable;
 
 /// Returns the warnings for a resource that selects `selected` agents, of which `healthy` can serve
 /// it.

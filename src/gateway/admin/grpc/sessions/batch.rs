@@ -5,11 +5,13 @@ use tracing::warn;
 use warren_api::v1::{
     BatchTerminateSessionsRequest, BatchTerminateSessionsResponse, ListSessionsRequest,
 };
-use warren_proxy::{registry::RoutingTable, sessions::SessionFilter};
+use warren_fleet::registry::RoutingTable;
+use warren_problem::Problem;
+use warren_records::SessionFilter;
 use warren_store::GroupRecord;
 
 use super::build_session_filter;
-use crate::{api::ScopedApi, error::Problem, peers::fanout::unreachable_gateways};
+use crate::api::{ScopedApi, fanout::unreachable_gateways};
 
 const GRPC_PATH: &str = "/warren.v1.Sessions/BatchTerminate";
 

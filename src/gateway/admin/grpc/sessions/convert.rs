@@ -7,12 +7,12 @@ use warren_api::{
     time,
     v1::{Attempt, Candidate, Session},
 };
+use warren_balance::CandidateRecord;
 use warren_core::{
-    balance::CandidateRecord,
     id::{AgentId, GatewayId, GroupId},
     trace::TraceId,
 };
-use warren_proxy::sessions::{self, NO_GROUP, SessionRecord};
+use warren_records::{NO_GROUP, SessionRecord};
 
 use crate::api::GatewayHandles;
 
@@ -96,7 +96,7 @@ impl GatewayHandles {
 }
 
 fn attempt_to_proto(
-    attempt: sessions::SessionAttempt,
+    attempt: warren_records::SessionAttempt,
     names: &BTreeMap<AgentId, String>,
 ) -> Attempt {
     let mut candidates: Vec<_> = attempt

@@ -7,7 +7,7 @@ use std::{
 };
 
 use warren_api::{time, v1::SessionCount};
-use warren_proxy::sessions::{SessionCounts, SessionFilter};
+use warren_records::{SessionCounts, SessionFilter};
 
 pub(super) const MAX_INTERVAL: Duration = Duration::from_secs(30 * 86_400);
 const MAX_INTERVALS: u64 = 200;

@@ -4,10 +4,11 @@ use std::{collections::BTreeMap, fmt, str::FromStr};
 
 use warren_api::{time, v1::Session};
 use warren_core::id::GatewayId;
-use warren_proxy::sessions::SessionListPosition;
+use warren_problem::Problem;
+use warren_records::SessionListPosition;
 
 use super::id::SessionRef;
-use crate::{error::Problem, validate};
+use crate::validate;
 
 /// The last listed session of each gateway. Encoded as `GATEWAY.NUMBER.CLOSED_MS` entries joined by
 /// `_`.

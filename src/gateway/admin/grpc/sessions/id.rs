@@ -4,8 +4,7 @@ use std::str::FromStr;
 
 use tonic::Code;
 use warren_core::{id::GatewayId, trace::TraceId};
-
-use crate::error::Problem;
+use warren_problem::Problem;
 
 /// A reference to a session: `NUMBER`, `NUMBER@GATEWAY` or a trace ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,9 +6,10 @@ use warren_api::{
     time,
     v1::{ListSessionsResponse, Session},
 };
+use warren_problem::Problem;
 
 use super::counts::sum_counts;
-use crate::{error::Problem, peers::fanout::PeerFailures};
+use crate::api::fanout::PeerFailures;
 
 /// Merges a peer gateway's sessions into `list` and keeps at most `limit`. Open sessions sort
 /// before closed ones, and newer before older.
@@ -76,7 +77,7 @@ mod tests {
     use warren_core::id::GatewayId;
 
     use super::*;
-    use crate::peers::fanout::PeerFailure;
+    use crate::api::fanout::PeerFailure;
 
     fn session(id: &str, opened_ms: u64, closed_ms: u64) -> Session {
         Session {

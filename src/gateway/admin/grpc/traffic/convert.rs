@@ -8,7 +8,7 @@ use warren_api::{
     v1::{self, MarkerKind, TrafficRange, TrafficRates},
 };
 use warren_core::id::{AgentId, Name};
-use warren_proxy::sessions::traffic::{
+use warren_records::traffic::{
     CurrentCounts, FailureSource, GroupChange, HistoryRange, Marker, RecentFailure, Timeline,
     TrafficCounts, TrafficSeries,
 };

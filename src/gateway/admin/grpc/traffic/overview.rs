@@ -10,25 +10,22 @@ use warren_api::{
     v1::{self, ConnectedGroup, GetOverviewRequest, GroupActivity, Overview, ServiceState},
 };
 use warren_core::{id::GroupId, metadata::MetadataFilter};
-use warren_proxy::sessions::traffic::{CurrentCounts, GroupHistory, HistoryRange, Marker};
+use warren_problem::Problem;
+use warren_records::traffic::{CurrentCounts, GroupHistory, HistoryRange, Marker};
 
 use super::{
     convert::{self, AgentNames},
     merge,
 };
-use crate::{
-    api::{
-        ScopedApi,
-        group_agent_status::GroupOverview,
-        group_summary::{
-            AssessedGroup, StateFilter, format_group_ids, is_unhealthy, parse_group_ids,
-            severity_rank,
-        },
-        pagination::{PageRequest, count_u32},
-        scoped_store::ListedGroup,
+use crate::api::{
+    ScopedApi,
+    fanout::{FanoutContext, unreachable_gateways},
+    group_agent_status::GroupOverview,
+    group_summary::{
+        AssessedGroup, StateFilter, format_group_ids, is_unhealthy, parse_group_ids, severity_rank,
     },
-    error::Problem,
-    peers::{fanout::unreachable_gateways, forward::FanoutContext},
+    pagination::{PageRequest, count_u32},
+    scoped_store::ListedGroup,
 };
 
 /// The number of markers, and of failures, in an overview.

@@ -6,17 +6,16 @@ use warren_api::{
     v1::{AgentTunnels, GetTopologyRequest, PeerLink, PeerPath, Topology, TrafficEdge},
 };
 use warren_core::id::AgentId;
-use warren_proxy::registry::{AgentObservation, GroupObservation};
+use warren_fleet::registry::{AgentObservation, GroupObservation};
+use warren_problem::Problem;
 use warren_tunnel::Liveness;
 
 use super::{
     agent_names_in,
     convert::{self, AgentNames},
 };
-use crate::{
-    api::{ScopedApi, pagination::count_u32, scoped_store::ListedGroup},
-    error::Problem,
-    peers::fanout::unreachable_gateways,
+use crate::api::{
+    ScopedApi, fanout::unreachable_gateways, pagination::count_u32, scoped_store::ListedGroup,
 };
 
 /// Maximum number of peer links from one gateway. Their number grows with the square of the group's

@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use axum::body::{Body, to_bytes};
 use warren_core::id::{AgentId, GroupId, Name};
-use warren_proxy::sessions::traffic::{
-    EdgeKey, FailureSource, GroupStateSample, RecentFailure, TrafficCounts, TrafficSample,
+use warren_fleet::registry::GroupStateSample;
+use warren_records::traffic::{
+    EdgeKey, FailureSource, RecentFailure, TrafficCounts, TrafficSample,
 };
 use warren_store::clock::{now_ms, now_s};
 

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use warren_core::status::Condition;
+use warren_core::condition::Condition;
 use warren_store::testing::{name, test_agent_id};
 
 use super::*;

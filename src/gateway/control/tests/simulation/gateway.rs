@@ -4,15 +4,15 @@
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use rand::Rng;
+use warren_balance::routing_inputs::RoutingInputs;
 use warren_control::{
     AgentContact, AgentReport, Contacts, GroupController, InstallResult, Now, StoredState,
     Surroundings, Task,
 };
 use warren_core::{
-    balance::routing_inputs::RoutingInputs,
+    condition::ConditionKind,
     group::signed_config::{ConfigUpdate, SignedConfig, testing::TestKey},
     id::AgentId,
-    status::ConditionKind,
 };
 
 use crate::{

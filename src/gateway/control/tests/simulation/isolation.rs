@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use warren_proxy::peering::{IsolationRule, StoreReader};
+use warren_fleet::peering::{IsolationRule, StoreReader};
 
 use crate::{
     gateway::{Gateway, GatewayRef},

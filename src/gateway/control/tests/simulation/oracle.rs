@@ -3,15 +3,15 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use warren_balance::routing_inputs::RoutingInputs;
 use warren_control::{ConfigWrite, Now};
 use warren_core::{
-    balance::routing_inputs::RoutingInputs,
+    condition::ConditionKind,
     group::{
         epoch_grant::{EpochGrant, GrantReason},
         signed_config::{ConfigVersion, Setting, SignedConfig},
         state::Revision,
     },
-    status::ConditionKind,
 };
 
 use crate::gateway::Gateway;

@@ -6,12 +6,10 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use warren_access::{Credential, Principal, revocation::RevocationTracker};
+use warren_fleet::resource_key::ResourceKey;
 
-use crate::{
-    access::{Credential, Principal},
-    callers::{CallerError, revocation::RevocationTracker},
-    sessions::ResourceKey,
-};
+use crate::callers::CallerError;
 
 /// One client process. It outlives a tunnel, as its sessions do.
 #[derive(Debug)]

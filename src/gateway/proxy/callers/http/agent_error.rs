@@ -4,6 +4,7 @@
 use axum::http::{HeaderValue, StatusCode, header, response};
 use bytes::Bytes;
 use serde_json::Value;
+use warren_fleet::client::error_response::describe_in_head;
 use warren_protocols::{
     http::ERROR_HEADER,
     rejection::{FailureContext, MAX_MESSAGE_LEN},
@@ -11,7 +12,6 @@ use warren_protocols::{
 };
 
 use super::s3::describe_in_s3_headers;
-use crate::client::error_response::describe_in_head;
 
 /// Where the message is in a command's error, a JSON-RPC error and an MCP tool result.
 const JSON_MESSAGES: [&str; 3] = ["/error", "/error/message", "/result/content/0/text"];

@@ -20,11 +20,10 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::debug;
-use warren_core::{
-    balance::{self, PathFault},
-    message_formatting::truncate,
-    status::CallerOutcome,
-};
+use warren_access::{Access, Denial};
+use warren_balance::PathFault;
+use warren_core::{message_formatting::truncate, status::CallerOutcome};
+use warren_fleet::{client::error_response::failure_response, registry::ChosenAgent};
 use warren_net::{log_sampling::failed_session_sampler, sampled};
 use warren_protocols::{
     http::{
@@ -36,6 +35,7 @@ use warren_protocols::{
     rejection::{FailureContext, FailureHop, MAX_MESSAGE_LEN},
     s3,
 };
+use warren_records::SessionOutcome;
 use warren_tunnel::{ResetReason, SessionError};
 
 use super::{
@@ -45,13 +45,7 @@ use super::{
     prefetched_body::PrefetchedBody,
     response_body::{BodySource, StreamedBody},
 };
-use crate::{
-    access::{Access, Denial},
-    client::error_response::failure_response,
-    dispatch::{OpenFailure, PendingStream, RequestSession, SessionPurpose},
-    registry::ChosenAgent,
-    sessions::SessionOutcome,
-};
+use crate::dispatch::{OpenFailure, PendingStream, RequestSession, SessionPurpose};
 
 /// Maximum number of retries of an idempotent request whose session was lost.
 const MAX_RETRIES: usize = 2;
@@ -588,7 +582,7 @@ async fn explain_agent_error(
 async fn observe_response<T>(
     guard: &RequestSession,
     response: impl Future<Output = T>,
-    classify: impl FnOnce(&T, Duration) -> Option<balance::Response>,
+    classify: impl FnOnce(&T, Duration) -> Option<warren_balance::Response>,
 ) -> T {
     match guard.observer() {
         Some(observer) => observer.observe(response, classify).await,
@@ -623,19 +617,19 @@ fn caller_outcome(
 fn classify_result(
     result: &hyper::Result<Response<Incoming>>,
     after: Duration,
-) -> Option<balance::Response> {
+) -> Option<warren_balance::Response> {
     match result {
         Ok(head) => Some(classify_head(head, after)),
         Err(error) => (session_error(error)?.reason == ResetReason::TargetReset)
-            .then_some(balance::Response::Failed(PathFault::Reset)),
+            .then_some(warren_balance::Response::Failed(PathFault::Reset)),
     }
 }
 
-fn classify_head(head: &Response<Incoming>, after: Duration) -> balance::Response {
+fn classify_head(head: &Response<Incoming>, after: Duration) -> warren_balance::Response {
     if head.status().is_server_error() {
-        balance::Response::Failed(PathFault::ServerError)
+        warren_balance::Response::Failed(PathFault::ServerError)
     } else {
-        balance::Response::Answered {
+        warren_balance::Response::Answered {
             after,
             is_greeting: false,
         }

@@ -16,12 +16,12 @@ use axum::{
 };
 use warren_core::config::ResourceType;
 use warren_core::limits::preauth_admission::client_source_address;
+use warren_fleet::{client::error_response::rejection_response, metrics::count_rejected_request};
 use warren_identity::BrowserSession;
 use warren_net::sampled;
 use warren_protocols::http::{BrowserPolicy, CookieScope, CredentialKind, Origin};
 
 use super::{HttpConnection, RequestPolicy};
-use crate::{client::error_response::rejection_response, metrics::count_rejected_request};
 
 /// Name of the session cookie. Browsers let no other host set a cookie whose name starts with
 /// `__Host-`.

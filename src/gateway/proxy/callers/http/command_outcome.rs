@@ -6,12 +6,13 @@ use axum::{
     http::{HeaderMap, HeaderValue, Response, header},
 };
 use futures_util::StreamExt;
+use warren_access::Access;
 use warren_protocols::{
     command_result_header::{CANCEL_HEADER, CANCEL_KEY_HEADER, COMMAND_RESULT_HEADER},
     http::{SESSION_HEADER, error_header_value},
 };
 
-use crate::{access::Access, dispatch::Dispatcher};
+use crate::dispatch::Dispatcher;
 
 /// Maximum length of a command result in a session record, in bytes.
 const MAX_RESULT_LEN: usize = 128;

@@ -15,14 +15,12 @@ use hyper::client::conn::http1::SendRequest;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
+use warren_access::Access;
+use warren_fleet::resource_key::ResourceKey;
 use warren_protocols::http::ResponseHeadLimit;
 
 use super::upload::finish_upload;
-use crate::{
-    access::Access,
-    dispatch::{ReusableSession, SessionRoute},
-    sessions::ResourceKey,
-};
+use crate::dispatch::{ReusableSession, SessionRoute};
 
 /// How long a session stays in the pool. This also delays an agent's drain.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -12,6 +12,7 @@ use tokio::{
     time::timeout,
 };
 use tracing::debug;
+use warren_access::{Access, AccessRequest};
 use warren_net::tls::TlsStream;
 use warren_protocols::{frontend::TLS_HANDSHAKE, stream::ProxyStream};
 use warren_tunnel::{IncomingSession, RetirementHandle, accept_websocket::PendingUpgrade};
@@ -20,10 +21,7 @@ use super::{
     HttpConnection, HttpFrontend,
     disconnect_monitor::{DownstreamStream, GracefulClose},
 };
-use crate::{
-    access::{Access, AccessRequest},
-    dispatch::{CallerSession, SessionPurpose},
-};
+use crate::dispatch::{CallerSession, SessionPurpose};
 
 /// Timeout for the first bytes. Browsers open connections well before they use them.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(75);

@@ -7,10 +7,10 @@ use std::sync::{Arc, Weak};
 
 use axum::http::uri::Authority;
 use warren_core::config::{Resource, ResourceKind};
+use warren_fleet::registry::policy::GroupPolicy;
 use warren_protocols::http::{Origin, OriginRewriter};
 
 use super::HttpConnection;
-use crate::access::GroupPolicy;
 
 /// The settings of the resource as they apply to one request.
 pub(super) struct RequestPolicy {

@@ -17,13 +17,15 @@ use tokio::{
     time::{Instant, sleep},
 };
 use tokio_util::task::AbortOnDropHandle;
+use warren_access::Access;
+use warren_records::SessionOutcome;
 use warren_tunnel::ResetReason;
 
 use super::{
     HttpConnection, STALL_TIMEOUT, agent_request::describe_error, command_outcome,
     pool::PooledSession, prefetched_body::PrefetchedBody, upload::finish_upload,
 };
-use crate::{access::Access, dispatch::RequestSession, sessions::SessionOutcome};
+use crate::dispatch::RequestSession;
 
 /// A response counts as paused once its caller has taken nothing for this long.
 const MIN_PAUSE: Duration = Duration::from_secs(120);

@@ -8,6 +8,7 @@ use axum::{
     http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header, uri::Authority},
 };
 use warren_core::id::Name;
+use warren_fleet::client::error_response::describe_in_head;
 use warren_identity::s3_access_key::token_hash_from_access_key_id;
 use warren_protocols::{
     http::{SESSION_HEADER, error_header_value},
@@ -15,7 +16,6 @@ use warren_protocols::{
 };
 
 use super::{CallerError, HttpConnection, draining_body::DrainingBody, request_authority};
-use crate::client::error_response::describe_in_head;
 
 /// The `Retry-After` value, in seconds. Without it, S3 clients use up their retries within a
 /// second.
@@ -151,8 +151,9 @@ pub(super) fn describe_in_s3_headers(headers: &mut HeaderMap, message: &str, req
 
 #[cfg(test)]
 mod tests {
+    use warren_fleet::client::error_response::rejection_response;
+
     use super::*;
-    use crate::client::error_response::rejection_response;
 
     #[tokio::test]
     async fn gateway_errors_become_s3_errors_and_agent_responses_are_unchanged() {

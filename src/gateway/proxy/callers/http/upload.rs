@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
+use warren_access::Access;
 use warren_tunnel::ResetReason;
 
 use super::STALL_TIMEOUT;
-use crate::{access::Access, dispatch::ReusableSession};
+use crate::dispatch::ReusableSession;
 
 const DELIVERY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 

@@ -5,6 +5,7 @@ use std::{fmt, io, sync::Arc};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};
+use warren_access::Access;
 use warren_core::config::LoginProtocol;
 use warren_protocols::{
     activity::ActivityTracker,
@@ -12,14 +13,11 @@ use warren_protocols::{
     rejection::{Rejection, RejectionKind},
     stream::{ByteStream, ProxyStream},
 };
+use warren_records::SessionFailure;
 use warren_tunnel::{OpenResult, RetirementHandle, SessionStream};
 
 use super::{LoginServer, scoped_cancel_key};
-use crate::{
-    access::Access,
-    dispatch::{CallerSession, Dispatcher, OpenFailure, SessionPurpose},
-    sessions::SessionFailure,
-};
+use crate::dispatch::{CallerSession, Dispatcher, OpenFailure, SessionPurpose};
 
 pub(super) struct LoginCaller {
     pub(super) server: Arc<LoginServer>,

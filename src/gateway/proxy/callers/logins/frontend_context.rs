@@ -13,10 +13,15 @@ use rustls::{ServerConfig, server::ClientHello};
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
+use warren_access::{
+    AccessRequest, CallerPermissions, Credential, EntryPoint, PortLease, Principal,
+    token_owner::AuthError,
+};
 use warren_core::{
     config::{LoginProtocol, Protocol, resource_in_user},
     limits::preauth_admission::client_source_address,
 };
+use warren_fleet::{metrics::count_rejected_request, resource_key::ResourceKey};
 use warren_net::tls::TlsStream;
 use warren_protocols::{
     frontend::{
@@ -26,13 +31,7 @@ use warren_protocols::{
 };
 
 use super::{LoginRoute, LoginServer, authorized_caller::LoginCaller, scoped_cancel_key};
-use crate::{
-    access::{AccessRequest, CallerPermissions, Credential, EntryPoint, PortLease, Principal},
-    callers::{CallerError, token_auth::AuthError},
-    dispatch::SessionPurpose,
-    metrics::count_rejected_request,
-    sessions::ResourceKey,
-};
+use crate::{callers::CallerError, dispatch::SessionPurpose};
 
 pub(super) struct ConnectionContext {
     server: Arc<LoginServer>,

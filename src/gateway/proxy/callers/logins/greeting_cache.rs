@@ -16,13 +16,13 @@ use parking_lot::Mutex;
 use tokio::{io::AsyncReadExt, sync::watch, time::timeout};
 use tokio_util::task::TaskTracker;
 use tracing::debug;
+use warren_access::AccessRequest;
 use warren_core::group::state::Revision;
+use warren_fleet::resource_key::ResourceKey;
 
 use crate::{
-    access::AccessRequest,
     callers::CallerServices,
     dispatch::{Dispatcher, SessionPurpose},
-    sessions::ResourceKey,
 };
 
 /// Minimum time between two requests to the agents for one resource's server greeting.

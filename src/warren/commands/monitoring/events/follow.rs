@@ -4,13 +4,11 @@ use std::time::Instant;
 
 use tokio::time::sleep;
 use warren_api::v1;
+use warren_client::{AdminClient, with_deadline};
 use warren_core::id::{CustomerId, GroupId};
+use warren_terminal::output::{OutputFormat, TableRow, print};
 
-use crate::{
-    client::{AdminClient, with_deadline},
-    commands::polling::{Outage, POLL_INTERVAL},
-    output::{OutputFormat, TableRow, print},
-};
+use crate::commands::polling::{Outage, POLL_INTERVAL};
 
 /// Prints a line for each event that matches `request`. Returns only on a lasting error.
 pub(super) async fn run(

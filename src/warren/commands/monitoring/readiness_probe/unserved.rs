@@ -3,11 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use warren_agent::metrics::{RESOURCE_CONDITION as AGENT_RESOURCE_CONDITION, RESOURCE_HEALTH};
-use warren_core::status::ConditionKind;
+use warren_agent_records::metrics::{
+    RESOURCE_CONDITION as AGENT_RESOURCE_CONDITION, RESOURCE_HEALTH,
+};
+use warren_core::condition::ConditionKind;
 use warren_gateway::metrics::{GROUP_CONDITION, RESOURCE_CONDITION};
-
-use crate::telemetry::metrics_catalog::CONDITION;
+use warren_process::telemetry::metrics_catalog::CONDITION;
 
 /// Returns one line for each subject that no process can serve. `pages` has each process's metrics.
 ///

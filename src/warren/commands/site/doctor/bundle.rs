@@ -14,15 +14,12 @@ use flate2::{Compression, write::GzEncoder};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use tokio::{process::Command, task::spawn_blocking, time::timeout};
-use warren_agent::{
-    AgentConfig,
-    doctor::{DoctorReport, query_agent},
-};
+use warren_agent_config::AgentConfig;
+use warren_agent_doctor::{DoctorReport, query_agent};
 use warren_core::{release, settings::config_reader::ConfigError};
 use warren_identity::permissions;
 use warren_net::path_owner::as_owner;
-
-use crate::output::print_stderr;
+use warren_terminal::output::print_stderr;
 
 mod redact;
 

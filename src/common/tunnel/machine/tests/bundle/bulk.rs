@@ -10,7 +10,7 @@ use super::{
     session_record::pattern,
 };
 use crate::{
-    congestion_control::SenderPath,
+    dial::congestion_control::SenderPath,
     frame::{CloseReason, Frame, Hello, OpenRequest},
     machine::{BulkCounts, Config, InFlightLimit, ProtocolError, RecvOutcome, TunnelEvent},
     session::SessionViolation,

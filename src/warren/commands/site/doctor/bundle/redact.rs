@@ -8,7 +8,7 @@ use std::sync::LazyLock;
 
 use regex_lite::Regex;
 use serde_json::Value;
-use warren_agent::AgentConfig;
+use warren_agent_config::AgentConfig;
 use warren_core::settings::{
     config_reader::{ConfigError, ProblemLocation},
     config_schema::to_yaml,

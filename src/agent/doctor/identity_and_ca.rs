@@ -1,0 +1,333 @@
+//! Checks the agent's stored identity, and the CA certificates with which it verifies gateways.
+
+use std::{
+    io,
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use tokio::task::spawn_blocking;
+use warren_agent::{
+    agent::{StartError, load_extra_ca, read_ca_file},
+    gateway_tls::GatewayTls,
+    identity::{
+        AgentIdentity, DataDir,
+        enroll::{self, EnrollError},
+        enrollment_client::error_chain,
+    },
+    uplink,
+};
+use warren_agent_config::{
+    AgentConfig,
+    token_claims::{claimed_group, decode_claims},
+};
+use warren_core::id::AgentId;
+use warren_identity::{TlsError, TrustStore, service_account_token::ServiceAccountToken, tls};
+
+use super::{
+    CheckResult, CheckRunner, DISK_TIMEOUT,
+    check_result::CheckKind,
+    evaluate::{self, EnrollmentState, TokenClaims},
+};
+
+const CA_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The CA certificates for verifying gateways could not be loaded.
+#[derive(Debug, thiserror::Error)]
+enum CaCheckError {
+    #[error(transparent)]
+    Read(#[from] StartError),
+    #[error("invalid CA certificate in `{}`", path.display())]
+    Invalid { path: PathBuf, source: TlsError },
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+}
+
+/// The agent's certificate and trusted CAs, for use by the gateway checks.
+#[derive(Debug, Default)]
+pub(super) struct AgentCredentials {
+    identity: Option<AgentIdentity>,
+    /// The TLS settings for gateway connections, or `None` if no CA certificates could be loaded.
+    pub(super) tls: Option<GatewayTls>,
+    ca_sources: Vec<CaSource>,
+}
+
+/// A set of CA certificates, with a description of where it came from.
+#[derive(Debug)]
+struct CaSource {
+    description: String,
+    store: Arc<TrustStore>,
+}
+
+impl AgentCredentials {
+    pub(super) fn agent_id(&self) -> Option<AgentId> {
+        self.identity.as_ref().map(|identity| identity.ids.agent)
+    }
+
+    pub(super) fn trust_stores(&self) -> impl Iterator<Item = &Arc<TrustStore>> {
+        self.ca_sources.iter().map(|ca| &ca.store)
+    }
+
+    /// Returns the description of the first CA set that verifies `chain`.
+    pub(super) fn find_verifying_ca(
+        &self,
+        chain: &[CertificateDer<'_>],
+        host: &str,
+    ) -> Option<&str> {
+        let (leaf, intermediates) = chain.split_first()?;
+        let name = ServerName::try_from(host).ok()?;
+        let verifies = |ca: &&CaSource| {
+            let verifier = ca.store.server_verifier();
+            verifier
+                .verify_server_cert(leaf, intermediates, &name, &[], UnixTime::now())
+                .is_ok()
+        };
+        self.ca_sources
+            .iter()
+            .find(verifies)
+            .map(|ca| &*ca.description)
+    }
+}
+
+pub(super) async fn check_identity(
+    config: &AgentConfig,
+    runner: &mut CheckRunner<'_>,
+) -> AgentCredentials {
+    let reading = {
+        let config = config.clone();
+        spawn_blocking(move || load_credentials(&config))
+    };
+    match runner.run_step(DISK_TIMEOUT, reading).await {
+        Ok(timed) => match timed.result {
+            Ok((state, mut roots, mut credentials)) => {
+                runner.record(evaluate::identity_check(&state, SystemTime::now()));
+                if config.ca.is_none() && credentials.identity.is_none() {
+                    let discovery = Box::pin(trust_discovered_ca(config, &mut credentials));
+                    let timed = runner.run_step(CA_DISCOVERY_TIMEOUT, discovery).await;
+                    roots = timed.ok().and_then(|timed| timed.result).unwrap_or(roots);
+                }
+                runner.record(roots);
+                credentials
+            }
+            Err(panicked) => {
+                let reason = io::Error::from(panicked).to_string();
+                let state = EnrollmentState::Unreadable {
+                    cause: reason,
+                    is_permission_denied: false,
+                };
+                runner.record(evaluate::identity_check(&state, SystemTime::now()));
+                AgentCredentials::default()
+            }
+        },
+        Err(timed_out) => {
+            runner.record(evaluate::timed_out_result(CheckKind::Identity, timed_out));
+            AgentCredentials::default()
+        }
+    }
+}
+
+/// Trusts the CA that a fingerprint or a ConfigMap identifies, as enrollment would. Returns `None`
+/// if there is none, or if no gateway is reachable, which the gateway checks explain.
+async fn trust_discovered_ca(
+    config: &AgentConfig,
+    credentials: &mut AgentCredentials,
+) -> Option<CheckResult> {
+    let token = config
+        .token
+        .as_ref()
+        .and_then(|token| token.read().ok())
+        .unwrap_or_default();
+    let ca = match enroll::discover_ca(config, &token, load_extra_ca(config).ok()?.as_ref()).await {
+        Ok(discovered) => discovered?,
+        Err(EnrollError::CaUnavailable(cause)) => {
+            return Some(CheckKind::Ca.failed(
+                cause,
+                "check the gateway URL, or pass its CA certificate with --ca",
+            ));
+        }
+        Err(_) => return None,
+    };
+    credentials.tls =
+        Some(GatewayTls::new(ca.roots.clone(), ca.load_balancer_cas, None, uplink::ALPN).ok()?);
+    let check = CheckKind::Ca.passed(format!("trusting {}", ca.description));
+    credentials.ca_sources.insert(
+        0,
+        CaSource {
+            description: ca.description,
+            store: ca.roots,
+        },
+    );
+    Some(check)
+}
+
+fn load_credentials(config: &AgentConfig) -> (EnrollmentState, CheckResult, AgentCredentials) {
+    let ca = read_configured_ca(config);
+    let (state, identity) = load_identity(config, ca.as_ref().ok().and_then(Option::as_deref));
+    let mut credentials = AgentCredentials {
+        identity,
+        ..AgentCredentials::default()
+    };
+    let hint = match &ca {
+        Err(_) => {
+            "--ca must be a readable PEM file; run `warren ca` on the gateway host to print its CA certificate"
+        }
+        Ok(_) if !config.extra_ca.is_empty() => {
+            "check that every file in `extra_ca` is a readable PEM file"
+        }
+        Ok(_) => {
+            "install the system CA certificates, or pass the gateway's CA certificate with --ca"
+        }
+    };
+    let roots = match ca.and_then(|ca| load_trusted_cas(config, ca.as_deref(), &mut credentials)) {
+        Ok(()) => {
+            let description: Vec<_> = credentials
+                .ca_sources
+                .iter()
+                .map(|ca| &*ca.description)
+                .collect();
+            CheckKind::Ca.passed(format!("trusting {}", description.join(" and ")))
+        }
+        Err(error) => CheckKind::Ca.failed(error_chain(&error), hint),
+    };
+    (state, roots, credentials)
+}
+
+/// Reads the `ca` file, if configured, and checks that it contains a certificate.
+fn read_configured_ca(config: &AgentConfig) -> Result<Option<String>, CaCheckError> {
+    let Some(path) = &config.ca else {
+        return Ok(None);
+    };
+    let text = read_ca_file(path)?;
+    tls::roots_from_pem(&text).map_err(|source| CaCheckError::Invalid {
+        path: path.clone(),
+        source,
+    })?;
+    Ok(Some(text))
+}
+
+fn load_identity(
+    config: &AgentConfig,
+    ca: Option<&str>,
+) -> (EnrollmentState, Option<AgentIdentity>) {
+    let data_dir = DataDir::open_read_only(&config.data_dir);
+    if data_dir.has_left_group() {
+        return (not_enrolled(config, true), None);
+    }
+    let identity = match data_dir.load_identity(ca) {
+        Ok(Some(identity)) => identity,
+        Ok(None) => match data_dir.pending_approval() {
+            Some(message) => return (EnrollmentState::AwaitingApproval(message), None),
+            None => return (not_enrolled(config, false), None),
+        },
+        Err(error) => return unreadable(&error),
+    };
+    let validity = match identity.validity() {
+        Ok(validity) => validity,
+        Err(error) => return unreadable(&error),
+    };
+    let ids = &identity.ids;
+    let state = EnrollmentState::Enrolled {
+        agent: ids.agent,
+        group: ids.group,
+        group_name: ids.group_name.clone(),
+        validity,
+        token: config
+            .token
+            .as_ref()
+            .is_some_and(|token| token.read().is_ok()),
+    };
+    (state, Some(identity))
+}
+
+fn unreadable(
+    error: &(dyn std::error::Error + 'static),
+) -> (EnrollmentState, Option<AgentIdentity>) {
+    let mut chain = std::iter::successors(Some(error), |error| error.source());
+    let is_permission_denied = chain.any(|cause| {
+        let io = cause.downcast_ref::<io::Error>();
+        io.is_some_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
+    });
+    (
+        EnrollmentState::Unreadable {
+            cause: error_chain(error),
+            is_permission_denied,
+        },
+        None,
+    )
+}
+
+/// Describes the token of an agent that has no identity, or has `left` its group.
+fn not_enrolled(config: &AgentConfig, left: bool) -> EnrollmentState {
+    let text = config
+        .token
+        .as_ref()
+        .ok_or(EnrollError::NoToken)
+        .and_then(enroll::read_registration_token);
+    if let Some(token) = text.as_deref().ok().and_then(ServiceAccountToken::parse) {
+        let account = token.account().to_owned();
+        let lifetime = token.check_lifetime(SystemTime::now());
+        return EnrollmentState::HasServiceAccount { account, lifetime };
+    }
+    EnrollmentState::NotEnrolled {
+        left,
+        token: text.map(|text| read_token_claims(&text)),
+    }
+}
+
+fn read_token_claims(text: &str) -> TokenClaims {
+    TokenClaims {
+        group: claimed_group(text),
+        expiry: decode_claims(text).and_then(|claims| claims["exp"].as_u64()),
+    }
+}
+
+/// Loads the CAs that a starting agent would trust: `ca` or the system store, the bundle received
+/// at enrollment, and `extra_ca`.
+fn load_trusted_cas(
+    config: &AgentConfig,
+    ca: Option<&str>,
+    credentials: &mut AgentCredentials,
+) -> Result<(), CaCheckError> {
+    let mut ca_sources = Vec::new();
+    let mut add = |description: String, store| ca_sources.push(CaSource { description, store });
+    match (ca, &config.ca) {
+        (Some(pem), Some(path)) => add(format!("`{}`", path.display()), TrustStore::from_pem(pem)?),
+        _ => match tls::native_roots() {
+            Ok(roots) => add("the system CA store".to_owned(), TrustStore::new(roots)?),
+            // The bundle received at enrollment is sufficient.
+            Err(_) if credentials.identity.is_some() => {}
+            Err(error) => return Err(error.into()),
+        },
+    }
+    if let Some(identity) = &credentials.identity {
+        add(
+            "the CA received at enrollment".to_owned(),
+            identity.peer_cas.clone(),
+        );
+    }
+    for path in &config.extra_ca {
+        add(
+            format!("`{}` (extra_ca)", path.display()),
+            TrustStore::from_pem(&read_ca_file(path)?)?,
+        );
+    }
+    let gateway_cas = match &credentials.identity {
+        Some(identity) => identity.gateway_cas.clone(),
+        None => TrustStore::new(tls::gateway_roots(ca, None)?)?,
+    };
+    let client_cert = credentials
+        .identity
+        .as_ref()
+        .map(|identity| identity.certificate.clone());
+    let extra_ca = load_extra_ca(config)?;
+    credentials.tls = Some(GatewayTls::new(
+        gateway_cas,
+        extra_ca,
+        client_cert,
+        uplink::ALPN,
+    )?);
+    credentials.ca_sources = ca_sources;
+    Ok(())
+}

@@ -1,0 +1,376 @@
+//! Queries the running agent's `/readyz` and `/metrics` endpoints, the only sources for the health
+//! of its peers and resources.
+
+use std::{io, net::SocketAddr, path::Path, time::Duration};
+
+use http_body_util::{BodyExt, Empty, Limited};
+use hyper::{Request, body::Bytes, client::conn::http1, header};
+use hyper_util::rt::TokioIo;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+};
+use warren_agent_config::AgentConfig;
+use warren_agent_records::metrics;
+use warren_core::{
+    condition::{Condition, ConditionKind, ConditionSet, Severity},
+    id::AgentId,
+    message_formatting,
+};
+use warren_group::metrics as group;
+use warren_tunnel::metrics as tunnel;
+
+use super::{CheckResult, CheckRunner, check_result::CheckKind, evaluate};
+
+/// Total timeout for fetching `/readyz` and `/metrics` from the running agent.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum response size in bytes, enough for more than 1,000 resources.
+const MAX_RESPONSE_SIZE: usize = 4 << 20;
+
+/// The text added to a check's message when the running agent cannot be queried.
+const NOT_CHECKED: &str = "peers and resources were not checked";
+
+/// The running agent's responses.
+#[derive(Debug, Clone, Default)]
+pub(super) struct AgentResponses {
+    /// The HTTP status of `/readyz`.
+    pub(super) readyz_status: u16,
+    /// The body of `/readyz`: `ready`, or the reasons why the agent is not.
+    pub(super) readyz_body: String,
+    /// The body of `/metrics`.
+    pub(super) metrics: String,
+}
+
+/// Checks the running agent. `agent_id` is the ID stored in the data directory, if the agent is
+/// enrolled.
+pub(super) async fn check_running_agent(
+    config: &AgentConfig,
+    agent_id: Option<AgentId>,
+    runner: &mut CheckRunner<'_>,
+) {
+    let Some(agent_id) = agent_id else {
+        let reason = format!("the agent is not enrolled yet, so {NOT_CHECKED}");
+        return runner.record(CheckKind::Agent.skipped(reason));
+    };
+    let query = |path| query_agent(&config.data_dir, config.metrics, path);
+    let fetch = async {
+        let (readyz_status, readyz_body) = query("/readyz").await?;
+        let (_, metrics) = query("/metrics").await?;
+        io::Result::Ok(AgentResponses {
+            readyz_status,
+            readyz_body,
+            metrics,
+        })
+    };
+    match runner.run_step(REQUEST_TIMEOUT, fetch).await {
+        Ok(timed) => {
+            let checks = match &timed.result {
+                Ok(responses) => evaluate_responses(responses, agent_id),
+                Err(error) => vec![no_response_warning(error)],
+            };
+            let elapsed = timed.elapsed;
+            for (number, check) in checks.into_iter().enumerate() {
+                runner.record(if number == 0 {
+                    check.with_duration(elapsed)
+                } else {
+                    check
+                });
+            }
+        }
+        Err(super::StepTimeout::StepLimit { after }) => {
+            // A stopped agent refuses the connection, so this one is running but cannot serve.
+            let after = message_formatting::display_duration(after);
+            let message = format!("no response from the agent within {after}; {NOT_CHECKED}");
+            runner.record(CheckKind::Agent.failed(
+                message,
+                "the agent is suspended or overloaded; check its log, then restart it",
+            ));
+        }
+        Err(timed_out) => runner.record(evaluate::timed_out_result(CheckKind::Agent, timed_out)),
+    }
+}
+
+/// Reports an agent that does not respond. This is only a warning, because it may have been stopped
+/// on purpose.
+fn no_response_warning(reason: &io::Error) -> CheckResult {
+    CheckKind::Agent.warning(
+        format!("no response from the agent: {reason}; {NOT_CHECKED}"),
+        "check that the agent is running (`systemctl status warren-agent`) and read its log \
+            (`journalctl -u warren-agent`)",
+    )
+}
+
+/// Derives checks for the agent, its peers and its targets, in that order.
+pub(super) fn evaluate_responses(
+    responses: &AgentResponses,
+    agent_id: AgentId,
+) -> Vec<CheckResult> {
+    let samples = MetricsText(&responses.metrics);
+    let Some(id) = samples.first_label(metrics::INFO, "id") else {
+        let hint = "set --metrics to an address that no other process uses";
+        let message = "the process at the metrics address is not a Warren agent";
+        return vec![CheckKind::Agent.warning(message, hint)];
+    };
+    if id != agent_id.to_string() {
+        let message = format!(
+            "the metrics address is in use by a different agent ({id}, expected {agent_id})"
+        );
+        return vec![
+            CheckKind::Agent.warning(message, "give each agent its own --metrics address"),
+        ];
+    }
+    let conditions = ConditionSet::from_readiness_text(&responses.readyz_body);
+    let mut checks = Vec::from_iter(
+        conditions
+            .is_ready()
+            .then(|| evaluate_readiness(responses, samples)),
+    );
+    checks.extend(conditions.iter().filter_map(evaluate_condition));
+    // What a revoked agent last knew about its group no longer matters.
+    if conditions.contains(ConditionKind::Revoked) {
+        return checks;
+    }
+    let mut tunnels: Vec<_> = samples.samples(tunnel::TCP_RTT_SECONDS).collect();
+    tunnels.sort_by_key(|&(labels, _)| labels);
+    checks.extend(
+        tunnels
+            .into_iter()
+            .filter_map(|(labels, rtt_s)| evaluate_tunnel(labels, rtt_s, samples)),
+    );
+    checks.push(evaluate_peers(samples, &conditions));
+    let resources = samples.samples_by_label(metrics::RESOURCE_HEALTH, "resource");
+    checks.extend(resources.filter_map(|(name, up)| evaluate_resource(name, up, samples)));
+    checks
+}
+
+/// Evaluates an agent that reports no critical condition that this version knows.
+fn evaluate_readiness(responses: &AgentResponses, samples: MetricsText<'_>) -> CheckResult {
+    if responses.readyz_status != 200 {
+        let reason = responses
+            .readyz_body
+            .lines()
+            .next()
+            .unwrap_or_default()
+            .replace(char::is_control, " ");
+        return CheckKind::Agent.failed(
+            reason,
+            "fix any failed checks above, then check the agent's log",
+        );
+    }
+    let tunnels = samples.first_value(metrics::TUNNELS).unwrap_or_default();
+    let noun = if tunnels < 2.0 { "tunnel" } else { "tunnels" };
+    CheckKind::Agent.passed(format!("ready, {tunnels} {noun} established"))
+}
+
+/// Converts one of the agent's conditions to a check result, unless the check of its peers covers
+/// it.
+fn evaluate_condition(condition: &Condition) -> Option<CheckResult> {
+    let kind = condition.kind;
+    let message = format!("{condition} ({})", kind.code());
+    Some(match kind.severity() {
+        _ if kind == ConditionKind::NoQuorum => return None,
+        _ if kind.stops_service() => CheckKind::Agent.failed(message, kind.advice()),
+        // A site admin who runs this expects the agent to serve.
+        Severity::Info if kind != ConditionKind::Paused => {
+            CheckKind::Agent.passed(message).with_hint(kind.advice())
+        }
+        _ => CheckKind::Agent.warning(message, kind.advice()),
+    })
+}
+
+/// Evaluates the series with these raw `labels`. Returns `None` for a closed tunnel, whose RTT is
+/// NaN.
+fn evaluate_tunnel(labels: &str, rtt_s: f64, samples: MetricsText<'_>) -> Option<CheckResult> {
+    /// With fewer segments than this, the share of retransmissions is mostly chance.
+    const MIN_SEGMENTS: f64 = 5_000.0;
+    let name = find_label(labels, "tunnel").filter(|_| rtt_s.is_finite())?;
+    let algorithm = find_label(labels, "congestion_control")?;
+    let total = |metric| {
+        samples
+            .samples(metric)
+            .find(|(other, _)| *other == labels)
+            .map_or(0.0, |(_, value)| value)
+    };
+    let sent = total(tunnel::TCP_SEGMENTS_TOTAL);
+    let percent = 100.0 * total(tunnel::TCP_RETRANSMITS_TOTAL) / sent.max(1.0);
+    let message = format!(
+        "{:.1} ms RTT, {algorithm}, {percent:.1}% of {sent} segments retransmitted",
+        rtt_s * 1e3
+    );
+    // Transfers that overflow the queue of a healthy link cause retransmissions too, most of all
+    // with BBR.
+    let max_percent = if algorithm.starts_with("bbr") {
+        25.0
+    } else {
+        10.0
+    };
+    let check = if sent >= MIN_SEGMENTS && percent >= max_percent {
+        let hint = "the link is faulty or congested; see docs/guides/slow-links.md";
+        CheckKind::Tunnel.warning(message, hint)
+    } else {
+        CheckKind::Tunnel.passed(message)
+    };
+    Some(check.with_subject(name))
+}
+
+fn evaluate_peers(samples: MetricsText<'_>, conditions: &ConditionSet) -> CheckResult {
+    let count_of = |health| {
+        let found = samples
+            .samples_by_label(group::GROUP_MEMBERS, "health")
+            .find(|(name, _)| *name == health);
+        found.map_or(0.0, |(_, count)| count)
+    };
+    let up = count_of("up");
+    let suspect = count_of("suspect");
+    let down = count_of("down");
+    let message = format!("{up} up, {suspect} suspect, {down} down");
+    // The counts are replicated state, which is stale without Raft or a quorum.
+    if conditions.contains(ConditionKind::RaftStopped) {
+        let message = "Raft has stopped on this agent";
+        return CheckKind::Peers.failed(message, ConditionKind::RaftStopped.advice());
+    }
+    if samples.first_value(group::GROUP_QUORUM) == Some(0.0) {
+        let hint = format!(
+            "sessions still work, but config changes require a quorum; {}",
+            ConditionKind::NoQuorum.advice()
+        );
+        return CheckKind::Peers.failed("no quorum", hint);
+    }
+    if suspect + down > 0.0 {
+        return CheckKind::Peers.warning(
+            message,
+            "run `warren groups status` to see which agents are affected, and why",
+        );
+    }
+    CheckKind::Peers.passed(message)
+}
+
+/// Converts a resource's health gauge `up` to a check result. Returns `None` for a removed
+/// resource, whose gauge is NaN.
+fn evaluate_resource(name: &str, up: f64, samples: MetricsText<'_>) -> Option<CheckResult> {
+    let mut conditions = samples.samples(metrics::RESOURCE_CONDITION);
+    let labels = conditions
+        .find(|(labels, value)| *value >= 1.0 && find_label(labels, "resource") == Some(name));
+    let kind =
+        labels.and_then(|(labels, _)| ConditionKind::from_code(find_label(labels, "condition")?));
+    let kind = kind.unwrap_or(ConditionKind::TargetDown);
+    let cause = format!("{} ({})", kind.summary(), kind.code());
+    let hint = format!(
+        "{}; search the agent's log for `resource is unhealthy` to see the error",
+        kind.advice()
+    );
+    let check = match up {
+        up if up >= 1.0 => CheckKind::Target.passed("health checks are passing"),
+        up if up > 0.0 => CheckKind::Target.warning(
+            format!("recent health checks or connections failed: {cause}"),
+            hint,
+        ),
+        up if up <= 0.0 => {
+            CheckKind::Target.failed(format!("health checks are failing: {cause}"), hint)
+        }
+        _ => return None,
+    };
+    Some(check.with_subject(name))
+}
+
+/// A minimal parser for the Prometheus text format as agents write it. The values of the labels
+/// that are looked up must not contain quotes.
+#[derive(Debug, Clone, Copy)]
+struct MetricsText<'a>(&'a str);
+
+impl<'a> MetricsText<'a> {
+    /// Returns the raw labels and the value of each sample of metric `name`.
+    fn samples(self, name: &str) -> impl Iterator<Item = (&'a str, f64)> {
+        self.0.lines().filter_map(move |line| {
+            let rest = line.strip_prefix(name)?;
+            let (labels, value) = match rest.strip_prefix('{') {
+                Some(rest) => rest.rsplit_once("} ")?,
+                None => ("", rest.strip_prefix(' ')?),
+            };
+            Some((labels, value.trim().parse().ok()?))
+        })
+    }
+
+    /// Returns the value of `label` and the sample value for each sample of metric `name`.
+    fn samples_by_label(self, name: &str, label: &str) -> impl Iterator<Item = (&'a str, f64)> {
+        self.samples(name)
+            .filter_map(move |(labels, value)| Some((find_label(labels, label)?, value)))
+    }
+
+    fn first_label(self, name: &str, label: &str) -> Option<&'a str> {
+        self.samples_by_label(name, label)
+            .map(|(value, _)| value)
+            .next()
+    }
+
+    fn first_value(self, name: &str) -> Option<f64> {
+        self.samples(name).map(|(_, value)| value).next()
+    }
+}
+
+fn find_label<'a>(labels: &'a str, label: &str) -> Option<&'a str> {
+    let prefix = format!("{label}=\"");
+    let at = match labels.starts_with(&prefix) {
+        true => prefix.len(),
+        false => labels.find(&format!(",{prefix}"))? + 1 + prefix.len(),
+    };
+    labels[at..].split('"').next()
+}
+
+/// Sends a GET request to the agent that uses `data_dir`, and returns the status and up to 4 MiB of
+/// body. Tries its diagnostics socket, and then its `metrics` address.
+pub async fn query_agent(
+    #[cfg_attr(not(target_os = "linux"), expect(unused_variables))] data_dir: &Path,
+    metrics: Option<SocketAddr>,
+    path: &str,
+) -> io::Result<(u16, String)> {
+    #[cfg(target_os = "linux")]
+    let error = match super::DiagnosticsSocket::of(data_dir)?.connect().await {
+        Ok(socket) => return http_get(socket, path).await,
+        Err(error) => error,
+    };
+    #[cfg(not(target_os = "linux"))]
+    let error =
+        io::Error::other("it has no metrics address (set one with --metrics 127.0.0.1:9101)");
+    let address = metrics.filter(|address| address.port() > 0).ok_or(error)?;
+    let socket = TcpStream::connect(warren_net::listen::local_client_address(address)).await?;
+    http_get(socket, path).await
+}
+
+async fn http_get(
+    socket: impl AsyncRead + AsyncWrite + Unpin,
+    path: &str,
+) -> io::Result<(u16, String)> {
+    let (mut sender, connection) = http1::handshake(TokioIo::new(socket))
+        .await
+        .map_err(io::Error::other)?;
+    let request = Request::get(path)
+        .header(header::HOST, "localhost")
+        .header(header::CONNECTION, "close")
+        .body(Empty::<Bytes>::new())
+        .map_err(io::Error::other)?;
+    let fetch = async {
+        let response = sender
+            .send_request(request)
+            .await
+            .map_err(io::Error::other)?;
+        let status = response.status().as_u16();
+        let body = Limited::new(response.into_body(), MAX_RESPONSE_SIZE)
+            .collect()
+            .await;
+        let body = body.map_err(io::Error::other)?;
+        Ok((
+            status,
+            String::from_utf8_lossy(&body.to_bytes()).into_owned(),
+        ))
+    };
+    let mut fetch = std::pin::pin!(fetch);
+    tokio::select! {
+        result = &mut fetch => result,
+        // The connection has finished, so the request already has its data or its error.
+        _ = connection => fetch.await,
+    }
+}
+
+#[cfg(test)]
+mod tests;

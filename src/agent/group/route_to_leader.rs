@@ -1,0 +1,267 @@
+//! Routes a request from any member to the leader (Raft thesis, section 6.2), and handles it there.
+//!
+//! ```text
+//! Group::propose ─▶ submit ─┬─ leader ────▶ execute ─▶ Raft (append, replicate, apply) ─▶ result
+//!                           ├─ follower ──▶ forward ─▶ execute on the leader ─▶ result
+//!                           └─ no leader ─▶ wait briefly and retry, until the deadline
+//! ```
+//! Failed attempts are retried with the same request ID, and the state machine applies each ID once
+//! (section 6.3).
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::time::{Instant, sleep, timeout_at};
+use tonic::Request;
+use warren_api::v1::{PeerProposal, peer_proposal_response::Outcome};
+use warren_core::{
+    group::state::{AppliedProposal, GroupCommand, ProposalRejection, ProposalResult},
+    id::AgentId,
+};
+
+use crate::{
+    error::ProposeError,
+    local_member_state::{LocalMember, RaftStatus},
+    membership,
+    metrics::count_rejection,
+    proposals::{
+        authorize_proposal,
+        commit::commit_proposal,
+        leader_message_types::{LeaderError, LeaderRequest},
+    },
+};
+
+/// Delay before the next attempt.
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// A follower gives the leader this much less time than it has itself, so that the leader's error
+/// arrives before the follower times out.
+const RESPONSE_MARGIN: Duration = Duration::from_millis(20);
+
+/// Submits a request to the current leader, retrying until the deadline. Gives up earlier if there
+/// is no quorum.
+pub(crate) async fn submit(
+    member: &Arc<LocalMember>,
+    request: LeaderRequest,
+    deadline: Instant,
+) -> Result<ProposalResult, ProposeError> {
+    let Ok(_permit) = member.proposal_permits.try_acquire() else {
+        return Err(ProposeError::Busy);
+    };
+    let started = Instant::now();
+    let mut sent = false;
+    let mut transport_error = None;
+    loop {
+        let result = match member.status() {
+            RaftStatus::Uninitialized => Err(LeaderError::Failed(ProposeError::NotReady)),
+            RaftStatus::Stopped(cause) => Err(LeaderError::Failed(ProposeError::Stopped(cause))),
+            RaftStatus::Leader | RaftStatus::LeaderWithoutQuorum => {
+                execute_as_leader(member, &request, member.me(), deadline).await
+            }
+            RaftStatus::Follower(leader) => {
+                forward_to_leader(member, leader, &request, deadline).await
+            }
+            RaftStatus::Leaderless => Err(LeaderError::NotLeader { sent: false }),
+        };
+        let failure = match result {
+            Ok(response) => return Ok(response),
+            Err(failure) => failure,
+        };
+        let waited_too_long =
+            Instant::now() >= deadline || started.elapsed() >= member.timing.quorum_wait_timeout();
+        match failure {
+            // After a brief stall, the leader regains its quorum or another leader is elected.
+            LeaderError::Failed(ProposeError::NoQuorum {
+                voters,
+                reachable,
+                sent: reached,
+            }) => {
+                sent |= reached;
+                if waited_too_long {
+                    return Err(ProposeError::NoQuorum {
+                        voters,
+                        reachable,
+                        sent,
+                    });
+                }
+            }
+            // An earlier attempt may have reached a log, so the outcome is unknown despite this
+            // error.
+            LeaderError::Failed(error) if sent && !error.may_still_be_applied() => {
+                return Err(ProposeError::Timeout);
+            }
+            LeaderError::Failed(error) => return Err(error),
+            LeaderError::NotLeader { sent: reached } => sent |= reached,
+            LeaderError::Unreachable(error) => {
+                sent = true;
+                transport_error = Some(error);
+            }
+        }
+        let now = Instant::now();
+        if member.status() == RaftStatus::Leaderless {
+            // If a majority is reachable, a leader will be elected. Otherwise, waiting longer does
+            // not help.
+            let error = member.no_leader_error(sent);
+            let no_quorum = matches!(error, ProposeError::NoQuorum { .. });
+            if now >= deadline
+                || (no_quorum && now.duration_since(started) >= member.timing.quorum_wait_timeout())
+            {
+                return Err(error);
+            }
+        }
+        if now >= deadline {
+            return Err(match transport_error {
+                Some(error) => error,
+                None if sent => ProposeError::Timeout,
+                None => ProposeError::NoLeader,
+            });
+        }
+        tokio::select! {
+            // Always pause, because the known leader may be the one that just died.
+            () = sleep(RETRY_INTERVAL.min(deadline - now)) => {}
+            () = member.stop.cancelled() => return Err(ProposeError::Stopped("shutting down".to_owned())),
+        }
+    }
+}
+
+/// Authorizes and executes a request on the leader.
+pub(crate) async fn execute_as_leader(
+    member: &Arc<LocalMember>,
+    request: &LeaderRequest,
+    from: AgentId,
+    deadline: Instant,
+) -> Result<ProposalResult, LeaderError> {
+    match member.status() {
+        RaftStatus::Leader => {}
+        RaftStatus::LeaderWithoutQuorum => {
+            return Err(LeaderError::Failed(member.no_quorum_error(false)));
+        }
+        RaftStatus::Stopped(cause) => {
+            return Err(LeaderError::Failed(ProposeError::Stopped(cause)));
+        }
+        RaftStatus::Uninitialized | RaftStatus::Follower(_) | RaftStatus::Leaderless => {
+            return Err(LeaderError::NotLeader { sent: false });
+        }
+    }
+    if let Err(rejection) =
+        authorize_proposal::authorize_request(request, from, member.options.group, &*member.trust)
+    {
+        count_rejection(rejection.reason());
+        tracing::warn!(peer = %from, reason = rejection.reason(), "rejected a change proposed by a peer");
+        return Ok(Err(rejection));
+    }
+    match request {
+        LeaderRequest::Propose(proposal) => {
+            match answer_without_log_entry(member, &proposal.command) {
+                Some(result) => Ok(result),
+                None => commit_proposal(member, proposal.clone(), deadline).await,
+            }
+        }
+        LeaderRequest::Remove(removal) => {
+            membership::remove_member(member, removal.member, deadline).await
+        }
+        LeaderRequest::Leave => membership::remove_member(member, from, deadline).await,
+    }
+}
+
+/// Returns the result of a command that must stay out of the log, or would change nothing. Every
+/// gateway installs every config, and one that cannot be installed is sent again and again.
+fn answer_without_log_entry(
+    member: &LocalMember,
+    command: &GroupCommand,
+) -> Option<ProposalResult> {
+    let state = member.state();
+    let needs = command.required_level();
+    if needs > state.level {
+        return Some(Err(ProposalRejection::Level {
+            needs,
+            level: state.level,
+        }));
+    }
+    let GroupCommand::Install { update } = command else {
+        return None;
+    };
+    let config = &state.signed_config;
+    if config.follows(update.head.version) {
+        return Some(Ok(AppliedProposal {
+            config: config.version(),
+            previous_revision: state.revision,
+        }));
+    }
+    config
+        .with_update(update)
+        .is_err()
+        .then_some(Err(ProposalRejection::ConfigMismatch))
+}
+
+/// Sends a request to the leader, without retrying.
+async fn forward_to_leader(
+    member: &LocalMember,
+    leader: AgentId,
+    request: &LeaderRequest,
+    deadline: Instant,
+) -> Result<ProposalResult, LeaderError> {
+    let reason =
+        |reason: String| LeaderError::Unreachable(ProposeError::Transport { leader, reason });
+    let Some(node) = member.membership().nodes.remove(&leader) else {
+        return Err(LeaderError::NotLeader { sent: false });
+    };
+    let proposal = serde_json::to_vec(request)
+        .map_err(|e| reason(e.to_string()))?
+        .into();
+    let left = deadline
+        .saturating_duration_since(Instant::now())
+        .saturating_sub(RESPONSE_MARGIN);
+    let timeout_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
+    let envelope = member
+        .pool
+        .envelope(leader, member.log.identity(), node.log_id);
+    let mut request = Request::new(PeerProposal {
+        envelope,
+        proposal,
+        timeout_ms,
+    });
+    request.set_timeout(left + RESPONSE_MARGIN);
+    let mut client = member.pool.client(leader, &node.address);
+    // Missing heartbeats reveal a dead leader long before the deadline.
+    let lost = async {
+        while member.status() == RaftStatus::Follower(leader) {
+            sleep(RETRY_INTERVAL).await;
+        }
+    };
+    let answer = tokio::select! {
+        biased;
+        answer = timeout_at(deadline, client.propose(request)) => answer,
+        () = lost => {
+            member.pool.record_rpc_result(leader, false);
+            return Err(reason("connection lost".to_owned()));
+        }
+    };
+    let Ok(answer) = answer else {
+        return Err(LeaderError::Failed(ProposeError::Timeout));
+    };
+    member.pool.record_rpc_result(leader, answer.is_ok());
+    let outcome = answer
+        .inspect_err(|status| {
+            member
+                .trust
+                .record_epoch_from_rejection(leader, status, member.log.identity().epoch)
+        })
+        .map_err(|status| reason(status.message().to_owned()))?
+        .into_inner()
+        .outcome;
+    match outcome {
+        Some(Outcome::Answer(answer)) => {
+            serde_json::from_slice(&answer).map_err(|e| reason(e.to_string()))
+        }
+        Some(Outcome::Failure(failure)) => Err(failure.into()),
+        None => Err(reason("empty response".to_owned())),
+    }
+}
+
+/// Returns the metric label for a proposal's result.
+pub(crate) fn result_label(result: &Result<ProposalResult, ProposeError>) -> &'static str {
+    match result {
+        Ok(Ok(AppliedProposal { .. })) => "applied",
+        Ok(Err(_)) => "refused",
+        Err(error) => error.reason(),
+    }
+}

@@ -1,0 +1,931 @@
+//! The `Peer` gRPC service, which handles Raft RPCs, proposals, join requests and pings from other
+//! agents.
+
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use bytes::{Bytes, BytesMut};
+use openraft::{
+    EntryPayload,
+    async_runtime::WatchReceiver,
+    raft::{
+        AppendEntriesRequest, AppendError, FlushPoint, TransferLeaderRequest, VoteRequest,
+        VoteResponse,
+    },
+};
+use serde::{Serialize, de::DeserializeOwned};
+use tokio::time::{Instant, interval, timeout};
+use tonic::{Request, Response, Status, Streaming};
+use warren_api::v1::{self, peer_server::Peer};
+use warren_core::{
+    config::feature_level::FeatureLevel,
+    group::{
+        signed::Signed,
+        signed_config::{ConfigHead, MAX_CONFIG_BYTES},
+        state::{GroupCommand, Proposal, ProposalRejection},
+    },
+    id::AgentId,
+};
+
+use crate::{
+    error::ProposeError,
+    local_member_state::{LocalMember, RaftStatus},
+    membership::{self, JoiningMember},
+    metrics::count_rejection,
+    network::{InstallSnapshotHeader, PAUSE_LEASE, PAUSE_METADATA_KEY, SNAPSHOT_CHUNK_BYTES},
+    options::PeerCaller,
+    proposals::leader_message_types::{LeaderError, LeaderRequest},
+    raft::types::{AppendResponse, LogId, RaftNode, RaftSnapshot, Types, Vote},
+    route_to_leader,
+    store::{decode_state, sha256},
+    tasks::{
+        bandwidth_exchange,
+        ping::{check_leader_log, ping_peer},
+    },
+    trust::{
+        rpc_epoch_fence::{self, FenceError, IncomingRpc, LogIdentity},
+        term_check,
+    },
+};
+
+pub(crate) mod authorize_raft_rpc;
+pub(crate) mod message_limits;
+
+/// Maximum snapshot size, in bytes. A group's state takes a few MiB.
+const MAX_SNAPSHOT_BYTES: u64 = 512 << 20;
+/// Timeout for each chunk of a snapshot.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for Raft to process a peer's RPC.
+const RAFT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a member has to respond at its current address before another address is accepted for
+/// it.
+const INCUMBENT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Upper limit on the timeout that a forwarded proposal may request.
+const MAX_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum length of the name, address and version in a join request, in bytes.
+const MAX_JOIN_FIELD_BYTES: usize = 256;
+/// Maximum size of a member's proposal, in bytes.
+const MAX_PROPOSAL_BYTES: usize = MAX_CONFIG_BYTES + (1 << 20);
+
+/// Handles RPCs from other members. Each RPC must carry a [`PeerCaller`] from the same group, and
+/// an envelope (header) that names the caller as the sender and this member as the recipient.
+#[derive(Debug, Clone)]
+pub(crate) struct PeerService {
+    member: Arc<LocalMember>,
+}
+
+impl PeerService {
+    pub(crate) fn new(member: Arc<LocalMember>) -> Self {
+        Self { member }
+    }
+
+    /// Returns the caller's ID after checking its certificate, envelope, revocation and epoch.
+    fn authenticate<T>(
+        &self,
+        request: &Request<T>,
+        envelope: Option<&v1::Envelope>,
+    ) -> Result<AgentId, Status> {
+        let caller = request.extensions().get::<PeerCaller>().copied();
+        self.check_caller(caller, envelope, false)
+    }
+
+    fn check_caller(
+        &self,
+        caller: Option<PeerCaller>,
+        envelope: Option<&v1::Envelope>,
+        is_join: bool,
+    ) -> Result<AgentId, Status> {
+        let member = &self.member;
+        let me = self.member.me();
+        let caller = check_envelope(caller, envelope, &member.options.group.to_string(), me)
+            .inspect_err(|_| count_rejection("misaddressed"))?;
+        if member.trust.is_revoked(caller) {
+            let message = format!(
+                "agent {caller} was revoked; clear its data directory and enroll it as a new agent"
+            );
+            return Err(reject_and_count("revoked", message));
+        }
+        let v1::Envelope {
+            epoch,
+            from_log_id,
+            to_log_id: to_log,
+            ..
+        } = envelope.cloned().unwrap_or_default();
+        let from = LogIdentity {
+            epoch,
+            log_id: from_log_id,
+        };
+        let rpc = IncomingRpc {
+            caller,
+            from,
+            to_log,
+            is_join,
+        };
+        let checked = rpc_epoch_fence::check_epoch_and_log_ids(me, member.log.identity(), rpc);
+        if let Err(FenceError::NewerEpoch { epoch, group, .. }) = &checked {
+            let is_member = member.membership().nodes.contains_key(&caller);
+            member
+                .trust
+                .record_epoch_claim(caller, *epoch, *group, is_member);
+        }
+        checked.map(|()| caller).map_err(|fenced| {
+            count_rejection(fenced.reason());
+            fenced.into()
+        })
+    }
+
+    /// Stores the epoch from the leader's RPC as this member's own epoch, if this member has no
+    /// Raft log yet.
+    async fn adopt_epoch(&self, envelope: Option<&v1::Envelope>) -> Result<(), Status> {
+        let epoch = envelope.map_or(0, |envelope| envelope.epoch);
+        self.member
+            .log
+            .adopt_epoch(epoch)
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))
+    }
+
+    /// Rejects callers that are not members of the group.
+    fn require_member(&self, caller: AgentId) -> Result<(), Status> {
+        self.require_running()?;
+        if self.member.membership().nodes.contains_key(&caller)
+            || authorize_raft_rpc::may_act_as_leader(&self.member, caller)
+        {
+            return Ok(());
+        }
+        Err(reject_and_count(
+            "not_a_member",
+            format!("agent {caller} is not a member of this group"),
+        ))
+    }
+
+    /// Rejects callers that are not voters. Raft would let anyone with a higher term overwrite the
+    /// log.
+    fn require_voter(&self, caller: AgentId) -> Result<(), Status> {
+        self.require_running()?;
+        if authorize_raft_rpc::may_act_as_leader(&self.member, caller) {
+            return Ok(());
+        }
+        Err(reject_and_count(
+            "not_a_voter",
+            format!("agent {caller} is not a known voter in this group"),
+        ))
+    }
+
+    /// Rejects a vote with an implausible term, or one that names a candidate other than the
+    /// caller.
+    fn check_vote_term_and_sender(&self, caller: AgentId, vote: &Vote) -> Result<(), Status> {
+        if vote.leader_id.node_id != caller.number() {
+            let message = format!("agent {caller} sent a Raft request on behalf of another agent");
+            return Err(reject_and_count("term", message));
+        }
+        let claimed = term_check::vote_term(vote);
+        let own = self.member.raft.metrics().borrow_watched().current_term;
+        if term_check::is_plausible_term(claimed, own) {
+            return Ok(());
+        }
+        let message = format!(
+            "agent {caller} claims an implausible term ({claimed}); the current term is {own}"
+        );
+        Err(reject_and_count("term", message))
+    }
+
+    /// Rejects `entries` that no elected leader with `vote` can have. If they contradict committed
+    /// entries, also has the supervisor empty the log.
+    fn check_same_history(
+        &self,
+        vote: &Vote,
+        entries: impl Iterator<Item = LogId> + Clone,
+    ) -> Result<(), Status> {
+        if !vote.committed || entries.clone().any(|id| id.leader_id > vote.leader_id) {
+            let message = "only an elected leader may send entries, and none from a later term";
+            return Err(reject_and_count("term", message.to_owned()));
+        }
+        if self.member.log.has_diverged_from(vote, entries) {
+            self.member
+                .diverged_in_term
+                .get_or_init(|| term_check::vote_term(vote));
+        }
+        match self.member.diverged_in_term.get() {
+            Some(_) => Err(Status::unavailable(
+                "this agent's Raft log has diverged and is being replaced",
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Rejects a vote request if granting it could elect a leader that lacks committed entries,
+    /// which Raft's own check misses once this member has forgotten them.
+    fn check_candidate_log(&self, caller: AgentId, last: Option<LogId>) -> Result<(), Status> {
+        let LocalMember { log, trust, .. } = &*self.member;
+        let term = |last: Option<LogId>| last.map_or(0, |last| last.leader_id.term);
+        if term(log.last_log_id()).max(term(last)) < log.resync_term()
+            || trust
+                .lacks_committed_entries(log.identity().epoch, last.map_or(0, |last| last.index))
+        {
+            return Err(reject_and_count(
+                "log_behind",
+                format!("agent {caller} may lack committed entries"),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Decodes a vote or pre-vote request, if its sender may be elected.
+    fn authorize_vote_request(
+        &self,
+        request: &Request<v1::RaftMessage>,
+    ) -> Result<VoteRequest<Types>, Status> {
+        let caller = self.authenticate(request, request.get_ref().envelope.as_ref())?;
+        self.require_voter(caller)?;
+        let rpc: VoteRequest<Types> = decode_json(&request.get_ref().payload)?;
+        self.check_vote_term_and_sender(caller, &rpc.vote)?;
+        self.check_candidate_log(caller, rpc.last_log_id)?;
+        Ok(rpc)
+    }
+
+    /// Rejects a member's join request while another process with its identity responds at the
+    /// current address. Otherwise, a clone and its original would keep taking the address from each
+    /// other.
+    async fn check_only_process(
+        &self,
+        caller: AgentId,
+        node: RaftNode,
+        process_id: u64,
+    ) -> Result<(), Status> {
+        let any_log = RaftNode { log_id: 0, ..node };
+        let incumbent = ping_peer(&self.member, caller, &any_log, INCUMBENT_TIMEOUT).await;
+        if incumbent.is_some_and(|incumbent| incumbent.process_id != process_id) {
+            count_rejection("duplicate_process");
+            return Err(Status::unavailable(format!(
+                "another process is running as agent {caller}"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Awaits `work`, which syncs the disk, and calls `on_tick` at every heartbeat interval. The
+    /// leader is known to be alive while its RPC is pending, however slow the disk is.
+    async fn await_with_heartbeat_ticks<T>(
+        &self,
+        work: impl Future<Output = T>,
+        on_tick: impl Fn(),
+    ) -> Result<T, Status> {
+        let mut ticks = interval(self.member.timing.heartbeat);
+        let work = with_raft_timeout(work);
+        tokio::pin!(work);
+        loop {
+            tokio::select! {
+                biased;
+                done = &mut work => return done,
+                _ = ticks.tick() => on_tick(),
+            }
+        }
+    }
+
+    /// Rejects all RPCs once Raft has stopped, so that this member does not look alive and requests
+    /// do not pile up.
+    fn require_running(&self) -> Result<(), Status> {
+        match self.member.status() {
+            RaftStatus::Stopped(cause) => Err(Status::unavailable(cause)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Decodes an `AppendEntries` payload. If the leader sends data that this version does not
+    /// understand, the member stops and reports why, because it cannot safely skip entries.
+    async fn decode_or_stop_raft<T: DeserializeOwned>(
+        &self,
+        caller: AgentId,
+        payload: &[u8],
+    ) -> Result<T, Status> {
+        let error = match serde_json::from_slice(payload) {
+            Ok(value) => return Ok(value),
+            Err(error) => error,
+        };
+        let message = decode_error_status(&error);
+        // Only the leader can trigger this. Otherwise, any peer could stop this member with
+        // garbage.
+        if error.is_data() && self.member.log.voted_for() == Some(caller) {
+            self.member
+                .log
+                .stop_on_newer_data(&format!("data from the leader {caller}"), error)
+                .await;
+        }
+        Err(message)
+    }
+
+    /// Rejects a config that no gateway has signed, so that a modified leader cannot put one in
+    /// this member's log.
+    fn check_signature(&self, caller: AgentId, head: &Signed<ConfigHead>) -> Result<(), Status> {
+        // The log keeps entries from before a key rotation, but no member starts to serve from one.
+        let group = self.member.options.group;
+        let trust = &*self.member.trust;
+        if head.is_valid(group, trust) || head.is_retired(group, trust) {
+            return Ok(());
+        }
+        let rejection = ProposalRejection::BadGatewaySignature;
+        count_rejection(rejection.reason());
+        if self.member.trust.signers().is_empty() {
+            tracing::warn!(peer = %caller, "cannot verify the leader's config until a gateway has sent its key");
+        } else {
+            tracing::warn!(peer = %caller, "leader sent a config that no gateway has signed");
+        }
+        Err(Status::permission_denied(rejection.to_string()))
+    }
+
+    fn parse_join_request(
+        &self,
+        request: v1::JoinRequest,
+        agent: AgentId,
+    ) -> Result<JoiningMember, Status> {
+        let v1::JoinRequest {
+            envelope,
+            name,
+            peer_address,
+            version,
+            feature_level: level,
+            ..
+        } = request;
+        let fits = |text: &str| text.len() <= MAX_JOIN_FIELD_BYTES;
+        let port = peer_address
+            .rsplit_once(':')
+            .and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
+        if !port.is_some_and(|(host, port)| !host.is_empty() && port != 0) {
+            let message = format!("invalid peer address `{peer_address}`: expected HOST:PORT");
+            return Err(Status::invalid_argument(message));
+        }
+        if !(fits(&name) && fits(&peer_address) && fits(&version)) {
+            return Err(Status::invalid_argument(
+                "the agent's name, address or version is too long",
+            ));
+        }
+        let log_id = envelope.map_or(0, |envelope| envelope.from_log_id);
+        let node = RaftNode {
+            address: peer_address,
+            name,
+            log_id,
+        };
+        Ok(JoiningMember {
+            agent,
+            node,
+            version,
+            level: FeatureLevel::capped_to_newest(level),
+        })
+    }
+
+    /// Passes a new agent's join request on to the leader. Reaching any member is enough to join,
+    /// and the gateway's relay then connects the new member with the others.
+    async fn forward_join(
+        &self,
+        request: v1::JoinRequest,
+    ) -> Result<Response<v1::JoinResponse>, Status> {
+        let member = &self.member;
+        let leader = member
+            .leaseholder()
+            .and_then(|id| Some((id, member.membership().nodes.remove(&id)?)));
+        let Some((leader, node)) = leader else {
+            return Ok(Response::new(self.leader_hint()));
+        };
+        let envelope = member
+            .pool
+            .envelope(leader, member.log.identity(), node.log_id);
+        let forwarded = v1::JoinRequest {
+            envelope,
+            forwarded_for: request.envelope,
+            ..request
+        };
+        let mut client = member.pool.client(leader, &node.address);
+        let response = timeout(
+            membership::MEMBERSHIP_CHANGE_TIMEOUT,
+            client.join(forwarded),
+        )
+        .await;
+        // The leader's errors are about this member, so they must not look like a rejection of the
+        // caller.
+        let failed = |cause: &str| {
+            Status::unavailable(format!(
+                "failed to forward the request to {leader}: {cause}"
+            ))
+        };
+        let response = response
+            .map_err(|_| failed("timed out"))?
+            .map_err(|status| failed(status.message()))?;
+        Ok(Response::new(response.into_inner()))
+    }
+
+    /// Returns the agent for which `forwarder` sent a join request. Its `certificate` shows that it
+    /// exists. It must not be a member yet, so that no member can change another's address or log
+    /// ID.
+    fn check_forwarded_join(
+        &self,
+        forwarder: AgentId,
+        certificate: &[u8],
+    ) -> Result<AgentId, Status> {
+        self.require_voter(forwarder)?;
+        let member = &self.member;
+        let is_new = |joiner: &PeerCaller| {
+            joiner.group == member.options.group
+                && !member.trust.is_revoked(joiner.agent)
+                && !member.membership().nodes.contains_key(&joiner.agent)
+        };
+        let joiner = member
+            .pool
+            .dialer()
+            .verify_certificate(certificate)
+            .filter(is_new);
+        joiner.map(|joiner| joiner.agent).ok_or_else(|| {
+            let message =
+                "a forwarded join request needs the certificate of a new agent of this group";
+            reject_and_count("misaddressed", message.to_owned())
+        })
+    }
+
+    fn leader_hint(&self) -> v1::JoinResponse {
+        let membership = self.member.membership();
+        let leader = self.member.leaseholder().and_then(|leader| {
+            let node = membership.nodes.get(&leader)?;
+            Some(v1::PeerAddress {
+                id: leader.to_string(),
+                address: node.address.clone(),
+            })
+        });
+        v1::JoinResponse {
+            outcome: Some(v1::join_response::Outcome::NotLeader(v1::LeaderHint {
+                leader,
+            })),
+        }
+    }
+}
+
+impl Peer for PeerService {
+    async fn append(
+        &self,
+        request: Request<v1::RaftMessage>,
+    ) -> Result<Response<v1::RaftReply>, Status> {
+        let caller = self.authenticate(&request, request.get_ref().envelope.as_ref())?;
+        self.require_voter(caller)?;
+        self.adopt_epoch(request.get_ref().envelope.as_ref())
+            .await?;
+        let rpc: AppendEntriesRequest<Types> = self
+            .decode_or_stop_raft(caller, &request.get_ref().payload)
+            .await?;
+        self.check_vote_term_and_sender(caller, &rpc.vote)?;
+        for entry in &rpc.entries {
+            if let EntryPayload::Normal(Proposal {
+                command: GroupCommand::Install { update },
+                ..
+            }) = &entry.payload
+            {
+                self.check_signature(caller, &update.head)?;
+            }
+        }
+        let entries = rpc.entries.iter().map(|entry| entry.log_id);
+        self.check_same_history(&rpc.vote, rpc.prev_log_id.into_iter().chain(entries))?;
+        let from_current_leader = rpc.vote >= self.member.raft.metrics().borrow_watched().vote;
+        let on_tick = || {
+            if from_current_leader {
+                self.member.election_timer.record_heartbeat(Instant::now());
+            }
+        };
+        let response = self
+            .await_with_heartbeat_ticks(self.member.raft.append_entries(rpc), on_tick)
+            .await?;
+        let response = match response.map_err(raft_stopped_status)? {
+            Ok(_) => AppendResponse::Success,
+            Err(AppendError::Conflict { .. }) => AppendResponse::Conflict,
+            Err(AppendError::HigherVote(vote)) => AppendResponse::HigherVote(vote),
+        };
+        if !matches!(response, AppendResponse::HigherVote(_)) {
+            let pause = match request.metadata().contains_key(PAUSE_METADATA_KEY) {
+                true => PAUSE_LEASE,
+                false => Duration::ZERO,
+            };
+            self.member
+                .election_timer
+                .record_heartbeat(Instant::now() + pause);
+        }
+        raft_reply(&response)
+    }
+
+    async fn pre_vote(
+        &self,
+        request: Request<v1::RaftMessage>,
+    ) -> Result<Response<v1::RaftReply>, Status> {
+        let rpc = self.authorize_vote_request(&request)?;
+        // openraft's own lease ends too early on slow disks and through the relay.
+        if self.member.leaseholder().is_some() {
+            let vote = self.member.metrics().vote;
+            let is_granted = false;
+            return raft_reply(&VoteResponse::<Types>::new(vote, None, is_granted));
+        }
+        let response = with_raft_timeout(self.member.raft.pre_vote(rpc)).await?;
+        raft_reply(&response.map_err(raft_stopped_status)?)
+    }
+
+    async fn vote(
+        &self,
+        request: Request<v1::RaftMessage>,
+    ) -> Result<Response<v1::RaftReply>, Status> {
+        let rpc = self.authorize_vote_request(&request)?;
+        let response = with_raft_timeout(self.member.raft.vote(rpc))
+            .await?
+            .map_err(raft_stopped_status)?;
+        if response.vote_granted {
+            self.member.election_timer.reset(Instant::now());
+        }
+        raft_reply(&response)
+    }
+
+    async fn snapshot(
+        &self,
+        request: Request<Streaming<v1::SnapshotChunk>>,
+    ) -> Result<Response<v1::RaftReply>, Status> {
+        let (_, extensions, mut chunks) = request.into_parts();
+        let first = next_chunk(&mut chunks)
+            .await?
+            .ok_or_else(|| Status::invalid_argument("empty snapshot"))?;
+        let caller = extensions.get::<PeerCaller>().copied();
+        let caller = self.check_caller(caller, first.envelope.as_ref(), false)?;
+        self.require_voter(caller)?;
+        self.adopt_epoch(first.envelope.as_ref()).await?;
+        let head: InstallSnapshotHeader = decode_json(&first.head)?;
+        self.check_vote_term_and_sender(caller, &head.vote)?;
+        self.check_same_history(&head.vote, head.meta.last_log_id.into_iter())?;
+        let Ok(_permit) = self.member.snapshot_permits.try_acquire() else {
+            return Err(Status::resource_exhausted(
+                "another snapshot transfer is in progress",
+            ));
+        };
+        tracing::info!(peer = %caller, bytes = first.size, "receiving Raft snapshot");
+        let data = receive_snapshot(first, &mut chunks).await?;
+        // The state machine rejects a snapshot that cannot be decoded.
+        if let Some(head) = decode_state(&data)
+            .ok()
+            .and_then(|state| state.signed_config.head().cloned())
+        {
+            self.check_signature(caller, &head)?;
+        }
+        self.member.election_timer.record_heartbeat(Instant::now());
+        let snapshot = RaftSnapshot {
+            meta: head.meta,
+            snapshot: data,
+        };
+        let response =
+            with_raft_timeout(self.member.raft.install_full_snapshot(head.vote, snapshot)).await?;
+        raft_reply(&response.map_err(raft_stopped_status)?)
+    }
+
+    async fn propose(
+        &self,
+        request: Request<v1::PeerProposal>,
+    ) -> Result<Response<v1::PeerProposalResponse>, Status> {
+        use v1::peer_proposal_response::Outcome;
+        let caller = self.authenticate(&request, request.get_ref().envelope.as_ref())?;
+        self.require_member(caller)?;
+        if request.get_ref().proposal.len() > MAX_PROPOSAL_BYTES {
+            return Err(Status::resource_exhausted("proposal is too large"));
+        }
+        let wait =
+            Duration::from_millis(request.get_ref().timeout_ms.into()).min(MAX_PROPOSAL_TIMEOUT);
+        let deadline = Instant::now() + wait;
+        let request: LeaderRequest = decode_json(&request.get_ref().proposal)?;
+        let response = match self.member.proposal_permits.try_acquire() {
+            Ok(_permit) => {
+                route_to_leader::execute_as_leader(&self.member, &request, caller, deadline).await
+            }
+            Err(_) => Err(LeaderError::Failed(ProposeError::Busy)),
+        };
+        let outcome = match response {
+            Ok(response) => Outcome::Answer(encode_json(&response)?),
+            Err(error) => Outcome::Failure((&error).into()),
+        };
+        Ok(Response::new(v1::PeerProposalResponse {
+            outcome: Some(outcome),
+        }))
+    }
+
+    async fn join(
+        &self,
+        request: Request<v1::JoinRequest>,
+    ) -> Result<Response<v1::JoinResponse>, Status> {
+        use v1::join_response::Outcome;
+        let caller = request.extensions().get::<PeerCaller>().copied();
+        let caller = self.check_caller(caller, request.get_ref().envelope.as_ref(), true)?;
+        let mut request = request.into_inner();
+        let caller = match request.forwarded_for.take() {
+            Some(original) => {
+                let joiner = self.check_forwarded_join(caller, &request.certificate)?;
+                request.envelope = Some(original);
+                request.forward = false;
+                joiner
+            }
+            None => caller,
+        };
+        let process_id = request.process_id;
+        let joining = self.parse_join_request(request.clone(), caller)?;
+        let rejection_response = |rejection: ProposalRejection| {
+            Ok(Response::new(v1::JoinResponse {
+                outcome: Some(Outcome::Refused(rejection.to_string())),
+            }))
+        };
+        // Followers reject a removed agent too, since the leader would give the same answer.
+        if self.member.state().departed.contains(&caller) {
+            return rejection_response(ProposalRejection::Departed(caller));
+        }
+        // This needs no quorum, because the caller may be the voter that the quorum is missing.
+        if let Some(node) = self.member.membership().nodes.remove(&caller) {
+            self.check_only_process(caller, node, process_id).await?;
+            self.member
+                .pool
+                .update_address(caller, &joining.node.address);
+        }
+        if !self.member.is_leader() {
+            return if request.forward {
+                self.forward_join(request).await
+            } else {
+                Ok(Response::new(self.leader_hint()))
+            };
+        }
+        let deadline = Instant::now() + membership::MEMBERSHIP_CHANGE_TIMEOUT;
+        let outcome = match membership::add_member(&self.member, &joining, deadline).await {
+            Ok(Err(rejection)) => return rejection_response(rejection),
+            Ok(Ok(membership)) => {
+                let peers = membership.nodes.into_iter();
+                let peers = peers.map(|(id, node)| v1::PeerAddress {
+                    id: id.to_string(),
+                    address: node.address,
+                });
+                Outcome::Joined(v1::Joined {
+                    peers: peers.collect(),
+                })
+            }
+            Err(LeaderError::NotLeader { .. } | LeaderError::Unreachable(_)) => {
+                return Ok(Response::new(self.leader_hint()));
+            }
+            Err(LeaderError::Failed(error)) => return Err(Status::unavailable(error.to_string())),
+        };
+        Ok(Response::new(v1::JoinResponse {
+            outcome: Some(outcome),
+        }))
+    }
+
+    async fn transfer_leadership(
+        &self,
+        request: Request<v1::RaftMessage>,
+    ) -> Result<Response<v1::RaftReply>, Status> {
+        let caller = self.authenticate(&request, request.get_ref().envelope.as_ref())?;
+        self.require_voter(caller)?;
+        let rpc: TransferLeaderRequest<Types> = decode_json(&request.get_ref().payload)?;
+        // openraft ignores the request unless this vote is that of the current leader.
+        self.check_vote_term_and_sender(caller, rpc.from_leader())?;
+        if *rpc.to_node_id() == self.member.me().number() {
+            if self.member.context.shutting_down.load(Relaxed) {
+                return Err(Status::failed_precondition(
+                    "this agent is also shutting down",
+                ));
+            }
+            // openraft waits only one election timeout for the leader's last entries, which is too
+            // short for a slow disk or the relay.
+            let whole_log = Some(FlushPoint::new(
+                *rpc.from_leader(),
+                rpc.last_log_id().copied(),
+            ));
+            let mut flushed = self.member.raft.watch_log_progress();
+            let flushed = with_raft_timeout(flushed.wait_until_ge(&whole_log)).await?;
+            flushed.map_err(raft_stopped_status)?;
+        }
+        let response = with_raft_timeout(self.member.raft.handle_transfer_leader(rpc)).await?;
+        raft_reply(&response.map_err(raft_stopped_status)?)
+    }
+
+    async fn report_bandwidth(
+        &self,
+        request: Request<v1::ReportBandwidthRequest>,
+    ) -> Result<Response<v1::ReportBandwidthResponse>, Status> {
+        // A member whose Raft has stopped still serves sessions, so it needs the report too.
+        let caller = self.authenticate(&request, request.get_ref().envelope.as_ref())?;
+        if !self.member.membership().nodes.contains_key(&caller) {
+            self.require_member(caller)?;
+        }
+        bandwidth_exchange::record(&self.member, caller, &request.get_ref().demands);
+        Ok(Response::new(v1::ReportBandwidthResponse {}))
+    }
+
+    async fn ping(
+        &self,
+        request: Request<v1::PingRequest>,
+    ) -> Result<Response<v1::PingResponse>, Status> {
+        let caller = self.authenticate(&request, request.get_ref().envelope.as_ref())?;
+        self.require_member(caller)?;
+        let now = Instant::now();
+        self.member.peers.record_incoming_ping(caller, now);
+        if let Some(progress) = request.get_ref().leader {
+            check_leader_log(&self.member, caller, progress).await;
+        }
+        let term = self.member.raft.metrics().borrow_watched().current_term;
+        let applied = self
+            .member
+            .applied_state
+            .borrow()
+            .applied
+            .map_or(0, |id| id.index);
+        Ok(Response::new(v1::PingResponse {
+            term,
+            leader: self
+                .member
+                .leaseholder()
+                .map(|leader| leader.to_string())
+                .unwrap_or_default(),
+            applied,
+            process_id: self.member.context.process_id,
+            reachable_peers: self
+                .member
+                .peers
+                .reachable_peers(now)
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
+            shutting_down: self.member.context.shutting_down.load(Relaxed),
+            disconnected: !self.member.context.has_tunnel.load(Relaxed),
+            feature_level: self.member.offered_level().number(),
+            leadership_confirmed: match self.member.status() {
+                RaftStatus::Leader => Some(true),
+                RaftStatus::LeaderWithoutQuorum => Some(false),
+                _ => None,
+            },
+        }))
+    }
+}
+
+fn reject_and_count(reason: &'static str, message: String) -> Status {
+    count_rejection(reason);
+    Status::permission_denied(message)
+}
+
+fn check_envelope(
+    caller: Option<PeerCaller>,
+    envelope: Option<&v1::Envelope>,
+    group: &str,
+    me: AgentId,
+) -> Result<AgentId, Status> {
+    let caller = caller
+        .ok_or_else(|| Status::permission_denied("a verified client certificate is required"))?;
+    if caller.group.to_string() != group {
+        let message = format!("the certificate is for group {}, not {group}", caller.group);
+        return Err(Status::permission_denied(message));
+    }
+    let envelope = envelope.ok_or_else(|| Status::invalid_argument("missing request envelope"))?;
+    if envelope.group != group {
+        let message = format!(
+            "this agent belongs to group {group}, not {}",
+            envelope.group
+        );
+        return Err(Status::failed_precondition(message));
+    }
+    if envelope.from != caller.agent.to_string() {
+        let message = format!(
+            "the certificate is for agent {}, but the request claims to be from agent {}",
+            caller.agent, envelope.from
+        );
+        return Err(Status::permission_denied(message));
+    }
+    if envelope.to != me.to_string() {
+        let message = format!(
+            "this agent is {me}, but the request is addressed to {}",
+            envelope.to
+        );
+        return Err(Status::failed_precondition(message));
+    }
+    Ok(caller.agent)
+}
+
+async fn next_chunk(
+    chunks: &mut Streaming<v1::SnapshotChunk>,
+) -> Result<Option<v1::SnapshotChunk>, Status> {
+    let chunk = timeout(CHUNK_TIMEOUT, chunks.message()).await;
+    chunk.map_err(|_| Status::deadline_exceeded("timed out waiting for the next snapshot chunk"))?
+}
+
+/// Reads a snapshot's chunks, and verifies its declared size and checksum.
+async fn receive_snapshot(
+    first: v1::SnapshotChunk,
+    chunks: &mut Streaming<v1::SnapshotChunk>,
+) -> Result<Bytes, Status> {
+    let wrong = |what: &str| Status::invalid_argument(format!("invalid snapshot: {what}"));
+    let size = usize::try_from(first.size)
+        .ok()
+        .filter(|_| first.size <= MAX_SNAPSHOT_BYTES);
+    let size = size.ok_or_else(|| Status::resource_exhausted("snapshot is too large"))?;
+    // Grow the buffer as data arrives, instead of trusting the declared size.
+    let mut data = BytesMut::with_capacity(size.min(SNAPSHOT_CHUNK_BYTES));
+    data.extend_from_slice(&first.data);
+    while let Some(chunk) = next_chunk(chunks).await? {
+        if data.len() + chunk.data.len() > size {
+            return Err(wrong("larger than its declared size"));
+        }
+        data.extend_from_slice(&chunk.data);
+    }
+    if data.len() != size {
+        return Err(wrong("smaller than its declared size"));
+    }
+    if sha256(&data) != first.sha256 {
+        return Err(wrong("checksum mismatch"));
+    }
+    Ok(data.freeze())
+}
+
+async fn with_raft_timeout<T>(work: impl Future<Output = T>) -> Result<T, Status> {
+    timeout(RAFT_TIMEOUT, work)
+        .await
+        .map_err(|_| Status::deadline_exceeded("timed out waiting for Raft"))
+}
+
+fn raft_stopped_status(error: impl std::error::Error) -> Status {
+    Status::unavailable(error.to_string())
+}
+
+fn decode_json<T: DeserializeOwned>(payload: &[u8]) -> Result<T, Status> {
+    serde_json::from_slice(payload).map_err(|error| decode_error_status(&error))
+}
+
+fn decode_error_status(error: &serde_json::Error) -> Status {
+    Status::invalid_argument(format!("failed to decode message: {error}"))
+}
+
+fn encode_json<T: Serialize>(value: &T) -> Result<Bytes, Status> {
+    serde_json::to_vec(value)
+        .map(Bytes::from)
+        .map_err(|e| Status::internal(e.to_string()))
+}
+
+fn raft_reply<T: Serialize>(value: &T) -> Result<Response<v1::RaftReply>, Status> {
+    Ok(Response::new(v1::RaftReply {
+        payload: encode_json(value)?,
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
+    use warren_core::id::GroupId;
+
+    use super::*;
+
+    #[test]
+    fn envelope_must_match_certificate_group_and_recipient() {
+        let ours = GroupId::from_random(1);
+        let theirs = GroupId::from_random(2);
+        let me = AgentId::from_random(1);
+        let peer = AgentId::from_random(2);
+        let other = AgentId::from_random(3);
+        let check_call =
+            |caller: Option<(GroupId, AgentId)>, group: GroupId, from: AgentId, to: AgentId| {
+                let group = group.to_string();
+                let from = from.to_string();
+                let to = to.to_string();
+                let envelope = v1::Envelope {
+                    group,
+                    from,
+                    to,
+                    ..Default::default()
+                };
+                let caller = caller.map(|(group, agent)| PeerCaller { group, agent });
+                check_envelope(caller, Some(&envelope), &ours.to_string(), me)
+                    .map_err(|status| status.code())
+            };
+        assert_eq!(check_call(Some((ours, peer)), ours, peer, me), Ok(peer));
+        assert_eq!(
+            check_call(None, ours, peer, me),
+            Err(Code::PermissionDenied)
+        );
+        assert_eq!(
+            check_call(Some((theirs, peer)), ours, peer, me),
+            Err(Code::PermissionDenied)
+        );
+        assert_eq!(
+            check_call(Some((ours, other)), ours, peer, me),
+            Err(Code::PermissionDenied)
+        );
+        assert_eq!(
+            check_call(Some((ours, peer)), theirs, peer, me),
+            Err(Code::FailedPrecondition)
+        );
+        assert_eq!(
+            check_call(Some((ours, peer)), ours, peer, other),
+            Err(Code::FailedPrecondition)
+        );
+        let caller = PeerCaller {
+            group: ours,
+            agent: peer,
+        };
+        assert_eq!(
+            check_envelope(Some(caller), None, &ours.to_string(), me)
+                .unwrap_err()
+                .code(),
+            Code::InvalidArgument
+        );
+    }
+}

@@ -1,0 +1,288 @@
+//! The TLS client configuration for gateway connections, with detection of TLS termination.
+//!
+//! A proxy or load balancer that terminates TLS cannot present the agent's client certificate to
+//! the gateway, so tunnels cannot work even if the agent trusts it. The agent recognizes one during
+//! the handshake and aborts it, so such a server receives neither a token nor a tunnel.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use rustls::{
+    CertificateError, ClientConfig, DistinguishedName, Error, SignatureScheme,
+    client::{
+        ResolvesClientCert,
+        danger::{ServerCertVerified, ServerCertVerifier},
+    },
+    sign::CertifiedKey,
+};
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use warren_agent_config::GatewayUrl;
+use warren_identity::{SwappableKey, TlsError, TrustStore, ca, peer_identity::issuer_name, tls};
+use warren_net::{
+    dial::DialError,
+    tls::{CertVerification, TlsFailure, with_self_signed_roots},
+};
+use warren_tunnel::dial::DialTls;
+
+/// The hint shown when the gateway's certificate is not signed by a trusted CA.
+pub const UNTRUSTED_CA_HINT: &str = "pass the gateway's CA certificate with --ca";
+/// The start of the message for a connection whose TLS ends before the gateway.
+pub const TLS_TERMINATED_MESSAGE: &str = "TLS is terminated by a proxy or load balancer";
+
+/// Creates the TLS configuration for each gateway connection. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct GatewayTls {
+    config: Arc<ClientConfig>,
+    /// `None` if the gateway is not verified.
+    gateway_cas: Option<Arc<TrustStore>>,
+    /// The CA certificates of proxies and load balancers.
+    extra_cas: Option<Arc<TrustStore>>,
+}
+
+/// Records what the server does during one handshake. For a `wss://` URL, that is the inner
+/// handshake.
+#[derive(Debug, Clone, Default)]
+pub struct HandshakeObserver(Arc<Mutex<ObservedHandshake>>);
+
+#[derive(Debug, Default)]
+struct ObservedHandshake {
+    /// The certificate chain that the server presented, leaf first, whether or not it was trusted.
+    chain: Vec<CertificateDer<'static>>,
+    is_trusted: bool,
+    /// The certificate is one that the gateway would not have presented to this agent.
+    has_foreign_certificate: bool,
+    /// The server requested a client certificate without naming any CA, as every gateway does.
+    has_gateway_certificate_request: bool,
+}
+
+impl GatewayTls {
+    /// Creates the configuration. `client_cert` is the agent's certificate, or `None` before
+    /// enrollment.
+    pub fn new(
+        gateway_cas: Arc<TrustStore>,
+        extra_cas: Option<Arc<TrustStore>>,
+        client_cert: Option<Arc<SwappableKey>>,
+        alpn: &[&str],
+    ) -> Result<Self, TlsError> {
+        Ok(Self {
+            config: tls::agent_client_config(gateway_cas.clone(), client_cert, alpn)?,
+            gateway_cas: Some(gateway_cas),
+            extra_cas,
+        })
+    }
+
+    /// Creates a configuration that accepts any gateway. Use it only to download the CA
+    /// certificate.
+    pub(crate) fn unverified(
+        extra_cas: Option<Arc<TrustStore>>,
+        alpn: &[&str],
+    ) -> Result<Self, TlsError> {
+        let config = warren_net::tls::client_config(&CertVerification::None, alpn.first().copied());
+        Ok(Self {
+            config: Arc::new(config.map_err(|_| TlsError::NoRoots)?),
+            gateway_cas: None,
+            extra_cas,
+        })
+    }
+
+    /// Returns the settings for one connection to `gateway`, and the observer of its handshake.
+    pub fn client_config(&self, gateway: &GatewayUrl) -> (DialTls, HandshakeObserver) {
+        let observer = HandshakeObserver::default();
+        let config = match &self.gateway_cas {
+            Some(trusted) => self.observed_config(trusted, gateway, &observer),
+            None => self.config.clone(),
+        };
+        if !gateway.is_websocket() {
+            return (config.into(), observer);
+        }
+        let stores = self.extra_cas.iter().chain(&self.gateway_cas);
+        let load_balancer_cas = stores
+            .flat_map(|store| store.roots().roots.clone())
+            .collect();
+        (DialTls::for_websocket(config, load_balancer_cas), observer)
+    }
+
+    fn observed_config(
+        &self,
+        trusted: &Arc<TrustStore>,
+        gateway: &GatewayUrl,
+        observer: &HandshakeObserver,
+    ) -> Arc<ClientConfig> {
+        let (gateway_cas, extra_cas) = match gateway.is_websocket() {
+            true => (trusted.internal_server_verifier(), None),
+            false => (
+                with_self_signed_roots(trusted.server_verifier(), trusted.roots()),
+                self.extra_cas
+                    .as_ref()
+                    .map(|extra_cas| extra_cas.server_verifier()),
+            ),
+        };
+        let verifier = RecordingVerifier {
+            gateway_cas,
+            extra_cas,
+            observer: observer.clone(),
+        };
+        let mut config = ClientConfig::clone(&self.config);
+        config
+            .dangerous()
+            .set_certificate_verifier(Arc::new(verifier));
+        let inner = config.client_auth_cert_resolver.clone();
+        config.client_auth_cert_resolver = Arc::new(RecordingResolver {
+            inner,
+            observer: observer.clone(),
+        });
+        Arc::new(config)
+    }
+}
+
+impl HandshakeObserver {
+    /// Returns the server's chain, which is empty if the handshake did not get that far.
+    pub fn chain(&self) -> Vec<CertificateDer<'static>> {
+        self.0.lock().chain.clone()
+    }
+
+    /// Returns whether the server had a trusted certificate but is not a gateway. The handshake has
+    /// then failed.
+    pub fn is_terminated(&self) -> bool {
+        let observed = self.0.lock();
+        observed.is_trusted
+            && (observed.has_foreign_certificate || !observed.has_gateway_certificate_request)
+    }
+
+    /// Describes the TLS termination and its remedy, if the connection was terminated.
+    pub(crate) fn describe_termination(&self, gateway: &GatewayUrl) -> Option<String> {
+        self.is_terminated().then(|| {
+            let issuer = self.issuer();
+            let hint = termination_hint(gateway);
+            format!("{TLS_TERMINATED_MESSAGE} (certificate issued by {issuer}); {hint}")
+        })
+    }
+
+    /// Describes `error` with the issuer's name and a remedy, if it is about an untrusted
+    /// certificate.
+    pub(crate) fn describe_untrusted(
+        &self,
+        gateway: &GatewayUrl,
+        error: &DialError,
+    ) -> Option<String> {
+        matches!(error, DialError::Tls { failure: TlsFailure::UnknownIssuer, .. }).then(|| {
+            let issuer = self.issuer();
+            let message = format!("certificate is not signed by a trusted CA (issued by {issuer})");
+            if gateway.is_websocket() || issuer.contains(ca::ROOT_NAME_PREFIX) {
+                return format!("{message}; {UNTRUSTED_CA_HINT}");
+            }
+            let hint = termination_hint(gateway);
+            format!("{message}; if a proxy or load balancer terminates TLS, {hint}; otherwise, {UNTRUSTED_CA_HINT}")
+        })
+    }
+
+    fn issuer(&self) -> String {
+        let issuer = self
+            .0
+            .lock()
+            .chain
+            .first()
+            .and_then(|leaf| issuer_name(leaf).ok());
+        issuer.unwrap_or_else(|| "an unknown CA".to_owned())
+    }
+}
+
+/// Returns the remedies for a proxy or load balancer that terminates TLS.
+pub fn termination_hint(gateway: &GatewayUrl) -> String {
+    format!(
+        "exempt {} from TLS inspection, enable TLS passthrough, or use a wss:// gateway URL and enable \
+         `websocket_transport` on the gateway",
+        gateway.host()
+    )
+}
+
+/// Returns the hint for a gateway that received no client certificate although the agent presented
+/// one.
+pub fn missing_client_cert_hint(gateway: &GatewayUrl) -> String {
+    format!(
+        "the gateway did not receive this agent's client certificate, probably because a proxy or load \
+         balancer terminates TLS; {}",
+        termination_hint(gateway)
+    )
+}
+
+/// Verifies against the gateway CAs, and fails the handshake if TLS is terminated. `extra_ca` only
+/// tells a known middlebox from an untrusted server.
+#[derive(Debug)]
+struct RecordingVerifier {
+    gateway_cas: Arc<dyn ServerCertVerifier>,
+    extra_cas: Option<Arc<dyn ServerCertVerifier>>,
+    observer: HandshakeObserver,
+}
+
+impl ServerCertVerifier for RecordingVerifier {
+    fn root_hint_subjects(&self) -> Option<&[DistinguishedName]> {
+        self.gateway_cas.root_hint_subjects()
+    }
+
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let mut result = self
+            .gateway_cas
+            .verify_server_cert(leaf, intermediates, name, ocsp, now);
+        // A gateway presents its internal certificate to every client that names its CA.
+        let mut is_foreign = self.root_hint_subjects().is_some()
+            && !issuer_name(leaf).is_ok_and(|issuer| issuer.contains(ca::ROOT_NAME_PREFIX));
+        // `BadSignature` means a CA with the same name but a different key.
+        if let Err(Error::InvalidCertificate(
+            CertificateError::UnknownIssuer | CertificateError::BadSignature,
+        )) = result
+            && let Some(extra_cas) = &self.extra_cas
+        {
+            result = extra_cas.verify_server_cert(leaf, intermediates, name, ocsp, now);
+            is_foreign = true;
+        }
+        let mut observed = self.observer.0.lock();
+        observed.chain = [leaf]
+            .into_iter()
+            .chain(intermediates)
+            .map(|der| der.clone().into_owned())
+            .collect();
+        observed.is_trusted = result.is_ok();
+        observed.has_foreign_certificate = is_foreign;
+        drop(observed);
+        if self.observer.is_terminated() {
+            return Err(CertificateError::ApplicationVerificationFailure.into());
+        }
+        result
+    }
+
+    warren_core::forward_signature_checks!(|this| this.gateway_cas);
+}
+
+/// Records the server's CertificateRequest, which precedes its certificate (RFC 8446, section
+/// 4.3.2).
+#[derive(Debug)]
+struct RecordingResolver {
+    inner: Arc<dyn ResolvesClientCert>,
+    observer: HandshakeObserver,
+}
+
+impl ResolvesClientCert for RecordingResolver {
+    fn resolve(
+        &self,
+        root_hints: &[&[u8]],
+        schemes: &[SignatureScheme],
+    ) -> Option<Arc<CertifiedKey>> {
+        self.observer.0.lock().has_gateway_certificate_request = root_hints.is_empty();
+        self.inner.resolve(root_hints, schemes)
+    }
+
+    fn has_certs(&self) -> bool {
+        self.inner.has_certs()
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -1,0 +1,230 @@
+//! Runs a resource's application health check against one of its targets.
+//!
+//! The gateway chooses the check, so a check connects as a session does, under the same egress and
+//! secret policies, and sends only what a caller of the resource could send.
+
+use std::{mem::discriminant, time::Duration};
+
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    time::{Instant, timeout},
+};
+use warren_core::config::{ApplicationCheck, LoginTarget, Resource, ResourceKind, SendExpectCheck};
+use warren_net::login_budget::{AttemptFailure, LoginBudget};
+use warren_protocols::backend_for;
+
+use crate::{
+    CheckFailure, ProxySource, TargetDialer,
+    applications::{ApplicationClient, check_plain_http},
+    logins::{LoginCaller, LoginClient, LoginFailure},
+};
+
+/// How much of a response is searched for the expected bytes.
+const MAX_RESPONSE_LEN: usize = 16 << 10;
+const GREETING_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A check has reached a MySQL server, which counts it toward `max_connect_errors`.
+#[derive(Debug, thiserror::Error)]
+#[error("MySQL blocks a host whose health checks do not log in, so use a `mysql` resource")]
+struct MysqlGreeting {
+    is_expected: bool,
+}
+
+/// The clients through which a check reaches its target.
+#[derive(Debug, Clone, Copy)]
+pub struct ApplicationChecker<'a> {
+    pub targets: &'a TargetDialer,
+    pub logins: &'a LoginClient,
+    pub applications: &'a ApplicationClient,
+}
+
+impl ApplicationChecker<'_> {
+    /// Runs `check` against the first target of `resource`. Connecting and waiting for the response
+    /// can each take `time_limit`.
+    pub async fn run(
+        self,
+        resource: &Resource,
+        check: &ApplicationCheck,
+        time_limit: Duration,
+    ) -> Result<(), LoginFailure> {
+        let proxy_source = resource.proxy_protocol.then_some(ProxySource::HealthCheck);
+        match (&resource.kind, check) {
+            (ResourceKind::Http(target, http), ApplicationCheck::Http(check)) => {
+                self.applications
+                    .check_http(target, http, check, time_limit)
+                    .await
+            }
+            (ResourceKind::Tcp(target), ApplicationCheck::Http(check)) => {
+                let socket = self
+                    .targets
+                    .dial_for_caller(target, proxy_source.as_ref(), time_limit)
+                    .await?;
+                check_plain_http(socket, target, check, time_limit).await
+            }
+            (ResourceKind::Tcp(target), ApplicationCheck::SendExpect(check)) => {
+                let budget = LoginBudget::of(target, check);
+                if let Err(suspended) = budget.check() {
+                    // The last response stands, for as long as the port is open.
+                    self.targets.probe(target, time_limit).await?;
+                    return match suspended.cause.downcast_ref() {
+                        Some(MysqlGreeting { is_expected: true }) => Ok(()),
+                        _ => Err(LoginFailure::Check {
+                            target: target.clone(),
+                            source: CheckFailure::UnexpectedResponse,
+                        }),
+                    };
+                }
+                let socket = self
+                    .targets
+                    .dial_for_caller(target, proxy_source.as_ref(), time_limit)
+                    .await?;
+                let result = timeout(time_limit, send_and_expect(socket, check, &budget)).await;
+                let result = result.unwrap_or(Err(CheckFailure::Timeout(time_limit)));
+                result.map_err(|source| LoginFailure::Check {
+                    target: target.clone(),
+                    source,
+                })
+            }
+            (ResourceKind::Login(server), ApplicationCheck::Writable) => {
+                let caller = LoginCaller {
+                    name: String::new(),
+                    proxy_source,
+                    requires_writable: true,
+                };
+                self.logins.probe(server, caller, time_limit).await
+            }
+            // Validation rules this out.
+            (kind, _) => Err(LoginFailure::NotAvailable(format!(
+                "{kind} does not support this health check"
+            ))),
+        }
+    }
+}
+
+/// Runs `check`, unless it has turned out to speak another protocol to a MySQL server.
+pub(crate) async fn unless_mysql(
+    targets: &TargetDialer,
+    resource: &Resource,
+    check: impl Future<Output = Result<(), LoginFailure>>,
+) -> Result<(), LoginFailure> {
+    let speaks_mysql = |server: &LoginTarget| backend_for(server.protocol).servers_block_hosts();
+    let target = match resource.target() {
+        Some(target) if !resource.login_target().is_some_and(speaks_mysql) => target,
+        _ => return check.await,
+    };
+    let budget = LoginBudget::of(
+        target,
+        (
+            discriminant(&resource.kind),
+            resource.application_check.as_ref().map(discriminant),
+        ),
+    );
+    budget.check().map_err(LoginFailure::suspended(target))?;
+    let started = Instant::now();
+    let result = check.await;
+    // A server that looks up its client's name greets late, as the check has just shown.
+    let time_limit = GREETING_TIMEOUT + started.elapsed() * 2;
+    let is_garbled = matches!(
+        result,
+        Err(LoginFailure::Login { .. }
+            | LoginFailure::Check {
+                source: CheckFailure::InvalidHttp,
+                ..
+            })
+    );
+    // The check's parser has consumed the response, so one more connection asks what it was.
+    if is_garbled
+        && !budget.is_working()
+        && let Ok(socket) = targets.dial_for_caller(target, None, time_limit).await
+    {
+        if is_mysql_server(socket, time_limit).await {
+            let cause = MysqlGreeting { is_expected: false };
+            budget.record_failure(AttemptFailure::Incompatible, cause);
+        } else {
+            budget.record_success();
+        }
+    }
+    result
+}
+
+/// Returns whether the server begins with a MySQL greeting, or with a MySQL error such as "Too many
+/// connections".
+async fn is_mysql_server(mut stream: impl AsyncRead + Unpin, time_limit: Duration) -> bool {
+    let mut start = [0; 6];
+    let read = timeout(time_limit, stream.read_exact(&mut start)).await;
+    read.is_ok() && (is_mysql_greeting(&start) || matches!(start, [_, 0, 0, 0, 0xff, _]))
+}
+
+/// Matches a short packet with sequence ID 0, protocol version 10 and the server's version.
+const fn is_mysql_greeting(bytes: &[u8]) -> bool {
+    matches!(bytes, [_, 0, 0, 0, 10, b'0'..=b'9', ..])
+}
+
+async fn send_and_expect(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    check: &SendExpectCheck,
+    budget: &LoginBudget,
+) -> Result<(), CheckFailure> {
+    if let Some(send) = &check.send {
+        stream.write_all(send.as_bytes()).await?;
+    }
+    let mut response = vec![0; MAX_RESPONSE_LEN];
+    let mut length = 0;
+    while length < MAX_RESPONSE_LEN {
+        let count = stream.read(&mut response[length..]).await?;
+        if count == 0 {
+            break;
+        }
+        // A match can begin in an earlier read.
+        let start = length.saturating_sub(check.expect.as_bytes().len());
+        length += count;
+        let is_expected = check.expect.is_in(&response[start..length]);
+        if is_mysql_greeting(&response[..length]) {
+            budget.record_failure(AttemptFailure::Incompatible, MysqlGreeting { is_expected });
+        }
+        if is_expected {
+            return Ok(());
+        }
+    }
+    Err(CheckFailure::UnexpectedResponse)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{join, repeat};
+
+    use super::*;
+
+    async fn passes(response: impl AsyncRead + Unpin) -> bool {
+        let check = SendExpectCheck {
+            send: "PING".parse().ok(),
+            expect: "PONG".parse().unwrap(),
+        };
+        let mut sent = Vec::new();
+        let budget = LoginBudget::of(&"cache:1", &check);
+        let result = send_and_expect(join(response, &mut sent), &check, &budget).await;
+        assert_eq!(sent, b"PING");
+        result.is_ok()
+    }
+
+    #[tokio::test]
+    async fn mysql_is_recognized_by_its_greeting_or_its_error() {
+        for (start, expected) in [
+            (&b"\x4a\0\0\0\x0a8.4.0"[..], true),
+            (b"\x17\0\0\0\xff\x10\x04Too many connections", true),
+            (b"SSH-2.0-OpenSSH", false),
+            (b"", false),
+        ] {
+            assert_eq!(is_mysql_server(start, GREETING_TIMEOUT).await, expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn expected_bytes_are_found_across_reads_within_the_limit() {
+        assert!(passes(b"+PON".chain(&b"G\r\n"[..])).await);
+        assert!(!passes(&b"-LOADING"[..]).await);
+        let after = |padding: usize| repeat(b' ').take(padding as u64).chain(&b"PONG"[..]);
+        assert!(passes(after(MAX_RESPONSE_LEN - 4)).await);
+        assert!(!passes(after(MAX_RESPONSE_LEN - 3)).await);
+    }
+}

@@ -1,0 +1,370 @@
+//! Checks the secret policies of an HTTP resource and produces each request's credentials.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use hyper::header::{self, HeaderName, HeaderValue};
+use hyper::http::request;
+use tokio::time::timeout;
+use warren_agent_records::metrics;
+use warren_core::{
+    config::{HostHeader, HttpCredentials, HttpTls, OAuthConfig},
+    net::destination::Target,
+    secret_policy::{AuthMethod, Recipient, RequestLine, SecretUse},
+};
+use warren_net::{
+    login_budget::{AttemptFailure, LoginBudget},
+    tls::{CertVerification, TlsPeer},
+};
+use warren_protocols::{http::is_reserved_header, site_account::SecretNotAllowed};
+use warren_secrets::{Secret, SecretChannel, SecretPurpose};
+use zeroize::Zeroizing;
+
+use super::{Application, ApplicationClient, UpstreamConnection, login_failure, ntlm, oauth};
+use crate::logins::LoginFailure;
+
+/// The current values and policies of the secrets that a resource names.
+#[derive(Debug, Clone, Default)]
+pub(super) struct ResourceSecrets {
+    pub(super) tls: TlsSecrets,
+    pub(super) credential: Option<Secret>,
+}
+
+/// The CA and client certificate used in a TLS handshake. A connection is reused only if they are
+/// unchanged.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct TlsSecrets {
+    pub(super) ca: Option<Secret>,
+    pub(super) certificate: Option<Secret>,
+}
+
+/// The site's credential for one request.
+#[derive(Debug, Clone)]
+pub(super) enum RequestCredential {
+    Header(HeaderName, HeaderValue),
+    /// The connection must be authenticated with NTLM first.
+    Ntlm(ntlm::NtlmAccount),
+}
+
+impl ResourceSecrets {
+    /// Checks a request to `target` against the limits of each secret that authenticates it.
+    pub(super) fn check_request(
+        &self,
+        target: &Target,
+        head: &request::Parts,
+    ) -> Result<(), LoginFailure> {
+        let line = RequestLine {
+            method: head.method.as_str(),
+            path: head.uri.path(),
+            query: head.uri.query().unwrap_or_default(),
+            upgrade: head
+                .headers
+                .get_all(header::UPGRADE)
+                .iter()
+                .map(HeaderValue::as_bytes)
+                .max_by_key(|name| !name.eq_ignore_ascii_case(b"websocket")),
+        };
+        for secret in self.credential.iter().chain(&self.tls.certificate) {
+            let decision = secret
+                .limits()
+                .check_request(line, head.headers.keys().map(HeaderName::as_str));
+            decision.map_err(|rule| secret.record_refusal(Recipient::Server(target), rule))?;
+        }
+        Ok(())
+    }
+}
+
+impl ApplicationClient {
+    /// Reads the resource's secrets. Fails early if their policies would forbid this use on any
+    /// connection.
+    pub(super) async fn read_secrets(
+        &self,
+        application: &Application,
+    ) -> Result<ResourceSecrets, LoginFailure> {
+        let Application { http, key } = application;
+        let hosts = application.virtual_hosts(None);
+        let is_tls = key.tls != HttpTls::Off;
+        let mut secrets = ResourceSecrets::default();
+        if let HttpTls::Ca(name) = &key.tls {
+            secrets.tls.ca = Some(self.secrets.get(name, false).await?);
+        }
+        if let Some(certificate) = &http.client_certificate {
+            let secret = self.secrets.get(certificate, false).await?;
+            secret.precheck_policy(
+                &SecretPurpose::client_certificate(&key.target, &hosts),
+                is_tls,
+            )?;
+            secret.check_login(&key.target, None, false)?;
+            secrets.tls.certificate = Some(secret);
+        }
+        if let Some(credentials) = &http.credentials {
+            let secret = self.secrets.get(credentials.secret(), false).await?;
+            secret.precheck_policy(&application.secret_purpose(credentials, &hosts), is_tls)?;
+            let user = match credentials {
+                HttpCredentials::Basic { user, .. } | HttpCredentials::Ntlm { user, .. } => {
+                    Some(user.as_str())
+                }
+                _ => None,
+            };
+            secret.check_login(&key.target, user, false)?;
+            self.rotations.update(&key.target, &secret, |rotation| {
+                rotation.observe(&secret, Instant::now())
+            });
+            secrets.credential = Some(secret);
+        }
+        Ok(secrets)
+    }
+
+    /// Returns the credential to add to a request, if the secrets' policies allow sending it to
+    /// `peer` for the host `authority`. `authority` is `None` if the request has not arrived yet.
+    pub(super) async fn release_request_credential(
+        &self,
+        application: &Application,
+        secrets: &ResourceSecrets,
+        peer: Option<&TlsPeer>,
+        authority: Option<&str>,
+        time_limit: Duration,
+    ) -> Result<Option<RequestCredential>, LoginFailure> {
+        let Application { http, key } = application;
+        let hosts = application.virtual_hosts(authority);
+        let channel = SecretChannel::for_connection(peer, key.host());
+        if let Some(certificate) = &secrets.tls.certificate {
+            // The handshake has presented it, and it authenticates every request on the connection.
+            certificate.release(
+                &SecretPurpose::client_certificate(&key.target, &hosts),
+                channel,
+            )?;
+        }
+        let Some((credentials, secret)) =
+            http.credentials.as_ref().zip(secrets.credential.as_ref())
+        else {
+            return Ok(None);
+        };
+        let purpose = application.secret_purpose(credentials, &hosts);
+        let bearer = |token: &[u8]| Zeroizing::new([b"Bearer ", token].concat());
+        let (name, value) = match credentials {
+            HttpCredentials::Basic { user, .. } => {
+                let user = secret.user().unwrap_or(user.as_str());
+                let login = Zeroizing::new(
+                    [user.as_bytes(), b":", secret.release(&purpose, channel)?].concat(),
+                );
+                let encoded = Zeroizing::new(BASE64_STANDARD.encode(&*login));
+                (
+                    header::AUTHORIZATION,
+                    Zeroizing::new([b"Basic ", encoded.as_bytes()].concat()),
+                )
+            }
+            HttpCredentials::Ntlm { user, .. } => {
+                return Ok(Some(RequestCredential::Ntlm(ntlm::NtlmAccount {
+                    user: secret.user().unwrap_or(user.as_str()).to_owned(),
+                    password: Arc::new(Zeroizing::new(secret.release(&purpose, channel)?.to_vec())),
+                    host: key.host().to_owned(),
+                })));
+            }
+            HttpCredentials::Bearer(_) => (
+                header::AUTHORIZATION,
+                bearer(secret.release(&purpose, channel)?),
+            ),
+            HttpCredentials::OAuth(account) => {
+                let token = self
+                    .get_or_fetch_access_token(application, secrets, account, secret, time_limit)
+                    .await?;
+                (
+                    header::AUTHORIZATION,
+                    bearer(token.release(&purpose, channel)?),
+                )
+            }
+            HttpCredentials::Header { name, .. } => {
+                let name = HeaderName::from_bytes(name.as_bytes())
+                    .ok()
+                    .filter(|name| !is_reserved_header(name));
+                let invalid = || {
+                    login_failure(
+                        &key.target,
+                        "the authentication header name is invalid or reserved",
+                    )
+                };
+                (
+                    name.ok_or_else(invalid)?,
+                    Zeroizing::new(secret.release(&purpose, channel)?.to_vec()),
+                )
+            }
+        };
+        let value = HeaderValue::from_bytes(&value);
+        let mut value = value.map_err(|_| {
+            login_failure(&key.target, "the secret is not a valid HTTP header value")
+        })?;
+        value.set_sensitive(true);
+        Ok(Some(RequestCredential::Header(name, value)))
+    }
+
+    /// Returns a cached or new OAuth access token, which has the policy of the client secret.
+    async fn get_or_fetch_access_token(
+        &self,
+        application: &Application,
+        secrets: &ResourceSecrets,
+        account: &OAuthConfig,
+        secret: &Secret,
+        time_limit: Duration,
+    ) -> Result<Secret, LoginFailure> {
+        let target = &account.token_url.target;
+        secret.precheck_policy(&client_secret_purpose(account), account.token_url.is_tls)?;
+        let slot = self.tokens.slot(account);
+        let fetching = async {
+            let mut cached = slot.lock().await;
+            let token_failure =
+                |error: oauth::OAuthTokenError| login_failure(target, &error.to_string());
+            if let Some(cached) = cached.as_ref().filter(|cached| cached.is_valid_for(secret)) {
+                return cached.result.clone().map_err(token_failure);
+            }
+            let budget = LoginBudget::of(target, (account, secret.fingerprint()));
+            budget.check().map_err(LoginFailure::suspended(target))?;
+            let previous = cached.as_ref().and_then(|cached| cached.accepted.clone());
+            let fetch = |value| {
+                Box::pin(self.fetch_access_token(application, secrets, account, value, time_limit))
+            };
+            let mut fresh = fetch(secret.clone()).await?;
+            if fresh.result.is_err() {
+                // The secret is being rotated. Either its cached value or the server may be behind.
+                let latest = self.secrets.get(secret.name(), true).await?;
+                if latest != *secret {
+                    fresh = fetch(latest).await?;
+                }
+            }
+            if fresh.result.is_err()
+                && let Some(previous) = previous
+                    .filter(|previous| previous != secret && secret.may_fall_back_to(previous))
+            {
+                fresh = fetch(previous).await?;
+                if fresh.result.is_ok() {
+                    tracing::warn!(secret = %secret.name(), %target, "new secret rejected, using its previous value");
+                    metrics::count_previous_secret_use(secret.name());
+                }
+            }
+            match &fresh.result {
+                Ok(_) => budget.record_success(),
+                Err(error @ oauth::OAuthTokenError::InvalidClient(_)) => {
+                    budget.record_failure(AttemptFailure::Rejected, error.clone());
+                }
+                Err(_) => {}
+            }
+            fresh.secret = secret.clone();
+            cached.insert(fresh).result.clone().map_err(token_failure)
+        };
+        let timed_out = |_| LoginFailure::Timeout {
+            target: target.to_string(),
+            after: time_limit,
+        };
+        timeout(time_limit, fetching).await.map_err(timed_out)?
+    }
+
+    /// Sends `secret` to the token endpoint. A rejection is returned inside `Ok`.
+    async fn fetch_access_token(
+        &self,
+        application: &Application,
+        secrets: &ResourceSecrets,
+        account: &OAuthConfig,
+        secret: Secret,
+        time_limit: Duration,
+    ) -> Result<oauth::CachedToken, LoginFailure> {
+        let target = &account.token_url.target;
+        let purpose = client_secret_purpose(account);
+        let verification = match &secrets.tls.ca {
+            _ if !account.token_url.is_tls => None,
+            _ if secret.verifies_with_own_anchors(purpose.method) => Some(CertVerification::None),
+            // The same CA usually signs for the whole site.
+            Some(ca) => Some(ca.release_as_ca_bundle(&application.key.target)?),
+            None => Some(CertVerification::SystemRoots),
+        };
+        let stream = self
+            .connect_with_optional_tls(target, target.host(), verification, None, false, time_limit)
+            .await?;
+        let peer = stream.tls_peer();
+        let client_secret = secret.release(
+            &purpose,
+            SecretChannel::for_connection(peer.as_ref(), target.host()),
+        )?;
+        let connection = UpstreamConnection::handshake(stream, false, None)
+            .await
+            .map_err(|error| login_failure(target, &error.to_string()))?;
+        let fetched = oauth::fetch_token(connection, account, &secret, client_secret).await;
+        fetched.map_err(|error| login_failure(target, &error.to_string()))
+    }
+}
+
+impl Application {
+    /// Returns how the TLS handshake verifies the application, or `None` if TLS is disabled.
+    pub(super) fn cert_verification(
+        &self,
+        secrets: &ResourceSecrets,
+    ) -> Result<Option<CertVerification>, SecretNotAllowed> {
+        // No request is sent before the server has been verified against these anchors.
+        let credential = self
+            .http
+            .credentials
+            .as_ref()
+            .zip(secrets.credential.as_ref());
+        let policy_verifies = secrets.tls.certificate.is_none()
+            && credential.is_some_and(|(credentials, secret)| {
+                secret.verifies_with_own_anchors(auth_method(credentials))
+            });
+        Ok(Some(match (&self.key.tls, &secrets.tls.ca) {
+            (HttpTls::Off, _) => return Ok(None),
+            (HttpTls::Pin(digest), _) => CertVerification::Pin(*digest),
+            (_, Some(ca)) => ca.release_as_ca_bundle(&self.key.target)?,
+            _ if policy_verifies => CertVerification::None,
+            _ => CertVerification::SystemRoots,
+        }))
+    }
+
+    /// Returns the names by which the server can select a virtual host: the TLS server name and the
+    /// request's host.
+    fn virtual_hosts<'a>(&'a self, authority: Option<&'a str>) -> Vec<&'a str> {
+        let configured =
+            (self.http.host != HostHeader::Preserve).then_some(self.key.authority.as_str());
+        let server_name = (self.key.tls != HttpTls::Off).then(|| self.key.host());
+        [server_name, configured, authority]
+            .into_iter()
+            .flatten()
+            .collect()
+    }
+
+    fn secret_purpose<'a>(
+        &'a self,
+        credentials: &HttpCredentials,
+        virtual_hosts: &'a [&'a str],
+    ) -> SecretPurpose<'a> {
+        let usage = match credentials {
+            HttpCredentials::Basic { .. }
+            | HttpCredentials::Bearer(_)
+            | HttpCredentials::Ntlm { .. } => SecretUse::Authorization,
+            HttpCredentials::Header { name, .. } => SecretUse::Header(name.clone()),
+            HttpCredentials::OAuth(_) => SecretUse::OAuthClient,
+        };
+        SecretPurpose {
+            recipient: Recipient::Server(&self.key.target),
+            usage,
+            virtual_hosts,
+            method: auth_method(credentials),
+        }
+    }
+}
+
+fn client_secret_purpose(account: &OAuthConfig) -> SecretPurpose<'_> {
+    SecretPurpose {
+        recipient: Recipient::TokenEndpoint(&account.token_url),
+        usage: SecretUse::OAuthClient,
+        virtual_hosts: &[],
+        method: AuthMethod::Cleartext,
+    }
+}
+
+const fn auth_method(credentials: &HttpCredentials) -> AuthMethod {
+    match credentials {
+        HttpCredentials::Ntlm { .. } => AuthMethod::ChallengeResponse,
+        _ => AuthMethod::Cleartext,
+    }
+}

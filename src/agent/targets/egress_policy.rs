@@ -1,0 +1,158 @@
+//! The site's current egress policy, with the resolved addresses of the hostnames that it denies.
+
+use std::{
+    collections::HashMap,
+    io,
+    net::{IpAddr, ToSocketAddrs},
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio::{
+    sync::watch,
+    task::{JoinHandle, JoinSet},
+    time::{sleep_until, timeout},
+};
+use tokio_util::task::AbortOnDropHandle;
+use warren_agent_config::ReloadableConfig;
+use warren_core::net::destination::{DeniedNameCache, ResolvedNames};
+use warren_net::offload;
+
+use super::resolve::canonical_destination;
+
+/// Maximum number of concurrent lookups of denied hostnames.
+const MAX_CONCURRENT_LOOKUPS: usize = 8;
+/// Timeout for one DNS lookup.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+
+type Lookup = JoinHandle<io::Result<Vec<IpAddr>>>;
+
+/// A handle to the egress policy. While any clone exists, a background task keeps resolving the
+/// hostnames on the deny list. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct EgressPolicy {
+    config: watch::Receiver<Arc<ReloadableConfig>>,
+    names: watch::Receiver<Arc<ResolvedNames>>,
+    _lookup_task: Arc<AbortOnDropHandle<()>>,
+}
+
+impl EgressPolicy {
+    pub fn new(config: watch::Receiver<Arc<ReloadableConfig>>) -> Self {
+        let (names_tx, names) = watch::channel(Arc::default());
+        let task = tokio::spawn(resolve_denied_names(config.clone(), names_tx));
+        Self {
+            config,
+            names,
+            _lookup_task: Arc::new(AbortOnDropHandle::new(task)),
+        }
+    }
+
+    /// Returns the current config.
+    pub fn config(&self) -> Arc<ReloadableConfig> {
+        self.config.borrow().clone()
+    }
+
+    /// Subscribes to the addresses of the denied hostnames.
+    pub fn watch_denied_names(&self) -> watch::Receiver<Arc<ResolvedNames>> {
+        self.names.clone()
+    }
+
+    /// Returns the current config and the addresses of its denied hostnames. Waits until each
+    /// hostname has been looked up once.
+    pub async fn config_with_resolved_denied_names(
+        &self,
+    ) -> (Arc<ReloadableConfig>, Arc<ResolvedNames>) {
+        let config = self.config.borrow().clone();
+        let mut names = self.names.clone();
+        let resolved = names
+            .wait_for(|names| names.has_all_denied_names(&config.egress))
+            .await
+            .map(|resolved| resolved.clone());
+        let resolved = resolved.unwrap_or_else(|_| self.names.borrow().clone());
+        (config, resolved)
+    }
+}
+
+async fn resolve_denied_names(
+    mut config: watch::Receiver<Arc<ReloadableConfig>>,
+    names_tx: watch::Sender<Arc<ResolvedNames>>,
+) {
+    // A retry waits for the lookup that timed out. A new one would never reach the second name
+    // server, which the system resolver tries only after 5 s.
+    let mut unfinished: HashMap<String, Lookup> = HashMap::new();
+    let mut cache = DeniedNameCache::default();
+    let mut lookups = JoinSet::new();
+    loop {
+        let now = std::time::Instant::now();
+        cache.sync_with_rules(&config.borrow_and_update().egress, now);
+        let resolved = cache.snapshot();
+        names_tx.send_if_modified(|published| {
+            let is_changed = **published != resolved;
+            if is_changed {
+                *published = Arc::new(resolved);
+            }
+            is_changed
+        });
+        while lookups.len() < MAX_CONCURRENT_LOOKUPS
+            && let Some(name) = cache.take_due_name(now)
+        {
+            let mut lookup = unfinished
+                .remove(&name)
+                .unwrap_or_else(|| spawn_lookup(name.clone()));
+            lookups.spawn(async move {
+                let result = timeout(LOOKUP_TIMEOUT, &mut lookup).await;
+                (name, result.map_err(|_| lookup))
+            });
+        }
+        // At the concurrency limit, wait for a lookup to finish instead.
+        let due = cache
+            .next_due()
+            .filter(|_| lookups.len() < MAX_CONCURRENT_LOOKUPS);
+        tokio::select! {
+            Ok(()) = config.changed() => unfinished.clear(),
+            Some(Ok((name, result))) = lookups.join_next() => {
+                let result = match result {
+                    Ok(joined) => joined.map_err(io::Error::other).flatten(),
+                    Err(lookup) => {
+                        unfinished.insert(name.clone(), lookup);
+                        Err(io::ErrorKind::TimedOut.into())
+                    }
+                };
+                cache_denied_host_lookup(&mut cache, &name, result);
+            }
+            () = sleep_until(due.unwrap_or(now).into()), if due.is_some() => {}
+            // The config channel has closed, so the agent has stopped.
+            else => return,
+        }
+    }
+}
+
+fn spawn_lookup(name: String) -> Lookup {
+    tokio::spawn(async move {
+        let found = offload!((name.as_str(), 0).to_socket_addrs()).await?;
+        Ok(found
+            .map(|address| canonical_destination(address.ip()))
+            .collect())
+    })
+}
+
+fn cache_denied_host_lookup(
+    cache: &mut DeniedNameCache,
+    name: &str,
+    result: io::Result<Vec<IpAddr>>,
+) {
+    let now = std::time::Instant::now();
+    let error = match result {
+        Ok(addresses) => return cache.record_addresses(name, addresses, now),
+        Err(error) => error,
+    };
+    match cache.record_failure(name, now) {
+        Some(0) => {
+            tracing::warn!(host = name, %error, "failed to resolve a host in `egress.deny`; the host is blocked by name but not by IP address")
+        }
+        Some(retained) => {
+            tracing::warn!(host = name, %error, addresses = retained, "failed to resolve a host in `egress.deny`; its last known addresses remain blocked");
+        }
+        None => {}
+    }
+}

@@ -1,0 +1,506 @@
+//! Runs periodic health checks on every resource, and reports their results.
+//!
+//! A probe is subject to the same destination rules as a session. Gateways get the results straight
+//! from the agent, so they need no quorum. The results are also replicated, for the peers' status
+//! pages and for gateways that this agent is not connected to. The agent proposes the difference
+//! between its own results and the replicated ones, so a proposal that is lost, superseded or
+//! cleared by a config change is simply sent again.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use tokio::{
+    sync::{mpsc, watch},
+    task::JoinSet,
+    time::{MissedTickBehavior, interval, sleep},
+};
+use tokio_util::sync::CancellationToken;
+use warren_agent_config::ReloadableConfig;
+use warren_agent_records::{
+    metrics,
+    time::{now_ms, sleep_until_deadline},
+};
+use warren_core::{
+    condition::ConditionKind,
+    config::{HealthCheckMode, ResourceKind},
+    group::{
+        state::{GroupCommand, HealthState, PasswordResult, RequestId},
+        view::GroupView,
+    },
+    id::Name,
+    limits::backoff::Backoff,
+    net::destination::Target,
+    status::{target_health::CheckResult, target_usage::Occupancy},
+};
+use warren_group::Group;
+
+use crate::{
+    BusyTargets, DialOutcome, TargetDialer,
+    applications::ApplicationClient,
+    logins::{LoginClient, LoginFailure},
+};
+
+mod prober;
+mod report;
+mod scheduler;
+
+pub use prober::Prober;
+pub use report::{HealthReport, busy_targets_from_proto};
+pub use scheduler::HealthResults;
+
+use scheduler::ProbeScheduler;
+
+/// Maximum number of concurrent probes. Further probes wait.
+const MAX_CONCURRENT_PROBES: usize = scheduler::MAX_DOWN_PROBES + 16;
+/// Capacity of the queue of session dial outcomes. Further outcomes are dropped.
+const DIAL_OUTCOME_QUEUE_LEN: usize = 64;
+/// Health changes are batched for this long before they are reported.
+const REPORT_BATCH_DELAY: Duration = Duration::from_secs(1);
+/// How often the open sessions are sampled. Shorter sessions may never be reported to the other
+/// agents.
+const SESSION_SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum length of a health error message, in bytes.
+const MAX_MESSAGE_LEN: usize = 500;
+/// Timeout for one health report to the group.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The task that schedules health checks and reports their results.
+#[derive(Debug)]
+pub struct HealthChecker {
+    group: Group,
+    config: watch::Receiver<Arc<ReloadableConfig>>,
+    view: watch::Receiver<Arc<GroupView>>,
+    prober: Prober,
+    scheduler: ProbeScheduler,
+    in_flight: JoinSet<CompletedProbe>,
+    dial_outcomes: mpsc::Receiver<DialOutcome>,
+    passed_tests: mpsc::Receiver<CompletedProbe>,
+    report: watch::Sender<HealthReport>,
+    /// The targets that had sessions at the last sample.
+    in_use: BTreeMap<Target, Option<Occupancy>>,
+}
+
+/// The channels through which other components talk to the [`HealthChecker`].
+#[derive(Debug, Clone)]
+pub struct HealthCheckerChannels {
+    /// Accepts the outcomes of session dials. Some are dropped under load.
+    pub dial_outcomes: mpsc::Sender<DialOutcome>,
+    /// The results and the progress of health checks, for gateways.
+    pub report: watch::Receiver<HealthReport>,
+}
+
+#[derive(Debug)]
+struct CompletedProbe {
+    name: Name,
+    kind: ResourceKind,
+    evidence: CheckResult,
+    detail: String,
+    cause: Option<ConditionKind>,
+    password: Option<PasswordResult>,
+}
+
+impl HealthChecker {
+    pub fn new(
+        group: Group,
+        targets: TargetDialer,
+        logins: LoginClient,
+        applications: ApplicationClient,
+        config: watch::Receiver<Arc<ReloadableConfig>>,
+    ) -> (Self, HealthCheckerChannels) {
+        // A check must see the same config as the scheduler that started it.
+        let view = targets.watch_view();
+        let (outcomes_tx, dial_outcomes) = mpsc::channel(DIAL_OUTCOME_QUEUE_LEN);
+        let (passed_tests_tx, passed_tests) = mpsc::channel(MAX_CONCURRENT_PROBES);
+        let (report, report_rx) = watch::channel(HealthReport::default());
+        let scheduler = ProbeScheduler::default();
+        let in_flight = JoinSet::new();
+        let prober = Prober {
+            targets,
+            logins,
+            applications,
+            config: config.clone(),
+            results: scheduler.subscribe(),
+            passed_tests: passed_tests_tx,
+        };
+        let checker = Self {
+            group,
+            config,
+            view,
+            prober,
+            scheduler,
+            in_flight,
+            dial_outcomes,
+            passed_tests,
+            report,
+            in_use: BTreeMap::new(),
+        };
+        (
+            checker,
+            HealthCheckerChannels {
+                dial_outcomes: outcomes_tx,
+                report: report_rx,
+            },
+        )
+    }
+
+    /// Subscribes to this agent's own health results, which are available even without quorum.
+    pub fn watch_results(&self) -> watch::Receiver<HealthResults> {
+        self.scheduler.subscribe()
+    }
+
+    pub fn prober(&self) -> Prober {
+        self.prober.clone()
+    }
+
+    pub async fn run(mut self, stop: CancellationToken) {
+        let mut reporting = JoinSet::new();
+        reporting.spawn(report_health_to_group(
+            self.group.clone(),
+            self.scheduler.subscribe(),
+        ));
+        reporting.spawn(resolve_unchecked_targets(self.prober.clone()));
+        let mut samples = interval(SESSION_SAMPLE_INTERVAL);
+        samples.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut locks = self.prober.targets.locks.current.subscribe();
+        let mut applied = None;
+        let mut due = None;
+        let mut is_idle = false;
+        loop {
+            if !is_idle {
+                let view = self.view.borrow_and_update().clone();
+                self.scheduler.locks.clone_from(&locks.borrow_and_update());
+                for removed in self.scheduler.apply_config(&view, Instant::now()) {
+                    // A gauge cannot be removed, so it is set to NaN.
+                    ::metrics::gauge!(metrics::RESOURCE_HEALTH, "resource" => removed.to_string())
+                        .set(f64::NAN);
+                }
+                if applied.replace(view.state.revision) != Some(view.state.revision) {
+                    let targets = view
+                        .state
+                        .config
+                        .resources
+                        .values()
+                        .flat_map(|resource| resource.targets());
+                    self.prober.targets.connections.retain(&targets.collect());
+                    self.prober.targets.resolved.mark_changed();
+                    self.prober.targets.states.mark_changed();
+                    self.publish_busy_targets();
+                }
+                drop(view);
+                self.scheduler.expire_results(Instant::now());
+                for name in self.scheduler.take_reset_resources() {
+                    self.log_health_and_update_gauge(&name, None, "");
+                }
+                self.publish_results(None);
+                self.start_due_probes();
+                due = self.next_due();
+            }
+            is_idle = false;
+            tokio::select! {
+                () = stop.cancelled() => break,
+                Some(probe) = self.in_flight.join_next() => {
+                    if let Ok(probe) = probe {
+                        self.record_result(probe);
+                    }
+                }
+                Some(probe) = self.passed_tests.recv() => {
+                    // Recording schedules the next probe, which must not overlap a running one.
+                    if !self.scheduler.is_probe_running(&probe.name) {
+                        self.record_result(probe);
+                    }
+                }
+                Some(outcome) = self.dial_outcomes.recv() => {
+                    let changed = self.scheduler.record_dial_outcome(&outcome, Instant::now());
+                    self.log_health_and_update_gauge(&outcome.resource, changed, outcome.failure.as_deref().unwrap_or_default());
+                }
+                _ = samples.tick() => {
+                    // A login that was in progress during a deletion may have recorded the value
+                    // again.
+                    self.forget_deleted_secrets();
+                    self.publish_addresses();
+                    self.publish_failing_targets();
+                    is_idle = !self.sample_sessions();
+                }
+                Ok(()) = self.view.changed() => self.forget_deleted_secrets(),
+                Ok(()) = self.config.changed() => {
+                    self.forget_deleted_secrets();
+                    self.scheduler.make_all_due(Instant::now());
+                }
+                Ok(()) = self.prober.targets.is_paused.changed() => self.scheduler.make_all_due(Instant::now()),
+                Ok(()) = locks.changed() => {}
+                () = sleep_until_deadline(due) => {}
+            }
+        }
+        reporting.shutdown().await;
+    }
+
+    /// Keeps the value of a deleted secret from standing in for a later secret of the same name.
+    fn forget_deleted_secrets(&self) {
+        let view = self.view.borrow().clone();
+        let config = self.config.borrow().clone();
+        let exists = |name: &Name| {
+            view.state.secrets.contains_key(name) || config.secrets.local.contains_key(name)
+        };
+        self.prober.logins.retain_secrets(exists);
+        self.prober.applications.retain_secrets(exists);
+    }
+
+    /// Samples the open sessions, and returns whether the set of used targets or their occupancy
+    /// has changed.
+    fn sample_sessions(&mut self) -> bool {
+        let in_use = self.prober.targets.connections.sample();
+        if in_use == self.in_use {
+            return false;
+        }
+        for freed in self
+            .in_use
+            .keys()
+            .filter(|target| !in_use.contains_key(*target))
+        {
+            self.scheduler.recheck_if_unhealthy(freed, Instant::now());
+        }
+        self.in_use = in_use;
+        self.publish_busy_targets();
+        true
+    }
+
+    /// Reports the targets' addresses if they have changed.
+    fn publish_addresses(&self) {
+        let configured = || {
+            let view = self.view.borrow().clone();
+            view.state
+                .config
+                .resources
+                .values()
+                .flat_map(|resource| resource.targets())
+                .cloned()
+                .collect()
+        };
+        if let Some(addresses) = self.prober.targets.resolved.take_update(configured) {
+            self.report.send_if_modified(|report| {
+                std::mem::replace(&mut report.addresses, addresses) != report.addresses
+            });
+        }
+    }
+
+    /// Reports the failing targets if they have changed.
+    fn publish_failing_targets(&self) {
+        let view = self.view.borrow().clone();
+        let resources = &view.state.config.resources;
+        let find_resource = |name: &Name| {
+            resources
+                .get(name)
+                .filter(|_| view.state.selects(view.me, name))
+        };
+        let Some(mut failing) = self.prober.targets.states.take_update(find_resource) else {
+            return;
+        };
+        // Without health checks, nothing would notice that an unused target has recovered.
+        failing.retain(|(name, _), _| {
+            resources
+                .get(name)
+                .is_some_and(|known| known.probe != HealthCheckMode::Off)
+        });
+        self.report.send_if_modified(|report| {
+            std::mem::replace(&mut report.failing_targets, failing) != report.failing_targets
+        });
+    }
+
+    /// Reports each busy target for every resource that has it, since they all lead to the same
+    /// device.
+    fn publish_busy_targets(&self) {
+        let view = self.view.borrow().clone();
+        let mut busy = BusyTargets::new();
+        for (name, resource) in &view.state.config.resources {
+            for target in resource.targets() {
+                if let Some(Some(occupancy)) = self.in_use.get(target) {
+                    busy.insert((name.clone(), target.clone()), *occupancy);
+                }
+            }
+        }
+        self.report
+            .send_if_modified(|report| std::mem::replace(&mut report.busy, busy) != report.busy);
+    }
+
+    /// Passes changed results on to the gateways and the metrics. `failure` is the cause of a check
+    /// that has just failed.
+    fn publish_results(&mut self, failure: Option<(Name, ConditionKind)>) {
+        let results = self.prober.results.borrow_and_update();
+        if !results.has_changed() {
+            return;
+        }
+        self.report.send_modify(|report| {
+            let before = report.causes.clone();
+            report.causes.extend(failure);
+            report.update(&results, now_ms());
+            let set = |(name, cause): (&Name, &ConditionKind), value: f64| {
+                ::metrics::gauge!(metrics::RESOURCE_CONDITION, "resource" => name.to_string(), "condition" => cause.code()).set(value);
+            };
+            before.iter().filter(|(name, cause)| report.causes.get(*name) != Some(*cause)).for_each(|old| set(old, f64::NAN));
+            report.causes.iter().filter(|(name, cause)| before.get(*name) != Some(*cause)).for_each(|new| set(new, 1.0));
+        });
+    }
+
+    fn start_due_probes(&mut self) {
+        while self.in_flight.len() < MAX_CONCURRENT_PROBES
+            && let Some((name, kind)) = self.scheduler.take_due_probe(Instant::now())
+        {
+            let prober = self.prober.clone();
+            self.in_flight.spawn(async move {
+                let result = prober.probe_by_name(&name).await;
+                let cause = result.as_ref().err().map(LoginFailure::condition);
+                let (evidence, detail) = match result {
+                    Ok(_) => (CheckResult::Pass, String::new()),
+                    Err(failure) => (
+                        failure.health_check_result(),
+                        truncate_message(failure.to_string()),
+                    ),
+                };
+                let password = prober.password_result(&kind).await;
+                CompletedProbe {
+                    name,
+                    kind,
+                    evidence,
+                    detail,
+                    cause,
+                    password,
+                }
+            });
+        }
+    }
+
+    fn next_due(&self) -> Option<Instant> {
+        // At the concurrency limit, wait for a probe to finish instead.
+        if self.in_flight.len() < MAX_CONCURRENT_PROBES {
+            self.scheduler.next_due()
+        } else {
+            None
+        }
+    }
+
+    fn record_result(&mut self, probe: CompletedProbe) {
+        let CompletedProbe {
+            name,
+            kind,
+            evidence,
+            detail,
+            cause,
+            password,
+        } = probe;
+        self.scheduler.record_password(&name, &kind, password);
+        let interval = self.config.borrow().health_check.interval;
+        let now = Instant::now();
+        let changed = self.scheduler.record_probe(
+            &name,
+            &kind,
+            evidence,
+            &detail,
+            interval,
+            now,
+            rand::random(),
+        );
+        tracing::trace!(resource = %name, success = evidence == CheckResult::Pass, "health check finished");
+        self.log_health_and_update_gauge(&name, changed, &detail);
+        self.publish_results(cause.map(|cause| (name, cause)));
+    }
+
+    fn log_health_and_update_gauge(&self, name: &Name, changed: Option<HealthState>, detail: &str) {
+        match changed {
+            Some(HealthState::Up) => tracing::info!(resource = %name, "resource is healthy"),
+            Some(health) => {
+                tracing::warn!(resource = %name, health = health.into_str(), error = detail, "resource is unhealthy");
+            }
+            None => {}
+        }
+        if let Some(health) = self.scheduler.health_of(name) {
+            let gauge_value = match health {
+                HealthState::Up => 1.0,
+                HealthState::Suspect => 0.5,
+                HealthState::Down => 0.0,
+            };
+            ::metrics::gauge!(metrics::RESOURCE_HEALTH, "resource" => name.to_string())
+                .set(gauge_value);
+        }
+    }
+}
+
+/// After each config change, looks up the new targets that have no health checks. Otherwise
+/// gateways would not know their addresses before the first session.
+async fn resolve_unchecked_targets(prober: Prober) {
+    let mut views = prober.targets.watch_view();
+    let mut revision = None;
+    loop {
+        let view = views.borrow_and_update().clone();
+        if revision.replace(view.state.revision) != Some(view.state.revision) {
+            for (name, resource) in &view.state.config.resources {
+                if resource.probe == HealthCheckMode::Off
+                    && view.state.selects(view.me, name)
+                    && let Some(target) = resource.target()
+                    && prober.targets.resolved.is_unresolved(target)
+                {
+                    let time_limit = prober.config.borrow().health_check.timeout;
+                    // The first session will report a failure.
+                    let _ = prober.targets.check_allowed(target, time_limit).await;
+                }
+            }
+        }
+        drop(view);
+        if views.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Proposes the health results that differ from the replicated state, until the checker or the
+/// group stops.
+async fn report_health_to_group(group: Group, mut results: watch::Receiver<HealthResults>) {
+    let mut views = group.watch_view();
+    let mut backoff = Backoff::STANDARD;
+    loop {
+        let pending = scheduler::unreported_health_changes(
+            &results.borrow_and_update(),
+            &views.borrow_and_update(),
+        );
+        if pending.is_empty() {
+            tokio::select! {
+                Ok(()) = results.changed() => {}
+                Ok(()) = views.changed() => {}
+                else => return,
+            }
+            continue;
+        }
+        // Wait after the first change, so that others can be batched with it.
+        sleep(REPORT_BATCH_DELAY).await;
+        let changes = scheduler::unreported_health_changes(&results.borrow(), &views.borrow());
+        if changes.is_empty() {
+            continue;
+        }
+        let request = RequestId(rand::random());
+        let error = match group
+            .propose(request, GroupCommand::Health { changes }, REPORT_TIMEOUT)
+            .await
+        {
+            Ok(Ok(_)) => {
+                backoff = Backoff::STANDARD;
+                continue;
+            }
+            Ok(Err(rejection)) => rejection.to_string(),
+            Err(error) => error.to_string(),
+        };
+        tracing::debug!(
+            error,
+            "failed to report resource health to the group, retrying"
+        );
+        sleep(backoff.next_delay(rand::random())).await;
+    }
+}
+
+/// Truncates an error message. The group would reject a whole report if one of its messages were
+/// too long.
+fn truncate_message(mut reason: String) -> String {
+    reason.truncate(reason.floor_char_boundary(MAX_MESSAGE_LEN));
+    reason
+}

@@ -1,0 +1,155 @@
+//! The health results that an agent reports to gateways itself, so that they need no quorum.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use warren_api::{convert, v1};
+use warren_core::{
+    condition::ConditionKind,
+    config::MAX_RESOURCES,
+    group::{
+        state::{HealthRecord, HealthState},
+        view::GroupView,
+    },
+    id::Name,
+    message_formatting::truncate,
+    status::target_usage::Occupancy,
+};
+
+use super::{
+    MAX_MESSAGE_LEN,
+    scheduler::{HealthResults, ProbeProgress},
+};
+use crate::{BusyTargets, FailingTargets, TargetAddresses};
+
+/// What the health checker knows, in the form in which gateways receive it.
+#[derive(Debug, Clone, Default)]
+pub struct HealthReport {
+    pub progress: ProbeProgress,
+    /// The health of each resource that has been checked since the agent started.
+    pub(super) health: BTreeMap<Name, HealthRecord>,
+    /// The cause of each resource's latest failed check.
+    pub(super) causes: BTreeMap<Name, ConditionKind>,
+    pub(super) failing_targets: FailingTargets,
+    pub(super) busy: BusyTargets,
+    pub(super) addresses: TargetAddresses,
+}
+
+impl HealthReport {
+    /// Takes over the scheduler's results. `now_ms` becomes the start time of each changed status.
+    pub(super) fn update(&mut self, results: &HealthResults, now_ms: u64) {
+        let record = |(name, (status, detail)): (&Name, &(HealthState, String))| {
+            let unchanged = self
+                .health
+                .get(name)
+                .filter(|known| known.status == *status);
+            let since_ms = unchanged.map_or(now_ms, |known| known.since_ms);
+            (
+                name.clone(),
+                HealthRecord {
+                    status: *status,
+                    since_ms,
+                    detail: detail.clone(),
+                    password: None,
+                },
+            )
+        };
+        self.health = results.health.iter().map(record).collect();
+        self.causes.retain(|name, _| {
+            self.health
+                .get(name)
+                .is_some_and(|health| health.status != HealthState::Up)
+        });
+        self.progress = results.progress.clone();
+    }
+
+    /// Returns the resources that pass their health checks, or else those that fail them.
+    pub fn resources_with(&self, is_passing: bool) -> BTreeSet<Name> {
+        // A status without an error is left over from the previous process.
+        let passes = |it: &HealthRecord| it.status == HealthState::Up || it.detail.is_empty();
+        let checked = self.health.iter();
+        let chosen = checked.filter(|(_, it)| passes(it) == is_passing);
+        chosen.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Adds the report to the agent's snapshot of `view`, in place of its own replicated results.
+    pub fn add_to_snapshot(&self, view: &GroupView, snapshot: &mut v1::GroupSnapshot) {
+        let me = view.me.to_string();
+        let is_selected = |name: &Name| view.state.selects(view.me, name);
+        // Until its first check, a restarted agent goes by the result that it last replicated.
+        let is_unchecked = |name: Name| is_selected(&name) && !self.health.contains_key(&name);
+        snapshot
+            .health
+            .retain(|entry| entry.agent_id != me || entry.resource.parse().is_ok_and(is_unchecked));
+        let failing = self
+            .health
+            .iter()
+            .filter(|(name, health)| health.status != HealthState::Up && is_selected(name));
+        snapshot
+            .health
+            .extend(failing.map(|(name, health)| v1::ResourceHealth {
+                agent_id: me.clone(),
+                resource: name.to_string(),
+                health: Some(convert::health_to_proto(health)),
+            }));
+        let own = snapshot.self_.get_or_insert_default();
+        own.probed_revision = Some(self.progress.revision);
+        own.recovering_resources = self
+            .progress
+            .recovering
+            .iter()
+            .map(ToString::to_string)
+            .collect();
+        own.resource_conditions = self
+            .causes
+            .iter()
+            .map(|(name, kind)| (name.to_string(), kind.code().to_owned()))
+            .collect();
+        let failing = self
+            .failing_targets
+            .iter()
+            .map(|((resource, target), failure)| v1::ReportedTargetFailure {
+                resource: resource.to_string(),
+                target: target.to_string(),
+                code: failure.cause.code().to_owned(),
+                message: truncate(&failure.message, MAX_MESSAGE_LEN).into(),
+            });
+        own.failing_targets = failing.take(MAX_RESOURCES).collect();
+        let busy = self
+            .busy
+            .iter()
+            .map(|((resource, target), occupancy)| v1::BusyTarget {
+                resource: resource.to_string(),
+                target: target.to_string(),
+                full: *occupancy == Occupancy::Full,
+            });
+        own.busy_targets = busy.collect();
+        let resolved = self
+            .addresses
+            .iter()
+            .map(|(target, addresses)| v1::ResolvedTarget {
+                target: target.to_string(),
+                addresses: addresses.iter().map(ToString::to_string).collect(),
+            });
+        own.resolved_targets = resolved.collect();
+    }
+}
+
+/// Decodes the other agents' busy targets, as a gateway sends them. Malformed entries are skipped.
+pub fn busy_targets_from_proto(targets: &[v1::BusyTarget]) -> BusyTargets {
+    let decode = |busy: &v1::BusyTarget| {
+        let occupancy = if busy.full {
+            Occupancy::Full
+        } else {
+            Occupancy::InUse
+        };
+        Some((
+            (busy.resource.parse().ok()?, busy.target.parse().ok()?),
+            occupancy,
+        ))
+    };
+    targets
+        .iter()
+        .take(MAX_RESOURCES)
+        .filter_map(decode)
+        .collect()
+}

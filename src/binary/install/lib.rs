@@ -1,0 +1,6 @@
+//! Installs a gateway or an agent as a system service, with systemd or on Windows.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
+#[cfg_attr(windows, path = "service/windows.rs")]
+pub mod service;

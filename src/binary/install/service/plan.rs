@@ -1,0 +1,553 @@
+//! Computes the plan for an installation from the user's options and the host's state, without side
+//! effects.
+
+use std::path::{Path, PathBuf};
+
+use warren_process::serve::PACKAGED_BINARY_PATH;
+use warren_terminal::exit::CliError;
+
+use super::{
+    detect::{ExistingFile, HostState},
+    existing_agent::{check_token_group, replaces_site_key, site_key_conflict},
+    host_ops::{FileContent, FileOwner},
+    paths::{BINARY_PATH, CONFIG_DIR, InstallPaths, PACKAGED_SYSUSERS, STATE_DIR},
+    settings::MergedSettings,
+    systemd_unit,
+};
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum InstallStep {
+    CreateDir {
+        path: PathBuf,
+        mode: u32,
+        owner: FileOwner,
+    },
+    Write {
+        path: PathBuf,
+        mode: u32,
+        owner: FileOwner,
+        content: FileContent,
+    },
+    /// Creates an empty file as the service user, because root must not write to a directory that
+    /// another user controls.
+    Touch(PathBuf),
+    /// Copies a file or directory into the directory `to`, which only root can read.
+    BackUp {
+        path: PathBuf,
+        to: PathBuf,
+    },
+    Remove(PathBuf),
+    /// Removes a directory and its contents.
+    RemoveDirAll(PathBuf),
+    RemoveIfEmpty(PathBuf),
+    Run(Vec<String>),
+    /// Waits until the service is ready.
+    AwaitReady,
+    /// Checks that the stopped agent has left its group. If not, restarts the agent and aborts the
+    /// plan.
+    VerifyLeftGroup {
+        marker: PathBuf,
+        agent: Option<String>,
+    },
+}
+
+/// The steps to apply, and a description of each resulting change.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct InstallPlan {
+    pub(super) steps: Vec<InstallStep>,
+    pub(super) changes: Vec<String>,
+}
+
+impl InstallPlan {
+    /// Adds a step that runs a command.
+    pub(super) fn run(&mut self, argv: &[&str]) {
+        let argv = argv.iter().map(ToString::to_string).collect();
+        self.steps.push(InstallStep::Run(argv));
+    }
+
+    /// Adds a step that saves a copy of `path`, which a later step replaces or deletes.
+    pub(super) fn back_up(&mut self, path: &Path, host: &HostState) {
+        self.steps.push(InstallStep::BackUp {
+            path: path.to_owned(),
+            to: host.backup_dir.clone(),
+        });
+        self.changes.push(format!(
+            "backed up {} to {}",
+            path.display(),
+            host.backup_dir.display()
+        ));
+    }
+}
+
+/// What the user asked `install` to do.
+#[derive(Debug)]
+pub(super) struct InstallOptions {
+    pub(super) settings: MergedSettings,
+    pub(super) token: Option<String>,
+    pub(super) start: bool,
+    pub(super) force: bool,
+    /// Whether to discard the agent's identity first.
+    pub(super) re_enroll: bool,
+}
+
+pub(super) fn plan_install(
+    paths: &InstallPaths,
+    options: &InstallOptions,
+    host: &HostState,
+) -> Result<InstallPlan, CliError> {
+    check_preconditions(paths, options, host)?;
+    let (program, needs_copy) = service_binary(host);
+    let mut plan = InstallPlan::default();
+    let reset_host;
+    let host = if options.re_enroll && host.dirs.contains(&options.settings.data_dir) {
+        reset_host = plan_discard_identity(paths, options, host, &mut plan);
+        &reset_host
+    } else {
+        host
+    };
+    plan_user(paths, host, &mut plan);
+    let steps_before_config = plan.steps.len();
+    plan_config_files(paths, options, host, &mut plan);
+    if needs_copy && !host.binary_is_current {
+        let content = FileContent::Copy(host.current_exe.clone());
+        plan_write(host, &mut plan, &program, 0o755, FileOwner::Root, content);
+        plan.changes
+            .push(format!("installed binary {}", program.display()));
+    }
+    let before_units = plan.steps.len();
+    plan_units(paths, options, host, &program, &mut plan);
+    let has_unit_changed = plan.steps.len() > before_units || host.needs_daemon_reload;
+    if has_unit_changed {
+        plan.run(&["systemctl", "daemon-reload"]);
+    }
+    let needs_restart = plan.steps.len() > steps_before_config;
+    if shadows_packaged_unit(paths, host) {
+        // The existing enablement symlink points to the removed unit.
+        plan.run(&["systemctl", "reenable", &paths.unit()]);
+    } else if !host.enabled {
+        plan.run(&["systemctl", "enable", &paths.unit()]);
+        plan.changes.push(format!("enabled {}", paths.unit()));
+    }
+    // An agent that is ready is already enrolled and needs no token.
+    let token = options.token.as_ref().filter(|_| !host.ready);
+    if let Some(token) = token {
+        let path = paths.token();
+        let content = FileContent::Secret(format!("{token}\n"));
+        plan.steps.push(InstallStep::Write {
+            path,
+            mode: 0o600,
+            owner: FileOwner::Service,
+            content,
+        });
+    }
+    if options.start {
+        if needs_restart || token.is_some() || !host.active || host.stale {
+            // A hot restart keeps the unit's settings and the data directory.
+            let is_hot =
+                host.ready && !has_unit_changed && host.dirs.contains(&options.settings.data_dir);
+            let (command, action) = match (is_hot, host.active) {
+                (true, _) => ("reload", "reloaded"),
+                (false, true) => ("restart", "restarted"),
+                (false, false) => ("restart", "started"),
+            };
+            plan.run(&["systemctl", command, &paths.unit()]);
+            plan.changes.push(format!("{action} {}", paths.unit()));
+        }
+        plan.steps.push(InstallStep::AwaitReady);
+        if token.is_some() || host.files.contains_key(&paths.token()) {
+            plan.steps.push(InstallStep::Remove(paths.token()));
+        }
+    }
+    Ok(plan)
+}
+
+/// Adds the steps that stop the agent and delete its identity. Returns the host's state after those
+/// steps.
+fn plan_discard_identity(
+    paths: &InstallPaths,
+    options: &InstallOptions,
+    host: &HostState,
+    plan: &mut InstallPlan,
+) -> HostState {
+    let dir = &options.settings.data_dir;
+    if host.active {
+        plan.run(&["systemctl", "stop", &paths.unit()]);
+    }
+    plan.changes.push(match &host.agent {
+        Some(id) => format!(
+            "discarded the identity of {id}; if that agent is still in the group, run `warren agents revoke {id}`"
+        ),
+        None => "discarded the previous agent data".to_owned(),
+    });
+    plan.back_up(dir, host);
+    plan.steps.push(InstallStep::RemoveDirAll(dir.clone()));
+    let mut host = host.clone();
+    host.dirs.remove(dir);
+    host.active = false;
+    host.ready = false;
+    host.enrolled = false;
+    host.agent = None;
+    host
+}
+
+/// Fails if the options are invalid or, without `--force`, conflict with what is installed.
+fn check_preconditions(
+    paths: &InstallPaths,
+    options: &InstallOptions,
+    host: &HostState,
+) -> Result<(), CliError> {
+    let data_dir = &options.settings.data_dir;
+    if is_hidden_from_service(data_dir) {
+        let message = format!(
+            "the service cannot access `{}`; choose a --data-dir that is not in a home directory or a temporary directory",
+            data_dir.display()
+        );
+        return Err(CliError::usage(message));
+    }
+    if paths.instance.is_some() && data_dir.starts_with(STATE_DIR) {
+        let message = format!(
+            "`{}` is not accessible to this instance's user ({}); stop {}, move the directory to `{}`, and update data_dir in `{}`",
+            data_dir.display(),
+            paths.user(),
+            paths.unit(),
+            paths.data_dir().display(),
+            paths.config().display()
+        );
+        return Err(CliError::usage(message));
+    }
+    if options.re_enroll && options.token.is_none() {
+        return Err(CliError::usage(
+            "--re-enroll requires a registration token; pass --token @FILE",
+        ));
+    }
+    if !paths.is_gateway
+        && !host.enrolled
+        && options.token.is_none()
+        && !host.files.contains_key(&paths.token())
+        && !has_user_configured_token(paths, &options.settings.text)
+    {
+        return Err(CliError::usage(
+            "this agent is not enrolled yet; create a token with `warren tokens create --group GROUP` and pass it with --token @FILE",
+        ));
+    }
+    if !options.re_enroll {
+        check_token_group(options.token.as_deref(), host.group)?;
+    }
+    if options.force {
+        return Ok(());
+    }
+    if has_other_site_key(paths, options, host) {
+        return Err(site_key_conflict());
+    }
+    let refused = |message: String| {
+        Err(CliError::refused(format!(
+            "{message}; use --force to install anyway"
+        )))
+    };
+    if host.is_login_account {
+        return refused(format!(
+            "user {} is a login account, so anyone who logs in as that user could read the service's private keys; rename that account",
+            paths.user()
+        ));
+    }
+    if host.packaged && host.current_exe != Path::new(PACKAGED_BINARY_PATH) {
+        return refused(format!(
+            "Warren is already installed from a package; upgrade the package and run {PACKAGED_BINARY_PATH} instead"
+        ));
+    }
+    let foreign_unit = host
+        .file_text(&paths.unit_file())
+        .filter(|text| !systemd_unit::is_generated(text));
+    if foreign_unit.is_some() && !uses_packaged_unit(paths, host) {
+        return refused(format!(
+            "`{}` exists and was not created by Warren",
+            paths.unit_file().display()
+        ));
+    }
+    let mut changes = options.settings.conflicts.clone();
+    let ca = options
+        .settings
+        .ca
+        .as_ref()
+        .zip(host.files.get(&paths.ca()));
+    if ca.is_some_and(|(new_ca, existing)| *new_ca != existing.content) {
+        changes.push(format!(
+            "{}: different CA certificate",
+            paths.ca().display()
+        ));
+    }
+    for (path, text) in &options.settings.secret_copies {
+        if has_other_content(host, path, text) {
+            changes.push(format!("{}: different content", path.display()));
+        }
+    }
+    match changes.as_slice() {
+        [] => Ok(()),
+        changes => {
+            let what = if paths.is_gateway {
+                "a gateway"
+            } else {
+                "an agent"
+            };
+            refused(format!(
+                "{what} is already installed with different settings ({})",
+                changes.join("; ")
+            ))
+        }
+    }
+}
+
+/// Returns whether the systemd unit's sandbox hides `path`.
+pub(super) fn is_hidden_from_service(path: &Path) -> bool {
+    ["/home", "/root", "/run/user", "/tmp", "/var/tmp"]
+        .iter()
+        .any(|hidden| path.starts_with(hidden))
+}
+
+fn has_other_content(host: &HostState, path: &Path, text: &str) -> bool {
+    let installed = host.files.get(path);
+    installed.is_some_and(|file| file.content != text.as_bytes())
+}
+
+fn has_other_site_key(paths: &InstallPaths, options: &InstallOptions, host: &HostState) -> bool {
+    let installed = host
+        .files
+        .get(&paths.site_key())
+        .map(|file| file.content.as_slice());
+    replaces_site_key(
+        options.settings.site_key.as_deref().map(String::as_str),
+        installed,
+    )
+}
+
+/// Returns whether the settings have a token other than the installer's temporary token file.
+fn has_user_configured_token(paths: &InstallPaths, settings: &str) -> bool {
+    let own = paths.token().display().to_string();
+    settings
+        .lines()
+        .any(|line| line.starts_with("token:") && !line.contains(&own))
+}
+
+/// Returns the path of the binary that the service runs, and whether it must be copied there.
+fn service_binary(host: &HostState) -> (PathBuf, bool) {
+    if [PACKAGED_BINARY_PATH, BINARY_PATH]
+        .iter()
+        .any(|path| host.current_exe == Path::new(path))
+    {
+        (host.current_exe.clone(), false)
+    } else {
+        (PathBuf::from(BINARY_PATH), true)
+    }
+}
+
+fn plan_user(paths: &InstallPaths, host: &HostState, plan: &mut InstallPlan) {
+    let packaged = Path::new(PACKAGED_SYSUSERS);
+    let is_packaged = paths.instance.is_none() && host.files.contains_key(packaged);
+    let file = if is_packaged {
+        packaged.to_owned()
+    } else {
+        paths.sysusers_file()
+    };
+    let wrote = !is_packaged
+        && plan_write(
+            host,
+            plan,
+            &file,
+            0o644,
+            FileOwner::Root,
+            systemd_unit::render_sysusers(paths),
+        );
+    if wrote || host.service_ids.is_none() {
+        plan.run(&["systemd-sysusers", &file.display().to_string()]);
+        plan.changes.push(format!("created user {}", paths.user()));
+    }
+}
+
+fn plan_config_files(
+    paths: &InstallPaths,
+    options: &InstallOptions,
+    host: &HostState,
+    plan: &mut InstallPlan,
+) {
+    if !host.dirs.contains(Path::new(CONFIG_DIR)) {
+        let path = CONFIG_DIR.into();
+        plan.steps.push(InstallStep::CreateDir {
+            path,
+            mode: 0o755,
+            owner: FileOwner::Root,
+        });
+    }
+    if let Some(ca) = &options.settings.ca {
+        // The certificate was validated as PEM, so it is text.
+        let text = String::from_utf8_lossy(ca).into_owned();
+        if plan_write(host, plan, &paths.ca(), 0o644, FileOwner::Root, text) {
+            plan.changes
+                .push(format!("wrote CA certificate {}", paths.ca().display()));
+        }
+    }
+    if has_other_site_key(paths, options, host) {
+        plan.back_up(&paths.site_key(), host);
+    }
+    if let Some(key) = &options.settings.site_key {
+        let key = FileContent::Secret(key.to_string());
+        if plan_write(
+            host,
+            plan,
+            &paths.site_key(),
+            0o600,
+            FileOwner::Service,
+            key,
+        ) {
+            plan.changes
+                .push(format!("wrote site key {}", paths.site_key().display()));
+        }
+    }
+    for (path, text) in &options.settings.secret_copies {
+        if has_other_content(host, path, text) {
+            plan.back_up(path, host);
+        }
+        let content = FileContent::Secret(text.to_string());
+        if plan_write(host, plan, path, 0o600, FileOwner::Service, content) {
+            plan.changes.push(format!("wrote {}", path.display()));
+        }
+    }
+    let text = options.settings.text.clone();
+    let previous = host
+        .file_text(&paths.config())
+        .filter(|previous| *previous != text && has_settings(previous));
+    if let Some(previous) = previous {
+        plan_write(
+            host,
+            plan,
+            &paths.config_backup(),
+            0o640,
+            FileOwner::RootForService,
+            previous.to_owned(),
+        );
+    }
+    if plan_write(
+        host,
+        plan,
+        &paths.config(),
+        0o640,
+        FileOwner::RootForService,
+        text,
+    ) {
+        let message = match options.settings.changes.as_slice() {
+            [] => String::new(),
+            changes => format!(" ({})", changes.join("; ")),
+        };
+        plan.changes.push(format!(
+            "wrote config file {}{message}",
+            paths.config().display()
+        ));
+    }
+    let data_dir = &options.settings.data_dir;
+    if !data_dir.starts_with(paths.state_dir()) && !host.dirs.contains(data_dir) {
+        let path = data_dir.clone();
+        plan.steps.push(InstallStep::CreateDir {
+            path,
+            mode: 0o700,
+            owner: FileOwner::Service,
+        });
+        plan.changes
+            .push(format!("created directory {}", data_dir.display()));
+    }
+}
+
+fn has_settings(text: &str) -> bool {
+    text.lines()
+        .any(|line| !line.trim().is_empty() && !line.trim_start().starts_with('#'))
+}
+
+/// Returns whether the service uses a package's unit, which the installer must not write.
+fn uses_packaged_unit(paths: &InstallPaths, host: &HostState) -> bool {
+    host.packaged && paths.instance.is_none() && host.current_exe == Path::new(PACKAGED_BINARY_PATH)
+}
+
+/// Returns whether a previously generated unit overrides the package's unit and would keep running
+/// the old binary.
+fn shadows_packaged_unit(paths: &InstallPaths, host: &HostState) -> bool {
+    uses_packaged_unit(paths, host)
+        && host
+            .file_text(&paths.unit_file())
+            .is_some_and(systemd_unit::is_generated)
+}
+
+fn plan_units(
+    paths: &InstallPaths,
+    options: &InstallOptions,
+    host: &HostState,
+    program: &Path,
+    plan: &mut InstallPlan,
+) {
+    let unit = paths.unit_file();
+    if shadows_packaged_unit(paths, host) {
+        plan.changes.push(format!(
+            "removed unit {} in favor of the packaged unit",
+            unit.display()
+        ));
+        plan.steps.push(InstallStep::Remove(unit));
+    } else if !uses_packaged_unit(paths, host) {
+        let text = systemd_unit::render_unit(paths, program);
+        if plan_write(host, plan, &unit, 0o644, FileOwner::Root, text) {
+            plan.changes.push(format!("wrote unit {}", unit.display()));
+        }
+    }
+    let drop_in = paths.drop_in_file();
+    let data_dir = &options.settings.data_dir;
+    if data_dir.starts_with(paths.state_dir()) {
+        if host.files.contains_key(&drop_in) {
+            plan.steps.push(InstallStep::Remove(drop_in));
+        }
+        return;
+    }
+    let dir = drop_in.parent().unwrap_or(&drop_in);
+    if !host.dirs.contains(dir) {
+        plan.steps.push(InstallStep::CreateDir {
+            path: dir.to_owned(),
+            mode: 0o755,
+            owner: FileOwner::Root,
+        });
+    }
+    if plan_write(
+        host,
+        plan,
+        &drop_in,
+        0o644,
+        FileOwner::Root,
+        systemd_unit::render_drop_in(data_dir),
+    ) {
+        plan.changes.push(format!(
+            "granted the service write access to {}",
+            data_dir.display()
+        ));
+    }
+}
+
+/// Adds a write step unless the file is already up to date. Returns whether it added one.
+fn plan_write(
+    host: &HostState,
+    plan: &mut InstallPlan,
+    path: &Path,
+    mode: u32,
+    owner: FileOwner,
+    content: impl Into<FileContent>,
+) -> bool {
+    let content = content.into();
+    let is_up_to_date = |file: &ExistingFile| {
+        content.text() == Some(file.content.as_slice())
+            && file.mode == mode
+            && host.has_owner(owner, file)
+    };
+    if host.files.get(path).is_some_and(is_up_to_date) {
+        return false;
+    }
+    plan.steps.push(InstallStep::Write {
+        path: path.to_owned(),
+        mode,
+        owner,
+        content,
+    });
+    true
+}

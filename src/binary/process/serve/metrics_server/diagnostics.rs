@@ -1,0 +1,55 @@
+//! Serves the metrics endpoints, the agent's status and its log to `warren doctor`.
+
+use std::{path::Path, time::Duration};
+
+use axum::{Json, Router, http::StatusCode, routing::get};
+use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+use warren_agent::LogBuffer;
+use warren_agent_doctor::DiagnosticsSocket;
+use warren_net::listen::accept_with_retry;
+
+use super::{MetricsState, router, serve_connection, spawn_while_in_charge};
+use crate::serve::{hot_restart::RestartStatus, status_page::StatusSource};
+
+/// How often to try to bind the socket, for example while no descriptor is free.
+const BIND_INTERVAL: Duration = Duration::from_millis(50);
+/// Connections are served one at a time, each for at most this long.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Serves the diagnostics socket while this process is in charge, until the result is dropped.
+pub(crate) fn serve(
+    data_dir: &Path,
+    state: MetricsState,
+    site: StatusSource,
+    logs: LogBuffer,
+) -> std::io::Result<AbortOnDropHandle<()>> {
+    let socket = DiagnosticsSocket::of(data_dir)?;
+    let status = move || async move {
+        let status = site.get().map(|agent| Json(agent.group_status()));
+        status.ok_or(StatusCode::SERVICE_UNAVAILABLE)
+    };
+    let log = move || async move { logs.lines_after(0, usize::MAX).0.join("\n") };
+    let restart = state.restart.clone();
+    let router = router(state)
+        .route("/group", get(status))
+        .route("/log", get(log));
+    let accepting = accept_loop(socket, router, restart.clone());
+    Ok(spawn_while_in_charge(restart, accepting))
+}
+
+async fn accept_loop(socket: DiagnosticsSocket, router: Router, restart: RestartStatus) {
+    let listener = loop {
+        match socket.bind() {
+            Ok(listener) => break listener,
+            Err(_) => sleep(BIND_INTERVAL).await,
+        }
+    };
+    loop {
+        let (stream, _) = accept_with_retry(|| listener.accept()).await;
+        if socket.is_trusted(&stream) {
+            let serving = serve_connection(stream, router.clone(), &restart);
+            let _ = timeout(CONNECTION_TIMEOUT, serving).await;
+        }
+    }
+}

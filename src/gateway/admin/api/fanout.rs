@@ -1,0 +1,261 @@
+//! Sends a request to all peer gateways and combines their responses.
+//!
+//! Lists need this for groups that have no tunnel here. Sessions need it because only the gateways
+//! that carry a session know about it.
+//!
+//! All peers are queried concurrently, once each, regardless of the number of groups. A peer that
+//! does not respond in time is left out.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use axum::{
+    body::{Bytes, to_bytes},
+    http::{Uri, request::Parts},
+    response::Response,
+};
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use prost::Message;
+use tokio::time::timeout;
+use warren_fleet::peering::PeerGateway;
+use warren_problem::Problem;
+
+use tracing::debug;
+use warren_api::v1::UnreachableGateway;
+use warren_core::id::{GatewayId, GroupId};
+use warren_store::GatewayRecord;
+
+use crate::{
+    api::ScopedApi,
+    framing::{FRAME_HEADER_BYTES, MAX_RESPONSE_BYTES, encode_frame},
+    peer_request::{reason_code, send_to_peer},
+};
+
+/// How long a request waits for peer gateways.
+const FANOUT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long after a failed request a predecessor that was exiting has closed its tunnel.
+const PREDECESSOR_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The peer gateways that returned no result, with the cause for each.
+pub(crate) type PeerFailures = BTreeMap<GatewayId, PeerFailure>;
+
+/// Why a peer gateway returned no result.
+#[derive(Debug)]
+pub(crate) struct PeerFailure {
+    /// The reason code, if the peer rejected the request.
+    pub(crate) reason: Option<String>,
+    /// A human-readable description.
+    pub(crate) message: String,
+}
+
+impl PeerFailure {
+    pub(crate) fn new(message: impl Into<String>) -> Self {
+        Self {
+            reason: None,
+            message: message.into(),
+        }
+    }
+
+    fn not_connected() -> Self {
+        Self::new("not connected")
+    }
+
+    fn busy() -> Self {
+        Self::new("too many concurrent requests to peer gateways")
+    }
+}
+
+/// Converts failures to the `unreachable` field of a response.
+pub(crate) fn unreachable_gateways(failures: PeerFailures) -> Vec<UnreachableGateway> {
+    let convert = |(gateway, PeerFailure { message, .. }): (GatewayId, _)| UnreachableGateway {
+        gateway: gateway.to_string(),
+        message,
+    };
+    failures.into_iter().map(convert).collect()
+}
+
+impl ScopedApi {
+    /// Sends `request` to the available peer gateways, and ignores those that fail.
+    pub(crate) async fn query_available_peers<M: Message, A: Message + Default>(
+        &self,
+        fanout: &FanoutContext,
+        request: &M,
+        on_response: impl FnMut(GatewayId, A),
+    ) {
+        let peers = fanout
+            .includes_peers
+            .then(|| self.context.peers.available());
+        self.query_peers(fanout, request, peers.unwrap_or_default(), on_response)
+            .await;
+    }
+
+    /// Sends `request` to every process that `fanout` includes, and passes each response to
+    /// `on_response`. Returns the peers that failed.
+    pub(crate) async fn query_all_peers<M: Message, A: Message + Default>(
+        &self,
+        fanout: &FanoutContext,
+        request: &M,
+        on_response: impl FnMut(GatewayId, A),
+    ) -> Result<PeerFailures, Problem> {
+        let mut failures = PeerFailures::new();
+        if fanout.includes_peers {
+            let records = self.store.gateways().await?.into_iter();
+            let alive = records
+                .filter(GatewayRecord::is_alive)
+                .map(|record| record.id);
+            failures.extend(
+                alive
+                    .filter(|id| *id != self.context.gateway)
+                    .map(|id| (id, PeerFailure::not_connected())),
+            );
+        }
+        let peers = self.list_recipients(fanout);
+        failures.retain(|id, _| peers.iter().all(|peer| peer.gateway != *id));
+        failures.extend(self.query_peers(fanout, request, peers, on_response).await);
+        Ok(failures)
+    }
+
+    /// Like [`Self::query_all_peers`], but only for `gateway` if that is known.
+    pub(crate) async fn query_peer_or_all<M: Message, A: Message + Default>(
+        &self,
+        fanout: &FanoutContext,
+        request: &M,
+        gateway: Option<GatewayId>,
+        on_response: impl FnMut(GatewayId, A),
+    ) -> Result<PeerFailures, Problem> {
+        let Some(gateway) = gateway else {
+            return self.query_all_peers(fanout, request, on_response).await;
+        };
+        let mut peers = self.list_recipients(fanout);
+        peers.retain(|peer| peer.gateway == gateway);
+        if peers.is_empty() && fanout.includes_peers && gateway != self.context.gateway {
+            return Ok([(gateway, PeerFailure::not_connected())].into());
+        }
+        Ok(self.query_peers(fanout, request, peers, on_response).await)
+    }
+
+    fn list_recipients(&self, fanout: &FanoutContext) -> Vec<PeerGateway> {
+        let peers = fanout
+            .includes_peers
+            .then(|| self.context.peers.reachable());
+        let predecessors = fanout
+            .includes_predecessors
+            .then(|| self.context.peers.predecessors());
+        peers.into_iter().chain(predecessors).flatten().collect()
+    }
+
+    async fn query_peers<M: Message, A: Message + Default>(
+        &self,
+        FanoutContext { head, .. }: &FanoutContext,
+        request: &M,
+        peers: Vec<PeerGateway>,
+        mut on_response: impl FnMut(GatewayId, A),
+    ) -> PeerFailures {
+        let Ok(_permit) = timeout(FANOUT_TIMEOUT, self.context.peers.acquire_fanout_permit()).await
+        else {
+            return peers
+                .into_iter()
+                .map(|peer| (peer.gateway, PeerFailure::busy()))
+                .collect();
+        };
+        let body = encode_frame(request);
+        let body = &body;
+        let fetch = |peer: PeerGateway| async move {
+            let response = fetch_from_peer(&peer, head, body.clone()).await;
+            // A predecessor exits when it has no more sessions, so nothing is missing without its
+            // response.
+            let has_exited = response.is_err()
+                && peer.gateway == self.context.gateway
+                && timeout(PREDECESSOR_EXIT_TIMEOUT, peer.tunnel.closed())
+                    .await
+                    .is_ok();
+            (!has_exited).then_some((peer.gateway, response))
+        };
+        let mut responses: FuturesUnordered<_> = peers.into_iter().map(fetch).collect();
+        let mut failures = PeerFailures::new();
+        while let Some(fetched) = responses.next().await {
+            let Some((gateway, response)) = fetched else {
+                continue;
+            };
+            match response {
+                Ok(response) => on_response(gateway, response),
+                Err(failure) => {
+                    debug!(%gateway, error = failure.message, "request to peer gateway failed");
+                    failures.insert(gateway, failure);
+                }
+            }
+        }
+        failures
+    }
+
+    /// Whether only a peer gateway can describe the group.
+    pub(crate) fn is_served_by_peer(&self, group: GroupId) -> bool {
+        !self.context.registry.can_serve_locally(group)
+    }
+}
+
+async fn fetch_from_peer<A: Message + Default>(
+    peer: &PeerGateway,
+    head: &Parts,
+    body: Bytes,
+) -> Result<A, PeerFailure> {
+    let response = async {
+        let response = send_to_peer(&peer.tunnel, head, body).await;
+        decode_response(response.map_err(|error| PeerFailure::new(error.to_string()))?).await
+    };
+    let timed_out = |_| {
+        Err(PeerFailure::new(format!(
+            "no response within {}s",
+            FANOUT_TIMEOUT.as_secs()
+        )))
+    };
+    timeout(FANOUT_TIMEOUT, response)
+        .await
+        .unwrap_or_else(timed_out)
+}
+
+async fn decode_response<A: Message + Default>(response: Response) -> Result<A, PeerFailure> {
+    let reason = reason_code(&response).map(str::to_owned);
+    let invalid = |error: &dyn std::error::Error| PeerFailure::new(error.to_string());
+    let body = to_bytes(response.into_body(), MAX_RESPONSE_BYTES)
+        .await
+        .map_err(|error| invalid(&error))?;
+    let Some(message) = body.get(FRAME_HEADER_BYTES..) else {
+        let cause = format!(
+            "request rejected ({})",
+            reason.as_deref().unwrap_or("no reason given")
+        );
+        return Err(PeerFailure {
+            reason,
+            message: cause,
+        });
+    };
+    A::decode(message).map_err(|error| invalid(&error))
+}
+
+/// A request extension with the headers needed to repeat the request on other gateway processes. It
+/// is absent if there are none to ask.
+#[derive(Clone)]
+pub(crate) struct FanoutContext {
+    pub(crate) head: Parts,
+    /// `false` if there are no peers, or if a peer sent the request.
+    pub(crate) includes_peers: bool,
+    /// Whether the request concerns sessions, which the old processes of this gateway may still
+    /// have.
+    pub(crate) includes_predecessors: bool,
+}
+
+impl std::fmt::Debug for FanoutContext {
+    /// Omits the headers, which include the token.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("FanoutContext").finish_non_exhaustive()
+    }
+}
+
+impl FanoutContext {
+    /// Returns a context that calls `Traffic/GetOverview` as the same user.
+    pub(crate) fn for_overview(&self) -> Self {
+        let mut context = self.clone();
+        context.head.uri = Uri::from_static("/warren.v1.Traffic/GetOverview");
+        context
+    }
+}

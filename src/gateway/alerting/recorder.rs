@@ -1,0 +1,359 @@
+//! Feeds observations to each group's tracker, and records the resulting events in the store.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tokio::{sync::Notify, time::Instant};
+use tracing::debug;
+use warren_core::{
+    group::timing::Timing,
+    id::{GatewayId, GroupId, Name},
+    metadata::Metadata,
+};
+use warren_fleet::registry::ChangedGroups;
+use warren_store::{
+    EventSubject, GroupSubjects, Keys, LifecycleChange, NewEvent, Result, Subscription, Table,
+    clock::now_ms,
+};
+
+use crate::{
+    EventContext,
+    lifecycle::{
+        event::{EventData, GATEWAYS_SUBJECT, RESOURCE_DELETED},
+        tracker::{EventTracker, ReportedState, Subject, TrackerClock, Transition},
+    },
+    metrics,
+    observer::{Observer, yield_periodically},
+    warn_once,
+};
+
+/// After a longer gap between two observations, the gateway or its store was stalled and may have
+/// lost tunnels.
+const MAX_OBSERVATION_GAP_MS: u64 = 5_000;
+/// Maximum number of groups in one transaction, which blocks other writers of events.
+const GROUPS_PER_TRANSACTION: usize = 16;
+
+/// The trackers of all groups. They run ahead of the store, so they are reloaded after any failure.
+struct Recorder<'a> {
+    context: &'a EventContext,
+    groups: BTreeMap<GroupId, VersionedTracker>,
+    gateway_conditions: VersionedTracker,
+    changed: ChangedGroups,
+    /// The deleted groups whose last event was recorded, while they are still observed.
+    finished: BTreeSet<GroupId>,
+    gateways: BTreeMap<GatewayId, u64>,
+    started: Instant,
+    clock: TrackerClock,
+    store_changes: Subscription,
+}
+
+#[derive(Default)]
+struct VersionedTracker {
+    tracker: EventTracker,
+    version: u64,
+}
+
+/// Records events until it is dropped. Notifies `recorded` after each transaction.
+pub(crate) async fn run(context: &EventContext, observer: &Observer, recorded: &Notify) {
+    let mut recorder = None;
+    let mut has_failed = false;
+    let mut rounds = observer.subscribe();
+    while rounds.changed().await.is_ok() {
+        let result = async {
+            let mut current = match recorder.take() {
+                Some(current) => current,
+                None => Recorder::load(context).await?,
+            };
+            recorder = current.record(observer, recorded).await?.then_some(current);
+            Ok(())
+        };
+        warn_once(
+            &mut has_failed,
+            result.await,
+            "failed to record lifecycle events, retrying",
+        );
+    }
+}
+
+impl<'a> Recorder<'a> {
+    async fn load(context: &'a EventContext) -> Result<Self> {
+        let mut groups = BTreeMap::new();
+        let mut gateway_conditions = VersionedTracker::default();
+        for (group, saved) in context.store.lifecycle_events().load_states().await? {
+            let loaded = match group {
+                Some(id) => groups.entry(id).or_default(),
+                None => &mut gateway_conditions,
+            };
+            loaded.tracker.reported = serde_json::from_str(&saved.state).unwrap_or_default();
+            loaded.version = saved.version;
+        }
+        let store_changes = context
+            .store
+            .changes()
+            .subscribe(&[Table::Groups, Table::ResourceMetadata]);
+        Ok(Self {
+            context,
+            groups,
+            gateway_conditions,
+            changed: context.registry.subscribe(),
+            finished: BTreeSet::new(),
+            gateways: BTreeMap::new(),
+            started: Instant::now(),
+            clock: TrackerClock {
+                now_ms: 0,
+                disrupted_ms: 0,
+            },
+            store_changes,
+        })
+    }
+
+    /// Returns `false` if the store has a different state, or the lease was lost.
+    async fn record(&mut self, observer: &Observer, recorded: &Notify) -> Result<bool> {
+        let context = self.context;
+        self.advance_clock(observer.gateway_start_times());
+        if let Some(change) = self.update_gateways(observer)
+            && !self.save(&[change], recorded).await?
+        {
+            return Ok(false);
+        }
+        let in_store = self.store_changes.take();
+        let mut changed = self
+            .refresh_resource_metadata(in_store.keys(Table::ResourceMetadata))
+            .await?;
+        let deleted = context
+            .store
+            .lifecycle_events()
+            .list_deleted_groups(&in_store.keys(Table::Groups))
+            .await?;
+        in_store.finish();
+        self.finished
+            .retain(|id| context.registry.directory().is_stored(*id));
+        for id in deleted {
+            changed.insert(id, self.groups.entry(id).or_default().tracker.finish());
+            self.finished.insert(id);
+        }
+        for (index, id) in self.changed.take(now_ms()).into_iter().enumerate() {
+            yield_periodically(index).await;
+            let observed = observer.group_lifecycle(id, now_ms());
+            let Some(observed) = observed.filter(|_| !self.finished.contains(&id)) else {
+                continue;
+            };
+            let tracker = &mut self.groups.entry(id).or_default().tracker;
+            let is_revoked = |agent| context.registry.is_revoked(agent);
+            let conditions = tracker.reported.conditions.len();
+            let transitions = tracker.update(&observed, is_revoked, self.clock);
+            if tracker.has_pending_changes() {
+                context.registry.mark_group(id);
+            }
+            // A condition that had no event of its own also ends without one.
+            if !transitions.is_empty() || tracker.reported.conditions.len() != conditions {
+                changed.insert(id, transitions);
+            }
+        }
+        let changed: Vec<_> = changed.into_iter().collect();
+        for chunk in changed.chunks(GROUPS_PER_TRANSACTION) {
+            let mut changes = Vec::new();
+            for (id, transitions) in chunk {
+                changes.push(self.build_change(*id, transitions).await?);
+            }
+            if !self.save(&changes, recorded).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    async fn save(&self, changes: &[LifecycleChange], recorded: &Notify) -> Result<bool> {
+        let context = self.context;
+        let events = context.store.lifecycle_events();
+        let saving = events.record(context.gateway, context.sender.source(), changes, now_ms());
+        if !saving.await? {
+            debug!("lifecycle state changed in the store, reloading");
+            return Ok(false);
+        }
+        for NewEvent { kind, subject, .. } in changes.iter().flat_map(|change| &change.events) {
+            debug!(kind, subject, "lifecycle event recorded");
+            metrics::count_lifecycle_event(kind, 1);
+        }
+        recorded.notify_one();
+        Ok(true)
+    }
+
+    fn update_gateways(&mut self, observer: &Observer) -> Option<LifecycleChange> {
+        let VersionedTracker { tracker, version } = &mut self.gateway_conditions;
+        let observed = observer.gateway_conditions();
+        let delay = Timing::current().condition_delay;
+        let transitions = tracker.update_gateways(&observed, delay, self.clock.now_ms);
+        if transitions.is_empty() {
+            return None;
+        }
+        let build = |change| {
+            route_event(
+                self.context,
+                change,
+                GATEWAYS_SUBJECT.to_owned(),
+                &change.data,
+            )
+        };
+        *version += 1;
+        Some(LifecycleChange {
+            group: None,
+            version: *version - 1,
+            state: Some(serde_json::to_string(&tracker.reported).unwrap_or_default()),
+            events: transitions.iter().map(build).collect(),
+        })
+    }
+
+    fn advance_clock(&mut self, gateways: BTreeMap<GatewayId, u64>) {
+        let now_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        if now_ms - self.clock.now_ms > MAX_OBSERVATION_GAP_MS || gateways != self.gateways {
+            self.clock.disrupted_ms = now_ms;
+            self.gateways = gateways;
+        }
+        self.clock.now_ms = now_ms;
+    }
+
+    /// Returns the groups whose state must be saved, each with no transitions.
+    async fn refresh_resource_metadata(
+        &mut self,
+        groups: Keys<GroupId>,
+    ) -> Result<BTreeMap<GroupId, Vec<Transition>>> {
+        let repository = self.context.store.resource_metadata();
+        let mut metadata = BTreeMap::new();
+        match groups {
+            Keys::All => metadata = repository.list().await?,
+            Keys::Only(ids) => {
+                for id in ids {
+                    metadata.insert(id, repository.list_in_group(id).await?);
+                }
+            }
+        }
+        let mut changed = BTreeMap::new();
+        for (id, current) in metadata {
+            let group = self.groups.get_mut(&id);
+            if group.is_some_and(|group| remember_metadata(&mut group.tracker.reported, &current)) {
+                changed.insert(id, Vec::new());
+            }
+        }
+        Ok(changed)
+    }
+
+    async fn build_change(
+        &mut self,
+        id: GroupId,
+        transitions: &[Transition],
+    ) -> Result<LifecycleChange> {
+        let agents = transitions
+            .iter()
+            .filter_map(|change| match change.subject {
+                Subject::Agent(agent) => Some(agent),
+                Subject::Resource(_) | Subject::Group => None,
+            });
+        let agents: Vec<_> = agents.collect();
+        let store = &self.context.store;
+        let subjects = store.lifecycle_events().read_subjects(id, &agents).await?;
+        let resources = store.resource_metadata().list_in_group(id).await?;
+        let VersionedTracker { tracker, version } = self.groups.entry(id).or_default();
+        let reported = &mut tracker.reported;
+        let events = transitions
+            .iter()
+            .map(|change| build_event(self.context, change, &subjects, &resources, reported))
+            .collect();
+        remember_metadata(reported, &resources);
+        reported
+            .resource_metadata
+            .retain(|name, _| reported.resources.contains_key(name));
+        let mut change = LifecycleChange {
+            group: Some(id),
+            version: *version,
+            state: Some(serde_json::to_string(reported).unwrap_or_default()),
+            events,
+        };
+        *version += 1;
+        if self.finished.contains(&id) {
+            self.groups.remove(&id);
+            change.state = None;
+        }
+        Ok(change)
+    }
+}
+
+/// Copies the metadata of the reported resources. Returns whether any has changed.
+fn remember_metadata(reported: &mut ReportedState, current: &BTreeMap<Name, Metadata>) -> bool {
+    let mut has_changed = false;
+    for (name, metadata) in current
+        .iter()
+        .filter(|(name, _)| reported.resources.contains_key(*name))
+    {
+        has_changed |= reported
+            .resource_metadata
+            .insert(name.clone(), metadata.clone())
+            != Some(metadata.clone());
+    }
+    has_changed
+}
+
+fn build_event(
+    context: &EventContext,
+    change: &Transition,
+    subjects: &GroupSubjects,
+    resources: &BTreeMap<Name, Metadata>,
+    reported: &ReportedState,
+) -> NewEvent {
+    let mut data = EventData {
+        customer: subjects.customer.clone(),
+        group: Some(subjects.group.clone()),
+        ..change.data.clone()
+    };
+    let subject = match &change.subject {
+        Subject::Group => subjects.group.id.clone(),
+        Subject::Agent(agent) => {
+            let id = agent.to_string();
+            let agent = subjects
+                .agents
+                .iter()
+                .find(|agent| agent.id == id)
+                .cloned()
+                .unwrap_or_default();
+            data.agent = Some(EventSubject {
+                id: id.clone(),
+                ..agent
+            });
+            id
+        }
+        Subject::Resource(name) => {
+            let id = format!("{}/{name}", subjects.group.id);
+            let remembered = || {
+                reported
+                    .resource_metadata
+                    .get(name)
+                    .filter(|_| change.kind == RESOURCE_DELETED)
+                    .cloned()
+            };
+            let metadata = resources.get(name).cloned().or_else(remembered);
+            data.resource = Some(EventSubject {
+                id: id.clone(),
+                name: name.to_string(),
+                metadata: metadata.unwrap_or_default(),
+            });
+            id
+        }
+    };
+    route_event(context, change, subject, &data)
+}
+
+fn route_event(
+    context: &EventContext,
+    change: &Transition,
+    subject: String,
+    data: &EventData,
+) -> NewEvent {
+    NewEvent {
+        kind: change.kind,
+        subject,
+        data: serde_json::to_string(data).unwrap_or_default(),
+        receivers: match change.notifies_operators() {
+            true => context.receivers.subscribed_to(data),
+            false => Vec::new(),
+        },
+    }
+}

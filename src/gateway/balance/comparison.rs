@@ -1,0 +1,208 @@
+//! Decides whether a member's failures are its own, by a randomized comparison with its peers.
+//!
+//! A run of failures proves nothing: a caller may be sending bad requests, or the target may be
+//! down for everyone. While a member is suspected, chance therefore decides whether a session goes
+//! to it (a probe) or to another member (a control). If the member is not the cause, the outcomes
+//! are independent of that draw, whatever the callers and the target do.
+//!
+//! Each outcome multiplies a likelihood ratio whose expected factor is then 1. By Ville's
+//! inequality, the ratio ever reaches 2^n with a probability of at most 2^-n.
+
+use std::{
+    fmt,
+    time::{Duration, Instant},
+};
+
+use warren_core::id::AgentId;
+
+use super::PathFault;
+
+/// The base 2 logarithm of the likelihood ratio at which the suspect is an outlier.
+const OUTLIER_BITS: f64 = 20.0;
+/// The same for a suspect that does not answer. Each probe then costs a caller its whole timeout.
+const UNRESPONSIVE_OUTLIER_BITS: f64 = 13.0;
+/// The logarithm below which the suspect is cleared.
+const CLEARED_BITS: f64 = -1.0;
+const MIN_FAILED_PROBES: u32 = 2;
+const MIN_SERVED_CONTROLS: u32 = 3;
+/// The probability that a session is a probe.
+const PROBE_SHARE: f64 = 0.25;
+/// The mean time between the probes of a suspect that does not answer.
+const UNRESPONSIVE_PROBE_INTERVAL: Duration = Duration::from_secs(8);
+/// The assumed chance that a faulty member serves a session, relative to that of a healthy one.
+const FAULTY_SUCCESS_RATE: f64 = 0.2;
+/// A comparison ends if no outcome arrives for this long.
+const OUTCOME_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// A session's part in a comparison. Pass it back with the session's outcome.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Assignment {
+    /// Identifies the comparison.
+    started: Instant,
+    pub(super) is_probe: bool,
+    /// The probability with which the session became a probe.
+    probe_share: f64,
+}
+
+/// The result of a comparison.
+pub(super) enum ComparisonResult {
+    Undecided,
+    Cleared,
+    Outlier(OutlierEvidence),
+}
+
+/// The comparison of one suspect with its peers, for one resource.
+#[derive(Debug)]
+pub(super) struct Comparison {
+    pub(super) suspect: AgentId,
+    /// The suspect's sessions include those that raised the suspicion.
+    evidence: OutlierEvidence,
+    /// Whether probes are rare, because the suspect does not answer.
+    pub(super) is_unresponsive: bool,
+    /// The share of sessions that failed before the suspicion.
+    failure_rate: f64,
+    bits: f64,
+    failed_probes: u32,
+    started: Instant,
+    last_assignment: Instant,
+    last_outcome: Instant,
+}
+
+impl Comparison {
+    /// Starts a comparison after `failures` consecutive failures, of which the last was `fault`.
+    pub(super) fn new(
+        suspect: AgentId,
+        fault: PathFault,
+        failures: u32,
+        failure_rate: f64,
+        now: Instant,
+    ) -> Self {
+        Self {
+            suspect,
+            evidence: OutlierEvidence {
+                fault,
+                failed: failures,
+                sessions: failures,
+                peers_served: 0,
+                peers_sessions: 0,
+            },
+            is_unresponsive: fault == PathFault::Timeout,
+            failure_rate,
+            bits: 0.0,
+            failed_probes: 0,
+            started: now,
+            last_assignment: now,
+            last_outcome: now,
+        }
+    }
+
+    pub(super) fn is_expired(&self, now: Instant) -> bool {
+        now.saturating_duration_since(self.last_outcome) > OUTCOME_TIMEOUT
+    }
+
+    /// Decides whether a session is a probe. `draw` is uniform in `[0, 1)`. If the session
+    /// `is_pinned` to the suspect by its policy, probes are never rare, so that a false suspicion
+    /// moves few sessions.
+    pub(super) fn assign(&mut self, is_pinned: bool, draw: f64, now: Instant) -> Assignment {
+        let gap = now.saturating_duration_since(self.last_assignment);
+        self.last_assignment = now;
+        let mut probe_share = PROBE_SHARE;
+        if self.is_unresponsive && !is_pinned {
+            probe_share = gap
+                .div_duration_f64(UNRESPONSIVE_PROBE_INTERVAL)
+                .min(PROBE_SHARE);
+        }
+        Assignment {
+            started: self.started,
+            is_probe: draw < probe_share,
+            probe_share,
+        }
+    }
+
+    /// Records the outcome of an assigned session: its fault, or `None` if it was served.
+    pub(super) fn record(
+        &mut self,
+        assignment: Assignment,
+        fault: Option<PathFault>,
+        now: Instant,
+    ) -> ComparisonResult {
+        if assignment.started != self.started {
+            return ComparisonResult::Undecided;
+        }
+        self.last_outcome = now;
+        self.bits += self.likelihood_ratio(assignment, fault.is_some()).log2();
+        match (assignment.is_probe, fault) {
+            (true, Some(fault)) => {
+                self.failed_probes += 1;
+                self.evidence.fault = fault;
+                self.evidence.failed += 1;
+            }
+            (true, None) if self.failed_probes == 0 => return ComparisonResult::Cleared,
+            (false, None) => self.evidence.peers_served += 1,
+            (true, None) | (false, Some(_)) => {}
+        }
+        self.evidence.sessions += u32::from(assignment.is_probe);
+        self.evidence.peers_sessions += u32::from(!assignment.is_probe);
+        let needed_bits = if self.is_unresponsive {
+            UNRESPONSIVE_OUTLIER_BITS
+        } else {
+            OUTLIER_BITS
+        };
+        let has_both_sides = self.failed_probes >= MIN_FAILED_PROBES
+            && self.evidence.peers_served >= MIN_SERVED_CONTROLS;
+        if self.bits < CLEARED_BITS {
+            ComparisonResult::Cleared
+        } else if self.bits >= needed_bits && has_both_sides {
+            ComparisonResult::Outlier(self.evidence)
+        } else {
+            ComparisonResult::Undecided
+        }
+    }
+
+    /// How much likelier the session's draw is, given its outcome, if the suspect is faulty than if
+    /// it is not.
+    fn likelihood_ratio(&self, assignment: Assignment, has_failed: bool) -> f64 {
+        let (probe_rate, control_rate) = if has_failed {
+            (1.0, self.failure_rate)
+        } else {
+            (FAULTY_SUCCESS_RATE, 1.0)
+        };
+        let share = assignment.probe_share;
+        let overall_rate = share * probe_rate + (1.0 - share) * control_rate;
+        if assignment.is_probe {
+            probe_rate / overall_rate
+        } else {
+            control_rate / overall_rate
+        }
+    }
+}
+
+/// Why a member was ejected for a resource.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct OutlierEvidence {
+    /// How the latest session failed.
+    pub fault: PathFault,
+    /// How many of the member's recent sessions failed.
+    pub failed: u32,
+    pub sessions: u32,
+    /// How many of the sessions that went to other members instead were served.
+    pub peers_served: u32,
+    pub peers_sessions: u32,
+}
+
+impl fmt::Display for OutlierEvidence {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            fault,
+            failed,
+            sessions,
+            peers_served,
+            peers_sessions,
+        } = self;
+        let what = fault.describe();
+        write!(
+            f,
+            "{failed} of {sessions} sessions {what}, while other agents served {peers_served} of {peers_sessions}"
+        )
+    }
+}

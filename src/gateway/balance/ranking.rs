@@ -1,0 +1,371 @@
+//! Excludes ineligible candidates and ranks the rest by the resource's load balancing policy.
+
+use std::time::Instant;
+
+use warren_core::{
+    config::Policy,
+    group::state::{HealthState, MemberAdminState},
+    id::{AgentId, Name},
+    random::SplitMix64,
+};
+
+use super::{
+    Balancer, Candidate, CandidateRecord, Exclusion, INITIAL_LATENCY, RoutingPlan, RoutingRequest,
+    SelectionRule, TunnelAvailability, sticky,
+};
+
+/// Added to every latency estimate, in seconds, so that tiny differences do not outweigh session
+/// counts.
+const LATENCY_FLOOR: f64 = 0.01;
+/// In power of two choices, the second random pick is preferred only if its score is better than
+/// the first pick's by this fraction.
+const SCORE_TOLERANCE: f64 = 0.2;
+/// With unequal weights, a member that is passed over because it is busy keeps up to this many of
+/// its turns.
+const MAX_SAVED_TURNS: f64 = 8.0;
+/// With unequal weights, a member counts as slower than the fastest only beyond this factor.
+const WEIGHTED_LATENCY_FACTOR: f64 = 3.0;
+
+/// A candidate and the parts of its score.
+pub(super) struct ScoredCandidate {
+    agent: AgentId,
+    weight: u16,
+    /// The effective weight, after slow start.
+    share: f64,
+    /// The expected time to open a session, in seconds.
+    latency: f64,
+    in_flight: u32,
+    /// The sessions that count against the member. See [`discount_fair_shares`].
+    load: u32,
+}
+
+impl ScoredCandidate {
+    /// The expected latency in milliseconds, scaled by the member's load. Lower is better.
+    fn score(&self) -> f64 {
+        (f64::from(self.load) + 1.0) * (self.latency + LATENCY_FLOOR) * 1_000.0
+    }
+}
+
+/// Ranks the candidates, except for those in `compared`.
+pub(super) fn rank_candidates(
+    balancer: &mut Balancer,
+    request: RoutingRequest<'_>,
+    candidates: &[Candidate],
+    compared: &[AgentId],
+    random: &mut SplitMix64,
+    now: Instant,
+) -> RoutingPlan {
+    let scores = score_candidates(balancer, candidates, now);
+    let mut records = record_exclusions(balancer, request, candidates, &scores, compared, now);
+    let is_rebalancing = balancer.is_rebalancing(request, now);
+    let mut rule = SelectionRule::Policy(if is_rebalancing {
+        Policy::LeastSessions
+    } else {
+        request.policy
+    });
+    if records.iter().all(|record| record.excluded.is_some()) {
+        rule = SelectionRule::Panic;
+    }
+    let is_eligible = |excluded: Option<Exclusion>| match excluded {
+        Some(exclusion) => rule == SelectionRule::Panic && exclusion.is_ignored_in_panic_mode(),
+        None => true,
+    };
+    let eligible = scores
+        .into_iter()
+        .zip(&records)
+        .filter(|(_, record)| is_eligible(record.excluded));
+    let mut scored: Vec<ScoredCandidate> = eligible.map(|(scored, _)| scored).collect();
+    rule = match scored.len() {
+        0 => SelectionRule::NoCandidate,
+        1 if rule != SelectionRule::Panic && request.policy != Policy::ActiveStandby => {
+            SelectionRule::OnlyCandidate
+        }
+        _ => rule,
+    };
+    if is_rebalancing {
+        sort_by_sessions_per_weight(&mut scored, random);
+    } else {
+        sort_by_policy(balancer, request, &mut scored, random);
+    }
+    if matches!(rule, SelectionRule::Policy(policy) if policy != Policy::ActiveStandby)
+        && let Some(index) = scored
+            .iter()
+            .position(|scored| Some(scored.agent) == request.affinity)
+    {
+        scored[..=index].rotate_right(1);
+        rule = SelectionRule::SameConnection;
+    }
+    for record in &mut records {
+        if let Some(scored) = scored.iter().find(|scored| scored.agent == record.member) {
+            record.score = scored.score();
+        }
+    }
+    RoutingPlan {
+        choices: scored.iter().map(|scored| scored.agent).collect(),
+        rule,
+        records,
+        assignment: None,
+    }
+}
+
+/// Returns each candidate's record, with the reason why it is excluded.
+pub(super) fn record_exclusions(
+    balancer: &Balancer,
+    request: RoutingRequest<'_>,
+    candidates: &[Candidate],
+    scores: &[ScoredCandidate],
+    compared: &[AgentId],
+    now: Instant,
+) -> Vec<CandidateRecord> {
+    let mut records: Vec<_> = candidates
+        .iter()
+        .zip(scores)
+        .map(|(candidate, scored)| CandidateRecord {
+            member: candidate.agent,
+            score: scored.score(),
+            sessions: candidate.in_flight,
+            excluded: exclusion_reason(balancer, request, candidate, now).or(compared
+                .contains(&candidate.agent)
+                .then_some(Exclusion::Compared)),
+        })
+        .collect();
+    if request.policy == Policy::ActiveStandby {
+        let standbys = records
+            .iter_mut()
+            .filter(|record| record.excluded.is_none())
+            .skip(1);
+        standbys.for_each(|record| record.excluded = Some(Exclusion::Standby));
+    } else {
+        exclude_standby_tiers(&mut records, candidates);
+    }
+    records
+}
+
+/// Sorts the eligible members, best first.
+///
+/// A few sessions cannot be split in proportion to unequal weights, so comparing loads would favor
+/// the lighter member whenever it is idle. Such members take turns by weight instead, and lose a
+/// turn only for exceeding their share of the sessions, or for being slow.
+fn sort_by_policy(
+    balancer: &mut Balancer,
+    request: RoutingRequest<'_>,
+    scored: &mut [ScoredCandidate],
+    random: &mut SplitMix64,
+) {
+    if request.policy != Policy::ActiveStandby {
+        // Ties are broken at random.
+        random.shuffle(scored);
+    }
+    if scored
+        .windows(2)
+        .any(|pair| pair[0].weight != pair[1].weight)
+    {
+        equalize_similar_latencies(scored);
+    }
+    let is_weighted = scored
+        .windows(2)
+        .any(|pair| pair[0].share.total_cmp(&pair[1].share).is_ne());
+    if is_weighted && matches!(request.policy, Policy::P2c | Policy::LeastSessions) {
+        discount_fair_shares(scored);
+        balancer.sort_by_turn(request.resource, scored, MAX_SAVED_TURNS);
+    }
+    match request.policy {
+        Policy::P2c => sort_by_p2c(scored, random),
+        Policy::LeastSessions => scored.sort_by_key(|scored| scored.load),
+        Policy::RoundRobin => balancer.sort_by_turn(request.resource, scored, 1.0),
+        Policy::Sticky => sort_by_affinity(request.caller, scored),
+        // The candidates are already in order of preference.
+        Policy::ActiveStandby => {}
+    }
+}
+
+/// Sorts by the load that one more session would cause. Latency and slow start do not count.
+fn sort_by_sessions_per_weight(scored: &mut [ScoredCandidate], random: &mut SplitMix64) {
+    let load = |scored: &ScoredCandidate| {
+        (f64::from(scored.in_flight) + 1.0) / f64::from(scored.weight.max(1))
+    };
+    random.shuffle(scored);
+    scored.sort_by(|a, b| load(a).total_cmp(&load(b)));
+}
+
+/// Keeps a small delay, such as the hop to a peer gateway, from overriding the weights.
+fn equalize_similar_latencies(scored: &mut [ScoredCandidate]) {
+    let fastest = scored
+        .iter()
+        .map(|scored| scored.latency)
+        .fold(f64::INFINITY, f64::min);
+    for scored in scored {
+        if scored.latency + LATENCY_FLOOR < (fastest + LATENCY_FLOOR) * WEIGHTED_LATENCY_FACTOR {
+            scored.latency = fastest;
+        }
+    }
+}
+
+/// Reduces each member's load to the sessions by which one more would exceed its share, rounded up.
+fn discount_fair_shares(scored: &mut [ScoredCandidate]) {
+    let sessions: f64 = scored
+        .iter()
+        .map(|scored| f64::from(scored.in_flight))
+        .sum();
+    let shares: f64 = scored.iter().map(|scored| scored.share).sum();
+    for scored in scored {
+        let quota = ((sessions + 1.0) * scored.share / shares).ceil() as u32;
+        scored.load = scored.in_flight.saturating_add(1).saturating_sub(quota);
+    }
+}
+
+/// Returns the most important reason to exclude a candidate, if any.
+fn exclusion_reason(
+    balancer: &Balancer,
+    request: RoutingRequest<'_>,
+    candidate: &Candidate,
+    now: Instant,
+) -> Option<Exclusion> {
+    let stats = balancer.members.get(&candidate.agent);
+    let path = balancer
+        .paths
+        .get(request.resource)
+        .and_then(|paths| paths.exclusion(candidate.agent, now));
+    // Brief conditions must not move an active/standby resource to another source address.
+    let is_balanced = request.policy != Policy::ActiveStandby;
+    let reasons = [
+        (
+            candidate.tunnels == TunnelAvailability::None,
+            Exclusion::NoTunnel,
+        ),
+        (!candidate.is_member, Exclusion::NotJoined),
+        (
+            candidate.admin_state == MemberAdminState::Disabled,
+            Exclusion::Disabled,
+        ),
+        (
+            candidate.admin_state == MemberAdminState::Draining,
+            Exclusion::Draining,
+        ),
+        (
+            candidate.tunnels == TunnelAvailability::Draining,
+            Exclusion::Draining,
+        ),
+        (
+            request.tried.contains(&candidate.agent),
+            Exclusion::AlreadyTried,
+        ),
+        (
+            candidate.tunnels == TunnelAvailability::Suspect,
+            Exclusion::Suspect,
+        ),
+        (
+            is_balanced && candidate.revision < request.revision,
+            Exclusion::StaleConfig,
+        ),
+        (candidate.health == HealthState::Down, Exclusion::Down),
+        (
+            stats.is_some_and(|stats| stats.breaker().is_blocking(now)),
+            Exclusion::Ejected,
+        ),
+        (
+            stats.is_some_and(|stats| stats.is_suppressed(now)),
+            Exclusion::Flapping,
+        ),
+        (path.is_some(), path.unwrap_or(Exclusion::Unreachable)),
+        (is_balanced && candidate.exhausted, Exclusion::Overloaded),
+    ];
+    reasons
+        .into_iter()
+        .find(|(applies, _)| *applies)
+        .map(|(_, exclusion)| exclusion)
+}
+
+/// Excludes all members of lower priority than the best tier that has an eligible member.
+fn exclude_standby_tiers(records: &mut [CandidateRecord], candidates: &[Candidate]) {
+    let eligible = records
+        .iter()
+        .zip(candidates)
+        .filter(|(record, _)| record.excluded.is_none());
+    let Some(first) = eligible.map(|(_, candidate)| candidate.tier).min() else {
+        return;
+    };
+    for (record, candidate) in records.iter_mut().zip(candidates) {
+        if record.excluded.is_none() && candidate.tier > first {
+            record.excluded = Some(Exclusion::Standby);
+        }
+    }
+}
+
+/// Looks up each candidate's effective weight and latency.
+pub(super) fn score_candidates(
+    balancer: &Balancer,
+    candidates: &[Candidate],
+    now: Instant,
+) -> Vec<ScoredCandidate> {
+    let latency_of = |candidate: &Candidate| balancer.members.get(&candidate.agent)?.latency(now);
+    // A member without measurements gets the mean latency, so that it is tried soon.
+    let default_latency =
+        mean(candidates.iter().filter_map(latency_of)).unwrap_or(INITIAL_LATENCY.as_secs_f64());
+    let score = |candidate: &Candidate| {
+        let stats = balancer.members.get(&candidate.agent);
+        ScoredCandidate {
+            agent: candidate.agent,
+            weight: candidate.weight,
+            share: f64::from(candidate.weight.max(1))
+                * stats.map_or(1.0, |stats| stats.slow_start_factor(now)),
+            latency: latency_of(candidate).unwrap_or(default_latency),
+            in_flight: candidate.in_flight,
+            load: candidate.in_flight,
+        }
+    };
+    candidates.iter().map(score).collect()
+}
+
+fn mean(numbers: impl Iterator<Item = f64>) -> Option<f64> {
+    let (sum, count) = numbers.fold((0.0, 0_u32), |(sum, count), number| {
+        (sum + number, count + 1)
+    });
+    (count > 0).then(|| sum / f64::from(count))
+}
+
+/// Power of two choices: compares the first candidate with another, drawn by weight, and puts the
+/// better one first. The rest are sorted by score, for retries.
+fn sort_by_p2c(scored: &mut [ScoredCandidate], random: &mut SplitMix64) {
+    if scored.len() < 2 {
+        return;
+    }
+    let second = 1 + random.weighted_index(&scored[1..], |scored| scored.share);
+    scored.swap(1, second);
+    if scored[1].score() < scored[0].score() * (1.0 - SCORE_TOLERANCE) {
+        scored.swap(0, 1);
+    }
+    scored[1..].sort_by(|a, b| a.score().total_cmp(&b.score()));
+}
+
+/// Sorts by rendezvous hash of the caller, with overloaded members last.
+fn sort_by_affinity(caller: u64, scored: &mut [ScoredCandidate]) {
+    let total = scored
+        .iter()
+        .map(|scored| scored.in_flight)
+        .fold(0, u32::saturating_add);
+    let shares = scored.iter().map(|scored| scored.share).sum();
+    let rank =
+        |scored: &ScoredCandidate| sticky::rendezvous_score(caller, scored.agent, scored.share);
+    let overloaded = |scored: &ScoredCandidate| {
+        sticky::is_overloaded(scored.in_flight, total, scored.share, shares)
+    };
+    scored.sort_by(|a, b| {
+        overloaded(a)
+            .cmp(&overloaded(b))
+            .then(rank(b).total_cmp(&rank(a)))
+    });
+}
+
+impl Balancer {
+    /// Sorts the candidates by whose turn it is. A member that has missed turns catches up on at
+    /// most `saved_turns` of them.
+    fn sort_by_turn(&mut self, resource: &Name, scored: &mut [ScoredCandidate], saved_turns: f64) {
+        let turns = self.turns.entry(resource.clone()).or_default();
+        turns.set_shares(
+            scored.iter().map(|scored| (scored.agent, scored.share)),
+            saved_turns,
+        );
+        scored.sort_by(|a, b| turns.pass(a.agent).total_cmp(&turns.pass(b.agent)));
+    }
+}

@@ -1,0 +1,89 @@
+//! Commits and audits the repair of a group's config.
+
+use std::time::Duration;
+
+use tracing::warn;
+use warren_core::id::GroupId;
+use warren_fleet::metrics::count_config_restore;
+use warren_store::{AuditRecord, StoreError, clock::now_s};
+
+use crate::runtime::audit::{ACTOR, describe_revision, entry};
+use crate::runtime::group::{GroupHandle, commit_result};
+use crate::{CommitResult, ConfigWrite, GroupController};
+
+impl GroupHandle {
+    pub(crate) async fn save_repair(
+        &self,
+        write: &ConfigWrite,
+        uptime: Duration,
+    ) -> Result<(), StoreError> {
+        // A store that has lost one group's changes may have lost those of any other. This comes
+        // first, because the repair removes the evidence.
+        let restores = self.store().restores();
+        if let Some(made_ms) = self.read(GroupController::lost_config_ms)
+            && made_ms > restores.handled_ms().await?
+        {
+            // This process knows the leases that were created since it started.
+            let started_s = now_s().saturating_sub(uptime.as_secs());
+            restores.record(started_s).await?;
+        }
+        // A new signature after a key rotation restores nothing.
+        let is_repair = self.read(|it| it.diverged.is_some() || !write.base.includes(it.config()));
+        let entries = match is_repair {
+            true => repair_entries(self.id, write),
+            false => vec![entry(self.id, ACTOR, "config.sign", "ok")],
+        };
+        let outcome = self
+            .store()
+            .group_states()
+            .commit(self.id, &write.base, &write.next, entries)
+            .await?;
+        let result = commit_result(&outcome);
+        if is_repair {
+            report_repair(self.id, write, &result);
+        }
+        self.update(|controller, _| controller.on_config_saved(write, &result));
+        Ok(())
+    }
+}
+
+/// Returns the entries for a write that brings back what the store had lost: one for it, and one
+/// for each conflict.
+fn repair_entries(group: GroupId, write: &ConfigWrite) -> Vec<AuditRecord> {
+    let with_changes = |action, outcome: &str, lines: Vec<String>| AuditRecord {
+        changes: lines,
+        ..entry(group, ACTOR, action, outcome)
+    };
+    let conflicts = write.conflicts.iter().map(|conflict| {
+        let key = conflict.kept.key();
+        let outcome = match write.next.is_in_conflict(&key) {
+            true => format!("{key} is in conflict until it is saved again"),
+            false => format!("discarded {key}"),
+        };
+        with_changes(
+            "config.conflict",
+            &outcome,
+            conflict.discarded.diff(&conflict.kept),
+        )
+    });
+    let repair = with_changes(
+        "config.recover",
+        "ok",
+        describe_revision(&write.base, &write.next),
+    );
+    [repair].into_iter().chain(conflicts).collect()
+}
+
+fn report_repair(group: GroupId, write: &ConfigWrite, result: &CommitResult) {
+    match result {
+        CommitResult::Committed => {
+            count_config_restore("store");
+            let revision = write.next.revision();
+            warn!(%group, revision, conflicts = write.conflicts.len(), "restored config changes that the store had lost");
+        }
+        CommitResult::AddressesTaken(resources) => {
+            warn!(%group, ?resources, "other resources have taken the ports of restored ones, which are closed unless theirs are released within a minute");
+        }
+        CommitResult::Conflict => {}
+    }
+}

@@ -1,0 +1,804 @@
+//! The `Enrollment` service: agents use it to exchange a registration token for a certificate,
+//! renew the certificate and discover their group.
+//!
+//! Anyone on the network can call this service. Each request is therefore limited in time and size,
+//! and changes the store only with a token, certificate or key that a gateway knows. Each
+//! credential has its own rate limit. Every rejection has a reason code in `warren-reason`.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+};
+
+use parking_lot::Mutex;
+use tonic::{Code, Request, Response};
+use tracing::{debug, info, warn};
+use warren_api::{
+    convert::to_strings,
+    v1::{
+        ConfirmRequest, ConfirmResponse, DiscoverRequest, DiscoverResponse, EnrollRequest,
+        EnrollResponse, GetCaRequest, GetCaResponse, LeaveRequest, LeaveResponse, RenewRequest,
+        RenewResponse,
+        discover_response::Peer,
+        enrollment_server::{Enrollment, EnrollmentServer},
+    },
+};
+use warren_control::runtime::{Control, FirstJoin};
+use warren_core::{
+    group::instance::{AgentInstance, INSTANCE_HEADER},
+    id::{AgentId, GroupId, Name},
+    limits::{keyed_rate_limit::RateLimit, preauth_admission::client_source_address, quota::Quota},
+    message_formatting::error_chain,
+};
+use warren_fleet::{
+    client::info::{BodyReceived, ClientInfo},
+    metrics::{self, count_rejected_request},
+    registry::Registry,
+    tunnels::clone_detection::{
+        IdentityAccess, IdentityEvent, IdentityTracker, cloned_identity_message,
+    },
+};
+use warren_gateway_config::setup::Ca;
+use warren_identity::{
+    AgentCsr, CaError, IdentityError, IssuedCertificate, KeyRing, PeerIdentity, TokenClaims,
+    TokenError, service_account_token::ServiceAccountToken, verify_site_key_proof,
+};
+use warren_problem::{Problem, RpcResult, missing_address_error};
+use warren_records::{
+    SessionLog,
+    traffic::{FailureSource, RecentFailure},
+};
+use warren_store::{
+    AgentRecord, AuditRecord, EnrollRejection, EnrollmentResult, GroupRecord, NewAgent, Store,
+    StoreError,
+    audit_writer::{self, audited, group_entry},
+    clock::{now_ms, now_s},
+    with_cached_reads, with_tenant_account,
+};
+use warren_tunnel::CloseReason;
+
+mod certificate_attributes;
+mod context;
+pub mod downloads;
+pub mod install_commands;
+mod late_renewal;
+pub mod service_account_rule;
+mod service_accounts;
+
+pub use context::EnrollmentContext;
+
+use certificate_attributes::CertificateAttributes;
+use service_accounts::ServiceAccountVerifier;
+
+/// After a rejection is audited, identical rejections get no audit entry for this long.
+const AUDIT_DEDUP_INTERVAL: Duration = Duration::from_secs(3_600);
+
+/// Maximum request size in bytes, which is ample for a token and a CSR.
+pub(crate) const MAX_REQUEST_BYTES: usize = 32 * 1024;
+
+/// The reason code while an agent awaits an admin's approval.
+const AWAITING_APPROVAL: &str = "awaiting_approval";
+const MAX_NAME_BYTES: usize = 253;
+const MAX_VERSION_BYTES: usize = 64;
+const MAX_ADDRESS_BYTES: usize = 270;
+
+/// Implements the `Enrollment` gRPC service.
+#[derive(Debug)]
+pub struct EnrollmentService {
+    store: Store,
+    registry: Registry,
+    control: Control,
+    sessions: SessionLog,
+    ca: Ca,
+    key_ring: Arc<KeyRing>,
+    certificate_lifetime: Duration,
+    certificate_grace_period: Duration,
+    /// When this gateway started, in Unix seconds.
+    started_s: u64,
+    tracker: IdentityTracker,
+    service_accounts: ServiceAccountVerifier,
+    /// By actor, method and reason.
+    audit_dedup: Mutex<RateLimit<(String, &'static str, String)>>,
+    /// Limits requests per source address and credential (the ID of a token or an agent).
+    rate_limit: Mutex<RateLimit<(String, IpAddr)>>,
+}
+
+impl EnrollmentService {
+    pub fn new(context: &EnrollmentContext) -> Self {
+        Self {
+            store: context.store.clone(),
+            registry: context.registry.clone(),
+            control: context.control.clone(),
+            sessions: context.sessions.clone(),
+            ca: context.ca.clone(),
+            key_ring: context.key_ring.clone(),
+            certificate_lifetime: context.config.certificate_lifetime,
+            certificate_grace_period: context.config.certificate_grace_period,
+            started_s: now_s(),
+            tracker: IdentityTracker::new(context.registry.clone(), context.store.clone()),
+            service_accounts: ServiceAccountVerifier::new(context),
+            audit_dedup: Mutex::new(RateLimit::new(AUDIT_DEDUP_INTERVAL, 1)),
+            rate_limit: Mutex::new(RateLimit::per_second(
+                context.config.limits.enrollments_per_second,
+            )),
+        }
+    }
+
+    pub fn into_server(self) -> EnrollmentServer<Self> {
+        EnrollmentServer::new(self).max_decoding_message_size(MAX_REQUEST_BYTES)
+    }
+
+    /// Runs a transaction that enrolls `agent`, unless the group's tenant has no room for another
+    /// agent. An agent that repeats its enrollment needs none.
+    async fn commit_enrollment<T>(
+        &self,
+        agent: &NewAgent,
+        actor: &str,
+        enroll: impl Future<Output = Result<T, StoreError>>,
+    ) -> Result<T, StoreError> {
+        let tenant = self.registry.directory().tenant(agent.group);
+        let limited = async {
+            for quota in [Quota::Agents, Quota::EnrollmentsPerDay] {
+                self.store
+                    .usage()
+                    .enforce(quota, self.registry.quotas().limit(tenant, quota));
+            }
+            // The transaction finds out which agent has the key.
+            let entry = group_entry(agent.group, actor, "agents.enroll", "", "ok");
+            audited(entry, enroll).await
+        };
+        with_tenant_account(Some(tenant), Box::pin(limited)).await
+    }
+
+    async fn enroll_agent(
+        &self,
+        params: EnrollRequest,
+        from: SocketAddr,
+    ) -> Result<EnrollResponse, Problem> {
+        if let Some(token) = ServiceAccountToken::parse(&params.token) {
+            return Box::pin(self.enroll_pod(&token, &params, from)).await;
+        }
+        let now = warren_store::clock::now();
+        let (claims, expired) = self.verify_token(&params.token, now)?;
+        self.check_rate_limit(claims.id.to_string(), from)?;
+        let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
+        let new_agent = describe_new_agent(&params, &request, claims.group)?;
+        // Only holders of a correctly signed token get audit entries. Anyone else could flood the
+        // log.
+        let actor = format!("token {}", claims.id);
+        let enroll = self.store.agents().enroll(&new_agent, claims.id, now_s());
+        let enrolled = self.commit_enrollment(&new_agent, &actor, enroll).await?;
+        let enrolled = match (enrolled, expired) {
+            (Ok(enrolled), _) => enrolled,
+            (Err(_), Some(expired)) => return Err(self.record_rejected_token(&claims, expired)),
+            (Err(rejection), None) => {
+                let problem = rejection_error(rejection);
+                let name = new_agent.name.as_str();
+                self.audit_rejection(claims.group, &actor, "enroll", name, &problem)
+                    .await;
+                return Err(self.record_rejected_token(&claims, problem));
+            }
+        };
+        if enrolled.awaits_approval {
+            if !enrolled.already_enrolled {
+                info!(agent = %enrolled.agent, group = enrolled.group.label(), name = %new_agent.name, remote_addr = %from, "agent is awaiting approval");
+            }
+            return Err(awaiting_approval_error(enrolled.agent, &enrolled.group));
+        }
+        self.complete_enrollment(request, enrolled, &new_agent.name, from)
+            .await
+    }
+
+    /// Adds the rejection of a correctly signed token to its group's recent failures, and returns
+    /// `problem`.
+    fn record_rejected_token(&self, claims: &TokenClaims, problem: Problem) -> Problem {
+        let failure = RecentFailure {
+            source: FailureSource::Enrollment,
+            resource: None,
+            reason: problem.reason.to_string(),
+            message: problem.message.clone(),
+            count: 1,
+            last_ms: now_ms(),
+            session: None,
+            actor: Some(claims.id.to_string().into()),
+        };
+        self.sessions.record_failure(claims.group, failure);
+        problem
+    }
+
+    /// Enrolls an agent that presents the token of a Kubernetes ServiceAccount.
+    async fn enroll_pod(
+        &self,
+        token: &ServiceAccountToken<'_>,
+        params: &EnrollRequest,
+        from: SocketAddr,
+    ) -> Result<EnrollResponse, Problem> {
+        let (group, rule) = self
+            .service_accounts
+            .authorize(token, &params.token, from)
+            .await?;
+        self.check_rate_limit(format!("{group} {}", rule.account), from)?;
+        let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
+        let new_agent = describe_new_agent(params, &request, group)?;
+        let actor = service_accounts::audit_actor(token);
+        let agents = self.store.agents();
+        let enroll =
+            agents.enroll_service_account(&new_agent, &rule.account, rule.allow_relay, now_s());
+        match self.commit_enrollment(&new_agent, &actor, enroll).await? {
+            Ok(enrolled) => {
+                self.complete_enrollment(request, enrolled, &new_agent.name, from)
+                    .await
+            }
+            Err(rejection) => {
+                let problem = rejection_error(rejection);
+                let subject = format!("{group} {}", new_agent.name);
+                self.audit_rejection(group, &actor, "enroll", &subject, &problem)
+                    .await;
+                Err(problem)
+            }
+        }
+    }
+
+    async fn complete_enrollment(
+        &self,
+        request: AgentCsr,
+        enrolled: EnrollmentResult,
+        name: &Name,
+        from: SocketAddr,
+    ) -> Result<EnrollResponse, Problem> {
+        let record = self
+            .store
+            .agents()
+            .get(enrolled.agent)
+            .await?
+            .ok_or_else(|| revoked_error(enrolled.agent))?;
+        let (issued, bundle) = self.issue_certificate(request, &record).await?;
+        let agent = enrolled.agent;
+        let group = enrolled.group;
+        info!(%agent, group = group.label(), %name, remote_addr = %from, repeated = enrolled.already_enrolled, "agent enrolled");
+        Ok(EnrollResponse {
+            agent_id: agent.to_string(),
+            group_id: group.id.to_string(),
+            group_name: group.label(),
+            not_after_s: unix_seconds(issued.validity.not_after),
+            certificate: issued.pem,
+            bundle,
+        })
+    }
+
+    /// Counts a request against the rate limit for its verified credential and source address.
+    /// Fails if the limit is exceeded.
+    pub fn check_rate_limit(&self, credential: String, from: SocketAddr) -> Result<(), Problem> {
+        if self.rate_limit.lock().admit(
+            (credential, client_source_address(from.ip())),
+            Instant::now(),
+        ) {
+            return Ok(());
+        }
+        let message =
+            "too many enrollment requests with this token or certificate; retry in a few seconds";
+        Err(Problem::new(
+            Code::ResourceExhausted,
+            "rate_limited",
+            message,
+        ))
+    }
+
+    /// Verifies a token's signature and returns its claims. For an expired token, also returns the
+    /// error to report.
+    ///
+    /// Expiry alone is not fatal: an agent that enrolled in time may be approved after its token
+    /// expires, and only the store has a record of that.
+    fn verify_token(
+        &self,
+        text: &str,
+        now: SystemTime,
+    ) -> Result<(TokenClaims, Option<Problem>), Problem> {
+        match self.key_ring.registration_tokens().verify(text, now) {
+            Ok(claims) => Ok((claims, None)),
+            Err(TokenError::Expired { at }) => {
+                let claims = self
+                    .key_ring
+                    .registration_tokens()
+                    .verify(text, at - Duration::from_secs(1))
+                    .map_err(token_error)?;
+                Ok((claims, Some(token_error(TokenError::Expired { at }))))
+            }
+            Err(error) => Err(token_error(error)),
+        }
+    }
+
+    async fn renew(
+        &self,
+        params: RenewRequest,
+        client: &ClientInfo,
+        instance: Option<AgentInstance>,
+    ) -> Result<RenewResponse, Problem> {
+        let is_late = !params.certificate.is_empty();
+        let (agent, request) = if is_late {
+            Box::pin(self.authorize_late_renewal(&params, client.address, instance)).await?
+        } else {
+            let (agent, identity, _) = self.authenticate_agent(client, instance).await?;
+            (
+                agent,
+                AgentCsr::parse(&params.csr)
+                    .map_err(certificate_error)?
+                    .with_predecessor(&identity.serial),
+            )
+        };
+        let issue = Box::pin(self.issue_certificate(request, &agent));
+        let (issued, bundle) = if is_late {
+            let detail = "renewed an expired or unknown certificate, because the agent has its key";
+            self.tracker
+                .record(IdentityEvent::RenewedLate, agent.subject(), detail, issue)
+                .await?
+        } else {
+            issue.await?
+        };
+        debug!(agent = %agent.id, serial = issued.serial, "certificate renewed");
+        Ok(RenewResponse {
+            not_after_s: unix_seconds(issued.validity.not_after),
+            certificate: issued.pem,
+            bundle,
+        })
+    }
+
+    async fn discover_peers(
+        &self,
+        request: DiscoverRequest,
+        client: &ClientInfo,
+        instance: Option<AgentInstance>,
+    ) -> Result<DiscoverResponse, Problem> {
+        check_peer_address(&request.peer_address)?;
+        let (mut agent, ..) = self.authenticate_agent(client, instance).await?;
+        if let Some(key) = verify_site_key_proof(&request.site_key_proof, agent.id)
+            && key != agent.history.proven_site_key
+        {
+            self.store
+                .agents()
+                .set_proven_site_key(agent.id, &key)
+                .await?;
+            agent.history.proven_site_key = key;
+        }
+        self.store
+            .agents()
+            .set_peer_address(agent.id, &request.peer_address)
+            .await?;
+        if !request.name.is_empty() {
+            let name = parse_agent_name(&request.name)?;
+            if name != agent.name {
+                info!(agent = %agent.id, old_name = %agent.name, %name, "agent renamed");
+                self.store.agents().rename(agent.id, &name).await?;
+            }
+        }
+        let first_join = match request.has_log {
+            true => FirstJoin::Join(Vec::new()),
+            false => {
+                let mut entry = agent_entry(&agent, "groups.bootstrap", "ok");
+                entry.subject = format!("{} {}", agent.group, agent.id);
+                let group = self.control.group(agent.group);
+                audited(entry, group.plan_first_join(&agent)).await?
+            }
+        };
+        let (epoch, log_holders) = match first_join {
+            FirstJoin::Bootstrap(epoch) => (epoch, Vec::new()),
+            FirstJoin::Join(log_holders) => (0, log_holders),
+            FirstJoin::AwaitApproval => {
+                let message = format!(
+                    "an admin must approve agent {} before it can replace the group's revoked agents",
+                    agent.id
+                );
+                return Err(Problem::unavailable(AWAITING_APPROVAL, message));
+            }
+        };
+        let bootstrap = epoch > 0;
+        if bootstrap {
+            info!(agent = %agent.id, group = %agent.group, "selected this agent as the first member of its group");
+        }
+        let other_agents = self
+            .store
+            .agents()
+            .list_in_group(agent.group)
+            .await?
+            .into_iter()
+            .filter(|other| {
+                other.id != agent.id && !other.is_revoked() && !other.peer_address.is_empty()
+            });
+        let peers = other_agents.map(|other| Peer {
+            id: other.id.to_string(),
+            address: other.peer_address,
+        });
+        Ok(DiscoverResponse {
+            bootstrap,
+            peers: peers.collect(),
+            epoch,
+            signers: self
+                .key_ring
+                .public_keys()
+                .iter()
+                .map(|key| key.to_vec().into())
+                .collect(),
+            log_holders: to_strings(&log_holders),
+        })
+    }
+
+    /// Revokes the calling agent at its own request. A background task then removes it from its
+    /// group.
+    async fn leave(
+        &self,
+        client: &ClientInfo,
+        instance: Option<AgentInstance>,
+    ) -> Result<LeaveResponse, Problem> {
+        let (agent, _, access) = self.authenticate_agent(client, instance).await?;
+        // Uninstalling a copy must not revoke the original.
+        if access != IdentityAccess::Holder {
+            return Err(cloned_error(agent.id));
+        }
+        let entry = agent_entry(&agent, "agents.leave", "ok");
+        audited(entry, self.store.agents().revoke(agent.id, now_s())).await?;
+        self.registry
+            .disconnect_agent(agent.group, agent.id, CloseReason::Revoked);
+        info!(agent = %agent.id, group = %agent.group, name = %agent.name, "agent left its group and was revoked");
+        Ok(LeaveResponse {})
+    }
+
+    /// Authenticates an agent by its client certificate, checks in the store that it is not
+    /// revoked, and records its process and certificate. Fails if another process is connected with
+    /// the same identity.
+    async fn authenticate_agent<'c>(
+        &self,
+        client: &'c ClientInfo,
+        instance: Option<AgentInstance>,
+    ) -> Result<(AgentRecord, &'c PeerIdentity, IdentityAccess), Problem> {
+        let identity = client
+            .identity
+            .as_ref()
+            .map_err(|error| identity_error(error.clone()))?;
+        identity
+            .check_validity(SystemTime::now())
+            .map_err(identity_error)?;
+        self.check_rate_limit(identity.agent.to_string(), client.address)?;
+        let agent = self
+            .store
+            .agents()
+            .get(identity.agent)
+            .await?
+            .filter(|agent| agent.group == identity.group);
+        let agent = agent.ok_or_else(|| unknown_agent_error(identity.agent))?;
+        self.require_unrevoked(&agent)?;
+        if agent.awaits_approval() {
+            return Err(unknown_agent_error(agent.id));
+        }
+        let access = Box::pin(self.tracker.observe(&agent, instance, Some(identity))).await;
+        if access == IdentityAccess::Refused {
+            return Err(cloned_error(agent.id));
+        }
+        Ok((agent, identity, access))
+    }
+
+    fn require_unrevoked(&self, agent: &AgentRecord) -> Result<(), Problem> {
+        if agent.is_swept() {
+            return Err(swept_error(agent.id));
+        }
+        // The registry remembers revocations that a restored store has lost.
+        match agent.is_revoked() || self.registry.is_revoked(agent.id) {
+            true => Err(revoked_error(agent.id)),
+            false => Ok(()),
+        }
+    }
+
+    /// Records a request's result in the metrics and converts it to a response. Denying an agent
+    /// that has a certificate also writes an audit entry.
+    async fn record_and_respond<T>(
+        &self,
+        method: &'static str,
+        client: &ClientInfo,
+        result: Result<T, Problem>,
+    ) -> RpcResult<T> {
+        let reason = result
+            .as_ref()
+            .err()
+            .map_or("ok", |problem| &*problem.reason);
+        metrics::count_enrollment_request(method, reason);
+        if let Err(problem) = &result {
+            if problem.reason != AWAITING_APPROVAL {
+                count_rejected_request(&problem.reason);
+            }
+            let agent = client.identity.as_ref().ok().map(|identity| identity.agent);
+            debug!(remote_addr = %client.address, agent = agent.map(tracing::field::display), method = method, reason = &*problem.reason, error = problem.message, "agent request rejected");
+            if let Ok(PeerIdentity { group, agent, .. }) = &client.identity
+                && problem.code == Code::PermissionDenied
+            {
+                self.audit_rejection(
+                    *group,
+                    &format!("agent {agent}"),
+                    method,
+                    &agent.to_string(),
+                    problem,
+                )
+                .await;
+            }
+        }
+        Ok(Response::new(result?))
+    }
+
+    async fn audit_rejection(
+        &self,
+        group: GroupId,
+        actor: &str,
+        method: &'static str,
+        subject: &str,
+        problem: &Problem,
+    ) {
+        if self.audit_dedup.lock().admit(
+            (actor.to_owned(), method, problem.reason.to_string()),
+            Instant::now(),
+        ) {
+            let action = format!("agents.{method}");
+            let entry = group_entry(group, actor, &action, subject, &problem.message);
+            audit_writer::append(&self.store, entry).await;
+        }
+    }
+
+    /// Issues a certificate and returns it with the PEM bundle of CA certificates.
+    async fn issue_certificate(
+        &self,
+        request: AgentCsr,
+        agent: &AgentRecord,
+    ) -> Result<(IssuedCertificate, String), Problem> {
+        let group = self
+            .store
+            .groups()
+            .get(agent.group)
+            .await?
+            .ok_or_else(|| revoked_error(agent.id))?;
+        let attributes = CertificateAttributes::new(&group, agent).to_string();
+        let request = request
+            .with_predecessor(&agent.serial)
+            .with_attributes(attributes);
+        let authority = self.ca.current();
+        let issue = |request: &AgentCsr| {
+            authority
+                .agent_root()
+                .issue_agent(
+                    request,
+                    agent.group,
+                    agent.id,
+                    SystemTime::now(),
+                    self.certificate_lifetime,
+                )
+                .map_err(certificate_error)
+        };
+        let mut issued = issue(&request)?;
+        let expires_s = unix_seconds(issued.validity.not_after);
+        let generation = authority.generation();
+        match self
+            .store
+            .agents()
+            .record_issued_certificate(agent.id, &issued.serial, expires_s, generation)
+            .await
+        {
+            Ok(true) => {}
+            // Withhold the certificate if the agent was revoked meanwhile.
+            Ok(false) => return Err(revoked_error(agent.id)),
+            // A read-only store must not let agents expire. It adopts the certificate when it is
+            // next presented.
+            Err(error) => {
+                warn!(agent = %agent.id, error = error_chain(&error), "issued a certificate that the store could not record");
+                issued = issue(&request.with_predecessor(&issued.serial).unrecorded())?;
+            }
+        }
+        Ok((issued, authority.agent_bundle()))
+    }
+}
+
+/// Returns the audit entry for an agent's own action.
+fn agent_entry(agent: &AgentRecord, action: &str, outcome: &str) -> AuditRecord {
+    let actor = format!("agent {}", agent.id);
+    let subject = format!("{} {}", agent.id, agent.name);
+    group_entry(agent.group, &actor, action, &subject, outcome)
+}
+
+impl Enrollment for EnrollmentService {
+    async fn get_ca(&self, request: Request<GetCaRequest>) -> RpcResult<GetCaResponse> {
+        mark_received_and_identify(&request)?;
+        Ok(Response::new(GetCaResponse {
+            certificates: self.ca.current().current_and_former_roots_pem(),
+        }))
+    }
+
+    async fn enroll(&self, request: Request<EnrollRequest>) -> RpcResult<EnrollResponse> {
+        let client = mark_received_and_identify(&request)?;
+        let result = self
+            .enroll_agent(request.into_inner(), client.address)
+            .await;
+        self.record_and_respond("enroll", &client, result).await
+    }
+
+    async fn renew(&self, request: Request<RenewRequest>) -> RpcResult<RenewResponse> {
+        let client = mark_received_and_identify(&request)?;
+        let instance = agent_instance(&request);
+        // A certificate grants nothing by itself, because every connection checks for revocation.
+        let result = with_cached_reads(Box::pin(Self::renew(
+            self,
+            request.into_inner(),
+            &client,
+            instance,
+        )))
+        .await;
+        self.record_and_respond("renew", &client, result).await
+    }
+
+    async fn confirm(&self, request: Request<ConfirmRequest>) -> RpcResult<ConfirmResponse> {
+        let client = mark_received_and_identify(&request)?;
+        // Authenticating the agent also records which certificate it presented.
+        let instance = agent_instance(&request);
+        let result = match self.authenticate_agent(&client, instance).await {
+            Ok((_, _, IdentityAccess::Holder)) => Ok(ConfirmResponse {}),
+            // A copy learns from this that it must not leave the group.
+            Ok((agent, ..)) => Err(cloned_error(agent.id)),
+            Err(problem) => Err(problem),
+        };
+        self.record_and_respond("confirm", &client, result).await
+    }
+
+    async fn discover(&self, request: Request<DiscoverRequest>) -> RpcResult<DiscoverResponse> {
+        let client = mark_received_and_identify(&request)?;
+        let instance = agent_instance(&request);
+        let result = self
+            .discover_peers(request.into_inner(), &client, instance)
+            .await;
+        self.record_and_respond("discover", &client, result).await
+    }
+
+    async fn leave(&self, request: Request<LeaveRequest>) -> RpcResult<LeaveResponse> {
+        let client = mark_received_and_identify(&request)?;
+        let instance = agent_instance(&request);
+        let result = Self::leave(self, &client, instance).await;
+        self.record_and_respond("leave", &client, result).await
+    }
+}
+
+fn mark_received_and_identify<T>(request: &Request<T>) -> Result<ClientInfo, Problem> {
+    if let Some(BodyReceived(received)) = request.extensions().get::<BodyReceived>() {
+        received.cancel();
+    }
+    request
+        .extensions()
+        .get()
+        .cloned()
+        .ok_or_else(missing_address_error)
+}
+
+fn describe_new_agent(
+    params: &EnrollRequest,
+    request: &AgentCsr,
+    group: GroupId,
+) -> Result<NewAgent, Problem> {
+    Ok(NewAgent {
+        id: AgentId::from_random(rand::random()),
+        group,
+        name: parse_agent_name(&params.name)?,
+        version: truncate_utf8(&params.version, MAX_VERSION_BYTES).to_owned(),
+        key_hash: request.key_hash(),
+    })
+}
+
+fn agent_instance<T>(request: &Request<T>) -> Option<AgentInstance> {
+    request
+        .metadata()
+        .get(INSTANCE_HEADER)?
+        .to_str()
+        .ok()?
+        .parse()
+        .ok()
+}
+
+fn cloned_error(agent: AgentId) -> Problem {
+    Problem::permission_denied("identity_cloned", cloned_identity_message(agent))
+}
+
+fn unknown_agent_error(agent: AgentId) -> Problem {
+    let message = format!("agent {agent} is not registered with this gateway");
+    Problem::permission_denied("unknown_agent", message)
+}
+
+fn identity_error(error: IdentityError) -> Problem {
+    Problem::new(Code::Unauthenticated, error.reason(), error.to_string())
+}
+
+fn token_error(error: TokenError) -> Problem {
+    let code = match error {
+        TokenError::Malformed | TokenError::ConflictingScope | TokenError::WrongAudience => {
+            Code::InvalidArgument
+        }
+        _ => Code::PermissionDenied,
+    };
+    Problem::new(code, error.reason(), error.to_string())
+}
+
+fn certificate_error(error: CaError) -> Problem {
+    match error {
+        CaError::RequestTooLarge | CaError::InvalidRequest { .. } | CaError::UnsupportedKeyType => {
+            Problem::new(Code::InvalidArgument, "csr_invalid", error.to_string())
+        }
+        other => {
+            tracing::error!(
+                error = error_chain(&other),
+                "failed to issue agent certificate"
+            );
+            let message =
+                "the gateway failed to issue a certificate; see the gateway log for details";
+            Problem::unavailable("signing_failed", message)
+        }
+    }
+}
+
+fn rejection_error(rejection: EnrollRejection) -> Problem {
+    let reason = match rejection {
+        EnrollRejection::UnknownToken => "token_unknown",
+        EnrollRejection::GroupDeleted => "group_deleted",
+        EnrollRejection::Revoked => "token_revoked",
+        EnrollRejection::Rotated => "token_rotated",
+        EnrollRejection::Expired => "token_expired",
+        EnrollRejection::Exhausted => "token_exhausted",
+        EnrollRejection::AgentRevoked => "revoked",
+        EnrollRejection::AgentCloned(_) => "identity_cloned",
+        EnrollRejection::TooManyPending(_) => "too_many_pending",
+    };
+    Problem::permission_denied(reason, rejection.to_string())
+}
+
+/// The error for an agent that awaits approval. Its code is `Unavailable`, which makes the agent
+/// retry.
+fn awaiting_approval_error(agent: AgentId, group: &GroupRecord) -> Problem {
+    let message = format!(
+        "an admin must approve agent {agent} before it can join group `{}`",
+        group.label()
+    );
+    Problem::unavailable(AWAITING_APPROVAL, message)
+}
+
+fn swept_error(agent: AgentId) -> Problem {
+    let message = format!("ephemeral agent {agent} was removed because it stayed offline");
+    Problem::permission_denied("swept", message)
+}
+
+fn revoked_error(agent: AgentId) -> Problem {
+    Problem::permission_denied("revoked", format!("agent {agent} has been revoked"))
+}
+
+fn parse_agent_name(name: &str) -> Result<Name, Problem> {
+    if name.len() > MAX_NAME_BYTES {
+        return Err(Problem::invalid("the agent name is too long"));
+    }
+    Ok(Name::slugify(name)?)
+}
+
+/// Checks that a peer address has the form `HOST:PORT`, since other agents will dial it.
+fn check_peer_address(address: &str) -> Result<(), Problem> {
+    if address.len() <= MAX_ADDRESS_BYTES
+        && address
+            .parse::<warren_core::net::destination::Target>()
+            .is_ok()
+    {
+        return Ok(());
+    }
+    let address = truncate_utf8(address, 80);
+    Err(Problem::invalid(format!(
+        "invalid peer address `{address}`: expected HOST:PORT"
+    )))
+}
+
+fn truncate_utf8(text: &str, max_bytes: usize) -> &str {
+    &text[..text.floor_char_boundary(max_bytes)]
+}
+
+fn unix_seconds(time: SystemTime) -> u64 {
+    time.duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs()
+}

@@ -1,0 +1,5 @@
+//! What every listener needs to identify a client and to refuse it.
+
+pub mod address;
+pub mod error_response;
+pub mod info;

@@ -1,0 +1,288 @@
+//! Peering between gateways that share a store. Sessions and API requests are forwarded to a peer
+//! when their group has no local tunnel.
+//!
+//! ```text
+//! caller ─▶ this gateway (dialer) ══ tunnel, mTLS ══▶ peer gateway (peer_listener) ══▶ agent ─▶ target
+//! ```
+//! Only the gateway that dials a tunnel opens sessions on it, so each pair of gateways has one
+//! tunnel in each direction. As with agents, sessions resume on the next tunnel if one breaks.
+//!
+//! A gateway usually chooses the agent itself, from what its peers have reported, and asks for that
+//! agent. Everything that is forwarded goes first to a peer that has reported the group. The other
+//! peers are tried only after those, because an agent may have moved since the last report. A peer
+//! without a suitable agent declines immediately.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc, OnceLock,
+        atomic::{
+            AtomicBool, AtomicU64,
+            Ordering::{Relaxed, SeqCst},
+        },
+    },
+};
+
+use parking_lot::RwLock;
+use rustls::ClientConfig;
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
+use warren_core::id::{GatewayId, Tenant};
+use warren_net::keyed_limiter::KeyedLimiter;
+use warren_tunnel::{Bundles, Config, Liveness, TunnelHandle, TunnelStatus};
+
+use crate::{metrics, resource_key::ResourceKey};
+use forward_throttle::ForwardThrottle;
+
+pub mod control_session;
+mod dialer;
+mod forward_throttle;
+pub mod forwarded_api;
+pub mod forwarded_tunnel;
+mod lost_peers;
+
+mod predecessors;
+pub mod store_isolation;
+pub(crate) mod view_sync;
+
+pub use dialer::{PeerConnector, PeerGatewayDialer};
+pub use store_isolation::{IsolationRule, StoreReader};
+
+/// Name of the control session in which a peer gateway asks this one to take over. Accepting it
+/// means yes.
+pub(crate) const TAKE_OVER: &str = "take-over";
+
+/// The peer gateways that this gateway has a tunnel to. Cheap to clone, and empty by default.
+#[derive(Debug, Clone, Default)]
+pub struct PeerGateways {
+    inner: Arc<PeerGatewaysInner>,
+}
+
+#[derive(Debug, Default)]
+struct PeerGatewaysInner {
+    /// The newest tunnel to each peer, with its sequence number.
+    tunnels: RwLock<BTreeMap<GatewayId, (u64, TunnelHandle)>>,
+    /// This gateway's own old processes, by generation.
+    predecessors: RwLock<BTreeMap<u32, predecessors::Predecessor>>,
+    next_sequence: AtomicU64,
+    throttle: ForwardThrottle,
+    /// Incremented whenever a tunnel to a peer comes up.
+    connected: watch::Sender<u64>,
+    /// The limits for each peer gateway. They are kept when a tunnel closes, because its sessions
+    /// resume on the next tunnel.
+    limits: RwLock<BTreeMap<GatewayId, PeerLimits>>,
+    /// The session state of all outbound peer tunnels.
+    bundles: OnceLock<Bundles>,
+    /// The URL of each peer that has a working tunnel or recent heartbeats.
+    addresses: RwLock<BTreeMap<GatewayId, String>>,
+    /// The public URLs of the same peers, or `None` until the store has listed them.
+    public_urls: RwLock<Option<BTreeSet<String>>>,
+    /// The peers that last reported having agents, whether or not this gateway can reach them.
+    with_agents: RwLock<BTreeSet<GatewayId>>,
+    /// Presents this gateway's certificate to peers.
+    tls: OnceLock<Arc<ClientConfig>>,
+    /// Whether to select BBR toward the client of a forwarded tunnel.
+    bbr: AtomicBool,
+    /// Whether peer gateways may exist.
+    enabled: AtomicBool,
+    /// Whether this gateway has been told to stop, even if it still accepts sessions.
+    is_shutting_down: AtomicBool,
+    /// Limits concurrent API requests that fan out to all peers.
+    fanout: FanoutLimit,
+
+    isolation: watch::Sender<store_isolation::Isolation>,
+    /// Whether the successor has said so since the last check for isolation.
+    has_current_successor: AtomicBool,
+}
+
+/// Maximum number of concurrent fan-out requests. Each may fetch a long list from every peer.
+const MAX_FANOUTS: usize = 4;
+
+#[derive(Debug)]
+struct FanoutLimit(Semaphore);
+
+impl Default for FanoutLimit {
+    fn default() -> Self {
+        Self(Semaphore::new(MAX_FANOUTS))
+    }
+}
+
+/// A peer gateway and the tunnel to it.
+#[derive(Debug, Clone)]
+pub struct PeerGateway {
+    pub gateway: GatewayId,
+    pub tunnel: TunnelHandle,
+    pub limits: PeerLimits,
+}
+
+/// Divides the capacity of the tunnel to one peer fairly among groups.
+#[derive(Debug, Clone)]
+pub struct PeerLimits {
+    /// Limits the session open requests that are waiting for the peer's response, per group.
+    pub opens: KeyedLimiter<Tenant>,
+    pub sessions: KeyedLimiter<Tenant>,
+}
+
+impl Default for PeerLimits {
+    fn default() -> Self {
+        let Config {
+            max_sessions,
+            max_pending_opens,
+            ..
+        } = Config::default();
+        Self {
+            opens: KeyedLimiter::fair_share(max_pending_opens, 1),
+            sessions: KeyedLimiter::fair_share(max_sessions, 1),
+        }
+    }
+}
+
+impl PeerGateways {
+    /// Returns the peers that accept new sessions.
+    pub fn available(&self) -> Vec<PeerGateway> {
+        self.live_peers_matching(|status| status.peer_drain.is_none())
+    }
+
+    /// Returns the peers that can be queried, including those that are draining.
+    pub fn reachable(&self) -> Vec<PeerGateway> {
+        self.live_peers_matching(|_| true)
+    }
+
+    fn live_peers_matching(&self, filter: impl Fn(&TunnelStatus) -> bool) -> Vec<PeerGateway> {
+        let tunnels = self.inner.tunnels.read();
+        let is_usable = |tunnel: &TunnelHandle| {
+            let status = tunnel.status();
+            let status = status.borrow();
+            status.closed.is_none() && status.liveness == Liveness::Alive && filter(&status)
+        };
+        tunnels
+            .iter()
+            .filter(|(_, (_, tunnel))| is_usable(tunnel))
+            .map(|(gateway, (_, tunnel))| (*gateway, tunnel.clone()))
+            .map(|(gateway, tunnel)| PeerGateway {
+                gateway,
+                tunnel,
+                limits: self.limits_for(gateway),
+            })
+            .collect()
+    }
+
+    pub fn throttle(&self) -> &ForwardThrottle {
+        &self.inner.throttle
+    }
+
+    /// Returns a receiver that is notified whenever a peer connects.
+    pub fn watch_connections(&self) -> watch::Receiver<u64> {
+        self.inner.connected.subscribe()
+    }
+
+    /// Returns whether the store listed any peer when it could last tell.
+    pub fn has_known_peers(&self) -> bool {
+        !self.inner.addresses.read().is_empty()
+    }
+
+    /// Returns the public URLs of the peers that the store lists as alive, or `None` if they are
+    /// not known yet.
+    pub fn public_urls(&self) -> Option<BTreeSet<String>> {
+        if self.is_standalone() {
+            Some(BTreeSet::new())
+        } else {
+            self.inner.public_urls.read().clone()
+        }
+    }
+
+    /// Returns the peers that last reported having agents, whether or not this gateway can reach
+    /// them.
+    pub fn peers_with_agents(&self) -> BTreeSet<GatewayId> {
+        self.inner.with_agents.read().clone()
+    }
+
+    pub fn set_peers_with_agents(&self, peers: BTreeSet<GatewayId>) {
+        *self.inner.with_agents.write() = peers;
+    }
+
+    /// Returns whether this gateway runs without peering.
+    pub fn is_standalone(&self) -> bool {
+        !self.inner.enabled.load(Relaxed)
+    }
+
+    /// Records that peer gateways may exist, even if none is connected yet.
+    pub fn enable_peering(&self) {
+        self.inner.enabled.store(true, Relaxed);
+        metrics::set_connected_peers(self.inner.tunnels.read().len());
+    }
+
+    /// Sets the tunnel to `gateway`, replacing any earlier one. Returns the tunnel's sequence
+    /// number.
+    pub fn add_tunnel(&self, gateway: GatewayId, tunnel: TunnelHandle) -> u64 {
+        let number = self.inner.next_sequence.fetch_add(1, Relaxed) + 1;
+        let mut tunnels = self.inner.tunnels.write();
+        tunnels.insert(gateway, (number, tunnel));
+        metrics::set_connected_peers(tunnels.len());
+        drop(tunnels);
+        self.inner.throttle.lift_all();
+        self.inner.connected.send_modify(|count| *count += 1);
+        number
+    }
+
+    fn remove_tunnel(&self, gateway: GatewayId, number: u64) {
+        let mut tunnels = self.inner.tunnels.write();
+        if tunnels
+            .get(&gateway)
+            .is_some_and(|(newest, _)| *newest == number)
+        {
+            tunnels.remove(&gateway);
+        }
+        metrics::set_connected_peers(tunnels.len());
+    }
+
+    /// Drops the limiters of all gateways that are not in the given set. Outstanding permits stay
+    /// valid.
+    pub(crate) fn prune_peer_limits(&self, of: &BTreeSet<GatewayId>) {
+        self.inner
+            .limits
+            .write()
+            .retain(|gateway, _| of.contains(gateway));
+    }
+
+    fn limits_for(&self, gateway: GatewayId) -> PeerLimits {
+        if let Some(limits) = self.inner.limits.read().get(&gateway) {
+            return limits.clone();
+        }
+        self.inner
+            .limits
+            .write()
+            .entry(gateway)
+            .or_default()
+            .clone()
+    }
+
+    /// Waits for a permit to send a request to all peers at once.
+    pub async fn acquire_fanout_permit(&self) -> Option<SemaphorePermit<'_>> {
+        self.inner.fanout.0.acquire().await.ok()
+    }
+
+    /// Stops offering this gateway as a successor, and returns whether a peer agrees to be its
+    /// successor. Of two gateways that call this at the same time, at least one is refused by the
+    /// other.
+    pub async fn find_successor(&self) -> bool {
+        self.inner.is_shutting_down.store(true, SeqCst);
+        control_session::ask_any(&self.available(), TAKE_OVER).await
+    }
+
+    pub(crate) fn can_take_over(&self) -> bool {
+        !self.inner.is_shutting_down.load(SeqCst) && !self.is_isolated()
+    }
+}
+
+/// Formats a resource as `GROUP_ID/NAME`, which identifies it between gateways.
+pub fn format_resource_path(key: &ResourceKey) -> String {
+    format!("{}/{}", key.group, key.resource)
+}
+
+pub fn parse_resource_path(text: &str) -> Option<ResourceKey> {
+    let (group, resource) = text.split_once('/')?;
+    Some(ResourceKey {
+        group: group.parse().ok()?,
+        resource: resource.parse().ok()?,
+    })
+}

@@ -1,0 +1,376 @@
+//! Maintains an outbound tunnel to each peer gateway that the store lists. A peer is alive while
+//! it has a working tunnel or recent heartbeats.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, btree_map},
+    error::Error,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use hyper::HeaderMap;
+use rustls::ClientConfig;
+use tokio::{
+    sync::watch,
+    task::JoinHandle,
+    time::{MissedTickBehavior, interval, sleep},
+};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tracing::{debug, info, warn};
+use warren_core::{id::GatewayId, limits::backoff::Backoff, message_formatting::error_chain};
+use warren_identity::ca::gateway_server_name;
+use warren_net::{
+    conditions::ProcessConditions,
+    dial::{DialError, Direct},
+    handover::Generation,
+    tls::TlsFailure,
+};
+use warren_store::{Store, StoreError, StoreHealth, Table, with_cached_reads};
+use warren_tunnel::{
+    Budget, Bundles, CloseReason, Config, Hello, TunnelClosed, TunnelHandle, TunnelRole,
+    dial::{DialedStream, dial_with_server_name},
+    echo::check_echo,
+    replica::{GatewaySelector, resume_sessions},
+    websocket::WebSocketSide,
+};
+
+use super::{PeerGateways, lost_peers::LostPeers};
+use crate::handshake::SHUTDOWN_DETAIL;
+
+/// How often the list of gateways is read if the store sends no notification.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Timeout for the echo check on a new tunnel.
+const ECHO_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a tunnel to a peer's old process is checked for sessions.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// A peer without an `internal_url` is dialed through the load balancer, which may pick another
+/// gateway.
+const MAX_DIAL_ATTEMPTS: usize = 8;
+
+/// Dials the peer gateways, and reconnects when a tunnel breaks.
+#[derive(Debug)]
+pub struct PeerConnector {
+    store: Store,
+    dialer: PeerGatewayDialer,
+    /// Keyed by ID and address, because a gateway that has moved may be listed twice for a while.
+    dial_tasks: BTreeMap<PeerEndpoint, DialTask>,
+    lost: LostPeers,
+    tasks: TaskTracker,
+}
+
+/// Opens tunnels to other gateway processes. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct PeerGatewayDialer {
+    pub(super) peers: PeerGateways,
+    tls: Arc<ClientConfig>,
+    bundles: Bundles,
+    hello: Hello,
+    drivers: TaskTracker,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct PeerEndpoint {
+    gateway: GatewayId,
+    address: String,
+}
+
+#[derive(Debug)]
+struct DialTask {
+    /// Whether the store lists the gateway at this address. If not, it is not dialed again, but an
+    /// open tunnel stays up. Each notification resets the backoff.
+    is_listed: watch::Sender<bool>,
+    task: JoinHandle<()>,
+}
+
+impl PeerConnector {
+    /// Creates the dialer. `tls` presents this gateway's certificate, and `budget` limits the
+    /// sessions' memory.
+    pub fn new(
+        peers: PeerGateways,
+        store: Store,
+        tls: Arc<ClientConfig>,
+        own: GatewayId,
+        generation: Generation,
+        tunnel_config: Config,
+        budget: Budget,
+    ) -> Self {
+        peers.inner.bbr.store(tunnel_config.bbr, Relaxed);
+        let new_bundles = || {
+            Bundles::with_side(
+                WebSocketSide::Client,
+                TunnelRole::Gateway,
+                tunnel_config,
+                budget,
+            )
+        };
+        let bundles = peers.inner.bundles.get_or_init(new_bundles).clone();
+        peers.inner.tls.get_or_init(|| tls.clone());
+        let hello = Hello {
+            gateway_id: own.number(),
+            ..Hello::for_generation(generation, 0, 0)
+        };
+        let tasks = TaskTracker::new();
+        let dialer = PeerGatewayDialer {
+            peers,
+            tls,
+            bundles,
+            hello,
+            drivers: tasks.clone(),
+        };
+        Self {
+            store,
+            dialer,
+            dial_tasks: BTreeMap::new(),
+            lost: LostPeers::default(),
+            tasks,
+        }
+    }
+
+    pub fn dialer(&self) -> PeerGatewayDialer {
+        self.dialer.clone()
+    }
+
+    /// Dials every listed gateway until `stop` is canceled. Established tunnels are left for
+    /// [`PeerGateways::drain`]. Peers that stay out of reach are reported in `conditions`.
+    pub async fn run(mut self, conditions: ProcessConditions, stop: CancellationToken) {
+        let mut changes = self.store.changes().subscribe(&[Table::Gateways]);
+        let mut ticks = interval(POLL_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                            () = stop.cancelled() => break,
+                            _ = ticks.tick() => {}
+            () = changes.changed() => changes.take().finish(),
+                        }
+            let refreshed = tokio::select! {
+                () = stop.cancelled() => break,
+                refreshed = self.refresh_peers(&conditions) => refreshed,
+            };
+            if let Err(error) = refreshed {
+                // Keep the known peers. Store outages are reported elsewhere.
+                debug!(error = &error as &dyn Error, "failed to list peer gateways");
+            }
+        }
+        for dial_task in self.dial_tasks.values() {
+            dial_task.is_listed.send_replace(false);
+        }
+        self.tasks.close();
+        self.tasks.wait().await;
+    }
+
+    async fn refresh_peers(&mut self, conditions: &ProcessConditions) -> Result<(), StoreError> {
+        let own = self.dialer.hello.gateway_id;
+        // No gateway can record a heartbeat while the store is degraded.
+        let has_heartbeats = self.store.health() == StoreHealth::Available;
+        // The local copy has no heartbeats, so every gateway in it would look dead.
+        let list = self.store.gateways().list();
+        let mut all = if has_heartbeats {
+            list.await?
+        } else {
+            with_cached_reads(list).await?
+        };
+        self.dialer
+            .peers
+            .prune_peer_limits(&all.iter().map(|gateway| gateway.id).collect());
+        all.retain(|gateway| gateway.id.number() != own);
+        let listed: BTreeSet<PeerEndpoint> = all
+            .iter()
+            .map(|gateway| PeerEndpoint {
+                gateway: gateway.id,
+                address: gateway.address.clone(),
+            })
+            .collect();
+        if has_heartbeats {
+            let reachable = self.dialer.peers.reachable();
+            let has_tunnel = |id: GatewayId| reachable.iter().any(|peer| peer.gateway == id);
+            let lost = all.iter().filter(|one| !has_tunnel(one.id));
+            for (kind, detail) in self.lost.update(&Vec::from_iter(lost), Instant::now()) {
+                conditions.set(kind, detail.as_deref());
+            }
+            // A gateway that has lost both its tunnel and the store is not worth waiting for.
+            for gateway in all.extract_if(.., |one| !one.is_alive() && !has_tunnel(one.id)) {
+                self.dialer
+                    .bundles
+                    .reset_parked_for_peer(gateway.id.number(), "the peer gateway is down");
+            }
+        }
+        *self.dialer.peers.inner.public_urls.write() =
+            Some(all.iter().map(|gateway| gateway.url.clone()).collect());
+        let alive: BTreeMap<GatewayId, String> =
+            all.into_iter().map(|one| (one.id, one.address)).collect();
+        let was_alive = std::mem::replace(
+            &mut *self.dialer.peers.inner.addresses.write(),
+            alive.clone(),
+        );
+        for (endpoint, dial_task) in &self.dial_tasks {
+            let is_listed = listed.contains(endpoint);
+            let is_back =
+                alive.contains_key(&endpoint.gateway) && !was_alive.contains_key(&endpoint.gateway);
+            dial_task.is_listed.send_if_modified(|before| {
+                std::mem::replace(before, is_listed) != is_listed || is_back
+            });
+        }
+        self.dial_tasks
+            .retain(|_, dial_task| !dial_task.task.is_finished());
+        for endpoint in listed {
+            let btree_map::Entry::Vacant(entry) = self.dial_tasks.entry(endpoint) else {
+                continue;
+            };
+            let (is_listed, listed_rx) = watch::channel(true);
+            let task = self.tasks.spawn(
+                self.dialer
+                    .clone()
+                    .maintain_tunnel(entry.key().clone(), listed_rx),
+            );
+            entry.insert(DialTask { is_listed, task });
+        }
+        Ok(())
+    }
+}
+
+impl PeerGatewayDialer {
+    async fn maintain_tunnel(self, peer: PeerEndpoint, mut is_listed: watch::Receiver<bool>) {
+        let PeerEndpoint { gateway, address } = peer;
+        let mut backoff = Backoff::STANDARD;
+        let mut logged = false;
+        while *is_listed.borrow_and_update() {
+            let started = Instant::now();
+            match self.run_tunnel(gateway, &address).await {
+                Ok(None) => {
+                    info!(%gateway, "peer gateway has handed over to a new process");
+                    continue;
+                }
+                Ok(Some(TunnelClosed { reason, detail, .. })) => {
+                    logged = false;
+                    backoff.record_uptime(started.elapsed());
+                    info!(%gateway, %reason, detail, "tunnel to peer gateway closed");
+                }
+                Err(error) if std::mem::replace(&mut logged, true) => {
+                    debug!(%gateway, address, error = &*error, "failed to connect to peer gateway");
+                }
+                Err(error) => {
+                    warn!(%gateway, address, error = error_chain(&*error), "failed to connect to a peer gateway, retrying; sessions cannot be forwarded to that gateway in the meantime");
+                }
+            }
+            tokio::select! {
+                () = sleep(backoff.next_delay(rand::random())) => {}
+                // An error means that the tunnel is no longer wanted.
+                changed = is_listed.changed() => match changed {
+                    Ok(()) => backoff = Backoff::STANDARD,
+                    Err(_) => return,
+                },
+            }
+        }
+    }
+
+    /// Dials a peer, verifies and registers the tunnel, and waits until it closes. Returns `None`
+    /// if the peer hands over to a new process first.
+    async fn run_tunnel(
+        &self,
+        gateway: GatewayId,
+        address: &str,
+    ) -> Result<Option<TunnelClosed>, Box<dyn Error + Send + Sync>> {
+        let handle = self.dial(gateway, address, GatewaySelector::Any).await?;
+        if let Err(error) = check_echo(&handle, ECHO_TIMEOUT).await {
+            handle.close(CloseReason::ConnectionLost, "echo check failed");
+            return Err(error.into());
+        }
+        let peer = handle.ready().await?;
+        info!(%gateway, address, "tunnel to peer gateway established");
+        let number = self.peers.add_tunnel(gateway, handle.clone());
+        let closed = tokio::select! {
+            closed = handle.closed() => Some(closed),
+            () = handle.peer_handed_over() => None,
+        };
+        let dialer = self.clone();
+        let address = address.to_owned();
+        tokio::spawn(async move {
+            handle.close_when_idle(IDLE_CHECK_INTERVAL).await;
+            dialer.peers.remove_tunnel(gateway, number);
+            resume_sessions(&dialer.bundles, &peer, false, || {
+                dialer.run_to_resume(gateway, &address, &peer)
+            })
+            .await;
+        });
+        Ok(closed)
+    }
+
+    /// Runs a tunnel for the sessions of a peer's old process. Those of its current one resume on
+    /// the regular tunnel.
+    async fn run_to_resume(&self, gateway: GatewayId, address: &str, process: &Hello) {
+        if !self.bundles.has_successor(process) {
+            return;
+        }
+        match Box::pin(self.dial(gateway, address, GatewaySelector::sender_of(process))).await {
+            Ok(handle) => handle.close_when_idle(IDLE_CHECK_INTERVAL).await,
+            Err(error) => {
+                info!(%gateway, error = error_chain(&*error), "failed to reach the gateway that holds waiting sessions")
+            }
+        }
+    }
+
+    /// Opens a tunnel, and spawns the task that drives it.
+    pub(super) async fn dial(
+        &self,
+        gateway: GatewayId,
+        address: &str,
+        selector: GatewaySelector,
+    ) -> Result<TunnelHandle, Box<dyn Error + Send + Sync>> {
+        let dialed = dial_peer(gateway, address, &self.tls, selector.to_headers()).await?;
+        let negotiated = self
+            .bundles
+            .handshake(dialed.stream, dialed.read_buf, self.hello)
+            .await?;
+        let (handle, driver) = self
+            .bundles
+            .join(gateway.number(), negotiated.with_socket_features());
+        self.drivers.spawn(driver.into_task());
+        Ok(handle)
+    }
+}
+
+/// Connects to the peer `gateway` at `url`, and requests a tunnel with these additional headers.
+pub(super) async fn dial_peer(
+    gateway: GatewayId,
+    url: &str,
+    tls: &Arc<ClientConfig>,
+    headers: HeaderMap,
+) -> Result<DialedStream, DialError> {
+    let mut attempts = 0;
+    loop {
+        attempts += 1;
+        match dial_with_server_name(
+            url,
+            gateway_server_name(gateway),
+            tls.clone(),
+            &Direct,
+            headers.clone(),
+        )
+        .await
+        {
+            Err(DialError::Tls {
+                failure: TlsFailure::WrongName { .. },
+                ..
+            }) if attempts < MAX_DIAL_ATTEMPTS => {}
+            dialed => return dialed,
+        }
+    }
+}
+
+impl PeerGateways {
+    /// Stops forwarding new sessions, and gives open ones `deadline` to finish. Returns how many
+    /// had to be reset.
+    pub async fn drain(&self, deadline: Duration) -> usize {
+        match self.inner.bundles.get() {
+            Some(bundles) => bundles.drain(deadline, SHUTDOWN_DETAIL).await,
+            None => 0,
+        }
+    }
+
+    /// Closes all outbound peer tunnels.
+    pub fn close(&self) {
+        if let Some(bundles) = self.inner.bundles.get() {
+            bundles.close(SHUTDOWN_DETAIL);
+        }
+    }
+}

@@ -1,0 +1,1005 @@
+//! Evaluates the health of a group and its agents for status displays, metrics and alerts.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, UNIX_EPOCH},
+};
+
+use warren_api::convert;
+use warren_core::{
+    condition::{ConditionKind, ConditionSet},
+    group::{
+        state::{HealthState, Revision},
+        view::MembershipRole,
+    },
+    id::{AgentId, Name},
+    release::{Version, rollout::Attempt},
+    status::{
+        CertificateState, ChangeTracker, GroupObservations, MemberAssessment, MemberObservations,
+        MemberStatus, PeerReachability, ServiceState, StateReason, assess_group, assess_member,
+        group_conditions,
+    },
+};
+use warren_store::AgentRecord;
+
+use super::{
+    AgentObservation, AgentUsage, ConditionSubject, ConditionsBySubject, GroupObservation,
+    RemoteAgent, ResourceOutcomes, RoutingTable, state_copies::count_u32,
+};
+
+mod failing_targets;
+mod resources;
+mod versions;
+
+pub use resources::ResourceStatus;
+use resources::{Expectation, ResourceEvaluator};
+
+/// How long an agent may still appear to be online after its successor has enrolled, in seconds.
+/// Two agents that overlap for longer are different hosts with the same name.
+const MAX_SUCCESSOR_OVERLAP_S: u64 = 60;
+
+type ObservedAgents = BTreeMap<AgentId, AgentObservation>;
+
+/// What the store says about an agent that is not revoked.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EnrolledAgent {
+    pub name: Name,
+    /// When the agent enrolled, in Unix seconds.
+    pub enrolled_s: u64,
+    /// When a gateway last had a tunnel from the agent, in Unix seconds.
+    pub last_seen_s: Option<u64>,
+    /// When the agent's newest certificate expires, in Unix seconds. 0 if unknown.
+    pub not_after_s: u64,
+    pub cloned: bool,
+    pub ephemeral: bool,
+}
+
+#[cfg(any(test, feature = "testing"))]
+impl EnrolledAgent {
+    /// Creates an agent of which only the name is known.
+    pub const fn named(name: Name) -> Self {
+        Self {
+            name,
+            enrolled_s: 0,
+            last_seen_s: None,
+            not_after_s: 0,
+            cloned: false,
+            ephemeral: false,
+        }
+    }
+}
+
+/// The inputs of a health evaluation that do not come from the group's agents.
+#[derive(Debug, Clone, Default)]
+pub struct GroupFacts {
+    /// The admitted agents, as last read from the store.
+    pub enrolled: BTreeMap<AgentId, Box<EnrolledAgent>>,
+    /// The names of the agents that are awaiting approval.
+    pub awaiting_approval: BTreeMap<AgentId, Name>,
+    /// The agents that have been revoked.
+    pub revoked: BTreeSet<AgentId>,
+    /// The number of agents that the group should have, or 0 if that is not set.
+    pub expected_agents: u32,
+    /// The conditions that the gateway's tasks have raised.
+    pub raised: ConditionsBySubject,
+    /// Why each resource's port is not listening, on this gateway or a peer.
+    pub port_errors: BTreeMap<Name, String>,
+    /// The kind of target whose lock covers the whole group, if there is one.
+    pub locked_by: Option<&'static str>,
+    pub locked_resources: BTreeSet<Name>,
+    /// The agents that have a working tunnel to a peer gateway.
+    pub remote_agents: BTreeMap<AgentId, RemoteAgent>,
+    /// What all gateways have seen of each agent by routing sessions to it.
+    pub usage: BTreeMap<AgentId, AgentUsage>,
+    /// See [`GroupObservations::is_view_partial`].
+    pub is_view_partial: bool,
+    /// Peer gateways serve the group, and their reports have stopped arriving.
+    pub lacks_peer_reports: bool,
+    /// What the callers at all gateways have recently experienced.
+    pub outcomes: ResourceOutcomes,
+    /// The last evaluation's expectation for each resource in `outcomes`.
+    pub expectations: BTreeMap<Name, Expectation>,
+    /// The version that an operator has set for the group.
+    pub wanted_version: Option<Box<Version>>,
+    /// The update that has stopped the group's other updates.
+    pub failed_update: Option<Box<Attempt>>,
+    /// An agent certificate with fewer seconds left than this is overdue for renewal.
+    pub renewal_overdue_s: u64,
+    /// The current time, in Unix seconds.
+    pub now_s: u64,
+}
+
+impl GroupFacts {
+    /// Replaces the agents with those in `records`. Returns whether anything has changed.
+    pub(super) fn set_agents<'a>(
+        &mut self,
+        records: impl Iterator<Item = &'a AgentRecord>,
+    ) -> bool {
+        let enrolled = std::mem::take(&mut self.enrolled);
+        let awaiting_approval = std::mem::take(&mut self.awaiting_approval);
+        let revoked = std::mem::take(&mut self.revoked);
+        for record in records {
+            if record.is_revoked() {
+                self.revoked.insert(record.id);
+            } else if record.awaits_approval() {
+                self.awaiting_approval
+                    .insert(record.id, record.name.clone());
+            } else if record.is_admitted() {
+                let agent = EnrolledAgent {
+                    name: record.name.clone(),
+                    enrolled_s: record.enrolled_s,
+                    last_seen_s: record.history.last_seen_s,
+                    not_after_s: record.not_after_s,
+                    cloned: record.cloned_s.is_some(),
+                    ephemeral: record.ephemeral,
+                };
+                self.enrolled.insert(record.id, Box::new(agent));
+            }
+        }
+        enrolled != self.enrolled
+            || awaiting_approval != self.awaiting_approval
+            || revoked != self.revoked
+    }
+
+    /// Returns when [`Self::certificate_state`] next changes for one of the group's agents, in Unix
+    /// seconds.
+    pub(super) fn next_certificate_change_s(&self, observed: &GroupObservation) -> Option<u64> {
+        let snapshots = observed
+            .members
+            .values()
+            .filter_map(|agent| agent.snapshot.as_ref());
+        let reported = snapshots.map(|own| own.self_report.certificate_expires_s);
+        let stored = self.enrolled.values().map(|agent| agent.not_after_s);
+        stored
+            .chain(reported)
+            .filter(|not_after_s| *not_after_s > 0)
+            .map(|not_after_s| not_after_s.saturating_add(1))
+            .flat_map(|expired_s| [expired_s.saturating_sub(self.renewal_overdue_s), expired_s])
+            .filter(|at_s| *at_s > self.now_s)
+            .min()
+    }
+
+    /// Returns whether a resource's state depends on its sessions, because some of them or its
+    /// health checks fail.
+    pub(super) fn is_in_question(&self, resource: &Name) -> bool {
+        let outage = self.expectations.get(resource).and_then(|last| last.outage);
+        outage == Some(StateReason::HealthChecksFailing)
+            || self
+                .outcomes
+                .get(resource)
+                .is_some_and(|all| all.has_ongoing_failures())
+    }
+
+    fn raised_for(&self, subject: &ConditionSubject) -> ConditionSet {
+        self.raised.get(subject).cloned().unwrap_or_default()
+    }
+
+    fn is_ephemeral(&self, id: AgentId) -> bool {
+        self.enrolled.get(&id).is_some_and(|agent| agent.ephemeral)
+    }
+
+    /// Returns the conditions that the gateway's tasks have raised for the group. Offline log
+    /// holders need no repair if the gateway is about to remove them in favor of a connected agent.
+    fn raised_for_group(&self, view: Option<&RoutingTable>, seen: &ObservedAgents) -> ConditionSet {
+        let mut raised = self.raised_for(&ConditionSubject::Group);
+        raised.set(
+            ConditionKind::GroupLocked,
+            self.locked_by
+                .map(|kind| format!("the {kind} has a lock"))
+                .as_deref(),
+        );
+        let mut holders = view.into_iter().flat_map(|view| view.members.keys());
+        let mut connected = seen.iter().filter(|(_, agent)| !agent.tunnels.is_empty());
+        if raised.contains(ConditionKind::LogHoldersOffline)
+            && holders.all(|id| self.enrolled.get(id).is_none_or(|agent| agent.ephemeral))
+            && connected.any(|(id, _)| self.is_ephemeral(*id))
+        {
+            raised.clear(ConditionKind::LogHoldersOffline);
+            raised.raise(ConditionKind::AllAgentsBeingReplaced, "");
+        }
+        raised
+    }
+
+    /// Returns the newest agent with the same name, if it enrolled once agent `id` had stopped
+    /// being seen.
+    fn successor_of(&self, id: AgentId) -> Option<AgentId> {
+        let old = self.enrolled.get(&id)?;
+        let namesakes = self
+            .enrolled
+            .iter()
+            .filter(|(_, other)| other.name == old.name);
+        let (newest_id, newest) = namesakes.max_by_key(|(_, other)| other.enrolled_s)?;
+        let overlapped = old
+            .last_seen_s
+            .is_some_and(|seen_s| seen_s > newest.enrolled_s + MAX_SUCCESSOR_OVERLAP_S);
+        (*newest_id != id && newest.enrolled_s >= old.enrolled_s && !overlapped)
+            .then_some(*newest_id)
+    }
+
+    /// Judges a certificate that expires at `not_after_s`, where 0 means unknown.
+    fn certificate_state(&self, not_after_s: u64) -> CertificateState {
+        // Both branches bound the time, which may come from an agent.
+        let time = || UNIX_EPOCH + Duration::from_secs(not_after_s);
+        match not_after_s {
+            0 => CertificateState::Valid,
+            _ if not_after_s < self.now_s => CertificateState::Expired(time()),
+            _ if not_after_s < self.now_s + self.renewal_overdue_s => {
+                CertificateState::RenewalOverdue(time())
+            }
+            _ => CertificateState::Valid,
+        }
+    }
+}
+
+/// The health of a group and of each of its agents and resources.
+#[derive(Debug, Clone)]
+pub struct HealthEvaluation {
+    pub group: StateReason,
+    /// The conditions of the group as a whole.
+    pub conditions: ConditionSet,
+    /// The status of every agent that is a Raft member, connected or enrolled.
+    pub members: BTreeMap<AgentId, MemberAssessment>,
+    /// Each agent's reachability, as its peers report it.
+    pub reachability: BTreeMap<AgentId, PeerReachability>,
+    /// The agents that sessions reach only through a peer gateway.
+    pub remote_agents: BTreeMap<AgentId, RemoteAgent>,
+    /// See [`GroupFacts::usage`].
+    pub usage: BTreeMap<AgentId, AgentUsage>,
+    /// Empty until an agent has joined the group.
+    pub resources: BTreeMap<Name, ResourceStatus>,
+    /// The names of the agents that are awaiting approval.
+    pub awaiting_approval: BTreeMap<AgentId, Name>,
+    /// The number of agents that have a working tunnel.
+    pub online_agents: u32,
+    /// The parts of the state whose changes the traffic history marks.
+    pub marked_state: GroupStateSample,
+}
+
+/// The part of a [`HealthEvaluation`] that a list of groups shows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HealthSummary {
+    pub group: StateReason,
+    /// The number of agents that have a working tunnel.
+    pub online_agents: u32,
+}
+
+impl HealthEvaluation {
+    pub const fn summary(&self) -> HealthSummary {
+        HealthSummary {
+            group: self.group,
+            online_agents: self.online_agents,
+        }
+    }
+}
+
+/// A health evaluation, and when each status last changed, in milliseconds since the Unix epoch.
+#[derive(Debug, Clone)]
+pub struct GroupHealthReport {
+    pub evaluation: HealthEvaluation,
+    pub since_ms: u64,
+    pub members_since_ms: BTreeMap<AgentId, u64>,
+}
+
+/// Evaluates a group's health from what the gateway observes and knows.
+pub fn evaluate_group(observed: &GroupObservation, facts: &GroupFacts) -> HealthEvaluation {
+    let view = observed.view.as_deref();
+    let seen = &observed.members;
+    let mut ids: BTreeSet<AgentId> = facts.enrolled.keys().copied().collect();
+    ids.extend(view.iter().flat_map(|view| view.members.keys()));
+    ids.extend(seen.keys());
+    let remote_agents = find_remote_agents(observed, facts);
+    let path_failures = view
+        .map(|view| count_unreachable_resources_by_agent(view, seen, &remote_agents))
+        .unwrap_or_default();
+    let health: BTreeMap<_, _> = ids
+        .into_iter()
+        .map(|id| {
+            let resources_down = path_failures.get(&id).copied().unwrap_or_default();
+            let member = MemberObservations {
+                resources_down,
+                ..member_observations(view, seen, facts, id, remote_agents.get(&id))
+            };
+            let health = assess_member(&member);
+            (id, (member, health))
+        })
+        .collect();
+    let serving = health
+        .iter()
+        .filter(|(_, (_, health))| health.status.is_serving());
+    let serving: BTreeSet<AgentId> = serving.map(|(id, _)| *id).collect();
+    let inputs = GroupObservations {
+        members: health
+            .values()
+            .map(|(member, health)| (member.clone(), health.status))
+            .collect(),
+        is_view_partial: facts.is_view_partial,
+        quorum: view.is_some_and(|view| view.quorum),
+        raised: facts.raised_for_group(view, seen),
+        expected_agents: facts.expected_agents,
+    };
+    let evaluator = view.map(|view| ResourceEvaluator {
+        view,
+        seen,
+        facts,
+        group: &inputs,
+        serving: &serving,
+    });
+    let resources = evaluator.map(|all| all.evaluate_all()).unwrap_or_default();
+    let group = assess_group(&inputs, resources.values().map(|status| status.reason));
+    let online = health
+        .values()
+        .filter(|(member, health)| member.tunnels > 0 && health.status != MemberStatus::NoResponse);
+    HealthEvaluation {
+        group,
+        online_agents: count_u32(online),
+        marked_state: GroupStateSample {
+            agents: health
+                .iter()
+                .map(|(id, (_, health))| (*id, health.status))
+                .collect(),
+            revision: view.map(|view| view.revision),
+            leader: view.and_then(|view| view.leader),
+            quorum: inputs.quorum,
+        },
+        conditions: group_conditions(&inputs),
+        reachability: health
+            .iter()
+            .map(|(id, (member, _))| (*id, member.reachability))
+            .collect(),
+        members: health
+            .into_iter()
+            .map(|(id, (_, health))| (id, health))
+            .collect(),
+        remote_agents,
+        usage: facts.usage.clone(),
+        resources,
+        awaiting_approval: facts.awaiting_approval.clone(),
+    }
+}
+
+/// Returns the agents that have no tunnel to this gateway, but have one to a peer.
+///
+/// There are none unless some member is connected here. Otherwise this gateway's view is out of
+/// date, and it forwards requests for the group's status.
+fn find_remote_agents(
+    observed: &GroupObservation,
+    facts: &GroupFacts,
+) -> BTreeMap<AgentId, RemoteAgent> {
+    let Some(view) = observed.view.as_deref() else {
+        return BTreeMap::new();
+    };
+    if facts.remote_agents.is_empty() || !view.members.keys().any(|id| observed.is_connected(id)) {
+        return BTreeMap::new();
+    }
+    let remote = facts.remote_agents.iter().filter(|(id, _)| {
+        // The members notice an exit sooner than a peer gateway's report arrives.
+        (view.members.contains_key(*id) || facts.enrolled.contains_key(*id))
+            && !observed.is_connected(id)
+            && !peer_reachability(view, &observed.members, **id).has_exited()
+    });
+    remote.map(|(id, agent)| (*id, agent.clone())).collect()
+}
+
+fn member_observations(
+    view: Option<&RoutingTable>,
+    members: &ObservedAgents,
+    facts: &GroupFacts,
+    id: AgentId,
+    remote: Option<&RemoteAgent>,
+) -> MemberObservations {
+    // What a remote agent reported over an earlier tunnel to this gateway is out of date.
+    let seen = members.get(&id).filter(|_| remote.is_none());
+    let member = view.and_then(|view| view.members.get(&id));
+    let tunnels = seen.map_or(remote.is_some().into(), |seen| {
+        count_u32(seen.tunnels.iter())
+    });
+    let snapshot = seen.and_then(|seen| seen.snapshot.as_ref());
+    let enrolled = facts.enrolled.get(&id);
+    let mut reported = snapshot
+        .map(|own| convert::reported_conditions_from_proto(&own.self_report.conditions))
+        .unwrap_or_default();
+    reported.extend(
+        facts
+            .raised_for(&ConditionSubject::Agent(id))
+            .iter()
+            .cloned(),
+    );
+    if let Some(remote) = remote {
+        reported = remote.known_conditions();
+    }
+    reported.set(ConditionKind::ViaPeerGateway, remote.map(|_| ""));
+    if let Some(member) = member {
+        let report = snapshot.and_then(|own| own.self_report.update.as_ref());
+        versions::set_version_conditions(&mut reported, facts, id, &member.version, report);
+    }
+    let usage = facts.usage.get(&id);
+    reported.set(
+        ConditionKind::Ejected,
+        usage.and_then(AgentUsage::describe_ejection).as_deref(),
+    );
+    reported.set(
+        ConditionKind::Slow,
+        usage.and_then(AgentUsage::describe_slowness).as_deref(),
+    );
+    // Either source may not have heard of the latest renewal yet.
+    let not_after_s = snapshot
+        .map_or(0, |own| own.self_report.certificate_expires_s)
+        .max(enrolled.map_or(0, |agent| agent.not_after_s));
+    // Until a connected agent has reported, its record may be older than its certificate.
+    let is_certificate_known = tunnels == 0 || snapshot.is_some();
+    let successor = if tunnels == 0 {
+        facts.successor_of(id)
+    } else {
+        None
+    };
+    MemberObservations {
+        admin_state: member.map(|member| member.admin_state),
+        tunnels_serving: seen.map_or(tunnels, AgentObservation::serving_tunnels),
+        tunnels,
+        draining: seen.is_some_and(|seen| seen.tunnels.iter().any(|tunnel| tunnel.draining)),
+        health: member.map_or(HealthState::Up, |member| member.health.status),
+        reachability: member
+            .and(view)
+            .map(|view| peer_reachability(view, members, id))
+            .unwrap_or_default(),
+        usage: snapshot.map(|own| own.usage).unwrap_or_default(),
+        resources_down: 0,
+        revisions_behind: view.zip(snapshot).map_or(0, |(view, own)| {
+            view.installed_revision.saturating_sub(own.config.revision)
+        }),
+        voter: member.is_some_and(|member| member.role == Some(MembershipRole::Voter)),
+        reported,
+        revoked: facts.revoked.contains(&id),
+        cloned: enrolled.is_some_and(|agent| agent.cloned),
+        successor,
+        is_removal_automatic: facts.is_ephemeral(id)
+            && successor.is_some_and(|new| facts.is_ephemeral(new)),
+        certificate: facts.certificate_state(if is_certificate_known { not_after_s } else { 0 }),
+    }
+}
+
+/// Summarizes what the other connected members report about agent `id`.
+fn peer_reachability(
+    view: &RoutingTable,
+    members: &ObservedAgents,
+    id: AgentId,
+) -> PeerReachability {
+    let others = members.iter().filter(|(other, seen)| {
+        **other != id && view.members.contains_key(*other) && seen.serving_tunnels() > 0
+    });
+    let reports = others.filter_map(|(_, seen)| {
+        let own = seen.snapshot.as_deref()?;
+        Some((own.reachable_peers.as_ref()?, &own.exited_peers))
+    });
+    reports.fold(PeerReachability::default(), |sum, (reachable, exited)| {
+        PeerReachability {
+            reachable_from: sum.reachable_from + u32::from(reachable.contains(&id)),
+            peers_reporting: sum.peers_reporting + 1,
+            exit_reports: sum.exit_reports + u32::from(exited.contains(&id)),
+        }
+    })
+}
+
+/// Returns each resource that is down for some agents, with those agents.
+fn agents_down_by_resource(view: &RoutingTable) -> BTreeMap<&Name, BTreeSet<AgentId>> {
+    let mut down_by_resource: BTreeMap<&Name, BTreeSet<AgentId>> = BTreeMap::new();
+    let down = view
+        .resource_health
+        .iter()
+        .filter(|(_, health)| health.status == HealthState::Down);
+    for ((member, resource), _) in
+        down.filter(|((_, resource), _)| view.resources.contains_key(resource))
+    {
+        down_by_resource
+            .entry(resource)
+            .or_default()
+            .insert(*member);
+    }
+    down_by_resource
+}
+
+/// Returns the agents among `agents` that the resource selects.
+fn selected_agents(
+    view: &RoutingTable,
+    resource: &Name,
+    agents: &BTreeSet<AgentId>,
+) -> Vec<AgentId> {
+    agents
+        .iter()
+        .copied()
+        .filter(|id| view.selects(*id, resource))
+        .collect()
+}
+
+/// Counts, for each agent, the resources that it cannot reach although another serving agent can. A
+/// target that no agent reaches is not counted against any of them.
+fn count_unreachable_resources_by_agent(
+    view: &RoutingTable,
+    seen: &ObservedAgents,
+    remote: &BTreeMap<AgentId, RemoteAgent>,
+) -> BTreeMap<AgentId, u32> {
+    let down_by_resource = agents_down_by_resource(view);
+    if down_by_resource.is_empty() {
+        return BTreeMap::new();
+    }
+    let serving = seen
+        .iter()
+        .filter(|(_, member)| member.serving_tunnels() > 0);
+    let serving: BTreeSet<AgentId> = serving
+        .map(|(id, _)| id)
+        .chain(remote.keys())
+        .copied()
+        .filter(|id| view.members.contains_key(id))
+        .collect();
+    let mut path_failures = BTreeMap::new();
+    for (resource, down) in down_by_resource {
+        let selected = selected_agents(view, resource, &serving);
+        if selected
+            .iter()
+            .any(|id| view.resource_status(*id, resource) == HealthState::Up)
+        {
+            for member in selected.into_iter().filter(|id| down.contains(id)) {
+                *path_failures.entry(member).or_default() += 1;
+            }
+        }
+    }
+    path_failures
+}
+
+/// What the gateway remembers between health evaluations of a group.
+#[derive(Debug, Default)]
+pub struct HealthTracker {
+    pub facts: GroupFacts,
+    /// The latest result, and the number of enrolled agents at that time.
+    pub(super) latest: Option<(HealthSummary, usize)>,
+    group: ChangeTracker<ServiceState>,
+    /// Not a map, whose smallest allocation is several times what a typical group needs.
+    members: Vec<(AgentId, ChangeTracker<MemberStatus>)>,
+}
+
+impl HealthTracker {
+    pub(super) fn record(
+        &mut self,
+        evaluation: HealthEvaluation,
+        now_ms: u64,
+    ) -> GroupHealthReport {
+        self.latest = Some((evaluation.summary(), self.facts.enrolled.len()));
+        self.facts.raised.retain(|subject, _| match subject {
+            ConditionSubject::Agent(id) => evaluation.members.contains_key(id),
+            ConditionSubject::Resource(name) => evaluation.resources.contains_key(name),
+            ConditionSubject::Group => true,
+        });
+        let used = self.facts.outcomes.keys();
+        self.facts.expectations = used
+            .filter_map(|name| Some((name.clone(), evaluation.resources.get(name)?.expectation)))
+            .collect();
+        let since_ms = self.group.record(&evaluation.group.state(), now_ms);
+        let mut previous: BTreeMap<_, _> = std::mem::take(&mut self.members).into_iter().collect();
+        self.members.reserve_exact(evaluation.members.len());
+        let members = evaluation.members.iter().map(|(id, health)| {
+            let mut since = previous.remove(id).unwrap_or_default();
+            let since_ms = since.record(&health.status, now_ms);
+            self.members.push((*id, since));
+            (*id, since_ms)
+        });
+        GroupHealthReport {
+            since_ms,
+            members_since_ms: members.collect(),
+            evaluation,
+        }
+    }
+}
+
+/// The parts of a group's state whose changes are marked.
+#[derive(Debug, Clone, Default)]
+pub struct GroupStateSample {
+    pub agents: BTreeMap<AgentId, MemberStatus>,
+    /// `None` until an agent has reported.
+    pub revision: Option<Revision>,
+    pub leader: Option<AgentId>,
+    pub quorum: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::Arc, time::Instant};
+
+    use warren_api::convert::Snapshot;
+    use warren_core::group::state::HealthRecord as ReportedHealth;
+    use warren_store::testing::{name, test_agent_id, test_group_id};
+    use warren_tunnel::Liveness;
+
+    use super::*;
+    use crate::{
+        registry::TunnelObservation,
+        testing::{TestGroup, group_at},
+    };
+
+    fn live_tunnel() -> TunnelObservation {
+        TunnelObservation {
+            since: Instant::now(),
+            liveness: Liveness::Alive,
+            rtt: None,
+            draining: false,
+        }
+    }
+
+    fn observed_group(view: &TestGroup, members: [(bool, Option<&[u64]>); 3]) -> GroupObservation {
+        let member = |(connected, hears): (bool, Option<&[u64]>)| {
+            let reachable_peers =
+                hears.map(|hears| hears.iter().copied().map(test_agent_id).collect());
+            let tunnels = if connected {
+                vec![live_tunnel()]
+            } else {
+                Vec::new()
+            };
+            let snapshot = Snapshot {
+                reachable_peers,
+                ..view.snapshot.clone()
+            };
+            AgentObservation {
+                tunnels,
+                snapshot: Some(Arc::new(snapshot)),
+                ..Default::default()
+            }
+        };
+        let members = (1..).map(test_agent_id).zip(members.map(member)).collect();
+        GroupObservation {
+            group: test_group_id(),
+            label: "site".into(),
+            view: Some(view.table().into()),
+            members,
+        }
+    }
+
+    /// Returns the status of the first two of three agents, given each one's health for a resource.
+    /// The third agent is disconnected.
+    fn status(reported: [HealthState; 3]) -> [MemberStatus; 2] {
+        let mut view = group_at(1, &[1, 2, 3], &["db"]);
+        for (number, status) in (1..).zip(reported) {
+            view.snapshot.resource_health.insert(
+                (test_agent_id(number), name("db")),
+                ReportedHealth {
+                    status,
+                    ..ReportedHealth::default()
+                },
+            );
+        }
+        let observed = observed_group(&view, [(true, None), (true, None), (false, None)]);
+        let evaluation = evaluate_group(&observed, &Default::default());
+        [1, 2].map(|number| evaluation.members[&test_agent_id(number)].status)
+    }
+
+    #[test]
+    fn disconnected_agent_status_cites_peer_reachability() {
+        let health_of_third = |members| {
+            let evaluation = evaluate_group(
+                &observed_group(&group_at(1, &[1, 2, 3], &[]), members),
+                &Default::default(),
+            );
+            evaluation.members[&test_agent_id(3)].clone()
+        };
+        let table: [(_, &str); 4] = [
+            (
+                [(true, Some(&[2][..])), (true, Some(&[1])), (false, None)],
+                "unreachable from 2 peers",
+            ),
+            (
+                [(true, Some(&[2, 3])), (true, Some(&[1])), (false, None)],
+                "reachable from 1 of 2 peers",
+            ),
+            // The report of an agent without a tunnel is stale and does not count.
+            (
+                [(false, Some(&[2, 3])), (true, Some(&[1])), (false, None)],
+                "unreachable from 1 peer",
+            ),
+            (
+                [(true, None), (true, None), (false, None)],
+                "no peers are available",
+            ),
+        ];
+        for (members, expected) in table {
+            let health_of_third = health_of_third(members);
+            assert_eq!(health_of_third.status, MemberStatus::NoResponse);
+            assert!(
+                health_of_third.reason.contains(expected),
+                "{} {expected}",
+                health_of_third.reason
+            );
+        }
+        let cut_off = health_of_third([(true, Some(&[2])), (true, Some(&[1])), (true, Some(&[]))]);
+        assert_eq!(cut_off.status, MemberStatus::Degraded, "{}", cut_off.reason);
+    }
+
+    #[test]
+    fn agent_at_a_peer_gateway_has_the_status_that_the_peer_reports() {
+        let of_third = |members, conditions: &[&str]| {
+            let conditions = conditions
+                .iter()
+                .map(|code| ((*code).to_owned(), String::new()))
+                .collect();
+            let remote_agents = [(
+                test_agent_id(3),
+                RemoteAgent {
+                    conditions,
+                    ..Default::default()
+                },
+            )]
+            .into();
+            let observed = observed_group(&group_at(1, &[1, 2, 3], &[]), members);
+            let evaluation = evaluate_group(
+                &observed,
+                &GroupFacts {
+                    remote_agents,
+                    ..Default::default()
+                },
+            );
+            let third = &evaluation.members[&test_agent_id(3)];
+            (
+                third.status,
+                third.conditions.contains(ConditionKind::ViaPeerGateway),
+                evaluation.group.state(),
+            )
+        };
+        let split = [(true, None), (true, None), (false, None)];
+        assert_eq!(
+            of_third(split, &["from_a_later_version"]),
+            (MemberStatus::Active, true, ServiceState::Healthy)
+        );
+        assert_eq!(
+            of_third(split, &["disk_unwritable"]).0,
+            MemberStatus::Degraded
+        );
+        let local = of_third([(true, None); 3], &["disk_unwritable"]);
+        assert_eq!(
+            local,
+            (MemberStatus::Active, false, ServiceState::Healthy),
+            "its own tunnel decides"
+        );
+        assert_eq!(
+            of_third([(false, None); 3], &[]),
+            (MemberStatus::NoResponse, false, ServiceState::Down)
+        );
+    }
+
+    #[test]
+    fn outsider_cannot_call_a_member_unreachable() {
+        let reports = [(true, None), (true, None), (true, Some(&[][..]))];
+        let observed = observed_group(&group_at(1, &[1, 2], &[]), reports);
+        let evaluation = evaluate_group(&observed, &Default::default());
+        assert_eq!(
+            evaluation.reachability[&test_agent_id(1)].peers_reporting,
+            0
+        );
+    }
+
+    #[test]
+    fn resource_is_at_risk_on_one_agent_and_unreachable_on_none() {
+        let of = |down: &[u64]| {
+            let mut view = group_at(1, &[1, 2, 3], &["db"]);
+            for number in down {
+                let reported = ReportedHealth {
+                    status: HealthState::Down,
+                    ..ReportedHealth::default()
+                };
+                view.snapshot
+                    .resource_health
+                    .insert((test_agent_id(*number), name("db")), reported);
+            }
+            evaluate_group(
+                &observed_group(&view, [(true, None); 3]),
+                &Default::default(),
+            )
+            .group
+            .as_str()
+        };
+        assert_eq!(of(&[1]), "ok");
+        assert_eq!(of(&[1, 2]), "resources_at_risk");
+        assert_eq!(of(&[1, 2, 3]), "all_resources_down");
+    }
+
+    #[test]
+    fn resource_conditions_name_the_cause() {
+        let mut view = group_at(1, &[1, 2, 3], &["db", "web"]);
+        for number in 1..=3 {
+            let reported = ReportedHealth {
+                status: HealthState::Down,
+                ..ReportedHealth::default()
+            };
+            view.snapshot
+                .resource_health
+                .insert((test_agent_id(number), name("db")), reported);
+        }
+        view.snapshot
+            .self_report
+            .resource_conditions
+            .insert("db".into(), "egress_denied".into());
+        let facts = GroupFacts {
+            port_errors: [(name("web"), "in use".into())].into(),
+            ..Default::default()
+        };
+        let evaluation = evaluate_group(&observed_group(&view, [(true, None); 3]), &facts);
+        let worst = |resource| {
+            evaluation.resources[&name(resource)]
+                .conditions
+                .worst()
+                .unwrap()
+                .kind
+        };
+        assert_eq!(
+            [worst("db"), worst("web")],
+            [ConditionKind::EgressDenied, ConditionKind::PortUnavailable]
+        );
+        assert_eq!(evaluation.group.state(), ServiceState::Down);
+    }
+
+    #[test]
+    fn down_target_of_a_served_resource_is_a_warning_but_a_standby_is_not() {
+        let evaluate = |code: &str, is_configured: bool| {
+            let mut view = group_at(1, &[1, 2, 3], &["db"]);
+            let configured = view
+                .table()
+                .resources
+                .get(&name("db"))
+                .unwrap()
+                .resource
+                .kind
+                .to_string();
+            view.snapshot
+                .self_report
+                .failing_targets
+                .push(warren_api::v1::ReportedTargetFailure {
+                    resource: "db".into(),
+                    target: if is_configured {
+                        configured
+                    } else {
+                        "other:1".into()
+                    },
+                    code: code.into(),
+                    message: String::new(),
+                });
+            let observed = observed_group(&view, [(true, None), (true, None), (false, None)]);
+            let evaluation = evaluate_group(&observed, &Default::default());
+            let status = &evaluation.resources[&name("db")];
+            (
+                status.failing_targets.len(),
+                status.conditions.worst().map(|one| one.kind),
+            )
+        };
+        assert_eq!(
+            evaluate("target_down", true),
+            (2, Some(ConditionKind::SomeTargetsDown))
+        );
+        assert_eq!(evaluate("target_not_writable", true), (2, None));
+        assert_eq!(evaluate("target_down", false), (0, None));
+    }
+
+    #[test]
+    fn namesakes_that_ran_side_by_side_do_not_replace_each_other() {
+        let successor = |last_seen_s, of| {
+            let old = EnrolledAgent {
+                enrolled_s: 10,
+                last_seen_s,
+                ..EnrolledAgent::named(name("a"))
+            };
+            let new = EnrolledAgent {
+                enrolled_s: 1_000,
+                ..EnrolledAgent::named(name("a"))
+            };
+            let enrolled = [
+                (test_agent_id(1), old.into()),
+                (test_agent_id(2), new.into()),
+            ]
+            .into();
+            GroupFacts {
+                enrolled,
+                ..Default::default()
+            }
+            .successor_of(test_agent_id(of))
+        };
+        assert_eq!(successor(Some(990), 1), Some(test_agent_id(2)));
+        assert_eq!(
+            [successor(Some(5_000), 1), successor(Some(990), 2)],
+            [None; 2]
+        );
+    }
+
+    #[test]
+    fn nobody_is_asked_to_revoke_ephemeral_agents_that_are_being_replaced() {
+        let worst = |old_is_ephemeral, new_is_ephemeral| {
+            let agent = |enrolled_s, ephemeral| EnrolledAgent {
+                enrolled_s,
+                ephemeral,
+                ..EnrolledAgent::named(name("a"))
+            };
+            let old = agent(1, old_is_ephemeral);
+            let new = agent(2, new_is_ephemeral);
+            let mut facts = GroupFacts {
+                enrolled: [
+                    (test_agent_id(1), old.into()),
+                    (test_agent_id(2), new.into()),
+                ]
+                .into(),
+                ..Default::default()
+            };
+            facts
+                .raised
+                .entry(ConditionSubject::Group)
+                .or_default()
+                .raise(ConditionKind::LogHoldersOffline, "");
+            let observed = observed_group(
+                &group_at(1, &[1], &[]),
+                [(false, None), (true, None), (false, None)],
+            );
+            let evaluation = evaluate_group(&observed, &facts);
+            [
+                &evaluation.conditions,
+                &evaluation.members[&test_agent_id(1)].conditions,
+            ]
+            .map(|set| set.worst().unwrap().kind.code())
+        };
+        assert_eq!(
+            worst(true, true),
+            ["all_agents_being_replaced", "being_replaced"]
+        );
+        assert_eq!(
+            [worst(true, false), worst(false, true)],
+            [["log_holders_offline", "replaced"]; 2]
+        );
+    }
+
+    #[test]
+    fn stored_view_shows_that_offline_agents_had_joined() {
+        let observed = GroupObservation {
+            members: BTreeMap::new(),
+            ..observed_group(&group_at(1, &[1], &[]), [(false, None); 3])
+        };
+        let agent = EnrolledAgent {
+            not_after_s: 5,
+            ..EnrolledAgent::named(name("a"))
+        };
+        let facts = GroupFacts {
+            enrolled: [(test_agent_id(1), agent.into())].into(),
+            now_s: 9,
+            ..Default::default()
+        };
+        let member = &evaluate_group(&observed, &facts).members[&test_agent_id(1)];
+        assert_eq!(member.status, MemberStatus::NoResponse);
+        assert!(
+            member
+                .conditions
+                .contains(ConditionKind::CertificateExpired)
+        );
+    }
+
+    #[test]
+    fn report_tracks_time_of_last_status_change() {
+        let mut tracker = HealthTracker::default();
+        let mut at = |connected: bool, now_ms| {
+            let members = [(true, None), (true, None), (connected, None)];
+            let observed = observed_group(&group_at(1, &[1, 2, 3], &[]), members);
+            let report = tracker.record(evaluate_group(&observed, &Default::default()), now_ms);
+            (
+                report.since_ms,
+                report.members_since_ms[&test_agent_id(3)],
+                report.members_since_ms[&test_agent_id(1)],
+            )
+        };
+        assert_eq!(at(true, 10), (10, 10, 10));
+        assert_eq!(at(true, 20), (10, 10, 10));
+        assert_eq!(at(false, 30), (30, 30, 10));
+        assert_eq!(at(false, 40), (30, 30, 10));
+    }
+
+    #[test]
+    fn target_down_everywhere_degrades_no_agent() {
+        use HealthState::{Down, Suspect, Up};
+        use MemberStatus::{Active, Degraded};
+        assert_eq!(status([Down, Up, Up]), [Degraded, Active]);
+        assert_eq!(status([Down, Down, Down]), [Active, Active]);
+        // Neither a disconnected agent's stale report nor a suspect result proves that the target
+        // is reachable.
+        assert_eq!(status([Down, Down, Up]), [Active, Active]);
+        assert_eq!(status([Down, Suspect, Down]), [Active, Active]);
+    }
+}

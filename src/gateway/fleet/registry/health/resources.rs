@@ -1,0 +1,237 @@
+//! Gathers the evidence about each of a group's resources, and explains the state that follows.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use warren_api::v1::FailingTarget;
+use warren_core::{
+    condition::{ConditionKind, ConditionSet},
+    config::{HealthCheckMode, Resource, ResourceKind},
+    group::{
+        signed_config::SettingKey,
+        state::{HealthState, MemberAdminState, Revision},
+    },
+    id::{AgentId, Name},
+    status::{
+        GroupObservations, OutcomeSummary, ResourceObservations, StateReason, assess_resource,
+    },
+};
+
+use super::{
+    GroupFacts, ObservedAgents,
+    failing_targets::{collect_failing_targets, describe_down_targets},
+};
+use crate::registry::{ConditionSubject, RoutedResource, RoutingTable};
+
+/// The state of a resource, and what explains it.
+#[derive(Debug, Clone)]
+pub struct ResourceStatus {
+    pub reason: StateReason,
+    pub conditions: ConditionSet,
+    /// Which targets fail from which agent, if the resource has several.
+    pub failing_targets: Vec<FailingTarget>,
+    pub(super) expectation: Expectation,
+}
+
+/// Whether a resource's sessions are expected to fail, and since when, in Unix seconds.
+#[derive(Debug, Clone, Copy)]
+pub struct Expectation {
+    pub(super) outage: Option<StateReason>,
+    since_s: u64,
+}
+
+/// The inputs that all resources of a group share.
+pub(super) struct ResourceEvaluator<'a> {
+    pub(super) view: &'a RoutingTable,
+    pub(super) seen: &'a ObservedAgents,
+    pub(super) facts: &'a GroupFacts,
+    pub(super) group: &'a GroupObservations,
+    pub(super) serving: &'a BTreeSet<AgentId>,
+}
+
+impl ResourceEvaluator<'_> {
+    pub(super) fn evaluate_all(&self) -> BTreeMap<Name, ResourceStatus> {
+        let mut failing = collect_failing_targets(
+            self.view,
+            self.seen,
+            &self.facts.remote_agents,
+            self.serving,
+        );
+        let mut statuses = BTreeMap::new();
+        for (name, known) in self.view.resources.iter() {
+            let failing = failing.remove(name).unwrap_or_default();
+            statuses.insert(name.clone(), self.evaluate(name, known, failing));
+        }
+        statuses
+    }
+
+    fn evaluate(
+        &self,
+        name: &Name,
+        known: &RoutedResource,
+        failing_targets: Vec<FailingTarget>,
+    ) -> ResourceStatus {
+        let facts = self.facts;
+        let down_targets = describe_down_targets(&failing_targets);
+        // Callers do not use a port that is closed on purpose.
+        let port_error = facts
+            .port_errors
+            .get(name)
+            .filter(|_| !known.resource.is_port_closed());
+        let key = SettingKey::Resource(name.clone());
+        let mut observed = ResourceObservations {
+            group_outage: self.group.outage(),
+            is_locked: facts.locked_resources.contains(name),
+            is_in_conflict: self.view.config.is_in_conflict(&key),
+            has_port_error: port_error.is_some(),
+            has_health_checks: known.resource.probe != HealthCheckMode::Off,
+            has_down_target: down_targets.is_some(),
+            is_view_partial: self.group.is_view_partial,
+            lacks_peer_reports: facts.lacks_peer_reports,
+            needs_failover: self.group.needs_failover(),
+            ..ResourceObservations::default()
+        };
+        self.count_agents(name, known.revision, &mut observed);
+        let outage = observed.expected_outage();
+        let since_s = match facts.expectations.get(name) {
+            Some(before) if before.outage == outage => before.since_s.min(facts.now_s),
+            None if outage.is_none() => 0,
+            _ => facts.now_s,
+        };
+        let none = OutcomeSummary::default();
+        let sessions = facts.outcomes.get(name).unwrap_or(&none);
+        let reason = assess_resource(&observed, sessions, facts.now_s - since_s);
+
+        let mut conditions = facts.raised_for(&ConditionSubject::Resource(name.clone()));
+        let selected = || super::selected_agents(self.view, name, self.serving);
+        let wrong_folders = match known.resource.kind {
+            ResourceKind::Folder(_) => {
+                describe_wrong_folders(self.view, self.seen, name, &selected())
+            }
+            _ => None,
+        };
+        conditions.set(
+            ConditionKind::ResourceLocked,
+            observed.is_locked.then_some(""),
+        );
+        conditions.set(
+            ConditionKind::PortUnavailable,
+            port_error.map(String::as_str),
+        );
+        conditions.set(ConditionKind::FoldersDiffer, wrong_folders.as_deref());
+        match reason {
+            StateReason::NoSelectedAgent => {
+                let detail = describe_selection(self.view, name, &known.resource);
+                conditions.raise(ConditionKind::NoSelectedAgent, &detail);
+            }
+            StateReason::HealthChecksFailing => {
+                for id in selected() {
+                    let kind = reported_condition(self.seen, id, name);
+                    let health = self.view.resource_health.get(&(id, name.clone()));
+                    let detail = health.map_or("", |health| health.detail.as_str());
+                    conditions.raise(kind.unwrap_or(ConditionKind::TargetDown), detail);
+                }
+            }
+            StateReason::SessionsFailing | StateReason::SomeSessionsFailing => {
+                conditions.raise(
+                    ConditionKind::SessionsFailing,
+                    &sessions.describe_failures(),
+                );
+            }
+            _ => _ = conditions.set(ConditionKind::SomeTargetsDown, down_targets.as_deref()),
+        }
+        ResourceStatus {
+            reason,
+            conditions,
+            failing_targets,
+            expectation: Expectation { outage, since_s },
+        }
+    }
+
+    fn count_agents(&self, name: &Name, revision: Revision, observed: &mut ResourceObservations) {
+        let members = self.view.members.iter();
+        for (id, member) in members.filter(|(id, _)| self.view.selects(**id, name)) {
+            observed.selected += 1;
+            observed.enabled += u32::from(member.admin_state == MemberAdminState::Enabled);
+            if !self.serving.contains(id) {
+                continue;
+            }
+            let health = observed
+                .has_health_checks
+                .then(|| self.view.resource_status(*id, name));
+            let is_failing = health == Some(HealthState::Down);
+            let is_ejected = self
+                .facts
+                .usage
+                .get(id)
+                .is_some_and(|usage| usage.is_ejected(name));
+            observed.serving += 1;
+            observed.failing += u32::from(is_failing);
+            observed.usable += u32::from(!is_failing && !is_ejected);
+            // A resource without a health record counts as up, so also require a completed check.
+            observed.passing +=
+                u32::from(health == Some(HealthState::Up) && self.has_checked(id, revision));
+        }
+    }
+
+    fn has_checked(&self, id: &AgentId, revision: Revision) -> bool {
+        let local = self.seen.get(id).filter(|seen| !seen.tunnels.is_empty());
+        let probed = match local {
+            Some(seen) => seen
+                .snapshot
+                .as_ref()
+                .map(|own| own.self_report.probed_revision),
+            None => self
+                .facts
+                .remote_agents
+                .get(id)
+                .map(|remote| remote.probed_revision),
+        };
+        probed.is_some_and(|probed| probed.is_none_or(|probed| probed >= revision))
+    }
+}
+
+/// Returns the condition that agent `id` reports for a resource.
+fn reported_condition(
+    seen: &ObservedAgents,
+    id: AgentId,
+    resource: &Name,
+) -> Option<ConditionKind> {
+    let report = &seen.get(&id)?.snapshot.as_ref()?.self_report;
+    ConditionKind::from_code(report.resource_conditions.get(resource.as_str())?)
+}
+
+/// Names the agents among `selected` that report the wrong directory for a folder, unless none or
+/// all of them do.
+fn describe_wrong_folders(
+    view: &RoutingTable,
+    seen: &ObservedAgents,
+    resource: &Name,
+    selected: &[AgentId],
+) -> Option<String> {
+    let mut names = Vec::new();
+    for id in selected {
+        if reported_condition(seen, *id, resource) == Some(ConditionKind::WrongFolder) {
+            names.extend(view.members.get(id).map(|member| member.name.as_str()));
+        }
+    }
+    (!names.is_empty() && names.len() < selected.len()).then(|| names.join(", "))
+}
+
+/// Names the agents that a resource selects, none of which is serving, and says why.
+fn describe_selection(view: &RoutingTable, name: &Name, resource: &Resource) -> String {
+    let selected = view
+        .members
+        .iter()
+        .filter(|(id, _)| view.selects(**id, name));
+    let describe = selected.map(|(_, member)| match member.admin_state {
+        MemberAdminState::Enabled => format!("{} is unavailable", member.name),
+        MemberAdminState::Draining => format!("{} is drained", member.name),
+        MemberAdminState::Disabled => format!("{} is disabled", member.name),
+    });
+    let agents: Vec<String> = describe.collect();
+    if agents.is_empty() {
+        format!("no agent matches `{}`", resource.agents)
+    } else {
+        agents.join(", ")
+    }
+}

@@ -1,0 +1,340 @@
+//! Collects the inputs of each group's health, and evaluates it.
+//!
+//! The gateway's own tasks raise conditions here, about the gateway or about a group and its parts.
+//! They are kept in memory on each gateway, so every gateway must raise them for itself.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{
+            AtomicU64,
+            Ordering::{Relaxed, SeqCst},
+        },
+    },
+    time::{Duration, Instant},
+};
+
+use parking_lot::RwLock;
+use tracing::{info, warn};
+use warren_core::{
+    condition::{ConditionKind, ConditionSet},
+    id::{AgentId, GroupId, Name},
+    release::rollout::Rollout,
+};
+use warren_net::conditions::ProcessConditions;
+use warren_store::{AgentRecord, GroupRecord};
+
+use super::{
+    GroupEntry, GroupHealthReport, GroupObservation, HealthSummary, Registry, evaluate_group,
+};
+
+/// Maximum number of ports that the gateway's own condition names.
+const MAX_NAMED_PORTS: usize = 5;
+
+/// The part of a group that a condition is about.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ConditionSubject {
+    Group,
+    Agent(AgentId),
+    Resource(Name),
+}
+
+/// The conditions of a group, its agents and its resources. A subject without conditions has no
+/// entry.
+pub type ConditionsBySubject = BTreeMap<ConditionSubject, ConditionSet>;
+
+/// Why resource ports are not listening, by group and resource.
+pub type PortErrors = BTreeMap<GroupId, BTreeMap<Name, String>>;
+
+/// Returned by [`Registry::health`].
+#[derive(Debug, Clone, Copy)]
+pub struct HealthRegistry<'a> {
+    pub(super) registry: &'a Registry,
+}
+
+/// The inputs of health that belong to no single group.
+#[derive(Debug, Default)]
+pub(super) struct GatewayHealthFacts {
+    conditions: ProcessConditions,
+    /// The resource ports that are not listening on this gateway, and on its peers.
+    port_errors: RwLock<PortErrors>,
+    peer_port_errors: RwLock<PortErrors>,
+    /// The lifetime of agent certificates, in seconds.
+    certificate_lifetime_s: AtomicU64,
+    rollout: RwLock<Arc<Rollout>>,
+}
+
+impl<'a> HealthRegistry<'a> {
+    /// Sets the lifetime of agent certificates, which determines when a renewal is overdue. Call
+    /// this before any group is evaluated.
+    pub fn set_certificate_lifetime(self, lifetime: Duration) {
+        self.facts()
+            .certificate_lifetime_s
+            .store(lifetime.as_secs(), Relaxed);
+    }
+
+    /// Returns the versions that operators have set, as last read from the store.
+    pub fn rollout(self) -> Arc<Rollout> {
+        self.facts().rollout.read().clone()
+    }
+
+    /// Replaces [`Self::rollout`], and marks the groups for which that changes something.
+    pub fn set_rollout(self, rollout: Arc<Rollout>) {
+        let before = std::mem::replace(&mut *self.facts().rollout.write(), rollout.clone());
+        if before.default != rollout.default || before.groups != rollout.groups {
+            let groups = self.registry.all_groups();
+            groups.iter().for_each(|group| group.mark_changed());
+        }
+        for group in before.attempts.keys().chain(rollout.attempts.keys()) {
+            if before.attempts.get(group) != rollout.attempts.get(group) {
+                self.registry.mark_group(*group);
+            }
+        }
+        let stopped = rollout.progress.iter().find_map(|(version, progress)| {
+            Some(format!("{version} ({})", progress.stopped.as_ref()?))
+        });
+        self.gateway_conditions()
+            .set(ConditionKind::RolloutStopped, stopped.as_deref());
+    }
+
+    /// Caches the group's agents from the store.
+    pub fn set_enrolled_agents<'r>(
+        self,
+        group: GroupId,
+        agents: impl IntoIterator<Item = &'r AgentRecord>,
+    ) {
+        let entry = self.registry.get_or_create_group(group);
+        if entry.with_health_tracker(|tracker| tracker.facts.set_agents(agents.into_iter())) {
+            entry.mark_changed();
+        }
+    }
+
+    /// Returns the cached names of the group's admitted agents.
+    pub fn agent_names(self, group: GroupId) -> BTreeMap<AgentId, Name> {
+        let Some(entry) = self.registry.get_group(group) else {
+            return BTreeMap::new();
+        };
+        entry.with_health_tracker(|tracker| {
+            let enrolled = tracker.facts.enrolled.iter();
+            enrolled
+                .map(|(id, agent)| (*id, agent.name.clone()))
+                .collect()
+        })
+    }
+
+    /// Returns the cached number of the group's agents that are not revoked.
+    pub fn agent_count(self, group: GroupId) -> usize {
+        self.registry.get_group(group).map_or(0, |entry| {
+            entry.with_health_tracker(|tracker| {
+                tracker.facts.enrolled.len() + tracker.facts.awaiting_approval.len()
+            })
+        })
+    }
+
+    /// Records only a group's expected number of agents.
+    pub fn set_expected_agents(self, group: &GroupRecord) {
+        let entry = self.registry.get_or_create_group(group.id);
+        entry.set_expected_agents(group.expected_agents);
+    }
+
+    /// Returns the number of agents that the group should have, or 0 if that is not set.
+    pub(crate) fn expected_agents(self, group: GroupId) -> u32 {
+        self.registry.get_group(group).map_or(0, |entry| {
+            entry.with_health_tracker(|tracker| tracker.facts.expected_agents)
+        })
+    }
+
+    /// Returns the group's health, which is evaluated only if the group has changed. Returns `None`
+    /// if the registry knows a different number of `enrolled` agents.
+    pub fn cached_group_health(
+        self,
+        group: GroupId,
+        enrolled: usize,
+        now_ms: u64,
+    ) -> Option<HealthSummary> {
+        let entry = self.registry.get_group(group)?;
+        if entry.is_health_stale.load(SeqCst) {
+            self.evaluate(&entry, now_ms);
+        }
+        let (health, counted) = entry.with_health_tracker(|tracker| tracker.latest)?;
+        (counted == enrolled).then_some(health)
+    }
+
+    /// Evaluates the health of the group and its agents, and records when each last changed.
+    pub fn evaluate_health(self, group: GroupId, now_ms: u64) -> GroupHealthReport {
+        let (_, report) = self.evaluate(&self.registry.get_or_create_group(group), now_ms);
+        report
+    }
+
+    /// Like [`Self::evaluate_health`], and also returns what was evaluated. Returns `None` if the
+    /// group is not in the store.
+    pub fn evaluate_stored_group(
+        self,
+        group: GroupId,
+        now_ms: u64,
+    ) -> Option<(GroupObservation, GroupHealthReport)> {
+        let entry = self.registry.get_group(group)?;
+        entry
+            .exists_in_store()
+            .then(|| self.evaluate(&entry, now_ms))
+    }
+
+    fn evaluate(self, group: &GroupEntry, now_ms: u64) -> (GroupObservation, GroupHealthReport) {
+        // The inputs are read under the tracker's lock, so that an older evaluation on another
+        // thread cannot be recorded after a newer one.
+        group.with_health_tracker(|tracker| {
+            group.is_health_stale.store(false, SeqCst);
+            // This comes first, so that usage that ends during the evaluation causes another one.
+            if group.state.lock().has_local_usage(Instant::now()) {
+                group.mark_changed();
+            }
+            let observed = group.observe();
+            let policy = group.policy();
+            let facts = &mut tracker.facts;
+            let mut state = group.state.lock();
+            let now = Instant::now();
+            let has_peer_reports = state.has_recent_peer_reports(now);
+            facts.usage = state.total_usage(now);
+            facts.remote_agents = state.agents_at_peers(now);
+            facts.is_view_partial = state.is_view_partial(now);
+            facts.lacks_peer_reports = !has_peer_reports && state.is_reported_by_peers();
+            facts.outcomes = state.outcomes.summarize(has_peer_reports);
+            drop(state);
+            facts.locked_by = policy
+                .locks
+                .covering(group.id, policy.customer)
+                .map(|target| target.kind());
+            facts.locked_resources = policy.locks.resources_of(group.id).cloned().collect();
+            // Agents renew when half of the lifetime is left.
+            facts.renewal_overdue_s = self.facts().certificate_lifetime_s.load(Relaxed) / 4;
+            facts.port_errors = self.port_errors_of_group(group.id);
+            let rollout = self.rollout();
+            let attempt = rollout.attempts.get(&group.id);
+            let failed = attempt.filter(|attempt| attempt.is_failing());
+            facts.wanted_version = rollout.version_of(group.id).cloned().map(Box::new);
+            facts.failed_update = failed.cloned().map(Box::new);
+            facts.now_s = now_ms / 1_000;
+            if let Some(at_s) = facts.next_certificate_change_s(&observed) {
+                self.registry
+                    .mark_group_at(group.id, at_s.saturating_mul(1_000));
+            }
+            let evaluation = evaluate_group(&observed, facts);
+            let report = tracker.record(evaluation, now_ms);
+            // Outcomes expire without any other change.
+            let facts = &tracker.facts;
+            if facts.outcomes.keys().any(|name| facts.is_in_question(name)) {
+                group.mark_changed();
+            }
+            (observed, report)
+        })
+    }
+
+    /// Returns the resource ports that are not listening on this gateway.
+    pub fn port_errors(self) -> PortErrors {
+        self.facts().port_errors.read().clone()
+    }
+
+    /// Replaces the resource ports that are not listening on this gateway.
+    pub fn set_port_errors(self, errors: PortErrors) {
+        let described = errors.iter().flat_map(|(group, errors)| {
+            let label = self.registry.directory().group_label(*group);
+            errors
+                .iter()
+                .map(move |(resource, error)| format!("{label}/{resource} ({error})"))
+        });
+        let described: Vec<_> = described.take(MAX_NAMED_PORTS).collect();
+        let detail = (!described.is_empty()).then(|| described.join(", "));
+        self.facts()
+            .conditions
+            .set(ConditionKind::ResourcePortsUnavailable, detail.as_deref());
+        self.replace_port_errors(&self.facts().port_errors, &errors);
+    }
+
+    /// Replaces the resource ports that are not listening on peer gateways.
+    pub fn set_peer_port_errors(self, errors: PortErrors) {
+        self.replace_port_errors(&self.facts().peer_port_errors, &errors);
+    }
+
+    fn replace_port_errors(self, known: &RwLock<PortErrors>, errors: &PortErrors) {
+        let before = std::mem::replace(&mut *known.write(), errors.clone());
+        for group in before.keys().chain(errors.keys()) {
+            if before.get(group) != errors.get(group) {
+                self.registry.mark_group(*group);
+            }
+        }
+    }
+
+    fn port_errors_of_group(self, group: GroupId) -> BTreeMap<Name, String> {
+        let mut errors = self
+            .facts()
+            .peer_port_errors
+            .read()
+            .get(&group)
+            .cloned()
+            .unwrap_or_default();
+        errors.extend(
+            self.facts()
+                .port_errors
+                .read()
+                .get(&group)
+                .cloned()
+                .unwrap_or_default(),
+        );
+        errors
+    }
+
+    /// Returns the conditions of this gateway itself.
+    pub fn gateway_conditions(self) -> &'a ProcessConditions {
+        &self.facts().conditions
+    }
+
+    /// Raises a condition if there is a `detail`, and clears it otherwise. Only a transition is
+    /// logged. Does nothing for an unknown group.
+    pub fn set_condition(
+        self,
+        group: GroupId,
+        subject: &ConditionSubject,
+        kind: ConditionKind,
+        detail: Option<&str>,
+    ) {
+        let Some(entry) = self.registry.get_group(group) else {
+            return;
+        };
+        let was_raised = entry.with_health_tracker(|tracker| {
+            // There is nothing to clear. A temporary entry would leave the empty map allocated.
+            if detail.is_none() && !tracker.facts.raised.contains_key(subject) {
+                return false;
+            }
+            let conditions = tracker.facts.raised.entry(subject.clone()).or_default();
+            let before = conditions.get(kind).cloned();
+            conditions.set(kind, detail);
+            if conditions.get(kind) != before.as_ref() {
+                entry.mark_changed();
+            }
+            if conditions.is_empty() {
+                tracker.facts.raised.remove(subject);
+            }
+            before.is_some()
+        });
+        if was_raised == detail.is_some() {
+            return;
+        }
+        let subject = match subject {
+            ConditionSubject::Group => entry.label().to_string(),
+            ConditionSubject::Agent(agent) => agent.to_string(),
+            ConditionSubject::Resource(resource) => resource.to_string(),
+        };
+        let condition = kind.code();
+        match detail {
+            Some(detail) => {
+                warn!(%group, subject, condition, detail, advice = kind.advice(), "condition raised")
+            }
+            None => info!(%group, subject, condition, "condition cleared"),
+        }
+    }
+
+    fn facts(self) -> &'a GatewayHealthFacts {
+        &self.registry.inner.health
+    }
+}

@@ -1,0 +1,439 @@
+//! Chooses the agent and tunnel for a session, by passing the registry's state to the load
+//! balancer.
+
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use warren_balance::{
+    Candidate, ResponseExpectation, RoutedSession, RoutingPlan, RoutingRequest, SelectionRule,
+    TunnelAvailability,
+};
+use warren_core::{
+    config::Policy,
+    group::state::{DEFAULT_WEIGHT, HealthState, MemberAdminState, Revision},
+    id::{AgentId, Name},
+};
+use warren_tunnel::{Liveness, shaper::ShaperPair};
+
+use super::{
+    AgentTunnel, GroupEntry,
+    agent_usage::CountedSession,
+    group::{AgentEntry, GroupEntryState},
+};
+
+/// The inputs for routing one session.
+#[derive(Debug, Clone, Copy)]
+pub struct RouteRequest<'a> {
+    pub resource: &'a Name,
+    /// Agents that have already been tried.
+    pub tried: &'a [AgentId],
+    /// The caller's hash key for sticky balancing.
+    pub caller: u64,
+    /// The agent of the client's connection, which routing prefers and updates.
+    pub affinity: Option<&'a Mutex<Option<AgentId>>>,
+    /// The only agent that may be chosen, if a peer gateway has asked for one.
+    pub only: Option<AgentId>,
+    /// Whether agents at peer gateways may be chosen, except for those that the peers have
+    /// `declined` to use.
+    pub may_forward: bool,
+    pub declined: &'a [AgentId],
+}
+
+impl<'a> RouteRequest<'a> {
+    /// Returns the request for a first attempt on a local agent.
+    pub const fn new(resource: &'a Name, caller: u64) -> Self {
+        Self {
+            resource,
+            tried: &[],
+            caller,
+            affinity: None,
+            only: None,
+            may_forward: false,
+            declined: &[],
+        }
+    }
+}
+
+/// The result of routing a session.
+#[derive(Debug)]
+pub enum RouteResult {
+    /// No agent of the group has reported anything yet.
+    UnknownGroup,
+    UnknownResource,
+    /// The resource's access rule is known to be outdated.
+    Suspended,
+    /// The resource's agent selector matches no member.
+    NoneSelected,
+    /// No agent is available for the session.
+    NoAgent(RoutingPlan),
+    Agent(Box<ChosenAgent>),
+}
+
+/// Whether a resource can currently be served through this gateway.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ResourceAvailability {
+    /// Some agent may reach the target, or the resource is not known yet.
+    Available,
+    /// Every available agent on this gateway reports the target as down. `everywhere` is true if
+    /// all of the selected members report it as down.
+    Down { everywhere: bool },
+    /// No selected agent is available on this gateway.
+    NoAgent,
+}
+
+/// The agent that was chosen for an attempt.
+#[derive(Debug)]
+pub struct ChosenAgent {
+    pub plan: RoutingPlan,
+    pub session: RoutedSession,
+    pub expectation: ResponseExpectation,
+    pub lease: AgentLease,
+    /// The agent's name.
+    pub name: String,
+    /// The resource's targets when the agent was chosen, in order of preference.
+    pub targets: Arc<[String]>,
+    /// The config revision that the agent must have applied.
+    pub min_revision: Revision,
+    /// The resource's own resume timeout, if it has one.
+    pub resume_timeout: Option<Duration>,
+    pub has_compression: bool,
+    /// The resource's and the group's shapers, if either has an inbound bandwidth limit.
+    pub shapers: Option<(ShaperPair, ShaperPair)>,
+}
+
+/// Counts a session against its agent and tunnel until it is dropped. Counting starts at routing
+/// time, so that callers that arrive together are spread across agents.
+#[derive(Debug)]
+pub struct AgentLease {
+    /// `None` if the agent is reached through a peer gateway.
+    pub tunnel: Option<Arc<AgentTunnel>>,
+    _counted: CountedSession,
+}
+
+impl AgentLease {
+    fn new(tunnel: Option<Arc<AgentTunnel>>, counted: CountedSession) -> Self {
+        if let Some(tunnel) = &tunnel {
+            tunnel.sessions.fetch_add(1, Relaxed);
+        }
+        Self {
+            tunnel,
+            _counted: counted,
+        }
+    }
+}
+
+impl Drop for AgentLease {
+    fn drop(&mut self) {
+        if let Some(tunnel) = &self.tunnel {
+            tunnel.sessions.fetch_sub(1, Relaxed);
+        }
+    }
+}
+
+impl GroupEntry {
+    /// Chooses an agent for a session and takes a lease on it. `random` must be a fresh random
+    /// number.
+    pub fn route(&self, request: RouteRequest<'_>, random: u64, now: Instant) -> RouteResult {
+        let result = self.state.lock().route(request, random, now);
+        self.mark_changed();
+        result
+    }
+
+    pub fn resource_availability(&self, resource: &Name) -> ResourceAvailability {
+        self.state.lock().resource_availability(resource)
+    }
+}
+
+impl GroupEntryState {
+    fn resource_availability(&self, resource: &Name) -> ResourceAvailability {
+        let Some(view) = self.view() else {
+            return ResourceAvailability::NoAgent;
+        };
+        if !view.resources.contains_key(resource) {
+            return ResourceAvailability::Available;
+        }
+        let now = Instant::now();
+        let local = self
+            .members
+            .iter()
+            .filter(|(id, _)| view.selects(**id, resource));
+        let local =
+            local.map(|(id, member)| (member, self.local_candidate(resource, *id, member, now)));
+        let is_available = |candidate: &Candidate| {
+            let may = candidate.is_member && candidate.admin_state == MemberAdminState::Enabled;
+            may && matches!(
+                candidate.tunnels,
+                TunnelAvailability::Serving | TunnelAvailability::Suspect
+            )
+        };
+        let mut local = local
+            .filter(|(_, candidate)| is_available(candidate))
+            .peekable();
+        if local.peek().is_none() {
+            return ResourceAvailability::NoAgent;
+        }
+        // One successful probe does not mark a target as up yet, but it is enough to let callers
+        // try.
+        let is_recovering = |member: &AgentEntry| {
+            let own = member.snapshot();
+            own.is_some_and(|own| {
+                own.self_report
+                    .recovering_resources
+                    .iter()
+                    .any(|name| name == resource.as_str())
+            })
+        };
+        if local.any(|(member, candidate)| {
+            candidate.health != HealthState::Down || is_recovering(member)
+        }) {
+            return ResourceAvailability::Available;
+        }
+        // Without quorum, the replicated results of agents that have exited are never updated.
+        let connected = || {
+            self.connected_agents()
+                .filter(|(id, _)| view.members.contains_key(*id))
+        };
+        let has_exited = |id: &AgentId| {
+            connected().all(|(_, member)| {
+                member
+                    .snapshot()
+                    .is_some_and(|own| own.exited_peers.contains(id))
+            })
+        };
+        let mut selected = view
+            .members
+            .keys()
+            .filter(|id| view.selects(**id, resource) && !has_exited(id));
+        let everywhere =
+            selected.all(|id| view.resource_status(*id, resource) == HealthState::Down);
+        ResourceAvailability::Down { everywhere }
+    }
+
+    fn route(&mut self, request: RouteRequest<'_>, random: u64, now: Instant) -> RouteResult {
+        let RouteRequest {
+            resource,
+            tried,
+            caller,
+            only,
+            ..
+        } = request;
+        if self.inputs.suspended.contains(resource) {
+            return RouteResult::Suspended;
+        }
+        let Some(view) = self.view().cloned() else {
+            return RouteResult::UnknownGroup;
+        };
+        let Some(known) = view.resources.get(resource) else {
+            return RouteResult::UnknownResource;
+        };
+        let serving = known.serving(view.installed_revision);
+        let policy = known.resource.effective_policy();
+        let mut selected = if serving.agents.is_all() && policy != Policy::ActiveStandby {
+            let joining = self
+                .members
+                .keys()
+                .filter(|id| !view.members.contains_key(*id));
+            view.members.keys().chain(joining).copied().collect()
+        } else {
+            view.selected_agents(resource, serving)
+        };
+        if selected.is_empty() {
+            return RouteResult::NoneSelected;
+        }
+        selected.retain(|id| only.is_none_or(|only| only == *id));
+        let candidate = |id: &AgentId| {
+            if self.is_tried_at_peers(*id, request, policy, now) {
+                return Some(self.remote_candidate(resource, *id, now));
+            }
+            Some(self.local_candidate(resource, *id, self.members.get(id)?, now))
+        };
+        let candidates: Vec<_> = selected.iter().filter_map(candidate).collect();
+        let min_revision = known.required_revision(view.installed_revision);
+        // No agent is behind for lacking a change that is still pending.
+        let revision = known
+            .revision
+            .min(view.installed_revision)
+            .max(min_revision);
+        let balance_request = RoutingRequest {
+            resource,
+            policy,
+            revision,
+            tried,
+            caller,
+            affinity: request.affinity.and_then(|agent| *agent.lock()),
+        };
+        let plan = self
+            .balancer
+            .rank_candidates(balance_request, &candidates, random, now);
+        if only.is_some() && plan.rule == SelectionRule::Panic {
+            // The peer may have a healthy agent.
+            return RouteResult::NoAgent(plan);
+        }
+        let Some(&agent) = plan.choices.first() else {
+            return RouteResult::NoAgent(plan);
+        };
+        let is_remote = self.is_tried_at_peers(agent, request, policy, now);
+        let tunnel = self
+            .members
+            .get(&agent)
+            .filter(|_| !is_remote)
+            .and_then(AgentEntry::best_tunnel);
+        if tunnel.is_none() && !is_remote {
+            return RouteResult::NoAgent(plan);
+        }
+        // A request that is diverted for a comparison does not move its connection.
+        if let Some(affinity) = request.affinity
+            && (plan.assignment.is_none() || balance_request.affinity.is_none())
+        {
+            *affinity.lock() = Some(agent);
+        }
+        let counted = self.usage.count_session(agent, only.is_some(), now);
+        RouteResult::Agent(Box::new(ChosenAgent {
+            session: RoutedSession {
+                agent,
+                resource: resource.clone(),
+                revision,
+                assignment: plan.assignment,
+            },
+            plan,
+            expectation: self.balancer.expectation(resource),
+            lease: AgentLease::new(tunnel, counted),
+            name: view
+                .members
+                .get(&agent)
+                .map(|member| member.name.clone())
+                .unwrap_or_default(),
+            targets: known.serving_targets(view.installed_revision),
+            min_revision,
+            resume_timeout: known.resource.resume_timeout,
+            has_compression: known.resource.compression.is_on(),
+            // The gateway that has the tunnel paces the session.
+            shapers: self.pacing.shapers_for(resource).filter(|_| !is_remote),
+        }))
+    }
+
+    /// Returns whether a session would reach `agent` through a peer gateway.
+    fn is_tried_at_peers(
+        &self,
+        agent: AgentId,
+        request: RouteRequest<'_>,
+        policy: Policy,
+        now: Instant,
+    ) -> bool {
+        if !request.may_forward || request.declined.contains(&agent) {
+            return false;
+        }
+        let Some(member) = self.table.members.get(&agent) else {
+            return false;
+        };
+        let local = self
+            .members
+            .get(&agent)
+            .map_or(TunnelAvailability::None, AgentEntry::tunnel_availability);
+        if matches!(
+            local,
+            TunnelAvailability::Serving | TunnelAvailability::Draining
+        ) {
+            return false;
+        }
+        // The peers' reports take a second or two, and stop during a store outage. Asking the peers
+        // is the only way to know sooner, which is worth a round trip before a standby is used.
+        let may_be_unreported =
+            policy == Policy::ActiveStandby || !self.has_recent_peer_reports(now);
+        self.remote_agent(agent, now).is_some()
+            || may_be_unreported && member.health.status != HealthState::Down
+    }
+
+    /// Describes an agent to the load balancer by what it reports to this gateway.
+    pub(super) fn local_candidate(
+        &self,
+        resource: &Name,
+        agent: AgentId,
+        member: &AgentEntry,
+        now: Instant,
+    ) -> Candidate {
+        let own = member.snapshot();
+        let known = self.table.members.get(&agent);
+        Candidate {
+            agent,
+            tunnels: member.tunnel_availability(),
+            admin_state: known.map_or(MemberAdminState::Enabled, |known| known.admin_state),
+            revision: own.map_or(0, |own| own.config.revision),
+            health: own.map_or(HealthState::Up, |own| own.resource_status(agent, resource)),
+            weight: known.map_or(DEFAULT_WEIGHT, |known| known.weight),
+            tier: known.map_or(0, |known| known.tier),
+            exhausted: own.is_some_and(|own| own.usage.is_exhausted()),
+            in_flight: self.usage.sessions_for_balancing(agent, now),
+            is_member: known.is_some() && self.inputs.routable.get(&agent) >= Some(&member.arrival),
+        }
+    }
+
+    /// Describes a member that is at a peer gateway. That gateway has later news of its revision,
+    /// host and admission, and declines a session that it would not give to the agent itself.
+    pub(super) fn remote_candidate(
+        &self,
+        resource: &Name,
+        agent: AgentId,
+        now: Instant,
+    ) -> Candidate {
+        let known = self.table.members.get(&agent);
+        let is_reported = self.remote_agent(agent, now).is_some();
+        Candidate {
+            agent,
+            tunnels: TunnelAvailability::Serving,
+            admin_state: known.map_or(MemberAdminState::Enabled, |known| known.admin_state),
+            revision: Revision::MAX,
+            health: if is_reported {
+                self.table.resource_status(agent, resource)
+            } else {
+                HealthState::Up
+            },
+            weight: known.map_or(DEFAULT_WEIGHT, |known| known.weight),
+            tier: known.map_or(0, |known| known.tier),
+            exhausted: false,
+            in_flight: self.usage.sessions_for_balancing(agent, now),
+            is_member: true,
+        }
+    }
+}
+
+impl AgentEntry {
+    fn best_tunnel(&self) -> Option<Arc<AgentTunnel>> {
+        let open = self
+            .tunnels
+            .iter()
+            .filter_map(|tunnel| match tunnel.liveness_and_draining() {
+                (Liveness::Dead, _) | (_, true) => None,
+                // A successor gets no sessions while its hot restart can still fail.
+                (liveness, false) => Some((
+                    (liveness, tunnel.hello.generation, tunnel.session_count()),
+                    tunnel,
+                )),
+            });
+        open.min_by_key(|(rank, _)| *rank)
+            .map(|(_, tunnel)| tunnel.clone())
+    }
+
+    pub(super) fn tunnel_availability(&self) -> TunnelAvailability {
+        let each = self
+            .tunnels
+            .iter()
+            .map(|tunnel| match tunnel.liveness_and_draining() {
+                (Liveness::Dead, _) => TunnelAvailability::None,
+                (_, true) => TunnelAvailability::Draining,
+                (Liveness::Suspect, false) => TunnelAvailability::Suspect,
+                (Liveness::Alive, false) => TunnelAvailability::Serving,
+            });
+        // An agent drains as a whole, but announces it on each tunnel separately.
+        let precedence = [
+            TunnelAvailability::Suspect,
+            TunnelAvailability::Serving,
+            TunnelAvailability::Draining,
+        ];
+        let rank = |state: &TunnelAvailability| precedence.iter().position(|other| other == state);
+        each.max_by_key(rank).unwrap_or(TunnelAvailability::None)
+    }
+}

@@ -1,0 +1,275 @@
+//! The gateway's client for an agent's control service: gRPC over a session in the agent's tunnel.
+//!
+//! One tunnel per agent carries the control session, and another takes over if it fails. The agent
+//! streams snapshots of its group to the registry, and the group's controller uses the same channel
+//! to install configs. The gateway sends back trust updates, so that members can reject revoked
+//! agents on their own.
+
+use std::{error::Error, io, sync::Arc, time::Duration};
+
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use thiserror::Error;
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+use tonic::transport::{Channel, Endpoint};
+use tracing::debug;
+use warren_api::{
+    convert::ConvertError,
+    v1::{self, control_client::ControlClient},
+};
+use warren_core::{
+    condition::ConditionKind, id::AgentId, limits::quota::QuotaExceeded,
+    message_formatting::truncate,
+};
+use warren_store::{Store, clock::now_s, with_cached_reads};
+use warren_tunnel::{OpenError, OpenRequest, SessionStream};
+
+use crate::{
+    metrics::{count_exceeded_quota, count_rejected_request},
+    registry::{AgentTunnel, ConditionSubject, Registry},
+};
+
+mod busy_target_sender;
+mod member_trust_update;
+mod revocation_proofs;
+mod snapshot_reader;
+mod snapshot_stream;
+
+use snapshot_reader::SnapshotReader;
+
+/// How long the agent may send nothing before its first snapshot is complete.
+const FIRST_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay before a failed control session or request is retried.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for a trust update, which the agent writes to disk.
+const TRUST_UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay before a failed trust update is retried, unless the group changes first.
+const TRUST_RETRY_INTERVAL: Duration = Duration::from_secs(4);
+/// An error can quote what the agent has sent.
+const MAX_DETAIL_BYTES: usize = 200;
+/// Maximum size of a response from an agent, in bytes, unless the request raises it.
+const MAX_RESPONSE_BYTES: usize = 512 << 10;
+/// Maximum size of a snapshot, a config or a log from an agent, in bytes.
+pub const MAX_AGENT_MESSAGE_BYTES: usize = 16 << 20;
+
+#[derive(Debug, Error)]
+enum ControlError {
+    #[error("failed to open control session")]
+    Open(#[from] OpenError),
+    #[error("gRPC handshake failed on control session")]
+    Connect(#[from] tonic::transport::Error),
+    #[error("no response from the agent within {}s", FIRST_SNAPSHOT_TIMEOUT.as_secs())]
+    Timeout,
+    #[error("failed to read from the control session")]
+    Read(#[from] io::Error),
+    #[error(transparent)]
+    Snapshot(#[from] ConvertError),
+    #[error("{}", .0.message())]
+    Decode(Box<tonic::Status>),
+    #[error(transparent)]
+    Quota(#[from] QuotaExceeded),
+    #[error("the agent sent a snapshot that belongs to another agent ({0})")]
+    WrongAgent(AgentId),
+}
+
+/// Runs the agent's control session on `tunnel`, and restarts it when it ends. Waits while another
+/// of the agent's tunnels carries the control session. The caller drops this future when the tunnel
+/// closes.
+pub(crate) async fn run_control_sessions(
+    registry: Registry,
+    store: Store,
+    tunnel: Arc<AgentTunnel>,
+) {
+    let group = registry.get_or_create_group(tunnel.group);
+    loop {
+        let Some(control_lock) = group.control_session_lock(tunnel.agent) else {
+            return;
+        };
+        // The semaphore is never closed.
+        let Ok(_permit) = control_lock.acquire().await else {
+            return;
+        };
+        let result = watch_group(&registry, &store, &tunnel).await;
+        group.clear_control_client(&tunnel);
+        match result {
+            Ok(()) => debug!(agent = %tunnel.agent, "control session closed"),
+            Err(
+                error @ (ControlError::Snapshot(_)
+                | ControlError::Decode(_)
+                | ControlError::Quota(_)),
+            ) => {
+                match &error {
+                    ControlError::Quota(exceeded) => count_exceeded_quota(exceeded.quota),
+                    _ => count_rejected_request("invalid_snapshot"),
+                }
+                let detail = truncate(&error.to_string(), MAX_DETAIL_BYTES).into_owned();
+                warren_net::sampled!(warn, agent = %tunnel.agent, error = detail, "rejected an agent's snapshot of the group's state");
+                let subject = ConditionSubject::Agent(tunnel.agent);
+                registry.health().set_condition(
+                    tunnel.group,
+                    &subject,
+                    ConditionKind::ReportRejected,
+                    Some(&detail),
+                );
+            }
+            Err(error) => {
+                debug!(agent = %tunnel.agent, error = &error as &dyn Error, "control session failed")
+            }
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+async fn watch_group(
+    registry: &Registry,
+    store: &Store,
+    tunnel: &AgentTunnel,
+) -> Result<(), ControlError> {
+    let session = tunnel.handle.open(OpenRequest::control()).await?;
+    let meter = session.meter();
+    let channel = connect(session).await?;
+    let start = async {
+        let mut reader = SnapshotReader::start(channel.clone(), registry, tunnel.group).await?;
+        Ok::<_, ControlError>(reader.read_latest().await?.map(|first| (first, reader)))
+    };
+    let started =
+        tunnel
+            .handle
+            .run_until_stalled(FIRST_SNAPSHOT_TIMEOUT, || meter.received(), start);
+    let started = started.await.ok_or(ControlError::Timeout)??;
+    let Some((first, reader)) = started else {
+        return Ok(());
+    };
+    let client = ControlClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
+    let group = registry.get_or_create_group(tunnel.group);
+    group.set_control_client(tunnel, client.clone());
+    let (details_tx, details_rx) = watch::channel(None);
+    tokio::select! {
+        result = snapshot_stream::apply_snapshots(registry, tunnel, first, reader, details_tx) => result,
+        // Ends only after `apply_snapshots`, which holds the sender.
+        () = snapshot_stream::persist_agent_details(store, &group, tunnel, details_rx) => Ok(()),
+        () = busy_target_sender::send_busy_targets(registry, store, tunnel, client.clone()) => Ok(()),
+        () = send_trust_updates(registry, store, tunnel, client) => Ok(()),
+    }
+}
+
+/// Sends a trust update to the agent, and another after each change. Never returns.
+async fn send_trust_updates(
+    registry: &Registry,
+    store: &Store,
+    tunnel: &AgentTunnel,
+    mut client: ControlClient<Channel>,
+) {
+    let group = registry.get_or_create_group(tunnel.group);
+    let mut changes = group.watch();
+    let mut revocations_read = None;
+    let mut agents = Vec::new();
+    let mut last_sent = None;
+    let mut proofs = Vec::new();
+    loop {
+        changes.mark_unchanged();
+        let revocations = group.revocation_count();
+        if revocations_read != Some(revocations) {
+            match with_cached_reads(store.agents().list_in_group(tunnel.group)).await {
+                Ok(found) => {
+                    revocations_read = Some(revocations);
+                    agents = found;
+                    agents.retain(|agent| agent.is_revoked());
+                    proofs = revocation_proofs::sign(registry, &agents, &proofs);
+                }
+                Err(error) => log_update_failure_and_wait(tunnel, &error).await,
+            }
+        }
+        let view = group.view();
+        let inputs = group.routing_inputs();
+
+        let (mut update, recheck_after) = member_trust_update::build_trust_update(
+            &agents,
+            view.as_deref(),
+            &inputs.voters,
+            registry.signer_public_keys(),
+            now_s(),
+        );
+        update.revocation_proofs.clone_from(&proofs);
+        update.expected_agents = registry.health().expected_agents(tunnel.group);
+        update.gateway_urls = registry.advertised_urls();
+        let policy = group.policy();
+        update.group_locked = policy
+            .locks
+            .covering(tunnel.group, policy.customer)
+            .is_some();
+        update.locked_resources = policy
+            .locks
+            .resources_of(tunnel.group)
+            .map(ToString::to_string)
+            .collect();
+        update.signed_voters = inputs
+            .signed_voters
+            .as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default();
+        let grant = inputs
+            .grant
+            .as_ref()
+            .filter(|grant| grant.seed == tunnel.agent);
+        update.grant = grant.map(ToString::to_string).unwrap_or_default();
+        // The index changes with every log entry. An agent needs it only to check its log when it
+        // connects.
+        let is_same = |last: &v1::UpdateTrustRequest| {
+            *last
+                == v1::UpdateTrustRequest {
+                    committed_index: last.committed_index,
+                    ..update.clone()
+                }
+        };
+        if !last_sent.as_ref().is_some_and(is_same) {
+            // A failed update may have been applied all the same.
+            last_sent = None;
+            match timeout(TRUST_UPDATE_TIMEOUT, client.update_trust(update.clone())).await {
+                Ok(Ok(response)) => {
+                    last_sent = Some(update);
+                    let returned = response.into_inner().revocation_proofs;
+                    revocation_proofs::relearn(registry, store, tunnel.group, &returned).await;
+                }
+                Ok(Err(status)) => log_update_failure_and_wait(tunnel, &status).await,
+                Err(elapsed) => log_update_failure_and_wait(tunnel, &elapsed).await,
+            }
+        }
+        let has_failed = last_sent.is_none() || revocations_read != Some(revocations);
+        let due = async {
+            match has_failed.then_some(TRUST_RETRY_INTERVAL).or(recheck_after) {
+                Some(recheck_after) => sleep(recheck_after).await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            _ = changes.changed() => {}
+            () = due => {}
+        }
+    }
+}
+
+async fn log_update_failure_and_wait(
+    tunnel: &AgentTunnel,
+    error: &(dyn Error + Send + Sync + 'static),
+) {
+    // An agent with an unwritable disk applies each update, but rejects it until it can be saved.
+    warren_net::sampled!(warn, agent = %tunnel.agent, error = error as &dyn Error, "failed to send trust update to agent, retrying");
+    sleep(RETRY_INTERVAL).await;
+}
+
+async fn connect(session: SessionStream) -> Result<Channel, ControlError> {
+    // The channel uses only this session, and cannot reconnect.
+    let session = Mutex::new(Some(session));
+    let connector = tower::service_fn(move |_| {
+        let session = session.lock().take();
+        let closed =
+            || io::Error::new(io::ErrorKind::NotConnected, "the control session is closed");
+        std::future::ready(session.map(TokioIo::new).ok_or_else(closed))
+    });
+    let endpoint = Endpoint::from_static("http://control.warren.internal");
+    Ok(endpoint.connect_with_connector(connector).await?)
+}

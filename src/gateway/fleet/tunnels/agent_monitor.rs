@@ -1,0 +1,698 @@
+//! Compares the agents that are connected with the store's records, once a second.
+//!
+//! This task records which agents are online, finds clones whose other copy uses another gateway,
+//! repairs what a restored store has forgotten about running agents, and removes ephemeral agents
+//! that are gone.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    error::Error,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use futures_util::future::join_all;
+use tokio::time::{MissedTickBehavior, interval};
+use tracing::{debug, info};
+use warren_core::{
+    condition::ConditionKind,
+    group::instance::MAX_BOOT_ID,
+    id::{AgentId, GatewayId, GroupId},
+    net::destination::Target,
+};
+use warren_store::{
+    AgentRecord, Keys, Result, Store, Subscription, Table,
+    clock::{format_timestamp, now_s},
+    repository::agents::connected::AgentProcesses,
+};
+use warren_tunnel::CloseReason;
+
+use crate::{
+    registry::{AgentTunnel, ConditionSubject, Registry},
+    tunnels::clone_detection::{IdentityEvent, IdentityTracker},
+};
+
+mod sweep_policy;
+
+use sweep_policy::{OfflineAgent, OnlineAgent, sweep_reason};
+
+const TICK: Duration = Duration::from_secs(1);
+/// After a longer pause between two ticks, the gateway no longer knows how long agents have been
+/// offline.
+const MAX_TICK_GAP: Duration = Duration::from_secs(15);
+/// Interval between the checks that neither a change nor a tunnel prompts.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(30);
+/// Interval between searches for groups whose voters the store has forgotten.
+const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(3);
+/// Interval at which the last-seen time of connected agents is refreshed.
+const LAST_SEEN_INTERVAL: Duration = Duration::from_secs(300);
+/// How long status shows that an agent was restored, in seconds.
+const RESTORED_CONDITION_S: u64 = 86_400;
+/// How long status shows that the store had gone back in time.
+const ROLLBACK_CONDITION: Duration = Duration::from_secs(3_600);
+/// Maximum number of tunnels that are checked for a clone per tick.
+const MAX_CLONE_CHECKS: usize = 64;
+/// How long a swept agent's record outlives its certificate, in seconds. Members' clocks may run
+/// behind.
+const SWEPT_RETENTION_S: u64 = 86_400;
+/// Maximum number of records that are deleted per review.
+const MAX_PURGES: u32 = 100;
+
+/// One tunnel of each agent that is connected to this gateway.
+type LocalAgents = BTreeMap<AgentId, Arc<AgentTunnel>>;
+/// The records of one group. They are boxed, because even a map of one allocates room for eleven.
+type GroupAgents = BTreeMap<AgentId, Arc<AgentRecord>>;
+
+/// The background task. Every gateway runs one.
+#[derive(Debug)]
+pub struct AgentMonitor {
+    registry: Registry,
+    store: Store,
+    tracker: IdentityTracker,
+    gateway: GatewayId,
+    ephemeral_timeout: Duration,
+    /// The agents that are not revoked, of the groups that are watched or have a tunnel to this
+    /// gateway. Other groups are dropped at the next review.
+    groups: BTreeMap<GroupId, GroupAgents>,
+    /// The groups with an agent that is ephemeral, was restored or lacks its peer address.
+    watched: BTreeSet<GroupId>,
+    changes: Subscription,
+    /// The agents that were connected to this gateway when that was last saved.
+    published: AgentProcesses,
+    /// Whether the store may have something other than `published`.
+    is_published_uncertain: bool,
+    /// The agents whose last-seen time has yet to be saved.
+    seen: BTreeSet<AgentId>,
+    /// The agents of the groups that have ephemeral agents.
+    presence: BTreeMap<AgentId, AgentPresence>,
+    reviewed_at: Option<Instant>,
+    addresses_checked_at: Option<Instant>,
+    last_seen_saved_at: Option<Instant>,
+    rolled_back_at: Option<Instant>,
+}
+
+/// Whether an agent is connected to any gateway, and since when this gateway has known that.
+#[derive(Debug, Clone, Copy)]
+struct AgentPresence {
+    is_online: bool,
+    since: Instant,
+    /// This gateway saw the change, so `since` is when it happened.
+    is_exact: bool,
+}
+
+/// Returns whether `period` has passed since `last`, and if so, starts the next one.
+fn take_if_due(last: &mut Option<Instant>, period: Duration) -> bool {
+    let is_due = last.is_none_or(|last| last.elapsed() >= period);
+    if is_due {
+        *last = Some(Instant::now());
+    }
+    is_due
+}
+
+/// Returns whether an address that an agent reports may be stored. PostgreSQL rejects some text,
+/// and one failed write ends the round for every group.
+fn is_peer_address(address: &str) -> bool {
+    !address.contains(char::is_control) && address.parse::<Target>().is_ok()
+}
+
+fn needs_watching(agent: &AgentRecord) -> bool {
+    let history = &agent.history;
+    let is_restored = history
+        .restored_s
+        .is_some_and(|at_s| now_s() < at_s + RESTORED_CONDITION_S);
+    agent.ephemeral || is_restored || history.is_adopted && agent.peer_address.is_empty()
+}
+
+impl AgentMonitor {
+    pub fn new(
+        registry: Registry,
+        store: Store,
+        gateway: GatewayId,
+        ephemeral_timeout: Duration,
+    ) -> Self {
+        Self {
+            tracker: IdentityTracker::new(registry.clone(), store.clone()),
+            changes: store
+                .changes()
+                .subscribe(&[Table::Groups, Table::Agents, Table::Gateways]),
+            registry,
+            store,
+            gateway,
+            ephemeral_timeout,
+            groups: BTreeMap::new(),
+            watched: BTreeSet::new(),
+            published: BTreeMap::new(),
+            is_published_uncertain: true,
+            seen: BTreeSet::new(),
+            presence: BTreeMap::new(),
+            reviewed_at: None,
+            addresses_checked_at: None,
+            last_seen_saved_at: None,
+            rolled_back_at: None,
+        }
+    }
+
+    /// Runs until the future is dropped.
+    pub async fn run(mut self) {
+        IdentityEvent::register_metrics();
+        let mut ticks = interval(TICK);
+        let mut last_tick = Instant::now();
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            if std::mem::replace(&mut last_tick, Instant::now()).elapsed() > MAX_TICK_GAP {
+                self.presence.clear();
+            }
+            self.expire_rollback_condition();
+            if let Err(error) = Box::pin(self.tick()).await {
+                debug!(
+                    error = &error as &dyn Error,
+                    "failed to compare the connected agents with the store"
+                );
+                // Agents may be unable to connect while the store fails, so that time does not
+                // count.
+                self.presence.clear();
+            }
+        }
+    }
+
+    async fn tick(&mut self) -> Result<()> {
+        // List the tunnels first, so that the store has a record of each agent unless it has lost
+        // one.
+        let local: LocalAgents = self
+            .registry
+            .tunnels()
+            .into_iter()
+            .map(|it| (it.agent, it))
+            .collect();
+        let changes = self.changes.take();
+        // Agents may be unable to connect while the store fails, so this must fail too.
+        self.store.view().refresh().await?;
+        let unknown = local
+            .values()
+            .filter(|tunnel| self.admitted(tunnel).is_none());
+        let unknown = Keys::Only(unknown.map(|tunnel| tunnel.group).collect());
+        let groups = unknown
+            .union(changes.keys(Table::Groups))
+            .union(changes.keys(Table::Agents));
+        self.reload(&groups).await?;
+        // A gateway that registers deletes the rows of those that the store does not have.
+        self.is_published_uncertain |= changes.affects(Table::Gateways);
+        changes.finish();
+        let is_due = take_if_due(&mut self.reviewed_at, REVIEW_INTERVAL);
+        let affected = local
+            .values()
+            .filter(|tunnel| is_due || groups.contains(&tunnel.group));
+        self.check_tunnels(affected.collect()).await?;
+        self.publish_presence(&local, is_due).await?;
+        if take_if_due(&mut self.addresses_checked_at, ADDRESS_CHECK_INTERVAL) {
+            self.relearn_peer_addresses().await?;
+        }
+        self.sweep(&local).await?;
+        if is_due {
+            self.watched
+                .clone()
+                .into_iter()
+                .for_each(|group| self.review(group));
+            self.forget_unneeded_groups(&local);
+            let time = self.store.read_retention_time().await?;
+            if time.is_in_doubt() {
+                self.store.set_agents_time(self.median_agent_time_s(&local));
+            }
+            self.purge_swept(time.trusted_s).await?;
+        }
+        Ok(())
+    }
+
+    /// Drops the groups that are neither watched nor connected here. A group is read again when
+    /// one of its agents connects or changes.
+    fn forget_unneeded_groups(&mut self, local: &LocalAgents) {
+        let connected: BTreeSet<_> = local.values().map(|tunnel| tunnel.group).collect();
+        self.groups
+            .retain(|group, _| connected.contains(group) || self.watched.contains(group));
+    }
+
+    /// Returns the median of the Unix times that the connected agents last reported, in seconds.
+    fn median_agent_time_s(&self, local: &LocalAgents) -> Option<u64> {
+        let groups: BTreeSet<_> = local.values().map(|tunnel| tunnel.group).collect();
+        let mut times_ms: Vec<u64> = Vec::new();
+        for observed in groups.into_iter().filter_map(|id| self.registry.group(id)) {
+            let connected = observed
+                .members
+                .iter()
+                .filter(|(id, _)| local.contains_key(*id));
+            let snapshots = connected.filter_map(|(_, member)| member.snapshot.as_deref());
+            times_ms.extend(snapshots.map(|snapshot| snapshot.self_report.time_ms));
+        }
+        times_ms.sort_unstable();
+        // The lower median, so that one of two agents cannot confirm a jump.
+        times_ms
+            .get(times_ms.len().saturating_sub(1) / 2)
+            .map(|time_ms| time_ms / 1_000)
+    }
+
+    /// Deletes the records of swept agents whose revocation no longer matters.
+    async fn purge_swept(&self, trusted_s: u64) -> Result<()> {
+        let before_s = trusted_s.saturating_sub(SWEPT_RETENTION_S);
+        for agent in self.store.agents().list_swept(before_s, MAX_PURGES).await? {
+            if !self
+                .registry
+                .routing_table(agent.group)
+                .members
+                .contains_key(&agent.id)
+            {
+                self.store.agents().purge_swept(agent.id).await?;
+                info!(agent = %agent.id, "purged the record of a removed ephemeral agent");
+            }
+        }
+        Ok(())
+    }
+
+    fn admitted(&self, tunnel: &AgentTunnel) -> Option<&AgentRecord> {
+        self.groups
+            .get(&tunnel.group)?
+            .get(&tunnel.agent)
+            .map(Arc::as_ref)
+            .filter(|agent| agent.is_admitted())
+    }
+
+    async fn reload(&mut self, groups: &Keys<GroupId>) -> Result<()> {
+        let agents = self.store.view().read(|records| records.agents_in(groups));
+        groups.remove_from(&mut self.groups);
+        for agent in agents.iter().filter(|agent| !agent.is_revoked()) {
+            self.groups
+                .entry(agent.group)
+                .or_default()
+                .insert(agent.id, agent.clone());
+        }
+        for group in agents
+            .iter()
+            .map(|agent| agent.group)
+            .collect::<BTreeSet<_>>()
+        {
+            self.review(group);
+        }
+        // The store was restored while this gateway was running.
+        for agent in &agents {
+            if !agent.is_revoked() && self.registry.is_revoked(agent.id) {
+                let agents = self.store.agents();
+                let revoke = agents.revoke_automatically(agent.id, false, now_s());
+                let event = IdentityEvent::RevocationRelearned;
+                let detail =
+                    "revoked the agent again, because the store had forgotten its revocation";
+                self.tracker
+                    .record(event, agent.subject(), detail, revoke)
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reports the group's restored agents, and decides whether the group needs periodic checks.
+    fn review(&mut self, group: GroupId) {
+        self.watched.remove(&group);
+        for agent in self
+            .groups
+            .get(&group)
+            .into_iter()
+            .flat_map(BTreeMap::values)
+        {
+            if needs_watching(agent) {
+                self.watched.insert(group);
+            }
+            if let Some(restored_s) = agent.history.restored_s {
+                let detail = format!("detected at {}", format_timestamp(restored_s));
+                let detail =
+                    (now_s() < restored_s + RESTORED_CONDITION_S).then_some(detail.as_str());
+                let subject = ConditionSubject::Agent(agent.id);
+                self.registry.health().set_condition(
+                    group,
+                    &subject,
+                    ConditionKind::Restored,
+                    detail,
+                );
+            }
+        }
+    }
+
+    fn watched_groups(&self) -> impl Iterator<Item = (&GroupId, &GroupAgents)> {
+        self.watched
+            .iter()
+            .filter_map(|group| self.groups.get_key_value(group))
+    }
+
+    /// Checks the tunnels whose agent or process the store does not know.
+    async fn check_tunnels(&self, tunnels: Vec<&Arc<AgentTunnel>>) -> Result<()> {
+        let mut checks = Vec::new();
+        for tunnel in tunnels {
+            let Some(agent) = self.admitted(tunnel) else {
+                if self.store.agents().get(tunnel.agent).await?.is_none() {
+                    // The agent receives the reason when it reconnects, and then authenticates
+                    // again.
+                    info!(agent = %tunnel.agent, "closing the tunnels of an agent that is not in the store");
+                    self.registry.disconnect_agent(
+                        tunnel.group,
+                        tunnel.agent,
+                        CloseReason::Recycled,
+                    );
+                }
+                continue;
+            };
+            let is_recorded = agent.history.boot_id == tunnel.hello.boot_id & MAX_BOOT_ID;
+            if !is_recorded && checks.len() < MAX_CLONE_CHECKS {
+                checks.push(self.tracker.check_established(tunnel));
+            }
+        }
+        join_all(checks).await.into_iter().collect()
+    }
+
+    /// Saves when agents were last seen, and tells the other gateways which ones are connected
+    /// here. With `verify`, it also repairs what the store has lost or kept by mistake.
+    async fn publish_presence(&mut self, local: &LocalAgents, verify: bool) -> Result<()> {
+        let connected: AgentProcesses = local
+            .iter()
+            .map(|(id, tunnel)| (*id, tunnel.hello.boot_id & MAX_BOOT_ID))
+            .collect();
+        if self.store.is_shared() {
+            let agents = self.store.agents();
+            // A write that fails may have been committed all the same.
+            let is_uncertain = std::mem::replace(&mut self.is_published_uncertain, true);
+            let published = match verify || is_uncertain {
+                true => &agents.list_connected(self.gateway).await?,
+                false => &self.published,
+            };
+            agents
+                .publish_connected(self.gateway, published, &connected)
+                .await?;
+        }
+        let [current, previous] = [&connected, &self.published]
+            .map(|agents| agents.keys().copied().collect::<BTreeSet<_>>());
+        match take_if_due(&mut self.last_seen_saved_at, LAST_SEEN_INTERVAL) {
+            true => self.seen.extend(current.union(&previous)),
+            false => self.seen.extend(current.symmetric_difference(&previous)),
+        }
+        // An agent may connect and disconnect between two ticks.
+        let arrivals = self.registry.take_arrivals().into_iter();
+        for id in arrivals.filter(|id| !current.contains(id) && !previous.contains(id)) {
+            self.seen.insert(id);
+            if self.presence.get(&id).is_none_or(|known| !known.is_online) {
+                self.presence.insert(
+                    id,
+                    AgentPresence {
+                        is_online: false,
+                        since: Instant::now(),
+                        is_exact: true,
+                    },
+                );
+            }
+        }
+        let seen: Vec<AgentId> = self.seen.iter().copied().collect();
+        self.store.agents().mark_seen(&seen, now_s()).await?;
+        self.seen.clear();
+        self.published = connected;
+        self.is_published_uncertain = false;
+        Ok(())
+    }
+
+    /// Relearns the peer addresses of the agents that a restored store had forgotten. They send
+    /// them only rarely.
+    async fn relearn_peer_addresses(&self) -> Result<()> {
+        let agents: Vec<_> = self
+            .watched_groups()
+            .flat_map(|(_, agents)| agents.values())
+            .collect();
+        for agent in agents {
+            if !agent.history.is_adopted || !agent.peer_address.is_empty() {
+                continue;
+            }
+            let Some(observed) = self.registry.group(agent.group) else {
+                continue;
+            };
+            let report = observed
+                .members
+                .get(&agent.id)
+                .and_then(|member| member.snapshot.as_deref());
+            let own = report.and_then(|report| report.members.get(&agent.id));
+            if let Some(own) = own.filter(|own| is_peer_address(&own.peer_address)) {
+                self.store
+                    .agents()
+                    .set_peer_address(agent.id, &own.peer_address)
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Revokes the ephemeral agents that are gone. Another task then removes them from their
+    /// groups.
+    async fn sweep(&mut self, local: &LocalAgents) -> Result<()> {
+        self.update_presence(local).await?;
+        let mut gone = Vec::new();
+        for (group, agents) in self.watched_groups() {
+            let is_offline = |agent: &&AgentRecord| {
+                agent.ephemeral
+                    && self
+                        .presence
+                        .get(&agent.id)
+                        .is_some_and(|presence| !presence.is_online)
+            };
+            let candidates: Vec<_> = agents
+                .values()
+                .map(Arc::as_ref)
+                .filter(is_offline)
+                .collect();
+            if !candidates.is_empty() {
+                gone.extend(self.find_gone(*group, agents, &candidates, local));
+            }
+        }
+        for (agent, reason) in gone {
+            let agents = self.store.agents();
+            let revoke = agents.revoke_automatically(agent.id, true, now_s());
+            let detail = format!("removed an ephemeral agent that {reason}");
+            self.tracker
+                .record(IdentityEvent::Swept, agent.subject(), &detail, revoke)
+                .await?;
+            self.registry
+                .disconnect_agent(agent.group, agent.id, CloseReason::Revoked);
+        }
+        Ok(())
+    }
+
+    async fn update_presence(&mut self, local: &LocalAgents) -> Result<()> {
+        let groups = self
+            .watched_groups()
+            .map(|(_, agents)| agents)
+            .filter(|agents| agents.values().any(|agent| agent.ephemeral));
+        let mut agents: Vec<&AgentRecord> = Vec::new();
+        for group in groups {
+            agents.extend(
+                group
+                    .values()
+                    .map(Arc::as_ref)
+                    .filter(|agent| agent.is_admitted()),
+            );
+        }
+        let is_known_online = |agent: &AgentRecord| {
+            local.contains_key(&agent.id) || self.registry.is_agent_at_peer(agent.group, agent.id)
+        };
+        let mut online: BTreeSet<_> = agents
+            .iter()
+            .filter(|agent| is_known_online(agent))
+            .map(|agent| agent.id)
+            .collect();
+        if self.store.is_shared() {
+            // Peers report only the agents that serve sessions.
+            let others = agents
+                .iter()
+                .map(|agent| agent.id)
+                .filter(|id| !online.contains(id))
+                .collect();
+            online.extend(self.store.agents().filter_connected(others).await?);
+        }
+        let since = Instant::now();
+        let presence = agents.iter().map(|agent| {
+            let is_online = online.contains(&agent.id);
+            let presence = match self.presence.get(&agent.id) {
+                Some(known) if known.is_online == is_online => *known,
+                known => AgentPresence {
+                    is_online,
+                    since,
+                    is_exact: known.is_some(),
+                },
+            };
+            (agent.id, presence)
+        });
+        self.presence = presence.collect();
+        Ok(())
+    }
+
+    fn find_gone<'a>(
+        &self,
+        group: GroupId,
+        agents: &GroupAgents,
+        candidates: &[&'a AgentRecord],
+        local: &LocalAgents,
+    ) -> Vec<(&'a AgentRecord, sweep_policy::SweepReason)> {
+        let Some(observed) = self.registry.group(group) else {
+            return Vec::new();
+        };
+        let connected = agents
+            .values()
+            .filter(|agent| local.contains_key(&agent.id));
+        let online: Vec<_> = connected
+            .filter_map(|agent| {
+                let is_member = observed
+                    .view
+                    .as_ref()
+                    .is_some_and(|view| view.members.contains_key(&agent.id));
+                Some(OnlineAgent {
+                    agent,
+                    is_member,
+                    online_for: self.presence.get(&agent.id)?.since.elapsed(),
+                })
+            })
+            .collect();
+        let gone = candidates.iter().filter_map(|&agent| {
+            let id = agent.id;
+            let presence = self.presence.get(&agent.id)?;
+            // An outsider must neither hasten nor prevent a removal.
+            let trusted = online.iter().filter(|other| other.is_trusted_about(agent));
+            let members = trusted.filter_map(|other| observed.members.get(&other.agent.id));
+            let reports: Vec<_> = members
+                .filter_map(|member| member.snapshot.as_deref())
+                .collect();
+            let offline = OfflineAgent {
+                agent,
+                offline_for: presence.since.elapsed(),
+                was_seen_leaving: presence.is_exact,
+                has_exited: observed
+                    .members
+                    .get(&id)
+                    .is_some_and(|member| member.stopped)
+                    || reports
+                        .iter()
+                        .any(|report| report.exited_peers.contains(&id)),
+                is_reachable: reports
+                    .iter()
+                    .flat_map(|it| &it.reachable_peers)
+                    .any(|peers| peers.contains(&id)),
+            };
+            Some((
+                agent,
+                sweep_reason(&offline, &online, self.ephemeral_timeout)?,
+            ))
+        });
+        gone.collect()
+    }
+
+    fn expire_rollback_condition(&mut self) {
+        let conditions = self.registry.health().gateway_conditions();
+        if conditions
+            .current()
+            .contains(ConditionKind::StoreRolledBack)
+            && self
+                .rolled_back_at
+                .get_or_insert_with(Instant::now)
+                .elapsed()
+                >= ROLLBACK_CONDITION
+        {
+            conditions.clear(ConditionKind::StoreRolledBack);
+            self.rolled_back_at = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_store::testing::{enroll_agents, test_agent_id, test_agent_record};
+
+    use super::*;
+    use crate::testing::{connect_agent, echo_handler, open_test_store};
+
+    #[tokio::test]
+    async fn short_connection_is_remembered_until_it_is_saved() {
+        let dir = tempfile::tempdir().unwrap();
+        let registry = Registry::default();
+        let store = open_test_store(&dir).await;
+        let gateway = GatewayId::from_random(1);
+        let mut monitor = AgentMonitor::new(registry.clone(), store.clone(), gateway, TICK);
+        let _agent = connect_agent(&registry, 1, echo_handler).await;
+        store.close().await;
+        assert!(
+            monitor
+                .publish_presence(&LocalAgents::new(), false)
+                .await
+                .is_err()
+        );
+        assert_eq!(monitor.seen, BTreeSet::from([test_agent_id(1)]));
+
+        let recovered = tempfile::tempdir().unwrap();
+        monitor.store = open_test_store(&recovered).await;
+        monitor
+            .publish_presence(&LocalAgents::new(), false)
+            .await
+            .unwrap();
+        assert!(monitor.seen.is_empty());
+    }
+
+    #[tokio::test]
+    async fn short_connection_restarts_the_offline_time() {
+        let dir = tempfile::tempdir().unwrap();
+        let registry = Registry::default();
+        let store = open_test_store(&dir).await;
+        let gateway = GatewayId::from_random(1);
+        let mut monitor = AgentMonitor::new(registry.clone(), store, gateway, TICK);
+        let agent = AgentRecord {
+            ephemeral: true,
+            ..test_agent_record(test_agent_id(1))
+        };
+        monitor
+            .groups
+            .entry(agent.group)
+            .or_default()
+            .insert(agent.id, Arc::new(agent));
+        monitor
+            .watched
+            .insert(warren_store::testing::test_group_id());
+        monitor.update_presence(&LocalAgents::new()).await.unwrap();
+        let before = monitor.presence[&test_agent_id(1)];
+
+        let _agent = connect_agent(&registry, 1, echo_handler).await;
+        monitor
+            .publish_presence(&LocalAgents::new(), false)
+            .await
+            .unwrap();
+        monitor.update_presence(&LocalAgents::new()).await.unwrap();
+        let after = monitor.presence[&test_agent_id(1)];
+        assert_eq!(
+            (before.is_exact, after.is_exact, after.is_online),
+            (false, true, false)
+        );
+        assert!(after.since > before.since);
+    }
+
+    #[tokio::test]
+    async fn records_are_kept_only_while_the_group_has_a_tunnel() {
+        let dir = tempfile::tempdir().unwrap();
+        let registry = Registry::default();
+        let store = open_test_store(&dir).await;
+        enroll_agents(&store, &[test_agent_id(1)]).await;
+        let gateway = GatewayId::from_random(1);
+        let mut monitor = AgentMonitor::new(registry.clone(), store, gateway, TICK);
+        monitor.tick().await.unwrap();
+        assert!(monitor.groups.is_empty());
+
+        let agent = connect_agent(&registry, 1, echo_handler).await;
+        monitor.reviewed_at = None;
+        monitor.tick().await.unwrap();
+        assert!(monitor.admitted(&agent.tunnel).is_some());
+    }
+
+    #[test]
+    fn only_a_valid_peer_address_is_relearned() {
+        assert_eq!(
+            ["a:7400", "[::1]:7400", "", "a\0:7400"].map(is_peer_address),
+            [true, true, false, false]
+        );
+    }
+}

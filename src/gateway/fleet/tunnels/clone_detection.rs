@@ -1,0 +1,329 @@
+//! Tracks which process holds each agent's identity, and tells a restore from a clone.
+//!
+//! Every tunnel request and enrollment call names the agent's process and certificate. The
+//! `classify` module compares them with the store's record. This module gathers the evidence, and
+//! saves and reports the result.
+
+use std::{error::Error, time::Duration};
+
+use futures_util::future::join_all;
+use strum::VariantArray;
+use tokio::time::timeout;
+use tracing::{debug, warn};
+use warren_core::{
+    condition::ConditionKind,
+    group::instance::{AgentInstance, MAX_BOOT_ID},
+    id::{AgentId, GroupId, Name},
+};
+use warren_identity::{
+    PeerIdentity,
+    ca::{is_unrecorded_serial, serial_sequence},
+};
+use warren_store::{AgentRecord, AuditRecord, Result, Store, audit_writer, clock::now_s};
+use warren_tunnel::{CloseReason, echo::check_echo};
+
+use crate::{
+    metrics,
+    registry::{AgentTunnel, Registry},
+};
+
+mod classify;
+
+pub use classify::IdentityAccess;
+use classify::{IdentityAnomaly, PresentedIdentity, classify_identity};
+
+/// How long a process has to show that it is still running. A restart after a power loss waits this
+/// long.
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a request waits for a store operation. A slow store must not delay tunnels.
+const STORE_WAIT: Duration = Duration::from_millis(500);
+/// Maximum number of compare-and-swap attempts when several requests of one agent arrive at once.
+const MAX_SWAP_ATTEMPTS: usize = 4;
+
+/// See [`AgentRecord::subject`]. An agent that is being adopted has no record yet.
+type Subject<'a> = (GroupId, AgentId, &'a Name);
+
+/// Something that happened to an agent's identity without an admin's request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
+pub enum IdentityEvent {
+    Cloned,
+    Restored,
+    /// The store did not know the agent's certificate.
+    CertificateAdopted,
+    /// The store did not know the agent.
+    AgentAdopted,
+    /// The store did not know the agent's group.
+    GroupAdopted,
+    /// The store did not know that the agent, or another credential, was revoked.
+    RevocationRelearned,
+    /// An expired or untrusted certificate was renewed.
+    RenewedLate,
+    /// An ephemeral agent was revoked because it stayed offline.
+    Swept,
+}
+
+impl IdentityEvent {
+    /// Exports every event's counter as 0, because `rate()` misses the first increment of a new
+    /// series.
+    pub(crate) fn register_metrics() {
+        Self::VARIANTS.iter().for_each(|event| event.count(0));
+    }
+
+    /// Adds to the event's metric.
+    pub fn count(self, times: u64) {
+        metrics::count_identity_events(self.names().0, times);
+    }
+
+    /// Returns the metric label and the audit log action.
+    const fn names(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Cloned => ("cloned", "agents.clone-detected"),
+            Self::Restored => ("restored", "agents.restore-detected"),
+            Self::CertificateAdopted => ("certificate_adopted", "agents.adopt-certificate"),
+            Self::AgentAdopted => ("agent_adopted", "agents.adopt"),
+            Self::GroupAdopted => ("group_adopted", "groups.adopt"),
+            Self::RevocationRelearned => ("revocation_relearned", "agents.relearn-revocation"),
+            Self::RenewedLate => ("renewed_late", "agents.renew-late"),
+            Self::Swept => ("swept", "agents.sweep"),
+        }
+    }
+
+    fn to_entry(self, (group, agent, name): Subject<'_>, detail: &str) -> AuditRecord {
+        let subject = format!("{agent} {name}");
+        audit_writer::group_entry(group, "gateway", self.names().1, &subject, detail)
+    }
+
+    const fn shows_store_rollback(self) -> bool {
+        matches!(
+            self,
+            Self::CertificateAdopted
+                | Self::AgentAdopted
+                | Self::GroupAdopted
+                | Self::RevocationRelearned
+        )
+    }
+}
+
+/// Checks agents' requests against the store, and reports [`IdentityEvent`]s. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct IdentityTracker {
+    registry: Registry,
+    store: Store,
+}
+
+impl IdentityTracker {
+    pub const fn new(registry: Registry, store: Store) -> Self {
+        Self { registry, store }
+    }
+
+    /// Records that a process presented `agent`'s identity, and returns what that process may do.
+    /// Takes at most three seconds. A store failure is only logged, because a later request brings
+    /// the same evidence.
+    pub async fn observe(
+        &self,
+        agent: &AgentRecord,
+        instance: Option<AgentInstance>,
+        certificate: Option<&PeerIdentity>,
+    ) -> IdentityAccess {
+        let incumbent = match &instance {
+            Some(instance) => self.find_other_live_process(agent, instance.boot_id).await,
+            None => None,
+        };
+        let serial = certificate.map(|certificate| certificate.serial.clone());
+        let is_holder_online = self.is_holder_online(agent, instance.as_ref()).await;
+        let presented = PresentedIdentity {
+            instance,
+            serial,
+            incumbent,
+            is_holder_online,
+            is_established: false,
+        };
+        let decision = classify_identity(agent, &presented, now_s());
+        if decision.access == IdentityAccess::Holder && incumbent.is_some() {
+            self.registry
+                .disconnect_agent(agent.group, agent.id, CloseReason::Fenced);
+        }
+        let unrecorded =
+            certificate.filter(|it| serial_sequence(&it.serial) > serial_sequence(&agent.serial));
+        if decision.record != *agent || unrecorded.is_some() {
+            let tracker = self.clone();
+            let agent = agent.clone();
+            let unrecorded = unrecorded.cloned();
+            let address = audit_writer::client_address();
+            let saving = tokio::spawn(async move {
+                let save = Box::pin(tracker.save(&agent, &presented, unrecorded.as_ref()));
+                let saved = match address {
+                    Some(address) => audit_writer::with_client_address(address, save).await,
+                    None => save.await,
+                };
+                if let Err(error) = saved {
+                    debug!(agent = %agent.id, error = &error as &dyn Error, "failed to record the agent's process and certificate");
+                }
+            });
+            drop(timeout(STORE_WAIT, saving).await);
+        }
+        decision.access
+    }
+
+    /// Checks a tunnel whose process is not the recorded one. If it still answers, its successor at
+    /// another gateway is a clone. Disconnects a known copy if the holder is at another gateway.
+    pub(crate) async fn check_established(&self, tunnel: &AgentTunnel) -> Result<()> {
+        let Some(agent) = self.store.agents().get(tunnel.agent).await? else {
+            return Ok(());
+        };
+        let boot_id = tunnel.hello.boot_id & MAX_BOOT_ID;
+        // The echo comes second, so that an answer shows that both processes ran at the same time.
+        if agent.history.boot_id == boot_id
+            || check_echo(&tunnel.handle, LIVENESS_TIMEOUT).await.is_err()
+        {
+            return Ok(());
+        }
+        let instance = Some(AgentInstance {
+            boot_id,
+            ancestors: Vec::new(),
+        });
+        let is_holder_online = self.is_holder_online(&agent, instance.as_ref()).await;
+        let presented = PresentedIdentity {
+            instance,
+            is_holder_online,
+            is_established: true,
+            ..Default::default()
+        };
+        if classify_identity(&agent, &presented, now_s()).access == IdentityAccess::Refused {
+            self.registry
+                .disconnect_agent(agent.group, agent.id, CloseReason::Fenced);
+        }
+        self.try_save(&agent, &presented).await.map(drop)
+    }
+
+    /// Makes the `change` that `event` stands for, with its audit entry. Logs and counts the event if
+    /// that has changed the store. `detail` says what was observed.
+    pub async fn record<T>(
+        &self,
+        event: IdentityEvent,
+        agent: Subject<'_>,
+        detail: &str,
+        change: impl Future<Output = T>,
+    ) -> T {
+        let recorder = audit_writer::AuditRecorder::default();
+        let output = recorder.run(event.to_entry(agent, detail), change).await;
+        if recorder.has_commit() {
+            self.announce(event, agent, detail);
+        }
+        output
+    }
+
+    /// Like [`Self::record`], for an event that does not change the store.
+    pub async fn report(&self, event: IdentityEvent, agent: &AgentRecord, detail: &str) {
+        self.announce(event, agent.subject(), detail);
+        audit_writer::append(&self.store, event.to_entry(agent.subject(), detail)).await;
+    }
+
+    fn announce(&self, event: IdentityEvent, (group, agent, name): Subject<'_>, detail: &str) {
+        let (label, _) = event.names();
+        event.count(1);
+        warn!(%agent, %group, %name, event = label, "{detail}");
+        if event.shows_store_rollback() {
+            let detail = format!("agent {agent}: {detail}");
+            self.registry
+                .health()
+                .gateway_conditions()
+                .raise(ConditionKind::StoreRolledBack, &detail);
+        }
+    }
+
+    /// Returns whether the holder of a cloned identity, if it is not `instance`, has a tunnel to
+    /// any gateway of a shared store. Returns `false` if the store does not answer in time.
+    async fn is_holder_online(
+        &self,
+        agent: &AgentRecord,
+        instance: Option<&AgentInstance>,
+    ) -> bool {
+        let holder = agent.history.boot_id;
+        if agent.cloned_s.is_none()
+            || !self.store.is_shared()
+            || instance.is_some_and(|it| it.boot_id == holder)
+        {
+            return false;
+        }
+        let read = self.store.agents().connected_processes(vec![agent.id]);
+        let connected = timeout(STORE_WAIT, read).await;
+        matches!(connected, Ok(Ok(processes)) if processes.contains(&(agent.id, holder)))
+    }
+
+    /// Returns the boot ID of another process with this identity that answers on a tunnel to this
+    /// gateway.
+    async fn find_other_live_process(&self, agent: &AgentRecord, boot_id: u64) -> Option<u64> {
+        let mut tunnels = self.registry.agent_tunnels(agent.group, agent.id);
+        tunnels.retain(|tunnel| tunnel.hello.boot_id & MAX_BOOT_ID != boot_id);
+        // However slow the old path is, the new process must get its response.
+        let echo = |handle| timeout(LIVENESS_TIMEOUT, check_echo(handle, LIVENESS_TIMEOUT));
+        let echoes = join_all(tunnels.iter().map(|tunnel| echo(&tunnel.handle))).await;
+        let answered = echoes.iter().position(|echo| matches!(echo, Ok(Ok(_))))?;
+        Some(tunnels[answered].hello.boot_id & MAX_BOOT_ID)
+    }
+
+    async fn save(
+        &self,
+        agent: &AgentRecord,
+        presented: &PresentedIdentity,
+        unrecorded: Option<&PeerIdentity>,
+    ) -> Result<()> {
+        let agents = self.store.agents();
+        if let Some(certificate) = unrecorded {
+            let expires = certificate
+                .validity
+                .not_after
+                .duration_since(std::time::UNIX_EPOCH);
+            let expires_s = expires.unwrap_or_default().as_secs();
+            let adopt = agents.adopt_certificate(agent, &certificate.serial, expires_s);
+            if is_unrecorded_serial(&certificate.serial) {
+                adopt.await?;
+            } else {
+                let event = IdentityEvent::CertificateAdopted;
+                let detail = "adopted a valid certificate that is newer than the store's record";
+                self.record(event, agent.subject(), detail, adopt).await?;
+            }
+        }
+        let mut agent = agent.clone();
+        for _ in 0..MAX_SWAP_ATTEMPTS {
+            if self.try_save(&agent, presented).await? {
+                break;
+            }
+            let Some(latest) = agents.get(agent.id).await? else {
+                break;
+            };
+            agent = latest;
+        }
+        Ok(())
+    }
+
+    /// Saves and reports the decision on a request. Returns `false` if `agent` is out of date.
+    async fn try_save(&self, agent: &AgentRecord, presented: &PresentedIdentity) -> Result<bool> {
+        let decision = classify_identity(agent, presented, now_s());
+        if decision.record == *agent && decision.anomaly.is_none() {
+            return Ok(true);
+        }
+        let swap = self.store.agents().swap_identity(agent, &decision.record);
+        let (event, detail) = match decision.anomaly {
+            Some(IdentityAnomaly::Cloned) => {
+                (IdentityEvent::Cloned, cloned_identity_message(agent.id))
+            }
+            Some(IdentityAnomaly::Restored) => {
+                let detail = "agent started from an older copy of its data directory; this is expected \
+                              after a restore from a backup, or a restart on a full disk";
+                (IdentityEvent::Restored, detail.to_owned())
+            }
+            None => return swap.await,
+        };
+        self.record(event, agent.subject(), &detail, swap).await
+    }
+}
+
+/// Returns the message that explains a cloned identity and how to fix it.
+pub fn cloned_identity_message(agent: AgentId) -> String {
+    format!(
+        "two agents are using the identity {agent} because its data directory was copied; stop the copy and \
+         clear the clone flag, or treat the agent's key as stolen if the copy is not yours"
+    )
+}

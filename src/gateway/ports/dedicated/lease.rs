@@ -1,0 +1,206 @@
+//! Assigns dedicated ports to a caller, and takes them back.
+
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
+
+use warren_core::{condition::ConditionKind, config::ResourceType};
+use warren_fleet::{
+    metrics::{DedicatedPortEvent, count_dedicated_port_event},
+    resource_key::ResourceKey,
+};
+use warren_net::sampled;
+use warren_store::{
+    CallerRecord, DedicatedPort, PortHolder, PortOwner, PortRecord, PortSaveOutcome, clock::now_s,
+};
+
+use crate::{
+    Ingress, IngressError, Reservation, bind, lease_error::LeaseError, port_allocator::LeaseRequest,
+};
+
+/// Maximum number of claims for one request. A claim fails if a peer gateway was faster.
+const MAX_CLAIM_ATTEMPTS: usize = 8;
+/// Maximum number of ports that one request skips because other processes use them.
+const MAX_SKIPPED_PORTS: usize = 256;
+
+impl Ingress {
+    /// Creates `caller`, or replaces `previous` with it, and gives it a port for each resource that
+    /// it names. It keeps the ports that it has, unless its token has changed. Before each attempt
+    /// to save it, `before_save` gets the new ports, ordered by resource.
+    ///
+    /// Returns all of its ports, which are bound here, and served once the view has them.
+    ///
+    /// # Errors
+    ///
+    /// Fails if too few ports are available, or if the store rejects the caller.
+    pub async fn lease_ports(
+        self: &Arc<Self>,
+        previous: Option<&CallerRecord>,
+        caller: &CallerRecord,
+        before_save: &(dyn Fn(&[DedicatedPort]) + Sync),
+    ) -> Result<Vec<DedicatedPort>, LeaseError> {
+        let mut missing: BTreeSet<_> = caller
+            .allow
+            .iter()
+            .filter_map(|grant| {
+                Some(ResourceKey {
+                    group: grant.group,
+                    resource: grant.resource.clone()?,
+                })
+            })
+            .collect();
+        if previous.is_some_and(|previous| previous.token_hash == caller.token_hash) {
+            for (_, held) in self
+                .store
+                .dedicated_ports()
+                .list_held_by(vec![caller.id])
+                .await?
+            {
+                missing.remove(&ResourceKey {
+                    group: held.group,
+                    resource: held.resource,
+                });
+            }
+        }
+        let claim = self.claim_ports(previous, caller, &missing, before_save);
+        let records = claim.await.inspect_err(|error| {
+            if matches!(
+                error,
+                LeaseError::Exhausted { .. } | LeaseError::QuotaExceeded { .. }
+            ) {
+                count_dedicated_port_event(DedicatedPortEvent::Exhausted);
+                sampled!(warn, caller = caller.label(), %error, "no dedicated port is available");
+            }
+        })?;
+        let held = records
+            .into_iter()
+            .filter(|record| matches!(record.holder, PortHolder::Caller(_)));
+        Ok(held.map(|record| record.port).collect())
+    }
+
+    async fn claim_ports(
+        self: &Arc<Self>,
+        previous: Option<&CallerRecord>,
+        caller: &CallerRecord,
+        resources: &BTreeSet<ResourceKey>,
+        before_save: &(dyn Fn(&[DedicatedPort]) + Sync),
+    ) -> Result<Vec<PortRecord>, LeaseError> {
+        let mut skipped = BTreeSet::new();
+        let quarantine_s = self.dedicated.quarantine.as_secs();
+        // Nobody reports the leases that a restore has lost, so any port counts as just released.
+        let restored_s = self.store.restores().restored_s().await?;
+        let is_held = now_s().abs_diff(restored_s) < quarantine_s
+            && !self.dedicated.state.lock().has_seen_loss;
+        if is_held && !resources.is_empty() {
+            let detail = "new leases are refused for one quarantine period after the restore";
+            let conditions = self.registry.health().gateway_conditions();
+            conditions.raise(ConditionKind::StoreRolledBack, detail);
+            return Err(LeaseError::StoreRestored);
+        }
+
+        for attempt in 0..MAX_CLAIM_ATTEMPTS {
+            if attempt > 0 {
+                self.store.view().refresh().await?;
+            }
+            let reserved = resources
+                .iter()
+                .map(|key| self.reserve_dedicated_port(key, &mut skipped));
+            let (ports, reservations): (Vec<_>, Vec<_>) = match reserved.collect::<Result<_, _>>() {
+                // The copy of the table may lack the latest releases.
+                Err(LeaseError::Exhausted { .. } | LeaseError::QuotaExceeded { .. })
+                    if attempt == 0 =>
+                {
+                    continue;
+                }
+                reserved => reserved?,
+            };
+            before_save(&ports);
+            match self
+                .store
+                .dedicated_ports()
+                .save_caller(previous, caller, &ports, quarantine_s)
+                .await?
+            {
+                PortSaveOutcome::Saved(records) => {
+                    for _ in &reservations {
+                        count_dedicated_port_event(DedicatedPortEvent::Leased);
+                    }
+                    // The view opens the ports, with the sockets that are reserved until then. The
+                    // API waits for all gateways' views at once, so this does not wait for its own.
+                    let store = self.store.clone();
+                    self.tasks.spawn(async move {
+                        let _reservations = reservations;
+                        let _ = store.view().refresh().await;
+                    });
+                    return Ok(records);
+                }
+                PortSaveOutcome::PortTaken(port) => {
+                    count_dedicated_port_event(DedicatedPortEvent::Conflict);
+                    skipped.insert(port);
+                }
+                PortSaveOutcome::CallerChanged => return Err(LeaseError::CallerChanged),
+            }
+        }
+        Err(LeaseError::Contended)
+    }
+
+    /// Binds a port for a resource. Adds the ports that other processes use to `skipped`.
+    fn reserve_dedicated_port(
+        self: &Arc<Self>,
+        key: &ResourceKey,
+        skipped: &mut BTreeSet<u16>,
+    ) -> Result<(DedicatedPort, Reservation), LeaseError> {
+        let ResourceKey { group, resource } = key.clone();
+        let tenant = self.registry.directory().tenant(group);
+        let owner = PortOwner {
+            tenant,
+            group,
+            resource: resource.clone(),
+            resource_type: ResourceType::Tcp,
+        };
+        let has_quota = self.registry.directory().has_multiple_customers();
+        // The lock is held until the port is reserved, so that no other request chooses it.
+        let state = self.dedicated.state.lock();
+        let reserved = self
+            .reserved
+            .lock()
+            .keys()
+            .map(SocketAddr::port)
+            .filter(|port| state.range.contains(*port))
+            .collect();
+        let request = LeaseRequest {
+            owner,
+            has_quota,
+            reserved,
+            random: rand::random(),
+        };
+        loop {
+            let port = state
+                .allocator
+                .choose_dedicated(&request, self.host, skipped)?;
+            let address = SocketAddr::new(self.host, port);
+            match bind::bind_resource_port(address, self.dead_peer_timeout) {
+                Ok(socket) => {
+                    return Ok((
+                        DedicatedPort {
+                            port,
+                            group,
+                            resource,
+                        },
+                        Reservation::new(self, group, address, socket),
+                    ));
+                }
+                Err(IngressError::InUse { .. }) if skipped.len() < MAX_SKIPPED_PORTS => {
+                    _ = skipped.insert(port)
+                }
+                Err(error) => {
+                    count_dedicated_port_event(DedicatedPortEvent::BindFailed);
+                    sampled!(
+                        warn,
+                        error = &error as &dyn std::error::Error,
+                        "failed to bind dedicated port"
+                    );
+                    return Err(LeaseError::Bind(error));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! Follows the store's table of dedicated ports, and closes the ports of callers that expire.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Weak},
+    time::{Duration, Instant},
+};
+
+use futures_util::future::BoxFuture;
+use tokio::time::sleep;
+use warren_fleet::metrics;
+use warren_net::sampled;
+use warren_store::{
+    Changes, Credential, Follower, Keys, PortHolder, PortRecord, Result, Store, Table,
+    clock::now_s, log_purge,
+};
+
+use super::{DedicatedState, report_store_error};
+use crate::{Ingress, port_allocator::PortUse};
+
+/// Interval between checks for expired callers, and for ports that could not be bound.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval between releases of the ports that have closed because their callers expired.
+const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long an expired caller stays in the store, in seconds. There can be one for every execution.
+const EXPIRED_RETENTION_S: u64 = 60;
+const PURGE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Opens and closes dedicated ports as their callers change.
+#[derive(Debug)]
+struct PortFollower(Weak<Ingress>);
+
+impl Follower for PortFollower {
+    fn apply<'a>(&'a self, store: &'a Store, changes: &'a Changes) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let Some(ingress) = self.0.upgrade() else {
+                return Ok(());
+            };
+            ingress.load_suspension().await?;
+            let ports = changes.keys(Table::Ports);
+            let records = match changes.prefetched_ports() {
+                Some(records) => records,
+                None => store.dedicated_ports().list_changed(&ports).await?,
+            };
+            let mut state = ingress.dedicated.state.lock();
+            state.allocator.now_s = now_s();
+            state.replace(&records, &ports);
+            // The ports in an old local copy may have gone to other resources.
+            let max_age = ingress.dedicated.max_unverified_age();
+            if changes.read_at().is_some() || !store.view().is_older_than(max_age) {
+                ingress
+                    .bind_leased_ports(&mut state, records.iter().map(|record| record.port.port));
+            }
+            Ok(())
+        })
+    }
+}
+
+impl Ingress {
+    /// Makes the dedicated ports part of the store's view.
+    pub fn follow_view(self: &Arc<Self>) {
+        let follower = PortFollower(Arc::downgrade(self));
+        self.store.view().add_follower(follower);
+    }
+
+    /// Closes and releases dedicated ports as their time runs out. Never returns, because sessions
+    /// must also end while the gateway drains.
+    pub async fn run_dedicated_ports(self: Arc<Self>) {
+        tokio::join!(
+            self.close_invalid_ports(),
+            self.release_expired_ports(),
+            self.mark_activity_periodically()
+        );
+    }
+
+    /// Closes the ports of expired callers without waiting for the store, and all listeners once
+    /// the leases have not been verified for too long. Binds the others if necessary.
+    async fn close_invalid_ports(self: &Arc<Self>) {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            let now_s = now_s();
+            let journal = self.store.revocations().journal();
+            let mut unavailable = 0;
+            let mut state = self.dedicated.state.lock();
+            let view = self.store.view();
+            let is_verified = !view.is_older_than(self.dedicated.max_unverified_age());
+            if is_verified {
+                // During an outage, a port that was interrupted stays closed.
+                let is_fresh = !view.is_stale();
+                let open = state
+                    .leased
+                    .iter()
+                    .filter(|(_, leased)| is_fresh || leased.may_have_sessions);
+                let ports: Vec<_> = open.map(|(port, _)| *port).collect();
+                self.bind_leased_ports(&mut state, ports);
+            }
+            let has_timed_out = view.is_older_than(self.dedicated.outage_timeout);
+            for leased in state.leased.values_mut() {
+                if let Some(lease) = leased.lease.replace_if_unexpired(now_s) {
+                    leased.lease = Arc::new(lease);
+                }
+                // During an outage, the journal may know more than the copy of the table.
+                let token = Credential::Token(leased.lease.token_hash());
+                let is_valid = leased.lease.is_valid(now_s) && !journal.is_revoked(&token, now_s);
+                if !is_valid {
+                    leased.lease.close();
+                } else if has_timed_out && leased.may_have_sessions {
+                    leased.interrupt();
+                }
+                if !is_valid || !is_verified {
+                    leased.listening = None;
+                }
+                unavailable += usize::from(is_valid && leased.listening.is_none());
+            }
+            for (label, count) in state
+                .allocator
+                .counts()
+                .into_iter()
+                .chain([("unavailable", unavailable)])
+            {
+                metrics::set_dedicated_ports(label, count);
+            }
+        }
+    }
+
+    async fn release_expired_ports(&self) {
+        let mut purged_at = Instant::now();
+        loop {
+            sleep(RELEASE_INTERVAL).await;
+            self.record_lost_leases().await;
+            let is_due = {
+                let state = self.dedicated.state.lock();
+                state
+                    .leased
+                    .values()
+                    .any(|leased| leased.lease.credential.has_ended())
+                    || !state.versions.is_empty() && purged_at.elapsed() >= PURGE_INTERVAL
+            };
+            if is_due {
+                purged_at = Instant::now();
+                let release = async {
+                    let time = self.store.read_retention_time().await?;
+                    let ports = self.store.dedicated_ports();
+                    ports.release_expired(EXPIRED_RETENTION_S, time).await
+                };
+                match Box::pin(release).await {
+                    Ok(count) => log_purge("expired callers with dedicated ports", count),
+                    Err(error) => report_store_error(&error),
+                }
+            }
+        }
+    }
+}
+
+impl DedicatedState {
+    /// Applies what the store has for `ports`.
+    ///
+    /// An earlier lease that the store lacks was lost in a restore or failover of the database. Its
+    /// client may still connect, so the port is quarantined, and never goes back to the caller that
+    /// had it before.
+    pub(super) fn replace(&mut self, records: &[PortRecord], ports: &Keys<u16>) {
+        records.iter().for_each(|record| self.apply(record));
+        let held = records.iter().filter_map(|record| match &record.holder {
+            PortHolder::Caller(caller) => Some((record.port.port, caller.token_hash)),
+            PortHolder::Released { .. } => None,
+        });
+        let held: BTreeSet<_> = held.collect();
+        for port in ports.among(&self.leased) {
+            if held.contains(&(port, self.leased[&port].lease.token_hash())) {
+                continue;
+            }
+            let Some(leased) = self.leased.remove(&port) else {
+                continue;
+            };
+            self.has_seen_loss = true;
+            self.is_loss_unrecorded = true;
+            self.set_use(
+                port,
+                PortUse::Retired {
+                    owner: leased.owner.clone(),
+                    at_s: self.allocator.now_s,
+                },
+            );
+            sampled!(
+                warn,
+                caller = &*leased.lease.credential.principal().name,
+                "closing a dedicated port that the store has lost"
+            );
+        }
+    }
+}

@@ -1,0 +1,519 @@
+//! The per-resource listeners that callers connect to.
+//!
+//! Each resource's address is part of its group's config, and the listeners follow that
+//! ([`Ingress::open_ports`]). A new address is bound before it is committed
+//! ([`Ingress::reserve_ports`]).
+//!
+//! If no agent is connected, callers wait briefly and are then reset. If that lasts, or if every
+//! agent reports the target as down, the port refuses connections ([`availability`]).
+
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
+use std::{
+    collections::BTreeMap,
+    io,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use thiserror::Error;
+use tokio::{
+    net::TcpStream,
+    sync::watch,
+    time::{sleep, timeout},
+};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tracing::{info, warn};
+use warren_access::{EntryPoint, Port};
+use warren_core::{
+    config::{ListenAddress, Protocol, ResourceType},
+    group::signed_config::SignedConfig,
+    id::{GroupId, Name},
+    limits::backoff::Backoff,
+};
+use warren_fleet::{
+    peering::PeerGateways,
+    registry::{PortErrors, Registry},
+    resource_key::ResourceKey,
+};
+use warren_gateway_config::config::{IngressConfig, PortRange};
+use warren_net::{
+    descriptors,
+    listener::{self, Listener},
+    preauth_pool::Pool,
+};
+use warren_records::SessionLog;
+use warren_store::{Store, StoreError};
+
+pub mod accept;
+mod availability;
+pub mod bind;
+mod dedicated;
+mod lease_error;
+mod port_allocator;
+mod reservation;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+#[cfg(test)]
+mod tests;
+
+pub use lease_error::LeaseError;
+pub use reservation::{PortBinder, PortPolicy, Reservation};
+
+/// Why a resource could not get a listen address.
+#[derive(Debug, Error)]
+pub enum IngressError {
+    #[error("invalid listen address `{text}`: expected IP:PORT, such as 127.0.0.1:5432")]
+    InvalidAddress { text: String },
+    #[error(
+        "{address} is already in use; choose another address, or use port 0 to pick a free port"
+    )]
+    InUse { address: SocketAddr },
+    #[error(
+        "{address} is already used by resource `{resource}` in this group; choose another address, or use \
+         port 0 to pick a free port"
+    )]
+    UsedByResource { address: SocketAddr, resource: Name },
+    #[error(
+        "port {port} is in the range {range}, which is reserved for dedicated ports; choose another port"
+    )]
+    InDedicatedRange { port: u16, range: PortRange },
+    #[error("{ip} is not a local address on the gateway host")]
+    NotLocal { ip: IpAddr },
+    #[error(
+        "{address} was recently used by another resource and is quarantined until {until}; choose another \
+         address, or ask a global admin to assign this one"
+    )]
+    Quarantined { address: SocketAddr, until: String },
+    #[error(
+        "{address} belonged to a resource whose clients send tokens, so it cannot be used for a TCP resource; choose \
+         another address, or ask a global admin to assign this one"
+    )]
+    CarriedTokens { address: SocketAddr },
+    #[error(
+        "changing the type of resource `{resource}` retires its address {address}, because its clients expect the old \
+         protocol there; choose another port, or use port 0 to pick a free port"
+    )]
+    TypeChanged { address: SocketAddr, resource: Name },
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(
+        "no free port in the range {low}-{high}; expand `ingress.ports` in the gateway's config file"
+    )]
+    NoFreePort { low: u16, high: u16 },
+    #[error(
+        "port quota reached: this group or its customer already holds {held} ports, including quarantined \
+         ports; either expand `ingress.ports` or ask a global admin to create the resource"
+    )]
+    QuotaExceeded { held: usize },
+    #[error(
+        "the store was restored, and free ports may belong to groups that have not reconnected yet; try again \
+         later, or ask a global admin to name a port or to accept the restore"
+    )]
+    StoreRestored,
+    #[error("failed to listen on {address}")]
+    Bind {
+        address: SocketAddr,
+        #[source]
+        source: io::Error,
+    },
+}
+
+impl IngressError {
+    /// Describes the error for a resource's status, without the advice for someone who is choosing
+    /// an address.
+    fn describe_for_status(&self) -> String {
+        match self {
+            Self::InUse { address } => format!("{address} is in use by another process"),
+            Self::Bind { address, source } => format!("failed to listen on {address}: {source}"),
+            _ => self.to_string(),
+        }
+    }
+
+    /// Returns a stable code for API clients.
+    pub const fn reason(&self) -> &'static str {
+        match self {
+            Self::InvalidAddress { .. } => "bad_address",
+            Self::InUse { .. } | Self::UsedByResource { .. } | Self::InDedicatedRange { .. } => {
+                "address_in_use"
+            }
+            Self::Quarantined { .. } | Self::CarriedTokens { .. } | Self::TypeChanged { .. } => {
+                "address_quarantined"
+            }
+            Self::StoreRestored => "store_restored",
+            Self::Store(_) => "store_unavailable",
+            Self::NoFreePort { .. } | Self::QuotaExceeded { .. } => "no_port_available",
+            Self::Bind { .. } | Self::NotLocal { .. } => "listen_failed",
+        }
+    }
+}
+
+/// Serves the connections that arrive at the ports.
+pub trait PortHandler: std::fmt::Debug + Send + Sync {
+    /// The connections that have not authenticated yet, on all of the gateway's ports.
+    fn unauthenticated_pool(&self) -> &Pool;
+
+    /// Takes over a connection, without blocking. Until a session has begun, its work runs in
+    /// `accepting`, which [`Ingress::wait_for_accept_loops`] waits for.
+    fn serve(&self, socket: TcpStream, from: SocketAddr, port: Port, accepting: &TaskTracker);
+}
+
+/// The gateway components that the ports work with.
+#[derive(Debug)]
+pub struct IngressContext {
+    pub store: Store,
+    pub registry: Registry,
+    pub sessions: SessionLog,
+    pub peers: PeerGateways,
+    /// How long a caller waits for an agent. A port without one refuses connections after that.
+    pub agent_wait_timeout: Duration,
+    pub handler: Arc<dyn PortHandler>,
+}
+
+/// Manages the resource listeners of one gateway.
+#[derive(Debug)]
+pub struct Ingress {
+    listeners: Mutex<BTreeMap<ResourceKey, ResourceListener>>,
+    /// The sockets of each [`Reservation`].
+    reserved: Mutex<BTreeMap<SocketAddr, (GroupId, Listener)>>,
+    /// The `accepting` senders of stopped listeners, which close when their sockets have.
+    closing: Mutex<Vec<watch::Sender<bool>>>,
+    /// Why each resource's port could not be bound at the last attempt.
+    port_errors: Mutex<BTreeMap<ResourceKey, String>>,
+    host: IpAddr,
+    range: PortRange,
+    dead_peer_timeout: Duration,
+    dedicated: dedicated::DedicatedPorts,
+    store: Store,
+    registry: Registry,
+    sessions: SessionLog,
+    peers: PeerGateways,
+    agent_wait_timeout: Duration,
+    handler: Arc<dyn PortHandler>,
+    tasks: TaskTracker,
+    /// Canceled to stop all accept loops.
+    stop: CancellationToken,
+}
+
+#[derive(Debug)]
+struct ResourceListener {
+    address: SocketAddr,
+    protocol: Option<Protocol>,
+    /// Canceled to stop this listener's accept loop, or its attempts to bind.
+    stop: CancellationToken,
+    is_bound: bool,
+    /// Whether the port accepts connections. While this is false, they are refused.
+    accepting: watch::Sender<bool>,
+}
+
+impl Ingress {
+    /// Creates an ingress without listeners. Canceling `stop` stops all of its accept loops.
+    pub fn new(
+        config: &IngressConfig,
+        context: IngressContext,
+        stop: CancellationToken,
+    ) -> Arc<Self> {
+        let IngressConfig {
+            host,
+            ports: range,
+            dead_peer_timeout,
+            ..
+        } = *config;
+        Arc::new(Self {
+            listeners: Mutex::default(),
+            reserved: Mutex::default(),
+            closing: Mutex::default(),
+            port_errors: Mutex::default(),
+            host,
+            range,
+            dead_peer_timeout,
+            dedicated: dedicated::DedicatedPorts::new(config),
+            store: context.store,
+            registry: context.registry,
+            sessions: context.sessions,
+            peers: context.peers,
+            agent_wait_timeout: context.agent_wait_timeout,
+            handler: context.handler,
+            tasks: TaskTracker::new(),
+            stop,
+        })
+    }
+
+    /// Returns the resource's listen address, if it has one.
+    pub fn address(&self, group: GroupId, resource: &Name) -> Option<SocketAddr> {
+        Some(
+            self.listeners
+                .lock()
+                .get(&ResourceKey {
+                    group,
+                    resource: resource.clone(),
+                })?
+                .address,
+        )
+    }
+
+    /// Returns what a listen address in a config means on this gateway.
+    pub fn local_address(&self, listen: ListenAddress) -> SocketAddr {
+        listen.with_default_host(self.host)
+    }
+
+    /// Pauses listeners whose target is unavailable. Runs until `stop` is canceled.
+    pub async fn run(&self) {
+        availability::run(self).await;
+    }
+
+    /// Waits for all accept loops to exit. Call this after canceling `stop`.
+    pub async fn wait_for_accept_loops(&self) {
+        self.tasks.close();
+        self.tasks.wait().await;
+    }
+
+    fn spawn_accept_loop(
+        self: Arc<Self>,
+        key: ResourceKey,
+        listener: Listener,
+        stop: CancellationToken,
+    ) {
+        let entry = self
+            .listeners
+            .lock()
+            .get(&key)
+            .map(|entry| (entry.accepting.subscribe(), entry.protocol));
+        // The listener may have been closed meanwhile.
+        let Some((open, protocol)) = entry else {
+            return;
+        };
+        self.set_port_error(&key, None);
+        let ResourceKey { group, resource } = key.clone();
+        let address = listener.local_addr().ok().map(tracing::field::display);
+        info!(%group, %resource, address, "resource listener started");
+        let listen = listener
+            .local_addr()
+            .map_or(IpAddr::from([0; 4]), |address| address.ip());
+        let port = Port {
+            key: key.clone(),
+            entry: EntryPoint::of_port(listen),
+            protocol,
+            lease: None,
+        };
+        let ingress = self.clone();
+        self.tasks.spawn(async move {
+            let on_accept = |socket, from| ingress.accept_caller(socket, from, port.clone());
+            let pool = Some(ingress.handler.unauthenticated_pool());
+            let on_listen = |error: Option<String>| ingress.set_port_error(&key, error);
+            accept::pausable_accept_loop(listener, on_accept, on_listen, pool, &stop, open.clone())
+                .await;
+            // The socket is closed now.
+            drop(open);
+        });
+    }
+
+    fn accept_caller(&self, socket: TcpStream, from: SocketAddr, port: Port) {
+        if descriptors::check_socket(&socket).is_err() {
+            let _ = socket.set_zero_linger();
+            return warren_fleet::metrics::count_rejected_request("out_of_descriptors");
+        }
+        self.handler.serve(socket, from, port, &self.tasks);
+    }
+
+    /// Records why a resource's port is not listening, or that it is listening again.
+    fn set_port_error(&self, key: &ResourceKey, error: Option<String>) {
+        let mut errors = self.port_errors.lock();
+        match error {
+            Some(error) => _ = errors.insert(key.clone(), error),
+            None => _ = errors.remove(key),
+        }
+    }
+
+    /// Tells the registry which ports are not listening, and forgets the errors of deleted
+    /// resources.
+    fn publish_port_errors(&self) {
+        let errors = self.port_errors.lock().clone();
+        let mut published = PortErrors::new();
+        for (key, error) in errors {
+            match self
+                .registry
+                .routing_table(key.group)
+                .resources
+                .get(&key.resource)
+            {
+                Some(known) if known.resource.is_port_closed() => {}
+                Some(_) => {
+                    _ = published
+                        .entry(key.group)
+                        .or_default()
+                        .insert(key.resource, error)
+                }
+                None => self.set_port_error(&key, None),
+            }
+        }
+        self.registry.health().set_port_errors(published);
+    }
+}
+
+/// How long a request waits for the sockets of stopped listeners to close.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long after a hot restart the old process has closed its paused ports.
+const HANDOVER_DELAY: Duration = Duration::from_millis(100);
+
+/// Makes a group's listeners follow its config. Open sessions are not affected.
+impl Ingress {
+    /// Closes the group's listeners whose address or protocol is not that of their resource in
+    /// `config`.
+    pub fn close_stale_ports(&self, group: GroupId, config: &SignedConfig) {
+        let mut listeners = self.listeners.lock();
+        let stale = listeners.extract_if(ResourceKey::range_of_group(group), |key, listener| {
+            let protocol = config
+                .resource_type(&key.resource)
+                .and_then(ResourceType::protocol);
+            self.wanted_address(config, &key.resource) != Some(listener.address)
+                || protocol != listener.protocol
+        });
+        let stale: Vec<_> = stale.collect();
+        drop(listeners);
+        self.closing
+            .lock()
+            .retain(|accepting| !accepting.is_closed());
+        for (
+            key,
+            ResourceListener {
+                address,
+                stop,
+                accepting,
+                ..
+            },
+        ) in stale
+        {
+            stop.cancel();
+            info!(%group, resource = %key.resource, %address, "resource listener stopped");
+            self.closing.lock().push(accepting);
+            self.registry.mark_group(group);
+        }
+    }
+
+    /// Starts a listener for each resource in `config` that has a port and no listener. An address
+    /// that is in use is retried in the background.
+    pub fn open_ports(self: &Arc<Self>, group: GroupId, config: &SignedConfig) {
+        for (name, known) in config
+            .resources()
+            .filter(|(name, _)| self.address(group, name).is_none())
+        {
+            let Some(address) = self
+                .wanted_address(config, name)
+                .filter(|_| !self.stop.is_cancelled())
+            else {
+                continue;
+            };
+            let key = ResourceKey {
+                group,
+                resource: name.clone(),
+            };
+            let stop = self.stop.child_token();
+            let listener = ResourceListener {
+                address,
+                protocol: known.resource.protocol(),
+                stop: stop.clone(),
+                is_bound: false,
+                accepting: watch::Sender::new(true),
+            };
+            self.listeners.lock().insert(key.clone(), listener);
+            self.registry.mark_group(group);
+            if self.bind_listener(&key).is_err() {
+                self.tasks
+                    .spawn(stop.run_until_cancelled_owned(self.clone().retry_bind(key, address)));
+            }
+        }
+    }
+
+    /// Waits until the ports that a change has given up are closed, and those that it has handed
+    /// over are open.
+    pub async fn wait_for_port_changes(
+        self: &Arc<Self>,
+        group: GroupId,
+        has_released_dedicated_ports: bool,
+    ) {
+        self.wait_for_closing_sockets().await;
+        let listeners = self
+            .listeners
+            .lock()
+            .range(ResourceKey::range_of_group(group))
+            .filter(|(_, listener)| !listener.is_bound)
+            .map(|(key, _)| key.clone())
+            .collect::<Vec<_>>();
+        for key in listeners {
+            // The listener's own task retries, and reports the error.
+            drop(self.bind_listener(&key));
+        }
+        if has_released_dedicated_ports {
+            self.store.view().try_refresh().await;
+        }
+    }
+
+    fn wanted_address(&self, config: &SignedConfig, resource: &Name) -> Option<SocketAddr> {
+        let listen = config.resource(resource)?.listen;
+        (listen.port != 0).then(|| self.local_address(listen))
+    }
+
+    async fn wait_for_closing_sockets(&self) {
+        let closing = self.closing.lock().clone();
+        drop(
+            timeout(
+                CLOSE_TIMEOUT,
+                join_all(closing.iter().map(watch::Sender::closed)),
+            )
+            .await,
+        );
+    }
+
+    async fn retry_bind(self: Arc<Self>, key: ResourceKey, address: SocketAddr) {
+        if !listener::is_exclusive() {
+            // The predecessor closes its paused ports when it hands over.
+            listener::wait_until_exclusive().await;
+            sleep(HANDOVER_DELAY).await;
+        }
+        // The address may come from a resource that the same change has moved or deleted.
+        self.wait_for_closing_sockets().await;
+        let Err(error) = self.bind_listener(&key) else {
+            return;
+        };
+        warn!(resource = %key.resource, %address, error = &error as &dyn std::error::Error, "failed to bind resource listener, retrying");
+        let mut backoff = Backoff::FAST;
+        while self.bind_listener(&key).is_err() {
+            sleep(backoff.next_delay(rand::random())).await;
+        }
+    }
+
+    /// Starts accepting on a listener's address, with the reserved socket if there is one. Does
+    /// nothing if the listener is already bound, or gone.
+    fn bind_listener(self: &Arc<Self>, key: &ResourceKey) -> Result<(), IngressError> {
+        let mut listeners = self.listeners.lock();
+        let Some(listener) = listeners.get_mut(key).filter(|listener| !listener.is_bound) else {
+            return Ok(());
+        };
+        let reserved = self
+            .reserved
+            .lock()
+            .extract_if(listener.address..=listener.address, |_, (group, _)| {
+                *group == key.group
+            })
+            .next();
+        let socket = match reserved {
+            Some((_, (_, socket))) => socket,
+            None => bind::bind_resource_port(listener.address, self.dead_peer_timeout)
+                .inspect_err(|error| {
+                    self.set_port_error(
+                        key,
+                        listener::is_exclusive().then(|| error.describe_for_status()),
+                    )
+                })?,
+        };
+        listener.is_bound = true;
+        let stop = listener.stop.clone();
+        drop(listeners);
+        self.clone().spawn_accept_loop(key.clone(), socket, stop);
+        Ok(())
+    }
+}

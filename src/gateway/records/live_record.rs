@@ -1,0 +1,179 @@
+//! The record and byte counters of a session that has not ended yet.
+
+use std::{num::NonZeroU64, sync::Arc, time::Duration};
+
+use warren_core::{id::GroupId, status::CallerOutcome, trace::SpanId};
+use warren_fleet::registry::session_meters::SessionMeters;
+use warren_tunnel::{OpenResult, ResetReason, SessionMeter};
+
+use super::{
+    SessionAttempt, SessionFailure, SessionOutcome, SessionRecord, SessionUsage,
+    spans::TracedSession,
+};
+
+/// A caller that leaves sooner has not waited for a response.
+pub const MIN_CALLER_WAIT: Duration = Duration::from_millis(500);
+/// A target that closes an older connection may just have found it idle.
+pub const MIN_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A session that is open or being opened.
+#[derive(Debug)]
+pub(super) struct ActiveSession {
+    /// The session's record. It is boxed, so that it can move to the history without a copy.
+    pub(super) record: Box<SessionRecord>,
+    /// A copy of `record.group`, so that a search can skip other groups without following the
+    /// pointer.
+    pub(super) group: GroupId,
+    /// The group's session metrics. `None` for a forwarded session, which the peer gateway counts.
+    pub(super) meters: Option<Arc<SessionMeters>>,
+    pub(super) meter: Option<Arc<SessionMeter>>,
+    /// The group's name.
+    pub(super) label: Arc<str>,
+    /// The peer gateway's span, for a forwarded session.
+    pub(super) parent_span: Option<SpanId>,
+    /// Bytes sent to the target and to the caller by earlier requests on a reused session. They are
+    /// excluded from this record.
+    pub(super) bytes_before_reuse: (u64, u64),
+    pub(super) compressed_bytes_before_reuse: u64,
+    /// Bytes sent to the target and to the caller that have already been added to the metrics.
+    pub(super) bytes_in_metrics: (u64, u64),
+    /// Whether the traffic history has counted the session as new.
+    pub(super) is_counted_as_opened: bool,
+}
+
+impl ActiveSession {
+    /// Returns whether the caller connected to this gateway, rather than to a peer.
+    pub(super) fn is_local(&self) -> bool {
+        self.meters.is_some()
+    }
+
+    /// Returns whether a peer gateway's record of this session is the one that counts toward
+    /// totals.
+    ///
+    /// A forwarded session has a record on two gateways. Once it is open, only the second knows the
+    /// agent. If it never opens, only the first knows the final outcome.
+    pub(super) fn is_counted_by_peer(&self) -> bool {
+        if self.meter.is_some() {
+            self.record.member.is_none()
+        } else {
+            !self.is_local()
+        }
+    }
+
+    /// Returns what the end of this session says about its resource. The target's first response is
+    /// judged when it arrives.
+    pub(super) fn caller_outcome(&self) -> Option<CallerOutcome> {
+        use {OpenResult as Open, SessionFailure as Failure};
+        let record = &self.record;
+        let code = record.outcome.as_str();
+        let duration = record
+            .closed?
+            .duration_since(record.opened)
+            .unwrap_or_default();
+        match record.outcome {
+            // Anyone can cause the first three.
+            SessionOutcome::NotOpened(
+                Failure::CallerDenied
+                | Failure::Rejected(_)
+                | Failure::UnknownResource
+                | Failure::Stopping,
+            ) => None,
+            SessionOutcome::NotOpened(Failure::CallerDisconnected) => {
+                (duration >= MIN_CALLER_WAIT).then_some(CallerOutcome::Failed("no_response"))
+            }
+            SessionOutcome::NotOpened(
+                Failure::SessionLimit
+                | Failure::AgentRejected(
+                    Open::LoginFailed
+                    | Open::Denied
+                    | Open::SecretNotAllowed
+                    | Open::MaxSessions
+                    | Open::Internal,
+                ),
+            ) => Some(CallerOutcome::Failed(code)),
+            SessionOutcome::NotOpened(_) => Some(CallerOutcome::Unserved(code)),
+            SessionOutcome::Reset(ResetReason::TargetReset) => {
+                let is_cut_short = record.bytes_down > 0
+                    && duration < MIN_IDLE_TIMEOUT
+                    && !self.meter.as_ref()?.is_finished();
+                is_cut_short.then_some(CallerOutcome::Reset)
+            }
+            SessionOutcome::Reset(
+                ResetReason::CallerDisconnected
+                | ResetReason::CallerStalled
+                | ResetReason::Draining
+                | ResetReason::Revoked
+                | ResetReason::Disabled
+                | ResetReason::Terminated
+                | ResetReason::Retired,
+            )
+            | SessionOutcome::Open
+            | SessionOutcome::Closed
+            | SessionOutcome::Retired => None,
+            SessionOutcome::Reset(_) => Some(CallerOutcome::Unserved(code)),
+        }
+    }
+
+    pub(super) fn usage(&self) -> SessionUsage {
+        SessionUsage {
+            group: self.record.group,
+            resource: self.record.resource.clone(),
+            caller: self.record.caller.ip(),
+            agent: self.record.member,
+            is_for_peer: !self.is_local(),
+        }
+    }
+
+    pub(super) fn push_attempt(&mut self, attempt: SessionAttempt) {
+        // Few sessions need a second attempt.
+        self.record.attempts.reserve_exact(1);
+        self.record.attempts.push(attempt);
+    }
+
+    pub(super) fn current_record(&self) -> SessionRecord {
+        let (bytes_up, bytes_down) = self.bytes_transferred();
+        SessionRecord {
+            bytes_up,
+            bytes_down,
+            compressed_bytes: self.compressed_bytes(),
+            ..(*self.record).clone()
+        }
+    }
+
+    pub(super) fn to_traced_session(&self) -> TracedSession {
+        TracedSession {
+            record: (*self.record).clone(),
+            group: self.label.clone(),
+            parent_span: self.parent_span,
+        }
+    }
+
+    /// Returns the bytes sent to the target and to the caller so far.
+    pub(super) fn bytes_transferred(&self) -> (u64, u64) {
+        let (up, down) = self.bytes_before_reuse;
+        let count = |meter: &Arc<SessionMeter>| {
+            (
+                meter.sent().saturating_sub(up),
+                meter.received().saturating_sub(down),
+            )
+        };
+        self.meter.as_ref().map_or((0, 0), count)
+    }
+
+    pub(super) fn compressed_bytes(&self) -> Option<NonZeroU64> {
+        NonZeroU64::new(self.meter.as_ref()?.compressed() - self.compressed_bytes_before_reuse)
+    }
+
+    /// Adds the bytes transferred since the last call to the metrics, and returns them.
+    pub(super) fn update_byte_metrics(&mut self) -> (u64, u64) {
+        let now = self.bytes_transferred();
+        let before = self.bytes_in_metrics;
+        let up = now.0.saturating_sub(before.0);
+        let down = now.1.saturating_sub(before.1);
+        if let Some(meters) = &self.meters {
+            meters.add_bytes(up, down);
+        }
+        self.bytes_in_metrics = now;
+        (up, down)
+    }
+}

@@ -1,0 +1,202 @@
+//! Session outcomes and their stable codes.
+
+use std::collections::BTreeSet;
+
+use axum::http::StatusCode;
+use serde::{Deserialize, Serialize};
+use warren_protocols::http::status_for_open_result;
+use warren_tunnel::{OpenResult, ResetReason};
+
+/// The state of a session, or how it ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "&'static str", try_from = "String")]
+pub enum SessionOutcome {
+    Open,
+    /// Both directions ended normally.
+    Closed,
+    /// The gateway closed the session between two transactions.
+    Retired,
+    /// The session was open, and was then reset.
+    Reset(ResetReason),
+    /// The session never reached its target.
+    NotOpened(SessionFailure),
+}
+
+/// Why a session never reached its target.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SessionFailure {
+    /// The last agent that was tried rejected the session with this result.
+    AgentRejected(OpenResult),
+    /// The tunnel broke during the attempt. Early data may have reached the target.
+    TunnelLost,
+    /// The agent did not respond in time.
+    AgentTimeout,
+    /// No agent is connected and available.
+    NoAgent,
+    /// The group has no such resource.
+    UnknownResource,
+    /// The caller disconnected before the session opened.
+    CallerDisconnected,
+    /// The caller's address is not in the resource's allowed networks.
+    CallerDenied,
+    /// The gateway rejected the connection for this reason, before it looked for an agent.
+    Rejected(&'static str),
+    /// The gateway has reached its session limit.
+    SessionLimit,
+    /// The gateway is shutting down.
+    Stopping,
+}
+
+impl SessionFailure {
+    /// Returns the result for rejecting a session that arrived on a caller's or a peer gateway's
+    /// tunnel.
+    pub const fn open_result(self) -> OpenResult {
+        match self {
+            Self::AgentRejected(result) => result,
+            Self::UnknownResource => OpenResult::Unknown,
+            Self::CallerDenied | Self::Rejected(_) => OpenResult::Denied,
+            Self::Stopping => OpenResult::Draining,
+            Self::NoAgent | Self::SessionLimit => OpenResult::Busy,
+            Self::TunnelLost | Self::AgentTimeout => OpenResult::AgentTimeout,
+            Self::CallerDisconnected => OpenResult::Internal,
+        }
+    }
+
+    /// Returns the status for the caller of an HTTP request, including `CONNECT`.
+    pub fn http_status(self) -> StatusCode {
+        match self {
+            Self::Rejected("invalid_token" | "token_expired") => StatusCode::UNAUTHORIZED,
+            Self::Rejected("locked" | "resource_not_allowed") | Self::CallerDenied => {
+                StatusCode::FORBIDDEN
+            }
+            Self::AgentTimeout => StatusCode::GATEWAY_TIMEOUT,
+            _ => status_for_open_result(self.open_result()),
+        }
+    }
+
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::AgentRejected(OpenResult::Unknown) => "unknown_resource",
+            Self::AgentRejected(result) => result.as_str(),
+            Self::TunnelLost => "tunnel_lost",
+            Self::AgentTimeout => "agent_timeout",
+            Self::NoAgent => "no_agent_available",
+            Self::UnknownResource => "unknown_resource",
+            Self::CallerDisconnected => "caller_disconnected",
+            Self::CallerDenied => "caller_denied",
+            Self::Rejected(reason) => reason,
+            Self::SessionLimit => "session_limit",
+            Self::Stopping => "stopping",
+        }
+    }
+}
+
+impl SessionOutcome {
+    /// Returns the stable code for metrics, the API and the CLI.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Open => "open",
+            Self::Closed => "closed",
+            Self::Retired => "retired",
+            Self::Reset(reason) => reason.as_str(),
+            Self::NotOpened(failure) => failure.as_str(),
+        }
+    }
+
+    /// Returns whether the session failed to open or was reset. A caller that disconnects is not a
+    /// failure.
+    pub(crate) const fn is_failure(self) -> bool {
+        !matches!(
+            self,
+            Self::Open
+                | Self::Closed
+                | Self::Retired
+                | Self::Reset(ResetReason::CallerDisconnected)
+                | Self::NotOpened(SessionFailure::CallerDisconnected)
+        )
+    }
+
+    /// Returns whether an unauthenticated client can cause this outcome.
+    pub(super) const fn is_rejection(self) -> bool {
+        matches!(
+            self,
+            Self::NotOpened(SessionFailure::CallerDenied | SessionFailure::Rejected(_))
+        )
+    }
+
+    /// Returns the codes of all final outcomes, except for rejections with a custom reason.
+    pub(crate) fn terminal_outcome_codes() -> BTreeSet<&'static str> {
+        Self::final_outcomes().map(Self::as_str).collect()
+    }
+
+    fn final_outcomes() -> impl Iterator<Item = Self> {
+        let rejected = OpenResult::ALL
+            .iter()
+            .filter(|result| **result != OpenResult::Ok);
+        let failed = rejected
+            .map(|result| SessionFailure::AgentRejected(*result))
+            .chain([
+                SessionFailure::AgentRejected(OpenResult::Other(u8::MAX)),
+                SessionFailure::TunnelLost,
+                SessionFailure::AgentTimeout,
+                SessionFailure::NoAgent,
+                SessionFailure::UnknownResource,
+                SessionFailure::CallerDisconnected,
+                SessionFailure::CallerDenied,
+                SessionFailure::SessionLimit,
+                SessionFailure::Stopping,
+            ]);
+        let reset = ResetReason::ALL.iter().map(|reason| Self::Reset(*reason));
+        failed
+            .map(Self::NotOpened)
+            .chain([Self::Closed, Self::Retired])
+            .chain(reset)
+    }
+}
+
+impl From<SessionOutcome> for &'static str {
+    fn from(outcome: SessionOutcome) -> Self {
+        outcome.as_str()
+    }
+}
+
+/// A stored session outcome that this version does not know.
+#[derive(Debug, thiserror::Error)]
+#[error("unknown session outcome `{0}`")]
+pub struct UnknownOutcome(String);
+
+impl TryFrom<String> for SessionOutcome {
+    type Error = UnknownOutcome;
+
+    /// Parses a code. If several outcomes share it, returns the first.
+    fn try_from(code: String) -> Result<Self, UnknownOutcome> {
+        Self::final_outcomes()
+            .find(|end| end.as_str() == code)
+            .ok_or(UnknownOutcome(code))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_outcome_code_is_documented() {
+        let page = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../../docs/reference/status-codes.md"
+        );
+        let page = std::fs::read_to_string(page).unwrap();
+        let ends = SessionOutcome::terminal_outcome_codes();
+        assert!(
+            ends.contains("closed") && ends.contains("no_agent_available") && !ends.contains("ok"),
+            "{ends:?}"
+        );
+        for end in ends {
+            assert!(
+                page.contains(&format!("`{end}`")),
+                "docs/reference/status-codes.md does not explain {end}"
+            );
+        }
+    }
+}

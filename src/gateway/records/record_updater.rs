@@ -1,0 +1,303 @@
+//! Updates one session's record as the session progresses.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::{Instant, SystemTime},
+};
+
+use parking_lot::Mutex;
+use warren_core::{
+    id::{AgentId, GatewayId},
+    trace::TraceId,
+};
+use warren_fleet::registry::identify_caller;
+use warren_net::{log_sampling::failed_session_sampler, sampled};
+use warren_tunnel::SessionMeter;
+
+use super::{
+    ForwardAttempt, SessionAttempt, SessionFailure, SessionLog, SessionOutcome,
+    failed_sessions_file, live_record::ActiveSession,
+};
+
+/// A handle for updating a running session's record. Dropping it without calling
+/// [`SessionRecorder::end`] records a gateway shutdown or a caller disconnect.
+#[derive(Debug)]
+pub struct SessionRecorder {
+    pub(super) log: SessionLog,
+    pub(super) id: u64,
+    pub(super) trace: [u8; 16],
+    /// Holds the session's record until it is added to the session list.
+    pub(super) unlisted: Mutex<Option<ActiveSession>>,
+    /// The session's ID on the peer gateway that has forwarded it.
+    pub origin_id: Option<String>,
+    /// The gateway opened the session for itself, so it is neither listed nor traced.
+    pub(super) is_internal: bool,
+    /// Whether dropping the recorder records a caller disconnect, rather than a gateway shutdown.
+    pub(super) drop_is_disconnect: AtomicBool,
+}
+
+impl SessionRecorder {
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// Returns the session ID that appears in the caller's errors and in gateway and agent logs.
+    pub fn public_id(&self) -> String {
+        self.origin_id
+            .clone()
+            .unwrap_or_else(|| self.log.public_id(self.id))
+    }
+
+    pub fn trace(&self) -> [u8; 16] {
+        self.trace
+    }
+
+    /// Sets the name of the caller that the token was issued to.
+    pub fn set_caller_name(&self, name: Arc<str>) {
+        self.update(|active| active.record.caller_name = Some(name));
+    }
+
+    /// Sets a summary of the request, such as `POST /reindex`. The record's detail starts with it,
+    /// whatever the outcome.
+    pub fn set_request_summary(&self, request: String) {
+        self.update(|active| active.record.detail = request);
+    }
+
+    pub fn treat_drop_as_disconnect(&self) {
+        self.drop_is_disconnect.store(true, Relaxed);
+    }
+
+    pub fn caller_name(&self) -> String {
+        let mut name = None;
+        self.update(|active| name.clone_from(&active.record.caller_name));
+        name.as_deref().unwrap_or_default().to_owned()
+    }
+
+    /// Returns how messages to the caller refer to the session's agent. Only authenticated callers
+    /// get its name.
+    pub fn agent_label(&self) -> String {
+        let mut label = "the agent".to_owned();
+        self.update(|active| {
+            let record = &active.record;
+            let is_authenticated = record
+                .caller_name
+                .as_ref()
+                .is_some_and(|name| !name.is_empty());
+            if is_authenticated && record.member.is_some() && !record.member_name.is_empty() {
+                label = format!("agent {}", record.member_name);
+            }
+        });
+        label
+    }
+
+    /// Records that the session is being tried on this agent.
+    pub fn record_attempt_started(&self, member: AgentId, name: String, targets: Arc<[String]>) {
+        if !self.is_internal {
+            self.publish_as_open();
+        }
+        self.update(|active| {
+            active.record.member = Some(member);
+            active.record.member_name = name;
+            active.record.targets = targets;
+        });
+    }
+
+    /// Records a failed attempt.
+    pub fn record_failed_attempt(&self, attempt: SessionAttempt) {
+        self.update(|active| active.push_attempt(attempt));
+    }
+
+    /// Records the successful attempt. `meter` counts the session's bytes from here on.
+    pub fn record_opened(&self, attempt: SessionAttempt, meter: Arc<SessionMeter>) {
+        let change = |active: &mut ActiveSession| {
+            active.push_attempt(attempt);
+            active.meter = Some(meter);
+        };
+        if self.is_internal {
+            self.update(change)
+        } else {
+            self.update_and_emit_attempt_spans(change)
+        }
+    }
+
+    /// Like [`Self::record_opened`], for a reused session. Bytes that `meter` has already counted
+    /// are excluded.
+    pub fn record_reused(&self, attempt: SessionAttempt, meter: Arc<SessionMeter>) {
+        self.update_and_emit_attempt_spans(|active| {
+            active.push_attempt(attempt);
+            active.bytes_before_reuse = (meter.sent(), meter.received());
+            active.compressed_bytes_before_reuse = meter.compressed();
+            active.meter = Some(meter);
+        });
+    }
+
+    /// Records that a peer gateway accepted the session. The peer records which agent carries it.
+    pub fn record_forwarded(&self, gateway: GatewayId, meter: Arc<SessionMeter>) {
+        self.update_and_emit_attempt_spans(|active| {
+            active.record.member = None;
+            active.record.member_name = format!("via {gateway}");
+            active.meter = Some(meter);
+        });
+    }
+
+    /// Emits the span for an attempt to forward the session, if it is traced.
+    pub fn record_forward_attempt(&self, attempt: &ForwardAttempt) {
+        if self.log.spans.is_sampled(self.trace) {
+            self.log
+                .spans
+                .emit_forward_span(TraceId(self.trace), self.id, attempt);
+        }
+    }
+
+    /// Updates the record, whether or not it is listed yet.
+    fn update(&self, change: impl FnOnce(&mut ActiveSession)) {
+        if let Some(active) = self.unlisted.lock().as_mut() {
+            return change(active);
+        }
+        if let Some(active) = self.log.state.lock().open.get_mut(&self.id) {
+            change(active);
+        }
+    }
+
+    /// Updates the record of a session that has just opened, and emits the spans of its attempts.
+    fn update_and_emit_attempt_spans(&self, change: impl FnOnce(&mut ActiveSession)) {
+        let is_sampled = self.log.spans.is_sampled(self.trace);
+        let mut log = self.log.state.lock();
+        let Some(active) = log.open.get_mut(&self.id) else {
+            return;
+        };
+        change(active);
+        let traced = is_sampled.then(|| active.to_traced_session());
+        drop(log);
+        if let Some(traced) = traced {
+            self.log.spans.emit_attempt_spans(&traced);
+        }
+    }
+
+    /// Records the session's outcome, and moves it to the history.
+    pub fn end(self, outcome: SessionOutcome, detail: String) {
+        self.close(outcome, detail);
+    }
+
+    pub(super) fn publish_as_open(&self) {
+        let unlisted = self.unlisted.lock().take();
+        if let Some(active) = unlisted {
+            self.log.state.lock().insert_open(active);
+        }
+    }
+
+    /// Like [`Self::end`]. Later calls of either have no effect.
+    pub fn close(&self, outcome: SessionOutcome, detail: String) {
+        let closed = Some(SystemTime::now());
+        let is_sampled = self.log.spans.is_sampled(self.trace);
+        let mut log = self.log.state.lock();
+        let Some(mut active) = log.remove_open(self.id) else {
+            return;
+        };
+        (active.record.bytes_up, active.record.bytes_down) = active.bytes_transferred();
+        active.record.compressed_bytes = active.compressed_bytes();
+        let request = &active.record.detail;
+        let detail = if detail.starts_with(request) {
+            detail
+        } else {
+            format!("{request}: {detail}")
+        };
+        active.record.closed = closed;
+        active.record.outcome = outcome;
+        active.record.detail = detail;
+        active.record.is_counted_by_peer = active.is_counted_by_peer();
+        let is_rejection = outcome.is_rejection();
+        let is_listed = !is_rejection || log.rejections.admit(&mut active.record, Instant::now());
+        active.count_ended(&mut log.sample, is_listed);
+        let traced = (is_sampled && is_listed).then(|| active.to_traced_session());
+        let line = if is_listed {
+            self.log.access_log.entry_for(&active)
+        } else {
+            None
+        };
+        // Sessions that fail during shutdown would push out the failures that operators look for.
+        let should_persist =
+            outcome.is_failure() && !is_rejection && !self.log.shutting_down.load(Relaxed);
+        let failed_log = self.log.failed_log.as_ref().filter(|_| should_persist);
+        let failed_log = failed_log.map(|failed_log| {
+            (
+                failed_log,
+                failed_sessions_file::truncate_candidates(&active.record),
+            )
+        });
+        let failure = outcome.is_failure().then(|| {
+            let record = &active.record;
+            let caller = record.caller_name.clone().filter(|name| !name.is_empty());
+            (record.resource.clone(), caller, record.detail.clone())
+        });
+        let judged = active.caller_outcome().filter(|_| active.is_local());
+        let judged = judged.and_then(|outcome| {
+            let record = &active.record;
+            let caller = identify_caller(
+                record.caller_name.as_deref().unwrap_or_default(),
+                record.caller,
+            );
+            Some((
+                log.registry.get_group(record.group)?,
+                record.resource.clone(),
+                caller,
+                outcome,
+            ))
+        });
+        let oldest = if is_listed {
+            log.add_ended(active.record)
+        } else {
+            None
+        };
+        drop(log);
+        if let Some((group, resource, caller, outcome)) = judged {
+            group.record_outcome(&resource, caller, outcome);
+        }
+        if let Some((resource, caller, detail)) = failure {
+            sampled!(
+                in failed_session_sampler(caller.is_some()),
+                info,
+                session = %self.public_id(),
+                group = &*active.label,
+                %resource,
+                caller = caller.as_deref(),
+                trace_id = %TraceId(self.trace),
+                reason = outcome.as_str(),
+                detail,
+                "session failed"
+            );
+        }
+        if let Some((failed_log, record)) = failed_log {
+            failed_log.append(record);
+        }
+        if let Some(meters) = &active.meters {
+            meters.count_ended(outcome.as_str());
+        }
+        if let Some(traced) = traced {
+            if active.meter.is_none() {
+                self.log.spans.emit_attempt_spans(&traced);
+            }
+            self.log.spans.emit_session_span(&traced);
+        }
+        if let Some(line) = line {
+            self.log.access_log.write(line);
+        }
+        drop(oldest);
+    }
+}
+
+impl Drop for SessionRecorder {
+    fn drop(&mut self) {
+        let (failure, detail) = match self.drop_is_disconnect.load(Relaxed) {
+            true => (
+                SessionFailure::CallerDisconnected,
+                "caller disconnected before the session opened",
+            ),
+            false => (SessionFailure::Stopping, "gateway shut down"),
+        };
+        self.close(SessionOutcome::NotOpened(failure), detail.to_owned());
+    }
+}

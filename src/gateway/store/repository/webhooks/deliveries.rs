@@ -1,0 +1,257 @@
+//! The outbox and delivery history of each webhook and receiver.
+//!
+//! Of the pending deliveries of one group to one destination, only the oldest is scheduled. That
+//! keeps a group's events in order, without one group holding up another.
+
+use std::collections::BTreeMap;
+
+use warren_core::id::{GatewayId, Name, WebhookId};
+
+use crate::{
+    AttemptRecord, DeliveryRecord, DeliveryState, Destination, DueDelivery, EventId, EventRecord,
+    Result,
+    db::{DbRow, Transaction, WriteLock, sql},
+    repository::{DeliveryRepository, LeaseRepository},
+};
+
+/// No backoff is this long. An attempt that is further ahead was scheduled before the clock was set
+/// back.
+const MAX_WAIT_MS: u64 = 3_600_000;
+
+const SELECT: &str = "SELECT e.id, e.type, e.subject, e.source, e.created_ms, e.data, d.state, d.attempts, \
+    d.next_attempt_ms, d.retry_until_ms, d.last_attempt_ms, d.last_status, d.last_error, d.remaining \
+    FROM deliveries d JOIN events e ON e.id = d.event WHERE d.destination = $1";
+
+impl DeliveryRepository<'_> {
+    /// Returns a delivery with its event.
+    pub async fn get(
+        self,
+        destination: &Destination,
+        event: EventId,
+    ) -> Result<Option<DeliveryRecord>> {
+        let query = sql("read a delivery", format!("{SELECT} AND d.event = $2"))
+            .bind(destination)
+            .bind(event);
+        query.fetch_optional(self.db, delivery_from_row).await
+    }
+
+    /// Lists up to `limit` of a destination's deliveries, newest first.
+    pub async fn list(
+        self,
+        destination: &Destination,
+        state: Option<DeliveryState>,
+        before: Option<EventId>,
+        limit: u32,
+    ) -> Result<Vec<DeliveryRecord>> {
+        let text = format!(
+            "{SELECT} AND ($2 IS NULL OR d.state = $2) AND ($3 IS NULL OR d.event < $3) ORDER BY d.event DESC LIMIT $4"
+        );
+        sql("list deliveries", text)
+            .bind(destination)
+            .bind_optional(state)
+            .bind_optional(before)
+            .bind(limit)
+            .fetch_all(self.db, delivery_from_row)
+            .await
+    }
+
+    /// Returns the destination's delivery that was attempted most recently.
+    pub async fn last_attempted(self, destination: &Destination) -> Result<Option<DeliveryRecord>> {
+        let text = format!("{SELECT} AND d.attempts > 0 ORDER BY d.last_attempt_ms DESC LIMIT 1");
+        let query = sql("read a delivery", text).bind(destination);
+        query.fetch_optional(self.db, delivery_from_row).await
+    }
+
+    /// Counts the pending deliveries of each destination that has any.
+    pub async fn count_pending(self) -> Result<BTreeMap<Destination, u32>> {
+        let text = "SELECT destination, count(*) AS count FROM deliveries WHERE state = 'pending' GROUP BY destination";
+        let read = |row: &DbRow| Ok((row.parse("destination")?, row.number("count")?));
+        let counts: Vec<(Destination, u32)> = sql("count pending deliveries", text)
+            .fetch_all(self.db, read)
+            .await?;
+        Ok(counts.into_iter().collect())
+    }
+
+    /// Like [`Self::count_pending`], for some webhooks.
+    pub async fn count_pending_of(
+        self,
+        webhooks: &[WebhookId],
+    ) -> Result<BTreeMap<WebhookId, u32>> {
+        let text = "SELECT destination, count(*) AS count FROM deliveries WHERE state = 'pending' \
+            AND destination IN (?) GROUP BY destination";
+        let read = |row: &DbRow| Ok((row.parse("destination")?, row.number("count")?));
+        let counts: Vec<(WebhookId, u32)> = sql("count pending deliveries", text)
+            .fetch_by_keys(self.db, webhooks.to_vec(), read)
+            .await?;
+        Ok(counts.into_iter().collect())
+    }
+
+    /// Lists up to `limit` due deliveries, with at most `per_customer` for each webhook and
+    /// customer, and for each receiver. Receivers come first, first attempts come before retries,
+    /// and customers take turns.
+    pub async fn list_due(
+        self,
+        now_ms: u64,
+        per_customer: u32,
+        limit: u32,
+    ) -> Result<Vec<DueDelivery>> {
+        let text = "SELECT destination, event, attempts, nullif(customer, '') AS customer, owner FROM (\
+                SELECT d.destination, d.event, w.id AS webhook, d.attempts, d.next_attempt_ms, e.customer, w.customer AS owner, \
+                row_number() OVER (PARTITION BY d.destination, CASE WHEN w.id IS NOT NULL THEN e.customer END \
+                ORDER BY d.next_attempt_ms, d.event) AS turn \
+                FROM deliveries d LEFT JOIN webhooks w ON w.id = d.destination \
+                JOIN events e ON e.id = d.event \
+                WHERE (d.next_attempt_ms <= $1 OR d.next_attempt_ms > $4) AND coalesce(w.paused, 0) = 0\
+            ) due WHERE turn <= $2 ORDER BY webhook IS NOT NULL, attempts > 0, turn, next_attempt_ms, event LIMIT $3";
+        let query = sql("list due deliveries", text)
+            .bind(now_ms)
+            .bind(per_customer)
+            .bind(limit);
+        query
+            .bind(now_ms.saturating_add(MAX_WAIT_MS))
+            .fetch_all(self.db, |row| {
+                Ok(DueDelivery {
+                    destination: row.parse("destination")?,
+                    event: row.parse("event")?,
+                    customer: row.parse_optional("customer")?,
+                    is_global: row.get::<Option<String>>("owner")?.is_none(),
+                    attempts: row.number("attempts")?,
+                })
+            })
+            .await
+    }
+
+    /// Saves the results of attempts, and schedules the deliveries that waited for them. Returns
+    /// `false` and writes nothing if `gateway` does not hold the lease.
+    pub async fn record_attempts(
+        self,
+        gateway: GatewayId,
+        attempts: &[AttemptRecord],
+    ) -> Result<bool> {
+        let op = "record delivery attempts";
+        let lease = LeaseRepository { db: self.db };
+        let Some(mut tx) = lease.begin(op, gateway).await? else {
+            return Ok(false);
+        };
+        for attempt in attempts {
+            let update = "UPDATE deliveries SET state = $3, attempts = attempts + 1, next_attempt_ms = $4, \
+                last_attempt_ms = $5, last_status = $6, last_error = $7, remaining = $8 \
+                WHERE destination = $1 AND event = $2 RETURNING group_id";
+            let group = sql(op, update)
+                .bind(&attempt.destination)
+                .bind(attempt.event)
+                .bind(attempt.state.to_string())
+                .bind(attempt.next_attempt_ms)
+                .bind(attempt.ended_ms)
+                .bind(attempt.status)
+                .bind(&attempt.error)
+                .bind(attempt.remaining.join("\n"))
+                .fetch_optional(&mut tx, |row| row.text("group_id"))
+                .await?;
+            if let Some(group) = group {
+                schedule_oldest(&mut tx, &attempt.destination, &group, attempt.ended_ms).await?;
+            }
+        }
+        tx.commit().await.map(|()| true)
+    }
+
+    /// Makes a delivery pending and due, whatever its state.
+    pub async fn retry(self, destination: &Destination, event: EventId, now_ms: u64) -> Result<()> {
+        let op = "retry a delivery";
+        let text = "UPDATE deliveries SET state = 'pending', next_attempt_ms = $3, retry_until_ms = $4 \
+            WHERE destination = $1 AND event = $2";
+        let mut tx = self.db.begin(op, WriteLock::EVENTS).await?;
+        sql(op, text)
+            .bind(destination)
+            .bind(event)
+            .bind(now_ms)
+            .bind(now_ms + DeliveryRecord::RETRY_PERIOD_MS)
+            .execute(&mut tx)
+            .await?;
+        tx.commit().await
+    }
+}
+
+/// Adds a delivery of a new event for each webhook that is subscribed to it.
+///
+/// This is the only place that matches events to webhooks. It compares customer IDs, which are
+/// never reused.
+pub(crate) async fn enqueue(tx: &mut Transaction, event: EventId) -> Result<()> {
+    let text = "INSERT INTO deliveries (destination, event, group_id, state, next_attempt_ms, retry_until_ms) \
+        SELECT w.id, e.id, e.group_id, 'pending', CASE WHEN NOT EXISTS (SELECT 1 FROM deliveries d \
+            WHERE d.destination = w.id AND d.group_id = e.group_id AND d.state = 'pending') THEN e.created_ms END, \
+            e.created_ms + $2 \
+        FROM events e JOIN webhooks w ON w.customer = e.customer OR w.customer IS NULL \
+        WHERE e.id = $1 AND (w.event_types = '' OR ' ' || w.event_types || ' ' LIKE '% ' || e.type || ' %')";
+    sql("queue an event for delivery", text)
+        .bind(event)
+        .bind(DeliveryRecord::RETRY_PERIOD_MS)
+        .execute(tx)
+        .await
+        .map(drop)
+}
+
+/// Adds a delivery of a new event for one receiver.
+pub(crate) async fn enqueue_for_receiver(
+    tx: &mut Transaction,
+    receiver: &Name,
+    event: EventId,
+    group: &str,
+    now_ms: u64,
+) -> Result<()> {
+    let destination = Destination::Receiver(receiver.clone());
+    let text = "INSERT INTO deliveries (destination, event, group_id, state, retry_until_ms) \
+        VALUES ($1, $2, $3, 'pending', $4)";
+    sql("queue an event for delivery", text)
+        .bind(&destination)
+        .bind(event)
+        .bind(group)
+        .bind(now_ms + DeliveryRecord::RETRY_PERIOD_MS)
+        .execute(&mut *tx)
+        .await?;
+    schedule_oldest(tx, &destination, group, now_ms).await
+}
+
+/// Schedules the oldest pending delivery of a group to a destination, unless it is scheduled
+/// already.
+pub(crate) async fn schedule_oldest(
+    tx: &mut Transaction,
+    destination: &Destination,
+    group: &str,
+    now_ms: u64,
+) -> Result<()> {
+    let text = "UPDATE deliveries SET next_attempt_ms = $3 WHERE destination = $1 AND next_attempt_ms IS NULL \
+        AND event = (SELECT min(event) FROM deliveries WHERE destination = $1 AND group_id = $2 AND state = 'pending')";
+    sql("schedule a delivery", text)
+        .bind(destination)
+        .bind(group)
+        .bind(now_ms)
+        .execute(tx)
+        .await
+        .map(drop)
+}
+
+pub(crate) fn event_from_row(row: &DbRow) -> Result<EventRecord> {
+    Ok(EventRecord {
+        id: row.parse("id")?,
+        kind: row.text("type")?,
+        subject: row.text("subject")?,
+        source: row.text("source")?,
+        created_ms: row.number("created_ms")?,
+        data: row.text("data")?,
+    })
+}
+
+fn delivery_from_row(row: &DbRow) -> Result<DeliveryRecord> {
+    Ok(DeliveryRecord {
+        event: event_from_row(row)?,
+        state: row.parse("state")?,
+        attempts: row.number("attempts")?,
+        next_attempt_ms: row.number_optional("next_attempt_ms")?,
+        retry_until_ms: row.number("retry_until_ms")?,
+        last_attempt_ms: row.number_optional("last_attempt_ms")?,
+        last_status: row.number("last_status")?,
+        last_error: row.text("last_error")?,
+        remaining: row.text("remaining")?.lines().map(str::to_owned).collect(),
+    })
+}
