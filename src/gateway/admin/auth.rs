@@ -22,6 +22,7 @@ use warren_core::{
 use warren_fleet::{
     client::info::{BodyReceived, ClientInfo},
     metrics::count_rejected_request,
+    peering::view_sync::refresh_views,
 };
 use warren_identity::bearer_secret;
 use warren_problem::{Problem, missing_address_error};
@@ -160,11 +161,7 @@ async fn serve_read(state: &ApiState, response: impl Future<Output = Response>) 
 /// Responds once the change is in effect here, and at each peer gateway that has the store.
 async fn serve_change(state: &ApiState, response: impl Future<Output = Response>) -> Response {
     let response = response.await;
-    state
-        .context
-        .peers
-        .refresh_views(&state.context.store)
-        .await;
+    refresh_views(&state.context.peers, &state.context.store).await;
     response
 }
 

@@ -12,6 +12,7 @@ use warren_core::{group::timing::millis, id::Name, limits::backoff::Backoff};
 use warren_net::sampled;
 use warren_store::{
     AttemptRecord, DeliveryRecord, DeliveryState, Destination, EventRecord, Result, clock::now_ms,
+    retention_clock::read_retention_time,
 };
 
 use crate::{
@@ -137,7 +138,7 @@ async fn attempt(
     // receiver's certificate look expired.
     if result.is_err()
         && now_ms >= delivery.retry_until_ms
-        && let Ok(time) = context.store.read_retention_time().await
+        && let Ok(time) = read_retention_time(&context.store).await
     {
         delivery.retry_until_ms += now_ms.saturating_sub(time.trusted_s * 1_000);
     }

@@ -4,7 +4,9 @@ use std::{error::Error, time::Duration};
 
 use tokio::time::sleep;
 use tracing::{debug, warn};
-use warren_store::{Destination, Result, Store, clock::now_ms, log_purge};
+use warren_store::{
+    Destination, Result, Store, clock::now_ms, log_purge, retention_clock::read_retention_time,
+};
 
 use crate::{EventContext, metrics};
 
@@ -37,7 +39,7 @@ async fn prune_periodically(store: &Store) {
 }
 
 async fn prune(store: &Store) -> Result<()> {
-    let trusted_ms = store.read_retention_time().await?.trusted_s * 1_000;
+    let trusted_ms = read_retention_time(store).await?.trusted_s * 1_000;
     let before_ms = trusted_ms.saturating_sub(RETENTION_MS);
     loop {
         let deleted = store

@@ -22,7 +22,7 @@ use warren_identity::{
     ca::GATEWAY_LIFETIME, owner_only_file, peer_identity::issuer_name, permissions,
 };
 use warren_net::kubernetes::KubernetesError;
-use warren_store::{Store, StoreError, with_cached_reads};
+use warren_store::{Store, StoreError, relocate::has_moved, with_cached_reads};
 
 use crate::config::{Alias, GatewayConfig, OperatorKeySource, PublicUrl};
 
@@ -182,7 +182,7 @@ impl GatewayState {
         config: &GatewayConfig,
         now: SystemTime,
     ) -> Result<Self, SetupError> {
-        if store.has_moved().await? {
+        if has_moved(&store).await? {
             return Err(SetupError::StoreMoved);
         }
         let mut known = Box::pin(KnownDeployment::read(config)).await?;

@@ -242,7 +242,7 @@ impl EnrollmentService {
         let mut others = self.store.agents().list_in_group(group.id).await?;
         others.retain(AgentRecord::is_admitted);
         let ids = others.iter().map(|other| other.id).collect();
-        let connected = self.store.agents().filter_connected(ids).await?;
+        let connected = self.store.connected_agents().filter_connected(ids).await?;
         let is_witness = |other: &AgentRecord| {
             let is_connected = connected.contains(&other.id)
                 || self.registry.is_agent_connected(group.id, other.id);

@@ -21,6 +21,7 @@ use std::{
             Ordering::{Relaxed, SeqCst},
         },
     },
+    time::Duration,
 };
 
 use parking_lot::RwLock;
@@ -30,7 +31,7 @@ use warren_core::id::{GatewayId, Tenant};
 use warren_net::keyed_limiter::KeyedLimiter;
 use warren_tunnel::{Bundles, Config, Liveness, TunnelHandle, TunnelStatus};
 
-use crate::{metrics, resource_key::ResourceKey};
+use crate::{handshake::SHUTDOWN_DETAIL, metrics, resource_key::ResourceKey};
 use forward_throttle::ForwardThrottle;
 
 pub mod control_session;
@@ -42,7 +43,7 @@ mod lost_peers;
 
 mod predecessors;
 pub mod store_isolation;
-pub(crate) mod view_sync;
+pub mod view_sync;
 
 pub use dialer::{PeerConnector, PeerGatewayDialer};
 pub use store_isolation::{IsolationRule, StoreReader};
@@ -285,4 +286,22 @@ pub fn parse_resource_path(text: &str) -> Option<ResourceKey> {
         group: group.parse().ok()?,
         resource: resource.parse().ok()?,
     })
+}
+
+impl PeerGateways {
+    /// Stops forwarding new sessions, and gives open ones `deadline` to finish. Returns how many
+    /// had to be reset.
+    pub async fn drain(&self, deadline: Duration) -> usize {
+        match self.inner.bundles.get() {
+            Some(bundles) => bundles.drain(deadline, SHUTDOWN_DETAIL).await,
+            None => 0,
+        }
+    }
+
+    /// Closes all outbound peer tunnels.
+    pub fn close(&self) {
+        if let Some(bundles) = self.inner.bundles.get() {
+            bundles.close(SHUTDOWN_DETAIL);
+        }
+    }
 }

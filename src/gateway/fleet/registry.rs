@@ -20,6 +20,7 @@ use std::{
     time::Instant,
 };
 
+use agent_usage::own_usage;
 use parking_lot::{Mutex, RwLock};
 use session_meters::{SessionCounters, SessionMeters};
 use tokio::sync::watch;
@@ -46,13 +47,13 @@ mod health;
 mod health_registry;
 mod heartbeat;
 mod inbound_pacing;
-mod locks;
+pub(crate) mod locks;
 mod outcomes;
 pub mod policy;
 mod quotas;
 mod remote_agents;
-mod report_budget;
-mod retirement;
+pub mod report_budget;
+pub mod retirement;
 mod routing;
 mod routing_table;
 pub mod session_meters;
@@ -556,5 +557,28 @@ impl Registry {
 
     fn notify_changed(&self) {
         self.inner.changed.send_modify(|changes| *changes += 1);
+    }
+}
+
+impl Registry {
+    /// Returns this gateway's part of the usage of a group's agents, for its peers.
+    pub fn own_usage(&self, group: GroupId) -> BTreeMap<AgentId, AgentUsage> {
+        self.get_group(group)
+            .map(|entry| own_usage(&entry.state.lock(), Instant::now()))
+            .unwrap_or_default()
+    }
+}
+
+impl Registry {
+    /// Returns the outcomes that this gateway's peers need, as of the group's last evaluation.
+    pub fn own_outcomes(&self, group: GroupId) -> ResourceOutcomes {
+        let Some(entry) = self.get_group(group) else {
+            return ResourceOutcomes::new();
+        };
+        let mut own = entry.state.lock().outcomes.summarize(false);
+        entry.with_health_tracker(|tracker| {
+            own.retain(|name, _| tracker.facts.is_in_question(name))
+        });
+        own
     }
 }

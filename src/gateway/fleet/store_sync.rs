@@ -8,13 +8,13 @@ use warren_core::id::GroupId;
 use warren_store::{Changes, Follower, Keys, Result, Store, Table};
 use warren_tunnel::CloseReason;
 
-use crate::registry::Registry;
+use crate::registry::{Registry, locks::set_locks};
 
 impl Follower for Registry {
     fn apply<'a>(&'a self, store: &'a Store, changes: &'a Changes) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             if changes.affects(Table::Locks) {
-                self.set_locks(store.locks().list_in_effect(None).await?);
+                set_locks(self, store.locks().list_in_effect(None).await?);
             }
             let customers = changes.keys(Table::Customers);
             self.quotas().reload(store, &customers).await?;

@@ -44,7 +44,7 @@ use super::{
 
 mod lease;
 mod restore;
-mod sync;
+pub mod sync;
 
 use restore::LeaseSuspension;
 
@@ -206,129 +206,129 @@ impl DedicatedState {
     }
 }
 
-impl Ingress {
-    /// Binds those of `ports` that have a valid lease and are not listening.
-    fn bind_leased_ports(
-        self: &Arc<Self>,
-        state: &mut DedicatedState,
-        ports: impl IntoIterator<Item = u16>,
-    ) {
-        let now_s = now_s();
-        let now = Instant::now();
-        let Some(suspension) = *self.dedicated.suspension.lock() else {
-            return;
+/// Binds those of `ports` that have a valid lease and are not listening.
+fn bind_leased_ports(
+    ingress: &Arc<Ingress>,
+    state: &mut DedicatedState,
+    ports: impl IntoIterator<Item = u16>,
+) {
+    let now_s = now_s();
+    let now = Instant::now();
+    let Some(suspension) = *ingress.dedicated.suspension.lock() else {
+        return;
+    };
+    for port in ports {
+        let Some(leased) = state.leased.get_mut(&port) else {
+            continue;
         };
-        for port in ports {
-            let Some(leased) = state.leased.get_mut(&port) else {
-                continue;
-            };
-            let is_listening = leased.listening.is_some();
-            if is_listening || !leased.lease.is_valid(now_s) || self.stop.is_cancelled() {
-                continue;
-            }
-            if suspension.applies_to(state.versions.get(&port).copied(), now) {
-                continue;
-            }
-            // A request that has reserved the port either has this lease, or has lost it to a peer.
-            let address = SocketAddr::new(self.host, port);
-            let reserved = self.reserved.lock().remove(&address);
-            let bound = match reserved {
-                Some((_, listener)) => Ok(listener),
-                None => bind::bind_resource_port(address, self.dead_peer_timeout),
-            };
-            match bound {
-                Ok(listener) => self.listen_for_lease(leased, listener),
-                Err(error) => {
-                    count_dedicated_port_event(DedicatedPortEvent::BindFailed);
-                    sampled!(
-                        warn,
-                        error = &error as &dyn Error,
-                        "failed to bind dedicated port, retrying"
-                    );
-                }
+        let is_listening = leased.listening.is_some();
+        if is_listening || !leased.lease.is_valid(now_s) || ingress.stop.is_cancelled() {
+            continue;
+        }
+        if suspension.applies_to(state.versions.get(&port).copied(), now) {
+            continue;
+        }
+        // A request that has reserved the port either has this lease, or has lost it to a peer.
+        let address = SocketAddr::new(ingress.host, port);
+        let reserved = ingress.reserved.lock().remove(&address);
+        let bound = match reserved {
+            Some((_, listener)) => Ok(listener),
+            None => bind::bind_resource_port(address, ingress.dead_peer_timeout),
+        };
+        match bound {
+            Ok(listener) => listen_for_lease(ingress, leased, listener),
+            Err(error) => {
+                count_dedicated_port_event(DedicatedPortEvent::BindFailed);
+                sampled!(
+                    warn,
+                    error = &error as &dyn Error,
+                    "failed to bind dedicated port, retrying"
+                );
             }
         }
     }
+}
 
-    fn listen_for_lease(self: &Arc<Self>, leased: &mut LeasedPort, listener: Listener) {
-        let ingress = self.clone();
-        let lease = leased.lease.clone();
-        let stop = self.stop.child_token();
-        leased.listening = Some(stop.clone().drop_guard());
-        leased.may_have_sessions = true;
-        *lease.protocol.lock() = self.registry.protocol(&lease.key);
-        self.tasks.spawn(async move {
-            let pool = Some(ingress.handler.unauthenticated_pool());
-            accept_loop(
-                &listener,
-                |socket, from| ingress.accept_if_current(socket, from, &lease),
-                pool,
-                &stop,
-            )
-            .await;
-        });
+fn listen_for_lease(ingress: &Arc<Ingress>, leased: &mut LeasedPort, listener: Listener) {
+    let shared = ingress.clone();
+    let lease = leased.lease.clone();
+    let stop = ingress.stop.child_token();
+    leased.listening = Some(stop.clone().drop_guard());
+    leased.may_have_sessions = true;
+    *lease.protocol.lock() = ingress.registry.protocol(&lease.key);
+    ingress.tasks.spawn(async move {
+        let pool = Some(shared.handler.unauthenticated_pool());
+        accept_loop(
+            &listener,
+            |socket, from| accept_if_current(&shared, socket, from, &lease),
+            pool,
+            &stop,
+        )
+        .await;
+    });
+}
+
+/// Serves a connection once it is certain that the port has not gone to another resource.
+fn accept_if_current(
+    ingress: &Arc<Ingress>,
+    socket: TcpStream,
+    from: SocketAddr,
+    lease: &Arc<PortLease>,
+) {
+    let protocol = ingress.registry.protocol(&lease.key);
+    // If the protocol differs, only a later read shows whether the lease is from before or
+    // after the change.
+    let is_same_protocol = protocol == *lease.protocol.lock();
+    if is_same_protocol && !ingress.store.view().is_stale() {
+        return accept_for_lease(ingress, socket, from, lease.clone(), protocol);
     }
-
-    /// Serves a connection once it is certain that the port has not gone to another resource.
-    fn accept_if_current(
-        self: &Arc<Self>,
-        socket: TcpStream,
-        from: SocketAddr,
-        lease: &Arc<PortLease>,
-    ) {
-        let protocol = self.registry.protocol(&lease.key);
-        // If the protocol differs, only a later read shows whether the lease is from before or
-        // after the change.
-        let is_same_protocol = protocol == *lease.protocol.lock();
-        if is_same_protocol && !self.store.view().is_stale() {
-            return self.accept_for_lease(socket, from, lease.clone(), protocol);
+    let shared = ingress.clone();
+    let lease = lease.clone();
+    let mut ticket = ingress.handler.unauthenticated_pool().admit(from.ip());
+    ingress.tasks.spawn(async move {
+        let is_verified = tokio::select! {
+            is_verified = verify_leases(&shared, is_same_protocol) => is_verified,
+            () = ticket.evicted() => false,
+        };
+        if is_verified {
+            *lease.protocol.lock() = protocol;
+            return accept_for_lease(&shared, socket, from, lease, protocol);
         }
-        let ingress = self.clone();
-        let lease = lease.clone();
-        let mut ticket = self.handler.unauthenticated_pool().admit(from.ip());
-        self.tasks.spawn(async move {
-            let is_verified = tokio::select! {
-                is_verified = ingress.verify_leases(is_same_protocol) => is_verified,
-                () = ticket.evicted() => false,
-            };
-            if is_verified {
-                *lease.protocol.lock() = protocol;
-                return ingress.accept_for_lease(socket, from, lease, protocol);
-            }
-            let reason = "dedicated_port_unverified";
-            count_rejected_request(reason);
-            let detail =
-                "the gateway could not verify the dedicated port, because its store is not responding";
-            ingress.sessions.record_rejection(Some(&lease.key), from, reason, detail);
-        });
+        let reason = "dedicated_port_unverified";
+        count_rejected_request(reason);
+        let detail =
+            "the gateway could not verify the dedicated port, because its store is not responding";
+        shared
+            .sessions
+            .record_rejection(Some(&lease.key), from, reason, detail);
+    });
+}
+
+/// Tries to update the copy of the table. Returns whether a connection can be served.
+async fn verify_leases(ingress: &Ingress, is_same_protocol: bool) -> bool {
+    let view = ingress.store.view();
+    if !is_same_protocol {
+        return view.refresh().await.is_ok();
     }
+    view.wait_if_stale().await;
+    !view.is_older_than(ingress.dedicated.max_unverified_age())
+}
 
-    /// Tries to update the copy of the table. Returns whether a connection can be served.
-    async fn verify_leases(&self, is_same_protocol: bool) -> bool {
-        let view = self.store.view();
-        if !is_same_protocol {
-            return view.refresh().await.is_ok();
-        }
-        view.wait_if_stale().await;
-        !view.is_older_than(self.dedicated.max_unverified_age())
-    }
-
-    fn accept_for_lease(
-        self: &Arc<Self>,
-        socket: TcpStream,
-        from: SocketAddr,
-        lease: Arc<PortLease>,
-        protocol: Option<Protocol>,
-    ) {
-        if lease.is_valid(now_s()) {
-            let port = Port {
-                key: lease.key.clone(),
-                entry: EntryPoint::Authenticated,
-                protocol,
-                lease: Some(lease),
-            };
-            self.accept_caller(socket, from, port);
-        }
+fn accept_for_lease(
+    ingress: &Arc<Ingress>,
+    socket: TcpStream,
+    from: SocketAddr,
+    lease: Arc<PortLease>,
+    protocol: Option<Protocol>,
+) {
+    if lease.is_valid(now_s()) {
+        let port = Port {
+            key: lease.key.clone(),
+            entry: EntryPoint::Authenticated,
+            protocol,
+            lease: Some(lease),
+        };
+        ingress.accept_caller(socket, from, port);
     }
 }
 

@@ -51,7 +51,7 @@ use warren_store::{Store, StoreError};
 pub mod accept;
 mod availability;
 pub mod bind;
-mod dedicated;
+pub mod dedicated;
 mod lease_error;
 mod port_allocator;
 mod reservation;

@@ -53,22 +53,23 @@ use warren_tunnel::{
 };
 
 use crate::tcp_check::is_tcp_check;
+use open::open_with_retries;
 
 mod attempt;
 mod caller_session;
-mod cancel_keys;
+pub(crate) mod cancel_keys;
 mod early_data;
 mod early_write_stream;
 mod forward_to_peer;
 pub(crate) mod forwarded_name;
 mod greeting;
-mod lingering;
+pub mod lingering;
 mod open;
 mod response_observer;
 mod retirement;
 mod reuse;
 mod select;
-mod serve_forwarded;
+pub(crate) mod serve_forwarded;
 mod session_limits;
 #[cfg(test)]
 mod tests;
@@ -460,7 +461,7 @@ impl Dispatcher {
         tokio::select! {
             biased;
             denial = access.denied() => Err(denial.into()),
-            opened = self.open_with_retries(caller, recorder, access, options, routed) => opened,
+            opened = open_with_retries(self, caller, recorder, access, options, routed) => opened,
             () = self.shutdown.stop.cancelled() => Err(DispatchError::stopping()),
         }
     }

@@ -37,7 +37,10 @@ use warren_tunnel::{
     websocket::WebSocketSide,
 };
 
-use crate::dispatch::{CANCEL_LOOKUP, Dispatcher, forwarded_name::ForwardedName};
+use crate::dispatch::{
+    CANCEL_LOOKUP, Dispatcher, cancel_keys::serve_cancel_lookup, forwarded_name::ForwardedName,
+    serve_forwarded::spawn_forwarded_session,
+};
 
 /// Maximum number of concurrent tunnels from peer gateways.
 const MAX_TUNNELS: usize = 64;
@@ -255,8 +258,7 @@ impl PeerListener {
                         "no agents in the group are connected to that gateway",
                     );
                 }
-                self.dispatcher
-                    .spawn_forwarded_session(incoming, name, from);
+                spawn_forwarded_session(&self.dispatcher, incoming, name, from);
             }
         }
     }
@@ -266,7 +268,7 @@ impl PeerListener {
         if let Some(is_yes) = self.responder.find_answer(&incoming) {
             tasks.spawn(async move { answer(incoming, is_yes.await).await });
         } else if incoming.request().name == CANCEL_LOOKUP {
-            tasks.spawn(self.dispatcher.clone().serve_cancel_lookup(incoming));
+            tasks.spawn(serve_cancel_lookup(self.dispatcher.clone(), incoming));
         } else {
             tasks.spawn(forwarded_api::serve_request(incoming, api.clone()));
         }

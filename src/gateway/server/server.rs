@@ -57,10 +57,13 @@ use warren_net::{
     listener::Listener,
     preauth_pool::Pool,
 };
-use warren_ports::{Ingress, IngressContext, IngressError, bind};
+use warren_ports::{
+    Ingress, IngressContext, IngressError, bind,
+    dedicated::sync::{follow_view, run_dedicated_ports},
+};
 use warren_proxy::{
     callers::{Callers, CallersConfig},
-    dispatch::{DispatchLimits, Dispatcher, ShutdownPhases},
+    dispatch::{DispatchLimits, Dispatcher, ShutdownPhases, lingering::has_lingering_sessions},
     main_listener::{ALPN, ListenerLimits, MainListener},
     peer_listener::PeerListener,
 };
@@ -302,7 +305,7 @@ impl Gateway {
         let repair = RevocationRepair(components.registry.clone());
         store.view().set_repair(repair);
         store.view().add_follower(components.registry.clone());
-        components.ingress.follow_view();
+        follow_view(&components.ingress);
         let monitor =
             StoreMonitor::start(store.clone(), config.store.clone(), config.store_cache()).await?;
         degraded::update_conditions(&components.registry, &store, &config.data_dir).await;
@@ -463,7 +466,7 @@ impl Gateway {
                     config.drain_timeout,
                 )
                 .boxed(),
-            components.ingress.clone().run_dedicated_ports().boxed(),
+            run_dedicated_ports(components.ingress.clone()).boxed(),
             monitor.run().boxed(),
             async move { callers.revalidate_tokens_forever().await }.boxed(),
         ]
@@ -507,7 +510,7 @@ impl Gateway {
             let has_successor = || components.peers.find_successor();
             let is_idle = || {
                 components.sessions.open_session_count() == 0
-                    && !components.dispatcher.has_lingering_sessions()
+                    && !has_lingering_sessions(&components.dispatcher)
             };
             let serving = serve_until_replaceable(config.drain_timeout, has_successor, is_idle);
             stop.run_until_cancelled(serving).await.unwrap_or_default()

@@ -18,60 +18,61 @@ use crate::{
         copy_log::{COPIED_TABLES, LogLine, format_row, key_column},
         sql,
     },
+    import_export::export_tables,
 };
 
-impl Store {
-    /// Reads the rows that have changed as lines of the log, or all rows without `changes`.
-    pub(crate) async fn copy_rows(&self, changes: Option<&Changes>) -> Result<String> {
-        let mut text = String::new();
-        let Some(changes) = changes else {
-            let export = self
-                .export_tables(&Vec::from_iter(COPIED_TABLES.iter().map(<&str>::from)))
-                .await?;
-            text.extend(
-                export
-                    .rows
-                    .into_iter()
-                    .map(|(table, row)| format_row(table, row)),
-            );
-            return Ok(text);
-        };
-        let mut tables = COPIED_TABLES.to_vec();
-        tables.retain(|table| changes.affects(*table));
-        // A lease changes two tables. More reads at once would only open more connections.
-        for pair in tables.chunks(2) {
-            let mut reads = Vec::new();
-            for &table in pair {
-                reads.push(self.copy_changed_rows(table, changes));
-            }
-            for rows in join_all(reads).await {
-                text += &rows?;
-            }
+/// Reads the rows that have changed as lines of the log, or all rows without `changes`.
+pub(crate) async fn copy_rows(store: &Store, changes: Option<&Changes>) -> Result<String> {
+    let mut text = String::new();
+    let Some(changes) = changes else {
+        let export = export_tables(
+            store,
+            &Vec::from_iter(COPIED_TABLES.iter().map(<&str>::from)),
+        )
+        .await?;
+        text.extend(
+            export
+                .rows
+                .into_iter()
+                .map(|(table, row)| format_row(table, row)),
+        );
+        return Ok(text);
+    };
+    let mut tables = COPIED_TABLES.to_vec();
+    tables.retain(|table| changes.affects(*table));
+    // A lease changes two tables. More reads at once would only open more connections.
+    for pair in tables.chunks(2) {
+        let mut reads = Vec::new();
+        for &table in pair {
+            reads.push(copy_changed_rows(store, table, changes));
         }
-        Ok(text)
+        for rows in join_all(reads).await {
+            text += &rows?;
+        }
     }
+    Ok(text)
+}
 
-    async fn copy_changed_rows(&self, table: Table, changes: &Changes) -> Result<String> {
-        let mut text = String::new();
-        let name: &str = table.into();
-        if let Keys::Only(keys) = changes.keys::<String>(table) {
-            let mut values = Vec::<SqlValue>::new();
-            for key in keys {
-                values.push(match table {
-                    Table::Ports => key.parse::<u64>().ok().into(),
-                    _ => key.as_str().into(),
-                });
-                let table = name.to_owned();
-                text += &LogLine::Key { table, key }.to_text();
-            }
-            let select = format!("SELECT * FROM {name} WHERE {} IN (?)", key_column(table));
-            let read = |row: &DbRow| Ok(format_row(name, row.to_json()?));
-            text.extend(
-                sql("copy the store", select)
-                    .fetch_by_keys(&self.database, values, read)
-                    .await?,
-            );
+async fn copy_changed_rows(store: &Store, table: Table, changes: &Changes) -> Result<String> {
+    let mut text = String::new();
+    let name: &str = table.into();
+    if let Keys::Only(keys) = changes.keys::<String>(table) {
+        let mut values = Vec::<SqlValue>::new();
+        for key in keys {
+            values.push(match table {
+                Table::Ports => key.parse::<u64>().ok().into(),
+                _ => key.as_str().into(),
+            });
+            let table = name.to_owned();
+            text += &LogLine::Key { table, key }.to_text();
         }
-        Ok(text)
+        let select = format!("SELECT * FROM {name} WHERE {} IN (?)", key_column(table));
+        let read = |row: &DbRow| Ok(format_row(name, row.to_json()?));
+        text.extend(
+            sql("copy the store", select)
+                .fetch_by_keys(&store.database, values, read)
+                .await?,
+        );
     }
+    Ok(text)
 }

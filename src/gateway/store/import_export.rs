@@ -116,52 +116,50 @@ struct EndMarker {
     rows: usize,
 }
 
-impl Store {
-    /// Reads a consistent snapshot of the whole store without blocking writers.
-    pub async fn export(&self) -> Result<StoreExport> {
-        self.export_tables(&TABLES).await
-    }
+/// Reads a consistent snapshot of the whole store without blocking writers.
+pub async fn export_store(store: &Store) -> Result<StoreExport> {
+    export_tables(store, &TABLES).await
+}
 
-    pub(crate) async fn export_tables(&self, tables: &[&'static str]) -> Result<StoreExport> {
-        let op = "export the store";
-        let mut tx = self.database.begin_export(op).await?;
-        let mut rows = Vec::new();
-        for &table in tables {
-            let select = sql(op, format!("SELECT * FROM {table} ORDER BY 1, 2"));
-            let found = select.fetch_all(&mut tx, DbRow::to_json).await?;
-            rows.extend(found.into_iter().map(|row| (table, row)));
-        }
-        tx.rollback().await?;
-        Ok(StoreExport { rows })
+pub(crate) async fn export_tables(store: &Store, tables: &[&'static str]) -> Result<StoreExport> {
+    let op = "export the store";
+    let mut tx = store.database.begin_export(op).await?;
+    let mut rows = Vec::new();
+    for &table in tables {
+        let select = sql(op, format!("SELECT * FROM {table} ORDER BY 1, 2"));
+        let found = select.fetch_all(&mut tx, DbRow::to_json).await?;
+        rows.extend(found.into_iter().map(|row| (table, row)));
     }
+    tx.rollback().await?;
+    Ok(StoreExport { rows })
+}
 
-    /// Imports `export` in one transaction.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`StoreError::NotEmpty`] if the store already has data, or a database error.
-    pub async fn import(&self, export: &StoreExport) -> Result<()> {
-        let op = "import into the store";
-        let mut tx = self.database.begin_import(op).await?;
-        for table in TABLES {
-            let first = sql(op, format!("SELECT 1 AS one FROM {table} LIMIT 1"));
-            if first.fetch_optional_row(&mut tx).await?.is_some() {
-                tx.rollback().await?;
-                return Err(StoreError::NotEmpty { what: table });
-            }
+/// Imports `export_store` in one transaction.
+///
+/// # Errors
+///
+/// Returns [`StoreError::NotEmpty`] if the store already has data, or a database error.
+pub async fn import_store(store: &Store, export: &StoreExport) -> Result<()> {
+    let op = "import into the store";
+    let mut tx = store.database.begin_import(op).await?;
+    for table in TABLES {
+        let first = sql(op, format!("SELECT 1 AS one FROM {table} LIMIT 1"));
+        if first.fetch_optional_row(&mut tx).await?.is_some() {
+            tx.rollback().await?;
+            return Err(StoreError::NotEmpty { what: table });
         }
-        for (table, row) in &export.rows {
-            let insert = insert_statement(table, row)
-                .map_err(|column| StoreError::corrupt(table, column))?;
-            insert.execute(&mut tx).await?;
-        }
-        if self.is_shared() {
-            for table in TABLES_WITH_SEQUENCE {
-                advance_sequence(&mut tx, op, table).await?;
-            }
-        }
-        tx.commit().await
     }
+    for (table, row) in &export.rows {
+        let insert =
+            insert_statement(table, row).map_err(|column| StoreError::corrupt(table, column))?;
+        insert.execute(&mut tx).await?;
+    }
+    if store.is_shared() {
+        for table in TABLES_WITH_SEQUENCE {
+            advance_sequence(&mut tx, op, table).await?;
+        }
+    }
+    tx.commit().await
 }
 
 /// Advances a PostgreSQL sequence past the imported rows. SQLite does that by itself.

@@ -24,14 +24,14 @@ mod change_feed;
 pub mod clock;
 mod db;
 mod error;
-mod import_export;
+pub mod import_export;
 mod location;
 mod model;
 mod monitor;
-mod relocate;
+pub mod relocate;
 pub mod repository;
 pub mod retention;
-mod retention_clock;
+pub mod retention_clock;
 mod revocation_journal;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

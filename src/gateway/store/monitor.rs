@@ -32,6 +32,7 @@ use tracing::{debug, warn};
 
 use crate::{
     Changes, Follower, Result, Store, StoreError, StoreLocation,
+    cache_file::copy_rows,
     clock::{host_time, now_s},
     db::{
         Database, Replica,
@@ -40,6 +41,8 @@ use crate::{
         position_file::PositionFile,
         with_cached_reads,
     },
+    relocate::has_moved,
+    retention::enforce_traffic_retention,
 };
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -132,7 +135,7 @@ impl Follower for Arc<Mutex<UnloggedRows>> {
         Box::pin(async move {
             let added = match &changes.prefetched {
                 Some(rows) => rows.copy.clone(),
-                None => store.copy_rows(Some(changes)).await?,
+                None => copy_rows(store, Some(changes)).await?,
             };
             let mut unlogged = self.lock();
             match &mut unlogged.rows {
@@ -236,7 +239,7 @@ impl Store {
         }
         let file = Self::new(Database::for_unwritable_sqlite(path));
         let rows = match file.database.is_migrated().await {
-            Ok(true) => file.copy_rows(None).await,
+            Ok(true) => copy_rows(&file, None).await,
             Ok(false) => Err(StoreError::SchemaMismatch {
                 path: location.to_string(),
             }),
@@ -332,7 +335,7 @@ impl StoreMonitor {
                 feed.follow(&store.change_listener),
                 feed.prune(),
                 store.view().follow_feed(),
-                store.enforce_traffic_retention()
+                enforce_traffic_retention(&store)
             );
         })
     }
@@ -369,7 +372,7 @@ impl StoreProber {
             return Ok(());
         }
         self.next_write_probe = Instant::now() + WRITE_PROBE_INTERVAL;
-        if self.store.has_moved().await? {
+        if has_moved(&self.store).await? {
             let error = "it has moved to another database; restart the gateway".to_owned();
             self.store.set_health(StoreHealth::ReadOnly { error });
             return Ok(());
@@ -469,7 +472,7 @@ impl ReplicaRefresher {
         let current = self.log.clone();
         let rows = match rows.filter(|_| current.is_some()) {
             Some(rows) => rows,
-            None => timeout(REFRESH_TIMEOUT, self.store.copy_rows(None)).await??,
+            None => timeout(REFRESH_TIMEOUT, copy_rows(&self.store, None)).await??,
         };
         let has_rows = current.is_none() || !rows.is_empty();
         let is_due = Instant::now() >= self.next_save;

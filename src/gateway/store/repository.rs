@@ -78,6 +78,8 @@ repositories! {
     usage: UsageRepository,
     /// Enrolled agents and their revocations.
     agents: AgentRepository,
+    /// Which agents have a tunnel to which gateway of a shared store.
+    connected_agents: ConnectedAgentRepository,
     /// The record of every credential that was deleted, rotated or revoked.
     revocations: RevocationRepository,
     /// Registration tokens.

@@ -10,6 +10,7 @@ use crate::{
     Result, Store,
     audit_writer::{AuditRecorder, new_entry},
     repository::{BATCH_PAUSE, DELETE_BATCH_SIZE, daily_usage::SECONDS_PER_DAY},
+    retention_clock::read_retention_time,
 };
 
 pub mod audit_log;
@@ -39,80 +40,76 @@ pub fn log_purge(records: &str, count: u64) {
     }
 }
 
-impl Store {
-    /// Never returns.
-    pub(crate) async fn enforce_traffic_retention(&self) {
-        loop {
-            sleep(INTERVAL).await;
-            if let Err(error) = Box::pin(self.purge_expired()).await {
-                sampled!(
-                    warn,
-                    error = &error as &dyn Error,
-                    "failed to delete expired records, retrying"
-                );
-            }
+/// Never returns.
+pub(crate) async fn enforce_traffic_retention(store: &Store) {
+    loop {
+        sleep(INTERVAL).await;
+        if let Err(error) = Box::pin(purge_expired(store)).await {
+            sampled!(
+                warn,
+                error = &error as &dyn Error,
+                "failed to delete expired records, retrying"
+            );
         }
     }
+}
 
-    pub(crate) async fn purge_expired(&self) -> Result<()> {
-        let now_s = self.read_retention_time().await?.trusted_s;
-        self.delete_expired_traffic(now_s).await
-    }
+pub(crate) async fn purge_expired(store: &Store) -> Result<()> {
+    let now_s = read_retention_time(store).await?.trusted_s;
+    delete_expired_traffic(store, now_s).await
+}
 
-    pub(crate) async fn delete_expired_traffic(&self, now_s: u64) -> Result<()> {
-        use PurgeRecord::{Log, LogAndAudit};
+pub(crate) async fn delete_expired_traffic(store: &Store, now_s: u64) -> Result<()> {
+    use PurgeRecord::{Log, LogAndAudit};
 
-        let before = |retention_s| now_s.saturating_sub(retention_s);
-        let revocations_s = before(REVOCATION_RETENTION_S);
-        self.revocations().journal().forget_expired(revocations_s);
-        let leases = || self.callers().delete_expired(0, before(LEASE_RETENTION_S));
-        self.purge("expired leases", Log, leases).await?;
-        let callers_s = before(CALLER_RETENTION_S);
-        let callers = || self.callers().delete_expired(callers_s, callers_s);
-        self.purge("expired callers", LogAndAudit, callers).await?;
-        let revocations = || self.revocations().delete_expired(revocations_s);
-        self.purge("expired revocations", Log, revocations).await?;
-        let keys = || self.idempotency_keys().delete_expired(now_s * 1_000);
-        self.purge("expired idempotency keys", Log, keys).await?;
-        let sessions = || self.console_sessions().delete_expired(now_s);
-        self.purge("expired console sessions", Log, sessions)
-            .await?;
-        let usage = || self.daily_usage().delete_expired(now_s / SECONDS_PER_DAY);
-        self.purge("old usage records", LogAndAudit, usage).await?;
-        let entries_ms = before(LEASE_AUDIT_RETENTION_S) * 1_000;
-        let entries = || self.audit_log().delete_old_leases(entries_ms);
-        self.purge("old audit log entries of leases", Log, entries)
-            .await?;
-        self.audit_log()
-            .evict_leases(MAX_LEASE_AUDIT_ENTRIES)
-            .await
-            .map(drop)
-    }
+    let before = |retention_s| now_s.saturating_sub(retention_s);
+    let revocations_s = before(REVOCATION_RETENTION_S);
+    store.revocations().journal().forget_expired(revocations_s);
+    let leases = || store.callers().delete_expired(0, before(LEASE_RETENTION_S));
+    purge("expired leases", Log, leases).await?;
+    let callers_s = before(CALLER_RETENTION_S);
+    let callers = || store.callers().delete_expired(callers_s, callers_s);
+    purge("expired callers", LogAndAudit, callers).await?;
+    let revocations = || store.revocations().delete_expired(revocations_s);
+    purge("expired revocations", Log, revocations).await?;
+    let keys = || store.idempotency_keys().delete_expired(now_s * 1_000);
+    purge("expired idempotency keys", Log, keys).await?;
+    let sessions = || store.console_sessions().delete_expired(now_s);
+    purge("expired console sessions", Log, sessions).await?;
+    let usage = || store.daily_usage().delete_expired(now_s / SECONDS_PER_DAY);
+    purge("old usage records", LogAndAudit, usage).await?;
+    let entries_ms = before(LEASE_AUDIT_RETENTION_S) * 1_000;
+    let entries = || store.audit_log().delete_old_leases(entries_ms);
+    purge("old audit log entries of leases", Log, entries).await?;
+    store
+        .audit_log()
+        .evict_leases(MAX_LEASE_AUDIT_ENTRIES)
+        .await
+        .map(drop)
+}
 
-    /// Runs `delete_batch` until a batch is not full. Logs the total, also after an error.
-    pub(crate) async fn purge<F: Future<Output = Result<u64>>>(
-        &self,
-        records: &str,
-        record: PurgeRecord,
-        delete_batch: impl Fn() -> F,
-    ) -> Result<()> {
-        let mut total = 0;
-        let result = loop {
-            let deleted = match record {
-                PurgeRecord::Log => delete_batch().await,
-                PurgeRecord::LogAndAudit => {
-                    let entry = new_entry("gateway", "retention.purge", records, "ok");
-                    let recorder = AuditRecorder::counting_rows();
-                    recorder.run(entry, delete_batch()).await
-                }
-            };
-            match deleted.inspect(|count| total += count) {
-                Ok(DELETE_BATCH_SIZE) => {}
-                other => break other.map(drop),
+/// Runs `delete_batch` until a batch is not full. Logs the total, also after an error.
+pub(crate) async fn purge<F: Future<Output = Result<u64>>>(
+    records: &str,
+    record: PurgeRecord,
+    delete_batch: impl Fn() -> F,
+) -> Result<()> {
+    let mut total = 0;
+    let result = loop {
+        let deleted = match record {
+            PurgeRecord::Log => delete_batch().await,
+            PurgeRecord::LogAndAudit => {
+                let entry = new_entry("gateway", "retention.purge", records, "ok");
+                let recorder = AuditRecorder::counting_rows();
+                recorder.run(entry, delete_batch()).await
             }
-            sleep(BATCH_PAUSE).await;
         };
-        log_purge(records, total);
-        result
-    }
+        match deleted.inspect(|count| total += count) {
+            Ok(DELETE_BATCH_SIZE) => {}
+            other => break other.map(drop),
+        }
+        sleep(BATCH_PAUSE).await;
+    };
+    log_purge(records, total);
+    result
 }

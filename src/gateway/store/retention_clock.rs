@@ -28,41 +28,40 @@ pub(crate) struct RetentionClock {
     was_in_doubt: bool,
 }
 
-impl Store {
-    /// Returns the time by which expired records may be deleted.
-    pub async fn read_retention_time(&self) -> Result<ClockReading> {
-        let wall_s = self.now_s().await?;
-        let is_first = self.retention_clock.lock().clock.is_none();
-        if is_first {
-            let saved = self
-                .settings()
-                .get_or_insert(TRUSTED_TIME_KEY, &wall_s.to_string())
-                .await?;
-            let saved_s: u64 = saved
-                .parse()
-                .map_err(|_| StoreError::corrupt(TRUSTED_TIME_KEY, &saved))?;
-            self.retention_clock.lock().saved_s = saved_s;
-        }
-        let reading = self.retention_clock.lock().observe(wall_s, Instant::now());
-        let saved_s = self.retention_clock.lock().saved_s;
-        if reading.trusted_s.abs_diff(saved_s) > MAX_UNSAVED_S {
-            self.settings()
-                .set(TRUSTED_TIME_KEY, &reading.trusted_s.to_string())
-                .await?;
-            self.retention_clock.lock().saved_s = reading.trusted_s;
-        }
-        Ok(ClockReading {
-            // PostgreSQL runs on another host, whose clock may stay wrong.
-            trusted_s: reading.trusted_s.min(host_time().as_secs()),
-            ..reading
-        })
+/// Returns the time by which expired records may be deleted.
+pub async fn read_retention_time(store: &Store) -> Result<ClockReading> {
+    let wall_s = store.now_s().await?;
+    let is_first = store.retention_clock.lock().clock.is_none();
+    if is_first {
+        let saved = store
+            .settings()
+            .get_or_insert(TRUSTED_TIME_KEY, &wall_s.to_string())
+            .await?;
+        let saved_s: u64 = saved
+            .parse()
+            .map_err(|_| StoreError::corrupt(TRUSTED_TIME_KEY, &saved))?;
+        store.retention_clock.lock().saved_s = saved_s;
     }
+    let reading = store.retention_clock.lock().observe(wall_s, Instant::now());
+    let saved_s = store.retention_clock.lock().saved_s;
+    if reading.trusted_s.abs_diff(saved_s) > MAX_UNSAVED_S {
+        store
+            .settings()
+            .set(TRUSTED_TIME_KEY, &reading.trusted_s.to_string())
+            .await?;
+        store.retention_clock.lock().saved_s = reading.trusted_s;
+    }
+    Ok(ClockReading {
+        // PostgreSQL runs on another host, whose clock may stay wrong.
+        trusted_s: reading.trusted_s.min(host_time().as_secs()),
+        ..reading
+    })
+}
 
-    /// Sets a recent Unix time in seconds by the agents' clocks. A jump of the database's clock is
-    /// not trusted beyond it, and not at all without it.
-    pub fn set_agents_time(&self, time_s: Option<u64>) {
-        self.retention_clock.lock().agents_s = time_s.unwrap_or(0);
-    }
+/// Sets a recent Unix time in seconds by the agents' clocks. A jump of the database's clock is
+/// not trusted beyond it, and not at all without it.
+pub fn set_agents_time(store: &Store, time_s: Option<u64>) {
+    store.retention_clock.lock().agents_s = time_s.unwrap_or(0);
 }
 
 impl RetentionClock {

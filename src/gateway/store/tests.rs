@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use warren_core::id::{AgentId, CallerId, CustomerId, GatewayId, GroupId, Name, TokenId, UserId};
 
 use super::*;
+use crate::retention::delete_expired_traffic;
 
 mod change_feed;
 mod concurrency;
@@ -1748,9 +1749,9 @@ async fn leases_leave_nothing_behind_and_displace_nothing(fixture: TestStore) {
         }
         counts
     };
-    store.delete_expired_traffic(start_s + 599).await.unwrap();
+    delete_expired_traffic(store, start_s + 599).await.unwrap();
     assert_eq!(count_rows().await, [2, 2, 5, 1, 4]);
-    store.delete_expired_traffic(start_s + 901).await.unwrap();
+    delete_expired_traffic(store, start_s + 901).await.unwrap();
     assert_eq!(count_rows().await, [0, 0, 1, 1, 4]);
     assert!(
         !store
@@ -1808,7 +1809,7 @@ async fn caller_with_the_name_of_a_lease_is_kept_like_others(fixture: TestStore)
         ..dedicated_ports::caller(1, &site, &["db"])
     };
     store.callers().create(&caller).await.unwrap();
-    store.delete_expired_traffic(NOW + 3_600).await.unwrap();
+    delete_expired_traffic(store, NOW + 3_600).await.unwrap();
     assert_eq!(
         store.select_callers(&Scope::All).all().await.unwrap().len(),
         1

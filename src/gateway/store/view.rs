@@ -26,7 +26,7 @@ use warren_net::sampled;
 
 use crate::{
     ChangeFeed, Changes, Result, RevocationJournal, Store, StoreError, Subscription, Table,
-    change_feed::PrefetchedRows, clock::now_s, with_cached_reads,
+    cache_file::copy_rows, change_feed::PrefetchedRows, clock::now_s, with_cached_reads,
 };
 pub use records::{Records, TokenOwner};
 
@@ -266,7 +266,7 @@ async fn read_revocations(store: &Store, changes: &Changes) -> Result<Option<Pre
         revocations,
         store.callers().list_changed(&ids),
         store.dedicated_ports().list_changed(&numbers),
-        store.copy_rows(Some(changes)),
+        copy_rows(store, Some(changes)),
     );
     revocations?;
     let rows = PrefetchedRows {

@@ -251,3 +251,17 @@ impl GroupState {
         self.resource_health.get(&member)?.get(resource)?.password
     }
 }
+
+impl GroupState {
+    pub fn declarations(&self) -> Declarations<'_> {
+        let members = self
+            .members
+            .values()
+            .map(|member| &member.attributes)
+            .collect();
+        Declarations {
+            config: &self.signed_config,
+            members,
+        }
+    }
+}

@@ -19,7 +19,7 @@ use warren_ports::{IngressError, bind::parse_listen_address};
 use warren_problem::Problem;
 use warren_store::{GroupRecord, Scope, UserRecord, UserRole};
 
-use super::ScopedApi;
+use super::{ScopedApi, group_agent_status::refine_no_agent_error};
 
 /// Decides on the changes to a config. It is called again if another gateway commits first.
 type Changes<'a> = &'a (dyn Fn(&SignedConfig) -> Result<Vec<Setting>, Problem> + Sync);
@@ -82,7 +82,7 @@ impl<'a> ConfigEditor<'a> {
     pub(crate) async fn run(self, changes: Changes<'_>) -> Result<EditOutcome, Problem> {
         self.api.store.checked_for_group(self.group)?;
         match Box::pin(self.drive(changes)).await {
-            Err(problem) => Err(self.api.refine_no_agent_error(self.group, problem).await),
+            Err(problem) => Err(refine_no_agent_error(self.api, self.group, problem).await),
             outcome => outcome,
         }
     }
@@ -135,18 +135,16 @@ impl<'a> ConfigEditor<'a> {
     }
 }
 
-impl ScopedApi {
-    /// Returns the group's config, with every change that was committed before the call.
-    pub(crate) async fn read_config(
-        &self,
-        group: &GroupRecord,
-    ) -> Result<Arc<SignedConfig>, Problem> {
-        let handle = self.context.control.group(group.id);
-        if self.store.checked_for_group(group)?.is_shared() {
-            handle.refresh().await?;
-        }
-        Ok(handle.read(|controller| controller.config().clone()))
+/// Returns the group's config, with every change that was committed before the call.
+pub(crate) async fn read_config(
+    api: &ScopedApi,
+    group: &GroupRecord,
+) -> Result<Arc<SignedConfig>, Problem> {
+    let handle = api.context.control.group(group.id);
+    if api.store.checked_for_group(group)?.is_shared() {
+        handle.refresh().await?;
     }
+    Ok(handle.read(|controller| controller.config().clone()))
 }
 
 pub(crate) fn check_revision(

@@ -46,83 +46,84 @@ const NO_AGENTS: &str = "no_agents";
 /// How many groups are evaluated before yielding, so that a long list does not stall sessions.
 pub(super) const GROUPS_PER_YIELD: usize = 64;
 
-impl ScopedApi {
-    /// Loads the agents of all `groups` with one store query, and evaluates each group's health.
-    pub(crate) async fn load_overviews(
-        &self,
-        groups: Vec<GroupRecord>,
-    ) -> Result<Vec<GroupOverview>, Problem> {
-        let ids: Vec<_> = groups.iter().map(|group| group.id).collect();
-        let mut agents = BTreeMap::<_, Vec<_>>::new();
-        for agent in self.store.agents().find_by_groups(&ids).await? {
-            agents.entry(agent.group).or_default().push(agent);
-        }
-        let mut all = Vec::with_capacity(groups.len());
-        for group in groups {
-            if all.len() % GROUPS_PER_YIELD == 0 {
-                yield_now().await;
-            }
-            let group_agents = agents.remove(&group.id).unwrap_or_default();
-            all.push(self.build_overview(group, group_agents));
-        }
-        Ok(all)
+/// Loads the agents of all `groups` with one store query, and evaluates each group's health.
+pub(crate) async fn load_overviews(
+    api: &ScopedApi,
+    groups: Vec<GroupRecord>,
+) -> Result<Vec<GroupOverview>, Problem> {
+    let ids: Vec<_> = groups.iter().map(|group| group.id).collect();
+    let mut agents = BTreeMap::<_, Vec<_>>::new();
+    for agent in api.store.agents().find_by_groups(&ids).await? {
+        agents.entry(agent.group).or_default().push(agent);
     }
+    let mut all = Vec::with_capacity(groups.len());
+    for group in groups {
+        if all.len() % GROUPS_PER_YIELD == 0 {
+            yield_now().await;
+        }
+        let group_agents = agents.remove(&group.id).unwrap_or_default();
+        all.push(build_overview(api, group, group_agents));
+    }
+    Ok(all)
+}
 
-    pub(crate) async fn load_overview(&self, group: GroupRecord) -> Result<GroupOverview, Problem> {
-        let agents = self.store.agents_in(&group).await?;
-        Ok(self.build_overview(group, agents))
-    }
+pub(crate) async fn load_overview(
+    api: &ScopedApi,
+    group: GroupRecord,
+) -> Result<GroupOverview, Problem> {
+    let agents = api.store.agents_in(&group).await?;
+    Ok(build_overview(api, group, agents))
+}
 
-    /// Evaluates a group's health, given its enrolled agents.
-    pub(crate) fn build_overview(
-        &self,
-        group: GroupRecord,
-        agents: Vec<AgentRecord>,
-    ) -> GroupOverview {
-        let observed = self.context.registry.observe_group(group.id);
-        self.context
-            .registry
-            .health()
-            .set_enrolled_agents(group.id, &agents);
-        self.context.registry.health().set_expected_agents(&group);
-        let health = self
-            .context
-            .registry
-            .health()
-            .evaluate_health(group.id, now_ms());
-        GroupOverview {
-            table: self.routing_table(&group),
-            group,
-            agents,
-            observed,
-            health,
-            resource_errors: OnceLock::new(),
-        }
+/// Evaluates a group's health, given its enrolled agents.
+pub(crate) fn build_overview(
+    api: &ScopedApi,
+    group: GroupRecord,
+    agents: Vec<AgentRecord>,
+) -> GroupOverview {
+    let observed = api.context.registry.observe_group(group.id);
+    api.context
+        .registry
+        .health()
+        .set_enrolled_agents(group.id, &agents);
+    api.context.registry.health().set_expected_agents(&group);
+    let health = api
+        .context
+        .registry
+        .health()
+        .evaluate_health(group.id, now_ms());
+    GroupOverview {
+        table: routing_table(api, &group),
+        group,
+        agents,
+        observed,
+        health,
+        resource_errors: OnceLock::new(),
     }
+}
 
-    /// If `problem` says that no agent is connected and the group has none enrolled, returns an
-    /// error that asks the user to enroll one. Otherwise returns `problem`.
-    pub(crate) async fn refine_no_agent_error(
-        &self,
-        group: &GroupRecord,
-        problem: Problem,
-    ) -> Problem {
-        if problem.reason != NO_AGENT_AVAILABLE {
-            return problem;
-        }
-        let agents = self.store.agents_in(group).await;
-        if !agents.is_ok_and(|agents| !agents.iter().any(AgentRecord::is_admitted)) {
-            return problem;
-        }
-        let label = group.label();
-        let message = format!("group `{label}` has no agents yet; enroll an agent first");
-        Problem::failed_precondition(NO_AGENTS, message)
+/// If `problem` says that no agent is connected and the group has none enrolled, returns an
+/// error that asks the user to enroll one. Otherwise returns `problem`.
+pub(crate) async fn refine_no_agent_error(
+    api: &ScopedApi,
+    group: &GroupRecord,
+    problem: Problem,
+) -> Problem {
+    if problem.reason != NO_AGENT_AVAILABLE {
+        return problem;
     }
+    let agents = api.store.agents_in(group).await;
+    if !agents.is_ok_and(|agents| !agents.iter().any(AgentRecord::is_admitted)) {
+        return problem;
+    }
+    let label = group.label();
+    let message = format!("group `{label}` has no agents yet; enroll an agent first");
+    Problem::failed_precondition(NO_AGENTS, message)
+}
 
-    /// Returns the group's config and members, as far as this gateway knows them.
-    pub(crate) fn routing_table(&self, group: &GroupRecord) -> Arc<RoutingTable> {
-        self.context.registry.routing_table(group.id)
-    }
+/// Returns the group's config and members, as far as this gateway knows them.
+pub(crate) fn routing_table(api: &ScopedApi, group: &GroupRecord) -> Arc<RoutingTable> {
+    api.context.registry.routing_table(group.id)
 }
 
 impl GroupOverview {

@@ -17,7 +17,7 @@ use warren_store::clock::now_ms;
 
 use super::{
     ScopedApi,
-    group_agent_status::{GROUPS_PER_YIELD, GroupOverview},
+    group_agent_status::{GROUPS_PER_YIELD, GroupOverview, load_overviews},
     pagination::count_u32,
     scoped_store::ListedGroup,
 };
@@ -91,76 +91,74 @@ pub(crate) fn format_group_ids(ids: &[GroupId]) -> Vec<String> {
     }
 }
 
-impl ScopedApi {
-    /// Returns the latest known state of each group, without reading the store. For a group that
-    /// has no tunnel here, that is the state at a peer gateway that has one. All groups must belong
-    /// to `customer`, unless it is empty.
-    pub(crate) async fn assess_groups(
-        &self,
+/// Returns the latest known state of each group, without reading the store. For a group that
+/// has no tunnel here, that is the state at a peer gateway that has one. All groups must belong
+/// to `customer`, unless it is empty.
+pub(crate) async fn assess_groups(
+    api: &ScopedApi,
 
-        customer: &str,
-        groups: Vec<ListedGroup>,
-    ) -> Vec<AssessedGroup> {
-        let health = self.context.registry.health();
-        let mut all = Vec::with_capacity(groups.len());
-        let mut remote = BTreeMap::new();
-        for group in groups {
-            if all.len() % GROUPS_PER_YIELD == 0 {
-                yield_now().await;
-            }
-            let enrolled = health.agent_names(group.id).len();
-            let summary = health
-                .cached_group_health(group.id, enrolled, now_ms())
-                .unwrap_or_else(|| {
-                    health
-                        .evaluate_health(group.id, now_ms())
-                        .evaluation
-                        .summary()
-                });
-            if self.fanout.is_some() && self.is_served_by_peer(group.id) {
-                remote.insert(group.id, all.len());
-            }
-            all.push(AssessedGroup {
-                group,
-                state: summary.group.state().into(),
-                online_agents: summary.online_agents,
-            });
+    customer: &str,
+    groups: Vec<ListedGroup>,
+) -> Vec<AssessedGroup> {
+    let health = api.context.registry.health();
+    let mut all = Vec::with_capacity(groups.len());
+    let mut remote = BTreeMap::new();
+    for group in groups {
+        if all.len() % GROUPS_PER_YIELD == 0 {
+            yield_now().await;
         }
-        let Some(fanout) = self.fanout.as_ref().filter(|_| !remote.is_empty()) else {
-            return all;
-        };
-        let request = GetOverviewRequest {
-            customer: customer.to_owned(),
-            connected_only: true,
-            ..Default::default()
-        };
-        let on_response = |_, peer: Overview| {
-            for theirs in peer.connected_groups {
-                if let Some(position) = theirs
-                    .id
-                    .parse::<GroupId>()
-                    .ok()
-                    .and_then(|id| remote.remove(&id))
-                {
-                    all[position].state = theirs.state();
-                    all[position].online_agents = theirs.online_agents;
-                }
+        let enrolled = health.agent_names(group.id).len();
+        let summary = health
+            .cached_group_health(group.id, enrolled, now_ms())
+            .unwrap_or_else(|| {
+                health
+                    .evaluate_health(group.id, now_ms())
+                    .evaluation
+                    .summary()
+            });
+        if api.fanout.is_some() && api.is_served_by_peer(group.id) {
+            remote.insert(group.id, all.len());
+        }
+        all.push(AssessedGroup {
+            group,
+            state: summary.group.state().into(),
+            online_agents: summary.online_agents,
+        });
+    }
+    let Some(fanout) = api.fanout.as_ref().filter(|_| !remote.is_empty()) else {
+        return all;
+    };
+    let request = GetOverviewRequest {
+        customer: customer.to_owned(),
+        connected_only: true,
+        ..Default::default()
+    };
+    let on_response = |_, peer: Overview| {
+        for theirs in peer.connected_groups {
+            if let Some(position) = theirs
+                .id
+                .parse::<GroupId>()
+                .ok()
+                .and_then(|id| remote.remove(&id))
+            {
+                all[position].state = theirs.state();
+                all[position].online_agents = theirs.online_agents;
             }
-        };
-        self.query_available_peers(&fanout.for_overview(), &request, on_response)
-            .await;
-        all
-    }
+        }
+    };
+    api.query_available_peers(&fanout.for_overview(), &request, on_response)
+        .await;
+    all
+}
 
-    /// Reads and evaluates the groups with these IDs, in the same order. Omits deleted ones.
-    pub(crate) async fn load_overviews_by_id(
-        &self,
-        ids: &[GroupId],
-    ) -> Result<Vec<GroupOverview>, Problem> {
-        let mut found = self.store.groups_by_id(ids).await?;
-        let groups = ids.iter().filter_map(|id| found.remove(id)).collect();
-        self.load_overviews(groups).await
-    }
+/// Reads and evaluates the groups with these IDs, in the same order. Omits deleted ones.
+pub(crate) async fn load_overviews_by_id(
+    api: &ScopedApi,
+    ids: &[GroupId],
+) -> Result<Vec<GroupOverview>, Problem> {
+    let mut found = api.store.groups_by_id(ids).await?;
+    let groups = ids.iter().filter_map(|id| found.remove(id)).collect();
+    load_overviews(api, groups).await
 }
 
 impl GroupOverview {

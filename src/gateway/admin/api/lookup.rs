@@ -181,7 +181,7 @@ impl ScopedApi {
             .is_agent_connected(agent.group, agent.id)
             || store.is_shared()
                 && store
-                    .agents()
+                    .connected_agents()
                     .filter_connected(vec![agent.id])
                     .await?
                     .contains(&agent.id);

@@ -11,7 +11,7 @@ use warren_core::{
 use warren_problem::Problem;
 use warren_store::{GroupRecord, StoreError};
 
-use super::ScopedApi;
+use super::{ScopedApi, group_agent_status::routing_table};
 
 /// The metadata of the resources of some groups.
 #[derive(Debug, Default)]
@@ -57,7 +57,7 @@ pub(crate) async fn check_resource_metadata(
     if let Some((holder, _)) = all
         .iter()
         .find(|(_, other)| !id.is_empty() && other.external_id == id)
-        && api.routing_table(group).resources.contains_key(holder)
+        && routing_table(api, group).resources.contains_key(holder)
     {
         return Err(StoreError::ExternalIdInUse {
             what: "resource",
@@ -74,7 +74,7 @@ pub(crate) async fn update_resource_metadata(
     name: &Name,
     update: &MetadataUpdate,
 ) -> Result<(), Problem> {
-    let view = api.routing_table(group);
+    let view = routing_table(api, group);
     let exists = |other: &Name| view.resources.contains_key(other);
     let rows = api.store.checked_for_group(group)?.resource_metadata();
     rows.update(group.id, name, update, exists).await?;

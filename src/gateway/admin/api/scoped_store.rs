@@ -20,7 +20,7 @@ use warren_records::{SessionCounts, SessionFilter, SessionLog, SessionRecord};
 use warren_store::{
     AgentRecord, AuditFilter, AuditRecord, CallerRecord, CustomerRecord, EventFilter, EventRecord,
     GatewayRecord, GroupRecord, LockRecord, LockTarget, Result, Scope, Selection, Store,
-    TokenRecord, UserRecord, WebhookRecord,
+    TokenRecord, UserRecord, WebhookRecord, retention_clock::read_retention_time,
 };
 
 use super::{resource_metadata::ResourceMetadata, scoped_traffic::ScopedTraffic};
@@ -91,9 +91,9 @@ impl ScopedStore {
         self.checked_for_scope(&Scope::from(group))
     }
 
-    /// Returns the Unix time in seconds by [`Store::read_retention_time`].
+    /// Returns the Unix time in seconds by `read_retention_time`.
     pub(crate) async fn read_trusted_time_s(&self) -> Result<u64> {
-        Ok(self.store.read_retention_time().await?.trusted_s)
+        Ok(read_retention_time(&self.store).await?.trusted_s)
     }
 
     /// Returns the lease with this ID from the view. It may have been released since.

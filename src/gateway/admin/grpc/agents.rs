@@ -32,7 +32,11 @@ use warren_store::{
 use warren_tunnel::CloseReason;
 
 use super::AdminServices;
-use crate::api::{ScopedApi, config_editor::ConfigEditor, group_agent_status::GroupOverview};
+use crate::api::{
+    ScopedApi,
+    config_editor::ConfigEditor,
+    group_agent_status::{GroupOverview, load_overview, routing_table},
+};
 
 mod list;
 mod log;
@@ -52,9 +56,7 @@ impl Agents for AdminServices {
     async fn get(&self, request: Request<GetAgentRequest>) -> RpcResult<Agent> {
         let api = self.scoped_api(&request)?;
         let agent = api.find_agent(&request.into_inner().agent).await?;
-        let overview = api
-            .load_overview(load_agent_group(&api, &agent).await?)
-            .await?;
+        let overview = load_overview(&api, load_agent_group(&api, &agent).await?).await?;
         Ok(Response::new(agent_to_proto(&api, &overview, &agent)))
     }
 
@@ -131,9 +133,7 @@ impl Agents for AdminServices {
 
 async fn update_agent(api: ScopedApi, params: UpdateAgentRequest) -> Result<Agent, Problem> {
     let agent = api.find_agent(&params.agent).await?;
-    let overview = api
-        .load_overview(load_agent_group(&api, &agent).await?)
-        .await?;
+    let overview = load_overview(&api, load_agent_group(&api, &agent).await?).await?;
     let update = MetadataUpdate::new(
         params.display_name.as_deref(),
         params.external_id.as_deref(),
@@ -168,7 +168,7 @@ async fn set_admin_state(
     }
     change_settings(&api, &group, agent.id, |config, old| {
         if is_guarded {
-            check_not_last_member(&api.routing_table(&group), config, agent.id)?;
+            check_not_last_member(&routing_table(&api, &group), config, agent.id)?;
         }
         Ok(MemberSettings { admin_state, ..old })
     })
@@ -335,7 +335,7 @@ async fn ensure_not_last_available(
     group: &GroupRecord,
     agent: &AgentRecord,
 ) -> Result<(), Problem> {
-    let overview = api.load_overview(group.clone()).await?;
+    let overview = load_overview(api, group.clone()).await?;
     let has_other_available = overview
         .agents
         .iter()
@@ -357,7 +357,7 @@ async fn change_settings(
     change: impl Fn(&SignedConfig, MemberSettings) -> Result<MemberSettings, Problem> + Sync,
 ) -> Result<ChangeResponse, Problem> {
     let changes = |config: &SignedConfig| {
-        if !api.routing_table(group).members.contains_key(&agent) {
+        if !routing_table(api, group).members.contains_key(&agent) {
             return Err(Problem::new(
                 Code::NotFound,
                 "agent_not_in_group",

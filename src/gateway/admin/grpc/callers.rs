@@ -30,6 +30,7 @@ use super::AdminServices;
 use crate::{
     api::{
         ScopedApi,
+        group_agent_status::routing_table,
         pagination::PageRequest,
         revoke_issued_credentials::{creator_name, describe_expiry},
     },
@@ -455,7 +456,7 @@ pub(super) async fn parse_grant(
         name => Some(validate::parse_field::<Name>(field, name)?),
     };
     // Any name is accepted before the group's first agent, which may declare the resource.
-    let table = api.routing_table(&group);
+    let table = routing_table(api, &group);
     if resource
         .as_ref()
         .is_some_and(|name| !table.resources.contains_key(name) && !table.members.is_empty())

@@ -28,7 +28,8 @@ use crate::{
     api::{
         ScopedApi,
         access_choice::{Exposure, check_access_choice},
-        config_editor::{ConfigEditor, settings_of_document},
+        config_editor::{ConfigEditor, read_config, settings_of_document},
+        group_agent_status::routing_table,
     },
     auth::Actor,
 };
@@ -45,7 +46,7 @@ impl Config for AdminServices {
         // Checked first, so that a config that arrives meanwhile cannot vouch for an older one.
         let handle = api.context.control.group(group.id);
         let stale = handle.read(warren_control::GroupController::may_be_stale);
-        let config = api.read_config(&group).await?;
+        let config = read_config(&api, &group).await?;
         let revision = params.revision.unwrap_or(config.revision());
         let document = match revision == config.revision() {
             true => config.to_document(),
@@ -95,7 +96,7 @@ impl Config for AdminServices {
                     })
                 }
             };
-            let before = api.routing_table(&group);
+            let before = routing_table(&api, &group);
             let outcome = ConfigEditor::new(&api, &group)
                 .expecting(params.expected_revision)
                 .run(&changes)
@@ -125,7 +126,7 @@ impl Config for AdminServices {
             .await?
         {
             Ok(document) => {
-                let table = api.routing_table(&group);
+                let table = routing_table(&api, &group);
                 let exposed = find_exposed_resources(
                     &table.config,
                     &document,
@@ -245,7 +246,7 @@ async fn rollback_config(
             &api.context.config.ingress,
         ))
     };
-    let before = api.routing_table(&group);
+    let before = routing_table(&api, &group);
     let outcome = ConfigEditor::new(&api, &group)
         .for_rollback()
         .expecting(params.expected_revision)

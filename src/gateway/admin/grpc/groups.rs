@@ -14,7 +14,13 @@ use warren_problem::{Problem, RpcResult};
 use warren_store::{GroupRecord, Scope, Updated, clock::now_s};
 
 use super::{AdminServices, resources};
-use crate::{api::ScopedApi, validate};
+use crate::{
+    api::{
+        ScopedApi,
+        group_agent_status::{build_overview, load_overview},
+    },
+    validate,
+};
 
 mod list;
 mod rebalance;
@@ -40,7 +46,9 @@ impl Groups for AdminServices {
     async fn get(&self, request: Request<GetGroupRequest>) -> RpcResult<Group> {
         let api = self.scoped_api(&request)?;
         let group = api.find_group(&request.into_inner().group).await?;
-        Ok(Response::new(api.load_overview(group).await?.to_summary()))
+        Ok(Response::new(
+            load_overview(&api, group).await?.to_summary(),
+        ))
     }
 
     async fn update(&self, request: Request<UpdateGroupRequest>) -> RpcResult<Group> {
@@ -57,7 +65,7 @@ impl Groups for AdminServices {
     async fn get_status(&self, request: Request<GetGroupStatusRequest>) -> RpcResult<GroupStatus> {
         let api = self.scoped_api(&request)?;
         let group = api.find_group(&request.into_inner().group).await?;
-        let overview = api.load_overview(group).await?;
+        let overview = load_overview(&api, group).await?;
         let resources = overview.table.resources.iter();
         let metadata = api
             .store
@@ -147,7 +155,7 @@ async fn create_group(api: ScopedApi, params: CreateGroupRequest) -> Result<Grou
     let store = api.store.checked_for_group(&group)?;
     store.groups().create(&group).await?;
     store.view().try_refresh().await;
-    Ok(api.build_overview(group, Vec::new()).to_summary())
+    Ok(build_overview(&api, group, Vec::new()).to_summary())
 }
 
 async fn update_group(api: ScopedApi, params: UpdateGroupRequest) -> Result<Group, Problem> {
@@ -167,7 +175,7 @@ async fn update_group(api: ScopedApi, params: UpdateGroupRequest) -> Result<Grou
         .groups()
         .update(group.id, &update, expected_agents)
         .await?;
-    Ok(api.build_overview(new, agents).to_summary())
+    Ok(build_overview(&api, new, agents).to_summary())
 }
 
 pub(super) async fn delete_group(

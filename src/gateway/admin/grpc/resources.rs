@@ -35,8 +35,10 @@ use crate::{
     api::{
         ScopedApi,
         access_choice::{ACCESS_ADVICE, Exposure, check_access_choice},
-        config_editor::{ConfigEditor, check_listen_allowed, check_revision, parse_listen},
-        group_agent_status::GroupOverview,
+        config_editor::{
+            ConfigEditor, check_listen_allowed, check_revision, parse_listen, read_config,
+        },
+        group_agent_status::{GroupOverview, build_overview, load_overview, routing_table},
         pagination::count_u32,
         resource_metadata::{check_resource_metadata, update_resource_metadata},
     },
@@ -91,7 +93,7 @@ impl Resources for AdminServices {
         let params = request.into_inner();
         let group = api.find_group(&params.group).await?;
         let name: Name = validate::parse_field("name", &params.name)?;
-        let config = api.read_config(&group).await?;
+        let config = read_config(&api, &group).await?;
         Ok(Response::new(
             describe_resource(&api, group, &config, &name).await?,
         ))
@@ -140,7 +142,7 @@ async fn create_resource(api: ScopedApi, request: v1::Resource) -> Result<v1::Re
     let group = api.find_group(&request.group).await?;
     let name: Name = validate::parse_field("name", &request.name)?;
     let settings = validate_spec(request.to_spec()?)?;
-    if api.routing_table(&group).resources.contains_key(&name) {
+    if routing_table(&api, &group).resources.contains_key(&name) {
         return Err(Problem::resource_exists(name.as_str()));
     }
     let metadata = MetadataUpdate::new(
@@ -213,7 +215,7 @@ async fn describe_after_first_probe(
     metadata: &Metadata,
 ) -> Result<v1::Resource, Problem> {
     let deadline = Instant::now() + FIRST_PROBE_TIMEOUT;
-    let mut overview = api.load_overview(group).await?;
+    let mut overview = load_overview(api, group).await?;
     loop {
         let described = resource_to_proto(api, &overview, name, resource, metadata);
         // A peer gateway's report takes a second or two, which is not worth it once the target is
@@ -224,7 +226,7 @@ async fn describe_after_first_probe(
             return Ok(described);
         }
         sleep(FIRST_PROBE_POLL_INTERVAL).await;
-        overview = api.build_overview(overview.group, overview.agents);
+        overview = build_overview(api, overview.group, overview.agents);
     }
 }
 
@@ -245,8 +247,8 @@ async fn update_resource(api: ScopedApi, request: v1::Resource) -> Result<v1::Re
     let ingress = &api.context.config.ingress;
     let changes =
         |config: &SignedConfig| Ok(vec![updated_resource(config, &name, &request, ingress)?]);
-    let mut config = api.read_config(&group).await?;
-    let before = api.routing_table(&group);
+    let mut config = read_config(&api, &group).await?;
+    let before = routing_table(&api, &group);
     let is_unchanged = changes(&config)? == [config.setting(&SettingKey::Resource(name.clone()))];
     if is_unchanged && metadata.is_some() {
         // Metadata needs no quorum.
@@ -277,7 +279,7 @@ async fn describe_resource(
         .store
         .resource_metadata(std::slice::from_ref(&group))
         .await?;
-    let overview = api.load_overview(group).await?;
+    let overview = load_overview(api, group).await?;
     let described = resource_to_proto(
         api,
         &overview,

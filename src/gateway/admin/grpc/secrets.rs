@@ -22,7 +22,11 @@ use warren_store::{GroupRecord, clock::now_ms};
 
 use super::AdminServices;
 use crate::{
-    api::{ScopedApi, config_editor::ConfigEditor},
+    api::{
+        ScopedApi,
+        config_editor::{ConfigEditor, read_config},
+        group_agent_status::load_overview,
+    },
     validate,
 };
 
@@ -35,8 +39,8 @@ impl Secrets for AdminServices {
     async fn list(&self, request: Request<ListSecretsRequest>) -> RpcResult<ListSecretsResponse> {
         let api = self.scoped_api(&request)?;
         let group = api.find_group(&request.get_ref().group).await?;
-        let config = api.read_config(&group).await?;
-        let overview = api.load_overview(group.clone()).await?;
+        let config = read_config(&api, &group).await?;
+        let overview = load_overview(&api, group.clone()).await?;
         Ok(Response::new(ListSecretsResponse {
             secrets: config
                 .secrets()
@@ -68,7 +72,7 @@ async fn set_secret(api: ScopedApi, params: SetSecretRequest) -> Result<Secret, 
     })?;
     check_site_key(
         sealed.fingerprint,
-        &api.load_overview(group.clone()).await?.site_keys(),
+        &load_overview(&api, group.clone()).await?.site_keys(),
     )?;
     reject_retired_value(&api, &group, &name, &params.sealed_value).await?;
     let secret = Arc::new(StoredSecret {
@@ -109,7 +113,7 @@ async fn reject_retired_value(
     name: &Name,
     sealed: &str,
 ) -> Result<(), Problem> {
-    let config = api.read_config(group).await?;
+    let config = read_config(api, group).await?;
     let is_current = config
         .secrets()
         .any(|(known, secret)| known == name && secret.text == sealed);

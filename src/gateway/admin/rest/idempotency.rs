@@ -31,6 +31,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 use tonic::Code;
 use tracing::warn;
+use warren_fleet::peering::view_sync::refresh_views;
 use warren_identity::{OperatorKey, bearer_secret::hash_secret};
 use warren_problem::Problem;
 use warren_store::{
@@ -225,7 +226,7 @@ impl KeyedAttempt {
             IdempotencyState::Completed(sealed) => {
                 // The attempt that has committed may still be waiting for the gateways' views.
                 let context = &self.state.context;
-                Box::pin(context.peers.refresh_views(&context.store)).await;
+                Box::pin(refresh_views(&context.peers, &context.store)).await;
                 replay_response(&self.sealer.key, &sealed).map(Some)
             }
             IdempotencyState::Conflict => {

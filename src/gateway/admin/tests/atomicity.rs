@@ -4,6 +4,7 @@ use sqlx::{AssertSqlSafe, Executor};
 use warren_api::v1::CreateCustomerRequest;
 use warren_control::runtime::load_rollout;
 use warren_identity::PrivateKey;
+use warren_store::import_export::export_store;
 
 use super::{
     gateway::TestGateway,
@@ -41,7 +42,7 @@ pub(super) async fn while_failing<T>(
 /// Returns the store's content, without what the gateway writes in the background.
 async fn dump(gateway: &TestGateway) -> Vec<String> {
     let store = &gateway.context.store;
-    let text = store.export().await.unwrap().to_text(0);
+    let text = export_store(store).await.unwrap().to_text(0);
     let mut rows: Vec<_> = text.lines().map(str::to_owned).collect();
     rows.pop();
     for table in ["audit", "agents", "group_states", "settings"] {

@@ -37,7 +37,7 @@ use warren_gateway_config::{
     setup::GatewayState,
 };
 use warren_identity::{IdentityError, PeerIdentity, PrivateKey};
-use warren_ports::{Ingress, testing::echo_context};
+use warren_ports::{Ingress, dedicated::sync::follow_view, testing::echo_context};
 use warren_records::SessionLog;
 use warren_tunnel::Hello;
 
@@ -95,7 +95,7 @@ impl TestGateway {
         let ports = echo_context(store.clone(), registry.clone());
         let ingress = Ingress::new(&config.ingress, ports, stop.clone());
         store.view().add_follower(registry.clone());
-        ingress.follow_view();
+        follow_view(&ingress);
         let limits = TunnelLimits {
             gateway,
             tunnel_config: warren_tunnel::Config::default(),

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use warren_core::id::GroupId;
-use warren_store::{LifecycleChange, NewEvent, clock::now_ms};
+use warren_store::{LifecycleChange, NewEvent, clock::now_ms, import_export::export_store};
 
 use super::{gateway::TestGateway, rest::send_rest};
 
@@ -120,7 +120,10 @@ async fn secret_and_url_path_are_not_disclosed_and_webhook_goes_with_its_creator
         .unwrap()
         .strip_prefix("whsec_")
         .unwrap();
-    let export = gateway.context.store.export().await.unwrap().to_text(0);
+    let export = export_store(&gateway.context.store)
+        .await
+        .unwrap()
+        .to_text(0);
     assert!(!export.contains(secret) && !export.contains("/hush"));
     assert_eq!(created["webhook"]["url"], "https://example.com/hush");
     let audit = call(&gateway, "GET /v1/audit", Value::Null)

@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use tracing::info;
 use warren_identity::CertificateAuthority;
-use warren_store::{AgentRecord, Store, audit_writer};
+use warren_store::{AgentRecord, Store, audit_writer, retention_clock::read_retention_time};
 
 use super::{
     SetupError,
@@ -63,7 +63,7 @@ impl RotationStatus {
             Some(_) => RotationStage::Distributing,
         };
         // Under a wrong clock, the rotation would leave agents behind whose certificates are valid.
-        let trusted_s = store.read_retention_time().await?.trusted_s;
+        let trusted_s = read_retention_time(store).await?.trusted_s;
         let is_pending = |agent: &AgentRecord| {
             agent.is_admitted()
                 && agent.not_after_s > trusted_s

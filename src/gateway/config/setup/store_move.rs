@@ -5,7 +5,10 @@
 use std::{fs, path::Path};
 
 use warren_identity::{KeyRing, OperatorKey};
-use warren_store::{Store, StoreLocation};
+use warren_store::{
+    Store, StoreLocation,
+    relocate::{self, has_moved},
+};
 
 use super::{
     KEY_RING_SETTING, SetupError, drop_other_operator_keys, load_operator_key,
@@ -24,7 +27,7 @@ pub async fn move_store(config: &GatewayConfig, file: &Path) -> Result<(), Setup
     let location = StoreLocation::Sqlite(file.to_owned());
     let source = Store::open_existing(&location).await?;
     let target = Store::open(&config.store).await?;
-    if !source.has_moved().await? {
+    if !has_moved(&source).await? {
         let key = load_operator_key(&config.operator_key, true)?;
         let sealed = source.settings().get(KEY_RING_SETTING).await?;
         let sealed = sealed.unwrap_or_default();
@@ -32,7 +35,7 @@ pub async fn move_store(config: &GatewayConfig, file: &Path) -> Result<(), Setup
             let previous = find_key_next_to(file, &sealed).ok_or(wrong_key)?;
             seal_with_new_key(&location, &previous, &key).await?;
         }
-        source.move_to(&target, file).await?;
+        relocate::move_store(&source, &target, file).await?;
     }
     source.close().await;
     target.close().await;

@@ -2,7 +2,11 @@ use std::{error::Error, os::unix::fs::PermissionsExt, time::Duration};
 
 use warren_core::id::AgentId;
 use warren_identity::{AgentCsr, PrivateKey, bearer_secret};
-use warren_store::{AuditFilter, UserRecord, UserRole, UserToken, clock::now_s};
+use warren_store::{
+    AuditFilter, UserRecord, UserRole, UserToken,
+    clock::now_s,
+    import_export::{export_store, import_store},
+};
 
 use super::*;
 use crate::config::GatewayOverrides;
@@ -201,7 +205,7 @@ async fn empty_store_is_refused_until_a_backup_is_imported() {
     let now = SystemTime::now();
     let mut config = test_config(dir.path());
     let first = GatewayState::open(&config, now).await.unwrap();
-    let backup = first.store.export().await.unwrap();
+    let backup = export_store(&first.store).await.unwrap();
     // The backup has none of the CA certificates that the gateway last used.
     for step in [
         RotationCommand::Begin,
@@ -215,7 +219,7 @@ async fn empty_store_is_refused_until_a_backup_is_imported() {
     let error = GatewayState::open(&config, now).await.unwrap_err();
     assert!(error.to_string().contains("store is empty"), "{error}");
     let store = Store::open(&config.store).await.unwrap();
-    store.import(&backup).await.unwrap();
+    import_store(&store, &backup).await.unwrap();
     GatewayState::open(&config, now).await.unwrap();
 }
 

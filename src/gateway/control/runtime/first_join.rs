@@ -84,7 +84,7 @@ impl GroupHandle {
         Ok(!self.store().is_shared()
             || self
                 .store()
-                .agents()
+                .connected_agents()
                 .filter_connected(members.into_iter().collect())
                 .await?
                 .is_empty())

@@ -39,7 +39,7 @@ use warren_core::{
 };
 use warren_fleet::{
     metrics::count_config_failure,
-    registry::{AgentObservation, ConditionSubject},
+    registry::{AgentObservation, ConditionSubject, report_budget::wait_for_fetch_permit},
 };
 use warren_net::sampled;
 use warren_store::{
@@ -439,7 +439,7 @@ impl GroupHandle {
     }
 
     async fn fetch(&self, agent: AgentId, version: ConfigVersion) -> Result<SignedConfig, String> {
-        let _permit = self.services.registry.wait_for_fetch_permit(self.id).await;
+        let _permit = wait_for_fetch_permit(&self.services.registry, self.id).await;
         let client = self
             .services
             .registry

@@ -35,7 +35,6 @@ use warren_tunnel::{
 };
 
 use super::{PeerGateways, lost_peers::LostPeers};
-use crate::handshake::SHUTDOWN_DETAIL;
 
 /// How often the list of gateways is read if the store sends no notification.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -353,24 +352,6 @@ pub(super) async fn dial_peer(
                 ..
             }) if attempts < MAX_DIAL_ATTEMPTS => {}
             dialed => return dialed,
-        }
-    }
-}
-
-impl PeerGateways {
-    /// Stops forwarding new sessions, and gives open ones `deadline` to finish. Returns how many
-    /// had to be reset.
-    pub async fn drain(&self, deadline: Duration) -> usize {
-        match self.inner.bundles.get() {
-            Some(bundles) => bundles.drain(deadline, SHUTDOWN_DETAIL).await,
-            None => 0,
-        }
-    }
-
-    /// Closes all outbound peer tunnels.
-    pub fn close(&self) {
-        if let Some(bundles) = self.inner.bundles.get() {
-            bundles.close(SHUTDOWN_DETAIL);
         }
     }
 }

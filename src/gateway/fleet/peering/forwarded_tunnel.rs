@@ -64,41 +64,39 @@ pub enum ForwardTunnelError {
     Upgrade(#[from] UpgradeError),
 }
 
-impl PeerGateways {
-    /// Forwards the tunnel request of an authenticated client to `gateway`, or to this gateway's
-    /// `predecessor`. Returns the response for the client, and a future that copies the tunnel's
-    /// bytes until it closes. The peer's tunnel limits bound these.
-    pub async fn forward_tunnel<B>(
-        &self,
-        gateway: GatewayId,
-        predecessor: Option<u32>,
-        request: &mut Request<B>,
-        address: SocketAddr,
-        certificate: Option<&CertificateDer<'static>>,
-    ) -> Result<(Response<Body>, impl Future<Output = ()> + use<B>), ForwardTunnelError> {
-        let url = match predecessor {
-            Some(generation) => self.predecessor_url(generation),
-            None => self.inner.addresses.read().get(&gateway).cloned(),
-        };
-        let (url, tls) = url
-            .zip(self.inner.tls.get())
-            .ok_or(ForwardTunnelError::NotRunning)?;
-        let headers = forwarded_headers(request.headers(), address, certificate);
-        let dialed = timeout(
-            DIAL_TIMEOUT,
-            Box::pin(dial_peer(gateway, &url, tls, headers)),
-        )
-        .await;
-        let peer = dialed.map_err(|_| ForwardTunnelError::Timeout)??;
-        let (response, upgrading) = accept_websocket::upgrade(request)?;
-        let bbr = self.inner.bbr.load(Relaxed);
-        let copying = async move {
-            if let Err(error) = Box::pin(copy_tunnel(upgrading, peer, bbr)).await {
-                debug!(%gateway, remote_addr = %address, error = &*error, "forwarded tunnel failed");
-            }
-        };
-        Ok((response, copying))
-    }
+/// Forwards the tunnel request of an authenticated client to `gateway`, or to this gateway's
+/// `predecessor`. Returns the response for the client, and a future that copies the tunnel's
+/// bytes until it closes. The peer's tunnel limits bound these.
+pub async fn forward_tunnel<B>(
+    peers: &PeerGateways,
+    gateway: GatewayId,
+    predecessor: Option<u32>,
+    request: &mut Request<B>,
+    address: SocketAddr,
+    certificate: Option<&CertificateDer<'static>>,
+) -> Result<(Response<Body>, impl Future<Output = ()> + use<B>), ForwardTunnelError> {
+    let url = match predecessor {
+        Some(generation) => peers.predecessor_url(generation),
+        None => peers.inner.addresses.read().get(&gateway).cloned(),
+    };
+    let (url, tls) = url
+        .zip(peers.inner.tls.get())
+        .ok_or(ForwardTunnelError::NotRunning)?;
+    let headers = forwarded_headers(request.headers(), address, certificate);
+    let dialed = timeout(
+        DIAL_TIMEOUT,
+        Box::pin(dial_peer(gateway, &url, tls, headers)),
+    )
+    .await;
+    let peer = dialed.map_err(|_| ForwardTunnelError::Timeout)??;
+    let (response, upgrading) = accept_websocket::upgrade(request)?;
+    let bbr = peers.inner.bbr.load(Relaxed);
+    let copying = async move {
+        if let Err(error) = Box::pin(copy_tunnel(upgrading, peer, bbr)).await {
+            debug!(%gateway, remote_addr = %address, error = &*error, "forwarded tunnel failed");
+        }
+    };
+    Ok((response, copying))
 }
 
 /// Returns the client that a peer gateway's request speaks for and its certificate, or `None` if

@@ -12,9 +12,9 @@ use std::{
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use warren_balance::MemberFindings;
-use warren_core::id::{AgentId, GroupId, Name};
+use warren_core::id::{AgentId, Name};
 
-use super::{Registry, group::GroupEntryState, remote_agents::PeerReportClock};
+use super::{group::GroupEntryState, remote_agents::PeerReportClock};
 
 /// The age from which a session counts in the balancing of peer gateways. If they reacted to
 /// shorter ones, which have ended by the time they hear of them, they would all swing between
@@ -212,45 +212,34 @@ impl GroupUsage {
     }
 }
 
-impl GroupEntryState {
-    fn own_usage(&self, now: Instant) -> BTreeMap<AgentId, AgentUsage> {
-        let mut usage = self.usage.own_usage(now);
-        for (id, findings) in self.balancer.findings(now) {
-            usage.entry(id).or_default().set_findings(&findings);
-        }
-        usage
+pub(crate) fn own_usage(state: &GroupEntryState, now: Instant) -> BTreeMap<AgentId, AgentUsage> {
+    let mut usage = state.usage.own_usage(now);
+    for (id, findings) in state.balancer.findings(now) {
+        usage.entry(id).or_default().set_findings(&findings);
     }
-
-    /// Returns whether this gateway has sessions or findings, both of which end without marking the
-    /// group.
-    pub(super) fn has_local_usage(&self, now: Instant) -> bool {
-        let mut carried = self.usage.carried.values();
-        carried.any(|counts| counts.lock().total > 0) || !self.own_usage(now).is_empty()
-    }
-
-    /// Returns the usage of the group's agents through all gateways.
-    pub(super) fn total_usage(&self, now: Instant) -> BTreeMap<AgentId, AgentUsage> {
-        let mut usage = self
-            .usage
-            .recent_peer_usage(now)
-            .cloned()
-            .unwrap_or_default();
-        for (id, carried) in &self.usage.carried {
-            let at_peers = usage.entry(*id).or_default();
-            at_peers.sessions = at_peers.sessions.max(carried.lock().total);
-        }
-        for (id, own) in self.own_usage(now) {
-            usage.entry(id).or_default().merge(&own);
-        }
-        usage
-    }
+    usage
 }
 
-impl Registry {
-    /// Returns this gateway's part of the usage of a group's agents, for its peers.
-    pub fn own_usage(&self, group: GroupId) -> BTreeMap<AgentId, AgentUsage> {
-        self.get_group(group)
-            .map(|entry| entry.state.lock().own_usage(Instant::now()))
-            .unwrap_or_default()
+/// Returns whether this gateway has sessions or findings, both of which end without marking the
+/// group.
+pub(super) fn has_local_usage(state: &GroupEntryState, now: Instant) -> bool {
+    let mut carried = state.usage.carried.values();
+    carried.any(|counts| counts.lock().total > 0) || !own_usage(state, now).is_empty()
+}
+
+/// Returns the usage of the group's agents through all gateways.
+pub(super) fn total_usage(state: &GroupEntryState, now: Instant) -> BTreeMap<AgentId, AgentUsage> {
+    let mut usage = state
+        .usage
+        .recent_peer_usage(now)
+        .cloned()
+        .unwrap_or_default();
+    for (id, carried) in &state.usage.carried {
+        let at_peers = usage.entry(*id).or_default();
+        at_peers.sessions = at_peers.sessions.max(carried.lock().total);
     }
+    for (id, own) in own_usage(state, now) {
+        usage.entry(id).or_default().merge(&own);
+    }
+    usage
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use warren_core::id::{CustomerId, GroupId, Tenant};
 use warren_store::GroupRecord;
 
-use super::Registry;
+use super::{Registry, locks::apply_locks};
 
 /// Returned by [`Registry::directory`].
 #[derive(Debug, Clone, Copy)]
@@ -19,7 +19,7 @@ impl GroupDirectory<'_> {
         let customer = group.customer.as_ref().map(|customer| customer.id);
         let entry = self.registry.get_or_create_group(group.id);
         entry.set_label_and_customer(&group.label(), customer);
-        self.registry.apply_locks(&entry);
+        apply_locks(self.registry, &entry);
         entry.set_expected_agents(group.expected_agents);
     }
 

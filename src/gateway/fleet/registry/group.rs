@@ -22,7 +22,10 @@ use warren_balance::{
     Balancer, OpenOutcome, OutlierEvidence, PathOutcome, Response, RetryBudget, RoutedSession,
     routing_inputs::RoutingInputs,
 };
-use warren_core::id::{AgentId, CustomerId, GroupId, Name};
+use warren_core::{
+    id::{AgentId, CustomerId, GroupId, Name},
+    status::CallerOutcome,
+};
 use warren_tunnel::{CloseReason, Liveness};
 
 use super::{
@@ -751,5 +754,29 @@ impl GroupEntry {
         } else {
             AgentLiveness::Unknown
         }
+    }
+}
+
+impl GroupEntry {
+    /// See [`Registry::can_serve_locally`].
+    pub fn can_serve_locally(&self) -> bool {
+        let state = self.state.lock();
+        state.has_tunnels()
+            && (state.connected_agents().any(|(id, _)| state.is_member(*id))
+                || !state.has_member_at_peer())
+    }
+}
+
+impl GroupEntry {
+    /// Records what a caller has experienced. `caller` comes from [`identify_caller`].
+    pub fn record_outcome(&self, resource: &Name, caller: u64, outcome: CallerOutcome) {
+        let state = &mut *self.state.lock();
+        let Some(known) = state.table.resources.get(resource) else {
+            return;
+        };
+        let entry = state.outcomes.own.entry(resource.clone());
+        let (_, window) = entry.or_insert_with(|| (known.revision, Box::default()));
+        window.record(caller, outcome, state.outcomes.created.elapsed().as_secs());
+        self.mark_changed();
     }
 }

@@ -26,7 +26,9 @@ use warren_net::conditions::ProcessConditions;
 use warren_store::{AgentRecord, GroupRecord};
 
 use super::{
-    GroupEntry, GroupHealthReport, GroupObservation, HealthSummary, Registry, evaluate_group,
+    GroupEntry, GroupHealthReport, GroupObservation, HealthSummary, Registry,
+    agent_usage::{has_local_usage, total_usage},
+    evaluate_group,
 };
 
 /// Maximum number of ports that the gateway's own condition names.
@@ -186,7 +188,7 @@ impl<'a> HealthRegistry<'a> {
         group.with_health_tracker(|tracker| {
             group.is_health_stale.store(false, SeqCst);
             // This comes first, so that usage that ends during the evaluation causes another one.
-            if group.state.lock().has_local_usage(Instant::now()) {
+            if has_local_usage(&group.state.lock(), Instant::now()) {
                 group.mark_changed();
             }
             let observed = group.observe();
@@ -195,7 +197,7 @@ impl<'a> HealthRegistry<'a> {
             let mut state = group.state.lock();
             let now = Instant::now();
             let has_peer_reports = state.has_recent_peer_reports(now);
-            facts.usage = state.total_usage(now);
+            facts.usage = total_usage(&state, now);
             facts.remote_agents = state.agents_at_peers(now);
             facts.is_view_partial = state.is_view_partial(now);
             facts.lacks_peer_reports = !has_peer_reports && state.is_reported_by_peers();

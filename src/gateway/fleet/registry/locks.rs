@@ -66,35 +66,34 @@ impl GroupLocks {
     }
 }
 
-impl Registry {
-    /// Replaces the locks, and applies them to new and open sessions.
-    pub(crate) fn set_locks(&self, locks: Vec<LockRecord>) {
-        let table = &self.inner.locks;
+/// Replaces the locks, and applies them to new and open sessions.
+pub(crate) fn set_locks(registry: &Registry, locks: Vec<LockRecord>) {
+    let table = &registry.inner.locks;
 
-        let mut by_tenant = BTreeMap::<_, LockSet>::new();
-        for lock in locks {
-            Arc::make_mut(by_tenant.entry(lock.tenant()).or_default()).insert(lock.target);
-        }
-        if *table.by_tenant.lock() != by_tenant {
-            *table.by_tenant.lock() = by_tenant;
-            self.all_groups()
-                .iter()
-                .for_each(|group| self.apply_locks(group));
-        }
+    let mut by_tenant = BTreeMap::<_, LockSet>::new();
+    for lock in locks {
+        Arc::make_mut(by_tenant.entry(lock.tenant()).or_default()).insert(lock.target);
     }
+    if *table.by_tenant.lock() != by_tenant {
+        *table.by_tenant.lock() = by_tenant;
+        registry
+            .all_groups()
+            .iter()
+            .for_each(|group| apply_locks(registry, group));
+    }
+}
 
-    /// Call this whenever the group's customer may have changed.
-    pub(super) fn apply_locks(&self, group: &GroupEntry) {
-        let by_tenant = self.inner.locks.by_tenant.lock();
-        let locks_of = |tenant| by_tenant.get(&tenant).cloned().unwrap_or_default();
-        let tenant = Tenant::of_group(group.id, group.customer());
-        let locks = GroupLocks {
-            of_tenant: locks_of(Some(tenant)),
-            of_global_callers: locks_of(None),
-        };
-        if group.policy().locks != locks {
-            group.update_policy(|policy| policy.locks = locks);
-            group.notify_changed();
-        }
+/// Call this whenever the group's customer may have changed.
+pub(super) fn apply_locks(registry: &Registry, group: &GroupEntry) {
+    let by_tenant = registry.inner.locks.by_tenant.lock();
+    let locks_of = |tenant| by_tenant.get(&tenant).cloned().unwrap_or_default();
+    let tenant = Tenant::of_group(group.id, group.customer());
+    let locks = GroupLocks {
+        of_tenant: locks_of(Some(tenant)),
+        of_global_callers: locks_of(None),
+    };
+    if group.policy().locks != locks {
+        group.update_policy(|policy| policy.locks = locks);
+        group.notify_changed();
     }
 }

@@ -21,8 +21,8 @@ use warren_core::{
 };
 
 use super::{
-    AgentUsage, GroupEntry, GroupObservation, HealthEvaluation, Registry, ResourceOutcomes,
-    RoutingTable, group::GroupEntryState,
+    AgentUsage, GroupObservation, HealthEvaluation, Registry, ResourceOutcomes, RoutingTable,
+    group::{GroupEntry, GroupEntryState},
 };
 use crate::peering::PeerGateway;
 
@@ -278,16 +278,6 @@ impl Registry {
     }
 }
 
-impl GroupEntry {
-    /// See [`Registry::can_serve_locally`].
-    pub fn can_serve_locally(&self) -> bool {
-        let state = self.state.lock();
-        state.has_tunnels()
-            && (state.connected_agents().any(|(id, _)| state.is_member(*id))
-                || !state.has_member_at_peer())
-    }
-}
-
 impl GroupEntryState {
     /// Returns whether the peers' last reports, however old, mention the group.
     pub(super) fn is_reported_by_peers(&self) -> bool {
@@ -296,7 +286,7 @@ impl GroupEntryState {
             || !self.outcomes.peers.is_empty()
     }
 
-    fn has_member_at_peer(&self) -> bool {
+    pub(crate) fn has_member_at_peer(&self) -> bool {
         self.recent_remote_agents(Instant::now())
             .any(|(id, _)| self.is_member(*id))
     }

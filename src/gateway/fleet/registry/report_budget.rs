@@ -72,55 +72,59 @@ pub(crate) struct ReservedBytes {
     bytes: u64,
 }
 
-impl Registry {
-    pub fn tenant_report_budget(&self, group: GroupId) -> Arc<TenantReportBudget> {
-        let tenant = self.directory().tenant(group);
-        let create = || {
-            Arc::new(TenantReportBudget {
-                cpu: CpuShare::new(TENANT_CPU_DIVISOR),
-                expansion: Arc::new(ExpansionLimit::new(TENANT_EXPANSION_RATE)),
-                reserved_bytes: AtomicU64::new(0),
-                fetches: Arc::new(Semaphore::new(CONCURRENT_FETCHES)),
-            })
-        };
-        self.inner
-            .report_budgets
-            .lock()
-            .entry(tenant)
-            .or_insert_with(create)
-            .clone()
-    }
+pub fn tenant_report_budget(registry: &Registry, group: GroupId) -> Arc<TenantReportBudget> {
+    let tenant = registry.directory().tenant(group);
+    let create = || {
+        Arc::new(TenantReportBudget {
+            cpu: CpuShare::new(TENANT_CPU_DIVISOR),
+            expansion: Arc::new(ExpansionLimit::new(TENANT_EXPANSION_RATE)),
+            reserved_bytes: AtomicU64::new(0),
+            fetches: Arc::new(Semaphore::new(CONCURRENT_FETCHES)),
+        })
+    };
+    registry
+        .inner
+        .report_budgets
+        .lock()
+        .entry(tenant)
+        .or_insert_with(create)
+        .clone()
+}
 
-    /// Reserves memory for a snapshot from one of the group's agents.
-    pub(crate) fn reserve_report_bytes(
-        &self,
-        group: GroupId,
-        bytes: u64,
-    ) -> Result<ReservedBytes, QuotaExceeded> {
-        let quota = Quota::ReportBytes;
-        let limit = self.quotas().limit(self.directory().tenant(group), quota);
-        let reserved = ReservedBytes {
-            budget: self.tenant_report_budget(group),
-            bytes,
-        };
-        let total = reserved.budget.reserved_bytes.fetch_add(bytes, Relaxed) + bytes;
-        if bytes == 0 || total <= limit {
-            Ok(reserved)
-        } else {
-            Err(QuotaExceeded { quota, limit })
-        }
+/// Reserves memory for a snapshot from one of the group's agents.
+pub(crate) fn reserve_report_bytes(
+    registry: &Registry,
+    group: GroupId,
+    bytes: u64,
+) -> Result<ReservedBytes, QuotaExceeded> {
+    let quota = Quota::ReportBytes;
+    let limit = registry
+        .quotas()
+        .limit(registry.directory().tenant(group), quota);
+    let reserved = ReservedBytes {
+        budget: tenant_report_budget(registry, group),
+        bytes,
+    };
+    let total = reserved.budget.reserved_bytes.fetch_add(bytes, Relaxed) + bytes;
+    if bytes == 0 || total <= limit {
+        Ok(reserved)
+    } else {
+        Err(QuotaExceeded { quota, limit })
     }
+}
 
-    /// Waits until the gateway may fetch a config, which can be large, from one of the group's
-    /// agents.
-    pub async fn wait_for_fetch_permit(&self, group: GroupId) -> Option<OwnedSemaphorePermit> {
-        self.tenant_report_budget(group)
-            .fetches
-            .clone()
-            .acquire_owned()
-            .await
-            .ok()
-    }
+/// Waits until the gateway may fetch a config, which can be large, from one of the group's
+/// agents.
+pub async fn wait_for_fetch_permit(
+    registry: &Registry,
+    group: GroupId,
+) -> Option<OwnedSemaphorePermit> {
+    tenant_report_budget(registry, group)
+        .fetches
+        .clone()
+        .acquire_owned()
+        .await
+        .ok()
 }
 
 impl Drop for ReservedBytes {

@@ -24,6 +24,7 @@ use warren_store::{
     AgentRecord, Keys, Result, Store, Subscription, Table,
     clock::{format_timestamp, now_s},
     repository::agents::connected::AgentProcesses,
+    retention_clock::{read_retention_time, set_agents_time},
 };
 use warren_tunnel::CloseReason;
 
@@ -215,9 +216,9 @@ impl AgentMonitor {
                 .into_iter()
                 .for_each(|group| self.review(group));
             self.forget_unneeded_groups(&local);
-            let time = self.store.read_retention_time().await?;
+            let time = read_retention_time(&self.store).await?;
             if time.is_in_doubt() {
-                self.store.set_agents_time(self.median_agent_time_s(&local));
+                set_agents_time(&self.store, self.median_agent_time_s(&local));
             }
             self.purge_swept(time.trusted_s).await?;
         }
@@ -374,7 +375,7 @@ impl AgentMonitor {
             .map(|(id, tunnel)| (*id, tunnel.hello.boot_id & MAX_BOOT_ID))
             .collect();
         if self.store.is_shared() {
-            let agents = self.store.agents();
+            let agents = self.store.connected_agents();
             // A write that fails may have been committed all the same.
             let is_uncertain = std::mem::replace(&mut self.is_published_uncertain, true);
             let published = match verify || is_uncertain {
@@ -507,7 +508,12 @@ impl AgentMonitor {
                 .map(|agent| agent.id)
                 .filter(|id| !online.contains(id))
                 .collect();
-            online.extend(self.store.agents().filter_connected(others).await?);
+            online.extend(
+                self.store
+                    .connected_agents()
+                    .filter_connected(others)
+                    .await?,
+            );
         }
         let since = Instant::now();
         let presence = agents.iter().map(|agent| {

@@ -246,7 +246,10 @@ impl IdentityTracker {
         {
             return false;
         }
-        let read = self.store.agents().connected_processes(vec![agent.id]);
+        let read = self
+            .store
+            .connected_agents()
+            .connected_processes(vec![agent.id]);
         let connected = timeout(STORE_WAIT, read).await;
         matches!(connected, Ok(Ok(processes)) if processes.contains(&(agent.id, holder)))
     }

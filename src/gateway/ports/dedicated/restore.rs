@@ -43,78 +43,75 @@ impl LeaseSuspension {
     }
 }
 
-impl Ingress {
-    /// Decides which leases are suspended, once after the gateway starts. No stored lease is served
-    /// before.
-    pub(super) async fn load_suspension(&self) -> Result<(), StoreError> {
-        let current = *self.dedicated.suspension.lock();
-        if current.is_some_and(|current| !current.is_provisional) {
-            return Ok(());
-        }
-        let activity = self.mark_activity().await?.unwrap_or_default();
-        let now = Instant::now();
-        let suspension = LeaseSuspension::new(activity, self.dedicated.quarantine, now);
-        if activity.resumed_s > 0 && now < suspension.until {
-            warn!(
-                duration = %format_duration(suspension.until - now),
-                "suspending earlier dedicated ports, because the store may have been restored from a backup"
-            );
-        }
-        *self.dedicated.suspension.lock() = Some(LeaseSuspension {
-            is_provisional: has_read_local_copy(),
-            ..suspension
-        });
-        Ok(())
+/// Decides which leases are suspended, once after the gateway starts. No stored lease is served
+/// before.
+pub(super) async fn load_suspension(ingress: &Ingress) -> Result<(), StoreError> {
+    let current = *ingress.dedicated.suspension.lock();
+    if current.is_some_and(|current| !current.is_provisional) {
+        return Ok(());
     }
-
-    /// Records a restore if the store has lost leases, so that their quarantine outlives this process.
-    pub(super) async fn record_lost_leases(&self) {
-        if !self.dedicated.state.lock().is_loss_unrecorded {
-            return;
-        }
-        match self.store.restores().record(now_s()).await {
-            Ok(()) => self.dedicated.state.lock().is_loss_unrecorded = false,
-            Err(error) => report_store_error(&error),
-        }
+    let activity = mark_activity(ingress).await?.unwrap_or_default();
+    let now = Instant::now();
+    let suspension = LeaseSuspension::new(activity, ingress.dedicated.quarantine, now);
+    if activity.resumed_s > 0 && now < suspension.until {
+        warn!(
+            duration = %format_duration(suspension.until - now),
+            "suspending earlier dedicated ports, because the store may have been restored from a backup"
+        );
     }
+    *ingress.dedicated.suspension.lock() = Some(LeaseSuspension {
+        is_provisional: has_read_local_copy(),
+        ..suspension
+    });
+    Ok(())
+}
 
-    /// Marks the table as in use, from the first lease on. Never returns.
-    pub(super) async fn mark_activity_periodically(&self) {
-        loop {
-            let is_used = !self.dedicated.state.lock().versions.is_empty();
-            let is_marked = is_used
-                && self
-                    .mark_activity()
-                    .await
-                    .inspect_err(report_store_error)
-                    .is_ok();
-            sleep(if is_marked {
-                self.dedicated.quarantine / MARKS_PER_QUARANTINE
-            } else {
-                CHECK_INTERVAL
-            })
+/// Records a restore if the store has lost leases, so that their quarantine outlives this process.
+pub(super) async fn record_lost_leases(ingress: &Ingress) {
+    if !ingress.dedicated.state.lock().is_loss_unrecorded {
+        return;
+    }
+    match ingress.store.restores().record(now_s()).await {
+        Ok(()) => ingress.dedicated.state.lock().is_loss_unrecorded = false,
+        Err(error) => report_store_error(&error),
+    }
+}
+
+/// Marks the table as in use, from the first lease on. Never returns.
+pub(super) async fn mark_activity_periodically(ingress: &Ingress) {
+    loop {
+        let is_used = !ingress.dedicated.state.lock().versions.is_empty();
+        let is_marked = is_used
+            && mark_activity(ingress)
+                .await
+                .inspect_err(report_store_error)
+                .is_ok();
+        sleep(if is_marked {
+            ingress.dedicated.quarantine / MARKS_PER_QUARANTINE
+        } else {
+            CHECK_INTERVAL
+        })
+        .await;
+    }
+}
+
+/// Fails only if the store cannot be read, because ports are also served from a read-only
+/// store.
+async fn mark_activity(ingress: &Ingress) -> Result<Option<PortActivity>, StoreError> {
+    let ports = ingress.store.dedicated_ports();
+    let activity = ports
+        .read_activity(ingress.dedicated.quarantine.as_secs())
+        .await?;
+    if let Some(activity) = activity {
+        let saved = ports.save_activity(activity).await;
+        let required = ports
+            .require_quarantine(ingress.dedicated.quarantine.as_secs())
             .await;
+        if let Err(error) = saved.and(required) {
+            report_store_error(&error);
         }
     }
-
-    /// Fails only if the store cannot be read, because ports are also served from a read-only
-    /// store.
-    async fn mark_activity(&self) -> Result<Option<PortActivity>, StoreError> {
-        let ports = self.store.dedicated_ports();
-        let activity = ports
-            .read_activity(self.dedicated.quarantine.as_secs())
-            .await?;
-        if let Some(activity) = activity {
-            let saved = ports.save_activity(activity).await;
-            let required = ports
-                .require_quarantine(self.dedicated.quarantine.as_secs())
-                .await;
-            if let Err(error) = saved.and(required) {
-                report_store_error(&error);
-            }
-        }
-        Ok(activity)
-    }
+    Ok(activity)
 }
 
 #[cfg(test)]

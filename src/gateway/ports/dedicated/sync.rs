@@ -12,10 +12,13 @@ use warren_fleet::metrics;
 use warren_net::sampled;
 use warren_store::{
     Changes, Credential, Follower, Keys, PortHolder, PortRecord, Result, Store, Table,
-    clock::now_s, log_purge,
+    clock::now_s, log_purge, retention_clock::read_retention_time,
 };
 
-use super::{DedicatedState, report_store_error};
+use super::{
+    DedicatedState, bind_leased_ports, report_store_error,
+    restore::{load_suspension, mark_activity_periodically, record_lost_leases},
+};
 use crate::{Ingress, port_allocator::PortUse};
 
 /// Interval between checks for expired callers, and for ports that could not be bound.
@@ -36,7 +39,7 @@ impl Follower for PortFollower {
             let Some(ingress) = self.0.upgrade() else {
                 return Ok(());
             };
-            ingress.load_suspension().await?;
+            load_suspension(&ingress).await?;
             let ports = changes.keys(Table::Ports);
             let records = match changes.prefetched_ports() {
                 Some(records) => records,
@@ -48,105 +51,106 @@ impl Follower for PortFollower {
             // The ports in an old local copy may have gone to other resources.
             let max_age = ingress.dedicated.max_unverified_age();
             if changes.read_at().is_some() || !store.view().is_older_than(max_age) {
-                ingress
-                    .bind_leased_ports(&mut state, records.iter().map(|record| record.port.port));
+                bind_leased_ports(
+                    &ingress,
+                    &mut state,
+                    records.iter().map(|record| record.port.port),
+                );
             }
             Ok(())
         })
     }
 }
 
-impl Ingress {
-    /// Makes the dedicated ports part of the store's view.
-    pub fn follow_view(self: &Arc<Self>) {
-        let follower = PortFollower(Arc::downgrade(self));
-        self.store.view().add_follower(follower);
-    }
+/// Makes the dedicated ports part of the store's view.
+pub fn follow_view(ingress: &Arc<Ingress>) {
+    let follower = PortFollower(Arc::downgrade(ingress));
+    ingress.store.view().add_follower(follower);
+}
 
-    /// Closes and releases dedicated ports as their time runs out. Never returns, because sessions
-    /// must also end while the gateway drains.
-    pub async fn run_dedicated_ports(self: Arc<Self>) {
-        tokio::join!(
-            self.close_invalid_ports(),
-            self.release_expired_ports(),
-            self.mark_activity_periodically()
-        );
-    }
+/// Closes and releases dedicated ports as their time runs out. Never returns, because sessions
+/// must also end while the gateway drains.
+pub async fn run_dedicated_ports(ingress: Arc<Ingress>) {
+    tokio::join!(
+        close_invalid_ports(&ingress),
+        release_expired_ports(&ingress),
+        mark_activity_periodically(&ingress)
+    );
+}
 
-    /// Closes the ports of expired callers without waiting for the store, and all listeners once
-    /// the leases have not been verified for too long. Binds the others if necessary.
-    async fn close_invalid_ports(self: &Arc<Self>) {
-        loop {
-            sleep(CHECK_INTERVAL).await;
-            let now_s = now_s();
-            let journal = self.store.revocations().journal();
-            let mut unavailable = 0;
-            let mut state = self.dedicated.state.lock();
-            let view = self.store.view();
-            let is_verified = !view.is_older_than(self.dedicated.max_unverified_age());
-            if is_verified {
-                // During an outage, a port that was interrupted stays closed.
-                let is_fresh = !view.is_stale();
-                let open = state
-                    .leased
-                    .iter()
-                    .filter(|(_, leased)| is_fresh || leased.may_have_sessions);
-                let ports: Vec<_> = open.map(|(port, _)| *port).collect();
-                self.bind_leased_ports(&mut state, ports);
+/// Closes the ports of expired callers without waiting for the store, and all listeners once
+/// the leases have not been verified for too long. Binds the others if necessary.
+async fn close_invalid_ports(ingress: &Arc<Ingress>) {
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let now_s = now_s();
+        let journal = ingress.store.revocations().journal();
+        let mut unavailable = 0;
+        let mut state = ingress.dedicated.state.lock();
+        let view = ingress.store.view();
+        let is_verified = !view.is_older_than(ingress.dedicated.max_unverified_age());
+        if is_verified {
+            // During an outage, a port that was interrupted stays closed.
+            let is_fresh = !view.is_stale();
+            let open = state
+                .leased
+                .iter()
+                .filter(|(_, leased)| is_fresh || leased.may_have_sessions);
+            let ports: Vec<_> = open.map(|(port, _)| *port).collect();
+            bind_leased_ports(ingress, &mut state, ports);
+        }
+        let has_timed_out = view.is_older_than(ingress.dedicated.outage_timeout);
+        for leased in state.leased.values_mut() {
+            if let Some(lease) = leased.lease.replace_if_unexpired(now_s) {
+                leased.lease = Arc::new(lease);
             }
-            let has_timed_out = view.is_older_than(self.dedicated.outage_timeout);
-            for leased in state.leased.values_mut() {
-                if let Some(lease) = leased.lease.replace_if_unexpired(now_s) {
-                    leased.lease = Arc::new(lease);
-                }
-                // During an outage, the journal may know more than the copy of the table.
-                let token = Credential::Token(leased.lease.token_hash());
-                let is_valid = leased.lease.is_valid(now_s) && !journal.is_revoked(&token, now_s);
-                if !is_valid {
-                    leased.lease.close();
-                } else if has_timed_out && leased.may_have_sessions {
-                    leased.interrupt();
-                }
-                if !is_valid || !is_verified {
-                    leased.listening = None;
-                }
-                unavailable += usize::from(is_valid && leased.listening.is_none());
+            // During an outage, the journal may know more than the copy of the table.
+            let token = Credential::Token(leased.lease.token_hash());
+            let is_valid = leased.lease.is_valid(now_s) && !journal.is_revoked(&token, now_s);
+            if !is_valid {
+                leased.lease.close();
+            } else if has_timed_out && leased.may_have_sessions {
+                leased.interrupt();
             }
-            for (label, count) in state
-                .allocator
-                .counts()
-                .into_iter()
-                .chain([("unavailable", unavailable)])
-            {
-                metrics::set_dedicated_ports(label, count);
+            if !is_valid || !is_verified {
+                leased.listening = None;
             }
+            unavailable += usize::from(is_valid && leased.listening.is_none());
+        }
+        for (label, count) in state
+            .allocator
+            .counts()
+            .into_iter()
+            .chain([("unavailable", unavailable)])
+        {
+            metrics::set_dedicated_ports(label, count);
         }
     }
+}
 
-    async fn release_expired_ports(&self) {
-        let mut purged_at = Instant::now();
-        loop {
-            sleep(RELEASE_INTERVAL).await;
-            self.record_lost_leases().await;
-            let is_due = {
-                let state = self.dedicated.state.lock();
-                state
-                    .leased
-                    .values()
-                    .any(|leased| leased.lease.credential.has_ended())
-                    || !state.versions.is_empty() && purged_at.elapsed() >= PURGE_INTERVAL
+async fn release_expired_ports(ingress: &Ingress) {
+    let mut purged_at = Instant::now();
+    loop {
+        sleep(RELEASE_INTERVAL).await;
+        record_lost_leases(ingress).await;
+        let is_due = {
+            let state = ingress.dedicated.state.lock();
+            state
+                .leased
+                .values()
+                .any(|leased| leased.lease.credential.has_ended())
+                || !state.versions.is_empty() && purged_at.elapsed() >= PURGE_INTERVAL
+        };
+        if is_due {
+            purged_at = Instant::now();
+            let release = async {
+                let time = read_retention_time(&ingress.store).await?;
+                let ports = ingress.store.dedicated_ports();
+                ports.release_expired(EXPIRED_RETENTION_S, time).await
             };
-            if is_due {
-                purged_at = Instant::now();
-                let release = async {
-                    let time = self.store.read_retention_time().await?;
-                    let ports = self.store.dedicated_ports();
-                    ports.release_expired(EXPIRED_RETENTION_S, time).await
-                };
-                match Box::pin(release).await {
-                    Ok(count) => log_purge("expired callers with dedicated ports", count),
-                    Err(error) => report_store_error(&error),
-                }
+            match Box::pin(release).await {
+                Ok(count) => log_purge("expired callers with dedicated ports", count),
+                Err(error) => report_store_error(&error),
             }
         }
     }

@@ -71,6 +71,8 @@ use warren_tunnel::RetirementHandle;
 
 use self::request_policy::RequestPolicy;
 use super::{CallerError, CallerServices};
+use request_policy::find_request_policy;
+use s3::{reject_signature_for_other_port, verify_signature};
 
 mod agent_error;
 mod agent_request;
@@ -524,7 +526,8 @@ impl HttpConnection {
         let mut access = self.access(None);
         let anonymous = access.check();
         let refuses_anonymous = anonymous == Err(Denial::TokenRequired);
-        let Some(policy) = self.request_policy(request_authority(&request), refuses_anonymous)
+        let Some(policy) =
+            find_request_policy(self, request_authority(&request), refuses_anonymous)
         else {
             return rejection_response(
                 StatusCode::BAD_GATEWAY,
@@ -570,7 +573,7 @@ impl HttpConnection {
         // Any page can send something that looks like a signature, and the browser would add its
         // cookie.
         let is_by_signature = is_s3 && !self.is_preauthenticated;
-        if is_by_signature && let Some(response) = self.reject_signature_for_other_port(host) {
+        if is_by_signature && let Some(response) = reject_signature_for_other_port(self, host) {
             return response;
         }
         let presented = presented.filter(|_| !is_by_signature);
@@ -590,9 +593,7 @@ impl HttpConnection {
         }
         let by_cookie = session.map(|session| RequestProof::Signed(session.token_hash));
         let proof = match is_by_signature {
-            true => self
-                .verify_signature(&request)
-                .map(|hash| Some(RequestProof::Signed(hash))),
+            true => verify_signature(self, &request).map(|hash| Some(RequestProof::Signed(hash))),
             false => Ok(presented
                 .as_ref()
                 .map(|presented| RequestProof::Token(&presented.token))

@@ -71,78 +71,78 @@ pub(super) struct CancelKeyGuard {
     found: CancellationToken,
 }
 
-impl Dispatcher {
-    /// Makes `key` resolve to `session` until that ends. See [`CancelTarget::connection_id`].
-    pub(crate) fn register_cancel_key(
-        &self,
-        session: &mut CallerSession,
-        key: Bytes,
-        connection_id: u32,
-    ) {
-        let target = CancelTarget::new(&session.access, connection_id);
-        session.cancel_key = Some(self.cancel_keys.insert(key, target));
-    }
+/// Makes `key` resolve to `session` until that ends. See [`CancelTarget::connection_id`].
+pub(crate) fn register_cancel_key(
+    dispatcher: &Dispatcher,
+    session: &mut CallerSession,
+    key: Bytes,
+    connection_id: u32,
+) {
+    let target = CancelTarget::new(&session.access, connection_id);
+    session.cancel_key = Some(dispatcher.cancel_keys.insert(key, target));
+}
 
-    /// Registers a command call. The future resolves when [`Self::cancel_call`] is called with the
-    /// same caller, resource and key, at any gateway. Returns `None` if the key is too long.
-    pub(crate) fn register_call(
-        &self,
-        access: &Access,
-        key: &[u8],
-    ) -> Option<impl Future<Output = ()> + use<>> {
-        let target = CancelTarget::new(access, 0);
-        let guard = self
-            .cancel_keys
-            .insert(scope_call_key(access, key)?, target);
-        Some(guard.wait_until_found())
-    }
+/// Registers a command call. The future resolves when [`cancel_call`] is called with the
+/// same caller, resource and key, at any gateway. Returns `None` if the key is too long.
+pub(crate) fn register_call(
+    dispatcher: &Dispatcher,
+    access: &Access,
+    key: &[u8],
+) -> Option<impl Future<Output = ()> + use<>> {
+    let target = CancelTarget::new(access, 0);
+    let guard = dispatcher
+        .cancel_keys
+        .insert(scope_call_key(access, key)?, target);
+    Some(guard.wait_until_found())
+}
 
-    pub(crate) async fn cancel_call(&self, access: &Access, key: &[u8]) {
-        if let Some(key) = scope_call_key(access, key) {
-            self.find_cancel_target(&key).await;
-        }
+pub(crate) async fn cancel_call(dispatcher: &Dispatcher, access: &Access, key: &[u8]) {
+    if let Some(key) = scope_call_key(access, key) {
+        find_cancel_target(dispatcher, &key).await;
     }
+}
 
-    /// Finds the open session with this key, at this gateway or at a peer.
-    pub(crate) async fn find_cancel_target(&self, key: &Bytes) -> Option<CancelTarget> {
-        self.find_cancel_target_at(key, self.peers.reachable())
-            .await
-    }
+/// Finds the open session with this key, at this gateway or at a peer.
+pub(crate) async fn find_cancel_target(
+    dispatcher: &Dispatcher,
+    key: &Bytes,
+) -> Option<CancelTarget> {
+    find_cancel_target_at(dispatcher, key, dispatcher.peers.reachable()).await
+}
 
-    /// Looks in this process, and then in its predecessors and at `peers`.
-    async fn find_cancel_target_at(
-        &self,
-        key: &Bytes,
-        peers: Vec<PeerGateway>,
-    ) -> Option<CancelTarget> {
-        let keys = &self.cancel_keys;
-        if let Some(target) = keys.get(key) {
-            return Some(target);
-        }
-        let query_peers = async {
-            let _permit = keys.lookups.acquire().await.ok()?;
-            let peers = self.peers.predecessors().into_iter().chain(peers);
-            let requests = peers
-                .map(|peer| look_up_at_peer(peer.tunnel, key.clone()))
-                .collect();
-            first_response(requests).await
-        };
-        timeout(LOOKUP_TIMEOUT, query_peers).await.ok().flatten()
+/// Looks in this process, and then in its predecessors and at `peers`.
+async fn find_cancel_target_at(
+    dispatcher: &Dispatcher,
+    key: &Bytes,
+    peers: Vec<PeerGateway>,
+) -> Option<CancelTarget> {
+    let keys = &dispatcher.cancel_keys;
+    if let Some(target) = keys.get(key) {
+        return Some(target);
     }
+    let query_peers = async {
+        let _permit = keys.lookups.acquire().await.ok()?;
+        let peers = dispatcher.peers.predecessors().into_iter().chain(peers);
+        let requests = peers
+            .map(|peer| look_up_at_peer(peer.tunnel, key.clone()))
+            .collect();
+        first_response(requests).await
+    };
+    timeout(LOOKUP_TIMEOUT, query_peers).await.ok().flatten()
+}
 
-    /// Answers a peer gateway's lookup from this gateway's own sessions.
-    pub(crate) async fn serve_cancel_lookup(self: Arc<Self>, incoming: IncomingSession) {
-        let mut session = incoming.accept();
-        let reading = read_message(&mut session, MAX_MESSAGE_BYTES);
-        let Ok(Some(key)) = timeout(LOOKUP_TIMEOUT, reading).await else {
-            return;
-        };
-        if let Some(target) = self.find_cancel_target_at(&key.into(), Vec::new()).await {
-            // If this fails, the peer has stopped waiting.
-            let _ = session.send_bytes(target.encode().into()).await;
-        }
-        session.close_gracefully().await;
+/// Answers a peer gateway's lookup from this gateway's own sessions.
+pub(crate) async fn serve_cancel_lookup(dispatcher: Arc<Dispatcher>, incoming: IncomingSession) {
+    let mut session = incoming.accept();
+    let reading = read_message(&mut session, MAX_MESSAGE_BYTES);
+    let Ok(Some(key)) = timeout(LOOKUP_TIMEOUT, reading).await else {
+        return;
+    };
+    if let Some(target) = find_cancel_target_at(&dispatcher, &key.into(), Vec::new()).await {
+        // If this fails, the peer has stopped waiting.
+        let _ = session.send_bytes(target.encode().into()).await;
     }
+    session.close_gracefully().await;
 }
 
 /// Keeps a call's key apart from those of other callers, other resources and database sessions.

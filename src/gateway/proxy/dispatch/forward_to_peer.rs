@@ -59,27 +59,25 @@ pub(super) struct PeerRejection {
     failed: AttemptError,
 }
 
-impl Dispatcher {
-    pub(super) fn forwarder<'a>(
-        &'a self,
-        recorder: &'a SessionRecorder,
-        access: &'a Access,
-        until: tokio::time::Instant,
-        options: SessionOpenOptions<'a>,
-    ) -> SessionForwarder<'a> {
-        SessionForwarder {
-            dispatcher: self,
-            recorder,
-            access,
-            until,
-            open_timeout: if options.is_best_effort {
-                options.open_timeout
-            } else {
-                RELAYED_OPEN_TIMEOUT
-            },
-            preface: options.preface,
-            only_agent: None,
-        }
+pub(super) fn new_forwarder<'a>(
+    dispatcher: &'a Dispatcher,
+    recorder: &'a SessionRecorder,
+    access: &'a Access,
+    until: tokio::time::Instant,
+    options: SessionOpenOptions<'a>,
+) -> SessionForwarder<'a> {
+    SessionForwarder {
+        dispatcher,
+        recorder,
+        access,
+        until,
+        open_timeout: if options.is_best_effort {
+            options.open_timeout
+        } else {
+            RELAYED_OPEN_TIMEOUT
+        },
+        preface: options.preface,
+        only_agent: None,
     }
 }
 

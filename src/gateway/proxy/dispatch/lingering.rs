@@ -33,86 +33,88 @@ struct HeldCapacity {
     _load: Option<CountedSession>,
 }
 
-impl Dispatcher {
-    /// Reports this process's sessions to a successor, until it closes `link`.
-    pub async fn report_to_successor(
-        &self,
-        mut link: impl AsyncRead + AsyncWrite + Unpin,
-    ) -> io::Result<()> {
-        let mut reported = BTreeMap::new();
-        loop {
-            let current = self.sessions.list_usage();
-            let ended = reported
-                .keys()
-                .filter(|id| !current.contains_key(id))
-                .map(|id| (*id, None));
-            let changed = current
-                .iter()
-                .filter(|(id, usage)| reported.get(*id) != Some(*usage));
-            let updates: Vec<_> = ended
-                .chain(changed.map(|(id, usage)| (*id, Some(usage.clone()))))
-                .collect();
-            write_json_lines(&mut link, &updates).await?;
-            reported = current;
-            // The successor sends nothing, so a read ends only when it closes the link.
-            if timeout(REPORT_INTERVAL, link.read_u8()).await.is_ok() {
-                return Ok(());
-            }
+/// Reports this process's sessions to a successor, until it closes `link`.
+pub async fn report_to_successor(
+    dispatcher: &Dispatcher,
+    mut link: impl AsyncRead + AsyncWrite + Unpin,
+) -> io::Result<()> {
+    let mut reported = BTreeMap::new();
+    loop {
+        let current = dispatcher.sessions.list_usage();
+        let ended = reported
+            .keys()
+            .filter(|id| !current.contains_key(id))
+            .map(|id| (*id, None));
+        let changed = current
+            .iter()
+            .filter(|(id, usage)| reported.get(*id) != Some(*usage));
+        let updates: Vec<_> = ended
+            .chain(changed.map(|(id, usage)| (*id, Some(usage.clone()))))
+            .collect();
+        write_json_lines(&mut link, &updates).await?;
+        reported = current;
+        // The successor sends nothing, so a read ends only when it closes the link.
+        if timeout(REPORT_INTERVAL, link.read_u8()).await.is_ok() {
+            return Ok(());
         }
     }
+}
 
-    /// Counts a predecessor's sessions, until it closes `link`.
-    ///
-    /// # Errors
-    ///
-    /// Fails on an I/O error or an invalid message.
-    pub async fn count_predecessor_sessions(&self, link: impl AsyncRead + Unpin) -> io::Result<()> {
-        let mut lines = BufReader::new(link).lines();
-        let mut sessions = BTreeMap::new();
-        while let Some(line) = lines.next_line().await? {
-            let (id, usage): (u64, Option<SessionUsage>) = serde_json::from_str(&line)?;
-            sessions.remove(&id);
-            if let Some(usage) = usage {
-                sessions.insert(id, self.hold_capacity(usage).await);
-            }
+/// Counts a predecessor's sessions, until it closes `link`.
+///
+/// # Errors
+///
+/// Fails on an I/O error or an invalid message.
+pub async fn count_predecessor_sessions(
+    dispatcher: &Dispatcher,
+    link: impl AsyncRead + Unpin,
+) -> io::Result<()> {
+    let mut lines = BufReader::new(link).lines();
+    let mut sessions = BTreeMap::new();
+    while let Some(line) = lines.next_line().await? {
+        let (id, usage): (u64, Option<SessionUsage>) = serde_json::from_str(&line)?;
+        sessions.remove(&id);
+        if let Some(usage) = usage {
+            sessions.insert(id, hold_capacity(dispatcher, usage).await);
         }
-        Ok(())
     }
+    Ok(())
+}
 
-    pub fn has_lingering_sessions(&self) -> bool {
-        !self.lingering.is_empty()
-    }
+pub fn has_lingering_sessions(dispatcher: &Dispatcher) -> bool {
+    !dispatcher.lingering.is_empty()
+}
 
-    /// Lets new sessions wait longer for an agent during the next seconds, in which all agents dial
-    /// this process.
-    pub fn expect_agents_to_reconnect(&self) {
-        self.agents_expected_by
-            .get_or_init(|| Instant::now() + RECONNECT_TIMEOUT);
-    }
+/// Lets new sessions wait longer for an agent during the next seconds, in which all agents dial
+/// this process.
+pub fn expect_agents_to_reconnect(dispatcher: &Dispatcher) {
+    dispatcher
+        .agents_expected_by
+        .get_or_init(|| Instant::now() + RECONNECT_TIMEOUT);
+}
 
-    async fn hold_capacity(&self, usage: SessionUsage) -> HeldCapacity {
-        let SessionUsage {
-            group,
-            resource,
-            caller,
-            agent,
-            is_for_peer,
-        } = usage;
-        let registry = &self.registry;
-        HeldCapacity {
-            _counted: self.lingering.token(),
-            _permit: self
-                .limiter
-                .try_acquire(registry.directory().tenant(group), u64::MAX, caller)
-                .ok(),
-            _resource_slot: self
-                .resource_slots
-                .acquire_slot(&ResourceKey { group, resource }, None)
-                .await
-                .ok(),
-            _load: agent
-                .zip(registry.get_group(group))
-                .map(|(agent, group)| group.count_session(agent, is_for_peer)),
-        }
+async fn hold_capacity(dispatcher: &Dispatcher, usage: SessionUsage) -> HeldCapacity {
+    let SessionUsage {
+        group,
+        resource,
+        caller,
+        agent,
+        is_for_peer,
+    } = usage;
+    let registry = &dispatcher.registry;
+    HeldCapacity {
+        _counted: dispatcher.lingering.token(),
+        _permit: dispatcher
+            .limiter
+            .try_acquire(registry.directory().tenant(group), u64::MAX, caller)
+            .ok(),
+        _resource_slot: dispatcher
+            .resource_slots
+            .acquire_slot(&ResourceKey { group, resource }, None)
+            .await
+            .ok(),
+        _load: agent
+            .zip(registry.get_group(group))
+            .map(|(agent, group)| group.count_session(agent, is_for_peer)),
     }
 }

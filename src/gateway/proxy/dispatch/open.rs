@@ -12,7 +12,7 @@ use warren_core::{
 };
 use warren_fleet::{
     metrics,
-    registry::{ChosenAgent, GroupEntry, RouteRequest},
+    registry::{ChosenAgent, GroupEntry, RouteRequest, report_budget::tenant_report_budget},
 };
 use warren_net::keyed_limiter::Permit;
 use warren_records::{SessionAttempt, SessionFailure, SessionRecorder};
@@ -22,10 +22,10 @@ use super::{
     DispatchError, Dispatcher, OpenedSession, ResponseObserver, SessionOpenOptions, SessionSlot,
     attempt::{AttemptError, AttemptTunnel, try_open},
     early_data::{EarlyData, EarlyDataSource},
-    forward_to_peer::{ForwardOutcome, ForwardedSession, SessionForwarder},
+    forward_to_peer::{ForwardOutcome, ForwardedSession, SessionForwarder, new_forwarder},
     greeting::wait_for_refusal,
     preface_len,
-    select::SelectedRoute,
+    select::{SelectedRoute, select_agent, select_route},
     sticky_routing_key,
 };
 
@@ -62,55 +62,59 @@ struct AcceptedSession {
     peer: Option<(GatewayId, Permit<Tenant>)>,
 }
 
-impl Dispatcher {
-    /// Opens the session on the best available agent, with retries.
-    pub(super) async fn open_with_retries(
-        &self,
-        caller: EarlyDataSource<'_>,
-        recorder: &SessionRecorder,
-        access: &Access,
-        options: SessionOpenOptions<'_>,
-        routed: Option<Box<ChosenAgent>>,
-    ) -> Result<OpenedSession, DispatchError> {
-        let key = &access.request.key;
-        // Tokio may run the most recently woken task first. Yielding lets a tunnel notice a close
-        // that has already arrived, which saves a failed attempt. A tunnel that still has not
-        // noticed checks its socket on open.
-        tokio::task::yield_now().await;
-        let group = self.registry.get_or_create_group(key.group);
-        let resource_slot = if options.takes_resource_slot {
-            let limit = group
-                .view()
-                .and_then(|view| view.resources.get(&key.resource)?.resource.max_sessions);
-            let failure = SessionFailure::AgentRejected(OpenResult::MaxSessions);
-            let slot = self.resource_slots.acquire_slot(key, limit).await;
-            Some(slot.map_err(|error| DispatchError::new(failure, error.to_string()))?)
-        } else {
-            None
-        };
-        group.deposit_retry_budget();
-        let arrived = tokio::time::Instant::now();
-        let mut opener = SessionOpener {
-            dispatcher: self,
-            group,
-            caller,
+/// Opens the session on the best available agent, with retries.
+pub(super) async fn open_with_retries(
+    dispatcher: &Dispatcher,
+    caller: EarlyDataSource<'_>,
+    recorder: &SessionRecorder,
+    access: &Access,
+    options: SessionOpenOptions<'_>,
+    routed: Option<Box<ChosenAgent>>,
+) -> Result<OpenedSession, DispatchError> {
+    let key = &access.request.key;
+    // Tokio may run the most recently woken task first. Yielding lets a tunnel notice a close
+    // that has already arrived, which saves a failed attempt. A tunnel that still has not
+    // noticed checks its socket on open.
+    tokio::task::yield_now().await;
+    let group = dispatcher.registry.get_or_create_group(key.group);
+    let resource_slot = if options.takes_resource_slot {
+        let limit = group
+            .view()
+            .and_then(|view| view.resources.get(&key.resource)?.resource.max_sessions);
+        let failure = SessionFailure::AgentRejected(OpenResult::MaxSessions);
+        let slot = dispatcher.resource_slots.acquire_slot(key, limit).await;
+        Some(slot.map_err(|error| DispatchError::new(failure, error.to_string()))?)
+    } else {
+        None
+    };
+    group.deposit_retry_budget();
+    let arrived = tokio::time::Instant::now();
+    let mut opener = SessionOpener {
+        dispatcher,
+        group,
+        caller,
+        recorder,
+        access,
+        options,
+        forwarder: new_forwarder(
+            dispatcher,
             recorder,
             access,
+            arrived + options.retry_window,
             options,
-            forwarder: self.forwarder(recorder, access, arrived + options.retry_window, options),
-            arrived,
-            early: EarlyData::default(),
-            next: routed,
-            tried: Vec::new(),
-            declined: Vec::new(),
-            missed: Vec::new(),
-            refused: Vec::new(),
-            last_error: None,
-        };
-        let mut opened = opener.run().await?;
-        opened.slot._resource = resource_slot;
-        Ok(opened)
-    }
+        ),
+        arrived,
+        early: EarlyData::default(),
+        next: routed,
+        tried: Vec::new(),
+        declined: Vec::new(),
+        missed: Vec::new(),
+        refused: Vec::new(),
+        last_error: None,
+    };
+    let mut opened = opener.run().await?;
+    opened.slot._resource = resource_slot;
+    Ok(opened)
 }
 
 impl SessionOpener<'_> {
@@ -157,17 +161,16 @@ impl SessionOpener<'_> {
             return Ok(SelectedRoute::Agent(chosen));
         }
         if self.tried.is_empty() {
-            return self
-                .dispatcher
-                .select_route(
-                    &self.group,
-                    self.route_request(),
-                    self.options,
-                    &self.forwarder,
-                )
-                .await;
+            return select_route(
+                self.dispatcher,
+                &self.group,
+                self.route_request(),
+                self.options,
+                &self.forwarder,
+            )
+            .await;
         }
-        let no_agent = match Dispatcher::select_agent(&self.group, self.route_request()) {
+        let no_agent = match select_agent(&self.group, self.route_request()) {
             Ok(chosen) => return Ok(SelectedRoute::Agent(chosen)),
             Err(no_agent) => no_agent,
         };
@@ -331,7 +334,7 @@ impl SessionOpener<'_> {
         self.tried.push(agent);
         self.refused.push(agent);
         if self.may_retry() {
-            let next = Dispatcher::select_agent(&self.group, self.route_request()).ok();
+            let next = select_agent(&self.group, self.route_request()).ok();
             self.next = next.filter(|next| !next.plan.is_last_resort() && self.withdraw_retry());
         }
         self.next.is_some()
@@ -434,7 +437,7 @@ impl SessionOpener<'_> {
         }
         if chosen.has_compression {
             let group = self.access.request.key.group;
-            let budget = self.dispatcher.registry.tenant_report_budget(group);
+            let budget = tenant_report_budget(&self.dispatcher.registry, group);
             stream.limit_expansion(budget.expansion.clone());
         }
         if let Some((resource, group)) = chosen.shapers {

@@ -30,163 +30,160 @@ use super::{
 };
 use crate::dispatch::forwarded_name::ForwardedName;
 
-impl Dispatcher {
-    /// Spawns a task that opens and relays a forwarded session. `gateway` is the peer's numeric ID.
-    pub(crate) fn spawn_forwarded_session(
-        self: &Arc<Self>,
-        incoming: IncomingSession,
-        name: ForwardedName,
-        gateway: u64,
-    ) {
-        let ForwardedName {
-            key,
-            entry,
-            protocol,
+/// Spawns a task that opens and relays a forwarded session. `gateway` is the peer's numeric ID.
+pub(crate) fn spawn_forwarded_session(
+    dispatcher: &Arc<Dispatcher>,
+    incoming: IncomingSession,
+    name: ForwardedName,
+    gateway: u64,
+) {
+    let ForwardedName {
+        key,
+        entry,
+        protocol,
+        caller,
+        only_agent,
+    } = name;
+    let Some(incoming) = dispatcher.apply_resume_timeout(incoming, &key) else {
+        return;
+    };
+    let request = incoming.request();
+    // The peer has verified the token, and ends the session when the token does.
+    let credential = (!request.caller_name.is_empty()).then(|| {
+        Credential::new(Principal {
             caller,
-            only_agent,
-        } = name;
-        let Some(incoming) = self.apply_resume_timeout(incoming, &key) else {
-            return;
-        };
-        let request = incoming.request();
-        // The peer has verified the token, and ends the session when the token does.
-        let credential = (!request.caller_name.is_empty()).then(|| {
-            Credential::new(Principal {
-                caller,
-                ..Principal::for_resource(request.caller_name.as_str().into(), &key)
-            })
-        });
-        let from = request
-            .caller
-            .parse()
-            .unwrap_or(SocketAddr::from(([0, 0, 0, 0], 0)));
-        let access = self.access(
-            AccessRequest {
-                key,
-                from,
-                entry,
-                protocol,
-            },
-            credential,
-        );
-        let opening = self.opening.token();
-        let permit = match self.acquire_permit(&access) {
-            Ok(permit) => permit,
-            Err(error) => return incoming.reject(OpenResult::Busy, &error.detail),
-        };
-        let dispatcher = self.clone();
-        self.tasks.spawn(async move {
-            dispatcher
-                .serve_forwarded_session(incoming, &access, only_agent, gateway, opening)
-                .await;
-            drop(permit);
-        });
-    }
-
-    async fn serve_forwarded_session(
-        self: Arc<Self>,
-        incoming: IncomingSession,
-        access: &Access,
-        only_agent: Option<AgentId>,
-        gateway: u64,
-        opening: TaskTrackerToken,
-    ) {
-        let request = incoming.request();
-        let AccessRequest {
-            ref key,
+            ..Principal::for_resource(request.caller_name.as_str().into(), &key)
+        })
+    });
+    let from = request
+        .caller
+        .parse()
+        .unwrap_or(SocketAddr::from(([0, 0, 0, 0], 0)));
+    let access = dispatcher.access(
+        AccessRequest {
+            key,
             from,
             entry,
-            ..
-        } = access.request;
-        let trace = TraceId(request.trace);
-        let parent_span = SpanId::for_attempt(trace, gateway, incoming.session());
-        let label = self.registry.directory().group_label(key.group);
-        let mut recorder =
-            self.sessions
-                .begin_forwarded(key, label.clone(), from, trace.0, parent_span);
-        recorder.origin_id = Some(request.public_id.clone()).filter(|id| !id.is_empty());
-        if !request.caller_name.is_empty() {
-            recorder.set_caller_name(request.caller_name.as_str().into());
-        }
-        let timed_out = || {
-            DispatchError::new(
-                SessionFailure::AgentTimeout,
-                "timed out waiting for an agent to respond",
-            )
-        };
-        // The peer sends the preface right behind the request, so a timeout means that it has
-        // failed.
-        let Ok(Ok(preface)) = timeout(request.deadline, incoming.read_preface()).await else {
-            return Self::reject_incoming(incoming, recorder, timed_out());
-        };
-        let options = SessionOpenOptions {
-            only_agent,
-            takes_resource_slot: entry != EntryPoint::Internal,
-            is_observed: entry != EntryPoint::Internal,
-            agent_wait_timeout: Duration::ZERO,
-            may_forward: false,
-            open_timeout: self.limits.open_timeout.min(request.deadline),
-            ..self.default_options(&preface)
-        };
-        let source = EarlyDataSource::Forwarded(&incoming);
-        let open = Box::pin(self.open(source, &recorder, access, options, None));
-        let opened = timeout(request.deadline, open)
-            .await
-            .unwrap_or_else(|_| Err(timed_out()));
-        drop(opening);
-        match opened {
-            Ok(opened) => {
-                let origin = incoming.accept();
-                let retirement_reason = Arc::new(OnceLock::new());
-                let _retiring = access
-                    .request
-                    .protocol
-                    .is_some_and(Protocol::tracks_transactions)
-                    .then(|| {
-                        let triggers = RetirementTriggers::new(&self, &opened, access, None);
-                        let task = request_retirement(
-                            triggers,
-                            origin.retirement_handle(),
-                            retirement_reason.clone(),
-                        );
-                        AbortOnDropHandle::new(tokio::spawn(task))
-                    });
-                let OpenedSession { session, slot } = opened;
-                let (outcome, detail) = tokio::select! {
-                    end = relay(origin, session) => match end {
-                        RelayOutcome::Finished => match retirement_reason.get() {
-                            Some(reason) => (SessionOutcome::Retired, reason.clone()),
-                            None => (SessionOutcome::Closed, String::new()),
-                        },
-                        RelayOutcome::FirstReset(reset) | RelayOutcome::SecondReset(reset) => {
-                            (SessionOutcome::Reset(reset.reason), reset.detail)
-                        }
-                    },
-                    denial = access.revoked() => (SessionOutcome::Reset(ResetReason::Revoked), denial.to_string()),
-                };
-                debug!(
-                    session = recorder.id(),
-                    group = &*label,
-                    resource = %key.resource,
-                    trace_id = %trace,
-                    outcome = outcome.as_str(),
-                    detail,
-                    "forwarded session closed"
-                );
-                recorder.end(outcome, detail);
-                drop(slot);
-            }
-            Err(error) => Self::reject_incoming(incoming, recorder, error),
-        }
-    }
+            protocol,
+        },
+        credential,
+    );
+    let opening = dispatcher.opening.token();
+    let permit = match dispatcher.acquire_permit(&access) {
+        Ok(permit) => permit,
+        Err(error) => return incoming.reject(OpenResult::Busy, &error.detail),
+    };
+    let shared = dispatcher.clone();
+    dispatcher.tasks.spawn(async move {
+        serve_forwarded_session(shared, incoming, &access, only_agent, gateway, opening).await;
+        drop(permit);
+    });
+}
 
-    fn reject_incoming(incoming: IncomingSession, recorder: SessionRecorder, error: DispatchError) {
-        let DispatchError { failure, detail } = error;
-        let trace = TraceId(recorder.trace());
-        debug!(session = recorder.id(), trace_id = %trace, reason = failure.as_str(), detail, "failed to open forwarded session");
-        incoming.reject(failure.open_result(), &detail);
-        recorder.end(SessionOutcome::NotOpened(failure), detail);
+async fn serve_forwarded_session(
+    dispatcher: Arc<Dispatcher>,
+    incoming: IncomingSession,
+    access: &Access,
+    only_agent: Option<AgentId>,
+    gateway: u64,
+    opening: TaskTrackerToken,
+) {
+    let request = incoming.request();
+    let AccessRequest {
+        ref key,
+        from,
+        entry,
+        ..
+    } = access.request;
+    let trace = TraceId(request.trace);
+    let parent_span = SpanId::for_attempt(trace, gateway, incoming.session());
+    let label = dispatcher.registry.directory().group_label(key.group);
+    let mut recorder =
+        dispatcher
+            .sessions
+            .begin_forwarded(key, label.clone(), from, trace.0, parent_span);
+    recorder.origin_id = Some(request.public_id.clone()).filter(|id| !id.is_empty());
+    if !request.caller_name.is_empty() {
+        recorder.set_caller_name(request.caller_name.as_str().into());
     }
+    let timed_out = || {
+        DispatchError::new(
+            SessionFailure::AgentTimeout,
+            "timed out waiting for an agent to respond",
+        )
+    };
+    // The peer sends the preface right behind the request, so a timeout means that it has
+    // failed.
+    let Ok(Ok(preface)) = timeout(request.deadline, incoming.read_preface()).await else {
+        return reject_incoming(incoming, recorder, timed_out());
+    };
+    let options = SessionOpenOptions {
+        only_agent,
+        takes_resource_slot: entry != EntryPoint::Internal,
+        is_observed: entry != EntryPoint::Internal,
+        agent_wait_timeout: Duration::ZERO,
+        may_forward: false,
+        open_timeout: dispatcher.limits.open_timeout.min(request.deadline),
+        ..dispatcher.default_options(&preface)
+    };
+    let source = EarlyDataSource::Forwarded(&incoming);
+    let open = Box::pin(dispatcher.open(source, &recorder, access, options, None));
+    let opened = timeout(request.deadline, open)
+        .await
+        .unwrap_or_else(|_| Err(timed_out()));
+    drop(opening);
+    match opened {
+        Ok(opened) => {
+            let origin = incoming.accept();
+            let retirement_reason = Arc::new(OnceLock::new());
+            let _retiring = access
+                .request
+                .protocol
+                .is_some_and(Protocol::tracks_transactions)
+                .then(|| {
+                    let triggers = RetirementTriggers::new(&dispatcher, &opened, access, None);
+                    let task = request_retirement(
+                        triggers,
+                        origin.retirement_handle(),
+                        retirement_reason.clone(),
+                    );
+                    AbortOnDropHandle::new(tokio::spawn(task))
+                });
+            let OpenedSession { session, slot } = opened;
+            let (outcome, detail) = tokio::select! {
+                end = relay(origin, session) => match end {
+                    RelayOutcome::Finished => match retirement_reason.get() {
+                        Some(reason) => (SessionOutcome::Retired, reason.clone()),
+                        None => (SessionOutcome::Closed, String::new()),
+                    },
+                    RelayOutcome::FirstReset(reset) | RelayOutcome::SecondReset(reset) => {
+                        (SessionOutcome::Reset(reset.reason), reset.detail)
+                    }
+                },
+                denial = access.revoked() => (SessionOutcome::Reset(ResetReason::Revoked), denial.to_string()),
+            };
+            debug!(
+                session = recorder.id(),
+                group = &*label,
+                resource = %key.resource,
+                trace_id = %trace,
+                outcome = outcome.as_str(),
+                detail,
+                "forwarded session closed"
+            );
+            recorder.end(outcome, detail);
+            drop(slot);
+        }
+        Err(error) => reject_incoming(incoming, recorder, error),
+    }
+}
+
+fn reject_incoming(incoming: IncomingSession, recorder: SessionRecorder, error: DispatchError) {
+    let DispatchError { failure, detail } = error;
+    let trace = TraceId(recorder.trace());
+    debug!(session = recorder.id(), trace_id = %trace, reason = failure.as_str(), detail, "failed to open forwarded session");
+    incoming.reject(failure.open_result(), &detail);
+    recorder.end(SessionOutcome::NotOpened(failure), detail);
 }
 
 /// Asks the gateway that has forwarded a session to retire it when that is due, and stores the

@@ -13,7 +13,7 @@ use warren_core::id::GatewayId;
 use warren_fleet::{
     client::{error_response::text_response, info::ClientInfo},
     metrics::count_forwarded_tunnel,
-    peering::forwarded_tunnel::{ForwardTunnelError, forwarded_client},
+    peering::forwarded_tunnel::{ForwardTunnelError, forward_tunnel, forwarded_client},
 };
 use warren_identity::{GatewayIdentity, IdentityError};
 use warren_net::sampled;
@@ -149,18 +149,15 @@ impl MainListener {
         predecessor: Option<u32>,
     ) -> Result<Response<Body>, ForwardTunnelError> {
         let address = client.info.address;
-        match self
-            .peer_listener
-            .dispatcher
-            .peers
-            .forward_tunnel(
-                to,
-                predecessor,
-                request,
-                address,
-                client.certificate.as_ref(),
-            )
-            .await
+        match forward_tunnel(
+            &self.peer_listener.dispatcher.peers,
+            to,
+            predecessor,
+            request,
+            address,
+            client.certificate.as_ref(),
+        )
+        .await
         {
             Ok((response, copying)) => {
                 count_forwarded_tunnel("forwarded");

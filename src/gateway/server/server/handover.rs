@@ -22,7 +22,12 @@ use warren_net::{
     listen,
     listener::Listener,
 };
-use warren_proxy::main_listener::MainListener;
+use warren_proxy::{
+    dispatch::lingering::{
+        count_predecessor_sessions, expect_agents_to_reconnect, report_to_successor,
+    },
+    main_listener::MainListener,
+};
 
 use super::GatewayComponents;
 
@@ -113,7 +118,7 @@ impl GatewayHandover {
             .components
             .sessions
             .skip_numbers_to(predecessor.first_session_number);
-        self.0.components.dispatcher.expect_agents_to_reconnect();
+        expect_agents_to_reconnect(&self.0.components.dispatcher);
     }
 
     /// Reports this process's sessions to the successor at the other end of `link`, until it
@@ -122,7 +127,7 @@ impl GatewayHandover {
         &self,
         link: impl AsyncRead + AsyncWrite + Unpin,
     ) -> io::Result<()> {
-        self.0.components.dispatcher.report_to_successor(link).await
+        report_to_successor(&self.0.components.dispatcher, link).await
     }
 
     /// The other end of [`Self::report_sessions`]. Meanwhile, also passes requests and tunnels on
@@ -141,7 +146,7 @@ impl GatewayHandover {
             components, dialer, ..
         } = &*self.0;
         tokio::select! {
-            result = components.dispatcher.count_predecessor_sessions(link) => result,
+            result = count_predecessor_sessions(&components.dispatcher, link) => result,
             never = Box::pin(dialer.connect_predecessor(components.record.id, generation, port)) => match never {},
         }
     }

@@ -73,7 +73,7 @@ pub(crate) enum LogLine {
 }
 
 impl CopyLog {
-    /// Starts a log in memory, with a result of [`Store::copy_rows`].
+    /// Starts a log in memory, with a result of `copy_rows`.
     pub(crate) fn new(rows: String, read_s: u64) -> Self {
         let unsaved = rows + &LogLine::End { read_s }.to_text();
         Self {
@@ -102,7 +102,7 @@ impl CopyLog {
         Ok((log, read_s))
     }
 
-    /// Adds a result of [`Store::copy_rows`], in memory.
+    /// Adds a result of `copy_rows`, in memory.
     pub(crate) fn add_batch(&self, rows: &str, read_s: u64) {
         let unsaved = &mut self.content.lock().unsaved;
         *unsaved += rows;

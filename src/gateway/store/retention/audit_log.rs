@@ -6,10 +6,12 @@ use strum::IntoEnumIterator;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::warn;
 
+use super::purge;
 use crate::{
     Result, Store,
     audit_writer::{AuditDropReason, count_dropped_entries},
     retention::PurgeRecord,
+    retention_clock::read_retention_time,
 };
 
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(3_600);
@@ -41,15 +43,12 @@ pub async fn enforce_retention(store: Store, retention: Duration) {
     }
 }
 
-impl Store {
-    /// Deletes the audit entries that are older than `retention`.
-    pub(crate) async fn purge_audit_log(&self, retention: Duration) -> Result<()> {
-        let now_s = self.read_retention_time().await?.trusted_s;
-        let before_ms = now_s.saturating_sub(retention.as_secs()) * 1_000;
-        let entries = || self.audit_log().delete_expired(before_ms);
-        self.purge("old audit log entries", PurgeRecord::LogAndAudit, entries)
-            .await
-    }
+/// Deletes the audit entries that are older than `retention`.
+pub(crate) async fn purge_audit_log(store: &Store, retention: Duration) -> Result<()> {
+    let now_s = read_retention_time(store).await?.trusted_s;
+    let before_ms = now_s.saturating_sub(retention.as_secs()) * 1_000;
+    let entries = || store.audit_log().delete_expired(before_ms);
+    purge("old audit log entries", PurgeRecord::LogAndAudit, entries).await
 }
 
 /// Deletes expired entries, then evicts any above the limit. Returns the number evicted.
@@ -58,7 +57,7 @@ async fn delete_expired_and_evict(
     retention: Duration,
     max_entries: u64,
 ) -> Result<u64> {
-    store.purge_audit_log(retention).await?;
+    purge_audit_log(store, retention).await?;
     let mut evicted = 0;
     loop {
         let deleted = store.audit_log().evict_over_limit(max_entries).await?;

@@ -3,6 +3,7 @@
 use warren_core::config::SourceAcl;
 
 use super::*;
+use crate::retention_clock::read_retention_time;
 
 const QUARANTINE_S: u64 = 3_600;
 
@@ -140,7 +141,7 @@ pub(super) async fn dedicated_ports_follow_their_caller(fixture: TestStore) {
         &[(6, "a")],
     )
     .await;
-    let time = store.read_retention_time().await.unwrap();
+    let time = read_retention_time(store).await.unwrap();
     ports.release_expired(NOW * 10, time).await.unwrap();
     assert_eq!(
         (

@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 
 use super::*;
+use crate::import_export::{export_store, import_store};
 
 /// Adds data to every table.
 async fn populate(store: &Store) {
@@ -158,13 +159,8 @@ async fn assert_export_imports(from: TestStore, to: TestStore) {
         from.store.restores().detect_copy().await.unwrap();
     }
     assert_eq!(from.store.restores().list_unreported().await.unwrap(), []);
-    let text = Store::open_existing(&from.location)
-        .await
-        .unwrap()
-        .export()
-        .await
-        .unwrap()
-        .to_text(NOW);
+    let reopened = Store::open_existing(&from.location).await.unwrap();
+    let text = export_store(&reopened).await.unwrap().to_text(NOW);
     let export = StoreExport::from_text(&text).unwrap();
     let target = Store::open(&to.location).await.unwrap();
     for (from, to) in [
@@ -172,17 +168,17 @@ async fn assert_export_imports(from: TestStore, to: TestStore) {
         (r#""revoked_s":null"#, r#""revoked_s":"x""#),
     ] {
         let mismatched = StoreExport::from_text(&text.replacen(from, to, 1)).unwrap();
-        target.import(&mismatched).await.unwrap_err();
+        import_store(&target, &mismatched).await.unwrap_err();
     }
-    target.import(&export).await.unwrap();
+    import_store(&target, &export).await.unwrap();
     assert_eq!(
         read_everything(&to.store).await,
         read_everything(&from.store).await
     );
-    assert_eq!(target.export().await.unwrap(), export);
+    assert_eq!(export_store(&target).await.unwrap(), export);
     assert!(
         matches!(
-            target.import(&export).await,
+            import_store(&target, &export).await,
             Err(StoreError::NotEmpty { .. })
         ),
         "the store is no longer empty"

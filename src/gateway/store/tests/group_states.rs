@@ -190,7 +190,7 @@ pub(super) async fn contacts_are_listed_for_each_live_peer(fixture: TestStore) {
 
 pub(super) async fn only_changes_of_connected_agents_are_written(fixture: TestStore) {
     let store = &fixture.store;
-    let agents = store.agents();
+    let agents = store.connected_agents();
     let [me, peer] = register_two_gateways(store).await;
     let ids = |numbers: &[u64]| {
         numbers

@@ -7,7 +7,10 @@ use warren_core::message_formatting::error_chain;
 use warren_testkit::PgBouncer;
 
 use super::*;
-use crate::db::copy_log::{COPIED_TABLES, CopyLog};
+use crate::{
+    cache_file::copy_rows,
+    db::copy_log::{COPIED_TABLES, CopyLog},
+};
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
@@ -304,7 +307,7 @@ async fn cache_file_grows_by_its_changes_and_survives_a_torn_write() {
     }
     let subscription = store.changes().subscribe(COPIED_TABLES);
     change_feed::read(store, &subscription).await.finish();
-    let log = CopyLog::new(store.copy_rows(None).await.unwrap(), NOW);
+    let log = CopyLog::new(copy_rows(store, None).await.unwrap(), NOW);
     log.save(&cache).unwrap();
 
     store
@@ -315,7 +318,7 @@ async fn cache_file_grows_by_its_changes_and_survives_a_torn_write() {
     let delete = db::sql("delete", "DELETE FROM settings WHERE key = 'b'");
     delete.execute(&store.database).await.unwrap();
     let changes = change_feed::read(store, &subscription).await;
-    let batch = store.copy_rows(Some(&changes)).await.unwrap();
+    let batch = copy_rows(store, Some(&changes)).await.unwrap();
     assert_eq!(batch.lines().count(), 3, "two keys and one row");
     log.add_batch(&batch, NOW + 5);
     log.save(&cache).unwrap();

@@ -6,7 +6,10 @@ use super::{
     dedicated_ports::{caller, port},
     *,
 };
-use crate::retention_clock::TRUSTED_TIME_KEY;
+use crate::{
+    retention::{audit_log::purge_audit_log, purge_expired},
+    retention_clock::{TRUSTED_TIME_KEY, read_retention_time},
+};
 
 const DAY_S: u64 = 86_400;
 
@@ -34,9 +37,9 @@ pub(super) async fn start_under_a_wrong_clock_deletes_nothing(fixture: TestStore
     store.audit_log().append(&entry).await.unwrap();
     let purge = async |saved_s: u64| {
         let store = restart(&fixture, saved_s).await;
-        store.purge_expired().await.unwrap();
+        purge_expired(&store).await.unwrap();
         let retention = Duration::from_secs(400 * DAY_S);
-        store.purge_audit_log(retention).await.unwrap();
+        purge_audit_log(&store, retention).await.unwrap();
         let callers = store.select_callers(&Scope::All).all().await.unwrap();
         let filter = AuditFilter::newest(9);
         let entries = store.audit_log().query(&filter).await.unwrap();
@@ -55,7 +58,7 @@ pub(super) async fn clock_jump_releases_only_the_ports_of_later_callers(fixture:
     let site = create_group(&fixture.store, 1).await;
     let real_s = clock::now_s() - 730 * DAY_S;
     let store = restart(&fixture, real_s).await;
-    let time = store.read_retention_time().await.unwrap();
+    let time = read_retention_time(&store).await.unwrap();
     let ports = store.dedicated_ports();
     for (number, created_s, lifetime_s) in [(1, real_s, 90 * DAY_S), (2, time.wall_s, 0)] {
         let expired = CallerRecord {
@@ -82,7 +85,7 @@ pub(super) async fn port_released_under_a_wrong_clock_leaves_its_quarantine(fixt
     let claimed = [port(1, &site, "db")];
     let holder = caller(1, &site, &["db"]);
     ports.save_caller(None, &holder, &claimed, 0).await.unwrap();
-    let time = store.read_retention_time().await.unwrap();
+    let time = read_retention_time(store).await.unwrap();
     let release = "UPDATE ports SET caller = NULL, released_s = $1";
     let release = db::sql("release", release).bind(time.wall_s + 365 * DAY_S);
     release.execute(&store.database).await.unwrap();

@@ -4,7 +4,11 @@ use serde_json::json;
 use warren_core::{config::SourceAcl, id::WebhookId};
 
 use super::*;
-use crate::{clock::now_s, repository::revocations::ReappliedRevocations};
+use crate::{
+    clock::now_s,
+    import_export::{export_store, import_store},
+    repository::revocations::ReappliedRevocations,
+};
 
 /// A time that the tests never reach.
 const LATER: u64 = 9_000_000_000;
@@ -54,7 +58,7 @@ async fn restore(original: &TestStore, backup: &StoreExport, path: &std::path::P
     } else {
         TestStore::sqlite().await
     };
-    restored.store.import(backup).await.unwrap();
+    import_store(&restored.store, backup).await.unwrap();
     restored
         .store
         .revocations()
@@ -364,7 +368,7 @@ pub(super) async fn every_revocation_is_applied_again_after_a_restore(fixture: T
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("journal");
     Box::pin(create_credentials(&fixture.store)).await;
-    let backup = fixture.store.export().await.unwrap();
+    let backup = export_store(&fixture.store).await.unwrap();
     // The journal belongs to a gateway that only reads the revocations.
     let peer = Store::open(&fixture.location).await.unwrap();
     peer.revocations().journal().open_file(&path).await.unwrap();
@@ -424,7 +428,7 @@ pub(super) async fn journal_keeps_agents_out_before_the_store_is_repaired(fixtur
     let site = create_group(store, 1).await;
     let token = create_registration_token(store, 1, &site).await;
     let known = enroll_agent(store, 3, &site, token).await;
-    let backup = store.export().await.unwrap();
+    let backup = export_store(store).await.unwrap();
     let id = enroll_agent(store, 1, &site, token).await;
     for agent in [known, id] {
         store.agents().revoke(agent, NOW).await.unwrap();

@@ -11,6 +11,7 @@ use std::{
 
 use anyhow::Context;
 use serde::Serialize;
+use warren_gateway::store::import_export::{export_store, import_store};
 use warren_gateway::{
     config::StoreLocation,
     store::{RowCounts, Store, StoreExport, clock::now_s},
@@ -45,7 +46,7 @@ pub(super) fn export(
     }
     let contents = run_as_owner(state, async || {
         let store = Store::open_existing(location).await?;
-        let contents = store.export().await?;
+        let contents = export_store(&store).await?;
         store.close().await;
         Ok(contents)
     })?;
@@ -87,7 +88,7 @@ pub(super) fn import(
             permissions::create_private_dir(dir).with_context(context)?;
         }
         let store = Store::open(location).await?;
-        store.import(&contents).await?;
+        import_store(&store, &contents).await?;
         store.restores().record(now_s()).await?;
         store.close().await;
         Ok(())

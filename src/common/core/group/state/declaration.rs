@@ -4,7 +4,7 @@
 //! declares another target gets the resource only when none of them is left in the group. Being
 //! down is not enough, because an outage would then send callers to a different server.
 
-use super::{GroupState, Revision};
+use super::Revision;
 use crate::{
     config::{
         AgentAttributes, AgentSelector, ListenAddress, MAX_RESOURCES, QuickStartDeclaration,
@@ -42,20 +42,6 @@ pub enum QuickStartStatus {
 pub struct Declarations<'a> {
     pub config: &'a SignedConfig,
     pub members: Vec<&'a AgentAttributes>,
-}
-
-impl GroupState {
-    pub fn declarations(&self) -> Declarations<'_> {
-        let members = self
-            .members
-            .values()
-            .map(|member| &member.attributes)
-            .collect();
-        Declarations {
-            config: &self.signed_config,
-            members,
-        }
-    }
 }
 
 impl Declarations<'_> {

@@ -11,6 +11,7 @@ use super::agent_to_proto;
 use crate::{
     api::{
         ScopedApi,
+        group_agent_status::load_overviews,
         group_summary::{format_group_ids, parse_group_ids},
         pagination::PageRequest,
     },
@@ -54,7 +55,7 @@ pub(super) async fn list_agents(
     };
     let mut remote: BTreeSet<_> = remote.into_iter().map(GroupRecord::label).collect();
     let mut of_groups = Vec::new();
-    for overview in api.load_overviews(groups).await? {
+    for overview in load_overviews(api, groups).await? {
         let agents = overview.agents.iter();
         of_groups.extend(agents.map(|agent| agent_to_proto(api, &overview, agent)));
     }

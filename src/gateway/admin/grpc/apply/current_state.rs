@@ -15,7 +15,7 @@ use super::{
     patch::tree_of,
     plan::{CurrentState, GroupSetup},
 };
-use crate::api::ScopedApi;
+use crate::api::{ScopedApi, group_agent_status::routing_table};
 
 pub(super) async fn load_current_state(
     api: &ScopedApi,
@@ -181,14 +181,14 @@ async fn load_setups(
     let mut connected = BTreeSet::new();
     if store.is_shared() {
         let all = agents.values().flatten().copied().collect();
-        connected = store.agents().filter_connected(all).await?;
+        connected = store.connected_agents().filter_connected(all).await?;
     }
     api.context.control.refresh_all().await?;
     let mut groups = Vec::new();
     for record in records {
         // Converting every group's config takes long enough to stall the sessions on this thread.
         yield_now().await;
-        let table = api.routing_table(&record);
+        let table = routing_table(api, &record);
         let assigned = table
             .config
             .resources()

@@ -14,7 +14,7 @@ use warren_core::{
 };
 use warren_store::{CallerRecord, DedicatedPort, GroupRecord};
 
-use crate::api::{ScopedApi, scoped_store::ListedGroup};
+use crate::api::{ScopedApi, group_agent_status::routing_table, scoped_store::ListedGroup};
 
 /// Returns the host name and port of a resource under the gateway's domain, if it has one.
 pub(crate) fn resource_host_name(
@@ -62,7 +62,7 @@ pub(super) fn list_endpoints(
     groups.sort_by_cached_key(|group| ListedGroup::from(*group).sort_key());
     let mut endpoints = Vec::new();
     for group in groups {
-        let table = api.routing_table(group);
+        let table = routing_table(api, group);
         let mut add = |name: &Name, resource: Option<&Resource>, address, auth: Auth| {
             let user = match resource.and_then(Resource::protocol) {
                 Some(Protocol::Login(protocol)) => protocol.user_for(group.id, name),

@@ -8,8 +8,10 @@ use warren_problem::Problem;
 
 use crate::api::{
     ScopedApi,
-    group_agent_status::GroupOverview,
-    group_summary::{StateFilter, format_group_ids, parse_group_ids},
+    group_agent_status::{GroupOverview, load_overviews},
+    group_summary::{
+        StateFilter, assess_groups, format_group_ids, load_overviews_by_id, parse_group_ids,
+    },
     pagination::PageRequest,
 };
 
@@ -38,17 +40,17 @@ pub(super) async fn list_groups(
             .await?;
         list.next_page_token = page.next_page_token;
         list.total_size = page.total_size;
-        api.load_overviews(page.entries).await?
+        load_overviews(api, page.entries).await?
     } else {
         let mut groups = api.store.list_groups(&owner, &filter).await?;
         groups.retain(|group| wanted.is_empty() || wanted.contains(&group.id));
-        let mut groups = api.assess_groups(&request.customer, groups).await;
+        let mut groups = assess_groups(api, &request.customer, groups).await;
         groups.retain(|entry| states.matches(entry.state));
         let page = page.take(groups, |entry| entry.group.sort_key());
         list.next_page_token = page.next_page_token;
         list.total_size = page.total_size;
         let ids: Vec<_> = page.entries.iter().map(|entry| entry.group.id).collect();
-        api.load_overviews_by_id(&ids).await?
+        load_overviews_by_id(api, &ids).await?
     };
     list.groups = overviews.iter().map(GroupOverview::to_summary).collect();
 

@@ -1,6 +1,7 @@
 //! Rebalances a group's database sessions, on all gateways.
 
 use warren_api::v1::{RebalanceGroupRequest, RebalanceGroupResponse};
+use warren_fleet::registry::retirement::{is_balanced, rebalance};
 use warren_problem::Problem;
 use warren_records::{SessionFilter, SessionRecord};
 
@@ -18,17 +19,14 @@ pub(super) async fn rebalance_group(
     };
     let (open, _) = api.store.sessions(filter).await?;
     let open: Vec<_> = open.iter().map(SessionRecord::to_carried).collect();
-    let count = api
-        .context
-        .registry
-        .rebalance(group, &open, request.dry_run);
+    let count = rebalance(&api.context.registry, group, &open, request.dry_run);
     let mut response = RebalanceGroupResponse {
         count,
         unreachable: Vec::new(),
     };
     if let Some(mut fanout) = api.fanout.clone() {
         // An old process cannot tell, and would close all of its sessions.
-        fanout.includes_predecessors &= !api.context.registry.is_balanced(group);
+        fanout.includes_predecessors &= !is_balanced(&api.context.registry, group);
         let add = |_, peer: RebalanceGroupResponse| response.count += peer.count;
         let failures = api.query_all_peers(&fanout, request, add).await?;
         response.unreachable = unreachable_gateways(failures);

@@ -12,7 +12,10 @@ use warren_problem::Problem;
 use warren_store::Scope;
 
 use super::resource_to_proto;
-use crate::api::{ScopedApi, pagination::PageRequest, scoped_store::ListedGroup};
+use crate::api::{
+    ScopedApi, config_editor::read_config, group_agent_status::load_overviews,
+    pagination::PageRequest, scoped_store::ListedGroup,
+};
 
 pub(super) async fn list_resources(
     api: &ScopedApi,
@@ -28,7 +31,7 @@ pub(super) async fn list_resources(
         if !owner.contains_group(&group) {
             return Ok(ListResourcesResponse::default());
         }
-        api.read_config(&group).await?;
+        read_config(api, &group).await?;
         owner = Scope::from(&group);
     }
     let matching = find_resources(api, &owner, &filter).await?;
@@ -39,7 +42,7 @@ pub(super) async fn list_resources(
     let ids: Vec<_> = page.entries.iter().map(|(group, _)| group.id).collect();
     let groups: Vec<_> = api.store.groups_by_id(&ids).await?.into_values().collect();
     let metadata = api.store.resource_metadata(&groups).await?;
-    let overviews = api.load_overviews(groups).await?.into_iter();
+    let overviews = load_overviews(api, groups).await?.into_iter();
     let overviews: BTreeMap<_, _> = overviews
         .map(|overview| (overview.group.id, overview))
         .collect();

@@ -7,7 +7,7 @@ use warren_control::runtime::probe_resource;
 use warren_core::{id::Name, message_formatting::truncate};
 use warren_problem::Problem;
 
-use crate::api::ScopedApi;
+use crate::api::{ScopedApi, group_agent_status::routing_table};
 
 const NO_TUNNEL: &str = "no_tunnel";
 /// Maximum length of an agent's message, in bytes.
@@ -21,7 +21,7 @@ pub(crate) async fn test_resource(
 ) -> Result<TestResourceResponse, Problem> {
     let group = api.find_group(&request.group).await?;
     let name: Name = crate::validate::parse_field("name", &request.name)?;
-    let view = api.routing_table(&group);
+    let view = routing_table(api, &group);
     if !view.resources.contains_key(&name) {
         return Err(Problem::not_found("resource", name.as_str()));
     }

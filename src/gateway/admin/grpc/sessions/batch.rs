@@ -11,7 +11,7 @@ use warren_records::SessionFilter;
 use warren_store::GroupRecord;
 
 use super::build_session_filter;
-use crate::api::{ScopedApi, fanout::unreachable_gateways};
+use crate::api::{ScopedApi, fanout::unreachable_gateways, group_agent_status::routing_table};
 
 const GRPC_PATH: &str = "/warren.v1.Sessions/BatchTerminate";
 
@@ -74,7 +74,7 @@ pub(in crate::grpc) async fn count_left_behind(
     group: &GroupRecord,
     before: &RoutingTable,
 ) -> u32 {
-    let after = api.routing_table(group);
+    let after = routing_table(api, group);
     let mut kept = before
         .resources
         .iter()

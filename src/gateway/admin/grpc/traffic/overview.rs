@@ -22,7 +22,8 @@ use crate::api::{
     fanout::{FanoutContext, unreachable_gateways},
     group_agent_status::GroupOverview,
     group_summary::{
-        AssessedGroup, StateFilter, format_group_ids, is_unhealthy, parse_group_ids, severity_rank,
+        AssessedGroup, StateFilter, assess_groups, format_group_ids, is_unhealthy,
+        load_overviews_by_id, parse_group_ids, severity_rank,
     },
     pagination::{PageRequest, count_u32},
     scoped_store::ListedGroup,
@@ -44,7 +45,7 @@ pub(super) async fn load_traffic_overview(
     };
     let owner = api.find_customer_scope(&request.customer).await?;
     let groups = api.store.list_groups(&owner, &filter).await?;
-    let mut all = api.assess_groups(&request.customer, groups).await;
+    let mut all = assess_groups(api, &request.customer, groups).await;
     if request.connected_only {
         return Ok(list_connected_groups(&all));
     }
@@ -57,7 +58,7 @@ pub(super) async fn load_traffic_overview(
     });
     let ids: Vec<_> = page.entries.iter().map(|entry| entry.group.id).collect();
     let next_page_token = page.next_page_token;
-    let overviews = api.load_overviews_by_id(&ids).await?;
+    let overviews = load_overviews_by_id(api, &ids).await?;
     let markers = local_markers(api, &all).await?;
     let health = api.context.registry.health();
     let agents: usize = all

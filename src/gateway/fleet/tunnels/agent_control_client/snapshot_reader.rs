@@ -22,7 +22,7 @@ use warren_api::convert::ConvertError;
 use warren_core::id::GroupId;
 
 use super::{ControlError, MAX_AGENT_MESSAGE_BYTES};
-use crate::registry::{Registry, ReservedBytes};
+use crate::registry::{Registry, ReservedBytes, report_budget::reserve_report_bytes};
 
 /// A flag for compression, and the length.
 const HEADER_LEN: usize = 5;
@@ -114,9 +114,11 @@ impl Decoder for SnapshotFraming {
         }
         let reserved = match self.reserved.take() {
             Some(reserved) => reserved,
-            None => self
-                .registry
-                .reserve_report_bytes(self.group, len.saturating_sub(FREE_BYTES) as u64)?,
+            None => reserve_report_bytes(
+                &self.registry,
+                self.group,
+                len.saturating_sub(FREE_BYTES) as u64,
+            )?,
         };
         let end = HEADER_LEN + len;
         if buffer.len() < end {

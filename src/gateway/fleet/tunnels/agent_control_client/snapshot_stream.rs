@@ -20,7 +20,9 @@ use super::{
 };
 use crate::{
     cpu_time::thread_cpu_time,
-    registry::{AgentTunnel, ConditionSubject, GroupEntry, Registry},
+    registry::{
+        AgentTunnel, ConditionSubject, GroupEntry, Registry, report_budget::tenant_report_budget,
+    },
 };
 
 /// Processing one agent's snapshots may take `1 / CPU_SHARE_DIVISOR` of a thread's time.
@@ -55,7 +57,7 @@ pub(super) async fn apply_snapshots(
         remaining: CPU_BURST,
         updated_at: Instant::now(),
     };
-    let tenant = registry.tenant_report_budget(tunnel.group);
+    let tenant = tenant_report_budget(registry, tunnel.group);
     let mut next = Some(first);
     while let Some(RawSnapshot { bytes, reserved }) = next {
         let group_permit = group.report_budget.cpu.acquire().await;

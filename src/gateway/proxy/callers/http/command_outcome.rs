@@ -12,7 +12,10 @@ use warren_protocols::{
     http::{SESSION_HEADER, error_header_value},
 };
 
-use crate::dispatch::Dispatcher;
+use crate::dispatch::{
+    Dispatcher,
+    cancel_keys::{cancel_call, register_call},
+};
 
 /// Maximum length of a command result in a session record, in bytes.
 const MAX_RESULT_LEN: usize = 128;
@@ -42,10 +45,10 @@ pub(super) async fn apply_cancel_headers(
     mut response: Response<Body>,
 ) -> Response<Body> {
     if let Some(key) = response.headers_mut().remove(CANCEL_HEADER) {
-        dispatcher.cancel_call(access, key.as_bytes()).await;
+        cancel_call(dispatcher, access, key.as_bytes()).await;
     }
     let key = response.headers_mut().remove(CANCEL_KEY_HEADER);
-    match key.and_then(|key| dispatcher.register_call(access, key.as_bytes())) {
+    match key.and_then(|key| register_call(dispatcher, access, key.as_bytes())) {
         Some(canceled) => {
             response.map(|body| Body::from_stream(body.into_data_stream().take_until(canceled)))
         }

@@ -39,78 +39,86 @@ struct PolicyInputs {
     refuses_anonymous: bool,
 }
 
-impl HttpConnection {
-    /// Returns `None` if the resource is gone, or no longer uses HTTP.
-    pub(super) fn request_policy(
-        &self,
-        authority: &str,
-        refuses_anonymous: bool,
-    ) -> Option<Arc<RequestPolicy>> {
-        let registry = &self.services().dispatcher.registry;
-        let group = registry.get_group(self.resource_key.group)?.policy();
-        let group_label = registry.directory().group_label(self.resource_key.group);
-        let mut last = self.last_policy.lock();
-        if let Some(RequestPolicy { inputs, .. }) = last.as_deref()
-            && inputs.group.as_ptr() == Arc::as_ptr(&group)
-            && inputs.group_label == group_label
-            && inputs.authority == authority
-            && inputs.refuses_anonymous == refuses_anonymous
-        {
-            return last.clone();
-        }
-        let known = group.resources.get(&self.resource_key.resource)?;
-        let inputs = PolicyInputs {
-            group: Arc::downgrade(&group),
-            group_label,
-            authority: authority.to_owned(),
-            refuses_anonymous,
-        };
-        *last = self.build_policy(&known.resource, inputs).map(Arc::new);
-        last.clone()
+/// Returns `None` if the resource is gone, or no longer uses HTTP.
+pub(super) fn find_request_policy(
+    connection: &HttpConnection,
+    authority: &str,
+    refuses_anonymous: bool,
+) -> Option<Arc<RequestPolicy>> {
+    let registry = &connection.services().dispatcher.registry;
+    let group = registry.get_group(connection.resource_key.group)?.policy();
+    let group_label = registry
+        .directory()
+        .group_label(connection.resource_key.group);
+    let mut last = connection.last_policy.lock();
+    if let Some(RequestPolicy { inputs, .. }) = last.as_deref()
+        && inputs.group.as_ptr() == Arc::as_ptr(&group)
+        && inputs.group_label == group_label
+        && inputs.authority == authority
+        && inputs.refuses_anonymous == refuses_anonymous
+    {
+        return last.clone();
     }
+    let known = group.resources.get(&connection.resource_key.resource)?;
+    let inputs = PolicyInputs {
+        group: Arc::downgrade(&group),
+        group_label,
+        authority: authority.to_owned(),
+        refuses_anonymous,
+    };
+    *last = build_policy(connection, &known.resource, inputs).map(Arc::new);
+    last.clone()
+}
 
-    fn build_policy(&self, resource: &Resource, inputs: PolicyInputs) -> Option<RequestPolicy> {
-        let authority = inputs.authority.parse::<Authority>();
-        let host = authority.map(|host| host.to_string()).unwrap_or_default();
-        let origin = Origin::new(self.is_tls, &host);
-        let public = origin.clone();
-        let rewriter = match &resource.kind {
-            ResourceKind::Http(target, http) => OriginRewriter::new(target, http, public),
-            ResourceKind::Folder(_) | ResourceKind::Commands(_) => {
-                OriginRewriter::served_by_agent(public)
-            }
-            ResourceKind::Tcp(_) | ResourceKind::Login(_) => return None,
-        };
-        let rewriter = rewriter.with_cookie_scope(self.cookie_scope(&origin));
-        let label = &inputs.group_label;
-        let full_name = format!("{}.{}", label.replace('/', "."), self.resource_key.resource);
-        let name = format!(
-            "{}.{}",
-            label.rsplit('/').next().unwrap_or_default(),
-            self.resource_key.resource
-        );
-        let target_host = resource
-            .target()
-            .map_or(name.as_str(), |target| target.server_name());
-        let is_trusted_host = rewriter.is_trusted_host(&[&name, &full_name, target_host]);
-        let is_folder = matches!(resource.kind, ResourceKind::Folder(_));
-        let has_commands = matches!(resource.kind, ResourceKind::Commands(_));
-        let is_privileged = resource.uses_site_privileges();
-        let requires_token = if self.lease.is_some() {
-            is_privileged
-        } else {
-            inputs.refuses_anonymous
-        };
-        Some(RequestPolicy {
-            inputs,
-            host,
-            origin,
-            rewriter,
-            requires_token,
-            is_privileged,
-            is_trusted_host,
-            is_folder,
-            has_commands,
-        })
-    }
+fn build_policy(
+    connection: &HttpConnection,
+    resource: &Resource,
+    inputs: PolicyInputs,
+) -> Option<RequestPolicy> {
+    let authority = inputs.authority.parse::<Authority>();
+    let host = authority.map(|host| host.to_string()).unwrap_or_default();
+    let origin = Origin::new(connection.is_tls, &host);
+    let public = origin.clone();
+    let rewriter = match &resource.kind {
+        ResourceKind::Http(target, http) => OriginRewriter::new(target, http, public),
+        ResourceKind::Folder(_) | ResourceKind::Commands(_) => {
+            OriginRewriter::served_by_agent(public)
+        }
+        ResourceKind::Tcp(_) | ResourceKind::Login(_) => return None,
+    };
+    let rewriter = rewriter.with_cookie_scope(connection.cookie_scope(&origin));
+    let label = &inputs.group_label;
+    let full_name = format!(
+        "{}.{}",
+        label.replace('/', "."),
+        connection.resource_key.resource
+    );
+    let name = format!(
+        "{}.{}",
+        label.rsplit('/').next().unwrap_or_default(),
+        connection.resource_key.resource
+    );
+    let target_host = resource
+        .target()
+        .map_or(name.as_str(), |target| target.server_name());
+    let is_trusted_host = rewriter.is_trusted_host(&[&name, &full_name, target_host]);
+    let is_folder = matches!(resource.kind, ResourceKind::Folder(_));
+    let has_commands = matches!(resource.kind, ResourceKind::Commands(_));
+    let is_privileged = resource.uses_site_privileges();
+    let requires_token = if connection.lease.is_some() {
+        is_privileged
+    } else {
+        inputs.refuses_anonymous
+    };
+    Some(RequestPolicy {
+        inputs,
+        host,
+        origin,
+        rewriter,
+        requires_token,
+        is_privileged,
+        is_trusted_host,
+        is_folder,
+        has_commands,
+    })
 }

@@ -22,51 +22,52 @@ use super::{CallerError, HttpConnection, draining_body::DrainingBody, request_au
 const RETRY_AFTER_S: u32 = 5;
 const MAX_ERROR_BODY_LEN: usize = 64 << 10;
 
-impl HttpConnection {
-    /// Refuses a signed S3 request whose `Host` names a port other than this resource's.
-    ///
-    /// A signature identifies its resource only by `Host`. Without this check, a presigned URL
-    /// would work on any folder of the same name that the signer can access. Connections routed by
-    /// SNI are exempt, because the TLS server name already ties `Host` to the resource.
-    pub(super) fn reject_signature_for_other_port(&self, host: &str) -> Option<Response<Body>> {
-        let default_port = if self.is_tls { 443 } else { 80 };
-        let port = host
-            .parse::<Authority>()
-            .ok()
-            .map(|host| host.port_u16().unwrap_or(default_port));
-        let is_own =
-            self.server_name.is_some() || port.is_some_and(|port| self.ports.contains(&port));
-        let text = "the request was signed for another port; use this resource's own port or hostname as the endpoint";
-        (!is_own).then(|| self.reject(StatusCode::MISDIRECTED_REQUEST, "port_mismatch", text))
-    }
+/// Refuses a signed S3 request whose `Host` names a port other than this resource's.
+///
+/// A signature identifies its resource only by `Host`. Without this check, a presigned URL
+/// would work on any folder of the same name that the signer can access. Connections routed by
+/// SNI are exempt, because the TLS server name already ties `Host` to the resource.
+pub(super) fn reject_signature_for_other_port(
+    connection: &HttpConnection,
+    host: &str,
+) -> Option<Response<Body>> {
+    let default_port = if connection.is_tls { 443 } else { 80 };
+    let port = host
+        .parse::<Authority>()
+        .ok()
+        .map(|host| host.port_u16().unwrap_or(default_port));
+    let is_own = connection.server_name.is_some()
+        || port.is_some_and(|port| connection.ports.contains(&port));
+    let text = "the request was signed for another port; use this resource's own port or hostname as the endpoint";
+    (!is_own).then(|| connection.reject(StatusCode::MISDIRECTED_REQUEST, "port_mismatch", text))
+}
 
-    /// Verifies the request's signature and returns the hash of the token that its secret key was
-    /// derived from.
-    pub(super) fn verify_signature(
-        &self,
-        request: &Request<DrainingBody>,
-    ) -> Result<[u8; 32], CallerError> {
-        let uri = request.uri();
-        let headers = request.headers();
-        let signature = Signature::parse(uri, headers)?;
-        let hash = token_hash_from_access_key_id(&signature.access_key)
-            .ok_or(CallerError::InvalidAccessKey)?;
-        let host = request_authority(request);
-        let secret = self
-            .services()
-            .authenticator
-            .access_keys
-            .secret_key_for(&hash);
-        signature.verify(
-            &secret,
-            request.method(),
-            uri,
-            headers,
-            host,
-            SystemTime::now(),
-        )?;
-        Ok(hash)
-    }
+/// Verifies the request's signature and returns the hash of the token that its secret key was
+/// derived from.
+pub(super) fn verify_signature(
+    connection: &HttpConnection,
+    request: &Request<DrainingBody>,
+) -> Result<[u8; 32], CallerError> {
+    let uri = request.uri();
+    let headers = request.headers();
+    let signature = Signature::parse(uri, headers)?;
+    let hash = token_hash_from_access_key_id(&signature.access_key)
+        .ok_or(CallerError::InvalidAccessKey)?;
+    let host = request_authority(request);
+    let secret = connection
+        .services()
+        .authenticator
+        .access_keys
+        .secret_key_for(&hash);
+    signature.verify(
+        &secret,
+        request.method(),
+        uri,
+        headers,
+        host,
+        SystemTime::now(),
+    )?;
+    Ok(hash)
 }
 
 /// Removes the signature and marks the request as S3 for the agent. Returns `false` if the URI

@@ -17,7 +17,10 @@ use warren_records::SessionFailure;
 use warren_tunnel::{OpenResult, RetirementHandle, SessionStream};
 
 use super::{LoginServer, scoped_cancel_key};
-use crate::dispatch::{CallerSession, Dispatcher, OpenFailure, SessionPurpose};
+use crate::dispatch::{
+    CallerSession, Dispatcher, OpenFailure, SessionPurpose,
+    cancel_keys::{find_cancel_target, register_cancel_key},
+};
 
 pub(super) struct LoginCaller {
     pub(super) server: Arc<LoginServer>,
@@ -84,8 +87,7 @@ impl AgentSession for LoginSession {
 
     fn register_cancel_key(&mut self, key: &[u8]) {
         let key = scoped_cancel_key(self.protocol, key);
-        self.dispatcher
-            .register_cancel_key(&mut self.session, key, 0);
+        register_cancel_key(&self.dispatcher, &mut self.session, key, 0);
     }
 
     fn register_connection_id_alias(
@@ -104,15 +106,18 @@ impl AgentSession for LoginSession {
                 resource_key.group, resource_key.resource
             ))
         };
-        self.dispatcher
-            .register_cancel_key(&mut self.session, key_of(alias), connection_id);
+        register_cancel_key(
+            &self.dispatcher,
+            &mut self.session,
+            key_of(alias),
+            connection_id,
+        );
         let dispatcher = self.dispatcher.clone();
         Box::new(move |alias| {
             let dispatcher = dispatcher.clone();
             let key = key_of(alias);
             async move {
-                dispatcher
-                    .find_cancel_target(&key)
+                find_cancel_target(&dispatcher, &key)
                     .await
                     .map(|target| target.connection_id)
             }

@@ -31,7 +31,10 @@ use warren_protocols::{
 };
 
 use super::{LoginRoute, LoginServer, authorized_caller::LoginCaller, scoped_cancel_key};
-use crate::{callers::CallerError, dispatch::SessionPurpose};
+use crate::{
+    callers::CallerError,
+    dispatch::{SessionPurpose, cancel_keys::find_cancel_target},
+};
 
 pub(super) struct ConnectionContext {
     server: Arc<LoginServer>,
@@ -264,7 +267,7 @@ impl FrontendContext for ConnectionContext {
         let remote_addr = self.remote_addr;
         let key = scoped_cancel_key(self.protocol, key);
         let addressed = self.addressed_resource();
-        let target = dispatcher.find_cancel_target(&key).await;
+        let target = find_cancel_target(dispatcher, &key).await;
         let Some(target) = target.filter(|target| {
             addressed.is_none_or(|resource_key| resource_key == target.resource_key)
         }) else {

@@ -7,7 +7,7 @@ use warren_core::id::{AgentId, GatewayId};
 use crate::{
     GatewayRecord, Result,
     db::{DbRow, Statement, sql},
-    repository::AgentRepository,
+    repository::ConnectedAgentRepository,
 };
 
 const PUBLISH: &str = "publish the connected agents";
@@ -17,7 +17,7 @@ const MAX_BATCH: usize = 100;
 /// The boot ID of each agent's process.
 pub type AgentProcesses = BTreeMap<AgentId, u64>;
 
-impl AgentRepository<'_> {
+impl ConnectedAgentRepository<'_> {
     /// Returns what `gateway` has published.
     pub async fn list_connected(self, gateway: GatewayId) -> Result<AgentProcesses> {
         let select = "SELECT agent, boot_id FROM connected_agents WHERE gateway = $1";
