@@ -50,10 +50,12 @@ use crate::{
     },
     limits::request_account::{CLAIM_HEADER, run_blocking},
 };
+use empty_values::{find_empty_networks_error, reject_empty_selectors};
 pub(super) use operations::DESCRIPTORS;
 use operations::RestOperation;
 
 mod constraints;
+mod empty_values;
 mod examples;
 pub(super) mod idempotency;
 pub(super) mod json;
@@ -264,21 +266,10 @@ impl RestRequest {
                 return Err(Problem::new(Code::Aborted, "revision_conflict", message));
             }
         }
-        // Protobuf cannot tell an empty list from an absent one, so "no network" would leave the
-        // port open.
-        let has_no_networks = fields
-            .get("allowed_networks")
-            .and_then(Value::as_array)
-            .is_some_and(Vec::is_empty);
-        let is_ambiguous = has_no_networks && !fields.contains_key("callers");
+        let empty_networks = find_empty_networks_error(operation, &fields);
         let message = json::decode_request(&operation.input, fields)?;
-        if is_ambiguous {
-            let message = if operation.input.get_field_by_name("callers").is_some() {
-                "must not be empty unless `callers` is set; list at least one network or omit the field"
-            } else {
-                "must not be empty; list at least one network or omit the field"
-            };
-            return Err(Problem::invalid_field("allowed_networks", message));
+        if let Some(error) = empty_networks {
+            return Err(error);
         }
         // Checked last, because a missing field is often a misspelled one, for which there is a
         // better error.
@@ -286,28 +277,6 @@ impl RestRequest {
             return Err(Problem::invalid_field(missing_field, "required"));
         }
         Ok(encode_frame(&message))
-    }
-}
-
-/// Protobuf cannot tell an empty string from an absent one, which selects everything. A client's
-/// unset variable would otherwise create a global user, or list every customer's objects.
-fn reject_empty_selectors(
-    operation: &RestOperation,
-    fields: &Map<String, Value>,
-) -> Result<(), Problem> {
-    // In a body, `external_id` is a value to store.
-    let filter = (!operation.takes_body).then_some("external_id");
-    let mut selectors = ["customer", "group", "agent", "resource", "caller"]
-        .into_iter()
-        .chain(filter);
-    match selectors.find(|name| fields.get(*name).and_then(Value::as_str) == Some("")) {
-        Some(name) if operation.required_fields.contains(&name) => {
-            Err(Problem::invalid_field(name, "required"))
-        }
-        Some(name) if operation.input.get_field_by_name(name).is_some() => Err(
-            Problem::invalid_field(name, "must not be empty; omit the field instead"),
-        ),
-        _ => Ok(()),
     }
 }
 

@@ -12,6 +12,8 @@
 //! reset the caller's connection, and log, count and record the reason
 //! ```
 //!
+//! [`Dispatcher::serve_tcp_caller`] shows these steps in one function.
+//!
 //! The caller's first bytes (early data) are sent right behind the open request. The gateway keeps
 //! a copy until the target is reached, so that it can replay them to the next agent. An agent that
 //! rejects the request guarantees that it has not passed them to a target.
@@ -262,6 +264,7 @@ impl Dispatcher {
 
     /// Spawns a task that opens a session for a raw TCP caller and proxies it.
     pub(crate) fn spawn_tcp_session(self: &Arc<Self>, caller: TcpStream, access: Access) {
+        // Taken before the task starts, or a drain could miss this session.
         let opening = self.opening.token();
         let meters = self.registry.session_meters(access.request.key.group);
         let recorder = self.begin_tcp_record(&access, &meters);
@@ -378,6 +381,8 @@ impl Dispatcher {
         }
     }
 
+    /// The whole path of a session, after its port has admitted the caller. Sessions of the other
+    /// protocols take the same steps once their client has authenticated.
     async fn serve_tcp_caller(
         self: Arc<Self>,
         caller: TcpStream,
@@ -387,13 +392,39 @@ impl Dispatcher {
         opening: TaskTrackerToken,
     ) {
         let started = Instant::now();
+
+        // 1. Choose an agent (`select`), here or at a peer gateway (`forward_to_peer`), and ask it
+        //    to connect to the target (`attempt`). After a failure, try another (`open`).
+        let opened = self.open_for_socket(&caller, &recorder, access).await;
+        // A drain waits for the sessions that are being opened before it closes the tunnels.
+        drop(opening);
+
+        // 2. Without a target, record why and reset the caller.
+        let opened = match opened {
+            Ok(opened) => opened,
+            Err(error) => return Self::reset_caller(caller, recorder, error),
+        };
+        meters.record_open_duration(started.elapsed());
+
+        // 3. Copy bytes until both directions end or the access does, and record the outcome.
+        Self::splice_tcp_caller(caller, opened, recorder, access, &meters).await;
+    }
+
+    /// Opens a session, unless the caller resets its connection first.
+    async fn open_for_socket(
+        &self,
+        caller: &TcpStream,
+        recorder: &SessionRecorder,
+        access: &Access,
+    ) -> Result<OpenedSession, DispatchError> {
         let options = self.default_options(&NO_PREFACE);
         let mut is_check = false;
         let watch_caller = async {
-            match is_tcp_check(&caller).await {
+            match is_tcp_check(caller).await {
                 Ok(has_closed) => is_check = has_closed,
                 Err(error) => return AttemptError::CallerDisconnected(error),
             }
+            // A caller that has only closed its sending side may still want the target's greeting.
             std::future::pending().await
         };
         // Box the large open future, so that an established session does not hold on to its memory.
@@ -401,21 +432,15 @@ impl Dispatcher {
             // `watch_caller` must see the caller's data before the open consumes it.
             biased;
             reset = Box::pin(watch_caller) => Err(DispatchError::new(reset.failure(), reset.describe(""))),
-            opened = Box::pin(self.open(EarlyDataSource::Socket(&caller), &recorder, access, options, None)) => opened,
+            opened = Box::pin(self.open(EarlyDataSource::Socket(caller), recorder, access, options, None)) => opened,
         };
-        drop(opening);
-        match opened {
-            Ok(opened) => {
-                meters.record_open_duration(started.elapsed());
-                Self::splice_tcp_caller(caller, opened, recorder, access, &meters).await;
+        opened.map_err(|mut error| {
+            // A load balancer's port check must not count as a failed session.
+            if is_check {
+                error.failure = SessionFailure::CallerDisconnected;
             }
-            Err(mut error) => {
-                if is_check {
-                    error.failure = SessionFailure::CallerDisconnected;
-                }
-                Self::reset_caller(caller, recorder, error);
-            }
-        }
+            error
+        })
     }
 
     async fn splice_tcp_caller(
@@ -460,6 +485,7 @@ impl Dispatcher {
     ) -> Result<OpenedSession, DispatchError> {
         tokio::select! {
             biased;
+            // Checked first, so that a denied caller never reaches an agent.
             denial = access.denied() => Err(denial.into()),
             opened = open_with_retries(self, caller, recorder, access, options, routed) => opened,
             () = self.shutdown.stop.cancelled() => Err(DispatchError::stopping()),

@@ -138,9 +138,10 @@ impl PauseTask {
                 let dir = self.data_dir.clone();
                 let request = offload!(PauseRequest::pending(&dir)).await;
                 self.update(request);
-                notice_tx.send_if_modified(|notice| {
-                    std::mem::replace(notice, self.state.ledger.notice().clone()) != *notice
-                });
+                let notice = self.state.ledger.notice();
+                if *notice_tx.borrow() != *notice {
+                    notice_tx.send_replace(notice.clone());
+                }
                 self.store_and_confirm(request).await;
                 drop(files);
                 let known = views.borrow_and_update().state.pause_notices.clone();
@@ -159,58 +160,53 @@ impl PauseTask {
     /// Applies the group's notices and `request`, and tells the rest of the agent.
     pub(crate) fn update(&mut self, request: Option<PauseRequest>) {
         let view = current_view(&self.group);
+        // Notices come first, so that a request sees the pauses of the other members.
+        self.state.ledger.merge(view.state.pause_notices.values());
+        // A request's file stays until the result is stored, but it must be applied only once.
+        let is_new = self.applied != request;
+        self.applied = request;
+        if is_new && let Some(request) = request {
+            self.apply_request(request);
+        }
+        self.state.unconfirmed = list_unconfirmed(&view, self.state.ledger.notice());
+        self.announce();
+    }
+
+    fn apply_request(&mut self, request: PauseRequest) {
         let site_key = self.config.borrow().secrets.site_key.clone();
         let derive_key = |nonce: &str| {
             site_key
                 .as_ref()
                 .map(|key| key.derive_pause_key(self.group_id, nonce))
         };
-        let ledger = &mut self.state.ledger;
-        ledger.merge(view.state.pause_notices.values());
-        let is_new = std::mem::replace(&mut self.applied, request) != request;
-        match request.filter(|_| is_new) {
-            Some(PauseRequest::Pause) => {
+        match request {
+            PauseRequest::Pause => {
                 self.audit_log.record(AuditEntry::PauseRequested);
                 let nonce = random_text();
                 let key = derive_key(&nonce).unwrap_or_else(random_text);
-                ledger.pause(&self.name, nonce, key);
+                self.state.ledger.pause(&self.name, nonce, key);
             }
-            Some(PauseRequest::Resume) => {
+            PauseRequest::Resume => {
                 self.audit_log.record(AuditEntry::ResumeRequested);
-                ledger.resume(derive_key);
+                self.state.ledger.resume(derive_key);
             }
-            None => {}
         }
-        let none = PauseNotice::default();
-        let has_followed = |id| {
-            id == view.me
-                || ledger
-                    .notice()
-                    .is_followed_by(view.state.pause_notices.get(&id).unwrap_or(&none))
-        };
-        let unconfirmed = view
-            .state
-            .members
-            .iter()
-            .filter(|(id, _)| !has_followed(**id));
-        self.state.unconfirmed = unconfirmed.map(|(_, member)| member.name.clone()).collect();
+    }
 
-        let paused_at = ledger.current().map(|pause| pause.agent.clone());
+    /// Tells the rest of the agent whether the site is paused, and audits a change.
+    fn announce(&self) {
+        let paused_at = self.state.ledger.current().map(|pause| pause.agent.clone());
         let detail = paused_at.as_ref().map(|agent| format!("at agent {agent}"));
         self.conditions
             .set(ConditionKind::Paused, detail.as_deref());
-        let is_paused = paused_at.is_some();
-        if self
-            .is_paused
-            .send_if_modified(|was_paused| std::mem::replace(was_paused, is_paused) != is_paused)
-        {
-            self.audit_log
-                .record(
-                    paused_at.map_or(AuditEntry::Resumed, |at_agent| AuditEntry::Paused {
-                        at_agent,
-                    }),
-                );
+        if *self.is_paused.borrow() == paused_at.is_some() {
+            return;
         }
+        self.is_paused.send_replace(paused_at.is_some());
+        self.audit_log.record(match paused_at {
+            Some(at_agent) => AuditEntry::Paused { at_agent },
+            None => AuditEntry::Resumed,
+        });
     }
 
     /// Stores the state if it has changed, and then removes `request`. The next round retries after
@@ -243,6 +239,19 @@ impl PauseTask {
             }
         }
     }
+}
+
+/// Returns the names of the other members whose notices do not follow `own`.
+fn list_unconfirmed(view: &GroupView, own: &PauseNotice) -> Vec<String> {
+    let none = PauseNotice::default();
+    let mut names = Vec::new();
+    for (id, member) in view.state.members.iter() {
+        let notice = view.state.pause_notices.get(id).unwrap_or(&none);
+        if *id != view.me && !own.is_followed_by(notice) {
+            names.push(member.name.clone());
+        }
+    }
+    names
 }
 
 /// Proposes this agent's notice whenever the group's state lacks it, as it does after a recovery.

@@ -48,13 +48,40 @@ pub struct Driver<S> {
     phase: DriverPhase,
     /// The peer has closed the byte stream.
     peer_closed: bool,
-    /// Inbound and outbound counters.
-    traffic: [TrafficCounters; 2],
-    bytes: (u64, u64),
-    frames_reported: (u64, u64),
+    inbound: DirectionMeter,
+    outbound: DirectionMeter,
     coalescer: WriteCoalescer,
     /// When the current turn began.
     now: std::time::Instant,
+}
+
+/// Counts what the stream has carried in one direction.
+#[derive(Debug)]
+struct DirectionMeter {
+    counters: TrafficCounters,
+    bytes: u64,
+    /// The state machine's frame count when it was last added to `counters`.
+    frames: u64,
+}
+
+impl DirectionMeter {
+    fn new(direction: &'static str) -> Self {
+        Self {
+            counters: TrafficCounters::for_direction(direction),
+            bytes: 0,
+            frames: 0,
+        }
+    }
+
+    fn add_bytes(&mut self, count: usize) {
+        self.bytes += count as u64;
+        self.counters.bytes.increment(count as u64);
+    }
+
+    fn set_frames(&mut self, total: u64) {
+        self.counters.frames.increment(total - self.frames);
+        self.frames = total;
+    }
 }
 
 /// Detects many sessions that each send a little. The driver then yields before writing, so that
@@ -147,12 +174,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             deferred: DeferredActions::default(),
             phase: DriverPhase::Starting,
             peer_closed: false,
-            traffic: [
-                TrafficCounters::for_direction("in"),
-                TrafficCounters::for_direction("out"),
-            ],
-            bytes: (0, 0),
-            frames_reported: (0, 0),
+            inbound: DirectionMeter::new("in"),
+            outbound: DirectionMeter::new("out"),
             coalescer: WriteCoalescer::default(),
             now: now(),
         }
@@ -167,10 +190,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
                 self.phase,
                 DriverPhase::Closing { .. } | DriverPhase::Lingering { .. } | DriverPhase::Done
             ) {
+                // Frames no longer matter, but closing a socket with unread data would reset it,
+                // and the peer could lose the close frame.
                 self.peer_closed |=
                     self.phase != DriverPhase::Done && self.wire.poll_discard(cx).is_ready();
                 return false;
             }
+            // The handshake may have read past its end. The socket will not wake the driver for
+            // those bytes.
             let read_result = if self.phase == DriverPhase::Starting {
                 self.phase = DriverPhase::Running;
                 self.wire.decode(&mut self.frames)
@@ -203,6 +230,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
                     session = frame.session(),
                     "frame received"
                 );
+                // The first violation is the cause, and any later one only its result.
                 violation = violation
                     .take()
                     .or(state.bundle.handle_frame(key, frame, now).err());
@@ -227,8 +255,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             }
             0
         });
-        self.bytes.0 += count as u64;
-        self.traffic[0].bytes.increment(count as u64);
+        self.inbound.add_bytes(count);
         if let Some(error) = violation {
             warn!(
                 role = role.into_str(),
@@ -251,6 +278,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
                 return true;
             }
             if !self.wire.has_batch() && !self.fill_batch() {
+                // TLS may still buffer the last batch, and nothing else would send it.
                 if let Poll::Ready(Err(error)) = self.wire.poll_flush(cx) {
                     self.handle_connection_lost(&format!("write failed: {error}"));
                 }
@@ -259,8 +287,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             match self.wire.poll_write(cx) {
                 Poll::Ready(Ok(count)) => {
                     bytes_moved += count;
-                    self.bytes.1 += count as u64;
-                    self.traffic[1].bytes.increment(count as u64);
+                    self.outbound.add_bytes(count);
                 }
                 Poll::Ready(Err(error)) => {
                     self.handle_connection_lost(&format!("write failed: {error}"))
@@ -272,12 +299,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     }
 
     fn has_transmit(&self) -> bool {
-        self.shared
-            .state
-            .lock()
-            .bundle
-            .tunnel(self.signals.key)
-            .is_some_and(Tunnel::has_transmit)
+        self.read_tunnel(Tunnel::has_transmit).unwrap_or(false)
+    }
+
+    /// Reads the state machine under the lock. Returns `None` once the bundle has dropped it.
+    fn read_tunnel<T>(&self, read: impl FnOnce(&Tunnel) -> T) -> Option<T> {
+        let state = self.shared.state.lock();
+        state.bundle.tunnel(self.signals.key).map(read)
     }
 
     /// Builds the next batch. Returns `false` if there is nothing to send or the peer has closed
@@ -358,6 +386,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         self.phase
             .begin_close_if_ended(state.bundle.tunnel(self.signals.key));
         state.dispatch_events(self.signals.key, &mut self.deferred);
+        // Deferred actions wake sessions and write to their sockets. Those take the lock
+        // themselves.
         drop(state);
         self.shared.run_deferred(&self.signals, &mut self.deferred);
         result
@@ -377,6 +407,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         }
         match self.phase {
             DriverPhase::Lingering { .. } if self.peer_closed => self.phase = DriverPhase::Done,
+            // A peer that neither reads nor closes must not keep the task alive.
             DriverPhase::Closing { deadline } | DriverPhase::Lingering { deadline }
                 if Instant::now() >= deadline =>
             {
@@ -391,19 +422,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     fn arm_timer(&mut self, cx: &mut Context<'_>) -> bool {
         let mut state = self.shared.state.lock();
         let key = self.signals.key;
-        let next = state.record_driver_state(key, self.bytes.0, self.bytes.1);
+        let next = state.record_driver_state(key, self.inbound.bytes, self.outbound.bytes);
         let (frames_in, frames_out) = state
             .bundle
             .tunnel(key)
             .map_or((0, 0), Tunnel::frame_counts);
         drop(state);
-        self.traffic[0]
-            .frames
-            .increment(frames_in - self.frames_reported.0);
-        self.traffic[1]
-            .frames
-            .increment(frames_out - self.frames_reported.1);
-        self.frames_reported = (frames_in, frames_out);
+        self.inbound.set_frames(frames_in);
+        self.outbound.set_frames(frames_out);
         let deadline = match self.phase {
             DriverPhase::Closing { deadline } | DriverPhase::Lingering { deadline } => {
                 Some(deadline)
@@ -423,12 +449,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     }
 
     fn is_closed(&self) -> bool {
-        self.shared
-            .state
-            .lock()
-            .bundle
-            .tunnel(self.signals.key)
-            .is_none_or(Tunnel::is_closed)
+        self.read_tunnel(Tunnel::is_closed).unwrap_or(true)
     }
 
     fn close_reason(&self) -> TunnelClosed {
@@ -460,11 +481,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Future for Driver<S> {
                 return Poll::Ready(this.close_reason());
             }
             if this.arm_timer(cx) {
+                // The deadline has passed already, so the timer will not wake the task.
                 this.begin_turn(cx);
             } else if more_in || more_out {
+                // The stream is still ready, so it will not wake the task either. Yield anyway, or
+                // a fast peer would starve the other tasks.
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             } else if this.phase == before {
+                // Only now has every source of work registered the waker. A new phase waits for
+                // other things, and so needs another round.
                 return Poll::Pending;
             }
         }
@@ -479,6 +505,7 @@ impl<S> Drop for Driver<S> {
             tunnel.handle_connection_lost("the tunnel task was stopped")
         });
         state.dispatch_events(key, &mut self.deferred);
+        // Bulk connections come and go with the load, so their end is not reported.
         let is_bulk = state.bundle.tunnel(key).is_some_and(Tunnel::is_bulk);
         let closed = state.closed(key).cloned().filter(|_| !is_bulk);
         state.remove_closed_tunnel(key);

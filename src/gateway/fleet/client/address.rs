@@ -41,6 +41,29 @@ pub(crate) enum ProxyHeaderError {
     Invalid,
 }
 
+/// What a connection from a trusted proxy turns out to be.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ProxyConnection {
+    /// Its header names this client.
+    ForClient(SocketAddr),
+    /// The sender is the client: there is no header, or one that names no other client.
+    Direct,
+    /// A header without a request after it.
+    HealthCheck,
+    Closed,
+}
+
+impl ProxyConnection {
+    /// Returns the client to serve, if there is one.
+    const fn client(self, sender: SocketAddr) -> Option<SocketAddr> {
+        match self {
+            Self::ForClient(client) => Some(client),
+            Self::Direct => Some(sender),
+            Self::HealthCheck | Self::Closed => None,
+        }
+    }
+}
+
 impl ProxyHeaderError {
     /// Counts and logs the refusal of a connection from `sender`.
     pub(crate) fn report(self, sender: SocketAddr) {
@@ -65,11 +88,9 @@ pub async fn skip_proxy_header(
             Ok(Ok(_))
         );
     }
-    let client = read_trusted_header(socket, sender, HEADER_TIMEOUT).await;
-    matches!(
-        client.inspect_err(|error| error.report(sender)),
-        Ok(Some(_))
-    )
+    read_trusted_client(socket, sender, HEADER_TIMEOUT)
+        .await
+        .is_some()
 }
 
 /// Returns the client of a request that `sender` has sent.
@@ -117,16 +138,17 @@ pub async fn read_client_address(
     mut ticket: Ticket,
 ) -> Option<SocketAddr> {
     let reading = async {
-        match trusted.contains(sender.ip()) {
-            true => read_trusted_header(socket, sender, silence).await,
-            false => match timeout(silence, peek_first_byte(socket, sender)).await {
-                Ok(Err(_)) => Ok(None),
-                Ok(Ok(_)) | Err(_) => Ok(Some(sender)),
-            },
+        if trusted.contains(sender.ip()) {
+            return read_trusted_client(socket, sender, silence).await;
+        }
+        match timeout(silence, peek_first_byte(socket, sender)).await {
+            // It has failed, or has sent a header that it may not send.
+            Ok(Err(_)) => None,
+            Ok(Ok(_)) | Err(_) => Some(sender),
         }
     };
     tokio::select! {
-        result = reading => result.inspect_err(|error| error.report(sender)).ok().flatten(),
+        client = reading => client,
         () = ticket.evicted() => {
             count_rejected_request("handshake_evicted");
             None
@@ -134,25 +156,36 @@ pub async fn read_client_address(
     }
 }
 
+/// Returns the client to serve, if there is one. Reports an invalid header.
+async fn read_trusted_client(
+    socket: &mut TcpStream,
+    sender: SocketAddr,
+    silence: Duration,
+) -> Option<SocketAddr> {
+    let connection = read_trusted_header(socket, sender, silence).await;
+    let connection = connection.inspect_err(|error| error.report(sender)).ok()?;
+    connection.client(sender)
+}
+
 async fn read_trusted_header(
     socket: &mut TcpStream,
     sender: SocketAddr,
     silence: Duration,
-) -> Result<Option<SocketAddr>, ProxyHeaderError> {
+) -> Result<ProxyConnection, ProxyHeaderError> {
     let started = Instant::now();
     let mut first = [0; MAX_PARSED_LEN];
     let deadline = started + HEADER_TIMEOUT;
     let (len, source) = loop {
         let count = match timeout(silence, socket.peek(&mut first)).await {
-            Ok(Ok(0) | Err(_)) => return Ok(None),
+            Ok(Ok(0) | Err(_)) => return Ok(ProxyConnection::Closed),
             Ok(Ok(count)) => count,
-            Err(_) => return Ok(Some(sender)),
+            Err(_) => return Ok(ProxyConnection::Direct),
         };
         match proxy_header::parse(&first[..count]) {
             ParsedHeader::Complete { len, source } => break (len, source),
             ParsedHeader::Undecided if started.elapsed() < silence => sleep(POLL_INTERVAL).await,
             ParsedHeader::Incomplete if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
-            ParsedHeader::Absent | ParsedHeader::Undecided => return Ok(Some(sender)),
+            ParsedHeader::Absent | ParsedHeader::Undecided => return Ok(ProxyConnection::Direct),
             ParsedHeader::Incomplete | ParsedHeader::Invalid => {
                 return Err(ProxyHeaderError::Invalid);
             }
@@ -165,12 +198,14 @@ async fn read_trusted_header(
     .await
     {
         Ok(Ok(copied)) if copied == len as u64 => {}
-        Ok(Err(_)) => return Ok(None),
+        Ok(Err(_)) => return Ok(ProxyConnection::Closed),
         Ok(Ok(_)) | Err(_) => return Err(ProxyHeaderError::Invalid),
     }
     let wait = match source {
         // Version 1 has no LOCAL command, so a health check names the proxy's own socket instead.
-        ProxySource::Client(client) if client != sender => return Ok(Some(client)),
+        ProxySource::Client(client) if client != sender => {
+            return Ok(ProxyConnection::ForClient(client));
+        }
         ProxySource::Unknown => silence,
         ProxySource::Client(_) | ProxySource::Local => HEADER_TIMEOUT,
     };
@@ -179,5 +214,8 @@ async fn read_trusted_header(
         Ok(peeked) => matches!(peeked, Ok(1)),
         Err(_) => source == ProxySource::Unknown,
     };
-    Ok(is_served.then_some(sender))
+    Ok(match is_served {
+        true => ProxyConnection::Direct,
+        false => ProxyConnection::HealthCheck,
+    })
 }

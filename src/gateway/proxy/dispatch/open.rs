@@ -87,6 +87,7 @@ pub(super) async fn open_with_retries(
     } else {
         None
     };
+    // Retries are paid for by new sessions, so a failing target gets a bounded share more.
     group.deposit_retry_budget();
     let arrived = tokio::time::Instant::now();
     let mut opener = SessionOpener {
@@ -160,6 +161,7 @@ impl SessionOpener<'_> {
         if let Some(chosen) = self.next.take() {
             return Ok(SelectedRoute::Agent(chosen));
         }
+        // Only the first attempt waits for an agent. A retry takes what is there, or fails.
         if self.tried.is_empty() {
             return select_route(
                 self.dispatcher,
@@ -378,6 +380,8 @@ impl SessionOpener<'_> {
         failed: &AttemptError,
         error: DispatchError,
     ) -> Result<(), DispatchError> {
+        // No authenticated caller is waiting, so anyone could cause this. It must neither eject an
+        // agent nor use the retry budget.
         if self.options.is_best_effort {
             return Err(error);
         }
@@ -385,6 +389,7 @@ impl SessionOpener<'_> {
             self.group
                 .record_open_outcome(agent, OpenOutcome::Failed, Instant::now());
         } else if failed.is_target_fault() {
+            // This counts against the agent only if another one reaches the target.
             self.missed.push(agent);
         }
         self.tried.push(agent);
@@ -393,6 +398,7 @@ impl SessionOpener<'_> {
         if is_free {
             self.forwarder.until = tokio::time::Instant::now() + self.options.retry_window;
         }
+        // The target may have seen the early data. It is sent again only if that is harmless.
         let is_idempotent =
             self.options.is_idempotent || is_replayable(&self.early.chunks().concat());
         if !(failed.may_retry(is_idempotent)

@@ -46,6 +46,7 @@ pub(super) async fn select_route(
     let mut declined = None;
     let mut unknown_since: Option<tokio::time::Instant> = None;
     loop {
+        // Marked before selecting, so that a change during the selection ends the wait below.
         changes.mark_unchanged();
         peer_connected.mark_unchanged();
         let no_agent = match select_agent(group, request) {
@@ -75,6 +76,8 @@ pub(super) async fn select_route(
         let is_draining = dispatcher.shutdown.drain.is_cancelled();
         let mut wake = until;
         if may_forward && !is_conclusive {
+            // The throttle saves peers from a flood of hopeless requests, but a session that is
+            // about to fail asks them anyway.
             let is_last_chance =
                 is_draining || declined.is_none() && tokio::time::Instant::now() >= until;
             match forwarder.check_throttle() {
