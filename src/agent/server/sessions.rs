@@ -13,6 +13,7 @@ use std::{
 use ::metrics::{Counter, Gauge, Histogram};
 use bytes::Bytes;
 use futures_util::{FutureExt, future::join_all};
+use open_sessions::SessionTracker;
 use tokio::{
     net::TcpStream,
     sync::{Semaphore, watch},
@@ -60,12 +61,11 @@ use spans::SessionTrace;
 pub(crate) mod bandwidth;
 mod grant;
 mod lingering;
+pub(crate) mod open_sessions;
 pub(crate) mod spans;
-mod status_page_tracker;
 
 use grant::{CurrentRules, SessionGrant};
-pub(crate) use status_page_tracker::SessionLists;
-use status_page_tracker::SessionTracker;
+pub(crate) use open_sessions::SessionLists;
 
 /// How long a session waits for this agent to apply a config revision that the gateway has already
 /// seen.

@@ -12,7 +12,7 @@ use warren_core::{
     group::{instance::AgentInstance, timing::Timing},
     message_formatting::display_duration,
 };
-use warren_fleet::tunnels::clone_detection::{IdentityAccess, IdentityEvent};
+use warren_fleet::tunnels::{identity_event::IdentityEvent, identity_tracker::IdentityAccess};
 use warren_identity::{AgentCsr, PeerIdentity, UnverifiedCertificate, ca::serial_sequence};
 use warren_problem::Problem;
 use warren_store::{

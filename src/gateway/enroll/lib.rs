@@ -37,8 +37,9 @@ use warren_fleet::{
     client::info::{BodyReceived, ClientInfo},
     metrics::{self, count_rejected_request},
     registry::Registry,
-    tunnels::clone_detection::{
-        IdentityAccess, IdentityEvent, IdentityTracker, cloned_identity_message,
+    tunnels::{
+        identity_event::IdentityEvent,
+        identity_tracker::{IdentityAccess, IdentityTracker, cloned_identity_message},
     },
 };
 use warren_gateway_config::setup::Ca;

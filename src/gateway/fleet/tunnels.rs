@@ -16,6 +16,7 @@ use axum::{
     body::Body,
     http::{Request, Response, StatusCode, header::SEC_WEBSOCKET_KEY},
 };
+use identity_tracker::{IdentityAccess, IdentityTracker};
 use thiserror::Error;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -44,11 +45,11 @@ use crate::{
     peering::store_isolation::ISOLATION_DETAIL,
     registry::{AgentLiveness, AgentTunnel, Registry},
 };
-use clone_detection::{IdentityAccess, IdentityTracker};
 
 pub mod agent_control_client;
 pub mod agent_monitor;
-pub mod clone_detection;
+pub mod identity_event;
+pub mod identity_tracker;
 mod link_tests;
 
 /// Timeout for the hello exchange, and again for the first echo.

@@ -22,7 +22,7 @@ use super::{
     SessionHandler, SessionPermit,
     bandwidth::{PredecessorShare, Rates},
     grant::SessionGrant,
-    status_page_tracker::{ByteCounts, ExportedSession, TrackedSession},
+    open_sessions::{ByteCounts, ExportedSession, TrackedSession},
 };
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);

@@ -4,7 +4,7 @@ use std::error::Error;
 
 use futures_util::future::BoxFuture;
 use warren_core::condition::ConditionKind;
-use warren_fleet::{registry::Registry, tunnels::clone_detection::IdentityEvent};
+use warren_fleet::{registry::Registry, tunnels::identity_event::IdentityEvent};
 use warren_net::sampled;
 use warren_store::{Changes, Follower, Result, Store, audit_writer};
 

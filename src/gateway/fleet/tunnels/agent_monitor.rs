@@ -30,7 +30,7 @@ use warren_tunnel::CloseReason;
 
 use crate::{
     registry::{AgentTunnel, ConditionSubject, Registry},
-    tunnels::clone_detection::{IdentityEvent, IdentityTracker},
+    tunnels::{identity_event::IdentityEvent, identity_tracker::IdentityTracker},
 };
 
 mod sweep_policy;

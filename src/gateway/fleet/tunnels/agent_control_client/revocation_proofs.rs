@@ -13,7 +13,7 @@ use warren_tunnel::CloseReason;
 use super::member_trust_update::{MAX_REVOKED, is_permanently_listed};
 use crate::{
     registry::Registry,
-    tunnels::clone_detection::{IdentityEvent, IdentityTracker},
+    tunnels::{identity_event::IdentityEvent, identity_tracker::IdentityTracker},
 };
 
 /// Signs the latest revocations among `revoked`. Reuses the `earlier` result, because anyone with a

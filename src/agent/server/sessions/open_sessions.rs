@@ -1,5 +1,8 @@
-//! Tracks open and recently ended sessions for the status page and the audit log, and to check open
-//! sessions again.
+//! The table of this agent's open sessions, and of those that have ended recently.
+//!
+//! Every session is entered here, which audits its start and its end. The table also serves the
+//! status page, resets the sessions that a new rule forbids, and describes them to a successor in a
+//! hot restart.
 
 use std::{
     collections::{BTreeMap, VecDeque},

@@ -2,30 +2,27 @@
 //!
 //! Every tunnel request and enrollment call names the agent's process and certificate. The
 //! `classify` module compares them with the store's record. This module gathers the evidence, and
-//! saves and reports the result.
+//! saves and reports the result. It also records every other [`IdentityEvent`].
 
 use std::{error::Error, time::Duration};
 
 use futures_util::future::join_all;
-use strum::VariantArray;
 use tokio::time::timeout;
 use tracing::{debug, warn};
 use warren_core::{
     condition::ConditionKind,
     group::instance::{AgentInstance, MAX_BOOT_ID},
-    id::{AgentId, GroupId, Name},
+    id::AgentId,
 };
 use warren_identity::{
     PeerIdentity,
     ca::{is_unrecorded_serial, serial_sequence},
 };
-use warren_store::{AgentRecord, AuditRecord, Result, Store, audit_writer, clock::now_s};
+use warren_store::{AgentRecord, Result, Store, audit_writer, clock::now_s};
 use warren_tunnel::{CloseReason, echo::check_echo};
 
-use crate::{
-    metrics,
-    registry::{AgentTunnel, Registry},
-};
+use super::identity_event::{IdentityEvent, Subject};
+use crate::registry::{AgentTunnel, Registry};
 
 mod classify;
 
@@ -39,70 +36,6 @@ const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
 const STORE_WAIT: Duration = Duration::from_millis(500);
 /// Maximum number of compare-and-swap attempts when several requests of one agent arrive at once.
 const MAX_SWAP_ATTEMPTS: usize = 4;
-
-/// See [`AgentRecord::subject`]. An agent that is being adopted has no record yet.
-type Subject<'a> = (GroupId, AgentId, &'a Name);
-
-/// Something that happened to an agent's identity without an admin's request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
-pub enum IdentityEvent {
-    Cloned,
-    Restored,
-    /// The store did not know the agent's certificate.
-    CertificateAdopted,
-    /// The store did not know the agent.
-    AgentAdopted,
-    /// The store did not know the agent's group.
-    GroupAdopted,
-    /// The store did not know that the agent, or another credential, was revoked.
-    RevocationRelearned,
-    /// An expired or untrusted certificate was renewed.
-    RenewedLate,
-    /// An ephemeral agent was revoked because it stayed offline.
-    Swept,
-}
-
-impl IdentityEvent {
-    /// Exports every event's counter as 0, because `rate()` misses the first increment of a new
-    /// series.
-    pub(crate) fn register_metrics() {
-        Self::VARIANTS.iter().for_each(|event| event.count(0));
-    }
-
-    /// Adds to the event's metric.
-    pub fn count(self, times: u64) {
-        metrics::count_identity_events(self.names().0, times);
-    }
-
-    /// Returns the metric label and the audit log action.
-    const fn names(self) -> (&'static str, &'static str) {
-        match self {
-            Self::Cloned => ("cloned", "agents.clone-detected"),
-            Self::Restored => ("restored", "agents.restore-detected"),
-            Self::CertificateAdopted => ("certificate_adopted", "agents.adopt-certificate"),
-            Self::AgentAdopted => ("agent_adopted", "agents.adopt"),
-            Self::GroupAdopted => ("group_adopted", "groups.adopt"),
-            Self::RevocationRelearned => ("revocation_relearned", "agents.relearn-revocation"),
-            Self::RenewedLate => ("renewed_late", "agents.renew-late"),
-            Self::Swept => ("swept", "agents.sweep"),
-        }
-    }
-
-    fn to_entry(self, (group, agent, name): Subject<'_>, detail: &str) -> AuditRecord {
-        let subject = format!("{agent} {name}");
-        audit_writer::group_entry(group, "gateway", self.names().1, &subject, detail)
-    }
-
-    const fn shows_store_rollback(self) -> bool {
-        matches!(
-            self,
-            Self::CertificateAdopted
-                | Self::AgentAdopted
-                | Self::GroupAdopted
-                | Self::RevocationRelearned
-        )
-    }
-}
 
 /// Checks agents' requests against the store, and reports [`IdentityEvent`]s. Cheap to clone.
 #[derive(Debug, Clone)]

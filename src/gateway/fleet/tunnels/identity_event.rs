@@ -1,0 +1,72 @@
+//! What can happen to an agent's identity without an admin: a clone, a restore, an adoption after the
+//! store was restored, a late renewal or a sweep.
+
+use strum::VariantArray;
+use warren_core::id::{AgentId, GroupId, Name};
+use warren_store::{AuditRecord, audit_writer};
+
+use crate::metrics;
+
+/// See [`AgentRecord::subject`]. An agent that is being adopted has no record yet.
+pub(crate) type Subject<'a> = (GroupId, AgentId, &'a Name);
+
+/// Something that happened to an agent's identity without an admin's request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
+pub enum IdentityEvent {
+    Cloned,
+    Restored,
+    /// The store did not know the agent's certificate.
+    CertificateAdopted,
+    /// The store did not know the agent.
+    AgentAdopted,
+    /// The store did not know the agent's group.
+    GroupAdopted,
+    /// The store did not know that the agent, or another credential, was revoked.
+    RevocationRelearned,
+    /// An expired or untrusted certificate was renewed.
+    RenewedLate,
+    /// An ephemeral agent was revoked because it stayed offline.
+    Swept,
+}
+
+impl IdentityEvent {
+    /// Exports every event's counter as 0, because `rate()` misses the first increment of a new
+    /// series.
+    pub(crate) fn register_metrics() {
+        Self::VARIANTS.iter().for_each(|event| event.count(0));
+    }
+
+    /// Adds to the event's metric.
+    pub fn count(self, times: u64) {
+        metrics::count_identity_events(self.names().0, times);
+    }
+
+    /// Returns the metric label and the audit log action.
+    pub(crate) const fn names(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Cloned => ("cloned", "agents.clone-detected"),
+            Self::Restored => ("restored", "agents.restore-detected"),
+            Self::CertificateAdopted => ("certificate_adopted", "agents.adopt-certificate"),
+            Self::AgentAdopted => ("agent_adopted", "agents.adopt"),
+            Self::GroupAdopted => ("group_adopted", "groups.adopt"),
+            Self::RevocationRelearned => ("revocation_relearned", "agents.relearn-revocation"),
+            Self::RenewedLate => ("renewed_late", "agents.renew-late"),
+            Self::Swept => ("swept", "agents.sweep"),
+        }
+    }
+
+    pub(crate) fn to_entry(self, (group, agent, name): Subject<'_>, detail: &str) -> AuditRecord {
+        let subject = format!("{agent} {name}");
+        audit_writer::group_entry(group, "gateway", self.names().1, &subject, detail)
+    }
+
+    pub(crate) const fn shows_store_rollback(self) -> bool {
+        matches!(
+            self,
+            Self::CertificateAdopted
+                | Self::AgentAdopted
+                | Self::GroupAdopted
+                | Self::RevocationRelearned
+        )
+    }
+}
