@@ -87,11 +87,16 @@ pub(crate) async fn add_member(
     }
     let nodes = [(agent.number(), node.clone())].into();
     match existing {
+        // An earlier attempt may have added the node but not the record, so this goes on to check
+        // the record.
         Some(existing) if existing == *node => {}
         Some(existing) => {
+            // A log ID of 0 is unknown, as after a quorum recovery, and is no sign of a lost log.
             if [0, node.log_id].contains(&existing.log_id) {
                 tracing::info!(%agent, address = node.address, "updating member address");
             } else {
+                // Demote first. Listing the new log ID admits the log, and a voter that has
+                // forgotten its votes could then vote twice in one term.
                 demote_voter_without_log(member, *agent, deadline).await?;
                 tracing::info!(%agent, address = node.address, "member has a new Raft log, adding it as a learner");
             }
@@ -176,8 +181,10 @@ pub(crate) async fn remove_member(
 ) -> Result<ProposalResult, LeaderError> {
     let _guard = lock_membership(member, deadline).await?;
     let membership = member.membership();
+    // `remove_raft_node` checks this too, but only after the ban, which cannot be undone.
     check_removal_keeps_quorum(member, &membership, leaver)?;
     let state = member.state();
+    // An earlier attempt may have committed the ban and left the node, which still has to go.
     let result = if state.departed.contains(&leaver) {
         Ok(AppliedProposal {
             config: state.signed_config.version(),
@@ -318,6 +325,8 @@ fn check_remaining_quorum(
         .filter(|voter| *voter != leaver)
         .collect();
     let reachable = reachable(&remaining);
+    // Raft uses a membership as soon as it is appended. Without a majority of the remaining voters,
+    // the group could commit neither this change nor one that reverts it.
     if remaining.is_empty() || reachable < remaining.len() / 2 + 1 {
         return Err(ProposeError::WouldLoseQuorum {
             voters: remaining.len(),

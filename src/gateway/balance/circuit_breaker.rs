@@ -31,6 +31,8 @@ pub(super) struct CircuitBreaker {
 impl CircuitBreaker {
     /// Whether the breaker is open or a trial session is in progress.
     pub(super) fn is_blocking(&self, now: Instant) -> bool {
+        // A trial's outcome may never be reported. Without the timeout, the breaker would then
+        // block forever.
         self.open_until(now).is_some()
             || self
                 .trial_started
@@ -39,11 +41,13 @@ impl CircuitBreaker {
 
     /// Returns the end of the open period, or `None` if the breaker is not open.
     pub(super) fn open_until(&self, now: Instant) -> Option<Instant> {
+        // `until` stays set after the breaker closes, because the trip count expires by it.
         self.until.filter(|until| self.tripped && *until > now)
     }
 
     /// Records that a session was admitted. If the breaker is half-open, that session is the trial.
     pub(super) fn on_selected(&mut self, now: Instant) {
+        // Panic mode can select a member whose breaker is still open. That session is no trial.
         if self.tripped && self.open_until(now).is_none() {
             self.trial_started = Some(now);
         }
@@ -65,6 +69,7 @@ impl CircuitBreaker {
         self.trial_started = None;
         self.failures = self.failures.saturating_add(1);
         let limit = if self.tripped { 1 } else { limit };
+        // Sessions that were in flight when the breaker opened must not lengthen the open period.
         if self.failures < limit || !can_open || self.open_until(now).is_some() {
             return false;
         }

@@ -108,6 +108,8 @@ impl Comparison {
         self.last_assignment = now;
         let mut probe_share = PROBE_SHARE;
         if self.is_unresponsive && !is_pinned {
+            // Scaling by the gap keeps the number of callers that wait for a timeout from growing
+            // with the traffic.
             probe_share = gap
                 .div_duration_f64(UNRESPONSIVE_PROBE_INTERVAL)
                 .min(PROBE_SHARE);
@@ -126,6 +128,7 @@ impl Comparison {
         fault: Option<PathFault>,
         now: Instant,
     ) -> ComparisonResult {
+        // The session belongs to an earlier comparison, perhaps of another suspect.
         if assignment.started != self.started {
             return ComparisonResult::Undecided;
         }
@@ -137,6 +140,8 @@ impl Comparison {
                 self.evidence.fault = fault;
                 self.evidence.failed += 1;
             }
+            // A served first probe ends the run of failures. Stopping early cannot cause a false
+            // ejection, and moves fewer sessions.
             (true, None) if self.failed_probes == 0 => return ComparisonResult::Cleared,
             (false, None) => self.evidence.peers_served += 1,
             (true, None) | (false, Some(_)) => {}
@@ -148,6 +153,8 @@ impl Comparison {
         } else {
             OUTLIER_BITS
         };
+        // One side alone could reach the threshold: failed probes while the target is down for
+        // everyone, or served controls while no probe has finished.
         let has_both_sides = self.failed_probes >= MIN_FAILED_PROBES
             && self.evidence.peers_served >= MIN_SERVED_CONTROLS;
         if self.bits < CLEARED_BITS {

@@ -265,11 +265,14 @@ impl Balancer {
             .members
             .values()
             .any(|stats| stats.is_past_slow_start(now));
+        // Suppression counts toward the ejection limit. Otherwise, a network fault that makes every
+        // member flap would take the whole group out of service.
         let can_suppress = self.can_eject(agent, 1, now);
         let past = self.disconnected.get(&agent);
         let suppressed_until = past
             .and_then(|past| past.flaps.suppressed_until(now))
             .filter(|_| can_suppress);
+        // The trip count survives, so that reconnecting does not shorten the next ejection.
         let breaker = past
             .map(|past| past.breaker.after_restart())
             .unwrap_or_default();
@@ -303,6 +306,8 @@ impl Balancer {
             self.remove_member(gone);
         }
         for agent in at_peers {
+            // A member with a local tunnel is not marked as remote, or it would be removed when it
+            // loses its tunnel to the peer.
             if !self.members.contains_key(&agent) {
                 let others_warm = self
                     .members
@@ -355,6 +360,8 @@ impl Balancer {
         }
         let usual = ranking::rank_candidates(self, request, candidates, &[], &mut random, now);
         let plan = self.compare_suspect(usual, request, candidates, &mut random, now);
+        // Only the final plan counts as a selection, because the comparison may rank again and
+        // change the first choice.
         if let Some(first) = plan.choices.first() {
             let has_affinity = plan.rule == SelectionRule::SameConnection;
             if let Some(stats) = self.members.get_mut(first) {
@@ -416,6 +423,8 @@ impl Balancer {
         let is_pinned = request.policy == Policy::Sticky
             || usual.rule == SelectionRule::SameConnection
             || usual.choices.len() == 1;
+        // A pinned session would only have gone to its first choice. A probe must not move it to a
+        // suspect further down the list.
         let possible = if is_pinned {
             usual.choices.get(..1).unwrap_or_default()
         } else {
@@ -439,6 +448,7 @@ impl Balancer {
         {
             None => usual,
             Some(assignment) if assignment.is_probe => {
+                // The sort is stable, so the other members keep their order for retries.
                 usual.choices.sort_by_key(|choice| *choice != suspect);
                 RoutingPlan {
                     assignment: Some(assignment),
@@ -482,6 +492,8 @@ impl Balancer {
         outcome: PathOutcome,
         now: Instant,
     ) -> Option<OutlierEvidence> {
+        // An outcome can arrive after its member has disconnected, and must not recreate the state
+        // that `remove_member` has dropped.
         self.members.get(&agent)?;
         let paths = self.paths_at(resource, revision)?;
         match outcome {
@@ -596,6 +608,8 @@ pub fn count_excess_sessions(
     let is_uneven = |one: &Candidate| one.in_flight < share(one) || one.in_flight > share(one) + 2;
     match eligible.iter().find(|candidate| candidate.agent == agent) {
         Some(own) if eligible.iter().any(is_uneven) => sessions.saturating_sub(share(own)),
+        // A member that is not eligible has no share. If no member is eligible, though, its
+        // sessions have nowhere better to go.
         None if !eligible.is_empty() => sessions,
         _ => 0,
     }

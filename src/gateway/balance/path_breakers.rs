@@ -179,6 +179,8 @@ impl PathBreakers {
     ) -> Option<Assignment> {
         if self.comparison.is_none() {
             let run = self.paths.get(&suspect)?.run?;
+            // Use the rate from before the run, because the suspect's failures have raised it
+            // since. The lower bound limits how much one failed control counts in its favor.
             let failure_rate = run.resource_rate.clamp(MIN_FAILURE_RATE, MAX_FAILURE_RATE);
             self.comparison = Some(Comparison::new(
                 suspect,
@@ -211,6 +213,8 @@ impl PathBreakers {
         let Some(path) = self.paths.get_mut(&agent) else {
             return;
         };
+        // If the member was ejected for failing after it connects, only the target's response can
+        // decide its trial.
         if !(path.breaker.is_tripped() && path.fails_after_connecting()) {
             path.breaker.record_success(now);
         }
@@ -230,6 +234,8 @@ impl PathBreakers {
         } else {
             MAX_CONSECUTIVE_MISSES
         };
+        // The limit on ejections does not apply, because another member has just served the
+        // session.
         if !path
             .breaker
             .record_failure(MAX_CONSECUTIVE_MISSES, true, now)
@@ -268,6 +274,7 @@ impl PathBreakers {
             }
             Response::Late(after) => {
                 self.record_late_answer(agent, after, now);
+                // The session's outcome was already counted when it was reported as silent.
                 return None;
             }
             Response::Failed(fault) => Some(fault),
@@ -280,6 +287,8 @@ impl PathBreakers {
             // not be ejected too.
             path.breaker.close();
         }
+        // The path comes first, so that a new run remembers the resource's rate from before this
+        // failure.
         let failed_trial = path.record(fault, self.failure_rate, now);
         self.failure_rate.record(fault.is_some());
         let outlier =
@@ -380,6 +389,7 @@ impl Path {
     }
 
     fn is_suspicious(&self, is_pinned: bool) -> bool {
+        // A member whose breaker has tripped is judged by its trial session instead.
         let Some(run) = self.run.filter(|_| !self.breaker.is_tripped()) else {
             return false;
         };
@@ -419,6 +429,8 @@ impl Path {
             last_fault,
             ..run
         });
+        // A failure never opens a closed breaker here, because the caller or the target may be the
+        // cause. That takes a comparison.
         if !(self.breaker.is_tripped() && self.breaker.record_failure(1, true, now)) {
             return None;
         }

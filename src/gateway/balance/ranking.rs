@@ -77,6 +77,8 @@ pub(super) fn rank_candidates(
     let mut scored: Vec<ScoredCandidate> = eligible.map(|(scored, _)| scored).collect();
     rule = match scored.len() {
         0 => SelectionRule::NoCandidate,
+        // Panic mode must stay visible to `is_last_resort`. Active/standby leaves one eligible
+        // member by design, so there the policy is the reason.
         1 if rule != SelectionRule::Panic && request.policy != Policy::ActiveStandby => {
             SelectionRule::OnlyCandidate
         }
@@ -92,6 +94,7 @@ pub(super) fn rank_candidates(
             .iter()
             .position(|scored| Some(scored.agent) == request.affinity)
     {
+        // Rotate instead of swapping, so that the other members keep their order for retries.
         scored[..=index].rotate_right(1);
         rule = SelectionRule::SameConnection;
     }
@@ -129,6 +132,8 @@ pub(super) fn record_exclusions(
                 .then_some(Exclusion::Compared)),
         })
         .collect();
+    // Standbys are chosen after the other exclusions, so that one takes over as soon as the members
+    // ahead of it are excluded.
     if request.policy == Policy::ActiveStandby {
         let standbys = records
             .iter_mut()
@@ -167,6 +172,8 @@ fn sort_by_policy(
         .any(|pair| pair[0].share.total_cmp(&pair[1].share).is_ne());
     if is_weighted && matches!(request.policy, Policy::P2c | Policy::LeastSessions) {
         discount_fair_shares(scored);
+        // This order carries over into the sorts below: power of two choices starts from the first
+        // member, and the sort by load is stable.
         balancer.sort_by_turn(request.resource, scored, MAX_SAVED_TURNS);
     }
     match request.policy {
@@ -228,6 +235,8 @@ fn exclusion_reason(
         .and_then(|paths| paths.exclusion(candidate.agent, now));
     // Brief conditions must not move an active/standby resource to another source address.
     let is_balanced = request.policy != Policy::ActiveStandby;
+    // Panic mode sees only the first reason, so those that it honors must precede those that it
+    // ignores. Otherwise, a drained member that is also down would get sessions.
     let reasons = [
         (
             candidate.tunnels == TunnelAvailability::None,
@@ -330,6 +339,7 @@ fn sort_by_p2c(scored: &mut [ScoredCandidate], random: &mut SplitMix64) {
     if scored.len() < 2 {
         return;
     }
+    // The first candidate is already random, or next by turn, so only the second is drawn.
     let second = 1 + random.weighted_index(&scored[1..], |scored| scored.share);
     scored.swap(1, second);
     if scored[1].score() < scored[0].score() * (1.0 - SCORE_TOLERANCE) {

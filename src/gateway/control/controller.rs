@@ -276,6 +276,8 @@ impl GroupController {
         self.peers
             .take_if(|(.., at_ms)| now.ms > *at_ms + PEER_REPORT_LIFETIME_MS);
         self.update_proven_voters();
+        // The order matters. Quorums are discounted against the updated membership, and the steps
+        // after that must count only the quorums that remain.
         self.update_membership();
         self.discount_outdated_quorums();
         self.update_installed();
@@ -310,6 +312,7 @@ impl GroupController {
     }
 
     pub fn on_loaded(&mut self, stored: StoredState) {
+        // The store may have been restored from a backup, so its row only adds to what is known.
         self.adopt_if_later(&stored.config);
         self.site.join(&stored.site);
         self.stored = Some(stored);
@@ -320,6 +323,7 @@ impl GroupController {
             CommitResult::Committed => {
                 self.adopt_if_later(&write.next);
                 self.taken_addresses.clear();
+                // A concurrent read may already have returned a later config, which must stay.
                 if let Some(stored) = self
                     .stored
                     .as_mut()
@@ -341,6 +345,8 @@ impl GroupController {
         stored.site.clone_from(&write.site);
         stored.site_version = write.version + 1;
         stored.awaits_report = write.awaits_report;
+        // A grant takes effect only once it is stored. If two gateways issue one at the same time,
+        // only one write succeeds, so only one seed gets a grant.
         if write.grant.is_some() {
             self.site.grant.clone_from(&write.grant);
         }
@@ -350,10 +356,14 @@ impl GroupController {
     /// have happened.
     pub fn finish_store_task(&mut self, has_succeeded: bool, now: Now) {
         self.is_stored_stale |= !has_succeeded;
+        // Compare with the config from before the read. A commit that finished during the read may
+        // be missing from the result, and is no sign of a restore.
         let expected = self.version_before_load.take().filter(|_| has_succeeded);
         if let Some((version, stored)) = expected.zip(self.stored.as_ref()) {
             self.is_store_behind = self.diverged.is_some() || !stored.config.follows(version);
         }
+        // A taken address backs off like a failure. Otherwise, the repair would be retried in a
+        // tight loop for as long as it waits for the port.
         if has_succeeded && self.taken_addresses.is_empty() {
             // A read that succeeds does not show that writes will.
             let failures = if self.is_saved() && !self.is_site_unsaved() {
@@ -380,6 +390,8 @@ impl GroupController {
             .filter(|config| !self.config.follows(config.version()))
             .map(Arc::new);
         if let Some(link) = self.links.get_mut(&agent) {
+            // A fetch that brings nothing new counts as a failure, so that an agent that only
+            // claims to be ahead stops holding up edits in `check_saved`.
             if config.is_some() {
                 link.fetch.succeed(now.ms + FETCH_DELAY_MS)
             } else {
@@ -387,6 +399,8 @@ impl GroupController {
             }
         }
         let Some(config) = config else { return };
+        // A config with a retired key's signature may be forged. It is never adopted as it is, only
+        // merged as untrusted.
         if !self.is_retired(&config) {
             self.adopt_if_later(&config);
         }
@@ -431,10 +445,14 @@ impl GroupController {
 
     pub fn finish_listing_replacements(&mut self, replacements: BTreeSet<AgentId>, now: Now) {
         self.replacements = replacements;
+        // Back off even after a success, because `poll` asks again for as long as the group is
+        // orphaned.
         self.replacement_lists.fail(now.ms);
     }
 
     fn adopt_if_later(&mut self, config: &Arc<SignedConfig>) {
+        // A higher revision is not enough. A restored store uses revision numbers again, and
+        // adopting such a config would drop changes.
         if config.version() == self.config.version() || !config.includes(&self.config) {
             return;
         }
@@ -452,6 +470,8 @@ impl GroupController {
             let is_proof = |statement: &Signed<VoterStatement>| {
                 statement.set.voters.contains(&agent) && statement.is_valid(self.group, &*self.key)
             };
+            // The proof lasts until the agent disconnects. If a signed statement replaces the
+            // voters, `has_conflicting_log` must still recognize the former ones.
             let is_proven = self.proven_voters.contains(&agent)
                 || self.site.membership.set.voters.contains(&agent)
                 || report.known_voters.as_ref().is_some_and(is_proof);
@@ -462,6 +482,8 @@ impl GroupController {
     fn update_membership(&mut self) {
         for (agent, report) in reports(&self.surroundings.local) {
             let known = &self.site.membership.set;
+            // A signed statement needs no majority. After a restore of the store, the voters that
+            // it knows may have been replaced, and may never report again.
             if let Some(statement) = report.known_voters.as_ref().filter(|statement| {
                 statement.set.position() > known.position()
                     && (statement.set.epoch, &statement.set.voters) != (known.epoch, &known.voters)
@@ -509,6 +531,8 @@ impl GroupController {
             self.unconfirmed = None;
         }
         let agreed = &self.site.membership;
+        // Keep the previous value until the agreed membership catches up. Otherwise, routing would
+        // fall back to the older members whenever the voters' reports disagree.
         let unconfirmed = agreed
             .unconfirmed(&self.voters(), &self.surroundings.local)
             .map(Box::new)
@@ -516,6 +540,7 @@ impl GroupController {
         self.unconfirmed = unconfirmed.filter(|later| {
             later.set.position() >= agreed.set.position() && !later.has_same_members(agreed)
         });
+        // The applied index is left out, or each log entry would need a new signature.
         let is_signed = |signed: &Signed<VoterStatement>| {
             (signed.set.epoch, &signed.set.voters) == (agreed.set.epoch, &agreed.set.voters)
         };
@@ -538,6 +563,9 @@ impl GroupController {
         let remote = self.peers.iter_mut().flat_map(|(contacts, ..)| contacts);
         for (agent, contact) in self.surroundings.local.iter_mut().chain(remote) {
             if let Some(report) = &mut contact.report {
+                // An agent in an earlier epoch, or one restored to when it was the only voter, can
+                // have a quorum that is not the group's. That must not confirm a config or hold off
+                // a recovery.
                 report.has_quorum &= report.epoch >= known.epoch
                     && !known.is_outdated_sole_voter(*agent, report.position(), &report.raft);
             }
@@ -548,6 +576,8 @@ impl GroupController {
     /// this gateway, one member's word has to do, as in Raft itself.
     fn update_installed(&mut self) {
         let voters = self.voters();
+        // Revision numbers are comparable only within this config's history. A higher one on a
+        // diverged branch does not show that the voter has this config.
         let has_config =
             |(_, report): &(AgentId, &AgentReport)| self.config.follows(report.replicated_config);
         let by_voters =
@@ -589,6 +619,8 @@ impl GroupController {
                 .map(|contact| contact.arrival)
         };
         let had_links = !links.is_empty();
+        // An agent that reconnects may have received a later config in the meantime, so it has to
+        // become routable again.
         links.retain(|agent, link| arrival_of(agent) == Some(link.arrival));
         // A VM that is reverted with its memory loses its tunnels, and has an outdated tip.
         self.branch_tip.take_if(|_| had_links && links.is_empty());
@@ -596,6 +628,8 @@ impl GroupController {
             let link = links.entry(agent).or_default();
             link.arrival = arrival_of(&agent).unwrap_or(0);
             let is_known = self.unknown_config(report).is_none();
+            // This stays set. An agent can be briefly ahead after any commit by a peer gateway, and
+            // must keep getting sessions.
             link.is_routable |= is_known;
             link.unknown_since_ms = (!is_known).then(|| link.unknown_since_ms.unwrap_or(now.ms));
         }
@@ -608,6 +642,7 @@ impl GroupController {
     /// Returns the tasks to start now.
     pub fn poll(&mut self, now: Now) -> Vec<Task> {
         let evidence = self.evidence();
+        // A second grant would supersede the one on offer while its seed is starting the epoch.
         let recovery = self
             .recovery
             .check(&evidence, now.ms)
@@ -660,6 +695,8 @@ impl GroupController {
             .iter()
             .map(|stored| &stored.config)
             .filter(|_| !self.is_saved());
+        // Until the merge is committed, this config may grant access that the other one has
+        // withdrawn. The affected resources fail closed.
         let outdated = stored
             .chain(&self.diverged)
             .flat_map(|other| self.config.outdated_by(other));
@@ -694,6 +731,8 @@ impl GroupController {
         let is_lasting = |since_ms: Option<u64>| {
             since_ms.is_some_and(|since_ms| now.ms >= since_ms + CONDITION_DELAY_MS)
         };
+        // The delay hides the time that an install normally takes. If no member can install the
+        // config, there is nothing to wait for.
         let is_out_of_reach =
             self.working_members().next().is_none() && !self.surroundings.has_member_at_peer;
         let is_pending =
@@ -829,6 +868,8 @@ impl GroupController {
     /// Returns the edit that creates a declared resource, or gives ports to the resources without
     /// one.
     pub fn automatic_edit(&self) -> Option<AutomaticEdit> {
+        // In a config that lacks changes, an existing resource can look missing. Creating it again
+        // could cause a conflict in the merge.
         if !self.is_saved() || self.awaits_report() {
             return None;
         }
@@ -854,6 +895,8 @@ impl GroupController {
             })
         });
         declared.or_else(|| {
+            // Only an operator may resolve a conflict. Including such an entry would fail the whole
+            // edit, and keep the other resources from getting ports.
             let entries = self.config.entries().filter(|entry| !entry.is_in_conflict);
             let settings = entries.map(|entry| &entry.setting);
             let portless = settings.filter(|setting| {
@@ -918,6 +961,8 @@ impl GroupController {
         if witnesses > 0 && witnesses * 2 >= local_voters {
             return Ok(());
         }
+        // The rest only chooses the error, but the choice matters: an edit waits out an election,
+        // and gives up sooner on a lost quorum.
         let reachable = members().map(|(agent, report)| {
             let can_vote = |voter: &&AgentId| {
                 if **voter == agent {
@@ -956,6 +1001,7 @@ impl GroupController {
 
     fn next_fetches(&mut self, now: Now) -> Vec<Task> {
         let mut tasks = Vec::new();
+        // Only one diverged config is kept, so fetching pauses until it has been merged.
         for (agent, report) in reports(&self.surroundings.local).filter(|_| self.diverged.is_none())
         {
             let Some(version) = self.unknown_config(report) else {
@@ -967,6 +1013,8 @@ impl GroupController {
             let is_due = link
                 .unknown_since_ms
                 .is_some_and(|since_ms| now.ms >= since_ms + FETCH_DELAY_MS);
+            // An agent that is not routable yet gets no sessions until its config is known, so it
+            // skips the delay.
             if (is_due || !link.is_routable) && link.fetch.try_start(now.ms) {
                 tasks.push(Task::Fetch { agent, version });
             }
@@ -982,6 +1030,8 @@ impl GroupController {
         if !self.store_tasks.is_ready(now.ms) {
             return None;
         }
+        // Reading comes first, because each write is conditional on the stored row and would fail
+        // against a stale copy.
         let task = if std::mem::take(&mut self.is_stored_stale)
             || self.stored.is_none() && self.has_local_agents()
         {
@@ -1009,6 +1059,7 @@ impl GroupController {
     /// each in turn.
     fn next_install(&mut self, now: Now) -> Option<Task> {
         let version = self.config.version();
+        // One request at a time is enough, because Raft replicates the config to the other members.
         if !self.is_saved()
             || self
                 .links
@@ -1029,6 +1080,8 @@ impl GroupController {
                 .filter(|(_, report)| report.leader == Some(leader))
                 .count()
         };
+        // A member whose config this one does not include would reject the update. Its config has
+        // to be fetched first.
         let lagging = self.working_members().filter(|(agent, report)| {
             report.replicated_config != version
                 && self.config.follows(report.replicated_config)
@@ -1096,11 +1149,15 @@ impl GroupController {
     /// enrollment instead.
     fn offered_grant(&self, evidence: &Evidence, now: Now) -> Option<SignedGrant> {
         let grant = self.site.pending_grant()?;
+        // A group that has regained its quorum no longer needs the new epoch. After a rollback or a
+        // replacement, a quorum does not show that the group has recovered.
         let is_needed = match grant.reason {
             GrantReason::Bootstrap => false,
             GrantReason::QuorumLost | GrantReason::Admin => !evidence.has_quorum(),
             GrantReason::Rollback | GrantReason::Replacement => true,
         };
+        // The grant may come from a gateway whose clock is ahead. Once it expires, `poll` can issue
+        // another one, perhaps to another seed.
         let is_fresh = now.unix_ms.abs_diff(grant.issued_at_ms) < GRANT_LIFETIME_MS;
         (is_needed && is_fresh && evidence.contacts.contains_key(&grant.seed))
             .then(|| grant.clone())
@@ -1139,6 +1196,8 @@ impl GroupController {
     /// copy of a later epoch that has no leader.
     fn has_conflicting_log(&self) -> bool {
         let known = &self.site.membership;
+        // Only proven voters count. Otherwise, any agent could force a new epoch by claiming to
+        // have such a log.
         reports(&self.surroundings.local)
             .filter(|(agent, _)| self.proven_voters.contains(agent))
             .any(|(agent, report)| {

@@ -95,6 +95,8 @@ impl AgentLink {
         match self.install.started_ms {
             _ if self.was_catch_up => false,
             Some(started_ms) => now_ms < started_ms + RESPONSE_TIMEOUT_MS,
+            // The response can arrive before the reports that show the config. Without this wait,
+            // the config would be sent again to another member.
             None => self.was_applied && self.sent == version && !self.install.is_ready(now_ms),
         }
     }
@@ -121,6 +123,8 @@ impl AgentLink {
 
     pub(crate) fn finish_install(&mut self, result: &InstallResult, now_ms: u64) {
         self.was_applied = matches!(result, InstallResult::Applied(_));
+        // The update was relative to the agent's last report, which may not match what the group
+        // holds. A complete update does not depend on that.
         self.needs_all_entries = matches!(result, InstallResult::Rejected(_));
         if self.was_applied {
             self.install.succeed(now_ms + RESPONSE_TIMEOUT_MS)

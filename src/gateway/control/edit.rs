@@ -106,6 +106,7 @@ impl Edit {
 
     pub fn next(&mut self, controller: &GroupController, now: Now) -> EditStep {
         match &self.phase {
+            // Each commit that the store refuses returns to this phase, so this bounds the retries.
             Phase::Loading if now.ms >= self.started_ms + TIMEOUT_MS => {
                 EditStep::Done(Err(EditError::Contended))
             }
@@ -124,6 +125,8 @@ impl Edit {
     /// drop the edit.
     pub fn on_loaded(&mut self, stored: Option<&SignedConfig>) {
         self.phase = match (&self.phase, stored) {
+            // The store may have been restored since the commit, so the edit is acknowledged only
+            // if the store still has it.
             (Phase::Verifying(config), Some(stored)) if is_unmerged_successor(stored, config) => {
                 Phase::Done(Ok(EditOutcome {
                     config: config.clone(),
@@ -154,6 +157,8 @@ impl Edit {
             settings.retain(|setting| *setting != base.setting(&setting.key()));
         }
         let mut input = controller.revision_input(author, now);
+        // Reuse this controller's branch, because a head lists only a limited number of them. That
+        // is safe only if `base` includes the branch's last revision.
         if let Some(tip) = controller.branch_tip.filter(|tip| base.follows(*tip)) {
             input.id = tip.id;
         }
@@ -171,6 +176,7 @@ impl Edit {
             self.phase = Phase::Done(Err(error));
             return None;
         }
+        // The edit stays in `Phase::Admitting`, where `admit` now waits for the level in `needs`.
         self.check_level(controller).ok()?;
         self.branch_tip = controller.branch_tip.take();
         Some(ConfigWrite {
@@ -191,6 +197,8 @@ impl Edit {
             controller.on_config_saved(write, result);
             self.on_committed(&write.next);
         } else {
+            // The store has refused the write, so the revision was never used and the branch can
+            // continue.
             controller.branch_tip = self.branch_tip.take();
             self.phase = Phase::Loading;
         }
@@ -225,6 +233,8 @@ impl Edit {
         if !self.is_pending {
             controller.check_quorum()?;
         }
+        // This applies to a deferred edit too. It would be decided on a config that may lack
+        // changes that the group has.
         if controller.awaits_report() {
             return Err(EditError::AwaitingReport);
         }
@@ -262,6 +272,7 @@ impl Edit {
             return EditStep::Load;
         }
         let quorum = controller.check_quorum();
+        // With quorum, the install is on its way, so it gets the full timeout, like an election.
         if !self.has_waited_for(quorum.as_ref().err().unwrap_or(&EditError::NoLeader), now) {
             return EditStep::Wait;
         }

@@ -71,8 +71,12 @@ impl RecoveryTimer {
         // After a stall of this process, the agents and the other gateways only seem to be lost.
         let was_stalled = now_ms - std::mem::replace(&mut self.last_check_ms, now_ms) > delay_ms;
         let running = self.running.take().filter(|_| !was_stalled);
+        // Unless every gateway has answered, a voter that seems lost may be connected to another
+        // one. Returning here also resets the timer, because `running` was taken.
         let (seed, reason) = evidence.automatic_seed().filter(|_| evidence.is_complete)?;
         let position = evidence.site.membership.set.position();
+        // A position that advances shows that a majority still applies entries, so the delay starts
+        // over.
         let since_ms = running
             .filter(|old| (old.0, old.1) == (reason, position))
             .map_or(now_ms, |old| old.2);
@@ -138,6 +142,8 @@ impl Evidence {
         }) {
             return Some((seed, GrantReason::Rollback));
         }
+        // This comes before the check for a quorum, because voters that were restored together can
+        // form one on their old logs.
         if self.is_rolled_back() {
             return self
                 .newest(|agent| remaining.contains(&agent))
@@ -176,12 +182,16 @@ impl Evidence {
                 .iter()
                 .filter_map(|voter| self.report(*voter))
                 .any(cannot_win);
+        // With every voter accounted for, no unseen part of the group can have a quorum, so no
+        // admin has to decide.
         let cannot_regain_quorum = unreachable == 0 && lacks_votes;
         (is_tie || cannot_regain_quorum).then_some((seed, GrantReason::QuorumLost))
     }
 
     /// Returns whether the group has neither a voter nor a seed that is not revoked.
     pub(crate) fn is_orphaned(&self) -> bool {
+        // A bootstrap seed is not a known voter until it reports, but may already have started the
+        // log.
         let bootstrap = self
             .site
             .pending_grant()
@@ -258,6 +268,8 @@ impl Evidence {
         let can_vote = |report: &AgentReport| {
             !report.raft.failed && !report.raft.voters.is_empty() && report.epoch == self.epoch()
         };
+        // A voter that has not reported yet counts, so that a slow first report does not cause a
+        // recovery.
         self.contacts
             .get(&voter)
             .is_some_and(|contact| contact.report.as_ref().is_none_or(can_vote))
@@ -293,6 +305,8 @@ impl Evidence {
                 report.raft.last_log_term,
                 report.raft.last_log_index,
             );
+            // The agent ID breaks ties, so that gateways with the same evidence choose the same
+            // seed.
             (!self.is_behind(report), log, Reverse(*agent))
         });
         newest.map(|(agent, _)| agent)

@@ -36,6 +36,8 @@ impl GroupController {
         let (untrusted, trusted): (Vec<_>, Vec<_>) =
             self.diverged.iter().partition(|it| self.is_retired(it));
         for other in trusted.into_iter().chain([self.config()]) {
+            // Merge only if neither includes the other. A merge creates a revision, and fails the
+            // edits that are waiting to be acknowledged.
             if other.includes(&write.next) {
                 write.next = other.clone();
             } else if !write.next.includes(other) {
@@ -44,6 +46,8 @@ impl GroupController {
                 write.conflicts.extend(conflicts);
             }
         }
+        // A config that may be forged is always merged, even if it claims to include the others. It
+        // comes last, so that it is compared with everything that is trusted.
         for other in untrusted {
             let (merged, conflicts) = write.next.merge_untrusted(other, input);
             write.next = Arc::new(merged);
@@ -74,6 +78,7 @@ impl GroupController {
                 };
                 Setting::resource(name.clone(), known.resource.clone(), listen)
             };
+            // If another resource of this same config has the address, waiting cannot free it.
             (has_waited || is_taken_in_group(known.listen)).then(|| Conflict {
                 kept: with_port(0),
                 discarded: with_port(known.listen.port),

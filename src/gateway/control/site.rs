@@ -111,10 +111,13 @@ impl Membership {
         local: &Contacts,
         remote: &Contacts,
     ) -> Option<Self> {
+        // An agent with tunnels to several gateways must not vote twice.
         let remote = reports(remote).filter(|(id, _)| !local.contains_key(id));
         let votes = reports(local)
             .chain(remote)
             .filter(|(id, _)| voters.contains(id));
+        // Only a local report can be the proposal, because a peer gateway sends just the digest of
+        // the members.
         let mut proposals = reports(local).filter(|(id, _)| voters.contains(id));
         proposals
             .find_map(|(_, proposal)| self.backed_by(proposal, votes.clone(), majority(voters)))

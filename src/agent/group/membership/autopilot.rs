@@ -66,6 +66,7 @@ fn next_maintenance_task(
     live: usize,
 ) -> Option<MaintenanceTask> {
     let is_removed = |agent: &AgentId| state.departed.contains(agent);
+    // A removed agent has no record either, but it needs its node removed, not a new record.
     let unrecorded = membership
         .nodes
         .keys()
@@ -86,6 +87,8 @@ fn next_maintenance_task(
             .copied();
         match next() {
             Some(next) if !full => Some(MaintenanceTask::Promote(*next)),
+            // Demote first, so that there are never more than `MAX_VOTERS`. A later round promotes
+            // the learner.
             Some(_) => dead.map(MaintenanceTask::Demote),
             None => dead
                 .filter(|_| demotion_improves_fault_tolerance(membership.voters.len(), live))
@@ -184,6 +187,8 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
     let mut health_committed_at = Instant::now();
     while member.stop.run_until_cancelled(tick.tick()).await.is_some() {
         if !member.is_leader() {
+            // The timers are not updated in the meantime. A stale start time would cause a
+            // promotion or a demotion right after the next election.
             caught_up = ConditionTimer::default();
             dead = ConditionTimer::default();
             continue;
@@ -236,6 +241,8 @@ fn caught_up_learners(member: &LocalMember) -> Vec<AgentId> {
             .get(&agent.number())
             .and_then(|id| id.map(|id| id.index));
         let close = matched.is_some_and(|matched| last.saturating_sub(matched) < MAX_LEARNER_LAG);
+        // A learner that dies keeps its match index, so in an idle group it would still look caught
+        // up.
         close
             && observed
                 .get(agent)
@@ -277,6 +284,8 @@ async fn run_next_task(
         member.offered_level(),
         &member.peers.feature_levels(),
     );
+    // This uses `down`, not `dead`, because a voter that has only just failed cannot help to form a
+    // quorum either.
     let live = membership
         .voters
         .iter()

@@ -47,6 +47,7 @@ pub(crate) async fn bootstrap(member: &Arc<LocalMember>) -> Result<(), JoinError
         Ok(()) => {
             tracing::info!(group = %member.options.group, agent = %member.me(), "group bootstrapped")
         }
+        // An earlier attempt has initialized the log, and may have failed before the join below.
         Err(RaftError::APIError(InitializeError::NotAllowed(_)))
             if member.membership().nodes.contains_key(&member.me()) => {}
         Err(RaftError::APIError(_)) => return Err(JoinError::AlreadyMember),
@@ -56,6 +57,7 @@ pub(crate) async fn bootstrap(member: &Arc<LocalMember>) -> Result<(), JoinError
     while !member.is_leader() && Instant::now() < started + FIRST_ELECTION_TIMEOUT {
         sleep(FIRST_ELECTION_TIMEOUT / 50).await;
     }
+    // Initializing creates only the Raft node. Joining adds the member's record.
     join(member, &[], deadline).await
 }
 
@@ -88,6 +90,8 @@ pub(crate) async fn join(
     let log_id = member.log.identity().log_id;
     let resync_term = member.log.resync_term();
     let mut current = member.applied_state.clone();
+    // The leader's acceptance says nothing about the local log. The record alone is not enough
+    // either, because a member that copies the log replays the record of its earlier join.
     let joined = current.wait_for(|current| {
         current.has_caught_up(me, log_id, resync_term) && current.state.members.contains_key(&me)
     });
@@ -133,6 +137,7 @@ pub(crate) async fn announce_while_cut_off(member: Arc<LocalMember>) {
         let record = state.members.get(&member.me());
         let has_own_version = record.is_none_or(|record| record.version == member.options.version);
         let has_joined = member.log.has_entries() || fallback.is_some();
+        // The first join is up to the caller of `join`, and a removed agent would only be rejected.
         if !has_joined
             || is_listed && has_own_version && member.has_live_leader()
             || state.departed.contains(&member.me())
@@ -191,6 +196,8 @@ async fn try_all_peers(
     }
     let mut queue = peers_to_contact(member, peers);
     if queue.is_empty() {
+        // With a log but no peers, this is the only member, and it has yet to elect itself. Without
+        // a log, retrying cannot help.
         return if member.log.has_entries() {
             JoinRoundOutcome::Retry("no leader yet".to_owned())
         } else {
@@ -212,6 +219,8 @@ async fn try_all_peers(
         // A new agent may be able to reach a follower, but not the leader.
         let forward = !member.log.has_entries() && unreachable_leader;
         let reply = send_join_request(member, peer, &address, forward, deadline).await;
+        // If the leader that a follower named is unavailable, ask that follower again, so that it
+        // can forward a new agent's request. Doing so only once keeps the round from looping.
         if let Some(follower) = redirected_by
             .take()
             .filter(|_| matches!(reply, JoinReply::Unavailable(_)))
@@ -337,6 +346,8 @@ async fn send_join_request(
         },
     });
     request.set_timeout(JOIN_REQUEST_TIMEOUT);
+    // The address may be only a hint or a redirect, so it stays out of the pool until the peer has
+    // responded there.
     let mut client = member.pool.unpooled_client(peer, address);
     let response = timeout_at(
         deadline.min(Instant::now() + JOIN_REQUEST_TIMEOUT),

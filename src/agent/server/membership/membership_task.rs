@@ -120,6 +120,7 @@ impl MembershipTask {
             self.group
                 .set_suspended(uplink.borrow_and_update().is_displaced);
             if uplink.changed().await.is_err() {
+                // Returning would end `run`, and cancel the join with it.
                 return std::future::pending().await;
             }
         }
@@ -199,6 +200,8 @@ impl MembershipTask {
             self.group.set_peer_hints(&discovery.peers);
         }
         if !has_log {
+            // Without a log, only a gateway can decide between bootstrapping and joining. A guess
+            // could start a second group.
             let discovery = discovered?;
             if discovery.bootstrap {
                 tracing::info!("bootstrapping the group");
@@ -283,8 +286,11 @@ impl MembershipTask {
 
 /// Resolves once the number of verified tunnels has increased, counting from this call.
 fn wait_for_new_tunnel(mut uplink: watch::Receiver<UplinkStatus>) -> impl Future<Output = ()> {
+    // Read this outside the async block, or a tunnel that opens before the first poll is missed.
     let mut previous = uplink.borrow().verified;
     async move {
+        // Compare with the latest count, not the first, so that a tunnel that replaces a lost one
+        // counts too.
         let has_increased = |status: &UplinkStatus| {
             std::mem::replace(&mut previous, status.verified) < status.verified
         };
@@ -308,6 +314,8 @@ async fn wait_for_address_change(
     let mut candidate = None;
     loop {
         sleep(ADDRESS_CHECK_INTERVAL).await;
+        // A new route to the gateway is no reason to move, as long as this host still has the
+        // advertised address.
         if is_local_address(current) {
             continue;
         }

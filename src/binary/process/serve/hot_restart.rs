@@ -86,9 +86,12 @@ impl HotRestart {
     /// its lock on `data_dir`. `store` describes a gateway's store, which a hot restart must not
     /// change.
     pub(super) async fn start(data_dir: PathBuf, store: String) -> anyhow::Result<Self> {
+        // This comes before any wait, because the default action of SIGUSR2 terminates the process.
         let requests =
             signal(SignalKind::user_defined2()).context("failed to install signal handler")?;
         let status = RestartStatus::default();
+        // A successor takes the path and the standard input from its predecessor. Its own standard
+        // input is the channel, and its own binary may be a release that an update has installed.
         let (takeover, program, stdin) =
             match Takeover::receive(&data_dir, &store, &status.predecessors).await? {
                 Some((takeover, program, stdin)) => (Some(takeover), program, stdin),

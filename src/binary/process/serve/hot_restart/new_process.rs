@@ -141,6 +141,8 @@ impl Takeover {
             data_dir,
         )?
         .hold_until_exit();
+        // This comes before any socket is inherited. The old process may still kill this one, and
+        // any connection that it had accepted would be lost.
         listener::set_sharing(Sharing::Standby);
         let takeover = Self {
             channel,
@@ -176,6 +178,8 @@ impl Takeover {
                 Ok(()) => self.send(FromSuccessor::Ready).await,
                 Err(conditions) => return anyhow!(conditions),
             }
+            // Being ready is not enough to take over. Only the old process's commit or its exit may
+            // end the wait.
             std::future::pending().await
         };
         tokio::select! {
@@ -186,6 +190,7 @@ impl Takeover {
         // Other threads accept connections at once, and their sessions need the inherited state.
         server.take_over(self.released);
         listener::set_sharing(Sharing::Exclusive);
+        // An unclaimed socket still listens, so its callers would hang instead of being refused.
         tokio::spawn(async {
             sleep(UNCLAIMED_SOCKET_TIMEOUT).await;
             listener::close_unclaimed();
@@ -209,6 +214,8 @@ impl Takeover {
                 .context("failed to read from the old process")?
             {
                 Some((ToSuccessor::Sockets(keys), sockets)) => {
+                    // The kernel drops the descriptors that exceed the open file limit, and `zip`
+                    // would hide that.
                     ensure!(
                         keys.len() == sockets.len(),
                         "failed to receive the listening sockets; raise the open file limit"

@@ -155,10 +155,14 @@ impl Owner {
                 generation = takeover.generation.number,
                 "took over from the old process"
             );
+            // The old process reports success when it receives this. The mark is already held, so
+            // an `upgrade` that follows at once finds this process.
             takeover.send(FromSuccessor::Serving).await;
         }
         let mut generation = self.server.generation();
         let (started_ms, successor, requests) = loop {
+            // A shutdown wins over a pending request, so that a stopping service starts no
+            // successor.
             let update = tokio::select! {
                 biased;
                 () = self.drain.cancelled() => {
@@ -172,6 +176,7 @@ impl Owner {
             let release = update.as_ref().and_then(|update| update.program.as_deref());
             let program = release.unwrap_or(&self.program);
             let started_ms = now_ms();
+            // A failed attempt uses up its number, so that no two processes share a generation.
             generation.number += 1;
             info!(program = %program.display(), "starting a hot restart");
             match self.start_successor(program, generation).await {
@@ -193,6 +198,8 @@ impl Owner {
                 }
             }
         };
+        // The successor takes over both. If the mark stayed, `upgrade` could signal this process,
+        // which no longer acts on SIGUSR2.
         drop((mark, supervising));
         let committing = async {
             let upgrade = self.commit(successor).await;
@@ -203,6 +210,8 @@ impl Owner {
             .store(&self.data_dir)
             .await;
         };
+        // The successor starts to supervise this process's sessions before it confirms the
+        // takeover, so its requests must not wait for `committing`.
         tokio::join!(
             committing,
             serve_successors(
@@ -232,6 +241,8 @@ impl Owner {
         }
         self.status.predecessors.wait_for_room().await;
         let mut successor = Successor::spawn(program)?;
+        // This comes before any socket is sent, because pausing a listener would then affect the
+        // successor too.
         listener::set_sharing(Sharing::Shared);
         let preparing = async {
             let offering = timeout(PREPARE_TIMEOUT, self.offer(&mut successor, generation));
@@ -250,6 +261,8 @@ impl Owner {
         {
             Ok(requests) => Ok((successor, requests)),
             Err(error) => {
+                // The successor must be gone before this process resumes, or both could use the
+                // released state.
                 let error = successor.abort(error).await;
                 self.server.resume();
                 listener::set_sharing(Sharing::Exclusive);
@@ -263,6 +276,7 @@ impl Owner {
         successor: &mut Successor,
         generation: Generation,
     ) -> Result<(), RestartError> {
+        // The successor is not a child of this process, so `abort` needs its process ID to kill it.
         if let FromSuccessor::Started { pid, version } = successor.receive().await? {
             info!(pid, version, "new process has started");
             successor.started = Some((pid, version));
@@ -290,6 +304,8 @@ impl Owner {
             .channel
             .send(&ToSuccessor::EndOfOffer, &[])
             .await?;
+        // Wait for `Prepared`, so that nothing is released to a successor that fails during
+        // startup.
         successor.receive().await.map(drop)
     }
 
@@ -310,6 +326,7 @@ impl Owner {
             .await?;
         info!("released the state to the new process");
         successor.receive().await?;
+        // This process has kept serving, and may have bound more ports since the offer.
         successor.send_new_sockets().await?;
         Ok(requests.into())
     }
@@ -317,10 +334,15 @@ impl Owner {
     /// From here on, there is no way back.
     async fn commit(&self, successor: Successor) -> Result<Upgrade, String> {
         let (pid, version) = successor.started.clone().unwrap_or_default();
+        // systemd must follow the successor before this process can exit, or it stops the service.
         notify_service_manager(NotifyState::MainPid(pid));
+        // New connections wait in the listen backlog, which the successor shares, so none is
+        // refused in between.
         listener::set_sharing(Sharing::Standby);
         self.server.commit();
         self.status.role.send_replace(Role::Lingering);
+        // The successor has its own copies of these channels. Keeping them open here would hide its
+        // crash from the older processes.
         self.status.predecessors.clear();
         DataDirLock::leave_to_successor();
         info!(
@@ -331,6 +353,7 @@ impl Owner {
             successor.channel.send(&ToSuccessor::Committed, &[]).await?;
             successor.receive().await
         };
+        // A timeout is not a failure. The successor is in charge now, and may only be slow.
         if let Ok(Err(error)) = timeout(FINISH_TIMEOUT, confirming).await {
             return Err(format!(
                 "the new process took over, and then stopped ({}); start it again",
@@ -352,6 +375,8 @@ impl Successor {
     fn spawn(program: &Path) -> Result<Self, RestartError> {
         let (socket, other_end) = channel::socket_pair()?;
         let mut command = Command::new(program);
+        // With `INSTALLED_BINARY` set, the new process would assume that it already runs the
+        // current release, and would not look for one.
         command
             .args(env::args_os().skip(1))
             .env(ENVIRONMENT_VARIABLE, DETACH)
@@ -415,6 +440,8 @@ impl Successor {
         }
         // These fail only if the process has exited.
         drop(self.launcher.kill().await);
+        // The launcher may have started the successor just before it was killed. Without the
+        // process ID from its unread report, the successor could not be killed.
         if self.started.is_none()
             && let Ok(Ok(FromSuccessor::Started { pid, version })) =
                 timeout(UNREAD_TIMEOUT, self.receive()).await
@@ -426,6 +453,8 @@ impl Successor {
             .and_then(|(pid, _)| Pid::from_raw(pid.try_into().ok()?))
         {
             let _ = kill_process(pid, Signal::KILL);
+            // Only a child can be waited for, but the successor's end of the channel closes when it
+            // exits.
             drop(timeout(FINISH_TIMEOUT, self.channel.wait_until_closed()).await);
         }
         error
