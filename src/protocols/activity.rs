@@ -1,4 +1,7 @@
 //! Follows a database session after its login, to tell when it is between transactions.
+//!
+//! A frontend can give its session an `ActivityTracker`, which is a sans-I/O parser. The gate in
+//! `idle_gate` uses it to choose the moment at which to close the session.
 
 use std::fmt::Debug;
 

@@ -14,6 +14,10 @@
 //!
 //! A session can carry several requests. The agent closes it cleanly instead of responding only if
 //! the request can be sent again, whatever its method. Any other failure resets the session.
+//!
+//! The gateway routes each request separately, and prefers the agent that already serves its
+//! connection. It pools sessions, and the agent pools connections, for every method. An HTTP/1.1
+//! session returns to its pool when the response body ends, whatever its length.
 
 use hyper::{
     HeaderMap, Method, StatusCode, Version,

@@ -13,6 +13,23 @@
 //! Each login protocol has one directory. [`frontend_for`] and [`backend_for`] are the only places
 //! that select one. This crate depends on neither the gateway nor the agent.
 //!
+//! The gateway's and the agent's Rust code never names a protocol. Each side implements a context
+//! trait, which keeps the security decisions out of the protocols:
+//!
+//! - The protocol negotiates TLS and reads the token. The gateway limits and times out
+//!   unauthenticated connections.
+//! - The protocol calls `authenticate`. The gateway verifies the token, selects the resource and
+//!   checks permissions.
+//! - The protocol encodes a `Rejection` as its own error. The gateway counts, logs and records it.
+//! - The protocol requests the password once the server has chosen a method. The agent checks the
+//!   secret's policy, does not resend a rejected password, and falls back to the previous one
+//!   during a rotation.
+//! - The protocol follows a redirect. The agent applies the egress policy to the new target.
+//!
+//! The contexts also offer a greeting cache for servers that speak first, and cancel keys that work
+//! across gateways. Sessions are never opened in advance, because they would show the server's
+//! state from before the client connected. To add a protocol, see `CONTRIBUTING.md`.
+//!
 //! HTTP has no login. Both sides process every request instead; see [`http`].
 
 use warren_core::config::LoginProtocol;

@@ -3,6 +3,9 @@
 //! It is in the abstract namespace (see unix(7)), so it needs no setting, works on a full disk, and
 //! leaves no special file in a backup. Such a socket has no permissions, so each side checks the
 //! other's user. Its name has a random part, so that no other user can take it first.
+//!
+//! It serves the agent's conditions, metrics, status and log, to root and the agent's own user
+//! only, so `warren doctor` needs no metrics address.
 
 use std::{io, os::unix::fs::MetadataExt, path::Path};
 

@@ -5,6 +5,9 @@
 //! [`location`]. The agent records that identity in its data directory, and compares it with the
 //! open directory handle that then serves the request. An unmount between the check and the use
 //! therefore cannot redirect a request.
+//!
+//! An unmounted share leaves an empty directory, which a sync client would mirror, so every request
+//! is checked.
 
 #![allow(clippy::disallowed_methods, reason = "blocking API")]
 

@@ -4,6 +4,9 @@
 //! Heartbeats through the gateway's relay use the site's uplink, and openraft has one interval for
 //! all peers. A heartbeat to a relayed peer therefore announces a pause, for which the peer extends
 //! the leader's lease. Until the pause ends, repeats of that heartbeat are answered locally.
+//!
+//! A leader that commits nothing stops its heartbeats. It then loses its quorum like one that is
+//! cut off, whatever keeps its entries from being stored.
 
 use std::{sync::Arc, time::Duration};
 

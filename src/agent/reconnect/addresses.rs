@@ -1,5 +1,5 @@
 //! The gateway URLs that an agent knows: the configured ones, and those that gateways have
-//! advertised.
+//! advertised. Gateways send theirs in the trust update of the control session.
 
 use std::time::Instant;
 

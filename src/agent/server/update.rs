@@ -13,6 +13,9 @@
 //!
 //! The gateway is not trusted. The agent runs only a newer version than its own, with a signature
 //! from a key that the site has pinned.
+//!
+//! The group's feature level does not rise during a trial, because the previous version could then
+//! no longer read the log.
 
 use std::{
     collections::BTreeSet,

@@ -1,7 +1,8 @@
 //! Bandwidth limits: their syntax, what they count, and how sessions and agents share them.
 //!
 //! [`FairQueue`] enforces a rate within one process. [`fair_share`] divides a group's limit among
-//! its agents.
+//! its agents. Each agent computes its share from the demand that its peers report. The gateway
+//! paces inbound data too, but only to smooth bursts.
 
 use std::{fmt, str::FromStr};
 

@@ -5,6 +5,10 @@
 //! private key files ([`owner_only_file`]) and the system's root certificates. The TLS provider is
 //! always aws-lc, never the process default.
 //!
+//! The gateway runs a private CA. A new agent generates a key pair, and exchanges a registration
+//! token (a signed JWT) for a short-lived certificate, which it renews when half of the validity
+//! period has passed.
+//!
 //! | Module | Purpose |
 //! |---|---|
 //! | [`registration_token`] | Authorizes a new agent to enroll |

@@ -1,4 +1,13 @@
 //! Memory budgets for session data, per tunnel and per process.
+//!
+//! | Scope | Limit on buffered data |
+//! |---|---|
+//! | Session | 252 KiB initially, growing to 32 MiB |
+//! | Tunnel | 128 MiB |
+//! | Agent | 256 MiB |
+//! | Gateway | 1 GiB |
+//!
+//! At a memory limit, flow control windows shrink and new sessions are rejected.
 
 use std::sync::{
     Arc,

@@ -14,7 +14,9 @@
 //! ```
 //!
 //! For each resource, it also compares how the target responds through each member
-//! ([`Balancer::record_response`]), and ejects outliers for that resource.
+//! ([`Balancer::record_response`]), and ejects outliers for that resource. It does so only after a
+//! randomized comparison with the member's peers, or after retries have succeeded elsewhere.
+//! Neither bad requests nor a shared fault can imitate that evidence.
 //!
 //! A member in a standby tier gets sessions only if every member of the higher-priority tiers is
 //! excluded.

@@ -9,6 +9,9 @@
 //! majority of the voters, and *acknowledged* when its request has succeeded after that. A
 //! committed change takes effect even if its request fails, which the error
 //! [`EditError::Unconfirmed`] says.
+//!
+//! A change from a declarative setup, or to a group that has never had an agent, skips the quorum
+//! check and succeeds as pending.
 
 use std::sync::Arc;
 

@@ -3,6 +3,15 @@
 //! No single agent is trusted about the membership. It changes when a majority of the known voters
 //! reports the same members, when the seed of a grant has started its epoch, or when an agent shows
 //! a gateway's signed statement.
+//!
+//! | Connected voters | Members that the gateway routes to |
+//! |---|---|
+//! | A majority, in agreement | Those that the majority reports. The store records them. |
+//! | A majority, in disagreement | The last agreed members |
+//! | A minority | Those that most of the connected voters report. The store does not record them. |
+//!
+//! An agent is trusted about its own health checks, sessions and system load. A config is taken
+//! from it only if a gateway has signed it.
 
 use std::{collections::BTreeSet, sync::Arc};
 

@@ -3,7 +3,7 @@
 //! The certificate may have expired, or be from a CA that was rotated out. Or the store was
 //! restored from a backup that predates the CA, the agent or its group. The agent then sends the
 //! certificate in its request, with a CSR for the same key. This is the only place where such a
-//! certificate has any effect.
+//! certificate has any effect. An expired one can be renewed only within a grace period.
 
 use std::net::SocketAddr;
 

@@ -10,7 +10,9 @@
 //! A gateway usually chooses the agent itself, from what its peers have reported, and asks for that
 //! agent. Everything that is forwarded goes first to a peer that has reported the group. The other
 //! peers are tried only after those, because an agent may have moved since the last report. A peer
-//! without a suitable agent declines immediately.
+//! without a suitable agent declines immediately. A peer never substitutes another agent for the
+//! one named, and only a gateway that knows of no healthy agent leaves the choice to it. A session
+//! is forwarded at most once.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

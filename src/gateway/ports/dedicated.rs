@@ -11,7 +11,11 @@
 //! A port has no credential of its own, so serving it from an outdated copy could connect one
 //! customer's client to another customer's resource. The store gives a released port to another
 //! resource only after its quarantine. A gateway that cannot read the store therefore serves its
-//! leases for less than that time after it last read them.
+//! leases for less than that time after it last read them. Sessions that are already open continue
+//! for a limited time.
+//!
+//! A port is claimed by compare-and-swap, in the transaction that saves its caller. Resources'
+//! listen addresses share the same table and allocator.
 
 use std::{
     collections::BTreeMap,

@@ -6,6 +6,9 @@
 //!
 //! Every limit is per group, so one customer cannot displace another's history. A series takes 7
 //! kB, and a group has one for its total and one for each agent that had traffic in the last day.
+//!
+//! Sampling adds no work to copying data, and the history cannot drift from the metrics. A
+//! forwarded session belongs to the history of the gateway that knows its agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 

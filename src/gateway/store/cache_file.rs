@@ -7,7 +7,8 @@
 //! {"table":"callers","row":{"id":"clr-…",…}}
 //! {"read_s":1800000000}                    the end of a batch, and when the copy was current
 //! ```
-//! Keys in it are encrypted with the operator key, and tokens are only hashes.
+//! Keys in it are encrypted with the operator key, and tokens are only hashes. The file is loaded
+//! into memory only when the database fails.
 
 use futures_util::future::join_all;
 

@@ -6,6 +6,14 @@
 //! Several gateways may share one PostgreSQL store. Everything that may happen only once, such as
 //! using a token or bootstrapping a group, is therefore decided by a single statement, or under
 //! the lock of its tenant.
+//!
+//! The cost of a request, or of following a change, must not depend on the number of customers.
+//! Requests therefore read through a `Selection`, gateways follow the `change_feed`, and the data
+//! path reads only the `view`.
+//!
+//! Every purge uses `Store::read_retention_time`, so nothing is deleted by a clock that has just
+//! jumped. That time is saved for the next start, and follows the database's clock forward only as
+//! far as the median of the agents' clocks. Access is still decided by the wall clock.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 

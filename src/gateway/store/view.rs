@@ -5,7 +5,8 @@
 //! ```
 //! The view has the callers, users, agents and gateways itself. The registry, the ports and the
 //! outage file are its [`Follower`]s, so one time says how current all of them are. A process that
-//! starts during an outage runs the same steps on that file.
+//! starts during an outage runs the same steps on that file. A lookup that misses waits for the
+//! next read of the feed.
 
 mod records;
 

@@ -12,7 +12,15 @@
 //! ```
 //! The old process decides. Until it commits, any failure makes it kill the new one and carry on.
 //! If the old process dies instead, the new one goes ahead. Both have the lock on the data
-//! directory in between, so no third process can take it.
+//! directory in between, so no third process can take it. Sessions never move between the
+//! processes.
+//!
+//! The successor receives its predecessor's boot ID over a private socket, and only gets a higher
+//! *generation*. Any other start gets a new ID. Clone detection and the store therefore see one
+//! process, and only tunnels tell the generations apart.
+//!
+//! A lingering process needs little that the new version writes: the agent's certificate, and the
+//! gateway's store.
 
 use std::{fs::File, io, os::fd::AsFd, path::PathBuf, sync::Arc};
 

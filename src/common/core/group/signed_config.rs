@@ -11,6 +11,9 @@
 //! Changes are ordered by a version vector (Parker et al., 1983), never by a clock. Each revision is
 //! on a *branch*, on which every revision includes the earlier ones. A head has the latest revision
 //! that it includes of each branch, and an entry has the version that made it.
+//!
+//! Every member verifies the signature, so a malicious leader can withhold a change but not forge
+//! one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

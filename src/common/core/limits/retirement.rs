@@ -1,7 +1,8 @@
 //! Decides when to retire a database session, that is, to close it between two transactions.
 //!
 //! Each session has its own `jitter`, a random number from 0 to 1, so that clients do not all
-//! reconnect at once.
+//! reconnect at once. For a drain, the time follows from its deadline, so a process that drains for
+//! hours keeps its idle sessions.
 
 use std::time::{Duration, Instant};
 

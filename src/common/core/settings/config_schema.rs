@@ -21,6 +21,10 @@
 //! The doc comment is the key's description in the reference. A final `Default: TEXT.` describes a
 //! default that is not a constant. The installers make a value with the format `path` absolute. A
 //! section with required keys says what it needs in `#[serde(expecting)]`, for the error message.
+//!
+//! A file is parsed into a tree, flags replace keys in it, and the result is deserialized and then
+//! validated. A key without a value is unset, so validation checks the tree to reject an empty key
+//! that restricts access.
 
 use std::{borrow::Cow, str::FromStr, time::Duration};
 

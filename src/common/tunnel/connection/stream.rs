@@ -1,4 +1,7 @@
 //! A session as an `AsyncRead + AsyncWrite` stream.
+//!
+//! A peer chooses how much work its bytes cause, and a parser may discard them without any caller's
+//! backpressure. Every read therefore uses up the task's cooperative budget by its size.
 
 use std::{
     collections::VecDeque,

@@ -1,7 +1,8 @@
 //! Summarizes groups for lists, and ranks them by state.
 //!
 //! Health is not in the store, so ranking and filtering by state use each gateway's memory. Only the
-//! groups of the requested page are then read from the store.
+//! groups of the requested page are then read from the store. A gateway requests the states of
+//! groups that are connected elsewhere from its peers.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,8 @@
 //! The `Traffic` service: current rates, history and topology, added up over all gateways.
+//!
+//! Histories can be added up because their steps are aligned to the wall clock. Only users with
+//! global scope get the gateway-wide total. For anyone else, a response sums the groups in their
+//! scope.
 
 use tonic::{Request, Response};
 use warren_api::{

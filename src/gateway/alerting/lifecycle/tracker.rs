@@ -3,6 +3,9 @@
 //! A change becomes an event once it has lasted for its delay, so a tunnel that is only being
 //! replaced causes none. When a gateway starts or disappears, agents get a longer grace period to
 //! reconnect.
+//!
+//! Events copy their state and severity from the health evaluation. The tracker decides only when a
+//! change has lasted long enough, and whether it also goes to the operators' receivers.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -1,5 +1,8 @@
 //! Decides which agent starts a group's first Raft log, or the next one after every member is gone.
 //!
+//! The first log starts with an epoch grant too, so exactly one agent initializes it. Agents that
+//! enroll later get a list of peers from the gateway, and contact them to join.
+//!
 //! A default registration token does not show that an agent is at the site. Reaching a member does,
 //! but no member is left, and the agent that starts the next log receives the group's config and
 //! sessions. It therefore needs an admin's consent: an approval, a token option, or a token that

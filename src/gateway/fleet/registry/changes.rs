@@ -4,6 +4,10 @@
 //! with time alone sets a deadline, at which the group is marked too. Every subscriber gets every
 //! mark. A group has only its earliest deadline, so a task must set its own again each time that it
 //! visits the group.
+//!
+//! Status, traffic markers, resource ports and lifecycle events each subscribe. A group with open
+//! sessions is marked every second. If you add an input to a group's health, mark the group
+//! wherever that input changes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

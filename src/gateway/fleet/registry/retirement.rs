@@ -1,4 +1,7 @@
 //! What the registry knows about moving database sessions to other agents.
+//!
+//! In a rebalance, every gateway computes each agent's excess from the shared session counts, and
+//! retires its own part of it.
 
 use std::{
     collections::BTreeMap,

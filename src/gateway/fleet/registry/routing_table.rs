@@ -3,6 +3,9 @@
 //!
 //! Health does not wait for any agreement. Each agent's resource health comes from that agent, and
 //! the leader, quorum and member health are what most voters report.
+//!
+//! Ports and access rules take effect at the commit. While a resource's new target is pending,
+//! sessions go to the old one, unless its access rule or port has changed too.
 
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -7,6 +7,8 @@
 //! The shared state is one setting, which changes by compare-and-swap. Each gateway presents the
 //! certificate and the challenges that it last read. Private keys are encrypted with the row key,
 //! which a rotation of the operator key does not change.
+//!
+//! Clients get the public certificate unless they name Warren's private CA in their TLS handshake.
 
 use std::{
     error::Error,

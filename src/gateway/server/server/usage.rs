@@ -1,4 +1,7 @@
 //! Saves the customers' daily usage.
+//!
+//! The counts come from the same samples as the traffic history. A gateway adds them to the store
+//! once a minute and when it stops.
 
 use std::{error::Error, time::Duration};
 

@@ -1,4 +1,7 @@
 //! The schema migrations, which are embedded in the binary.
+//!
+//! A migration must leave the schema usable by the previous release, because after a hot restart
+//! the old process keeps following the store until its sessions end.
 
 use std::sync::LazyLock;
 

@@ -3,6 +3,9 @@
 //! Transactions of different tenants run in parallel. Between them, unique indexes and
 //! compare-and-swap decide who gets a name or a port. The locks are advisory locks, which unlike
 //! row locks write nothing, and end with the transaction.
+//!
+//! Leases and config changes share their tenant's lock. A request that is subject to a quota takes
+//! it exclusively, and the quota is checked before the commit.
 
 use warren_core::id::{AgentId, CallerId, CustomerId, GroupId, Tenant, TokenId, UserId};
 

@@ -1,7 +1,11 @@
 //! Queries whose scope, filters and pagination are applied by the database.
 //!
 //! A [`Selection`] starts with all of a table's rows in a scope, and each filter narrows it. No
-//! method widens it again.
+//! method widens it again. API handlers start from one that is already limited to the user's scope.
+//!
+//! Lists use keyset pagination. Groups, users, callers and webhooks store a `sort_key` with the
+//! names of their customer and group, so one index serves the order, the scope and lookups by
+//! qualified name.
 
 use std::collections::BTreeSet;
 

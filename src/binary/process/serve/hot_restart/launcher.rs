@@ -1,7 +1,8 @@
 //! Makes the installed binary run the release that a managed update has put in the data directory.
 //!
 //! The service cannot write to the installed binary, so that one always remains to fall back on. It
-//! verifies the release's signature at each start.
+//! verifies the release's signature at each start. Every later release must therefore keep the
+//! format of `agent.releases`, and the config keys `data_dir` and `release_keys`.
 
 use std::{
     env,

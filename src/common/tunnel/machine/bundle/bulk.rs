@@ -5,6 +5,10 @@
 //! messages. Sessions do not move: all of their other frames remain on their tunnel, and the
 //! receiver reorders the data by offset. When a bulk connection ends, the data that it has not
 //! delivered is sent again.
+//!
+//! Moving whole sessions instead would cost a round trip whenever one changed its behavior, and
+//! would strand data in the old socket. Bulk connections belong to the bundle, not to the gateway's
+//! registry, so routing, drains and resumption deal with tunnels alone.
 
 use std::{
     collections::BTreeMap,

@@ -1,4 +1,7 @@
 //! Reads a declarative setup document. `docs/reference/apply.schema.json` describes the same keys.
+//!
+//! That schema is written by hand, because several types read each of its mappings. A test compares
+//! it with the reader.
 
 use std::{cell::Cell, collections::BTreeMap, fmt, str::FromStr};
 

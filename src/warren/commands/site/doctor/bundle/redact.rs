@@ -3,6 +3,9 @@
 //! Warren never logs or reports a value that it knows to be a secret. What remains is text that
 //! others wrote and that may hold one: arguments, URLs, the output of commands, and errors that
 //! quote the config file.
+//!
+//! A bundle contains only listed files, config keys and kinds of log line. It does include Warren's
+//! own log events above debug level, so one that relays a site's text must be excluded here.
 
 use std::sync::LazyLock;
 
