@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 mod config_reference;
 mod doc_examples;
 mod grafana;
+mod layout;
 mod reference_tables;
 
 fn repo_root() -> PathBuf {

@@ -21,7 +21,7 @@
 //! | The store lacks a config | Save or merge it (`config.recover`) | `restore`, `SignedConfig` |
 //! | Quorum or log entries are lost | An epoch grant | `recovery` |
 //! | The store has forgotten a log, or all voters are revoked | An epoch grant | `recovery` |
-//! | An identity was restored or cloned | Process ancestry | The gateway's `clone_detection` |
+//! | An identity was restored or cloned | Process ancestry | The gateway's `identity_tracker` |
 //! | Agents cannot reach each other | The peer relay | The agent's `path_selector` |
 //!
 //! - **A merge** takes each entry from the side that knew the other's change, and gets a revision

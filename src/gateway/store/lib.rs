@@ -11,7 +11,7 @@
 //! Requests therefore read through a `Selection`, gateways follow the `change_feed`, and the data
 //! path reads only the `view`.
 //!
-//! Every purge uses `Store::read_retention_time`, so nothing is deleted by a clock that has just
+//! Every purge uses `read_retention_time`, so nothing is deleted by a clock that has just
 //! jumped. That time is saved for the next start, and follows the database's clock forward only as
 //! far as the median of the agents' clocks. Access is still decided by the wall clock.
 
