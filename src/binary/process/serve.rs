@@ -19,7 +19,6 @@ pub use agent::{overrides_from_site_and_env, run as agent};
 pub use flags::{AgentArgs, GatewayArgs, GatewaySettings, SiteArgs};
 pub use gateway::run as gateway;
 
-#[cfg(unix)]
 pub use gateway::overrides as gateway_overrides;
 
 /// Where packages install the binary, and where the packaged unit expects it.

@@ -7,7 +7,7 @@
 //! The tokio half does the I/O. [`dial`] and [`accept_websocket`] establish a byte stream.
 //! [`connection`] runs the state machine on it, and provides a [`TunnelHandle`] and
 //! [`SessionStream`]s. [`splice`], [`relay`], [`echo`] and [`peer_relay`] are built on sessions.
-//! [`websocket_transport`] carries a whole TLS connection through a load balancer that terminates
+//! [`dial::websocket_transport`] carries a TLS connection through a load balancer that terminates
 //! TLS.
 //!
 //! `README.md` specifies the wire format and its versioning rules.

@@ -134,7 +134,7 @@ pub(crate) async fn export_tables(store: &Store, tables: &[&'static str]) -> Res
     Ok(StoreExport { rows })
 }
 
-/// Imports `export_store` in one transaction.
+/// Imports `export` in one transaction.
 ///
 /// # Errors
 ///

@@ -15,7 +15,7 @@ const OPERATION: &str = "move the store";
 ///
 /// # Errors
 ///
-/// Fails like [`Store::import`]. This store then remains writable.
+/// Fails like [`import_store`]. This store then remains writable.
 pub async fn move_store(store: &Store, target: &Store, own_file: &Path) -> Result<()> {
     // The signs of an earlier restore do not move along.
     PositionFile::new(store, own_file)

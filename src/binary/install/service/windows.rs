@@ -47,7 +47,6 @@ struct WindowsInstallOutput {
 
 /// Does nothing: on Windows, only the same user and administrators can read a process's command
 /// line.
-#[expect(clippy::unnecessary_wraps, reason = "elsewhere it can fail")]
 pub fn hide_secrets() -> anyhow::Result<()> {
     Ok(())
 }

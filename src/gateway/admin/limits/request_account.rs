@@ -88,7 +88,7 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
     .await
 }
 
-/// Carries a [`KeyToClaim`] to the gRPC method, which may run on a peer gateway. A client that sends
+/// Carries a `KeyToClaim` to the gRPC method, which may run on a peer gateway. A client that sends
 /// it can only use up its own keys.
 pub(crate) const CLAIM_HEADER: &str = "warren-idempotency-claim";
 

@@ -758,7 +758,7 @@ impl GroupEntry {
 }
 
 impl GroupEntry {
-    /// See [`Registry::can_serve_locally`].
+    /// See `Registry::can_serve_locally`.
     pub fn can_serve_locally(&self) -> bool {
         let state = self.state.lock();
         state.has_tunnels()
@@ -768,7 +768,7 @@ impl GroupEntry {
 }
 
 impl GroupEntry {
-    /// Records what a caller has experienced. `caller` comes from [`identify_caller`].
+    /// Records what a caller has experienced. `caller` comes from `identify_caller`.
     pub fn record_outcome(&self, resource: &Name, caller: u64, outcome: CallerOutcome) {
         let state = &mut *self.state.lock();
         let Some(known) = state.table.resources.get(resource) else {

@@ -7,7 +7,7 @@ use warren_store::{AuditRecord, audit_writer};
 
 use crate::metrics;
 
-/// See [`AgentRecord::subject`]. An agent that is being adopted has no record yet.
+/// See `AgentRecord::subject`. An agent that is being adopted has no record yet.
 pub(crate) type Subject<'a> = (GroupId, AgentId, &'a Name);
 
 /// Something that happened to an agent's identity without an admin's request.

@@ -104,7 +104,7 @@ pub(super) async fn select_route(
         // Each of these events triggers another selection.
         tokio::select! {
             () = dispatcher.shutdown.drain.cancelled() => {}
-            // This cannot fail, because `self` holds the sender.
+            // This cannot fail, because `dispatcher` holds the sender.
             _ = peer_connected.changed() => {}
             _ = timeout_at(wake, changes.changed()) => {}
         }

@@ -39,7 +39,7 @@ pub(crate) struct QuotaCheck {
 }
 
 /// Runs a request of `tenant`. The revocations that it records count against that tenant's quota,
-/// and [`UsageRepository::enforce`] applies to it. Neither extends to tasks that it spawns.
+/// and `UsageRepository::enforce` applies to it. Neither extends to tasks that it spawns.
 pub fn with_tenant_account<F: Future>(
     tenant: Option<Tenant>,
     future: F,

@@ -16,7 +16,7 @@ impl UsageRepository<'_> {
 
     /// Makes each later transaction of the current request fail with
     /// [`QuotaExceeded`](crate::StoreError::QuotaExceeded) if it takes its tenant beyond `limit`.
-    /// Has no effect outside [`with_tenant_account`].
+    /// Has no effect outside `with_tenant_account`.
     pub fn enforce(self, quota: Quota, limit: u64) {
         with_account(|account| account.limits.borrow_mut().insert(quota, limit));
     }
