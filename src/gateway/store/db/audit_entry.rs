@@ -63,10 +63,8 @@ fn split_changes(changes: &[String]) -> Vec<String> {
 
 fn insert_row(entry: &AuditRecord, subject: &str, changes: &str) -> Statement {
     let table = table_for(&entry.action);
-    let (customer, group) = (
-        entry.customer.map(|id| id.to_string()),
-        entry.group.map(|id| id.to_string()),
-    );
+    let customer = entry.customer.map(|id| id.to_string());
+    let group = entry.group.map(|id| id.to_string());
     let source = match table {
         LEASE_TABLE => customer
             .clone()
