@@ -9,7 +9,7 @@ use std::{
 use anyhow::Context as _;
 use protox::prost::Message as _;
 
-const FILES: [&str; 4] = ["control.proto", "peer.proto", "enroll.proto", "admin.proto"];
+const FILES: [&str; 5] = ["control.proto", "peer.proto", "gateway_peer.proto", "enroll.proto", "admin.proto"];
 
 fn main() -> anyhow::Result<()> {
     let proto = here()?.join("..");

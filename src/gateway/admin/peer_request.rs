@@ -15,7 +15,10 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::time::timeout;
-use warren_fleet::client::info::{ClientInfo, REASON_HEADER};
+use warren_fleet::{
+    client::info::{ClientInfo, REASON_HEADER},
+    peering::control_service::ControlService,
+};
 use warren_tunnel::{OpenRequest, TunnelHandle};
 
 use crate::framing::MAX_RESPONSE_BYTES;
@@ -53,7 +56,7 @@ pub(crate) async fn send_to_peer(
     let connect = async {
         let request = OpenRequest {
             caller: from,
-            ..OpenRequest::control()
+            ..ControlService::Admin.open_request()
         };
         let session = tunnel
             .open(request)

@@ -1,22 +1,17 @@
 //! Answers what peer gateways ask about this gateway, its store and its agents.
 
-use futures_util::future::BoxFuture;
+use warren_api::v1;
 use warren_core::id::GatewayId;
-use warren_store::{Store, StoreError};
-use warren_tunnel::IncomingSession;
+use warren_store::{Store, StoreError, clock};
 
 use crate::{
     peer_relay::PeerRelay,
-    peering::{
-        PeerGateways, TAKE_OVER,
-        store_isolation::{HAS_STORE, HAS_TIME, SUCCESSOR_HAS_STORE, has_store},
-        view_sync::REFRESH_VIEW,
-    },
+    peering::{PeerGateways, store_isolation::has_store},
     registry::Registry,
 };
 
 /// Serves the requests of peer gateways that are not about callers.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct PeerResponder {
     store: Store,
     peers: PeerGateways,
@@ -41,22 +36,22 @@ impl PeerResponder {
         Ok(found.await?.is_some())
     }
 
-    /// Returns the answer to the question that a control session names, or `None` if it names none.
-    pub fn find_answer(&self, incoming: &IncomingSession) -> Option<BoxFuture<'static, bool>> {
-        let is_yes = match incoming.request().name.as_str() {
-            REFRESH_VIEW => {
-                let store = self.store.clone();
-                return Some(Box::pin(async move { store.view().try_refresh().await }));
-            }
-            HAS_STORE => has_store(&self.store),
-            HAS_TIME => self.peers.has_time(&self.store),
-            SUCCESSOR_HAS_STORE => {
-                self.peers.record_current_successor();
-                true
-            }
-            TAKE_OVER => self.peers.can_take_over(),
-            _ => return None,
-        };
-        Some(Box::pin(std::future::ready(is_yes)))
+    /// Reads the store's latest changes. Returns `false` if that takes too long.
+    pub async fn refresh_view(&self) -> bool {
+        self.store.view().try_refresh().await
+    }
+
+    /// Returns whether this gateway could serve in a peer's place.
+    pub fn readiness(&self) -> v1::GetReadinessResponse {
+        v1::GetReadinessResponse {
+            has_store: has_store(&self.store),
+            has_store_time: !clock::is_skewed(),
+            can_take_over: self.peers.can_take_over(),
+        }
+    }
+
+    /// Records that this process's successor can read the store.
+    pub fn record_current_successor(&self) {
+        self.peers.record_current_successor();
     }
 }

@@ -29,6 +29,7 @@ use std::{
 use parking_lot::RwLock;
 use rustls::ClientConfig;
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
+use tonic::transport::Channel;
 use warren_core::id::{GatewayId, Tenant};
 use warren_net::keyed_limiter::KeyedLimiter;
 use warren_tunnel::{Bundles, Config, Liveness, TunnelHandle, TunnelStatus};
@@ -36,23 +37,19 @@ use warren_tunnel::{Bundles, Config, Liveness, TunnelHandle, TunnelStatus};
 use crate::{handshake::SHUTDOWN_DETAIL, metrics, resource_key::ResourceKey};
 use forward_throttle::ForwardThrottle;
 
-pub mod control_session;
+mod client;
+pub mod control_service;
 mod dialer;
 mod forward_throttle;
 pub mod forwarded_api;
 pub mod forwarded_tunnel;
 mod lost_peers;
-
 mod predecessors;
 pub mod store_isolation;
 pub mod view_sync;
 
 pub use dialer::{PeerConnector, PeerGatewayDialer};
 pub use store_isolation::{IsolationRule, StoreReader};
-
-/// Name of the control session in which a peer gateway asks this one to take over. Accepting it
-/// means yes.
-pub(crate) const TAKE_OVER: &str = "take-over";
 
 /// The peer gateways that this gateway has a tunnel to. Cheap to clone, and empty by default.
 #[derive(Debug, Clone, Default)]
@@ -63,7 +60,7 @@ pub struct PeerGateways {
 #[derive(Debug, Default)]
 struct PeerGatewaysInner {
     /// The newest tunnel to each peer, with its sequence number.
-    tunnels: RwLock<BTreeMap<GatewayId, (u64, TunnelHandle)>>,
+    tunnels: RwLock<BTreeMap<GatewayId, (u64, PeerGateway)>>,
     /// This gateway's own old processes, by generation.
     predecessors: RwLock<BTreeMap<u32, predecessors::Predecessor>>,
     next_sequence: AtomicU64,
@@ -115,6 +112,18 @@ pub struct PeerGateway {
     pub gateway: GatewayId,
     pub tunnel: TunnelHandle,
     pub limits: PeerLimits,
+    channel: Channel,
+}
+
+impl PeerGateway {
+    fn new(gateway: GatewayId, tunnel: TunnelHandle, limits: PeerLimits) -> Self {
+        Self {
+            gateway,
+            channel: client::lazy_channel(tunnel.clone()),
+            tunnel,
+            limits,
+        }
+    }
 }
 
 /// Divides the capacity of the tunnel to one peer fairly among groups.
@@ -157,15 +166,10 @@ impl PeerGateways {
             let status = status.borrow();
             status.closed.is_none() && status.liveness == Liveness::Alive && filter(&status)
         };
-        tunnels
-            .iter()
-            .filter(|(_, (_, tunnel))| is_usable(tunnel))
-            .map(|(gateway, (_, tunnel))| (*gateway, tunnel.clone()))
-            .map(|(gateway, tunnel)| PeerGateway {
-                gateway,
-                tunnel,
-                limits: self.limits_for(gateway),
-            })
+        let peers = tunnels.values().map(|(_, peer)| peer);
+        peers
+            .filter(|peer| is_usable(&peer.tunnel))
+            .cloned()
             .collect()
     }
 
@@ -218,8 +222,9 @@ impl PeerGateways {
     /// number.
     pub fn add_tunnel(&self, gateway: GatewayId, tunnel: TunnelHandle) -> u64 {
         let number = self.inner.next_sequence.fetch_add(1, Relaxed) + 1;
+        let peer = PeerGateway::new(gateway, tunnel, self.limits_for(gateway));
         let mut tunnels = self.inner.tunnels.write();
-        tunnels.insert(gateway, (number, tunnel));
+        tunnels.insert(gateway, (number, peer));
         metrics::set_connected_peers(tunnels.len());
         drop(tunnels);
         self.inner.throttle.lift_all();
@@ -248,15 +253,8 @@ impl PeerGateways {
     }
 
     fn limits_for(&self, gateway: GatewayId) -> PeerLimits {
-        if let Some(limits) = self.inner.limits.read().get(&gateway) {
-            return limits.clone();
-        }
-        self.inner
-            .limits
-            .write()
-            .entry(gateway)
-            .or_default()
-            .clone()
+        let mut limits = self.inner.limits.write();
+        limits.entry(gateway).or_default().clone()
     }
 
     /// Waits for a permit to send a request to all peers at once.
@@ -269,28 +267,13 @@ impl PeerGateways {
     /// other.
     pub async fn find_successor(&self) -> bool {
         self.inner.is_shutting_down.store(true, SeqCst);
-        control_session::ask_any(&self.available(), TAKE_OVER).await
+        client::is_any_ready(&self.available(), |peer| peer.can_take_over).await
     }
 
     pub(crate) fn can_take_over(&self) -> bool {
         !self.inner.is_shutting_down.load(SeqCst) && !self.is_isolated()
     }
-}
 
-/// Formats a resource as `GROUP_ID/NAME`, which identifies it between gateways.
-pub fn format_resource_path(key: &ResourceKey) -> String {
-    format!("{}/{}", key.group, key.resource)
-}
-
-pub fn parse_resource_path(text: &str) -> Option<ResourceKey> {
-    let (group, resource) = text.split_once('/')?;
-    Some(ResourceKey {
-        group: group.parse().ok()?,
-        resource: resource.parse().ok()?,
-    })
-}
-
-impl PeerGateways {
     /// Stops forwarding new sessions, and gives open ones `deadline` to finish. Returns how many
     /// had to be reset.
     pub async fn drain(&self, deadline: Duration) -> usize {

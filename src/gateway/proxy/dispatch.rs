@@ -78,7 +78,6 @@ mod tests;
 
 use attempt::AttemptError;
 pub(crate) use caller_session::{CallerSession, OpenFailure, RequestSession, SessionPurpose};
-pub(crate) use cancel_keys::CANCEL_LOOKUP;
 use cancel_keys::CancelKeys;
 use early_data::EarlyDataSource;
 pub(crate) use early_write_stream::PendingStream;

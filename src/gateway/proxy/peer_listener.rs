@@ -1,5 +1,5 @@
-//! Accepts tunnels from peer gateways, and serves the sessions and admin API requests that they
-//! forward.
+//! Accepts tunnels from peer gateways, and serves their calls and the sessions and admin API
+//! requests that they forward.
 
 use std::{
     error::Error,
@@ -25,7 +25,7 @@ use warren_fleet::{
     handshake::{self, SHUTDOWN_DETAIL},
     metrics::count_rejected_request,
     peer_responder::PeerResponder,
-    peering::{control_session::answer, forwarded_api},
+    peering::{control_service::ControlService, forwarded_api},
     registry::Registry,
 };
 use warren_identity::GatewayIdentity;
@@ -38,9 +38,14 @@ use warren_tunnel::{
 };
 
 use crate::dispatch::{
-    CANCEL_LOOKUP, Dispatcher, cancel_keys::serve_cancel_lookup, forwarded_name::ForwardedName,
-    serve_forwarded::spawn_forwarded_session,
+    Dispatcher, forwarded_name::ForwardedName, serve_forwarded::spawn_forwarded_session,
 };
+
+mod service;
+#[cfg(test)]
+mod tests;
+
+use service::GatewayPeerService;
 
 /// Maximum number of concurrent tunnels from peer gateways.
 const MAX_TUNNELS: usize = 64;
@@ -157,15 +162,6 @@ impl PeerListener {
         self.authorize_peer(identity).await.is_ok()
     }
 
-    /// For tests: checks whether the peer gateway is authorized. The error is the rejection's
-    /// metric label.
-    #[cfg(test)]
-    async fn check_peer(&self, identity: &GatewayIdentity) -> Result<(), &'static str> {
-        self.authorize_peer(identity)
-            .await
-            .map_err(|rejection| rejection.status_and_reason().1)
-    }
-
     /// Stops accepting sessions, and gives open ones `deadline` to finish. Returns how many had to
     /// be reset.
     pub async fn drain(&self, deadline: Duration) -> usize {
@@ -239,15 +235,14 @@ impl PeerListener {
 
     fn dispatch_session(&self, incoming: IncomingSession, from: u64, api: &Router) {
         match incoming.request().kind {
-            SessionKind::Echo => drop(
-                self.tasks
-                    .spawn(async move { serve_echo(incoming.accept()).await }),
-            ),
+            SessionKind::Echo => {
+                self.tasks.spawn(serve_echo(incoming.accept()));
+            }
             SessionKind::Control => self.spawn_control_session(incoming, api),
-            SessionKind::Relay => drop(
-                self.tasks
-                    .spawn(self.responder.relay.clone().serve_forwarded(incoming)),
-            ),
+            SessionKind::Relay => {
+                let relay = self.responder.relay.clone();
+                self.tasks.spawn(relay.serve_forwarded(incoming));
+            }
             SessionKind::Resource => {
                 let Some(name) = ForwardedName::parse(&incoming.request().name) else {
                     return incoming.reject(OpenResult::Unknown, "invalid group or resource name");
@@ -264,13 +259,19 @@ impl PeerListener {
     }
 
     fn spawn_control_session(&self, incoming: IncomingSession, api: &Router) {
-        let tasks = &self.tasks;
-        if let Some(is_yes) = self.responder.find_answer(&incoming) {
-            tasks.spawn(async move { answer(incoming, is_yes.await).await });
-        } else if incoming.request().name == CANCEL_LOOKUP {
-            tasks.spawn(serve_cancel_lookup(self.dispatcher.clone(), incoming));
-        } else {
-            tasks.spawn(forwarded_api::serve_request(incoming, api.clone()));
+        match incoming.request().name.parse() {
+            Ok(ControlService::GatewayPeer) => {
+                let service = GatewayPeerService {
+                    responder: self.responder.clone(),
+                    dispatcher: self.dispatcher.clone(),
+                };
+                self.tasks.spawn(service.serve(incoming.accept()));
+            }
+            Ok(ControlService::Admin) => {
+                self.tasks
+                    .spawn(forwarded_api::serve_request(incoming, api.clone()));
+            }
+            Err(_) => incoming.reject(OpenResult::Unknown, "unknown control service"),
         }
     }
 }
@@ -288,6 +289,3 @@ impl PeerTunnelRejection {
         }
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -137,10 +137,10 @@ impl PeerConnector {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                            () = stop.cancelled() => break,
-                            _ = ticks.tick() => {}
-            () = changes.changed() => changes.take().finish(),
-                        }
+                () = stop.cancelled() => break,
+                _ = ticks.tick() => {}
+                () = changes.changed() => changes.take().finish(),
+            }
             let refreshed = tokio::select! {
                 () = stop.cancelled() => break,
                 refreshed = self.refresh_peers(&conditions) => refreshed,

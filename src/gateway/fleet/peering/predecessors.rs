@@ -17,9 +17,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 #[derive(Debug)]
 pub(super) struct Predecessor {
-    gateway: GatewayId,
     url: String,
-    tunnel: Option<TunnelHandle>,
+    /// `None` until the first tunnel is up.
+    peer: Option<PeerGateway>,
 }
 
 /// Forgets a predecessor when it is dropped.
@@ -41,9 +41,8 @@ impl PeerGatewayDialer {
         predecessors.write().insert(
             generation,
             Predecessor {
-                gateway,
                 url: url.clone(),
-                tunnel: None,
+                peer: None,
             },
         );
         let _registration = Registration {
@@ -53,10 +52,11 @@ impl PeerGatewayDialer {
         loop {
             match self.dial(gateway, &url, GatewaySelector::Any).await {
                 Ok(tunnel) => {
+                    let peer = PeerGateway::new(gateway, tunnel.clone(), PeerLimits::default());
                     predecessors
                         .write()
                         .entry(generation)
-                        .and_modify(|known| known.tunnel = Some(tunnel.clone()));
+                        .and_modify(|known| known.peer = Some(peer));
                     tunnel.closed().await;
                 }
                 Err(error) => {
@@ -76,18 +76,11 @@ impl PeerGateways {
     /// Returns the old processes of this gateway that can be queried. They have this gateway's ID.
     pub fn predecessors(&self) -> Vec<PeerGateway> {
         let predecessors = self.inner.predecessors.read();
-        let connected = predecessors.values().filter_map(|known| {
-            let tunnel = known
-                .tunnel
-                .clone()
-                .filter(|tunnel| tunnel.status().borrow().closed.is_none())?;
-            Some(PeerGateway {
-                gateway: known.gateway,
-                tunnel,
-                limits: PeerLimits::default(),
-            })
-        });
-        connected.collect()
+        predecessors
+            .values()
+            .filter_map(|known| known.peer.clone())
+            .filter(|peer| peer.tunnel.status().borrow().closed.is_none())
+            .collect()
     }
 
     pub(super) fn predecessor_url(&self, generation: u32) -> Option<String> {
@@ -103,8 +96,8 @@ impl Drop for Registration<'_> {
             .predecessors
             .write()
             .remove(&self.generation);
-        if let Some(tunnel) = removed.and_then(|predecessor| predecessor.tunnel) {
-            tunnel.close(CloseReason::Shutdown, "no longer needed");
+        if let Some(peer) = removed.and_then(|predecessor| predecessor.peer) {
+            peer.tunnel.close(CloseReason::Shutdown, "no longer needed");
         }
     }
 }

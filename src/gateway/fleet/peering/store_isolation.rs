@@ -11,22 +11,18 @@
 
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
+use futures_util::future::join_all;
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
 };
+use warren_api::v1;
 use warren_core::condition::ConditionKind;
 use warren_net::conditions::ProcessConditions;
 use warren_store::{Store, clock};
 
-use super::{PeerGateways, control_session::ask_any};
+use super::{PeerGateway, PeerGateways, client::is_any_ready};
 
-/// Name of the question whether a gateway's view is fresh.
-pub(crate) const HAS_STORE: &str = "has-store";
-/// Name of the question whether a gateway is current, has the store's time and can take over.
-pub(crate) const HAS_TIME: &str = "has-time";
-/// Name of the notice that a successor's view is fresh. Its predecessors have no tunnel to ask on.
-pub(crate) const SUCCESSOR_HAS_STORE: &str = "successor-has-store";
 pub const ISOLATION_DETAIL: &str =
     "this gateway is out of sync with its store; connect to another gateway";
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -147,26 +143,29 @@ impl PeerGateways {
     async fn find_store_reader(&self, is_current: bool) -> StoreReader {
         let has_current_successor = self.inner.has_current_successor.swap(false, Relaxed);
         if !is_current {
-            return match has_current_successor || ask_any(&self.reachable(), HAS_STORE).await {
+            let is_peer_current = has_current_successor
+                || is_any_ready(&self.reachable(), |peer| peer.has_store).await;
+            return match is_peer_current {
                 true => StoreReader::OnlyPeer,
                 false => StoreReader::Nobody,
             };
         }
-        ask_any(&self.predecessors(), SUCCESSOR_HAS_STORE).await;
-        match clock::is_skewed() && ask_any(&self.available(), HAS_TIME).await {
+        let predecessors = self.predecessors();
+        join_all(
+            predecessors
+                .iter()
+                .map(PeerGateway::report_successor_current),
+        )
+        .await;
+        match clock::is_skewed() && is_any_ready(&self.available(), can_replace_skewed).await {
             true => StoreReader::OnlyPeer,
             false => StoreReader::ThisGateway,
         }
     }
 
-    /// Takes note of [`SUCCESSOR_HAS_STORE`].
+    /// Records that this process's successor can read the store.
     pub(crate) fn record_current_successor(&self) {
         self.inner.has_current_successor.store(true, Relaxed);
-    }
-
-    /// Answers [`HAS_TIME`].
-    pub(crate) fn has_time(&self, store: &Store) -> bool {
-        has_store(store) && !clock::is_skewed() && self.can_take_over()
     }
 
     pub fn is_isolated(&self) -> bool {
@@ -185,6 +184,11 @@ impl PeerGateways {
             .wait_for(|state| *state != Isolation::None)
             .await;
     }
+}
+
+/// Whether a peer can take over from a gateway whose clock is wrong.
+fn can_replace_skewed(peer: v1::GetReadinessResponse) -> bool {
+    peer.has_store && peer.has_store_time && peer.can_take_over
 }
 
 pub(crate) fn has_store(store: &Store) -> bool {

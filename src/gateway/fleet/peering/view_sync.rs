@@ -5,17 +5,14 @@ use futures_util::future::join_all;
 use warren_net::sampled;
 use warren_store::Store;
 
-use super::{PeerGateways, control_session::ask};
+use super::PeerGateways;
 use crate::metrics::count_unconfirmed_change;
-
-/// Name of the question whether a gateway's view has every change so far. It reads them first.
-pub(crate) const REFRESH_VIEW: &str = "refresh-view";
 
 /// Waits briefly until this gateway and its peers have read the store's latest changes. One that
 /// does not respond reads them by itself, or drains.
 pub async fn refresh_views(peers: &PeerGateways, store: &Store) {
     let requests = peers.available().into_iter().map(|peer| async move {
-        if !ask(&peer.tunnel, REFRESH_VIEW).await {
+        if !peer.refresh_view().await {
             count_unconfirmed_change();
             sampled!(warn, gateway = %peer.gateway, "peer gateway did not confirm a change");
         }

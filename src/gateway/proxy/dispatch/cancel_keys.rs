@@ -6,6 +6,7 @@
 
 use std::{
     collections::BTreeMap,
+    future::ready,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -14,31 +15,23 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::{StreamExt, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::timeout};
 use tokio_util::sync::CancellationToken;
 use warren_access::Access;
-use warren_fleet::{
-    peering::{
-        PeerGateway,
-        control_session::{first_response, read_message, request},
-        format_resource_path, parse_resource_path,
-    },
-    resource_key::ResourceKey,
-};
-use warren_tunnel::{IncomingSession, TunnelHandle};
+use warren_api::v1;
+use warren_fleet::{peering::PeerGateway, resource_key::ResourceKey};
 
 use super::{CallerSession, Dispatcher};
 
-/// Name of the control session in which a peer gateway looks up a key.
-pub(crate) const CANCEL_LOOKUP: &str = "cancel-key";
 /// Timeout for a lookup at peer gateways. It is short, because a late cancellation could hit a
 /// later query.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of concurrent lookups at peer gateways. Further ones wait in order of arrival.
 const MAX_LOOKUPS: usize = 64;
-/// Longest key or response, in bytes.
-const MAX_MESSAGE_BYTES: u64 = 1_024;
+/// Longest key, in bytes.
+const MAX_KEY_BYTES: usize = 1_024;
 
 /// The session that a key belongs to.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -123,26 +116,21 @@ async fn find_cancel_target_at(
     let query_peers = async {
         let _permit = keys.lookups.acquire().await.ok()?;
         let peers = dispatcher.peers.predecessors().into_iter().chain(peers);
-        let requests = peers
-            .map(|peer| look_up_at_peer(peer.tunnel, key.clone()))
+        let lookups: FuturesUnordered<_> = peers
+            .map(|peer| look_up_at_peer(peer, key.clone()))
             .collect();
-        first_response(requests).await
+        // The first match wins, so that a slow peer does not delay the cancellation.
+        lookups.filter_map(ready).next().await
     };
     timeout(LOOKUP_TIMEOUT, query_peers).await.ok().flatten()
 }
 
 /// Answers a peer gateway's lookup from this gateway's own sessions.
-pub(crate) async fn serve_cancel_lookup(dispatcher: Arc<Dispatcher>, incoming: IncomingSession) {
-    let mut session = incoming.accept();
-    let reading = read_message(&mut session, MAX_MESSAGE_BYTES);
-    let Ok(Some(key)) = timeout(LOOKUP_TIMEOUT, reading).await else {
-        return;
-    };
-    if let Some(target) = find_cancel_target_at(&dispatcher, &key.into(), Vec::new()).await {
-        // If this fails, the peer has stopped waiting.
-        let _ = session.send_bytes(target.encode().into()).await;
-    }
-    session.close_gracefully().await;
+pub(crate) async fn find_own_cancel_target(
+    dispatcher: &Dispatcher,
+    key: &Bytes,
+) -> Option<CancelTarget> {
+    find_cancel_target_at(dispatcher, key, Vec::new()).await
 }
 
 /// Keeps a call's key apart from those of other callers, other resources and database sessions.
@@ -150,11 +138,32 @@ fn scope_call_key(access: &Access, key: &[u8]) -> Option<Bytes> {
     let ResourceKey { group, resource } = &access.request.key;
     let scope = format!("call/{group}/{resource}/{}\0", access.caller_name());
     let key = [scope.as_bytes(), key].concat();
-    (key.len() as u64 <= MAX_MESSAGE_BYTES).then(|| key.into())
+    (key.len() <= MAX_KEY_BYTES).then(|| key.into())
 }
 
-async fn look_up_at_peer(tunnel: TunnelHandle, key: Bytes) -> Option<CancelTarget> {
-    CancelTarget::decode(&request(tunnel, CANCEL_LOOKUP, key, MAX_MESSAGE_BYTES).await?)
+async fn look_up_at_peer(peer: PeerGateway, key: Bytes) -> Option<CancelTarget> {
+    let request = v1::FindCancelTargetRequest { key };
+    let response = peer.client().find_cancel_target(request).await.ok()?;
+    let found = response.into_inner();
+    Some(CancelTarget {
+        resource_key: ResourceKey {
+            group: found.group_id.parse().ok()?,
+            resource: found.resource.parse().ok()?,
+        },
+        caller: found.caller.into(),
+        connection_id: found.connection_id,
+    })
+}
+
+impl From<CancelTarget> for v1::FindCancelTargetResponse {
+    fn from(target: CancelTarget) -> Self {
+        Self {
+            group_id: target.resource_key.group.to_string(),
+            resource: target.resource_key.resource.to_string(),
+            caller: target.caller.to_string(),
+            connection_id: target.connection_id,
+        }
+    }
 }
 
 impl CancelTarget {
@@ -164,20 +173,6 @@ impl CancelTarget {
             caller: access.caller_name(),
             connection_id,
         }
-    }
-
-    fn encode(&self) -> String {
-        let path = format_resource_path(&self.resource_key);
-        format!("{path} {} {}", self.connection_id, self.caller)
-    }
-
-    fn decode(message: &[u8]) -> Option<Self> {
-        let mut fields = str::from_utf8(message).ok()?.splitn(3, ' ');
-        Some(Self {
-            resource_key: parse_resource_path(fields.next()?)?,
-            connection_id: fields.next()?.parse().ok()?,
-            caller: fields.next()?.into(),
-        })
     }
 }
 
@@ -267,14 +262,5 @@ mod tests {
         assert_eq!(keys.get(&key), Some(target(2)));
         drop(second);
         assert!(keys.targets.lock().is_empty());
-    }
-
-    #[test]
-    fn cancel_target_round_trips_and_empty_response_is_none() {
-        assert_eq!(
-            CancelTarget::decode(target(7).encode().as_bytes()),
-            Some(target(7))
-        );
-        assert_eq!(CancelTarget::decode(b""), None);
     }
 }

@@ -11,10 +11,7 @@ use warren_core::{
     config::{Protocol, ResourceType},
     id::{AgentId, CallerId},
 };
-use warren_fleet::{
-    peering::{format_resource_path, parse_resource_path},
-    resource_key::ResourceKey,
-};
+use warren_fleet::resource_key::ResourceKey;
 
 const NONE: &str = "-";
 
@@ -45,8 +42,12 @@ impl ForwardedName {
     /// Ignores further words, which a later version may add.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let mut words = text.split(' ');
+        let (group, resource) = words.next()?.split_once('/')?;
         Some(Self {
-            key: parse_resource_path(words.next()?)?,
+            key: ResourceKey {
+                group: group.parse().ok()?,
+                resource: resource.parse().ok()?,
+            },
             entry: words.next()?.parse().ok()?,
             protocol: parse_optional::<ResourceType>(words.next()?)?
                 .and_then(ResourceType::protocol),
@@ -66,7 +67,7 @@ fn parse_optional<T: std::str::FromStr>(word: &str) -> Option<Option<T>> {
 
 impl fmt::Display for ForwardedName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let path = format_resource_path(&self.key);
+        let ResourceKey { group, resource } = &self.key;
         let protocol = self.protocol.map_or(NONE, Protocol::as_str);
         let caller = self
             .caller
@@ -76,8 +77,49 @@ impl fmt::Display for ForwardedName {
             .map_or_else(|| NONE.to_owned(), |id| id.to_string());
         write!(
             f,
-            "{path} {} {protocol} {caller} {agent}",
+            "{group}/{resource} {} {protocol} {caller} {agent}",
             self.entry.into_str()
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_fleet::testing::{name, test_group_id};
+    use warren_tunnel::frame::MAX_NAME_LEN;
+
+    use super::*;
+
+    fn longest_name() -> ForwardedName {
+        ForwardedName {
+            key: ResourceKey {
+                group: test_group_id(),
+                resource: name(&"a".repeat(63)),
+            },
+            entry: EntryPoint::LoopbackPort,
+            protocol: Some(Protocol::Http),
+            caller: Some(CallerId::from_random(1)),
+            only_agent: Some(AgentId::from_random(2)),
+        }
+    }
+
+    #[test]
+    fn longest_name_fits_in_a_frame_and_round_trips() {
+        let text = longest_name().to_string();
+        assert!(text.len() <= MAX_NAME_LEN);
+        assert_eq!(ForwardedName::parse(&text), Some(longest_name()));
+    }
+
+    #[test]
+    fn invalid_resource_path_is_rejected() {
+        let text = longest_name().to_string();
+        let (_, rest) = text.split_once(' ').unwrap();
+        for path in ["", "db", "grp-x/db", "/db", "grp-0000000001/d b"] {
+            assert_eq!(
+                ForwardedName::parse(&format!("{path} {rest}")),
+                None,
+                "{path}"
+            );
+        }
     }
 }

@@ -10,6 +10,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use futures_util::FutureExt;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -21,19 +22,22 @@ use warren_core::{
 };
 use warren_fleet::{
     peer_responder::PeerResponder,
-    peering::{PeerGateways, format_resource_path, parse_resource_path},
+    peering::PeerGateways,
     registry::{PeerGroupReports, Registry, RemoteAgent},
-    resource_key::ResourceKey,
     testing::*,
 };
 use warren_identity::{GatewayIdentity, Validity};
 use warren_records::{SessionFailure, SessionLog, SessionOutcome, SessionRecord};
 use warren_store::{GatewayRecord, Store};
-use warren_tunnel::{Budget, Config, Hello, IncomingSession, OpenResult, TunnelHandle};
+use warren_tunnel::{
+    Budget, Config, Hello, IncomingSession, OpenError, OpenRequest, OpenResult, TunnelHandle,
+};
 
 use super::PeerListener;
 use crate::dispatch::{
-    DispatchLimits, Dispatcher, SessionPurpose, ShutdownPhases, loopback_access,
+    DispatchLimits, Dispatcher, SessionPurpose, ShutdownPhases,
+    cancel_keys::{cancel_call, register_call},
+    loopback_access,
 };
 
 struct TestGateway {
@@ -108,6 +112,12 @@ impl TestGateway {
                 .await
         });
         near
+    }
+
+    /// Authorizes a peer gateway. The error is the rejection's metric label.
+    async fn check_peer(&self, identity: &GatewayIdentity) -> Result<(), &'static str> {
+        let result = self.peer_listener.authorize_peer(identity).await;
+        result.map_err(|rejection| rejection.status_and_reason().1)
     }
 
     /// Connects an agent whose group has the resource `db`.
@@ -570,7 +580,7 @@ async fn unregistered_or_expired_peer_is_rejected() {
         }
     };
     assert_eq!(
-        local.peer_listener.check_peer(&identity(2, 60)).await,
+        local.check_peer(&identity(2, 60)).await,
         Err("unknown_gateway")
     );
     let record = GatewayRecord {
@@ -581,59 +591,87 @@ async fn unregistered_or_expired_peer_is_rejected() {
         heartbeat_age_s: 0,
     };
     local.store.gateways().heartbeat(&record).await.unwrap();
+    assert_eq!(local.check_peer(&identity(2, 60)).await, Ok(()));
     assert_eq!(
-        local.peer_listener.check_peer(&identity(2, 60)).await,
-        Ok(())
-    );
-    assert_eq!(
-        local.peer_listener.check_peer(&identity(2, -60)).await,
+        local.check_peer(&identity(2, -60)).await,
         Err("cert_expired")
     );
     assert_eq!(
-        local.peer_listener.check_peer(&identity(1, 60)).await,
+        local.check_peer(&identity(1, 60)).await,
         Err("unknown_gateway"),
         "its own id"
     );
     local.store.gateways().deregister(record.id).await.unwrap();
     local.store.view().refresh().await.unwrap();
     assert_eq!(
-        local.peer_listener.check_peer(&identity(2, 60)).await,
+        local.check_peer(&identity(2, 60)).await,
         Err("unknown_gateway")
     );
 
     local.store.gateways().heartbeat(&record).await.unwrap();
-    local
-        .peer_listener
-        .check_peer(&identity(2, 60))
-        .await
-        .unwrap();
+    local.check_peer(&identity(2, 60)).await.unwrap();
     local.store.close().await;
     assert_eq!(
-        local.peer_listener.check_peer(&identity(2, 60)).await,
+        local.check_peer(&identity(2, 60)).await,
         Ok(()),
         "the peer was admitted before the store outage"
     );
     assert_eq!(
-        local.peer_listener.check_peer(&identity(3, 60)).await,
+        local.check_peer(&identity(3, 60)).await,
         Err("unknown_gateway"),
         "the view of a SQLite store is complete"
     );
 }
 
-#[test]
-fn resource_path_round_trips() {
-    let key = |resource: &str| ResourceKey {
-        group: test_group_id(),
-        resource: name(resource),
-    };
-    assert_eq!(
-        parse_resource_path(&format_resource_path(&key("db"))),
-        Some(key("db"))
-    );
+#[tokio::test]
+async fn only_one_of_two_stopping_gateways_finds_a_successor() {
+    let first = TestGateway::new(1).await;
+    let second = TestGateway::new(2).await;
+    first.connect_to(&second).await;
+    second.connect_to(&first).await;
+    assert!(first.peers.find_successor().await);
+    assert!(!second.peers.find_successor().await);
+}
+
+#[tokio::test]
+async fn call_is_canceled_through_a_peer() {
+    let local = TestGateway::new(1).await;
+    let remote = TestGateway::new(2).await;
+    local.connect_to(&remote).await;
+    let _member = remote.connect_agent(echo_handler).await;
+    let access = loopback_access(&remote.dispatcher, "127.0.0.1:1".parse().unwrap(), "");
+    let canceled = register_call(&remote.dispatcher, &access, b"call").unwrap();
+    let mut canceled = Box::pin(canceled);
+
+    cancel_call(&local.dispatcher, &access, b"another call").await;
+    assert!(canceled.as_mut().now_or_never().is_none());
+    cancel_call(&local.dispatcher, &access, b"call").await;
+    assert!(canceled.now_or_never().is_some());
+}
+
+#[tokio::test]
+async fn session_of_peer_calls_does_not_delay_a_drain() {
+    let local = TestGateway::new(1).await;
+    let remote = TestGateway::new(2).await;
+    let tunnel = local.connect_to(&remote).await;
+    assert!(local.peers.find_successor().await);
+    assert_eq!(tunnel.drain(Duration::from_secs(3_600), "test").await, 0);
+}
+
+#[tokio::test]
+async fn unknown_control_service_is_rejected() {
+    let local = TestGateway::new(1).await;
+    let remote = TestGateway::new(2).await;
+    let tunnel = local.connect_to(&remote).await;
+    let error = tunnel.open(OpenRequest::control()).await.unwrap_err();
     assert!(
-        format_resource_path(&key(&"a".repeat(63))).len() <= warren_tunnel::frame::MAX_NAME_LEN
+        matches!(
+            error,
+            OpenError::Rejected {
+                result: OpenResult::Unknown,
+                ..
+            }
+        ),
+        "{error}"
     );
-    for odd in ["", "db", "grp-x/db", "/db", "grp-0000000001/d b"] {
-        assert_eq!(parse_resource_path(odd), None, "{odd}");
-    }
 }
