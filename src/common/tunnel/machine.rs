@@ -1,12 +1,12 @@
 //! The sans-I/O state machine of one tunnel.
 //!
 //! [`Tunnel`] has four kinds of methods:
-//! - **inputs**: `handle_frame`, `handle_timeout` (at [`Tunnel::poll_timeout`]) and
+//! - **inputs** (`input.rs`): `handle_frame`, `handle_timeout` (at [`Tunnel::poll_timeout`]) and
 //!   `handle_connection_lost`
 //! - **application operations**: `open`, `accept`, `reject`, `send`, `recv`, `finish`, `reset`,
 //!   `release`, `drain` and `close`
-//! - **outputs**: `poll_event` after every call, and `poll_transmit` whenever the connection is
-//!   writable
+//! - **outputs**: `poll_event` after every call, and `poll_transmit` (`transmit.rs`) whenever the
+//!   connection is writable
 //! - getters
 //!
 //! ```text
@@ -30,6 +30,7 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
+    dial::congestion_control::SenderPath,
     frame::{
         CloseReason, Frame, Hello, MAX_NAME_LEN, MAX_PREFACE_LEN, OpenRequest, OpenResult,
         ResetReason, SessionKind,
@@ -38,9 +39,9 @@ use crate::{
     session::{CreditDue, SessionBuffers},
 };
 use bulk::{BulkLink, BulkRoute, BulkSenders};
+use event::BundleEvent;
 use in_flight_limit::InFlightLimit;
 use liveness::Keepalive;
-use migration::BundleEvent;
 use session_entry::{Lane, SessionEntry, SessionPhase};
 use transmit::SendQueues;
 
@@ -49,21 +50,19 @@ mod bundle;
 mod config;
 mod event;
 mod in_flight_limit;
+mod input;
 mod liveness;
-mod migration;
 mod queue_delay;
-mod receive;
 mod session_entry;
 #[cfg(test)]
 mod tests;
-mod timeouts;
 mod transmit;
 
 pub use bundle::{BulkCounts, Bundle, TunnelKey};
 pub(crate) use config::PACKET_PAYLOAD_SIZE;
 pub use config::{Config, Liveness, MAX_BULK_CONNECTIONS, TunnelRole};
 pub use event::{OpenRejection, ProtocolError, RecvOutcome, SessionSendError, TunnelEvent};
-pub(crate) use timeouts::DRAIN_TIMEOUT_DETAIL;
+pub(crate) use input::DRAIN_TIMEOUT_DETAIL;
 
 /// Maximum number of queued resets and rejections that are sent before a close frame. The close
 /// ends all other sessions anyway.
@@ -499,6 +498,98 @@ impl Tunnel {
             detail,
             preface: 0,
         });
+    }
+
+    /// The time to add to every wait for the peer, because the path is slow. Zero on most paths, and
+    /// at most 30 s.
+    pub fn slack(&self) -> Duration {
+        self.keepalive.slack()
+    }
+
+    /// Whether this is a bulk connection, which carries data for the sessions of its bundle's
+    /// tunnels.
+    pub fn is_bulk(&self) -> bool {
+        self.bulk_link.is_some()
+    }
+
+    /// Whether both sides support bulk connections.
+    pub fn supports_bulk(&self) -> bool {
+        self.peer
+            .is_some_and(|peer| peer.features & self.hello.features & Hello::BULK_SUPPORT != 0)
+    }
+
+    /// The hello for a bulk connection to this tunnel's peer.
+    pub fn bulk_hello(&self) -> Hello {
+        let features = self.hello.features | Hello::BULK_CONNECTION;
+        Hello {
+            features,
+            connection_seq: self.connection_seq(),
+            ..self.hello
+        }
+    }
+
+    /// Records how this side's TCP connection sends, which determines how many bulk connections it
+    /// needs.
+    pub fn set_sender_path(&mut self, path: SenderPath) {
+        self.bulk_senders.path = path;
+    }
+
+    /// Whether this is a tunnel that can carry sessions now.
+    fn carries_sessions(&self) -> bool {
+        self.is_ready() && !self.is_bulk()
+    }
+
+    /// The agent's sequence number for this connection, by which both sides identify the tunnel.
+    pub fn connection_seq(&self) -> u64 {
+        match self.role {
+            TunnelRole::Agent => self.hello.connection_seq,
+            TunnelRole::Gateway => self.peer.map_or(0, |peer| peer.connection_seq),
+        }
+    }
+
+    /// Makes the tunnel retain its sessions when it fails, so that they can be resumed.
+    fn enable_resumption(&mut self) {
+        self.is_resumable = true;
+    }
+
+    pub(crate) fn has_bundle_events(&self) -> bool {
+        !self.bundle_events.is_empty()
+    }
+
+    /// How long the peer has been silent.
+    fn time_since_last_frame(&self, now: Instant) -> Duration {
+        self.keepalive.time_since_last_frame(now)
+    }
+
+    fn take_bundle_events(&mut self) -> Vec<BundleEvent> {
+        std::mem::take(&mut self.bundle_events)
+    }
+
+    /// Removes and returns the sessions that were retained when the tunnel ended, ordered by ID.
+    fn take_resumable_sessions(&mut self) -> Vec<(u64, SessionEntry)> {
+        let ids = self.session_ids(|entry| entry.phase != SessionPhase::TunnelEnded);
+        ids.into_iter()
+            .filter_map(|id| Some((id, self.detach_session(id)?)))
+            .collect()
+    }
+
+    fn session_mut(&mut self, id: u64) -> Option<&mut SessionEntry> {
+        self.sessions.get_mut(&id)
+    }
+
+    fn has_session(&self, id: u64) -> bool {
+        self.sessions.contains_key(&id)
+    }
+
+    /// Removes a session so that it can resume on another tunnel.
+    fn detach_session(&mut self, id: u64) -> Option<SessionEntry> {
+        // A session that only waits for its reader stays here.
+        self.sessions
+            .get(&id)
+            .filter(|entry| entry.phase != SessionPhase::TunnelEnded)?;
+        let mut entry = self.take_session(id)?;
+        entry.detach();
+        Some(entry)
     }
 }
 

@@ -10,14 +10,10 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{
-    BundleEvent, Lane, ProtocolError, SessionEntry, SessionPhase, Tunnel,
-    queue_delay::QueueDelayMeter,
-};
+use super::{ProtocolError, SessionEntry, SessionPhase, queue_delay::QueueDelayMeter};
 use crate::{
     dial::congestion_control::SenderPath,
-    frame::{Frame, Hello, SessionKind},
-    session::SessionViolation,
+    frame::{Frame, SessionKind},
 };
 
 /// Below this RTT, TCP recovers from a loss so quickly that one connection fills the path.
@@ -62,15 +58,15 @@ pub(super) struct BulkSenders {
     pub(super) is_path_wide: bool,
     pub(super) queue_delay: QueueDelayMeter,
     /// The tunnel pings once per round trip, and reports the queueing delay to its bundle.
-    is_probing: bool,
+    pub(super) is_probing: bool,
     /// When the bundle reviews its bulk connections next.
     pub(super) next_update: Option<Instant>,
-    /// The sessions in [`Lane::Offload`], in round-robin order.
+    /// The sessions in [`Lane::Offload`](super::Lane::Offload), in round-robin order.
     pub(super) waiting: VecDeque<u64>,
     /// The lowest RTT ever measured, which load cannot inflate. `None` unless both sides support
     /// bulk connections.
     base_rtt: Option<Duration>,
-    offload: Offload,
+    pub(super) offload: Offload,
     senders: BTreeMap<u64, SenderState>,
     is_loaded: bool,
 }
@@ -168,6 +164,16 @@ impl BulkSenders {
             BulkRoute::WaitUntilOpen
         }
     }
+
+    /// Forgets the senders that have been idle since the last call, unless `has_backlog`.
+    pub(super) fn expire(&mut self, has_backlog: impl Fn(u64) -> bool) {
+        if !self.is_loaded {
+            return;
+        }
+        self.senders
+            .retain(|id, sender| std::mem::take(&mut sender.is_active) || has_backlog(*id));
+        self.is_loaded = !self.senders.is_empty();
+    }
 }
 
 fn is_bulk_sender(entry: &SessionEntry) -> bool {
@@ -255,149 +261,6 @@ impl BulkLink {
         self.acknowledged = self.received;
         self.ack_delayed_until = min_rtt.map(|rtt| now + rtt / MAX_ACKS_PER_RTT);
         Some(self.received)
-    }
-}
-
-impl Tunnel {
-    /// Whether this is a bulk connection, which carries data for the sessions of its bundle's
-    /// tunnels.
-    pub fn is_bulk(&self) -> bool {
-        self.bulk_link.is_some()
-    }
-
-    /// Whether both sides support bulk connections.
-    pub fn supports_bulk(&self) -> bool {
-        self.peer
-            .is_some_and(|peer| peer.features & self.hello.features & Hello::BULK_SUPPORT != 0)
-    }
-
-    /// The hello for a bulk connection to this tunnel's peer.
-    pub fn bulk_hello(&self) -> Hello {
-        let features = self.hello.features | Hello::BULK_CONNECTION;
-        Hello {
-            features,
-            connection_seq: self.connection_seq(),
-            ..self.hello
-        }
-    }
-
-    /// Records how this side's TCP connection sends, which determines how many bulk connections it
-    /// needs.
-    pub fn set_sender_path(&mut self, path: SenderPath) {
-        self.bulk_senders.path = path;
-    }
-
-    /// Whether this is a tunnel that can carry sessions now.
-    pub(super) fn carries_sessions(&self) -> bool {
-        self.is_ready() && !self.is_bulk()
-    }
-
-    pub(super) fn set_probing(&mut self, is_probing: bool) {
-        self.bulk_senders.is_probing = is_probing;
-        if is_probing {
-            self.keepalive.request_ping();
-        }
-    }
-
-    pub(super) fn measure_queue_delay(&mut self, peer_clock_us: u64, rtt: Duration, now: Instant) {
-        let delay = self
-            .bulk_senders
-            .queue_delay
-            .measure(peer_clock_us, rtt, now);
-        if self.bulk_senders.is_probing {
-            self.bundle_events.push(BundleEvent::QueueDelay { delay });
-            self.keepalive.request_ping();
-        }
-    }
-
-    pub(super) fn set_offload(&mut self, offload: Offload) {
-        if std::mem::replace(&mut self.bulk_senders.offload, offload) == offload {
-            return;
-        }
-        for id in std::mem::take(&mut self.bulk_senders.waiting)
-            .into_iter()
-            .chain(self.lanes.take_bulk())
-        {
-            if let Some(entry) = self.sessions.get_mut(&id) {
-                entry.lane = Lane::None;
-                self.schedule_send(id, Lane::Bulk);
-            }
-        }
-    }
-
-    /// Forgets the bulk senders that have been idle since the last call.
-    pub(super) fn expire_bulk_senders(&mut self) {
-        let BulkSenders {
-            senders, is_loaded, ..
-        } = &mut self.bulk_senders;
-        if !*is_loaded {
-            return;
-        }
-        senders.retain(|id, sender| {
-            std::mem::take(&mut sender.is_active)
-                || self
-                    .sessions
-                    .get(id)
-                    .is_some_and(|entry| entry.session.send.sendable_len() > 0)
-        });
-        *is_loaded = !senders.is_empty();
-    }
-
-    /// Takes up to `max` bytes from the session whose turn it is on a bulk connection.
-    pub(super) fn next_segment(&mut self, max: usize) -> Option<Segment> {
-        while let Some(session) = self.bulk_senders.waiting.pop_front() {
-            let Some(entry) = self.sessions.get_mut(&session) else {
-                continue;
-            };
-            entry.lane = Lane::None;
-            let mut chunks = Vec::new();
-            let (offset, len) = entry.session.send.next_data(max, &mut chunks);
-            self.schedule_send(session, Lane::Bulk);
-            self.wake_writer(session);
-            if len > 0 {
-                return Some(Segment {
-                    session,
-                    offset,
-                    len,
-                    chunks,
-                });
-            }
-        }
-        None
-    }
-
-    /// Sends a session's data again from `offset`, because a bulk connection may have lost it.
-    pub(super) fn retransmit_from(&mut self, id: u64, offset: u64) {
-        if let Some(entry) = self.sessions.get_mut(&id) {
-            entry.session.send.retransmit_from(offset);
-            self.schedule_send(id, Lane::Bulk);
-        }
-    }
-
-    /// Handles data that arrived on a bulk connection for one of this tunnel's sessions.
-    pub(super) fn receive_bulk_data(
-        &mut self,
-        id: u64,
-        offset: u64,
-        bytes: Bytes,
-    ) -> Result<(), SessionViolation> {
-        if let Some(entry) = self.sessions.get_mut(&id) {
-            entry.session.handle_bulk_data(offset, bytes)?;
-            self.reassemble(id);
-        }
-        Ok(())
-    }
-
-    /// Passes data from bulk connections to the reader. Until the session is open, the data stays
-    /// buffered, because it may have overtaken the `OpenAck` or `ResumeAck`.
-    pub(super) fn reassemble(&mut self, id: u64) {
-        let entry = self
-            .sessions
-            .get_mut(&id)
-            .filter(|entry| entry.phase == SessionPhase::Open);
-        if entry.is_some_and(|entry| entry.session.recv.reassemble()) {
-            self.wake_reader(id);
-        }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::{
-    frame::{CloseReason, DecodeError, Hello, OpenRequest, OpenResult, ResetReason},
+    frame::{CloseReason, DecodeError, Hello, OpenRequest, OpenResult, ResetReason, ResumePoint},
     session::SessionViolation,
     websocket::WebSocketError,
 };
@@ -127,4 +127,25 @@ pub enum SessionSendError {
     Finished,
     /// The session was reset or never existed.
     Gone,
+}
+
+/// An event that the tunnel's bundle has to handle.
+#[derive(Debug)]
+pub(super) enum BundleEvent {
+    /// The tunnel has ended. It still holds its resumable sessions.
+    Ended { reason: CloseReason },
+    /// The gateway wants to resume a session on this tunnel.
+    Resume { session: u64, point: ResumePoint },
+    /// The peer has abandoned a tunnel.
+    Abandon { connection_seq: u64 },
+    /// The gateway has sent every `Resume` for the abandoned tunnel numbered `connection_seq`.
+    ResumeDone { connection_seq: u64 },
+    /// Agent: a session has completed normally.
+    Completed { session: u64 },
+    /// The tunnel has a new bulk sender, or a bulk connection has ended.
+    BulkChanged,
+    /// The peer could use this many bulk connections.
+    BulkDemand { connections: u16 },
+    /// The tunnel that probes the path has measured its queueing delay.
+    QueueDelay { delay: Duration },
 }

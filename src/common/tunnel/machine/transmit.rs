@@ -18,6 +18,7 @@ use bytes::{Bytes, BytesMut};
 use super::{
     BulkLink, BulkRoute, BundleEvent, CreditDue, DrainNotice, Lane, MAX_SPARSE_BYTES,
     PACKET_PAYLOAD_SIZE, SessionPhase, Tunnel, TunnelPhase,
+    bulk::{Offload, Segment},
 };
 use crate::frame::{Frame, OpenResult, encode, encode_data_header};
 
@@ -420,5 +421,77 @@ impl Tunnel {
         self.wake_writer(id);
         self.remove_if_complete(id);
         count
+    }
+
+    pub(super) fn queue_abandon(&mut self, connection_seq: u64) {
+        self.lanes.push_control(Frame::Abandon { connection_seq });
+    }
+
+    pub(super) fn queue_resume_done(&mut self, connection_seq: u64) {
+        self.lanes
+            .push_control(Frame::ResumeDone { connection_seq });
+    }
+
+    pub(super) fn set_probing(&mut self, is_probing: bool) {
+        self.bulk_senders.is_probing = is_probing;
+        if is_probing {
+            self.keepalive.request_ping();
+        }
+    }
+
+    pub(super) fn set_offload(&mut self, offload: Offload) {
+        if std::mem::replace(&mut self.bulk_senders.offload, offload) == offload {
+            return;
+        }
+        for id in std::mem::take(&mut self.bulk_senders.waiting)
+            .into_iter()
+            .chain(self.lanes.take_bulk())
+        {
+            if let Some(entry) = self.sessions.get_mut(&id) {
+                entry.lane = Lane::None;
+                self.schedule_send(id, Lane::Bulk);
+            }
+        }
+    }
+
+    /// Takes up to `max` bytes from the session whose turn it is on a bulk connection.
+    pub(super) fn next_segment(&mut self, max: usize) -> Option<Segment> {
+        while let Some(session) = self.bulk_senders.waiting.pop_front() {
+            let Some(entry) = self.sessions.get_mut(&session) else {
+                continue;
+            };
+            entry.lane = Lane::None;
+            let mut chunks = Vec::new();
+            let (offset, len) = entry.session.send.next_data(max, &mut chunks);
+            self.schedule_send(session, Lane::Bulk);
+            self.wake_writer(session);
+            if len > 0 {
+                return Some(Segment {
+                    session,
+                    offset,
+                    len,
+                    chunks,
+                });
+            }
+        }
+        None
+    }
+
+    /// Sends a session's data again from `offset`, because a bulk connection may have lost it.
+    pub(super) fn retransmit_from(&mut self, id: u64, offset: u64) {
+        if let Some(entry) = self.sessions.get_mut(&id) {
+            entry.session.send.retransmit_from(offset);
+            self.schedule_send(id, Lane::Bulk);
+        }
+    }
+
+    /// Forgets the bulk senders that have been idle since the last call.
+    pub(super) fn expire_bulk_senders(&mut self) {
+        let sessions = &self.sessions;
+        self.bulk_senders.expire(|id| {
+            sessions
+                .get(&id)
+                .is_some_and(|entry| entry.session.send.sendable_len() > 0)
+        });
     }
 }
