@@ -13,6 +13,9 @@ use std::{
 
 use warren_testkit::{Site, caller, http, rpc::RpcClient, target};
 
+pub(crate) mod closing;
+pub(crate) mod soak;
+
 const DEFAULT_LEASES: usize = 100_000;
 const ROUNDS: usize = 10;
 /// Plain callers only provide the baseline, so there is one for this many leases.

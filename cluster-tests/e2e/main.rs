@@ -40,8 +40,6 @@ mod grafana;
 mod gray_failures;
 mod herd;
 mod idle;
-mod lease_closing;
-mod lease_soak;
 mod leases;
 mod logins;
 mod nginx;
@@ -53,7 +51,7 @@ mod thundering_herd;
 
 const TESTS: [(&str, fn()); 16] = [
     ("leases", leases::run_benchmark),
-    ("lease_closing", lease_closing::run_benchmark),
+    ("lease_closing", leases::closing::run_benchmark),
     ("noisy_neighbor", noisy_neighbor::run_benchmark),
     ("applications", applications::run_benchmark),
     ("logins", logins::run_benchmark),
@@ -103,7 +101,7 @@ enum E2eCommand {
     /// Compare Warren with HAProxy while one of three agents is faulty
     GrayFailures(gray_failures::GrayFailureArgs),
     /// Create and release a million leases, and watch memory and the size of the store
-    LeaseSoak(lease_soak::SoakArgs),
+    LeaseSoak(leases::soak::SoakArgs),
     /// Restart the gateway, so that many agents reconnect at once
     ThunderingHerd(thundering_herd::StormArgs),
 }
@@ -118,7 +116,7 @@ fn main() -> ExitCode {
         Some(E2eCommand::Fleet(args)) => fleet::run_command(&args),
         Some(E2eCommand::FleetHolder) => fleet::holder::run_child(),
         Some(E2eCommand::GatewayScaling(args)) => gateway_scaling::run_command(&args),
-        Some(E2eCommand::LeaseSoak(args)) => lease_soak::run_command(&args),
+        Some(E2eCommand::LeaseSoak(args)) => leases::soak::run_command(&args),
         Some(E2eCommand::GrayFailures(args)) => gray_failures::run_command(&args),
         Some(E2eCommand::ThunderingHerd(args)) => thundering_herd::run_command(&args),
         None => {

@@ -10,18 +10,15 @@
 //! wait by polling a condition with a timeout ([`eventually`]). Logs are kept when a test fails,
 //! and all processes exit with the test.
 
-mod binary;
 pub mod caller;
 #[cfg(feature = "cluster")]
 mod deployment;
-mod empty_release;
 #[cfg(feature = "cluster")]
 mod extra_gateway;
 pub mod faults;
 #[cfg(feature = "cluster")]
 pub mod history;
 pub mod http;
-mod launch_env;
 pub mod load;
 pub mod ports;
 mod process;
@@ -37,20 +34,20 @@ mod site;
 pub mod status_oracle;
 pub mod target;
 pub mod thread_group;
-mod timers;
 pub mod tls;
 pub mod tunnel;
 pub mod wait;
 
-pub use binary::{cargo, warren, warren_binary, warren_in};
 #[cfg(feature = "cluster")]
 pub use deployment::Deployment;
-pub use empty_release::with_empty_release;
 #[cfg(feature = "cluster")]
 pub use extra_gateway::ExtraGateway;
 pub use faults::clock::FakeClock;
 pub use faults::relay::Relay;
-pub use launch_env::LaunchEnv;
+pub use process::binary::{cargo, warren, warren_binary, warren_in};
+pub use process::empty_release::with_empty_release;
+pub use process::launch_env::LaunchEnv;
+pub use process::timers::measure_in_real_time;
 pub use process::{Process, child::ChildGuard, usage};
 #[cfg(feature = "cluster")]
 pub use rest::RestClient;
@@ -62,5 +59,4 @@ pub use servers::postgres::Postgres;
 pub use servers::sqlserver::{SqlClient, SqlLogin, SqlServer, SqlServerOptions, SqlSession};
 #[cfg(feature = "cluster")]
 pub use site::{AgentProcess, CliOutput, GROUP, Site, SiteBuilder, raise_open_file_limit};
-pub use timers::measure_in_real_time;
 pub use wait::{assert_holds, eventually, poll_until, uninterrupted};

@@ -13,16 +13,16 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::{
-    LaunchEnv,
-    binary::{warren, warren_in},
-    eventually, http,
-    launch_env::PIN_GATEWAYS_VARIABLE,
-    poll_until, ports,
-    timers::is_measuring,
-};
+use crate::{LaunchEnv, eventually, http, poll_until, ports};
+use binary::{warren, warren_in};
+use launch_env::PIN_GATEWAYS_VARIABLE;
+use timers::is_measuring;
 
+pub(crate) mod binary;
 pub(crate) mod child;
+pub(crate) mod empty_release;
+pub(crate) mod launch_env;
+pub(crate) mod timers;
 pub mod usage;
 
 /// Debug binaries start slowly on a busy machine. Usually a process is ready in well under a

@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::timers::SHORT_TIMERS_VARIABLE;
+use super::timers::SHORT_TIMERS_VARIABLE;
 
 pub(crate) const PIN_GATEWAYS_VARIABLE: &str = "WARREN_PIN_GATEWAYS";
 

@@ -9,7 +9,7 @@ use std::{
 
 use crate::{
     LaunchEnv,
-    timers::{SHORT_TIMERS_VARIABLE, is_measuring},
+    process::timers::{SHORT_TIMERS_VARIABLE, is_measuring},
 };
 
 /// Environment variables that the binary reads besides `WARREN_*`.
