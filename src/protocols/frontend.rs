@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use rustls::ServerConfig;
 use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
+use warren_core::timeouts;
 use warren_net::tls::TlsStream;
 use warren_tunnel::{ResetReason, SessionError, SessionStream};
 
@@ -28,8 +29,6 @@ pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the agent's part of a login. The agent and the tunnel have their own, shorter ones.
 pub(crate) const SITE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a rejected client has to read the error and close its connection.
-const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The first byte of a TLS connection: the `handshake` content type (RFC 8446, section 5.1).
 pub const TLS_HANDSHAKE: u8 = 0x16;
 
@@ -289,7 +288,7 @@ pub async fn send_rejection(stream: &mut impl ByteStream, encoded: &[u8]) {
 pub(crate) async fn close_gracefully(stream: &mut impl ByteStream) {
     let _ = stream.shutdown().await;
     let _ = timeout(
-        LINGER_TIMEOUT,
+        timeouts::CLOSE,
         tokio::io::copy(stream, &mut tokio::io::sink()),
     )
     .await;

@@ -33,6 +33,7 @@ mod commands;
 mod exit_mapping;
 #[cfg(test)]
 mod tests;
+mod timeouts;
 
 // glibc's allocator returns tunnel buffers to the OS and soon faults them in again, which costs
 // about 10% of CPU time under load.

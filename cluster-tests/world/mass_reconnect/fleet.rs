@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use warren_agent_reconnect::{DisconnectReason, Uplink, UplinkCommand};
+use warren_agent_reconnect::{DisconnectReason, Uplink, UplinkCommand, timeouts::UplinkTimeouts};
 
 use super::{
     Outage, SECOND, Us,
@@ -225,7 +225,7 @@ impl Fleet {
 fn disconnected_uplink(since: Instant, rng: &mut SimRng, now: Instant) -> Uplink {
     let mut uplink = Uplink::new(SLOTS, 1, since);
     for slot in 0..SLOTS {
-        let at = since + warren_agent_reconnect::DIAL_STAGGER * slot as u32;
+        let at = since + UplinkTimeouts::DEFAULT.dial_stagger * slot as u32;
         uplink.handle_timeout(at);
         while let Some(command) = uplink.poll_command() {
             let UplinkCommand::Dial { slot, epoch, .. } = command else {

@@ -13,7 +13,7 @@ use warren_agent_config::AgentConfig;
 use warren_identity::permissions;
 
 use super::{
-    CheckRunner, DISK_TIMEOUT,
+    CheckRunner,
     check_result::CheckKind,
     evaluate::{self, DataDirState},
 };
@@ -34,7 +34,7 @@ pub(super) async fn check_data_dir(config: &AgentConfig, runner: &mut CheckRunne
         };
         (system_usage::disk_usage(existing_dir), state)
     });
-    let (disk, state) = match runner.run_step(DISK_TIMEOUT, inspection).await {
+    let (disk, state) = match runner.run_step(runner.timeouts.step, inspection).await {
         Ok(timed) => timed
             .result
             .unwrap_or_else(|error| (None, DataDirState::Inaccessible(error.into()))),

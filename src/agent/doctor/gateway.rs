@@ -23,11 +23,7 @@ use super::{
     identity_and_ca::AgentCredentials,
     link::LinkTester,
 };
-
-/// Timeout for the DNS lookup. Dialing has its own timeout.
-const DNS_TIMEOUT: Duration = Duration::from_secs(5);
-/// The outer timeout for steps that already enforce a shorter timeout of their own.
-const BACKSTOP_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::timeouts::CheckTimeouts;
 
 /// Records a check for each hop, and stops at the first that fails.
 pub(super) async fn check_gateway(
@@ -42,6 +38,7 @@ pub(super) async fn check_gateway(
         credentials,
         gateway,
         runner,
+        timeouts: CheckTimeouts::DEFAULT,
     };
     checker.check_proxy_settings();
     let Some(socket) = checker.check_connect().await else {
@@ -80,6 +77,7 @@ struct GatewayChecker<'a, 's> {
     credentials: &'a AgentCredentials,
     gateway: &'a GatewayUrl,
     runner: &'a mut CheckRunner<'s>,
+    timeouts: CheckTimeouts,
 }
 
 impl GatewayChecker<'_, '_> {
@@ -116,7 +114,11 @@ impl GatewayChecker<'_, '_> {
         self.check_dns(host, port).await?;
         let proxy = config.proxy.proxy_for(self.gateway.target());
         let Timed { result, elapsed } = self
-            .run_step(CheckKind::Tcp, BACKSTOP_TIMEOUT, Direct.connect(host, port))
+            .run_step(
+                CheckKind::Tcp,
+                self.timeouts.backstop,
+                Direct.connect(host, port),
+            )
             .await?;
         let peer = result
             .as_ref()
@@ -134,7 +136,7 @@ impl GatewayChecker<'_, '_> {
         let connector = config.proxy.connector(self.credentials.trust_stores());
         let connecting = connector.connect(self.gateway.host(), self.gateway.port());
         let Timed { result, elapsed } = self
-            .run_step(CheckKind::ProxyConnect, BACKSTOP_TIMEOUT, connecting)
+            .run_step(CheckKind::ProxyConnect, self.timeouts.backstop, connecting)
             .await?;
         let check = evaluate::proxy_connect_check(self.gateway, result.as_ref().map(drop));
         self.record(check.with_duration(elapsed));
@@ -154,7 +156,9 @@ impl GatewayChecker<'_, '_> {
             addresses.dedup();
             Ok(addresses)
         };
-        let Timed { result, elapsed } = self.run_step(CheckKind::Dns, DNS_TIMEOUT, lookup).await?;
+        let Timed { result, elapsed } = self
+            .run_step(CheckKind::Dns, self.timeouts.step, lookup)
+            .await?;
         self.record(evaluate::dns_check(host, &result).with_duration(elapsed));
         result
             .ok()
@@ -174,7 +178,7 @@ impl GatewayChecker<'_, '_> {
         if self.gateway.is_websocket() {
             let step = self.run_step(
                 CheckKind::Websocket,
-                BACKSTOP_TIMEOUT,
+                self.timeouts.backstop,
                 probe_websocket(&url, &tls, socket),
             );
             let Timed { result, elapsed } = step.await?;
@@ -186,7 +190,7 @@ impl GatewayChecker<'_, '_> {
         let Timed { result, elapsed } = self
             .run_step(
                 CheckKind::Tls,
-                BACKSTOP_TIMEOUT,
+                self.timeouts.backstop,
                 probe_tls(&url, tls, socket),
             )
             .await?;
@@ -218,7 +222,7 @@ impl GatewayChecker<'_, '_> {
         let start = SystemTime::now();
         let step = self.run_step(
             CheckKind::Auth,
-            BACKSTOP_TIMEOUT,
+            self.timeouts.backstop,
             probe_authorization(&url, stream),
         );
         let Some(Timed { result, elapsed }) = step.await else {

@@ -1,11 +1,6 @@
 //! Checks the agent's stored identity, and the CA certificates with which it verifies gateways.
 
-use std::{
-    io,
-    path::PathBuf,
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::{io, path::PathBuf, sync::Arc, time::SystemTime};
 
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio::task::spawn_blocking;
@@ -27,12 +22,10 @@ use warren_core::id::AgentId;
 use warren_identity::{TlsError, TrustStore, service_account_token::ServiceAccountToken, tls};
 
 use super::{
-    CheckResult, CheckRunner, DISK_TIMEOUT,
+    CheckResult, CheckRunner,
     check_result::CheckKind,
     evaluate::{self, EnrollmentState, TokenClaims},
 };
-
-const CA_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The CA certificates for verifying gateways could not be loaded.
 #[derive(Debug, thiserror::Error)]
@@ -99,13 +92,13 @@ pub(super) async fn check_identity(
         let config = config.clone();
         spawn_blocking(move || load_credentials(&config))
     };
-    match runner.run_step(DISK_TIMEOUT, reading).await {
+    match runner.run_step(runner.timeouts.step, reading).await {
         Ok(timed) => match timed.result {
             Ok((state, mut roots, mut credentials)) => {
                 runner.record(evaluate::identity_check(&state, SystemTime::now()));
                 if config.ca.is_none() && credentials.identity.is_none() {
                     let discovery = Box::pin(trust_discovered_ca(config, &mut credentials));
-                    let timed = runner.run_step(CA_DISCOVERY_TIMEOUT, discovery).await;
+                    let timed = runner.run_step(runner.timeouts.step, discovery).await;
                     roots = timed.ok().and_then(|timed| timed.result).unwrap_or(roots);
                 }
                 runner.record(roots);

@@ -24,6 +24,8 @@ use warren_agent::gateway_list::GatewayList;
 use warren_agent_config::AgentConfig;
 use warren_core::settings::config_reader::ConfigError;
 
+use crate::timeouts::CheckTimeouts;
+
 mod bbr;
 mod check_result;
 mod data_dir;
@@ -37,15 +39,13 @@ mod local_services;
 mod running_agent;
 mod secret;
 mod target;
+mod timeouts;
 
 pub use bbr::BbrSupport;
 pub use check_result::{CheckKind, CheckResult, CheckStatus, DoctorOutcome, DoctorReport};
 #[cfg(target_os = "linux")]
 pub use diagnostics_socket::DiagnosticsSocket;
 pub use running_agent::query_agent;
-
-/// Timeout for checks that access the disk, since a network file system can hang.
-const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a run of `doctor` may do.
 #[derive(Debug, Clone, Copy)]
@@ -76,6 +76,7 @@ async fn run_checks(
         checks: Vec::new(),
         on_check,
         deadline: Instant::now() + options.total_timeout,
+        timeouts: CheckTimeouts::DEFAULT,
     };
     runner.record(evaluate::config_check(config));
     data_dir::check_data_dir(config, &mut runner).await;
@@ -102,6 +103,7 @@ struct CheckRunner<'a> {
     checks: Vec<CheckResult>,
     on_check: &'a mut dyn FnMut(&CheckResult),
     deadline: Instant,
+    timeouts: CheckTimeouts,
 }
 
 impl CheckRunner<'_> {

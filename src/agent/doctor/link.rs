@@ -21,15 +21,11 @@ use super::{
     BbrSupport, CheckResult, CheckRunner, Timed, check_result::CheckKind, evaluate,
     identity_and_ca::AgentCredentials,
 };
+use crate::timeouts::CheckTimeouts;
 
-/// If the first probe takes longer than this, the others are sent. A probe needs three round trips,
-/// or five through a WebSocket.
-const FIRST_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Full-size probes are repeated and get more time than small ones, so that neither random loss nor
 /// a long RTT looks like a black hole. Both timeouts are shorter than those of the dialer.
 const FULL_SIZE_PROBES: usize = 4;
-const FULL_SIZE_TIMEOUT: Duration = Duration::from_millis(4_500);
-const SMALL_TIMEOUT: Duration = Duration::from_millis(3_500);
 /// Common path MTUs below Ethernet's, such as those of PPPoE, GRE, WireGuard and IPsec, largest
 /// first.
 const CANDIDATE_MTUS: [u32; 7] = [1500, 1492, 1460, 1420, 1360, 1280, 576];
@@ -40,6 +36,7 @@ pub(super) struct LinkTester<'a> {
     gateway: &'a GatewayUrl,
     tls: &'a GatewayTls,
     connector: Arc<dyn Connector>,
+    timeouts: CheckTimeouts,
 }
 
 /// What happened to a request with padding.
@@ -64,6 +61,7 @@ impl<'a> LinkTester<'a> {
             gateway,
             tls: credentials.tls.as_ref()?,
             connector,
+            timeouts: CheckTimeouts::DEFAULT,
         })
     }
 
@@ -77,12 +75,13 @@ impl<'a> LinkTester<'a> {
     ) {
         let search = async {
             let connector = self.connector.as_ref();
-            let first = self.probe(connector, FIRST_PROBE_TIMEOUT).await;
+            let first = self.probe(connector, self.timeouts.first_probe).await;
             if first != ProbeOutcome::Stalled {
                 return mtu_check(&[first], &[]);
             }
-            let full_size =
-                join_all((0..FULL_SIZE_PROBES).map(|_| self.probe(connector, FULL_SIZE_TIMEOUT)));
+            let full_size = join_all(
+                (0..FULL_SIZE_PROBES).map(|_| self.probe(connector, self.timeouts.full_size_probe)),
+            );
             let connectors: Vec<SmallSegments> = match address.filter(|_| cfg!(unix)) {
                 Some(address) => CANDIDATE_MTUS
                     .map(|mtu| SmallSegments { address, mtu })
@@ -92,7 +91,7 @@ impl<'a> LinkTester<'a> {
             let small = join_all(
                 connectors
                     .iter()
-                    .map(|small| self.probe(small, SMALL_TIMEOUT)),
+                    .map(|small| self.probe(small, self.timeouts.small_probe)),
             );
             let (full_size, small) = tokio::join!(full_size, small);
             mtu_check(&full_size, &small)
@@ -102,7 +101,7 @@ impl<'a> LinkTester<'a> {
             result: Some(check),
             ..
         }) = runner
-            .run_step(2 * FULL_SIZE_TIMEOUT, Box::pin(search))
+            .run_step(2 * self.timeouts.full_size_probe, Box::pin(search))
             .await
         {
             runner.record(check.with_subject(self.gateway));

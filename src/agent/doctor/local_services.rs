@@ -8,7 +8,7 @@ use warren_exec::CommandSet;
 use warren_files::{FolderAccess, FolderRegistry, OpenFolderError};
 
 use super::{
-    CheckRunner, DISK_TIMEOUT,
+    CheckRunner,
     check_result::{CheckKind, CheckResult},
     evaluate,
 };
@@ -24,11 +24,14 @@ pub(super) async fn check_folders_and_commands(config: &AgentConfig, runner: &mu
             registry: &registry,
             name,
             config,
-            limit: DISK_TIMEOUT,
+            limit: runner.timeouts.step,
         };
         let kind = CheckKind::Folder;
         // The inner timeout fires first, and its error names the path that hangs.
-        let check = match runner.run_step(2 * DISK_TIMEOUT, folder.probe()).await {
+        let check = match runner
+            .run_step(2 * runner.timeouts.step, folder.probe())
+            .await
+        {
             Ok(timed) => match timed.result {
                 Ok(()) => kind.passed("readable").with_duration(timed.elapsed),
                 Err(

@@ -1,7 +1,7 @@
 //! Queries the running agent's `/readyz` and `/metrics` endpoints, the only sources for the health
 //! of its peers and resources.
 
-use std::{io, net::SocketAddr, path::Path, time::Duration};
+use std::{io, net::SocketAddr, path::Path};
 
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::{Request, body::Bytes, client::conn::http1, header};
@@ -22,8 +22,6 @@ use warren_tunnel::metrics as tunnel;
 
 use super::{CheckResult, CheckRunner, check_result::CheckKind, evaluate};
 
-/// Total timeout for fetching `/readyz` and `/metrics` from the running agent.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum response size in bytes, enough for more than 1,000 resources.
 const MAX_RESPONSE_SIZE: usize = 4 << 20;
 
@@ -62,7 +60,7 @@ pub(super) async fn check_running_agent(
             metrics,
         })
     };
-    match runner.run_step(REQUEST_TIMEOUT, fetch).await {
+    match runner.run_step(runner.timeouts.step, fetch).await {
         Ok(timed) => {
             let checks = match &timed.result {
                 Ok(responses) => evaluate_responses(responses, agent_id),

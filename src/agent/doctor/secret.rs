@@ -1,7 +1,5 @@
 //! Checks that each secret in the config file can be read from its source.
 
-use std::time::Duration;
-
 use warren_agent_config::AgentConfig;
 use warren_core::id::Name;
 use warren_secrets::{SecretSource, SourceError, VaultClient};
@@ -11,9 +9,6 @@ use super::{
     check_result::{CheckKind, CheckResult},
     evaluate,
 };
-
-/// Timeout for one secret: up to 3 s for a command, plus a Vault login.
-const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn check_secrets(config: &AgentConfig, runner: &mut CheckRunner<'_>) {
     let secrets = config.reloadable.secrets.clone();
@@ -27,7 +22,7 @@ pub(super) async fn check_secrets(config: &AgentConfig, runner: &mut CheckRunner
                 CheckKind::Secret.skipped(reason).with_subject(name)
             }
             _ => match runner
-                .run_step(READ_TIMEOUT, vault_client.check_readable(source))
+                .run_step(runner.timeouts.step, vault_client.check_readable(source))
                 .await
             {
                 Ok(timed) => evaluate_read(name, source, timed.result).with_duration(timed.elapsed),

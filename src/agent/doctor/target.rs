@@ -1,6 +1,6 @@
 //! Checks that the quick-start target resolves, passes the egress policy and accepts connections.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use tokio::sync::watch;
 use warren_agent_config::AgentConfig;
@@ -8,10 +8,6 @@ use warren_agent_targets::{EgressPolicy, TargetDialer};
 use warren_core::{group::view::GroupView, id::AgentId};
 
 use super::{CheckRunner, check_result::CheckKind, evaluate};
-
-/// Extra time for the check beyond the dial timeout, so that the dial times out first and its error
-/// is reported.
-const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 
 pub(super) async fn check_quick_start_target(config: &AgentConfig, runner: &mut CheckRunner<'_>) {
     let Some(app) = &config.app else { return };
@@ -24,7 +20,10 @@ pub(super) async fn check_quick_start_target(config: &AgentConfig, runner: &mut 
     targets.listeners = listeners.collect();
     let time_limit = config.reloadable.dial_timeout;
     let probe = targets.probe(&app.target, time_limit);
-    let check = match runner.run_step(time_limit + TIMEOUT_MARGIN, probe).await {
+    let check = match runner
+        .run_step(time_limit + runner.timeouts.dial_margin, probe)
+        .await
+    {
         Ok(timed) => {
             evaluate::target_check(timed.result.as_ref().copied()).with_duration(timed.elapsed)
         }

@@ -40,16 +40,10 @@ use crate::{
     store::{self, LogLocation, config_file},
     supervisor::Supervisor,
     tasks::{bandwidth_exchange, leader_transfer, ping},
+    timeouts::{HandleTimeouts, SupervisorTimeouts},
     trust::peer_trust::TrustUpdate,
     view_publisher::ViewPublisher,
 };
-
-/// How long shutdown waits for the member to stop.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a join waits for the view to catch up with the log.
-const VIEW_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a trust update waits for the disk.
-const SAVE_TRUST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A handle to this agent's member of the Raft group. Clones share one member, which runs until
 /// [`Group::shutdown`].
@@ -69,6 +63,7 @@ pub struct Group {
     view: watch::Receiver<Arc<GroupView>>,
     shutdown: CancellationToken,
     tasks: TaskTracker,
+    timeouts: &'static HandleTimeouts,
 }
 
 /// Keeps the Raft log closed until it is dropped. See [`Group::release_log`].
@@ -128,6 +123,7 @@ impl Group {
             view: ViewPublisher::new(me, context.clone()),
             current: watch::Sender::new(Err("starting".into())),
             shutdown: CancellationToken::new(),
+            timeouts: SupervisorTimeouts::DEFAULT,
         };
         Box::pin(async move {
             if let Some(directory) = directory.clone() {
@@ -163,6 +159,7 @@ impl Group {
                 view,
                 shutdown,
                 tasks,
+                timeouts: &HandleTimeouts::DEFAULT,
             })
         })
     }
@@ -371,7 +368,7 @@ impl Group {
             return Err(ProposeError::Stopped(failure.to_string()));
         }
         let saved = timeout(
-            SAVE_TRUST_TIMEOUT,
+            self.timeouts.save_trust,
             member.log.save_trust(|| trust.persisted()),
         )
         .await;
@@ -456,7 +453,10 @@ impl Group {
     pub fn shutdown(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             self.shutdown.cancel();
-            if timeout(SHUTDOWN_TIMEOUT, self.tasks.wait()).await.is_err() {
+            if timeout(self.timeouts.shutdown, self.tasks.wait())
+                .await
+                .is_err()
+            {
                 tracing::warn!("timed out stopping Raft");
             }
         })
@@ -476,7 +476,7 @@ impl Group {
         let mut view = self.view.clone();
         let listed = view
             .wait_for(|view| view.roles.contains_key(&me) && view.state.members.contains_key(&me));
-        match timeout(VIEW_TIMEOUT, listed).await {
+        match timeout(self.timeouts.view, listed).await {
             Ok(Ok(_)) => Ok(()),
             _ => Err(JoinError::Stopped(
                 "group state is no longer being updated".to_owned(),

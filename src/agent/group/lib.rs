@@ -32,6 +32,7 @@ mod service;
 mod store;
 mod supervisor;
 mod tasks;
+mod timeouts;
 mod trust;
 mod view_publisher;
 

@@ -32,6 +32,7 @@ use crate::{
     },
     raft::types::{RaftMembership, RaftMetrics, RaftNode, Types, agent_id, describe_log},
     store::{AppliedState, LogStore, StateMachine, disk_latency},
+    timeouts::MemberTimeouts,
     trust::peer_trust::PeerTrust,
 };
 
@@ -120,6 +121,7 @@ pub(crate) struct LocalMember {
     /// Set once the committed entries are known to contradict those of the leader of this term.
     pub(crate) diverged_in_term: OnceLock<u64>,
     pub(crate) stop: CancellationToken,
+    pub(crate) timeouts: MemberTimeouts,
 }
 
 /// A member's role in the Raft group, taking recent contact with the leader or the quorum into

@@ -12,7 +12,7 @@ pub(crate) mod autopilot;
 pub(crate) mod join;
 pub(crate) mod recover;
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc};
 
 use openraft::ChangeMembers;
 use tokio::{
@@ -36,9 +36,6 @@ use crate::{
     },
     raft::types::{RaftMembership, RaftNode},
 };
-
-/// Timeout for one membership change.
-pub(crate) const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An agent that has asked to join the group.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -269,7 +266,7 @@ async fn lock_membership(
     deadline: Instant,
 ) -> Result<MutexGuard<'_, ()>, LeaderError> {
     let busy = |_| LeaderError::Failed(ProposeError::Busy);
-    let deadline = deadline.min(Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT);
+    let deadline = deadline.min(Instant::now() + member.timeouts.membership_change);
     timeout_at(deadline, member.membership_lock.lock())
         .await
         .map_err(busy)
@@ -281,7 +278,7 @@ async fn commit_membership_change(
     change: ChangeMembers<u64, RaftNode>,
     deadline: Instant,
 ) -> Result<(), LeaderError> {
-    let deadline = deadline.min(Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT);
+    let deadline = deadline.min(Instant::now() + member.timeouts.membership_change);
     let changing = member.raft.change_membership(change, true);
     let changed = await_while_leader(member, deadline, changing).await?;
     changed.map(drop).map_err(map_write_error)
@@ -293,7 +290,7 @@ async fn commit_self_demotion(
     change: ChangeMembers<u64, RaftNode>,
 ) -> Result<(), LeaderError> {
     let changing = member.raft.change_membership(change, true);
-    let changed = timeout(MEMBERSHIP_CHANGE_TIMEOUT, changing).await;
+    let changed = timeout(member.timeouts.membership_change, changing).await;
     changed
         .map_err(|_| LeaderError::Failed(ProposeError::Timeout))?
         .map(drop)

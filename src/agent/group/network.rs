@@ -34,6 +34,7 @@ use crate::{
         AppendResponse, LogId, RaftNode, RaftSnapshot, SnapshotMeta, Types, Vote, agent_id,
     },
     store::{LogStore, sha256},
+    timeouts::ReplicationTimeouts,
     trust::{
         peer_trust::PeerTrust,
         term_check::{self, RaftResponse},
@@ -42,9 +43,6 @@ use crate::{
 
 /// Size of a snapshot chunk, in bytes.
 pub(crate) const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
-/// Delay before an unreachable peer is retried. Shorter than every election timeout, so that a
-/// returning member hears from the leader before it campaigns.
-const RETRY_INTERVAL: Duration = Duration::from_millis(150);
 
 /// The gRPC metadata key with which a leader announces a pause.
 pub(crate) const PAUSE_METADATA_KEY: &str = "warren-heartbeat-pause";
@@ -52,10 +50,6 @@ pub(crate) const PAUSE_METADATA_KEY: &str = "warren-heartbeat-pause";
 const HEARTBEAT_PAUSE: Duration = Duration::from_secs(2);
 /// How much an announced pause extends the leader's lease. It allows for a late heartbeat.
 pub(crate) const PAUSE_LEASE: Duration = HEARTBEAT_PAUSE.saturating_add(Duration::from_millis(500));
-
-/// Timeout for a pre-vote, a vote or a leadership transfer, each of which may wait for a disk sync.
-/// It can be generous, because they are sent to all voters in parallel.
-const VOTE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The RPCs that carry one [`v1::RaftMessage`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,6 +86,7 @@ pub(crate) struct RaftConnection {
     /// The last entry that the peer has acknowledged on this connection.
     acknowledged: Option<LogId>,
     pause: Option<HeartbeatPause>,
+    timeouts: ReplicationTimeouts,
 }
 
 /// A pause that the peer has acknowledged.
@@ -131,6 +126,7 @@ impl RaftNetworkFactory<Types> for PeerNetwork {
             is_for_heartbeats: false,
             acknowledged: None,
             pause: None,
+            timeouts: ReplicationTimeouts::DEFAULT,
         }
     }
 
@@ -183,7 +179,7 @@ impl RaftNetworkV2<Types> for RaftConnection {
         _: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let response = self
-            .send_rpc(RaftRpc::PreVote, encode(&rpc)?, VOTE_TIMEOUT)
+            .send_rpc(RaftRpc::PreVote, encode(&rpc)?, self.timeouts.vote)
             .await?;
         Ok(self.check_response_term(response)?)
     }
@@ -194,7 +190,7 @@ impl RaftNetworkV2<Types> for RaftConnection {
         _: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let response = self
-            .send_rpc(RaftRpc::Vote, encode(&rpc)?, VOTE_TIMEOUT)
+            .send_rpc(RaftRpc::Vote, encode(&rpc)?, self.timeouts.vote)
             .await?;
         Ok(self.check_response_term(response)?)
     }
@@ -205,7 +201,11 @@ impl RaftNetworkV2<Types> for RaftConnection {
         _: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
         Ok(self
-            .send_rpc(RaftRpc::TransferLeadership, encode(&rpc)?, VOTE_TIMEOUT)
+            .send_rpc(
+                RaftRpc::TransferLeadership,
+                encode(&rpc)?,
+                self.timeouts.vote,
+            )
             .await?)
     }
 
@@ -236,7 +236,9 @@ impl RaftNetworkV2<Types> for RaftConnection {
     }
 
     fn backoff(&self) -> Option<Backoff> {
-        Some(Backoff::new(std::iter::repeat(RETRY_INTERVAL)))
+        Some(Backoff::new(std::iter::repeat(
+            self.timeouts.retry_interval,
+        )))
     }
 }
 

@@ -8,7 +8,7 @@
 //! Failed attempts are retried with the same request ID, and the state machine applies each ID once
 //! (section 6.3).
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Request;
@@ -29,12 +29,6 @@ use crate::{
         leader_message_types::{LeaderError, LeaderRequest},
     },
 };
-
-/// Delay before the next attempt.
-const RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// A follower gives the leader this much less time than it has itself, so that the leader's error
-/// arrives before the follower times out.
-const RESPONSE_MARGIN: Duration = Duration::from_millis(20);
 
 /// Submits a request to the current leader, retrying until the deadline. Gives up earlier if there
 /// is no quorum.
@@ -116,7 +110,7 @@ pub(crate) async fn submit(
         }
         tokio::select! {
             // Always pause, because the known leader may be the one that just died.
-            () = sleep(RETRY_INTERVAL.min(deadline - now)) => {}
+            () = sleep(member.timeouts.leader_poll_interval.min(deadline - now)) => {}
             () = member.stop.cancelled() => return Err(ProposeError::Stopped("shutting down".to_owned())),
         }
     }
@@ -209,7 +203,7 @@ async fn forward_to_leader(
         .into();
     let left = deadline
         .saturating_duration_since(Instant::now())
-        .saturating_sub(RESPONSE_MARGIN);
+        .saturating_sub(member.timeouts.response_margin);
     let timeout_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
     let envelope = member
         .pool
@@ -219,12 +213,12 @@ async fn forward_to_leader(
         proposal,
         timeout_ms,
     });
-    request.set_timeout(left + RESPONSE_MARGIN);
+    request.set_timeout(left + member.timeouts.response_margin);
     let mut client = member.pool.client(leader, &node.address);
     // Missing heartbeats reveal a dead leader long before the deadline.
     let lost = async {
         while member.status() == RaftStatus::Follower(leader) {
-            sleep(RETRY_INTERVAL).await;
+            sleep(member.timeouts.leader_poll_interval).await;
         }
     };
     let answer = tokio::select! {

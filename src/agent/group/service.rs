@@ -44,6 +44,7 @@ use crate::{
         bandwidth_exchange,
         ping::{check_leader_log, ping_peer},
     },
+    timeouts::PeerServiceTimeouts,
     trust::{
         rpc_epoch_fence::{self, FenceError, IncomingRpc, LogIdentity},
         term_check,
@@ -55,15 +56,6 @@ pub(crate) mod message_limits;
 
 /// Maximum snapshot size, in bytes. A group's state takes a few MiB.
 const MAX_SNAPSHOT_BYTES: u64 = 512 << 20;
-/// Timeout for each chunk of a snapshot.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for Raft to process a peer's RPC.
-const RAFT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a member has to respond at its current address before another address is accepted for
-/// it.
-const INCUMBENT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Upper limit on the timeout that a forwarded proposal may request.
-const MAX_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum length of the name, address and version in a join request, in bytes.
 const MAX_JOIN_FIELD_BYTES: usize = 256;
 /// Maximum size of a member's proposal, in bytes.
@@ -74,11 +66,15 @@ const MAX_PROPOSAL_BYTES: usize = MAX_CONFIG_BYTES + (1 << 20);
 #[derive(Debug, Clone)]
 pub(crate) struct PeerService {
     member: Arc<LocalMember>,
+    timeouts: PeerServiceTimeouts,
 }
 
 impl PeerService {
     pub(crate) fn new(member: Arc<LocalMember>) -> Self {
-        Self { member }
+        Self {
+            member,
+            timeouts: PeerServiceTimeouts::DEFAULT,
+        }
     }
 
     /// Returns the caller's ID after checking its certificate, envelope, revocation and epoch.
@@ -256,7 +252,7 @@ impl PeerService {
         process_id: u64,
     ) -> Result<(), Status> {
         let any_log = RaftNode { log_id: 0, ..node };
-        let incumbent = ping_peer(&self.member, caller, &any_log, INCUMBENT_TIMEOUT).await;
+        let incumbent = ping_peer(&self.member, caller, &any_log, self.timeouts.incumbent).await;
         if incumbent.is_some_and(|incumbent| incumbent.process_id != process_id) {
             count_rejection("duplicate_process");
             return Err(Status::unavailable(format!(
@@ -274,7 +270,7 @@ impl PeerService {
         on_tick: impl Fn(),
     ) -> Result<T, Status> {
         let mut ticks = interval(self.member.timing.heartbeat);
-        let work = with_raft_timeout(work);
+        let work = with_raft_timeout(work, self.timeouts.raft);
         tokio::pin!(work);
         loop {
             tokio::select! {
@@ -399,7 +395,7 @@ impl PeerService {
         };
         let mut client = member.pool.client(leader, &node.address);
         let response = timeout(
-            membership::MEMBERSHIP_CHANGE_TIMEOUT,
+            self.member.timeouts.membership_change,
             client.join(forwarded),
         )
         .await;
@@ -521,7 +517,8 @@ impl Peer for PeerService {
             let is_granted = false;
             return raft_reply(&VoteResponse::<Types>::new(vote, None, is_granted));
         }
-        let response = with_raft_timeout(self.member.raft.pre_vote(rpc)).await?;
+        let response =
+            with_raft_timeout(self.member.raft.pre_vote(rpc), self.timeouts.raft).await?;
         raft_reply(&response.map_err(raft_stopped_status)?)
     }
 
@@ -530,7 +527,7 @@ impl Peer for PeerService {
         request: Request<v1::RaftMessage>,
     ) -> Result<Response<v1::RaftReply>, Status> {
         let rpc = self.authorize_vote_request(&request)?;
-        let response = with_raft_timeout(self.member.raft.vote(rpc))
+        let response = with_raft_timeout(self.member.raft.vote(rpc), self.timeouts.raft)
             .await?
             .map_err(raft_stopped_status)?;
         if response.vote_granted {
@@ -544,7 +541,7 @@ impl Peer for PeerService {
         request: Request<Streaming<v1::SnapshotChunk>>,
     ) -> Result<Response<v1::RaftReply>, Status> {
         let (_, extensions, mut chunks) = request.into_parts();
-        let first = next_chunk(&mut chunks)
+        let first = next_chunk(&mut chunks, self.timeouts.snapshot_chunk)
             .await?
             .ok_or_else(|| Status::invalid_argument("empty snapshot"))?;
         let caller = extensions.get::<PeerCaller>().copied();
@@ -560,7 +557,7 @@ impl Peer for PeerService {
             ));
         };
         tracing::info!(peer = %caller, bytes = first.size, "receiving Raft snapshot");
-        let data = receive_snapshot(first, &mut chunks).await?;
+        let data = receive_snapshot(first, &mut chunks, self.timeouts.snapshot_chunk).await?;
         // The state machine rejects a snapshot that cannot be decoded.
         if let Some(head) = decode_state(&data)
             .ok()
@@ -573,8 +570,11 @@ impl Peer for PeerService {
             meta: head.meta,
             snapshot: data,
         };
-        let response =
-            with_raft_timeout(self.member.raft.install_full_snapshot(head.vote, snapshot)).await?;
+        let response = with_raft_timeout(
+            self.member.raft.install_full_snapshot(head.vote, snapshot),
+            self.timeouts.raft,
+        )
+        .await?;
         raft_reply(&response.map_err(raft_stopped_status)?)
     }
 
@@ -588,8 +588,8 @@ impl Peer for PeerService {
         if request.get_ref().proposal.len() > MAX_PROPOSAL_BYTES {
             return Err(Status::resource_exhausted("proposal is too large"));
         }
-        let wait =
-            Duration::from_millis(request.get_ref().timeout_ms.into()).min(MAX_PROPOSAL_TIMEOUT);
+        let wait = Duration::from_millis(request.get_ref().timeout_ms.into())
+            .min(self.timeouts.max_proposal);
         let deadline = Instant::now() + wait;
         let request: LeaderRequest = decode_json(&request.get_ref().proposal)?;
         let response = match self.member.proposal_permits.try_acquire() {
@@ -649,7 +649,7 @@ impl Peer for PeerService {
                 Ok(Response::new(self.leader_hint()))
             };
         }
-        let deadline = Instant::now() + membership::MEMBERSHIP_CHANGE_TIMEOUT;
+        let deadline = Instant::now() + self.member.timeouts.membership_change;
         let outcome = match membership::add_member(&self.member, &joining, deadline).await {
             Ok(Err(rejection)) => return rejection_response(rejection),
             Ok(Ok(membership)) => {
@@ -694,10 +694,15 @@ impl Peer for PeerService {
                 rpc.last_log_id().copied(),
             ));
             let mut flushed = self.member.raft.watch_log_progress();
-            let flushed = with_raft_timeout(flushed.wait_until_ge(&whole_log)).await?;
+            let flushed =
+                with_raft_timeout(flushed.wait_until_ge(&whole_log), self.timeouts.raft).await?;
             flushed.map_err(raft_stopped_status)?;
         }
-        let response = with_raft_timeout(self.member.raft.handle_transfer_leader(rpc)).await?;
+        let response = with_raft_timeout(
+            self.member.raft.handle_transfer_leader(rpc),
+            self.timeouts.raft,
+        )
+        .await?;
         raft_reply(&response.map_err(raft_stopped_status)?)
     }
 
@@ -804,8 +809,9 @@ fn check_envelope(
 
 async fn next_chunk(
     chunks: &mut Streaming<v1::SnapshotChunk>,
+    chunk_timeout: Duration,
 ) -> Result<Option<v1::SnapshotChunk>, Status> {
-    let chunk = timeout(CHUNK_TIMEOUT, chunks.message()).await;
+    let chunk = timeout(chunk_timeout, chunks.message()).await;
     chunk.map_err(|_| Status::deadline_exceeded("timed out waiting for the next snapshot chunk"))?
 }
 
@@ -813,6 +819,7 @@ async fn next_chunk(
 async fn receive_snapshot(
     first: v1::SnapshotChunk,
     chunks: &mut Streaming<v1::SnapshotChunk>,
+    chunk_timeout: Duration,
 ) -> Result<Bytes, Status> {
     let wrong = |what: &str| Status::invalid_argument(format!("invalid snapshot: {what}"));
     let size = usize::try_from(first.size)
@@ -822,7 +829,7 @@ async fn receive_snapshot(
     // Grow the buffer as data arrives, instead of trusting the declared size.
     let mut data = BytesMut::with_capacity(size.min(SNAPSHOT_CHUNK_BYTES));
     data.extend_from_slice(&first.data);
-    while let Some(chunk) = next_chunk(chunks).await? {
+    while let Some(chunk) = next_chunk(chunks, chunk_timeout).await? {
         if data.len() + chunk.data.len() > size {
             return Err(wrong("larger than its declared size"));
         }
@@ -837,8 +844,8 @@ async fn receive_snapshot(
     Ok(data.freeze())
 }
 
-async fn with_raft_timeout<T>(work: impl Future<Output = T>) -> Result<T, Status> {
-    timeout(RAFT_TIMEOUT, work)
+async fn with_raft_timeout<T>(work: impl Future<Output = T>, limit: Duration) -> Result<T, Status> {
+    timeout(limit, work)
         .await
         .map_err(|_| Status::deadline_exceeded("timed out waiting for Raft"))
 }

@@ -46,23 +46,14 @@ use crate::{
     raft::types::{RaftMembership, RaftNode},
     store::{LogLocation, LogWriter, RaftStore, STALL_TIMEOUT, STALLED_MESSAGE},
     tasks::{election_timer, metadata_persistence, ping},
+    timeouts::{MemberTimeouts, SupervisorTimeouts},
     trust::persisted_gateway_trust::PersistedTrust,
     view_publisher::ViewPublisher,
 };
 
-/// How long stopping a member waits for each component.
-const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for sending a whole snapshot, in milliseconds.
 const SNAPSHOT_TIMEOUT_MS: u64 = 60_000;
-/// How often the member is checked when there is no Raft event. A peer's failure raises none.
-const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
-/// Minimum time between two updates of the view. Raft's metrics change with every message.
-const MIN_UPDATE_INTERVAL: Duration = Duration::from_millis(5);
-/// Minimum delay before a failed member is restarted. A random delay is added to it.
-const MIN_RESTART_DELAY: Duration = Duration::from_secs(1);
-/// A member that ran for this long resets the backoff.
-const STABLE_UPTIME: Duration = Duration::from_secs(60);
-/// A member that crashes this often without reaching [`STABLE_UPTIME`] is in a crash loop.
+/// A member that crashes this often without reaching a stable uptime is in a crash loop.
 const CRASH_LOOP_THRESHOLD: u32 = 3;
 /// Why Raft does not run on a suspended member.
 const SUSPENDED_MESSAGE: &str = "another process holds this agent's identity";
@@ -78,6 +69,7 @@ pub(crate) struct Supervisor {
     pub(crate) view: ViewPublisher,
     pub(crate) current: watch::Sender<CurrentMember>,
     pub(crate) shutdown: CancellationToken,
+    pub(crate) timeouts: SupervisorTimeouts,
 }
 
 /// A member with its background tasks.
@@ -153,7 +145,7 @@ impl Supervisor {
         let log_lock = self.context.log_lock.clone();
         let mut log_guard = log_lock.lock().await;
         loop {
-            let mut min_delay = MIN_RESTART_DELAY;
+            let mut min_delay = self.timeouts.min_restart_delay;
             let reason = match started {
                 Ok(running) => {
                     if logged_failure.take().is_some() {
@@ -162,7 +154,7 @@ impl Supervisor {
                     }
                     let since = Instant::now();
                     let reason = self.supervise(running).await;
-                    if since.elapsed() >= STABLE_UPTIME {
+                    if since.elapsed() >= self.timeouts.stable_uptime {
                         backoff.record_uptime(since.elapsed());
                         crashes = 0;
                     }
@@ -264,7 +256,7 @@ impl Supervisor {
             compact_log(&member).await;
             // An API request is waiting for the report of a new config.
             let has_new_config = applied.wait_for(|applied| applied.state.revision != revision);
-            if timeout(MIN_UPDATE_INTERVAL, has_new_config)
+            if timeout(self.timeouts.min_update_interval, has_new_config)
                 .await
                 .is_ok_and(|changed| changed.is_ok())
             {
@@ -278,7 +270,7 @@ impl Supervisor {
                 // An error means that the Raft task has exited, which the next iteration detects.
                 _ = metrics.changed() => {}
                 _ = applied.changed() => {}
-                () = sleep(REFRESH_INTERVAL) => {}
+                () = sleep(self.timeouts.refresh_interval) => {}
             }
         };
         match &reason {
@@ -293,7 +285,7 @@ impl Supervisor {
             // a recovery.
             StopReason::Released => drop(self.current.send_replace(Err("restarting".into()))),
         }
-        running.stop().await;
+        running.stop(self.timeouts.stop).await;
         reason
     }
 
@@ -466,6 +458,7 @@ impl Supervisor {
             snapshot_permits: Semaphore::new(1),
             diverged_in_term: std::sync::OnceLock::new(),
             stop: CancellationToken::new(),
+            timeouts: MemberTimeouts::DEFAULT,
         });
         let mut tasks = JoinSet::new();
         for task in [
@@ -531,18 +524,18 @@ impl RunningMember {
     }
 
     /// Stops Raft and closes the log, so that it can be opened again.
-    async fn stop(mut self) {
+    async fn stop(mut self, stop_timeout: Duration) {
         self.member.stop.cancel();
         // Raft cannot stop while it waits for a write to a full disk.
         self.writer.stop_waiting_for_space();
-        if timeout(STOP_TIMEOUT, self.member.raft.shutdown())
+        if timeout(stop_timeout, self.member.raft.shutdown())
             .await
             .is_err()
         {
             tracing::warn!("timed out stopping Raft");
         }
         self.tasks.shutdown().await;
-        if timeout(STOP_TIMEOUT, self.writer.close()).await.is_err() {
+        if timeout(stop_timeout, self.writer.close()).await.is_err() {
             tracing::warn!("timed out closing the Raft log");
         }
     }

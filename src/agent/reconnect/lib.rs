@@ -22,7 +22,7 @@
 use std::{
     collections::{BTreeSet, VecDeque},
     ops::RangeInclusive,
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use warren_core::limits::backoff::Backoff;
@@ -30,22 +30,15 @@ use warren_core::limits::backoff::Backoff;
 mod addresses;
 mod rebalance;
 mod slot;
+pub mod timeouts;
 
+use crate::timeouts::UplinkTimeouts;
 pub use addresses::GatewayAddress;
 use rebalance::REBALANCE_BACKOFF;
 use slot::{SlotPhase, TunnelSlot};
 
-/// A connected tunnel that the gateway has not used within this time is replaced.
-pub const VERIFY_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a draining gateway is avoided, provided that another gateway is available.
-pub const DRAINING_AVOID_PERIOD: Duration = Duration::from_secs(30);
-/// Minimum delay before dialing an unused gateway to rebalance the tunnels.
-pub const MIN_REBALANCE_DELAY: Duration = Duration::from_secs(2);
 /// Maximum number of draining connections that are tracked.
 const MAX_DRAINING_CONNECTIONS: usize = 32;
-/// The delay between the first dials of an agent's tunnels, so that they do not all connect at
-/// once.
-pub const DIAL_STAGGER: Duration = Duration::from_millis(250);
 
 /// An action for the owner of an [`Uplink`] to perform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -133,6 +126,7 @@ pub struct Uplink<U = usize> {
     revoked: bool,
     /// Whether dialing has been stopped permanently.
     stopped: bool,
+    timeouts: UplinkTimeouts,
 }
 
 #[derive(Debug)]
@@ -205,6 +199,7 @@ impl<U: Clone + PartialEq> Uplink<U> {
             random: 0,
             revoked: false,
             stopped: false,
+            timeouts: UplinkTimeouts::DEFAULT,
         };
         uplink.add_slots((*slots.start()).max(1), now);
         uplink
@@ -228,8 +223,9 @@ impl<U: Clone + PartialEq> Uplink<U> {
 
     /// Records that a connection has completed TLS, the upgrade and the hello exchange.
     pub fn on_connected(&mut self, slot: usize, epoch: u64, now: Instant) {
+        let verify_timeout = self.timeouts.verify;
         if let Some(slot) = self.current_slot(slot, epoch) {
-            slot.on_connected(now);
+            slot.on_connected(now, verify_timeout);
         }
     }
 
@@ -312,7 +308,7 @@ impl<U: Clone + PartialEq> Uplink<U> {
         let Some(gateway) = self.disconnect(slot, epoch, DisconnectReason::Closed, now) else {
             return;
         };
-        self.gateways[gateway].avoid_until = Some(now + DRAINING_AVOID_PERIOD);
+        self.gateways[gateway].avoid_until = Some(now + self.timeouts.draining_avoid_period);
         if self.draining.len() == MAX_DRAINING_CONNECTIONS {
             self.draining.pop_front();
         }
@@ -475,7 +471,7 @@ impl<U: Clone + PartialEq> Uplink<U> {
         let mut start = now;
         while self.slots.len() < urls.min(self.max_slots).max(min_slots) {
             self.slots.push(TunnelSlot::waiting_until(start));
-            start += DIAL_STAGGER;
+            start += self.timeouts.dial_stagger;
         }
     }
 
@@ -499,11 +495,12 @@ impl<U: Clone + PartialEq> Uplink<U> {
         reason: DisconnectReason,
         now: Instant,
     ) -> Option<usize> {
+        let timeouts = self.timeouts;
         let random = self.random;
         self.slots.get_mut(slot)?.remove_spare(epoch).or_else(|| {
             let slot = self.current_slot(slot, epoch)?;
             let gateway = slot.connection.gateway;
-            slot.on_disconnected(reason, now, random);
+            slot.on_disconnected(reason, now, random, timeouts);
             Some(gateway)
         })
     }

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use warren_core::limits::backoff::Backoff;
 
-use super::{GatewayHistory, MIN_REBALANCE_DELAY, SlotPhase, TunnelSlot, Uplink};
+use super::{GatewayHistory, SlotPhase, TunnelSlot, Uplink};
 
 /// The backoff between dials to a gateway that has no tunnel.
 pub(super) const REBALANCE_BACKOFF: Backoff = Backoff::from_millis(0, 5_000, 300_000);
@@ -241,7 +241,7 @@ impl<U: Clone + PartialEq> Uplink<U> {
             // gateway returns.
             self.rebalance_at = Some(
                 free.max(now)
-                    + MIN_REBALANCE_DELAY
+                    + self.timeouts.min_rebalance_delay
                     + self.rebalance_backoff.next_delay(self.random),
             );
         }

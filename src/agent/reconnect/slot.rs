@@ -4,15 +4,8 @@ use std::time::{Duration, Instant};
 
 use warren_core::limits::backoff::Backoff;
 
-use super::{DisconnectReason, VERIFY_TIMEOUT};
-
-/// By default, the sessions of a broken tunnel wait this long for another tunnel.
-const RESUME_WINDOW: Duration = Duration::from_secs(30);
-/// Maximum dial delay while sessions are waiting to resume.
-const MAX_DELAY_WHILE_RESUMING: Duration = Duration::from_secs(4);
-/// Maximum dial delay while another process has the agent's identity. This agent does not vote
-/// meanwhile, and learns only by dialing that the other process has stopped.
-const MAX_DELAY_WHILE_FENCED: Duration = Duration::from_secs(20);
+use super::DisconnectReason;
+use crate::timeouts::UplinkTimeouts;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SlotPhase {
@@ -120,10 +113,10 @@ impl TunnelSlot {
         self.spare?.connection.replica
     }
 
-    pub(super) fn on_connected(&mut self, now: Instant) {
+    pub(super) fn on_connected(&mut self, now: Instant, verify_timeout: Duration) {
         if self.phase == SlotPhase::Dialing {
             self.phase = SlotPhase::Unverified {
-                until: Some(now + VERIFY_TIMEOUT),
+                until: Some(now + verify_timeout),
             };
         }
     }
@@ -155,7 +148,13 @@ impl TunnelSlot {
         self.phase = SlotPhase::Unverified { until: None };
     }
 
-    pub(super) fn on_disconnected(&mut self, reason: DisconnectReason, now: Instant, random: u64) {
+    pub(super) fn on_disconnected(
+        &mut self,
+        reason: DisconnectReason,
+        now: Instant,
+        random: u64,
+        timeouts: UplinkTimeouts,
+    ) {
         if let SlotPhase::Verified { since } = self.phase {
             let uptime = now.saturating_duration_since(since);
             self.transient_backoff.record_uptime(uptime);
@@ -171,7 +170,7 @@ impl TunnelSlot {
         let wait = match refused {
             true => {
                 let max = match reason {
-                    DisconnectReason::Fenced => MAX_DELAY_WHILE_FENCED,
+                    DisconnectReason::Fenced => timeouts.max_delay_while_fenced,
                     // The dial looks for a new password. It does not resend a rejected one.
                     DisconnectReason::ProxyRefused => Backoff::REJECTED.min,
                     _ => Duration::MAX,
@@ -179,11 +178,11 @@ impl TunnelSlot {
                 self.permanent_backoff.next_delay_capped(max, random)
             }
             false => {
-                let sessions_wait = self
-                    .lost_at
-                    .is_some_and(|lost| now.saturating_duration_since(lost) < RESUME_WINDOW);
+                let sessions_wait = self.lost_at.is_some_and(|lost| {
+                    now.saturating_duration_since(lost) < timeouts.resume_window
+                });
                 let max = if sessions_wait {
-                    MAX_DELAY_WHILE_RESUMING
+                    timeouts.max_delay_while_resuming
                 } else {
                     Duration::MAX
                 };

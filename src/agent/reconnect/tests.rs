@@ -1,8 +1,11 @@
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use warren_core::limits::MAX_ADVERTISED_URLS;
 
 use super::*;
+use crate::timeouts::UplinkTimeouts;
+
+const TIMEOUTS: UplinkTimeouts = UplinkTimeouts::DEFAULT;
 
 struct Fixture {
     uplink: Uplink,
@@ -61,9 +64,9 @@ fn dial(slot: usize, gateway: usize, epoch: u64) -> UplinkCommand {
 fn slots_spread_over_the_gateways() {
     let mut fixture = Fixture::new(4, 2);
     assert_eq!(fixture.advance(Duration::ZERO), [dial(0, 0, 1)]);
-    assert_eq!(fixture.advance(DIAL_STAGGER), [dial(1, 1, 2)]);
-    assert_eq!(fixture.advance(DIAL_STAGGER), [dial(2, 0, 3)]);
-    assert_eq!(fixture.advance(DIAL_STAGGER), [dial(3, 1, 4)]);
+    assert_eq!(fixture.advance(TIMEOUTS.dial_stagger), [dial(1, 1, 2)]);
+    assert_eq!(fixture.advance(TIMEOUTS.dial_stagger), [dial(2, 0, 3)]);
+    assert_eq!(fixture.advance(TIMEOUTS.dial_stagger), [dial(3, 1, 4)]);
     assert_eq!(
         fixture.uplink.poll_timeout(),
         None,
@@ -168,14 +171,14 @@ fn unverified_tunnel_is_recycled_once() {
     fixture.advance_to_timeout();
     fixture.uplink.on_connected(0, 1, fixture.now);
     assert_eq!(
-        fixture.advance(VERIFY_TIMEOUT - Duration::from_millis(1)),
+        fixture.advance(TIMEOUTS.verify - Duration::from_millis(1)),
         []
     );
     assert_eq!(
         fixture.advance(Duration::from_millis(1)),
         [UplinkCommand::Recycle { slot: 0, epoch: 1 }]
     );
-    assert_eq!(fixture.advance(VERIFY_TIMEOUT), []);
+    assert_eq!(fixture.advance(TIMEOUTS.verify), []);
     fixture.disconnect(0, 1, DisconnectReason::Lost, 0);
     assert_eq!(fixture.advance_to_timeout(), [dial(0, 0, 2)]);
 }
@@ -201,7 +204,7 @@ fn slot_dials_another_gateway_while_one_drains() {
 fn both_slots_on_one_gateway() -> Fixture {
     let mut fixture = Fixture::new(2, 2);
     fixture.advance(Duration::ZERO);
-    fixture.advance(DIAL_STAGGER);
+    fixture.advance(TIMEOUTS.dial_stagger);
     fixture.establish(0, 1);
     fixture.establish(1, 2);
     fixture
@@ -238,17 +241,21 @@ fn next_rebalance_dial(fixture: &mut Fixture) -> (usize, u64) {
 fn tunnels_rebalance_when_a_gateway_returns() {
     let mut fixture = both_slots_on_one_gateway();
     let due = fixture.uplink.poll_timeout().unwrap() - fixture.now;
-    let soonest = DRAINING_AVOID_PERIOD - Duration::from_secs(1) + MIN_REBALANCE_DELAY;
+    let soonest =
+        TIMEOUTS.draining_avoid_period - Duration::from_secs(1) + TIMEOUTS.min_rebalance_delay;
     assert!(
         due >= soonest
-            && due <= DRAINING_AVOID_PERIOD + MIN_REBALANCE_DELAY + Duration::from_secs(5),
+            && due
+                <= TIMEOUTS.draining_avoid_period
+                    + TIMEOUTS.min_rebalance_delay
+                    + Duration::from_secs(5),
         "{due:?}"
     );
     // Once the draining process has ended, a new one may start soon.
     fixture.disconnect(0, 1, DisconnectReason::Closed, u64::MAX);
     let due = fixture.uplink.poll_timeout().unwrap() - fixture.now;
     assert!(
-        due <= MIN_REBALANCE_DELAY + Duration::from_secs(5),
+        due <= TIMEOUTS.min_rebalance_delay + Duration::from_secs(5),
         "{due:?}"
     );
     for _ in 0..5 {
@@ -283,7 +290,7 @@ fn tunnels_rebalance_when_a_gateway_returns() {
 #[test]
 fn tunnels_spread_over_the_replicas_behind_one_url() {
     let mut fixture = Fixture::new(2, 1);
-    fixture.advance(DIAL_STAGGER);
+    fixture.advance(TIMEOUTS.dial_stagger);
     for (slot, epoch) in [(0, 1), (1, 2)] {
         fixture.uplink.on_replica_identified(slot, epoch, 7);
         fixture.establish(slot, epoch);
@@ -372,7 +379,7 @@ fn stopped_uplink_does_not_dial() {
     fixture.advance(Duration::ZERO);
     fixture.establish(0, 1);
     fixture.uplink.stop_dialing();
-    assert_eq!(fixture.advance(DIAL_STAGGER), []);
+    assert_eq!(fixture.advance(TIMEOUTS.dial_stagger), []);
     fixture.disconnect(0, 1, DisconnectReason::Closed, 0);
     assert_eq!(fixture.uplink.poll_timeout(), None);
     assert_eq!(fixture.advance(Duration::from_secs(60)), []);

@@ -22,14 +22,9 @@ use crate::{
     local_sources::SourceError,
     release::{Secret, SecretEvent, SecretObserver, SecretValue},
     sealed_counters::{SealedCounters, counter_of},
+    timeouts::LocalTimeouts,
     vault::VaultClient,
 };
-
-/// How long the output of an `exec:` source is cached.
-const EXEC_CACHE_TTL: Duration = Duration::from_secs(60);
-/// Minimum interval between two reruns of an `exec:` source that rejections cause. Without it,
-/// callers could make the agent run the command at any rate.
-const MIN_EXEC_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A secret is unavailable.
 #[derive(Debug, Clone, Error)]
@@ -67,6 +62,7 @@ pub struct SecretStore {
     decrypted: Arc<Mutex<BTreeMap<Name, (Secret, u64)>>>,
     observer: SecretObserver,
     pub vault_client: VaultClient,
+    timeouts: LocalTimeouts,
 }
 
 /// The secrets stored in the group's replicated state, encrypted for the site key.
@@ -128,6 +124,7 @@ impl SecretStore {
             decrypted: Arc::default(),
             observer: SecretObserver::default(),
             vault_client,
+            timeouts: LocalTimeouts::DEFAULT,
         }
     }
 
@@ -205,8 +202,8 @@ impl SecretStore {
             .cloned();
         if let (Some(cached), SecretSource::Exec(_)) = (&cached, &source) {
             let max_age = match (refresh, cached.is_refresh) {
-                (false, _) => EXEC_CACHE_TTL,
-                (true, true) => MIN_EXEC_REFRESH_INTERVAL,
+                (false, _) => self.timeouts.exec_cache_ttl,
+                (true, true) => self.timeouts.min_exec_refresh_interval,
                 (true, false) => Duration::ZERO,
             };
             if cached.read_at.elapsed() < max_age {

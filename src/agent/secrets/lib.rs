@@ -16,6 +16,7 @@ mod config;
 mod local_sources;
 mod release;
 mod sealed_counters;
+mod timeouts;
 mod vault;
 
 pub use cached_lookup::{SealedSecrets, SecretError, SecretStore};

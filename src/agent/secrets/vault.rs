@@ -9,11 +9,7 @@
 //! continues even if the login that caused it is canceled. Otherwise Vault might create a database
 //! user that nobody receives, and then another for the next login.
 
-use std::{
-    collections::BTreeMap,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -27,6 +23,7 @@ use crate::{
     config::{CurrentConfig, SecretSource, SecretsConfig, VaultConfig, VaultSecretRef},
     local_sources::SourceError,
     release::SecretValue,
+    timeouts::VaultTimeouts,
 };
 
 mod cache;
@@ -41,14 +38,6 @@ use client::{VaultError, VaultRequest, VaultResponse};
 use renewal_schedule::DueAction;
 use token::TokenManager;
 
-/// How long a lookup waits for an uncached secret. It is shorter than the default health check
-/// timeout of 3 s.
-const LOOKUP_TIMEOUT: Duration = Duration::from_millis(if cfg!(test) { 100 } else { 2_000 });
-/// Interval between checks for due refreshes and renewals.
-const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for revoking the token and leases at shutdown.
-const REVOKE_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// A caching Vault client that renews its token and leases. Cheap to clone.
 #[derive(Clone)]
 pub struct VaultClient(Arc<VaultClientInner>);
@@ -59,6 +48,7 @@ struct VaultClientInner {
     entries: Mutex<BTreeMap<String, Arc<VaultPathEntry>>>,
     entry_added: Notify,
     tokens: tokio::sync::Mutex<TokenManager>,
+    timeouts: VaultTimeouts,
 }
 
 /// The cache entry for one Vault path.
@@ -81,6 +71,7 @@ impl VaultClient {
             entries,
             entry_added,
             tokens,
+            timeouts: VaultTimeouts::DEFAULT,
         }))
     }
 
@@ -99,10 +90,10 @@ impl VaultClient {
                 Ok(guard) => {
                     let task =
                         tokio::spawn(self.clone().refresh_entry(entry.clone(), trigger, guard));
-                    timeout(LOOKUP_TIMEOUT, task).await.is_ok()
+                    timeout(self.0.timeouts.lookup, task).await.is_ok()
                 }
                 // Another request is in flight, so wait for that one.
-                Err(_) => timeout(LOOKUP_TIMEOUT, entry.request_lock.lock())
+                Err(_) => timeout(self.0.timeouts.lookup, entry.request_lock.lock())
                     .await
                     .is_ok(),
             };
@@ -203,7 +194,7 @@ impl VaultClient {
             }
             Ok(())
         };
-        match timeout(REVOKE_TIMEOUT, revoke).await {
+        match timeout(self.0.timeouts.revoke, revoke).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
                 tracing::warn!(%error, "failed to revoke Vault credentials; they will remain valid until they expire");
@@ -220,7 +211,7 @@ impl VaultClient {
         if self.0.entries.lock().is_empty() {
             return self.0.entry_added.notified().await;
         }
-        sleep(MAINTENANCE_INTERVAL).await;
+        sleep(self.0.timeouts.maintenance_interval).await;
         let token = {
             let mut tokens = self.0.tokens.lock().await;
             tokens.renew_if_due().await;

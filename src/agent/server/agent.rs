@@ -43,6 +43,7 @@ use crate::{
     peers::{PeerListener, PeerPaths},
     sessions::{SessionHandler, bandwidth::BandwidthTask},
     system_usage::{disk_monitor::DiskMonitor, sampler::UsageMonitor},
+    timeouts::ShutdownTimeouts,
     update::UpdateTask,
     uplink::{Uplink, UplinkStatus},
 };
@@ -57,15 +58,6 @@ pub use build::{StartError, load_extra_ca, read_ca_file};
 pub use handover::AgentHandover;
 use handover::Phase;
 
-/// Time allowed for telling the gateways that the tunnels are closing.
-const TUNNEL_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time allowed for sessions to end after they have been reset at the drain deadline.
-const DRAIN_GRACE_PERIOD: Duration = Duration::from_secs(1);
-/// Time allowed for flushing the reset frames of terminated sessions.
-const RESET_FLUSH_DELAY: Duration = Duration::from_millis(200);
-/// Time allowed for background tasks to stop.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// An enrolled agent that has opened its Raft log and bound its peer port, but is not serving yet.
 ///
 /// Create it with [`Self::build`]. Call [`Self::wait_until_ready`], [`Self::watch_uplink`] and
@@ -79,6 +71,7 @@ pub struct Agent {
     audit_log: AuditLog,
     handover: AgentHandover,
     background: BackgroundTasks,
+    timeouts: ShutdownTimeouts,
 }
 
 /// The components that run as background tasks while the agent serves.
@@ -227,6 +220,7 @@ impl Agent {
             audit_log,
             handover,
             background,
+            timeouts,
         } = self;
         let AgentHandover {
             group,
@@ -383,7 +377,7 @@ impl Agent {
                 tokio::select! {
                     reset = yield_to_replacement => cut_short = reset,
                     () = finish => {}
-                    () = sleep(deadline + DRAIN_GRACE_PERIOD) => {}
+                    () = sleep(deadline + timeouts.drain_grace_period) => {}
                     () = stop.cancelled() => {}
                 }
             };
@@ -402,7 +396,7 @@ impl Agent {
                 );
                 // Closing a tunnel discards queued frames. Let the resets go out first, so that
                 // callers learn why.
-                sleep(RESET_FLUSH_DELAY).await;
+                sleep(timeouts.reset_flush_delay).await;
             }
         }
         // Leave first, because the tunnels may carry the only path to the peers.
@@ -411,7 +405,7 @@ impl Agent {
             stop.run_until_cancelled(Box::pin(decommission.run(reason, is_revoked)))
                 .await;
         }
-        tunnels.close(TUNNEL_CLOSE_TIMEOUT).await;
+        tunnels.close(timeouts.tunnel_close).await;
         serving.cancel();
         tasks.close();
         let stopped = async {
@@ -419,7 +413,7 @@ impl Agent {
             audit_log.flush(true).await;
             group.shutdown().await;
         };
-        if timeout(SHUTDOWN_TIMEOUT, stopped).await.is_err() {
+        if timeout(timeouts.tasks, stopped).await.is_err() {
             tracing::warn!("timed out waiting for background tasks to stop");
         }
         tracing::info!(agent = %status_reader.info.id, "agent stopped");

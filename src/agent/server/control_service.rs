@@ -1,10 +1,7 @@
 //! The Control gRPC service, which a gateway calls over a tunnel's control session to watch the
 //! group, install configs, read logs and run health checks.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Instant};
 
 use log_buffer::LogBuffer;
 use tokio::{
@@ -53,6 +50,7 @@ use crate::{
     identity::{AgentIdentity, enrollment_client::error_chain},
     peers::PeerPaths,
     system_usage,
+    timeouts::ControlServiceTimeouts,
     update::Updates,
 };
 
@@ -60,14 +58,6 @@ pub(crate) mod log_buffer;
 pub(crate) mod revocation_proofs;
 pub(crate) mod tunnel_verified_flag;
 
-/// Minimum interval between snapshots. Changes within it are coalesced, except for a new config.
-const MIN_SNAPSHOT_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval at which a snapshot is built even if no change has been announced.
-const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval at which an agent with quorum sends a snapshot in which only its gauges have changed.
-const GAUGE_INTERVAL: Duration = Duration::from_secs(30);
-/// Timeout for a proposal. It leaves ample time for a leader election.
-const PROPOSE_TIMEOUT: Duration = Duration::from_secs(7);
 /// Maximum number of log lines in one response.
 const MAX_LOG_LINES: u32 = 1_000;
 /// Maximum number of concurrent on-demand health checks.
@@ -98,6 +88,7 @@ pub(crate) struct ControlContext {
     /// The agent's current config, which provides the site key to report to gateways and the
     /// `remote_logs` setting.
     pub(crate) config: watch::Receiver<Arc<ReloadableConfig>>,
+    pub(crate) timeouts: ControlServiceTimeouts,
 }
 
 impl ControlContext {
@@ -183,7 +174,10 @@ impl ControlContext {
         let mut views = self.group.watch_view();
         let mut urls = self.gateways.watch_urls_in_use();
         let mut attempt = self.updates.attempt.clone();
-        let mut poll = interval_at(tokio::time::Instant::now() + POLL_INTERVAL, POLL_INTERVAL);
+        let mut poll = interval_at(
+            tokio::time::Instant::now() + self.timeouts.snapshot_poll_interval,
+            self.timeouts.snapshot_poll_interval,
+        );
         let mut filter = SnapshotFilter::default();
         loop {
             // Reserve capacity first, so that a slow gateway gets the latest view rather than a
@@ -203,7 +197,7 @@ impl ControlContext {
             let revision = view.replicated_config.revision();
             drop(view);
             // Send the first change immediately, and coalesce the ones that follow closely.
-            let next = tokio::time::Instant::now() + MIN_SNAPSHOT_INTERVAL;
+            let next = tokio::time::Instant::now() + self.timeouts.min_snapshot_interval;
             tokio::select! {
                 changed = views.changed() => match changed {
                     Ok(()) => drop(timeout_at(next, views.wait_for(|view| view.replicated_config.revision() != revision)).await),
@@ -226,13 +220,15 @@ impl ControlContext {
 struct SnapshotFilter {
     /// The last snapshot that was sent, without its gauges, and when it was sent.
     last: Option<(v1::GroupSnapshot, Instant)>,
+    timeouts: ControlServiceTimeouts,
 }
 
 impl SnapshotFilter {
     /// Returns whether to send `snapshot`.
     fn admit(&mut self, snapshot: &v1::GroupSnapshot, now: Instant) -> bool {
         let next = without_gauges(snapshot.clone());
-        let is_repeat = |(last, at): &(_, Instant)| *last == next && now < *at + GAUGE_INTERVAL;
+        let is_repeat =
+            |(last, at): &(_, Instant)| *last == next && now < *at + self.timeouts.gauge_interval;
         if snapshot.quorum && self.last.as_ref().is_some_and(is_repeat) {
             return false;
         }
@@ -314,7 +310,7 @@ impl Control for ControlService {
                 .propose(
                     RequestId(rand::random()),
                     GroupCommand::Install { update },
-                    PROPOSE_TIMEOUT,
+                    self.context.timeouts.propose,
                 )
                 .await
         };
@@ -356,7 +352,7 @@ impl Control for ControlService {
         Ok(Response::new(to_propose_response(
             self.context
                 .group
-                .remove_member(removal, PROPOSE_TIMEOUT)
+                .remove_member(removal, self.context.timeouts.propose)
                 .await,
         )))
     }

@@ -60,6 +60,8 @@ use warren_identity::{
 };
 use warren_net::{block_in_place, offload};
 
+use crate::timeouts::IdentityTimeouts;
+
 const LEFT_GROUP_FILE: &str = "left-group";
 const PENDING_APPROVAL_FILE: &str = "pending-approval";
 /// The name of a file in the data directory that makes the agent leave its group permanently,
@@ -68,10 +70,6 @@ pub const LEAVE_REQUEST_FILE: &str = "leave-requested";
 /// How long a leave request stays valid. A later stop, such as a reboot, is unrelated to the
 /// request.
 const LEAVE_REQUEST_TTL: Duration = Duration::from_secs(300);
-/// How long a renewal or a hot restart waits for the certificate to be stored.
-const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a lingering process reads the CA bundle that its successor maintains.
-const BUNDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The agent's identity could not be loaded or stored.
 #[derive(Debug, Error)]
@@ -195,6 +193,7 @@ impl DataDir {
             saving: Mutex::default(),
             ids,
             key,
+            timeouts: IdentityTimeouts::DEFAULT,
         };
         identity.check_agent_id(&identity.certificate, SystemTime::now())?;
         Ok(Some(identity))
@@ -479,6 +478,7 @@ pub struct AgentIdentity {
     unsaved: Mutex<Option<IssuedCertificate>>,
     /// Orders the writes. Only blocking threads take it.
     saving: Mutex<()>,
+    timeouts: IdentityTimeouts,
 }
 
 impl AgentIdentity {
@@ -522,7 +522,7 @@ impl AgentIdentity {
                     "failed to load the new CA, retrying"
                 );
             }
-            sleep(BUNDLE_POLL_INTERVAL).await;
+            sleep(self.timeouts.bundle_poll_interval).await;
         }
     }
 
@@ -554,7 +554,7 @@ impl AgentIdentity {
 
     /// Stores the certificate if the disk allows it. Otherwise, the disk monitor does so later.
     pub(crate) async fn try_save_certificate(self: Arc<Self>) {
-        match timeout(SAVE_TIMEOUT, offload!(self.save_certificate())).await {
+        match timeout(self.timeouts.save, offload!(self.save_certificate())).await {
             Ok(saved) => warn_if_not_saved(saved),
             Err(_) => tracing::warn!("timed out storing the certificate, continuing"),
         }

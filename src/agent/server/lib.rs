@@ -35,6 +35,7 @@ pub mod system_usage;
 mod testing;
 #[cfg(test)]
 mod tests;
+mod timeouts;
 mod update;
 pub mod uplink;
 

@@ -37,6 +37,7 @@ use crate::{
     gateway_list::GatewayList,
     identity::{AgentIdentity, AgentIds, DataDir, IssuedCertificate},
     peers::{PeerListener, TlsPeerDialer},
+    timeouts::ControlServiceTimeouts,
     update::UpdateProgress,
 };
 
@@ -234,6 +235,7 @@ impl TestMember {
             gateways: GatewayList::load(&agent_config),
             updates: UpdateProgress::load(data_dir.path(), None, false).1,
             config,
+            timeouts: ControlServiceTimeouts::DEFAULT,
         }
     }
 

@@ -53,7 +53,7 @@ use warren_core::{
 use warren_net::{block_in_place, conditions::ProcessConditions, offload};
 use warren_tunnel::shaper::Shaper;
 
-use crate::system_usage::DiskSpace;
+use crate::{system_usage::DiskSpace, timeouts::UpdateTimeouts};
 
 mod release_dir;
 mod signature;
@@ -62,14 +62,10 @@ use release_dir::{ReleaseDir, Trial, UpdateRecord};
 pub use release_dir::{admit_release_start, find_current_release};
 use signature::SignatureError;
 
-/// Timeout for each part of a binary.
-const PART_TIMEOUT: Duration = Duration::from_secs(60);
 /// The disk space that must remain for the Raft log and the audit log, in bytes.
 const RESERVED_BYTES: u64 = 64 << 20;
 /// How many times [`Timing::update_trial`] a release may take to pass its trial.
 const TRIAL_PERIODS: u32 = 10;
-/// How long a rollback may take before the process exits instead.
-const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(90);
 /// Maximum length of a version, in bytes. It is written to the logs before anything is verified.
 const MAX_VERSION_BYTES: usize = 64;
 
@@ -143,6 +139,7 @@ pub(crate) struct UpdateTask {
     pub(crate) health: watch::Receiver<HealthReport>,
     pub(crate) conditions: ProcessConditions,
     pub(crate) audit_log: AuditLog,
+    pub(crate) timeouts: UpdateTimeouts,
 }
 
 /// The part of the [`UpdateTask`] that must exist before the agent opens its Raft log.
@@ -251,7 +248,7 @@ impl UpdateTask {
     async fn serve_offers(&mut self) {
         let mut transfer: Option<Transfer> = None;
         loop {
-            let offer = timeout(PART_TIMEOUT, self.state.offers.recv()).await;
+            let offer = timeout(self.timeouts.part, self.state.offers.recv()).await;
             let Offer { request, reply } = match offer {
                 Ok(Some(offer)) => offer,
                 Ok(None) => return,
@@ -380,7 +377,7 @@ impl UpdateTask {
     /// Keeps this release once it has been healthy for long enough. Otherwise, never returns.
     async fn run_trial(&mut self, mut trial: Trial) {
         let period = Timing::current().update_trial;
-        let _watchdog = exit_unless_dropped_within(period * TRIAL_PERIODS + ROLLBACK_TIMEOUT);
+        let _watchdog = exit_unless_dropped_within(period * TRIAL_PERIODS + self.timeouts.rollback);
         let deadline = Instant::now() + period * TRIAL_PERIODS;
         let mut healthy_since = Instant::now();
         let problem = loop {

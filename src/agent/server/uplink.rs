@@ -25,6 +25,7 @@ use warren_tunnel::{Bundles, CloseReason, TunnelHandle, replica::GatewaySelector
 use crate::{
     control_service::ControlContext, gateway_list::GatewayList, gateway_tls::GatewayTls,
     identity::AgentIdentity, peers::RelayEndpoint, sessions::SessionHandler,
+    timeouts::ResumeTimeouts,
 };
 
 mod tunnel;
@@ -217,6 +218,7 @@ impl Uplink {
                     context: self.context.clone(),
                     tunnels: self.tunnels.clone(),
                     events: self.events.0.clone(),
+                    timeouts: ResumeTimeouts::DEFAULT,
                 };
                 tokio::spawn(tunnel.run());
             }

@@ -21,7 +21,6 @@ use crate::{
 
 /// How much of a response is searched for the expected bytes.
 const MAX_RESPONSE_LEN: usize = 16 << 10;
-const GREETING_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A check has reached a MySQL server, which counts it toward `max_connect_errors`.
 #[derive(Debug, thiserror::Error)]
@@ -123,7 +122,7 @@ pub(crate) async fn unless_mysql(
     let started = Instant::now();
     let result = check.await;
     // A server that looks up its client's name greets late, as the check has just shown.
-    let time_limit = GREETING_TIMEOUT + started.elapsed() * 2;
+    let time_limit = targets.timeouts.greeting + started.elapsed() * 2;
     let is_garbled = matches!(
         result,
         Err(LoginFailure::Login { .. }
@@ -191,6 +190,7 @@ async fn send_and_expect(
 
 #[cfg(test)]
 mod tests {
+    use crate::timeouts::DialTimeouts;
     use tokio::io::{join, repeat};
 
     use super::*;
@@ -215,7 +215,10 @@ mod tests {
             (b"SSH-2.0-OpenSSH", false),
             (b"", false),
         ] {
-            assert_eq!(is_mysql_server(start, GREETING_TIMEOUT).await, expected);
+            assert_eq!(
+                is_mysql_server(start, DialTimeouts::DEFAULT.greeting).await,
+                expected
+            );
         }
     }
 

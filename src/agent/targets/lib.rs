@@ -37,6 +37,8 @@ use warren_net::{
     conditions::ProcessConditions, descriptors, dial::connect_first_with, keepalive::keepalive,
 };
 
+use crate::timeouts::DialTimeouts;
+
 mod agent_port_guard;
 pub mod application_check;
 pub mod applications;
@@ -55,6 +57,7 @@ mod resolve;
 mod resolved_targets;
 mod source_address;
 mod target_states;
+mod timeouts;
 
 pub use egress_policy::EgressPolicy;
 pub use failure::{DialFailure, RuleSet};
@@ -69,9 +72,6 @@ pub(crate) use target_states::{FailingTargets, TargetFailure, TargetStates};
 
 /// Maximum number of concurrent DNS lookups for targets.
 const MAX_CONCURRENT_LOOKUPS: usize = 64;
-/// Extra time allowed for DNS resolution, because the system resolver waits 5 s before it tries the
-/// next server. It is less than the margin that gateways add to a session's deadline.
-const DNS_GRACE_PERIOD: Duration = Duration::from_millis(700);
 
 /// The outcome of a session's connection attempt, used as a passive health check.
 #[derive(Debug)]
@@ -124,6 +124,7 @@ pub struct TargetDialer {
     pub locks: locks::ReportedLocks,
     /// `None` if the site itself connects, as `doctor` does.
     pub audit_log: Option<AuditLog>,
+    timeouts: DialTimeouts,
 }
 
 impl TargetDialer {
@@ -142,6 +143,7 @@ impl TargetDialer {
             purpose: DialPurpose::HealthCheck,
             locks: locks::ReportedLocks::default(),
             audit_log: None,
+            timeouts: DialTimeouts::DEFAULT,
         }
     }
 
@@ -275,8 +277,8 @@ impl TargetDialer {
         Ok(socket)
     }
 
-    /// Connects to `target` if all rules allow it. DNS resolution may exceed `time_limit` by up to
-    /// [`DNS_GRACE_PERIOD`].
+    /// Connects to `target` if all rules allow it. DNS resolution may exceed `time_limit` by a
+    /// short grace period.
     pub async fn dial(
         &self,
         target: &Target,
@@ -310,7 +312,7 @@ impl TargetDialer {
         time_limit: Duration,
     ) -> Result<(), DialFailure> {
         let resolved = timeout_at(
-            Instant::now() + time_limit + DNS_GRACE_PERIOD,
+            Instant::now() + time_limit + self.timeouts.dns_grace_period,
             self.resolve_allowed(target),
         )
         .await;
@@ -326,7 +328,7 @@ impl TargetDialer {
     /// it, and all rules allow it.
     pub(crate) async fn resolves_to(&self, target: &Target, address: IpAddr) -> bool {
         let resolved = timeout_at(
-            Instant::now() + DNS_GRACE_PERIOD,
+            Instant::now() + self.timeouts.dns_grace_period,
             self.resolve_allowed(target),
         )
         .await;
@@ -339,7 +341,7 @@ impl TargetDialer {
         time_limit: Duration,
         connect: impl Fn(TcpSocket, SocketAddr) -> F,
     ) -> Result<TcpStream, DialFailure> {
-        let deadline = Instant::now() + time_limit + DNS_GRACE_PERIOD;
+        let deadline = Instant::now() + time_limit + self.timeouts.dns_grace_period;
         let dns_timed_out = |_| {
             let source = io::Error::new(io::ErrorKind::TimedOut, "DNS lookup timed out");
             DialFailure::Dns {

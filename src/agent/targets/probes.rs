@@ -6,11 +6,7 @@
 //! between its own results and the replicated ones, so a proposal that is lost, superseded or
 //! cleared by a config change is simply sent again.
 
-use std::{
-    collections::BTreeMap,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
 use tokio::{
     sync::{mpsc, watch},
@@ -41,6 +37,7 @@ use crate::{
     BusyTargets, DialOutcome, TargetDialer,
     applications::ApplicationClient,
     logins::{LoginClient, LoginFailure},
+    timeouts::HealthCheckTimeouts,
 };
 
 mod prober;
@@ -57,15 +54,8 @@ use scheduler::ProbeScheduler;
 const MAX_CONCURRENT_PROBES: usize = scheduler::MAX_DOWN_PROBES + 16;
 /// Capacity of the queue of session dial outcomes. Further outcomes are dropped.
 const DIAL_OUTCOME_QUEUE_LEN: usize = 64;
-/// Health changes are batched for this long before they are reported.
-const REPORT_BATCH_DELAY: Duration = Duration::from_secs(1);
-/// How often the open sessions are sampled. Shorter sessions may never be reported to the other
-/// agents.
-const SESSION_SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum length of a health error message, in bytes.
 const MAX_MESSAGE_LEN: usize = 500;
-/// Timeout for one health report to the group.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The task that schedules health checks and reports their results.
 #[derive(Debug)]
@@ -81,6 +71,7 @@ pub struct HealthChecker {
     report: watch::Sender<HealthReport>,
     /// The targets that had sessions at the last sample.
     in_use: BTreeMap<Target, Option<Occupancy>>,
+    timeouts: HealthCheckTimeouts,
 }
 
 /// The channels through which other components talk to the [`HealthChecker`].
@@ -136,6 +127,7 @@ impl HealthChecker {
             passed_tests,
             report,
             in_use: BTreeMap::new(),
+            timeouts: HealthCheckTimeouts::DEFAULT,
         };
         (
             checker,
@@ -160,9 +152,10 @@ impl HealthChecker {
         reporting.spawn(report_health_to_group(
             self.group.clone(),
             self.scheduler.subscribe(),
+            self.timeouts,
         ));
         reporting.spawn(resolve_unchecked_targets(self.prober.clone()));
-        let mut samples = interval(SESSION_SAMPLE_INTERVAL);
+        let mut samples = interval(self.timeouts.session_sample_interval);
         samples.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut locks = self.prober.targets.locks.current.subscribe();
         let mut applied = None;
@@ -456,7 +449,11 @@ async fn resolve_unchecked_targets(prober: Prober) {
 
 /// Proposes the health results that differ from the replicated state, until the checker or the
 /// group stops.
-async fn report_health_to_group(group: Group, mut results: watch::Receiver<HealthResults>) {
+async fn report_health_to_group(
+    group: Group,
+    mut results: watch::Receiver<HealthResults>,
+    timeouts: HealthCheckTimeouts,
+) {
     let mut views = group.watch_view();
     let mut backoff = Backoff::STANDARD;
     loop {
@@ -473,14 +470,14 @@ async fn report_health_to_group(group: Group, mut results: watch::Receiver<Healt
             continue;
         }
         // Wait after the first change, so that others can be batched with it.
-        sleep(REPORT_BATCH_DELAY).await;
+        sleep(timeouts.report_batch_delay).await;
         let changes = scheduler::unreported_health_changes(&results.borrow(), &views.borrow());
         if changes.is_empty() {
             continue;
         }
         let request = RequestId(rand::random());
         let error = match group
-            .propose(request, GroupCommand::Health { changes }, REPORT_TIMEOUT)
+            .propose(request, GroupCommand::Health { changes }, timeouts.report)
             .await
         {
             Ok(Ok(_)) => {

@@ -8,7 +8,6 @@ use std::{
     io,
     path::{Path, PathBuf},
     process::{ExitStatus, Stdio},
-    time::Duration,
 };
 
 use anyhow::Context;
@@ -17,6 +16,7 @@ use tokio::{
     process::{Child, Command},
     time::sleep,
 };
+use warren_core::timeouts;
 use warren_terminal::{files::if_exists, ready_file};
 
 #[cfg_attr(unix, path = "process/unix.rs")]
@@ -25,7 +25,6 @@ mod system;
 
 pub(super) use system::kill_command;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// How many log lines are shown when a process exits unexpectedly.
 const LOG_LINES: usize = 15;
 
@@ -113,7 +112,7 @@ impl ChildProcesses {
             if let Some(text) = read.with_context(context)? {
                 return serde_json::from_slice(&text).with_context(context);
             }
-            sleep(POLL_INTERVAL).await;
+            sleep(timeouts::LOCAL_POLL).await;
         }
     }
 
@@ -127,7 +126,7 @@ impl ChildProcesses {
                 let log = fs::read_to_string(self.file_path(&name, "log")).unwrap_or_default();
                 return Ok(ExitedProcess { name, status, log });
             }
-            sleep(POLL_INTERVAL).await;
+            sleep(timeouts::LOCAL_POLL).await;
         }
     }
 

@@ -4,3 +4,5 @@
 
 pub mod serve;
 pub mod telemetry;
+#[cfg(unix)]
+mod timeouts;

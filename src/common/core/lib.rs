@@ -20,6 +20,7 @@ pub mod release;
 pub mod secret_policy;
 pub mod settings;
 pub mod status;
+pub mod timeouts;
 pub mod trace;
 pub mod trusted_clock;
 

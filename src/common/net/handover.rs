@@ -15,6 +15,8 @@ use warren_core::group::instance::AgentInstance;
 
 /// Maximum number of predecessors. One more hot restart drains the oldest.
 pub const MAX_PREDECESSORS: usize = 8;
+/// How often a lingering process reports its sessions to its successor.
+pub const SESSION_REPORT_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a process lingers before it drains.
 pub const MAX_LINGER_TIME: Duration = Duration::from_secs(24 * 3_600);
 /// How long a process lingers even without sessions, because some may be on their way to it.

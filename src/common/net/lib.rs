@@ -24,5 +24,6 @@ pub mod poll_on_wake;
 pub mod preauth_pool;
 pub mod tcp_info;
 pub mod text_file;
+mod timeouts;
 pub mod tls;
 pub mod transport;

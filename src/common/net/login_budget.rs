@@ -25,17 +25,9 @@ use warren_core::{
     message_formatting::display_duration,
 };
 
-use crate::conditions::ProcessConditions;
+use crate::{conditions::ProcessConditions, timeouts::LoginTimeouts};
 
 const MAX_BUDGETS: usize = 16_384;
-/// Attempts run concurrently for this long after a success. After that, the server may have changed.
-const SUCCESS_TTL: Duration = Duration::from_secs(1);
-/// The longest wait for a turn, so that an attempt that hangs does not stop the others.
-const TURN_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same, if the latest attempt has succeeded.
-const WORKING_TURN_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a refused attempt is reported. A credential that has been replaced causes no more.
-const REFUSAL_TTL: Duration = Duration::from_secs(60);
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The keys are hashes with the map's random key, so they reveal no credential.
@@ -48,6 +40,7 @@ pub struct LoginBudget {
     server: Arc<str>,
     state: Arc<Mutex<BudgetState>>,
     turn: Arc<AsyncMutex<()>>,
+    timeouts: LoginTimeouts,
 }
 
 #[derive(Debug, Default)]
@@ -84,6 +77,7 @@ impl LoginBudget {
             server: server.to_string().into(),
             state: Arc::default(),
             turn: Arc::default(),
+            timeouts: LoginTimeouts::DEFAULT,
         });
         budget.clone()
     }
@@ -98,15 +92,15 @@ impl LoginBudget {
     /// Waits for the attempt in progress, unless one has just succeeded.
     pub async fn wait_for_turn(&self) -> LoginTurn {
         let time_limit = match self.time_since_success() {
-            Some(age) if age < SUCCESS_TTL => return None,
-            Some(_) => WORKING_TURN_TIMEOUT,
-            None => TURN_TIMEOUT,
+            Some(age) if age < self.timeouts.success_ttl => return None,
+            Some(_) => self.timeouts.working_turn,
+            None => self.timeouts.turn,
         };
         let turn = timeout(time_limit, self.turn.clone().lock_owned())
             .await
             .ok()?;
         self.time_since_success()
-            .is_none_or(|age| age >= SUCCESS_TTL)
+            .is_none_or(|age| age >= self.timeouts.success_ttl)
             .then_some(turn)
     }
 
@@ -170,7 +164,7 @@ impl LoginBudget {
         self.state
             .lock()
             .refused_at
-            .filter(|at| at.elapsed() < REFUSAL_TTL)?;
+            .filter(|at| at.elapsed() < self.timeouts.refusal_ttl)?;
         Some(format!("{}: {}", self.server, self.suspension()?))
     }
 }

@@ -1,7 +1,5 @@
 //! The server side of establishing a tunnel: the WebSocket upgrade (RFC 6455, section 4.2).
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use hyper::{
     HeaderMap, Method, Request, Response, StatusCode, Version,
@@ -13,13 +11,12 @@ use tokio::{
     io::{AsyncRead, AsyncWrite},
     time::timeout,
 };
+use warren_core::timeouts;
 
 use crate::websocket::accept_key;
 
 /// The URL path of the tunnel endpoint.
 pub const PATH: &str = "/tunnel";
-/// Timeout for sending the 101 response.
-const UPGRADE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a request could not be upgraded.
 #[derive(Debug, thiserror::Error)]
@@ -28,7 +25,7 @@ pub enum UpgradeError {
     NotWebSocket(&'static str),
     #[error("connection lost during the WebSocket upgrade")]
     ConnectionLost(#[source] hyper::Error),
-    #[error("WebSocket upgrade timed out after {}s", UPGRADE_TIMEOUT.as_secs())]
+    #[error("WebSocket upgrade timed out after {}s", timeouts::HANDSHAKE.as_secs())]
     Timeout,
     #[error("the upgraded connection has an unexpected stream type")]
     UnexpectedStreamType,
@@ -61,7 +58,7 @@ impl PendingUpgrade {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let upgraded = timeout(UPGRADE_TIMEOUT, self.0)
+        let upgraded = timeout(timeouts::HANDSHAKE, self.0)
             .await
             .map_err(|_| UpgradeError::Timeout)?;
         let upgraded = upgraded.map_err(UpgradeError::ConnectionLost)?;

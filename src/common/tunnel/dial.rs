@@ -22,6 +22,7 @@ use rustls::ClientConfig;
 use rustls_pki_types::{ServerName, TrustAnchor};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{net::TcpStream, time::timeout};
+use warren_core::timeouts;
 use warren_net::{
     dial::{Connector, DialError},
     tls::{TlsFailure, TlsStream, middlebox_client_config},
@@ -44,8 +45,6 @@ pub mod websocket_transport;
 pub use diagnostic_steps::{GatewayResponse, probe_authorization, probe_tls, probe_websocket};
 pub use grpc_channel::GatewayChannel;
 
-/// Timeout for the TLS handshake, and separately for the upgrade.
-const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The upgrade requires HTTP/1.1, and the gateway's port would otherwise negotiate HTTP/2.
 const UPGRADE_ALPN: &[u8] = b"http/1.1";
 const GRPC_ALPN: &[u8] = b"h2";
@@ -319,12 +318,12 @@ async fn tls_handshake(
     let mut tls = Arc::unwrap_or_clone(tls);
     tls.alpn_protocols = vec![alpn.to_vec()];
     let tls_handshake = TlsStream::connect(Arc::new(tls), name, socket);
-    match timeout(STEP_TIMEOUT, tls_handshake).await {
+    match timeout(timeouts::HANDSHAKE, tls_handshake).await {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(source)) => Err(DialError::from_tls_error(&gateway.host, &source)),
         Err(_) => Err(DialError::Timeout {
             step: "TLS handshake",
-            after: STEP_TIMEOUT,
+            after: timeouts::HANDSHAKE,
         }),
     }
 }
@@ -362,7 +361,7 @@ async fn request_upgrade(
         hyper::upgrade::on(response).await.map_err(upgrade_failed)
     };
     let mut exchange = std::pin::pin!(exchange);
-    let upgraded = timeout(STEP_TIMEOUT, async {
+    let upgraded = timeout(timeouts::HANDSHAKE, async {
         tokio::select! {
             upgraded = &mut exchange => upgraded,
             // The connection has passed the stream, or its error, to `exchange`.
@@ -371,7 +370,7 @@ async fn request_upgrade(
     });
     let upgraded = upgraded.await.map_err(|_| DialError::Timeout {
         step: "WebSocket upgrade",
-        after: STEP_TIMEOUT,
+        after: timeouts::HANDSHAKE,
     })??;
     let parts = upgraded
         .downcast::<TokioIo<TlsStream>>()

@@ -356,9 +356,9 @@ pub async fn wait_until_delivered(session: &SessionStream) {
         }
     };
     tokio::select! {
-    () = delivered => {}
-    () = async { discard.await; std::future::pending().await } => {}
-    () = Box::pin(session.wait_until_stalled(FLUSH_TIMEOUT)) => {}
+        () = delivered => {}
+        () = async { discard.await; std::future::pending().await } => {}
+        () = Box::pin(session.wait_until_stalled(FLUSH_TIMEOUT)) => {}
     }
 }
 

@@ -16,7 +16,7 @@ use warren_ports::Ingress;
 use warren_problem::Problem;
 use warren_store::{UserRecord, audit_writer::AuditRecorder};
 
-use crate::context::AdminContext;
+use crate::{context::AdminContext, timeouts::MethodTimeouts};
 use fanout::FanoutContext;
 use scoped_store::ScopedStore;
 
@@ -59,6 +59,7 @@ pub(crate) struct GatewayHandles {
     pub(crate) config: Arc<GatewayConfig>,
     pub(crate) receivers: Receivers,
     pub(crate) webhooks: WebhookSender,
+    pub(crate) timeouts: MethodTimeouts,
 }
 
 impl ScopedApi {
@@ -89,6 +90,7 @@ impl ScopedApi {
                 config,
                 receivers,
                 webhooks,
+                timeouts: MethodTimeouts::DEFAULT,
             },
             store: ScopedStore::new(context, user.scope.clone()),
             audit: AuditRecorder::default(),

@@ -37,11 +37,6 @@ use crate::{
     method_table::{self, MethodSpec},
 };
 
-/// Deadline for an authenticated request, including its body. It exceeds the timeout of any
-/// proposal.
-pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Deadline for authentication, and for a whole request that needs no API token.
-const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum length of a bearer token, in bytes. Longer ones are rejected without a lookup.
 const MAX_TOKEN_BYTES: usize = 256;
 /// Path prefix of gRPC health checking and reflection, which need no token.
@@ -119,7 +114,7 @@ async fn authorize_and_serve(
         Some(Actor(user)) => Ok(user),
         None => {
             with_timeout(
-                UNAUTHENTICATED_TIMEOUT,
+                state.context.timeouts.unauthenticated,
                 authorize(&state, &method, bearer.as_deref()),
             )
             .await
@@ -136,7 +131,7 @@ async fn authorize_and_serve(
             if let Some(spec) = spec {
                 request.extensions_mut().insert(*spec);
             }
-            let response = respond_with_timeout(REQUEST_TIMEOUT, next.run(request));
+            let response = respond_with_timeout(state.context.timeouts.request, next.run(request));
             match spec.is_some_and(|spec| !spec.is_mutating) {
                 true => with_cached_reads(serve_read(&state, response)).await,
                 false => serve_change(&state, response).await,
@@ -233,7 +228,7 @@ async fn serve_anonymous(
     let received = BodyReceived::default();
     request.extensions_mut().insert(received.clone());
     tokio::select! {
-        response = respond_with_timeout(UNAUTHENTICATED_TIMEOUT, next.run(request)) => response,
+        response = respond_with_timeout(state.context.timeouts.unauthenticated, next.run(request)) => response,
         () = ticket.evicted_before(received.0.cancelled()) => {
             reject(Problem::unavailable("request_evicted", "too many unauthenticated requests; try again"))
         }
@@ -257,7 +252,7 @@ pub(super) async fn authorize_request(
             .and_then(|value| value.to_str().ok()),
     );
     let authorized = with_timeout(
-        UNAUTHENTICATED_TIMEOUT,
+        state.context.timeouts.unauthenticated,
         Box::pin(authorize(state, method, token)),
     );
     let user = with_client_address(client.address, authorized).await;

@@ -14,7 +14,7 @@ use warren_ports::Ingress;
 use warren_records::SessionLog;
 use warren_store::Store;
 
-use crate::ApiThreads;
+use crate::{ApiThreads, timeouts::ApiTimeouts};
 
 /// The gateway components that the admin API, the console and enrollment use.
 #[derive(Debug, Clone)]
@@ -37,6 +37,7 @@ pub struct AdminContext {
     pub threads: ApiThreads,
     /// Canceled when the gateway starts to drain.
     pub drain: CancellationToken,
+    pub timeouts: ApiTimeouts,
 }
 
 impl AdminContext {

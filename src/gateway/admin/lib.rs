@@ -32,6 +32,7 @@ mod method_table;
 mod peer_request;
 pub mod reconcilers;
 mod rest;
+pub mod timeouts;
 mod validate;
 
 pub use context::AdminContext;

@@ -1,7 +1,5 @@
 //! What the steps of alerting share.
 
-use std::time::Duration;
-
 use warren_core::{
     condition::{Condition, ConditionKind, Severity},
     id::GatewayId,
@@ -13,11 +11,8 @@ use crate::{
     Receivers,
     lifecycle::{EventCondition, observation::KeyedConditions},
     sender::WebhookSender,
+    timeouts::EventTimeouts,
 };
-
-/// Interval between evaluations of changed groups, polls for due deliveries, and attempts to acquire
-/// the lease.
-pub(crate) const TICK: Duration = Duration::from_secs(1);
 
 /// The gateway components that observing, recording and delivering events use.
 #[derive(Debug)]
@@ -28,6 +23,7 @@ pub struct EventContext {
     pub peers: PeerGateways,
     pub receivers: Receivers,
     pub sender: WebhookSender,
+    pub timeouts: EventTimeouts,
 }
 
 impl EventContext {

@@ -17,7 +17,6 @@ use warren_store::{
 
 use crate::{
     EventContext,
-    context::TICK,
     in_flight::{InFlight, MAX_PER_WEBHOOK_AND_CUSTOMER},
     lifecycle::event::sanitize_line,
     metrics,
@@ -25,8 +24,6 @@ use crate::{
     warn_once,
 };
 
-/// Timeout for one attempt, from DNS resolution to the response's head.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_DUE_PER_POLL: u32 = 2_048;
 const BACKOFF: Backoff = Backoff::from_millis(0, 2_000, 900_000);
 
@@ -58,12 +55,12 @@ pub(crate) async fn run(context: &Arc<EventContext>, recorded: &Notify) {
                     // store.
                     Err(_) => {
                         deliverer = Deliverer::default();
-                        sleep(TICK).await;
+                        sleep(context.timeouts.tick_interval).await;
                     }
                 }
             }
             () = recorded.notified() => {}
-            () = sleep(TICK) => {}
+            () = sleep(context.timeouts.tick_interval) => {}
         }
     }
 }
@@ -129,7 +126,7 @@ async fn attempt(
     mut delivery: DeliveryRecord,
 ) -> AttemptRecord {
     let result = with_timeout(
-        ATTEMPT_TIMEOUT,
+        context.timeouts.attempt,
         Box::pin(send(&context, &destination, &delivery)),
     )
     .await;
@@ -254,6 +251,7 @@ fn report_attempt(attempt: &AttemptRecord, error: Option<&DeliveryError>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::timeouts::EventTimeouts;
     use crate::{Receivers, testing::event_task};
 
     async fn queue_notification(context: &EventContext) {
@@ -279,7 +277,8 @@ mod tests {
         );
     }
 
-    const TIMED_OUT: Result<Accepted, DeliveryError> = Err(DeliveryError::Timeout(ATTEMPT_TIMEOUT));
+    const TIMED_OUT: Result<Accepted, DeliveryError> =
+        Err(DeliveryError::Timeout(EventTimeouts::DEFAULT.attempt));
 
     fn decide(
         delivery: &DeliveryRecord,

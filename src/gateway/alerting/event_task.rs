@@ -1,6 +1,6 @@
 //! Runs everything in this crate, under one lease.
 
-use std::{error::Error, sync::Arc, time::Duration};
+use std::{error::Error, sync::Arc};
 
 use tokio::{
     sync::Notify,
@@ -12,16 +12,13 @@ use tracing::{debug, info};
 use warren_store::clock::now_ms;
 
 use crate::{
-    context::{EventContext, TICK},
+    context::EventContext,
     deliverer,
     lifecycle::{EVENT_TYPES, EventData},
     metrics,
     observer::Observer,
     recorder, retention, store_outage,
 };
-
-/// Another gateway takes over if the lease is not renewed within this time.
-const LEASE_TTL: Duration = Duration::from_secs(12);
 
 /// Observes the groups on one gateway. While that gateway holds the lease, also records and
 /// delivers lifecycle events. Once `stop` is canceled, releases the lease for another gateway.
@@ -48,7 +45,13 @@ pub async fn run_events(context: EventContext, stop: CancellationToken) {
     };
     stop.run_until_cancelled(work).await;
     if context.store.is_shared() {
-        drop(timeout(TICK, context.store.lease().release(context.gateway)).await);
+        drop(
+            timeout(
+                context.timeouts.tick_interval,
+                context.store.lease().release(context.gateway),
+            )
+            .await,
+        );
     }
 }
 
@@ -72,19 +75,20 @@ async fn run_while_leased(context: &Arc<EventContext>, observer: &Observer) {
                 .for_each(metrics::clear_pending_notifications);
             info!("event lease lost; this gateway no longer sends lifecycle events");
         }
-        sleep(TICK).await;
+        sleep(context.timeouts.tick_interval).await;
     }
 }
 
 async fn renew_lease_until_lost(context: &EventContext, observer: &Observer) {
     let mut renewed_at = Instant::now();
     loop {
-        sleep(LEASE_TTL / 4).await;
+        sleep(context.timeouts.lease_ttl / 4).await;
         let started = Instant::now();
         let acquired = acquire_lease(context, observer).await;
         // Even if this renewal succeeded, another gateway may have held the lease since it
         // expired.
-        if acquired == Some(false) || context.store.is_shared() && renewed_at.elapsed() >= LEASE_TTL
+        if acquired == Some(false)
+            || context.store.is_shared() && renewed_at.elapsed() >= context.timeouts.lease_ttl
         {
             return;
         }
@@ -103,7 +107,7 @@ async fn acquire_lease(context: &EventContext, observer: &Observer) -> Option<bo
     let acquired = context
         .store
         .lease()
-        .acquire(context.gateway, LEASE_TTL.as_secs())
+        .acquire(context.gateway, context.timeouts.lease_ttl.as_secs())
         .await;
     acquired
         .inspect_err(|error| {

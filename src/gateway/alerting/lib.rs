@@ -33,6 +33,7 @@ mod signature;
 mod store_outage;
 #[cfg(test)]
 mod testing;
+pub mod timeouts;
 mod webhook;
 
 pub use context::EventContext;

@@ -20,7 +20,6 @@ use warren_store::clock::now_ms;
 
 use crate::{
     EventContext,
-    context::TICK,
     lifecycle::observation::{GroupReport, KeyedConditions, ObservedGroup},
     warn_once,
 };
@@ -62,7 +61,7 @@ impl Observer {
     /// Exchanges reports with the peer gateways every second. Never returns.
     pub(crate) async fn run(&self) {
         let mut exchange = self.context.store.is_shared().then(|| Exchange::new(self));
-        let mut ticks = interval(TICK);
+        let mut ticks = interval(self.context.timeouts.tick_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut has_failed = false;
         loop {

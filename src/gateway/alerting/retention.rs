@@ -5,7 +5,8 @@ use std::{error::Error, time::Duration};
 use tokio::time::sleep;
 use tracing::{debug, warn};
 use warren_store::{
-    Destination, Result, Store, clock::now_ms, log_purge, retention_clock::read_retention_time,
+    Destination, Result, Store, clock::now_ms, log_purge, repository::BATCH_PAUSE,
+    retention_clock::read_retention_time,
 };
 
 use crate::{EventContext, metrics};
@@ -14,9 +15,6 @@ const RETENTION_MS: u64 = 7 * 86_400_000;
 /// Maximum number of events of one customer. The groups without a customer count as one.
 const MAX_EVENTS_PER_CUSTOMER: u32 = 50_000;
 const PRUNE_INTERVAL: Duration = Duration::from_secs(300);
-/// Pause between two batches, which lets other writers proceed.
-const BATCH_PAUSE: Duration = Duration::from_millis(50);
-const GAUGE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs until it is dropped.
 pub(crate) async fn run(context: &EventContext) {
@@ -76,6 +74,6 @@ async fn report_pending_periodically(context: &EventContext) {
                 "failed to count pending webhook deliveries"
             ),
         }
-        sleep(GAUGE_INTERVAL).await;
+        sleep(context.timeouts.gauge_interval).await;
     }
 }

@@ -14,7 +14,6 @@ use warren_store::EventRecord;
 
 use crate::{
     EventContext,
-    context::TICK,
     deliverer::deliver_from_memory,
     lifecycle::{
         event::{GATEWAYS_SUBJECT, unrecorded_event},
@@ -52,6 +51,6 @@ async fn watch_store(context: &EventContext, events: mpsc::Sender<EventRecord>) 
             let event = unrecorded_event(change.kind, GATEWAYS_SUBJECT, source, &change.data);
             events.send(event).await.ok();
         }
-        sleep(TICK).await;
+        sleep(context.timeouts.tick_interval).await;
     }
 }

@@ -9,7 +9,7 @@ use warren_gateway_config::config::notify::{
 use warren_identity::KeyRing;
 use warren_store::testing::{name, open_test_store};
 
-use crate::{EventContext, Receivers, sender::WebhookSender};
+use crate::{EventContext, Receivers, sender::WebhookSender, timeouts::EventTimeouts};
 
 pub(crate) async fn event_task(dir: &tempfile::TempDir) -> Arc<EventContext> {
     let url = WebhookUrlSource::File("unused".into());
@@ -32,5 +32,6 @@ pub(crate) async fn event_task(dir: &tempfile::TempDir) -> Arc<EventContext> {
         peers: Default::default(),
         receivers: Receivers::new(vec![receiver], ""),
         sender: WebhookSender::new(Default::default(), &KeyRing::generate().unwrap(), ""),
+        timeouts: EventTimeouts::DEFAULT,
     })
 }

@@ -58,6 +58,7 @@ mod restore;
 #[cfg(feature = "runtime")]
 pub mod runtime;
 mod site;
+mod timeouts;
 
 pub use controller::{
     AutomaticEdit, CommitResult, ConfigWrite, GatewayKey, GroupController, Notice, Now, SiteWrite,

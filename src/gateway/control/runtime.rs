@@ -8,7 +8,6 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     error::Error,
     sync::Arc,
-    time::Duration,
 };
 
 use parking_lot::Mutex;
@@ -25,7 +24,7 @@ use warren_net::sampled;
 use warren_ports::Ingress;
 use warren_store::{Keys, Store, StoreError, Subscription, Table, clock::now_ms};
 
-use crate::{Contacts, GatewayKey, Now};
+use crate::{Contacts, GatewayKey, Now, timeouts::ControllerTimeouts};
 
 mod agent_requests;
 pub(crate) mod audit;
@@ -50,12 +49,8 @@ pub use remove_revoked::{RevokedMemberRemover, remove_member};
 pub use restore_revocations::RevocationRepair;
 pub use rollout::{RolloutTask, change_rollout, load_rollout};
 
-/// Interval between comparisons of the controllers with the registry. They differ only if a request
-/// has raced with the deletion of its group.
-const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of groups whose configs one statement reads at startup.
 const GROUPS_PER_READ: usize = 64;
-const CONTACTS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The control plane of one gateway. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -82,6 +77,7 @@ struct Services {
     stale: Mutex<BTreeMap<GroupId, u64>>,
     /// The groups whose controllers need the contacts of the other gateways.
     inquiring: Mutex<BTreeSet<GroupId>>,
+    timeouts: ControllerTimeouts,
 }
 
 /// What a gateway publishes about one group.
@@ -114,6 +110,7 @@ impl Control {
             started: Instant::now(),
             stale: Mutex::default(),
             inquiring: Mutex::default(),
+            timeouts: ControllerTimeouts::DEFAULT,
         };
         Self {
             services: Arc::new(services),
@@ -201,7 +198,7 @@ impl Control {
 
     async fn follow_store(&self) {
         let mut changes = self.changes.clone();
-        let mut ticks = interval(CLEANUP_INTERVAL);
+        let mut ticks = interval(self.services.timeouts.cleanup_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -289,7 +286,7 @@ impl Control {
     /// other gateway answers with the agents that it can reach. What was published expires by
     /// itself.
     async fn exchange_contacts(&self) {
-        let mut ticks = interval(CONTACTS_INTERVAL);
+        let mut ticks = interval(self.services.timeouts.contacts_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // A successor publishes under the same ID.
         while self.services.store.is_shared() && !self.services.drain.is_cancelled() {

@@ -1,9 +1,8 @@
 //! The handshake for the tunnels of agents, callers and peer gateways.
 
-use std::time::Duration;
-
 use thiserror::Error;
 use tokio::time::timeout;
+use warren_core::timeouts;
 use warren_net::tls::TlsStream;
 use warren_tunnel::{
     Bundles, Hello, NegotiatedTunnel, TunnelClosed,
@@ -12,9 +11,6 @@ use warren_tunnel::{
 
 /// The reason given to the other end of a tunnel when the gateway shuts down.
 pub const SHUTDOWN_DETAIL: &str = "gateway is shutting down";
-
-/// Timeout for taking over the connection from the HTTP server.
-const UPGRADE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why an accepted upgrade request did not result in a tunnel.
 #[derive(Debug, Error)]
@@ -33,7 +29,7 @@ pub async fn upgrade_and_handshake(
     upgrading: PendingUpgrade,
     hello: Hello,
 ) -> Result<NegotiatedTunnel<TlsStream>, TunnelSetupError> {
-    let upgraded = timeout(UPGRADE_TIMEOUT, upgrading.into_stream::<TlsStream>()).await;
+    let upgraded = timeout(timeouts::HANDSHAKE, upgrading.into_stream::<TlsStream>()).await;
     let upgraded = upgraded.map_err(|_| TunnelSetupError::Timeout)??;
     let negotiated = bundles
         .handshake(upgraded.stream, upgraded.read_buf, hello)

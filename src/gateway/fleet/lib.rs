@@ -26,4 +26,5 @@ pub mod resource_key;
 mod store_sync;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+mod timeouts;
 pub mod tunnels;

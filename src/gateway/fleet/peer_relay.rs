@@ -9,7 +9,7 @@
 //! option of their registration token, or by an admin's approval. Nothing that an agent reports
 //! about itself counts.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc};
 
 use metrics::{counter, gauge};
 use rand::seq::IndexedRandom;
@@ -32,22 +32,13 @@ use crate::{
     metrics::{RELAY_REQUESTS_TOTAL, RELAY_STREAMS},
     peering::PeerGateways,
     registry::{AgentTunnel, Registry},
+    timeouts::RelayTimeouts,
 };
 
 /// Maximum number of streams on this gateway. One group gets at most half of them.
 const MAX_STREAMS: usize = 32_768;
 /// Maximum number of streams that one agent may open. It needs one for each peer.
 const MAX_STREAMS_PER_AGENT: usize = 128;
-/// How long an agent or a peer gateway has to accept a stream.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
-/// A stream is closed after a whole interval without data. Agents ping each other more often.
-const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(15);
-/// Minimum time between two requests on a member's tunnel.
-const MEMBER_REQUEST_INTERVAL: Duration = Duration::from_millis(5);
-/// Minimum time between two requests on another agent's tunnel, each of which reads the store.
-const NON_MEMBER_REQUEST_INTERVAL: Duration = Duration::from_millis(250);
-/// Delay before an offer is repeated after it failed.
-const OFFER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The relay for peer traffic. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -57,6 +48,7 @@ pub struct PeerRelay {
     pub(crate) gateways: PeerGateways,
     tenant_limiter: KeyedLimiter<Tenant>,
     agent_limiter: KeyedLimiter<AgentId>,
+    timeouts: RelayTimeouts,
 }
 
 /// A request to connect two agents. Its text form names the stream between two gateways.
@@ -111,6 +103,7 @@ impl PeerRelay {
             gateways,
             tenant_limiter,
             agent_limiter: KeyedLimiter::default(),
+            timeouts: RelayTimeouts::DEFAULT,
         }
     }
 
@@ -124,7 +117,7 @@ impl PeerRelay {
         let source = tunnel.agent;
         loop {
             let Some((stream, peer)) = wait_for_request(tunnel).await else {
-                sleep(OFFER_RETRY_INTERVAL).await;
+                sleep(self.timeouts.offer_retry_interval).await;
                 continue;
             };
             let request = RelayRequest {
@@ -145,9 +138,9 @@ impl PeerRelay {
             }
             let is_member = self.registry.get_or_create_group(group).is_member(source);
             sleep(if is_member {
-                MEMBER_REQUEST_INTERVAL
+                self.timeouts.member_request_interval
             } else {
-                NON_MEMBER_REQUEST_INTERVAL
+                self.timeouts.non_member_request_interval
             })
             .await;
         }
@@ -166,7 +159,10 @@ impl PeerRelay {
                 .await
         };
         match connected.await {
-            Ok((permit, stream)) => copy_until_idle(incoming.accept(), stream, permit).await,
+            Ok((permit, stream)) => {
+                self.copy_until_idle(incoming.accept(), stream, permit)
+                    .await
+            }
             Err(RelayRejection::PeerNotConnected) => {
                 incoming.reject(OpenResult::Unreachable, "not connected")
             }
@@ -215,7 +211,7 @@ impl PeerRelay {
             Ok((permit, stream)) => {
                 counter!(RELAY_REQUESTS_TOTAL, "result" => "ok").increment(1);
                 debug!(agent = %request.source, peer = %request.peer, "relay stream opened");
-                copy_until_idle(source, stream, permit).await;
+                self.copy_until_idle(source, stream, permit).await;
             }
             Err(rejection) => reject_offer(&source, &request, &rejection),
         }
@@ -240,7 +236,7 @@ impl PeerRelay {
         request.check(|agent| self.registry.is_revoked(agent))?;
         let permit = self.acquire_permit(&request)?;
         let open = OpenRequest {
-            deadline: OPEN_TIMEOUT,
+            deadline: self.timeouts.open,
             ..peer_relay::stream(request.source.to_string())
         };
         // The TLS handshake starts without waiting for the peer's response. A failed open resets
@@ -264,7 +260,7 @@ impl PeerRelay {
             .rank_peers(gateways, request.group, Some(request.peer))
         {
             let open = OpenRequest {
-                deadline: OPEN_TIMEOUT,
+                deadline: self.timeouts.open,
                 ..peer_relay::stream(request.to_string())
             };
             match gateway.tunnel.open(open).await {
@@ -279,6 +275,27 @@ impl PeerRelay {
             }
         }
         Err(rejection)
+    }
+
+    /// Copies data in both directions until either side closes the stream, or the stream is idle.
+    async fn copy_until_idle(
+        &self,
+        source: SessionStream,
+        peer: SessionStream,
+        _permit: StreamPermit,
+    ) {
+        let meter = peer.meter();
+        // Only the peer's data counts, so that one agent cannot keep a stream open by itself.
+        let idle = async {
+            let mut before = None;
+            while before.replace(meter.received()) != Some(meter.received()) {
+                sleep(self.timeouts.idle_check_interval).await;
+            }
+        };
+        tokio::select! {
+            _ = relay(source, peer) => {}
+            () = idle => debug!("closed an idle relay stream"),
+        }
     }
 
     fn acquire_permit(&self, request: &RelayRequest) -> Result<StreamPermit, RelayRejection> {
@@ -383,22 +400,6 @@ fn reject_offer(offer: &SessionStream, request: &RelayRequest, rejection: &Relay
         sampled!(info, %group, agent = %source, %peer, reason, "relay request rejected");
     }
     offer.reset(ResetReason::Terminated, &rejection.to_string());
-}
-
-/// Copies data in both directions until either side closes the stream, or the stream is idle.
-async fn copy_until_idle(source: SessionStream, peer: SessionStream, _permit: StreamPermit) {
-    let meter = peer.meter();
-    // Only the peer's data counts, so that one agent cannot keep a stream open by itself.
-    let idle = async {
-        let mut before = None;
-        while before.replace(meter.received()) != Some(meter.received()) {
-            sleep(IDLE_CHECK_INTERVAL).await;
-        }
-    };
-    tokio::select! {
-        _ = relay(source, peer) => {}
-        () = idle => debug!("closed an idle relay stream"),
-    }
 }
 
 #[cfg(test)]

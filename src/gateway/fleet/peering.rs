@@ -34,7 +34,7 @@ use warren_core::id::{GatewayId, Tenant};
 use warren_net::keyed_limiter::KeyedLimiter;
 use warren_tunnel::{Bundles, Config, Liveness, TunnelHandle, TunnelStatus};
 
-use crate::{handshake::SHUTDOWN_DETAIL, metrics, resource_key::ResourceKey};
+use crate::{handshake::SHUTDOWN_DETAIL, metrics, timeouts::PeeringTimeouts};
 use forward_throttle::ForwardThrottle;
 
 mod client;
@@ -92,6 +92,7 @@ struct PeerGatewaysInner {
     isolation: watch::Sender<store_isolation::Isolation>,
     /// Whether the successor has said so since the last check for isolation.
     has_current_successor: AtomicBool,
+    timeouts: PeeringTimeouts,
 }
 
 /// Maximum number of concurrent fan-out requests. Each may fetch a long list from every peer.

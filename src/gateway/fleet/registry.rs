@@ -37,7 +37,7 @@ use warren_identity::{KeyRing, PeerIdentity};
 use warren_net::handover::Generation;
 use warren_tunnel::{Bundles, CloseReason, Hello, Liveness, ResetReason, TunnelHandle};
 
-use crate::resource_key::ResourceKey;
+use crate::{resource_key::ResourceKey, timeouts::ControlSessionTimeouts};
 
 mod agent_usage;
 mod changes;
@@ -114,6 +114,7 @@ struct RegistryInner {
     advertised_urls: RwLock<Vec<String>>,
     /// Canceled once this process routes no more sessions, because its successor does.
     lingering: CancellationToken,
+    control_timeouts: ControlSessionTimeouts,
 }
 
 /// An open session, as far as the registry needs to know it to end it.
@@ -557,6 +558,10 @@ impl Registry {
 
     fn notify_changed(&self) {
         self.inner.changed.send_modify(|changes| *changes += 1);
+    }
+
+    pub(crate) fn control_timeouts(&self) -> &ControlSessionTimeouts {
+        &self.inner.control_timeouts
     }
 }
 

@@ -44,6 +44,7 @@ use crate::{
     peer_relay::PeerRelay,
     peering::store_isolation::ISOLATION_DETAIL,
     registry::{AgentLiveness, AgentTunnel, Registry},
+    timeouts::AgentTunnelTimeouts,
 };
 
 pub mod agent_control_client;
@@ -52,10 +53,6 @@ pub mod identity_event;
 pub mod identity_tracker;
 mod link_tests;
 
-/// Timeout for the hello exchange, and again for the first echo.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for each periodic echo check.
-const ECHO_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many consecutive checks a tunnel without sessions skips, to save uplink traffic.
 const MAX_SKIPPED_ECHOES: u32 = 2;
 /// A tunnel is closed after this many consecutive failed echo checks, even if it still answers
@@ -85,6 +82,7 @@ pub struct AgentTunnels {
     bulk_limiter: KeyedLimiter<Tenant>,
     tasks: TaskTracker,
     draining: CancellationToken,
+    timeouts: AgentTunnelTimeouts,
 }
 
 /// Settings and limits for all agent tunnels.
@@ -156,6 +154,7 @@ impl AgentTunnels {
             bulk_limiter: KeyedLimiter::fair_share(limits.max_tunnels / 4, FAIR_SHARE_FACTOR),
             tasks: TaskTracker::new(),
             draining,
+            timeouts: AgentTunnelTimeouts::DEFAULT,
         })
     }
 
@@ -348,7 +347,7 @@ impl AgentTunnels {
         remote_ip: Option<IpAddr>,
     ) {
         let agent = identity.agent;
-        let hello = match verify_tunnel(&handle).await {
+        let hello = match verify_tunnel(&handle, self.timeouts.handshake).await {
             Ok(hello) => hello,
             Err(error) => {
                 let detail = error.to_string();
@@ -462,7 +461,7 @@ impl AgentTunnels {
                 skipped += 1;
             } else {
                 skipped = 0;
-                match check_echo(&tunnel.handle, ECHO_TIMEOUT).await {
+                match check_echo(&tunnel.handle, self.timeouts.echo).await {
                     Ok(_) => misses = 0,
                     Err(_) if status.borrow().closed.is_some() => {
                         return tunnel.handle.closed().await;
@@ -506,12 +505,12 @@ impl AgentTunnels {
 }
 
 /// Waits for the agent's hello, and checks that an echo gets through the tunnel.
-async fn verify_tunnel(handle: &TunnelHandle) -> Result<Hello, VerifyError> {
-    let ready = timeout(HANDSHAKE_TIMEOUT, handle.ready())
+async fn verify_tunnel(handle: &TunnelHandle, limit: Duration) -> Result<Hello, VerifyError> {
+    let ready = timeout(limit, handle.ready())
         .await
         .map_err(|_| VerifyError::Timeout)?;
     let hello = ready.map_err(VerifyError::Closed)?;
-    check_echo(handle, HANDSHAKE_TIMEOUT).await?;
+    check_echo(handle, limit).await?;
     Ok(hello)
 }
 

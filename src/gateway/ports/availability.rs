@@ -8,7 +8,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use tokio::{
@@ -27,16 +27,13 @@ use warren_store::clock::now_ms;
 
 use super::{Ingress, ResourceKey};
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of ports checked between yields. One group may have a thousand.
 const PORTS_PER_YIELD: usize = 50;
-/// Delay that batches a burst of changes.
-const DEBOUNCE: Duration = Duration::from_millis(100);
 
 pub(super) async fn run(ingress: &Ingress) {
     let mut changes = ingress.registry.watch_all();
     let mut changed = ingress.registry.subscribe();
-    let mut ticks = interval(CHECK_INTERVAL);
+    let mut ticks = interval(ingress.timeouts.check_interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut checker = PortChecker::default();
     loop {
@@ -44,7 +41,7 @@ pub(super) async fn run(ingress: &Ingress) {
             () = ingress.stop.cancelled() => return,
             _ = ticks.tick() => true,
             Ok(()) = changes.changed() => {
-                sleep(DEBOUNCE).await;
+                sleep(ingress.timeouts.debounce_delay).await;
                 false
             }
         };

@@ -48,6 +48,8 @@ use warren_net::{
 use warren_records::SessionLog;
 use warren_store::{Store, StoreError};
 
+use crate::timeouts::PortTimeouts;
+
 pub mod accept;
 mod availability;
 pub mod bind;
@@ -59,6 +61,7 @@ mod reservation;
 pub mod testing;
 #[cfg(test)]
 mod tests;
+mod timeouts;
 
 pub use lease_error::LeaseError;
 pub use reservation::{PortBinder, PortPolicy, Reservation};
@@ -196,6 +199,7 @@ pub struct Ingress {
     tasks: TaskTracker,
     /// Canceled to stop all accept loops.
     stop: CancellationToken,
+    timeouts: PortTimeouts,
 }
 
 #[derive(Debug)]
@@ -239,6 +243,7 @@ impl Ingress {
             handler: context.handler,
             tasks: TaskTracker::new(),
             stop,
+            timeouts: PortTimeouts::DEFAULT,
         })
     }
 
@@ -354,11 +359,6 @@ impl Ingress {
     }
 }
 
-/// How long a request waits for the sockets of stopped listeners to close.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long after a hot restart the old process has closed its paused ports.
-const HANDOVER_DELAY: Duration = Duration::from_millis(100);
-
 /// Makes a group's listeners follow its config. Open sessions are not affected.
 impl Ingress {
     /// Closes the group's listeners whose address or protocol is not that of their resource in
@@ -461,7 +461,7 @@ impl Ingress {
         let closing = self.closing.lock().clone();
         drop(
             timeout(
-                CLOSE_TIMEOUT,
+                self.timeouts.close,
                 join_all(closing.iter().map(watch::Sender::closed)),
             )
             .await,
@@ -472,7 +472,7 @@ impl Ingress {
         if !listener::is_exclusive() {
             // The predecessor closes its paused ports when it hands over.
             listener::wait_until_exclusive().await;
-            sleep(HANDOVER_DELAY).await;
+            sleep(self.timeouts.handover_delay).await;
         }
         // The address may come from a resource that the same change has moved or deleted.
         self.wait_for_closing_sockets().await;

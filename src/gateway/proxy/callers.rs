@@ -30,6 +30,7 @@ use warren_core::{
     config::{LoginProtocol, Protocol, resource_hostname::Domain},
     id::GatewayId,
     net::trusted_proxies::TrustedProxies,
+    timeouts,
 };
 use warren_fleet::{
     client::{error_response::rejection_response, info::ClientInfo},
@@ -69,8 +70,6 @@ pub(crate) use sni::SniRoute;
 
 /// The path at which callers list the resources that they may use.
 pub(crate) const ENDPOINTS_PATH: &str = "/endpoints";
-/// How long shutdown waits for the callers' tasks to end.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Routes each caller's connection to the component that serves it. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -325,7 +324,7 @@ impl Callers {
     pub async fn close(&self) {
         self.tunnels.close();
         self.services.tasks.close();
-        drop(timeout(CLOSE_TIMEOUT, self.services.tasks.wait()).await);
+        drop(timeout(timeouts::CLOSE, self.services.tasks.wait()).await);
     }
 
     /// Returns whether a request has an authorization header. Agents and peer gateways use client

@@ -54,7 +54,7 @@ use warren_tunnel::{
     splice::{SpliceOutcome, splice},
 };
 
-use crate::tcp_check::is_tcp_check;
+use crate::{tcp_check::is_tcp_check, timeouts::DispatchTimeouts};
 use open::open_with_retries;
 
 mod attempt;
@@ -86,8 +86,6 @@ pub(crate) use reuse::{ReusableSession, SessionRoute};
 use session_limits::{SessionLimiter, SessionPermit};
 
 static NO_PREFACE: Bytes = Bytes::new();
-/// No retry starts later than this after the caller connected, or after an agent was lost.
-const RETRY_WINDOW: Duration = Duration::from_secs(8);
 
 /// Timeouts and limits for opening sessions.
 #[derive(Debug, Clone)]
@@ -130,6 +128,7 @@ pub struct Dispatcher {
     /// Until when agents may still be on their way from a predecessor.
     agents_expected_by: OnceLock<Instant>,
     shutdown: ShutdownPhases,
+    timeouts: DispatchTimeouts,
 }
 
 /// The two phases of gateway shutdown, as they affect callers.
@@ -234,6 +233,7 @@ impl Dispatcher {
             lingering: TaskTracker::new(),
             agents_expected_by: OnceLock::new(),
             shutdown,
+            timeouts: DispatchTimeouts::DEFAULT,
         })
     }
 
@@ -370,7 +370,7 @@ impl Dispatcher {
                 .max(reconnecting.unwrap_or_default()),
             may_forward: true,
             open_timeout: self.limits.open_timeout,
-            retry_window: RETRY_WINDOW,
+            retry_window: self.timeouts.retry_window,
             is_best_effort: false,
             is_idempotent: false,
             takes_resource_slot: true,

@@ -18,3 +18,4 @@ pub mod dispatch;
 pub mod main_listener;
 pub mod peer_listener;
 mod tcp_check;
+mod timeouts;

@@ -72,6 +72,7 @@ use warren_tunnel::{
 use crate::{
     callers::{CallerRequestKind, Callers, ENDPOINTS_PATH, SniRoute},
     peer_listener::PeerListener,
+    timeouts::MainPortTimeouts,
 };
 
 mod tunnel_routing;
@@ -79,15 +80,6 @@ mod tunnel_routing;
 /// The ALPN protocols of the main port.
 pub const ALPN: &[&str] = &["h2", "http/1.1"];
 
-/// Timeout for a connection's first request, and for the headers of each request.
-const REQUEST_HEADER_TIMEOUT: Duration = Duration::from_secs(5);
-/// A connection that has not authenticated by then is closed after its pending requests. Long
-/// enough for an enrollment.
-const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(15);
-/// Timeout for the response to an API request.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Interval of HTTP/2 keepalive pings.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 const MAX_CONCURRENT_STREAMS: u32 = 128;
 const MAX_REQUEST_BYTES: usize = 8 << 20;
 /// Maximum size of a request's headers, in bytes. Nothing else is buffered before authentication.
@@ -119,6 +111,7 @@ pub struct MainListener {
     limits: ListenerLimits,
     connection_permits: ConnectionPermits,
     stop: CancellationToken,
+    timeouts: MainPortTimeouts,
 }
 
 impl fmt::Debug for MainListener {
@@ -185,6 +178,7 @@ impl MainListener {
             limits,
             connection_permits,
             stop,
+            timeouts: MainPortTimeouts::DEFAULT,
         })
     }
 
@@ -329,13 +323,13 @@ impl MainListener {
         builder
             .http1()
             .timer(TokioTimer::new())
-            .header_read_timeout(REQUEST_HEADER_TIMEOUT)
+            .header_read_timeout(self.timeouts.request_header)
             .max_buf_size(MAX_HEADER_BYTES);
         builder
             .http2()
             .timer(TokioTimer::new())
-            .keep_alive_interval(KEEPALIVE_INTERVAL)
-            .keep_alive_timeout(REQUEST_HEADER_TIMEOUT)
+            .keep_alive_interval(self.timeouts.keepalive_interval)
+            .keep_alive_timeout(self.timeouts.request_header)
             .max_header_list_size(MAX_HEADER_BYTES as u32)
             .max_concurrent_streams(MAX_CONCURRENT_STREAMS);
         let builder = if is_h2 {
@@ -356,7 +350,7 @@ impl MainListener {
         let mut ticket = Some(ticket);
         let ended = tokio::select! {
             ended = connection.as_mut() => Some(ended),
-            reason = enforce_connection_limits(&mut ticket, &self.connection_permits, &client) => {
+            reason = enforce_connection_limits(&mut ticket, &self.connection_permits, &client, self.timeouts) => {
                 count_rejected_request(reason.metric_label());
                 if matches!(reason, DisconnectReason::NoRequest | DisconnectReason::Evicted) {
                     return;
@@ -371,7 +365,7 @@ impl MainListener {
                 connection.as_mut().graceful_shutdown();
                 tokio::select! {
                     ended = connection => ended,
-                    () = sleep(REQUEST_HEADER_TIMEOUT) => return,
+                    () = sleep(self.timeouts.request_header) => return,
                     () = wait_for_eviction(&mut ticket) => return,
                 }
             }
@@ -465,7 +459,12 @@ impl MainListener {
         }
         request.extensions_mut().insert(info);
         let request = request.map(|body| Body::new(Limited::new(body, MAX_REQUEST_BYTES)));
-        match timeout(RESPONSE_TIMEOUT, self.router.clone().oneshot(request)).await {
+        match timeout(
+            self.timeouts.api_response,
+            self.router.clone().oneshot(request),
+        )
+        .await
+        {
             Ok(Ok(response)) => {
                 if is_size_rejection(&response) {
                     record_rejection("request_too_large", client);
@@ -529,13 +528,14 @@ async fn enforce_connection_limits(
     ticket: &mut Option<Ticket>,
     connection_permits: &ConnectionPermits,
     client: &MainPortClient,
+    timeouts: MainPortTimeouts,
 ) -> DisconnectReason {
     let deadline = async {
-        sleep(REQUEST_HEADER_TIMEOUT).await;
+        sleep(timeouts.request_header).await;
         if !client.has_sent_request.load(Relaxed) {
             return DisconnectReason::NoRequest;
         }
-        sleep(AUTHENTICATION_TIMEOUT - REQUEST_HEADER_TIMEOUT).await;
+        sleep(timeouts.authentication - timeouts.request_header).await;
         DisconnectReason::AuthenticationTimeout
     };
     let tenant = tokio::select! {
@@ -705,7 +705,12 @@ mod tests {
         let mut ticket = Some(pool.admit(client.info.address.ip()));
         timeout(
             Duration::from_secs(600),
-            enforce_connection_limits(&mut ticket, connection_permits, &client),
+            enforce_connection_limits(
+                &mut ticket,
+                connection_permits,
+                &client,
+                MainPortTimeouts::DEFAULT,
+            ),
         )
         .await
         .ok()

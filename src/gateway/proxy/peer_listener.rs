@@ -19,7 +19,7 @@ use thiserror::Error;
 use tokio::{sync::Semaphore, time::timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{debug, info};
-use warren_core::id::GatewayId;
+use warren_core::{id::GatewayId, timeouts};
 use warren_fleet::{
     client::error_response::text_response,
     handshake::{self, SHUTDOWN_DETAIL},
@@ -49,7 +49,6 @@ use service::GatewayPeerService;
 
 /// Maximum number of concurrent tunnels from peer gateways.
 const MAX_TUNNELS: usize = 64;
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why a peer gateway's tunnel request was rejected.
 #[derive(Debug, Error)]
@@ -172,7 +171,7 @@ impl PeerListener {
     pub async fn close(&self) {
         self.bundles.close(SHUTDOWN_DETAIL);
         self.tasks.close();
-        drop(timeout(CLOSE_TIMEOUT, self.tasks.wait()).await);
+        drop(timeout(timeouts::CLOSE, self.tasks.wait()).await);
     }
 
     /// A process that has handed over still accepts the tunnels on which its sessions resume.

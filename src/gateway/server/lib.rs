@@ -11,6 +11,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 pub mod server;
+mod timeouts;
 
 pub use warren_admin::{console, list_external_sources, read_external_values};
 pub use warren_alerting::metrics as notification_metrics;

@@ -85,6 +85,7 @@ mod public_certificate;
 mod tests;
 mod usage;
 
+use crate::timeouts::GatewayTimeouts;
 use acme::AcmeTask;
 use advertised_urls::UrlAdvertisement;
 pub use handover::GatewayHandover;
@@ -94,13 +95,6 @@ use public_certificate::PublicCertificate;
 const TUNNEL_BUDGET_BYTES: usize = 1 << 30;
 /// Buffer budget, in bytes, for caller tunnels. Separate, because anyone with a token can open one.
 const CALLER_BUDGET_BYTES: usize = TUNNEL_BUDGET_BYTES / 4;
-/// How long a drain waits for already accepted callers to reach their targets before it drains the
-/// tunnels.
-const PENDING_OPENS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout for each shutdown step, such as resetting the remaining sessions or closing the store.
-const SHUTDOWN_STEP_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the gateway delays its readiness for the first attempt to apply its setup file.
-const FIRST_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Name of the log of failed sessions in the data directory.
 const FAILED_SESSIONS_FILE: &str = "failed-sessions.jsonl";
 
@@ -184,6 +178,7 @@ struct GatewayComponents {
     admin: AdminContext,
     readiness_probes: ReadinessProbes,
     shutdown: ShutdownTokens,
+    timeouts: GatewayTimeouts,
 }
 
 /// One cancellation token for each stage of a shutdown.
@@ -308,7 +303,7 @@ impl Gateway {
         follow_view(&components.ingress);
         let monitor =
             StoreMonitor::start(store.clone(), config.store.clone(), config.store_cache()).await?;
-        degraded::update_conditions(&components.registry, &store, &config.data_dir).await;
+        degraded::update_conditions(&components).await;
         if !is_hot_restart {
             with_cached_reads(components.check_id_is_unique()).await?;
         }
@@ -407,6 +402,7 @@ impl Gateway {
         } = self;
         let config = &components.config;
         let shutdown = &components.shutdown;
+        let timeouts = &components.timeouts;
         let listener_task = tokio::spawn(server.run(listener));
         let ingress = components.ingress.clone();
         let callers = components.callers.clone();
@@ -431,8 +427,7 @@ impl Gateway {
             )
             .run()
             .boxed(),
-            degraded::watch_conditions(registry.clone(), store.clone(), config.data_dir.clone())
-                .boxed(),
+            degraded::watch_conditions(components.clone()).boxed(),
             descriptors::report_exhaustion(
                 registry.health().gateway_conditions().clone(),
                 ConditionKind::GatewayOutOfDescriptors,
@@ -456,7 +451,11 @@ impl Gateway {
             background::run_maintenance(components.clone(), advertisement).boxed(),
             background::sample_traffic(components.clone()).boxed(),
             background::watch_ca(components.clone(), stop.clone()).boxed(),
-            background::watch_caller_certificate(components.caller_certificate.clone()).boxed(),
+            background::watch_caller_certificate(
+                components.caller_certificate.clone(),
+                timeouts.certificate_check_interval,
+            )
+            .boxed(),
             components
                 .peers
                 .clone()
@@ -476,6 +475,7 @@ impl Gateway {
             components.sessions.clone(),
             store.clone(),
             sessions_ended.clone(),
+            timeouts.usage_save_interval,
         ));
         // Only a shared store has other gateways.
         let dialing = CancellationToken::new();
@@ -483,7 +483,7 @@ impl Gateway {
             let conditions = components.registry.health().gateway_conditions();
             tokio::spawn(connector.run(conditions.clone(), dialing.clone()))
         });
-        let _ = timeout(FIRST_APPLY_TIMEOUT, first_apply).await;
+        let _ = timeout(timeouts.first_apply, first_apply).await;
         let ca_fingerprint = components.state.ca.current().gateway_root().fingerprint();
         info!(id = %info.id, listen = %info.listen, url = %info.url, %ca_fingerprint, "gateway started");
         registry
@@ -529,25 +529,25 @@ impl Gateway {
         let terminated = components.drain(drain_timeout, &stop).await;
         // Both tasks began to stop when the drain started, but may be blocked on an unavailable
         // store.
-        drop(timeout(SHUTDOWN_STEP_TIMEOUT, heartbeat_task).await);
-        drop(timeout(SHUTDOWN_STEP_TIMEOUT, event_task).await);
+        drop(timeout(timeouts.shutdown_step, heartbeat_task).await);
+        drop(timeout(timeouts.shutdown_step, event_task).await);
         shutdown.stop.cancel();
         for task in [listener_task, ingress_task]
             .into_iter()
             .chain(peering_task)
         {
             // Ignore a panic: it was already logged, and there is nothing to clean up.
-            drop(timeout(SHUTDOWN_STEP_TIMEOUT, task).await);
+            drop(timeout(timeouts.shutdown_step, task).await);
         }
         background_tasks
             .iter()
             .chain(&owner_tasks)
             .for_each(JoinHandle::abort);
         sessions_ended.cancel();
-        drop(timeout(SHUTDOWN_STEP_TIMEOUT, usage_task).await);
-        drop(timeout(SHUTDOWN_STEP_TIMEOUT, components.sessions.flush()).await);
-        drop(timeout(SHUTDOWN_STEP_TIMEOUT, audit_writer::flush_file(store)).await);
-        drop(timeout(SHUTDOWN_STEP_TIMEOUT, store.close()).await);
+        drop(timeout(timeouts.shutdown_step, usage_task).await);
+        drop(timeout(timeouts.shutdown_step, components.sessions.flush()).await);
+        drop(timeout(timeouts.shutdown_step, audit_writer::flush_file(store)).await);
+        drop(timeout(timeouts.shutdown_step, store.close()).await);
         info!(terminated_sessions = terminated, "gateway stopped");
         terminated
     }
@@ -739,6 +739,7 @@ impl GatewayComponents {
             webhooks: WebhookSender::new(config.webhooks.clone(), &state.key_ring, &record.url),
             threads: api_threads,
             drain: drain.clone(),
+            timeouts: Default::default(),
         };
         Self {
             config: config.clone(),
@@ -760,6 +761,7 @@ impl GatewayComponents {
             admin,
             readiness_probes: ReadinessProbes::default(),
             shutdown,
+            timeouts: GatewayTimeouts::DEFAULT,
         }
     }
 
@@ -799,7 +801,7 @@ impl GatewayComponents {
         let store = &self.state.store;
         if store.is_shared()
             && let Ok(Err(error)) = timeout(
-                SHUTDOWN_STEP_TIMEOUT,
+                self.timeouts.shutdown_step,
                 store.gateways().deregister(self.record.id),
             )
             .await
@@ -868,7 +870,7 @@ impl GatewayComponents {
                 // Callers accepted before the drain can still be routed to an agent or a peer
                 // gateway.
                 let pending_opens = self.dispatcher.wait_for_pending_opens();
-                drop(timeout(PENDING_OPENS_TIMEOUT.min(deadline), pending_opens).await);
+                drop(timeout(self.timeouts.pending_opens.min(deadline), pending_opens).await);
                 let remaining = until.saturating_duration_since(Instant::now());
                 tokio::join!(self.tunnels.drain(remaining), self.peers.drain(remaining))
             };
@@ -884,7 +886,7 @@ impl GatewayComponents {
         };
         tokio::select! {
             () = finish => {}
-            () = sleep(deadline + SHUTDOWN_STEP_TIMEOUT) => {}
+            () = sleep(deadline + self.timeouts.shutdown_step) => {}
             () = stop.cancelled() => {}
         }
         let terminated = terminated.max(self.sessions.open_session_count());
@@ -901,7 +903,13 @@ impl GatewayComponents {
             self.inbound_peers.close(),
             self.callers.close()
         );
-        drop(timeout(SHUTDOWN_STEP_TIMEOUT, self.dispatcher.wait_for_sessions()).await);
+        drop(
+            timeout(
+                self.timeouts.shutdown_step,
+                self.dispatcher.wait_for_sessions(),
+            )
+            .await,
+        );
         terminated
     }
 }

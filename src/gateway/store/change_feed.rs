@@ -27,16 +27,13 @@ use crate::{
     CallerRecord, PortRecord, Result,
     db::{ChangeListener, Database, sql},
     model::table::{Keys, Table},
+    timeouts::ChangeFeedTimeouts,
 };
 
 mod cursor;
 
 use cursor::Cursor;
 
-/// Interval between reads without a notification, which can be lost.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The pause after each read, so that a stream of changes is read in batches.
-const BATCH_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of changes in a read or a subscription. More become a reset.
 const MAX_CHANGES: usize = 50_000;
 
@@ -53,6 +50,7 @@ struct FeedState {
     /// When the last successful read began.
     read_at: watch::Sender<Option<Instant>>,
     inboxes: Mutex<Vec<Weak<Inbox>>>,
+    timeouts: ChangeFeedTimeouts,
 }
 
 /// The changes of some tables since they were last taken. Clones share them.
@@ -101,6 +99,7 @@ impl ChangeFeed {
             cursor: Mutex::default(),
             read_at: watch::Sender::default(),
             inboxes: Mutex::default(),
+            timeouts: ChangeFeedTimeouts::DEFAULT,
         }))
     }
 
@@ -172,7 +171,7 @@ impl ChangeFeed {
                 biased;
                 () = self.0.db.wait_for_write() => true,
                 Ok(()) = notifications.changed() => false,
-                () = sleep(POLL_INTERVAL) => false,
+                () = sleep(self.0.timeouts.poll_interval) => false,
             };
             notifications.mark_unchanged();
             let result = async {
@@ -190,7 +189,7 @@ impl ChangeFeed {
                     "failed to read the change feed"
                 );
             }
-            sleep(BATCH_PAUSE).await;
+            sleep(self.0.timeouts.batch_pause).await;
         }
     }
 

@@ -43,6 +43,7 @@ pub mod retention_clock;
 mod revocation_journal;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+mod timeouts;
 mod view;
 
 pub use change_feed::{ChangeFeed, Changes, Subscription};

@@ -43,18 +43,9 @@ use crate::{
     },
     relocate::has_moved,
     retention::enforce_traffic_retention,
+    timeouts::MonitorTimeouts,
 };
 
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between test writes while the database accepts them.
-const WRITE_PROBE_INTERVAL: Duration = Duration::from_secs(4);
-/// Interval at which a replica without changes, and its file, are marked as current.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval between attempts to write a file that could not be written.
-const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(30);
-const REFRESH_TIMEOUT: Duration = Duration::from_secs(60);
-/// The pause after a refresh, so that the file is synced once for many changes.
-const REFRESH_PAUSE: Duration = Duration::from_millis(100);
 /// More changes than this, as on a stalled disk, are replaced by a new copy.
 const MAX_UNLOGGED_BYTES: usize = 8 << 20;
 
@@ -105,6 +96,7 @@ struct StoreProber {
     /// The gateway started without its database, and has not checked the schema yet.
     needs_migration: bool,
     next_write_probe: Instant,
+    timeouts: MonitorTimeouts,
 }
 
 #[derive(Debug)]
@@ -120,6 +112,7 @@ struct ReplicaRefresher {
     is_unsaved: bool,
     /// The last refresh failed. Used to log that only once.
     failed: bool,
+    timeouts: MonitorTimeouts,
 }
 
 /// What the view has read, and the log lacks. The view never waits for the disk.
@@ -296,6 +289,7 @@ impl StoreMonitor {
                 location,
                 needs_migration: is_down,
                 next_write_probe: Instant::now(),
+                timeouts: MonitorTimeouts::DEFAULT,
             };
             let mut refresher = ReplicaRefresher {
                 position: PositionFile::new(&store, &cache.path),
@@ -306,6 +300,7 @@ impl StoreMonitor {
                 next_save: Instant::now(),
                 is_unsaved: false,
                 failed: false,
+                timeouts: MonitorTimeouts::DEFAULT,
             };
             if !is_down {
                 if let Err(error) = refresher.position.detect_restore(&prober.store).await {
@@ -344,7 +339,7 @@ impl StoreMonitor {
 impl StoreProber {
     async fn run(mut self) {
         loop {
-            sleep(PROBE_INTERVAL).await;
+            sleep(self.timeouts.probe_interval).await;
             self.probe().await;
         }
     }
@@ -371,7 +366,7 @@ impl StoreProber {
         if self.store.health() == StoreHealth::Available && Instant::now() < self.next_write_probe {
             return Ok(());
         }
-        self.next_write_probe = Instant::now() + WRITE_PROBE_INTERVAL;
+        self.next_write_probe = Instant::now() + self.timeouts.write_probe_interval;
         if has_moved(&self.store).await? {
             let error = "it has moved to another database; restart the gateway".to_owned();
             self.store.set_health(StoreHealth::ReadOnly { error });
@@ -404,7 +399,7 @@ impl StoreProber {
             self.needs_migration = false;
         }
         let read_at = self.store.changes().read_at();
-        if read_at.is_some_and(|at| at.elapsed() < PROBE_INTERVAL / 2) {
+        if read_at.is_some_and(|at| at.elapsed() < self.timeouts.probe_interval / 2) {
             return Ok(());
         }
         check_deployment(database).await
@@ -437,9 +432,9 @@ impl ReplicaRefresher {
             }
 
             sleep(if self.failed {
-                PROBE_INTERVAL
+                self.timeouts.probe_interval
             } else {
-                REFRESH_PAUSE
+                self.timeouts.refresh_pause
             })
             .await;
         }
@@ -472,7 +467,7 @@ impl ReplicaRefresher {
         let current = self.log.clone();
         let rows = match rows.filter(|_| current.is_some()) {
             Some(rows) => rows,
-            None => timeout(REFRESH_TIMEOUT, copy_rows(&self.store, None)).await??,
+            None => timeout(self.timeouts.refresh, copy_rows(&self.store, None)).await??,
         };
         let has_rows = current.is_none() || !rows.is_empty();
         let is_due = Instant::now() >= self.next_save;
@@ -506,8 +501,8 @@ impl ReplicaRefresher {
         self.is_unsaved = saved.is_err();
         self.next_save = Instant::now()
             + match saved {
-                Ok(()) => RENEWAL_INTERVAL,
-                Err(_) => SAVE_RETRY_INTERVAL,
+                Ok(()) => self.timeouts.renewal_interval,
+                Err(_) => self.timeouts.save_retry_interval,
             };
         saved.map_err(CopyError::Write)
     }

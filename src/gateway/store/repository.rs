@@ -116,4 +116,5 @@ repositories! {
 /// Number of rows deleted per statement, which keeps other writers waiting only for milliseconds.
 pub(crate) const DELETE_BATCH_SIZE: u64 = 1_000;
 
-pub(crate) const BATCH_PAUSE: Duration = Duration::from_millis(50);
+/// Pause between two batches, which lets other writers proceed.
+pub const BATCH_PAUSE: Duration = Duration::from_millis(50);

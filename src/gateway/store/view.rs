@@ -27,20 +27,14 @@ use warren_net::sampled;
 
 use crate::{
     ChangeFeed, Changes, Result, RevocationJournal, Store, StoreError, Subscription, Table,
-    cache_file::copy_rows, change_feed::PrefetchedRows, clock::now_s, with_cached_reads,
+    cache_file::copy_rows, change_feed::PrefetchedRows, clock::now_s, timeouts::ViewTimeouts,
+    with_cached_reads,
 };
 pub use records::{Records, TokenOwner};
 
-/// An older view is *stale*, as after the process was suspended. The feed is read more often.
-const MAX_AGE: Duration = Duration::from_millis(900);
-/// How long a connection waits before it is served from a stale view.
-const STALE_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// How long a request waits if it cannot do without the latest changes.
-const REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
-/// If more lookups than this fail per second, they share one read per [`FLOOD_PAUSE`]. None is
+/// If more lookups than this fail per second, they share one read per `flood_pause`. None is
 /// refused, so wrong tokens can neither overload the store nor lock out a new one.
 const MISSES_PER_SECOND: u32 = 20;
-const FLOOD_PAUSE: Duration = Duration::from_millis(100);
 
 /// State that is derived from the store, and must be as current as the view.
 pub trait Follower: fmt::Debug + Send + Sync {
@@ -68,6 +62,7 @@ pub(crate) struct ViewState {
     is_stuck: AtomicBool,
     misses: Mutex<RateLimit<()>>,
     flood_ends_at: Mutex<Instant>,
+    timeouts: ViewTimeouts,
 }
 
 impl ViewState {
@@ -82,6 +77,7 @@ impl ViewState {
             is_stuck: AtomicBool::new(false),
             misses: Mutex::new(RateLimit::per_second(MISSES_PER_SECOND)),
             flood_ends_at: Mutex::new(Instant::now()),
+            timeouts: ViewTimeouts::DEFAULT,
         }
     }
 
@@ -136,7 +132,10 @@ impl View<'_> {
         }
         // A client that disconnects must count too.
         let miss = Miss(self.state);
-        match self.advance_within(called, REFRESH_TIMEOUT).await {
+        match self
+            .advance_within(called, self.state.timeouts.refresh)
+            .await
+        {
             Err(error) if self.store.is_shared() => return Err(error),
             // Nobody else writes to SQLite, so its view is complete.
             Ok(()) | Err(_) => {}
@@ -160,7 +159,8 @@ impl View<'_> {
     ///
     /// Fails if the store is unavailable, or takes more than 5 seconds.
     pub async fn refresh(self) -> Result<()> {
-        self.advance_within(Instant::now(), REFRESH_TIMEOUT).await
+        self.advance_within(Instant::now(), self.state.timeouts.refresh)
+            .await
     }
 
     /// Like [`Self::refresh`], for those who can go on without. Waits for 1.5 seconds at most, and
@@ -169,7 +169,9 @@ impl View<'_> {
         if self.state.is_stuck.load(Relaxed) {
             return false;
         }
-        let result = self.advance_within(Instant::now(), STALE_TIMEOUT).await;
+        let result = self
+            .advance_within(Instant::now(), self.state.timeouts.stale)
+            .await;
         self.state.is_stuck.store(result.is_err(), Relaxed);
         result.is_ok()
     }
@@ -183,7 +185,7 @@ impl View<'_> {
 
     /// Returns whether the view has missed its regular updates.
     pub fn is_stale(self) -> bool {
-        self.is_older_than(MAX_AGE)
+        self.is_older_than(self.state.timeouts.max_age)
     }
 
     /// Returns whether the view may lack a change that another gateway made more than `age` ago.
@@ -289,7 +291,7 @@ impl Drop for Miss<'_> {
         let now = Instant::now();
         let mut flood_ends_at = self.0.flood_ends_at.lock();
         if !self.0.misses.lock().admit((), now.into_std()) && *flood_ends_at <= now {
-            *flood_ends_at = now + FLOOD_PAUSE;
+            *flood_ends_at = now + self.0.timeouts.flood_pause;
         }
     }
 }

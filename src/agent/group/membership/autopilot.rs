@@ -14,7 +14,7 @@ use warren_core::{
 
 use crate::{
     local_member_state::LocalMember,
-    membership::{self, JoiningMember, MEMBERSHIP_CHANGE_TIMEOUT},
+    membership::{self, JoiningMember},
     options::RaftProfile,
     proposals::{commit::commit_own_command, leader_message_types::LeaderError},
     raft::types::RaftMembership,
@@ -26,10 +26,6 @@ pub(crate) const MAX_VOTERS: usize = 5;
 const MIN_LIVE_VOTERS: usize = 3;
 /// A learner has caught up when it is fewer than this many entries behind the leader.
 const MAX_LEARNER_LAG: u64 = 100;
-/// How often the leader checks for maintenance tasks.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Minimum time between two commits of health changes.
-const HEALTH_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// One step of group maintenance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
@@ -180,7 +176,7 @@ fn health_changes(
 
 /// Performs maintenance whenever this member is the leader, until the member stops.
 pub(crate) async fn run(member: Arc<LocalMember>) {
-    let mut tick = interval(POLL_INTERVAL);
+    let mut tick = interval(member.timeouts.autopilot_interval);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut caught_up = ConditionTimer::default();
     let mut dead = ConditionTimer::default();
@@ -194,7 +190,7 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
             continue;
         }
         let now = Instant::now();
-        if now.duration_since(health_committed_at) >= HEALTH_COMMIT_INTERVAL {
+        if now.duration_since(health_committed_at) >= member.timeouts.health_commit_interval {
             let changes = health_changes(&member.state(), member.me(), &member.peers.health());
             if !changes.is_empty() {
                 health_committed_at = now;
@@ -216,7 +212,7 @@ async fn commit_health_changes(member: &Arc<LocalMember>, changes: Vec<HealthCha
     for change in &changes {
         tracing::info!(agent = %change.member, health = change.status.into_str(), reason = change.detail, "agent health changed");
     }
-    let deadline = Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT;
+    let deadline = Instant::now() + member.timeouts.membership_change;
     if let Err(error) = commit_own_command(member, GroupCommand::Health { changes }, deadline).await
     {
         tracing::debug!(error = %error, "failed to commit health changes, retrying");
@@ -297,7 +293,7 @@ async fn run_next_task(
         return Ok(());
     };
     tracing::debug!(task = task.into_str(), "running group maintenance");
-    let deadline = Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT;
+    let deadline = Instant::now() + member.timeouts.membership_change;
     match task {
         MaintenanceTask::WriteRecord(agent) => {
             let node = membership.nodes.get(&agent).cloned().unwrap_or_default();

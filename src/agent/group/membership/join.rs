@@ -18,26 +18,13 @@ use crate::{
     trust::rpc_epoch_fence::LogIdentity,
 };
 
-/// Timeout for bootstrapping, which writes only to the local disk.
-const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long bootstrapping waits for the first election before it continues like any other join.
-const FIRST_ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout for one join request.
-const JOIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
-/// Average delay between two rounds of join requests.
-const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// Maximum number of join requests per round, including redirects.
 const MAX_REQUESTS_PER_ROUND: usize = 32;
-/// How long a member is cut off before it announces itself, and the delay between announcements. An
-/// election takes less.
-const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
-/// Timeout for announcing this member to all peers.
-const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Initializes the Raft log with this agent as the only voter.
 pub(crate) async fn bootstrap(member: &Arc<LocalMember>) -> Result<(), JoinError> {
     let started = Instant::now();
-    let deadline = started + BOOTSTRAP_TIMEOUT;
+    let deadline = started + member.timeouts.bootstrap;
     let nodes: std::collections::BTreeMap<_, _> =
         [(member.me().number(), member.raft_node())].into();
     let initialized = timeout_at(deadline, member.raft.initialize(nodes)).await;
@@ -54,8 +41,8 @@ pub(crate) async fn bootstrap(member: &Arc<LocalMember>) -> Result<(), JoinError
         Err(RaftError::Fatal(fatal)) => return Err(JoinError::Stopped(fatal.to_string())),
     }
     // Electing itself takes one disk write.
-    while !member.is_leader() && Instant::now() < started + FIRST_ELECTION_TIMEOUT {
-        sleep(FIRST_ELECTION_TIMEOUT / 50).await;
+    while !member.is_leader() && Instant::now() < started + member.timeouts.first_election {
+        sleep(member.timeouts.first_election / 50).await;
     }
     // Initializing creates only the Raft node. Joining adds the member's record.
     join(member, &[], deadline).await
@@ -73,7 +60,10 @@ pub(crate) async fn join(
             JoinRoundOutcome::Retry(reason) => reason,
             JoinRoundOutcome::Failed(error) => return Err(error),
         };
-        let pause = RETRY_INTERVAL.mul_f64(rand::random_range(0.5..1.5));
+        let pause = member
+            .timeouts
+            .join_retry_interval
+            .mul_f64(rand::random_range(0.5..1.5));
         if Instant::now() + pause >= deadline {
             return Err(JoinError::Timeout { last });
         }
@@ -126,7 +116,7 @@ pub(crate) async fn announce_while_cut_off(member: Arc<LocalMember>) {
     // A member that has just discarded its log has no leader to wait for.
     let mut due = Instant::now()
         + if member.log.has_entries() {
-            ANNOUNCE_INTERVAL
+            member.timeouts.announce_interval
         } else {
             Duration::ZERO
         };
@@ -142,7 +132,7 @@ pub(crate) async fn announce_while_cut_off(member: Arc<LocalMember>) {
             || is_listed && has_own_version && member.has_live_leader()
             || state.departed.contains(&member.me())
         {
-            due = Instant::now() + ANNOUNCE_INTERVAL;
+            due = Instant::now() + member.timeouts.announce_interval;
         } else if Instant::now() >= due {
             let mut peers = member.context.peer_hints.lock().clone();
             let former = fallback.iter().flat_map(|state| &state.members);
@@ -151,7 +141,7 @@ pub(crate) async fn announce_while_cut_off(member: Arc<LocalMember>) {
             peers.dedup();
             // Unreachable peers must not use up every round.
             peers.shuffle(&mut rand::rng());
-            match try_all_peers(&member, &peers, Instant::now() + ANNOUNCE_TIMEOUT).await {
+            match try_all_peers(&member, &peers, Instant::now() + member.timeouts.announce).await {
                 JoinRoundOutcome::Joined => tracing::debug!("announced this agent to its group"),
                 JoinRoundOutcome::Retry(error) => {
                     tracing::debug!(error, "failed to announce this agent")
@@ -160,11 +150,11 @@ pub(crate) async fn announce_while_cut_off(member: Arc<LocalMember>) {
                     tracing::debug!(%error, "failed to announce this agent")
                 }
             }
-            due = Instant::now() + ANNOUNCE_INTERVAL;
+            due = Instant::now() + member.timeouts.announce_interval;
         }
         if member
             .stop
-            .run_until_cancelled(sleep(RETRY_INTERVAL))
+            .run_until_cancelled(sleep(member.timeouts.join_retry_interval))
             .await
             .is_none()
         {
@@ -345,12 +335,12 @@ async fn send_join_request(
             Default::default()
         },
     });
-    request.set_timeout(JOIN_REQUEST_TIMEOUT);
+    request.set_timeout(member.timeouts.join_request);
     // The address may be only a hint or a redirect, so it stays out of the pool until the peer has
     // responded there.
     let mut client = member.pool.unpooled_client(peer, address);
     let response = timeout_at(
-        deadline.min(Instant::now() + JOIN_REQUEST_TIMEOUT),
+        deadline.min(Instant::now() + member.timeouts.join_request),
         client.join(request),
     )
     .await;

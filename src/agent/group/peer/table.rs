@@ -14,24 +14,21 @@ use warren_core::{
     id::AgentId,
 };
 
-use crate::peer::failure_detector::{FailureDetector, combine_with_peer_reports};
+use crate::{
+    peer::failure_detector::{FailureDetector, combine_with_peer_reports},
+    timeouts::ReachabilityTimeouts,
+};
 
-/// A peer counts as reachable for this long after the last contact.
-const REACHABLE_WINDOW: Duration = Duration::from_secs(2);
-
-/// A running peer with a direct path pings this member at least this often, so a longer silence
-/// suggests that it has exited.
-const EXIT_SILENCE: Duration = Duration::from_secs(1);
 /// A peer counts as lost while it has been silent for this long. A shorter pause can break its
 /// tunnels too, and an older silence says nothing about tunnels that break now.
 const LOST_SILENCE: Range<Duration> = Duration::from_secs(7)..Duration::from_secs(60);
 
-/// The longest time between two pings to a peer whose report does not change.
-const MAX_PING_PAUSE: Duration = Duration::from_secs(6);
-
 /// The health and latest report of each peer.
 #[derive(Debug, Default)]
-pub(crate) struct PeerTable(Mutex<BTreeMap<AgentId, PeerRecord>>);
+pub(crate) struct PeerTable {
+    peers: Mutex<BTreeMap<AgentId, PeerRecord>>,
+    timeouts: ReachabilityTimeouts,
+}
 
 #[derive(Debug)]
 struct PeerRecord {
@@ -88,7 +85,7 @@ impl PeerTable {
     /// The caller must ping each one and record a response or a miss. Peers that are not in
     /// `others` are removed from the table.
     ///
-    /// A steady peer for which `may_pause` returns true is skipped for up to [`MAX_PING_PAUSE`],
+    /// A steady peer for which `may_pause` returns true is skipped for up to `max_ping_pause`,
     /// and counts as reachable meanwhile.
     pub(crate) fn claim_peers_to_ping(
         &self,
@@ -96,11 +93,13 @@ impl PeerTable {
         may_pause: impl Fn(AgentId) -> bool,
         now: Instant,
     ) -> Vec<AgentId> {
-        let mut table = self.0.lock();
+        let mut table = self.peers.lock();
         table.retain(|peer, _| others.contains(peer));
         let due = others.iter().filter(|peer| {
             let record = table.entry(**peer).or_insert_with(|| PeerRecord::new(now));
-            let is_steady = record.steady_at.is_some_and(|at| now < at + MAX_PING_PAUSE);
+            let is_steady = record
+                .steady_at
+                .is_some_and(|at| now < at + self.timeouts.max_ping_pause);
             if is_steady && may_pause(**peer) {
                 record.last_contact = Some(now);
                 record.detector.record_pause(now);
@@ -113,7 +112,7 @@ impl PeerTable {
     }
 
     pub(crate) fn record_ping_response(&self, peer: AgentId, report: PeerReport, now: Instant) {
-        if let Some(record) = self.0.lock().get_mut(&peer) {
+        if let Some(record) = self.peers.lock().get_mut(&peer) {
             record.detector.record_response(now);
             record.last_contact = Some(now);
             let is_steady = record.detector.health() == HealthState::Up && record.report == report;
@@ -126,14 +125,14 @@ impl PeerTable {
 
     /// Returns the applied index in the peer's latest response, or 0 if there was none.
     pub(crate) fn applied_by(&self, peer: AgentId) -> u64 {
-        self.0
+        self.peers
             .lock()
             .get(&peer)
             .map_or(0, |record| record.report.applied)
     }
 
     pub(crate) fn record_missed_ping(&self, peer: AgentId, now: Instant) {
-        if let Some(record) = self.0.lock().get_mut(&peer) {
+        if let Some(record) = self.peers.lock().get_mut(&peer) {
             record.detector.record_miss(now);
             record.report.reachable_peers.clear();
             record.report.leader = None;
@@ -145,7 +144,7 @@ impl PeerTable {
 
     /// Records a ping from the peer.
     pub(crate) fn record_incoming_ping(&self, peer: AgentId, now: Instant) {
-        if let Some(record) = self.0.lock().get_mut(&peer) {
+        if let Some(record) = self.peers.lock().get_mut(&peer) {
             record.last_contact = Some(now);
             record.refused = false;
         }
@@ -153,7 +152,7 @@ impl PeerTable {
 
     /// Records that the peer's host refused a connection.
     pub(crate) fn record_connection_refused(&self, peer: AgentId) {
-        if let Some(record) = self.0.lock().get_mut(&peer) {
+        if let Some(record) = self.peers.lock().get_mut(&peer) {
             record.refused = true;
         }
     }
@@ -162,11 +161,11 @@ impl PeerTable {
     /// refuses connections, and they have stopped pinging. Peers that are merely unreachable are
     /// not included.
     pub(crate) fn exited_peers(&self, now: Instant) -> BTreeSet<AgentId> {
-        let table = self.0.lock();
+        let table = self.peers.lock();
         let silent = |record: &PeerRecord| {
             record
                 .last_contact
-                .is_some_and(|at| now.duration_since(at) > EXIT_SILENCE)
+                .is_some_and(|at| now.duration_since(at) > self.timeouts.exit_silence)
         };
         let exited = table
             .iter()
@@ -177,7 +176,7 @@ impl PeerTable {
     /// Returns the peers that have just gone silent on a direct path. A relayed peer may only have lost
     /// its uplink.
     pub(crate) fn lost_peers(&self, now: Instant) -> BTreeSet<AgentId> {
-        let table = self.0.lock();
+        let table = self.peers.lock();
         let lost = table.iter().filter(|(_, record)| {
             let is_silent = |at| LOST_SILENCE.contains(&now.duration_since(at));
             !record.report.is_relayed && record.last_contact.is_some_and(is_silent)
@@ -187,21 +186,21 @@ impl PeerTable {
 
     /// Returns the peers that this member has had recent contact with.
     pub(crate) fn reachable_peers(&self, now: Instant) -> Vec<AgentId> {
-        let table = self.0.lock();
+        let table = self.peers.lock();
         let recent = table.iter().filter(|(_, record)| {
             // A relayed ping may take longer than the window.
             let is_awaited = record.report.is_relayed && record.ping_in_flight;
             is_awaited && record.detector.is_responsive()
                 || record
                     .last_contact
-                    .is_some_and(|at| now.duration_since(at) <= REACHABLE_WINDOW)
+                    .is_some_and(|at| now.duration_since(at) <= self.timeouts.reachable_window)
         });
         recent.map(|(peer, _)| *peer).collect()
     }
 
     /// Counts the `voters` that are responsive, including this member.
     pub(crate) fn count_responsive(&self, voters: &BTreeSet<AgentId>, me: AgentId) -> usize {
-        let table = self.0.lock();
+        let table = self.peers.lock();
         let is_responsive = |voter: &&AgentId| {
             **voter == me
                 || table
@@ -216,13 +215,13 @@ impl PeerTable {
         let follows = |(peer, record): (&AgentId, &PeerRecord)| {
             *peer != leader && voters.contains(peer) && record.report.leader == Some(leader)
         };
-        self.0.lock().iter().any(follows)
+        self.peers.lock().iter().any(follows)
     }
 
     /// Returns whether `leader` last reported that it has quorum, or true if it has not reported. A
     /// follower cannot observe this directly.
     pub(crate) fn leader_has_quorum(&self, leader: AgentId) -> bool {
-        self.0
+        self.peers
             .lock()
             .get(&leader)
             .and_then(|record| record.report.has_quorum)
@@ -232,7 +231,7 @@ impl PeerTable {
     /// Returns each peer's health and the reason for it, taking the other peers' reports into
     /// account.
     pub(crate) fn health(&self) -> BTreeMap<AgentId, (HealthState, &'static str)> {
-        let table = self.0.lock();
+        let table = self.peers.lock();
         let evaluate = |(peer, record): (&AgentId, &PeerRecord)| {
             let reachable_from = table
                 .values()
@@ -248,7 +247,7 @@ impl PeerTable {
 
     /// Returns the peers that are up and not shutting down.
     pub(crate) fn transfer_candidates(&self) -> BTreeSet<AgentId> {
-        let table = self.0.lock();
+        let table = self.peers.lock();
         let candidates = table.iter().filter(|(_, record)| {
             record.detector.health() == HealthState::Up && !record.report.shutting_down
         });
@@ -257,7 +256,7 @@ impl PeerTable {
 
     /// Returns the feature levels of the peers that are up.
     pub(crate) fn feature_levels(&self) -> BTreeMap<AgentId, FeatureLevel> {
-        let table = self.0.lock();
+        let table = self.peers.lock();
         let up = table
             .iter()
             .filter(|(_, record)| record.detector.health() == HealthState::Up);

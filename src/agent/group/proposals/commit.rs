@@ -2,7 +2,7 @@
 
 use std::{
     sync::Arc,
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{SystemTime, UNIX_EPOCH},
 };
 
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
@@ -18,9 +18,6 @@ use crate::{
     proposals::leader_message_types::LeaderError,
     raft::types::Types,
 };
-
-/// How often a pending write checks that this member is still the leader.
-const LEADERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Appends a proposal to the log, and waits until it is committed and applied locally.
 pub(crate) async fn commit_proposal(
@@ -65,7 +62,7 @@ pub(crate) async fn await_while_leader<T>(
 ) -> Result<T, LeaderError> {
     let lost = async {
         loop {
-            sleep(LEADERSHIP_POLL_INTERVAL).await;
+            sleep(member.timeouts.leader_poll_interval).await;
             match member.status() {
                 RaftStatus::Leader => {}
                 RaftStatus::LeaderWithoutQuorum => {

@@ -17,16 +17,15 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use warren_core::message_formatting::error_chain;
 
 use super::database::{DiskError, RaftDatabase, WriteOp};
-use crate::{metrics::RAFT_APPEND_DURATION, raft::types::Types, store::disk_latency::DiskLatency};
+use crate::{
+    metrics::RAFT_APPEND_DURATION, raft::types::Types, store::disk_latency::DiskLatency,
+    timeouts::LogWriterTimeouts,
+};
 
 /// Maximum number of queued jobs. A full queue applies backpressure to Raft.
 const MAX_QUEUED_JOBS: usize = 1_024;
 /// Maximum number of jobs per transaction.
 const MAX_BATCH_JOBS: usize = 256;
-/// The commit index is written with the next job, or on its own after this delay.
-const COMMIT_INDEX_FLUSH_DELAY: Duration = Duration::from_millis(100);
-/// Delay before a write to a full disk is retried.
-const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A write that takes longer counts as failed until it completes, so that the group continues
 /// without this member.
@@ -119,6 +118,7 @@ impl LogWriter {
             closed,
             failure: failure_tx,
             timing: Arc::clone(&timing),
+            timeouts: LogWriterTimeouts::DEFAULT,
         };
         let queue = start(worker)?;
         let queue_permits = Arc::new(Semaphore::new(MAX_QUEUED_JOBS));
@@ -257,13 +257,14 @@ struct WriterThread {
     closed: Receiver<()>,
     failure: watch::Sender<Option<Arc<str>>>,
     timing: Arc<Mutex<WriteTiming>>,
+    timeouts: LogWriterTimeouts,
 }
 
 impl WriterThread {
     fn run(mut self, jobs: &Receiver<WriteJob>) {
         loop {
             let first = if self.committed.is_some() {
-                jobs.recv_timeout(COMMIT_INDEX_FLUSH_DELAY)
+                jobs.recv_timeout(self.timeouts.commit_index_flush_delay)
             } else {
                 jobs.recv().map_err(|_| RecvTimeoutError::Disconnected)
             };
@@ -393,7 +394,10 @@ impl WriterThread {
                         );
                         self.failure.send_replace(Some(message.into()));
                     }
-                    match self.closed.recv_timeout(DISK_FULL_RETRY_INTERVAL) {
+                    match self
+                        .closed
+                        .recv_timeout(self.timeouts.disk_full_retry_interval)
+                    {
                         Err(RecvTimeoutError::Timeout) => {}
                         Ok(()) | Err(RecvTimeoutError::Disconnected) => return Err(error),
                     }

@@ -1,8 +1,6 @@
 //! Exchanges bandwidth demand between members. It does not use the Raft log, so it works without
 //! quorum.
 
-use std::time::Duration;
-
 use tokio::time::{Instant, timeout};
 use warren_api::v1;
 use warren_core::{
@@ -12,8 +10,6 @@ use warren_core::{
 };
 
 use crate::{local_member_state::LocalMember, metrics::GROUP_BANDWIDTH_REPORT_FAILURES_TOTAL};
-
-const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sends `report` to all other members in the background.
 pub(crate) fn broadcast(member: &LocalMember, report: &DemandReport) {
@@ -42,8 +38,9 @@ pub(crate) fn broadcast(member: &LocalMember, report: &DemandReport) {
             envelope,
             demands: demands.clone(),
         };
+        let limit = member.timeouts.ping;
         tokio::spawn(async move {
-            let error = match timeout(REPORT_TIMEOUT, client.report_bandwidth(request)).await {
+            let error = match timeout(limit, client.report_bandwidth(request)).await {
                 Ok(Ok(_)) => return,
                 Ok(Err(status)) => status.message().to_owned(),
                 Err(_) => "timed out".to_owned(),

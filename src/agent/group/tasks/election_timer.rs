@@ -29,12 +29,7 @@ use crate::{
     raft::types::agent_id,
 };
 
-/// How often a member that has no reason to campaign checks again.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_BACKOFF_FACTOR: u32 = 16;
-/// Maximum delay between two election attempts. Long enough for disks that take a second to sync.
-const MAX_ELECTION_DELAY: Duration = Duration::from_secs(6);
 
 /// How long after the election timer was last reset to start a pre-vote.
 #[derive(Debug, Clone, Copy)]
@@ -128,7 +123,7 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
         member.raft.runtime_config().elect(has_lost_quorum);
 
         let time_left = if is_leader {
-            POLL_INTERVAL
+            member.timeouts.election_poll_interval
         } else {
             time_until_election(&member, delay, backoff.factor(), last_leader)
         };
@@ -142,7 +137,10 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
             last_attempt = Some(Instant::now());
             delay = ElectionDelay::random(member.timing, &mut rand::rng());
         }
-        let pause = sleep(time_left.clamp(MIN_POLL_INTERVAL, POLL_INTERVAL));
+        let pause = sleep(time_left.clamp(
+            member.timeouts.min_election_poll_interval,
+            member.timeouts.election_poll_interval,
+        ));
         if member.stop.run_until_cancelled(pause).await.is_none() {
             return;
         }
@@ -161,12 +159,12 @@ fn time_until_election(
     // whose demotion is not committed yet: it may have the only log that can win (section 4.2.2).
     let is_stopped = matches!(member.status(), RaftStatus::Stopped(_));
     if is_stopped || !member.may_campaign() {
-        return POLL_INTERVAL;
+        return member.timeouts.election_poll_interval;
     }
     // A vote may be on its way to the disk.
     if !member.log.current_write_duration().is_zero() {
         member.election_timer.reset(Instant::now());
-        return MIN_POLL_INTERVAL;
+        return member.timeouts.min_election_poll_interval;
     }
     let voters = member.membership().voters;
     // The only voter has no leader to wait for after it starts.
@@ -175,7 +173,7 @@ fn time_until_election(
     }
     let rank = election_rank(&voters, member.me(), last_leader);
     let delay = delay.duration(member.timing, member.leader_lease(), rank);
-    let mut delay = (delay * backoff_factor).min(MAX_ELECTION_DELAY);
+    let mut delay = (delay * backoff_factor).min(member.timeouts.max_election_delay);
     if member.context.shutting_down.load(Relaxed) {
         delay += member.timing.shutdown_election_delay();
     }

@@ -1,14 +1,10 @@
 //! Persists what a member learns outside of Raft's own writes.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use tokio::time::sleep;
 
 use crate::local_member_state::LocalMember;
-
-/// How often unsaved trust data is looked for. It exists only if it arrived while the disk was
-/// unwritable.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Until the member stops, persists the gateways' trust data and the group's feature level, and
 /// deletes the fallback state once the log has caught up. Versions that do not support the level
@@ -32,7 +28,7 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
         }
         tokio::select! {
             Ok(()) = current.changed() => {}
-            () = sleep(POLL_INTERVAL) => {}
+            () = sleep(member.timeouts.unsaved_trust_interval) => {}
             () = member.stop.cancelled() => return,
         }
     }

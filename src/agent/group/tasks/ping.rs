@@ -18,18 +18,10 @@ use crate::{
     },
 };
 
-/// Time between two pings to the same peer.
-const PING_INTERVAL: Duration = Duration::from_millis(500);
-/// Timeout for a periodic ping.
-const PING_TIMEOUT: Duration = Duration::from_secs(1);
-const EPOCH_PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// Leaves time to fall back to the relay.
-const EPOCH_PROBE_TIMEOUT: Duration = Duration::from_secs(6);
-
 /// Pings all peers until the member stops.
 pub(crate) async fn run(member: Arc<LocalMember>) {
     let pings = TaskTracker::new();
-    let mut tick = interval(PING_INTERVAL);
+    let mut tick = interval(member.timeouts.ping_interval);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while member.stop.run_until_cancelled(tick.tick()).await.is_some() {
         // A stopped member must not look alive to its peers.
@@ -55,7 +47,7 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
             };
             let member = member.clone();
             pings.spawn(async move {
-                let time_limit = PING_TIMEOUT + member.pool.relay_delay([peer]) * 2;
+                let time_limit = member.timeouts.ping + member.pool.relay_delay([peer]) * 2;
                 let request = ping_peer(&member, peer, &node, time_limit);
                 let response = member.stop.run_until_cancelled(request).await.flatten();
                 let now = Instant::now();
@@ -88,7 +80,7 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
 pub(crate) async fn confirm_later_epoch(member: Arc<LocalMember>) {
     while member
         .stop
-        .run_until_cancelled(sleep(EPOCH_PROBE_INTERVAL))
+        .run_until_cancelled(sleep(member.timeouts.epoch_probe_interval))
         .await
         .is_some()
     {
@@ -109,7 +101,9 @@ pub(crate) async fn confirm_later_epoch(member: Arc<LocalMember>) {
                 leader: None,
             };
             let mut client = member.pool.unpooled_client(peer, &address);
-            if let Ok(Err(status)) = timeout(EPOCH_PROBE_TIMEOUT, client.ping(request)).await {
+            if let Ok(Err(status)) =
+                timeout(member.timeouts.epoch_probe, client.ping(request)).await
+            {
                 member
                     .trust
                     .record_epoch_from_rejection(peer, &status, own.epoch);
@@ -124,7 +118,7 @@ pub(crate) async fn find_serving_peers(member: &LocalMember) -> BTreeSet<AgentId
     nodes.remove(&member.me());
     let pings = nodes
         .iter()
-        .map(|(peer, node)| ping_peer(member, *peer, node, PING_TIMEOUT));
+        .map(|(peer, node)| ping_peer(member, *peer, node, member.timeouts.ping));
     let responses = join_all(pings).await;
     let mut serving = BTreeSet::new();
     for (peer, response) in nodes.keys().zip(responses) {

@@ -1,7 +1,7 @@
 //! Trust information from outside the Raft log: revocations, signing keys, voters and epoch grants
 //! from the gateway, and peers' claims of a later epoch. None of it depends on quorum.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
@@ -17,21 +17,17 @@ use warren_core::{
 };
 use warren_identity::gateway_request_signing::GatewayKeys;
 
-use crate::trust::{
-    epoch_claims::EpochClaims,
-    persisted_gateway_trust::{GatewayPublicKey, PersistedTrust},
-    rpc_epoch_fence::newer_epoch_in_status,
+use crate::{
+    timeouts::TrustTimeouts,
+    trust::{
+        epoch_claims::EpochClaims,
+        persisted_gateway_trust::{GatewayPublicKey, PersistedTrust},
+        rpc_epoch_fence::newer_epoch_in_status,
+    },
 };
 
-/// Minimum time between two warnings that a peer claims a later epoch. It keeps a peer from
-/// flooding the log.
-const CLAIM_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of revoked agents listed in one log message.
 const MAX_LOGGED_AGENTS: usize = 8;
-/// How long a gateway's commit index blocks the election of a shorter log. A member with the
-/// missing entries has this long to return. After that they count as lost, and the gateway restores
-/// the config.
-const COMMIT_FLOOR_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// What a gateway tells a member about whom to trust.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -61,6 +57,7 @@ pub(crate) struct PeerTrust {
     claim_logged_at: Mutex<Option<Instant>>,
     /// The voters in this member's own log.
     local_voters: Mutex<BTreeSet<AgentId>>,
+    timeouts: TrustTimeouts,
 }
 
 #[derive(Debug, Default)]
@@ -206,7 +203,9 @@ impl PeerTrust {
         }
         let now = Instant::now();
         let mut logged_at = self.claim_logged_at.lock();
-        if logged_at.is_none_or(|logged_at| now.duration_since(logged_at) >= CLAIM_LOG_INTERVAL) {
+        if logged_at.is_none_or(|logged_at| {
+            now.duration_since(logged_at) >= self.timeouts.claim_log_interval
+        }) {
             *logged_at = Some(now);
             tracing::warn!(
                 peer = %by, peer_epoch = epoch, local_epoch = own,
@@ -277,7 +276,7 @@ impl PeerTrust {
         self.state.read().commit_floor.is_some_and(|floor| {
             floor.epoch == epoch
                 && floor.index > last_index
-                && floor.received_at.elapsed() < COMMIT_FLOOR_TIMEOUT
+                && floor.received_at.elapsed() < self.timeouts.commit_floor
         })
     }
 }

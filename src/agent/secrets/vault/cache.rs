@@ -17,18 +17,8 @@ use crate::{
     config::VaultSecretRef,
     local_sources::{SourceError, trim_and_validate},
     release::SecretValue,
+    timeouts::VaultTimeouts,
 };
-
-/// Interval at which a static secret is read again.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// Minimum interval between two reads of a static secret that rejections cause. Without it, callers
-/// could make the agent query Vault at any rate.
-const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum interval between replacements of dynamic credentials when a target rejects them. The
-/// interval doubles with each consecutive replacement, up to about an hour.
-const MIN_DYNAMIC_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// Delay before retrying a failed request.
-const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct PathCache {
@@ -39,6 +29,7 @@ pub(super) struct PathCache {
     failed_at: Option<Instant>,
     /// Number of consecutive reads from Vault that happened because a target rejected the secret.
     forced_refreshes: u32,
+    timeouts: VaultTimeouts,
 }
 
 struct CachedSecret {
@@ -69,7 +60,7 @@ impl PathCache {
     pub(super) fn due_action(&self, trigger: RefreshTrigger, now: Instant) -> DueAction {
         let since =
             |then: Option<Instant>| then.map_or(Duration::MAX, |then| now.duration_since(then));
-        if since(self.failed_at) < RETRY_DELAY {
+        if since(self.failed_at) < self.timeouts.retry_delay {
             return DueAction::Wait;
         }
         let after = |interval: Duration| {
@@ -87,15 +78,16 @@ impl PathCache {
                 after(if self.forced_refreshes == 0 {
                     Duration::ZERO
                 } else {
-                    MIN_REFRESH_INTERVAL
+                    self.timeouts.min_refresh_interval
                 })
             }
             (Some(CachedSecret { lease: None, .. }), RefreshTrigger::Maintenance { .. }) => {
-                after(REFRESH_INTERVAL)
+                after(self.timeouts.refresh_interval)
             }
-            (Some(_), RefreshTrigger::Login { refresh: true }) => {
-                after(MIN_DYNAMIC_REFRESH_INTERVAL * 2_u32.pow(self.forced_refreshes.min(6)))
-            }
+            (Some(_), RefreshTrigger::Login { refresh: true }) => after(
+                self.timeouts.min_dynamic_refresh_interval
+                    * 2_u32.pow(self.forced_refreshes.min(6)),
+            ),
             (
                 Some(CachedSecret {
                     lease: Some(lease), ..
@@ -376,14 +368,14 @@ mod tests {
     fn failure_backs_off_and_keeps_cached_value() {
         let begin = Instant::now();
         let mut cache = cache_with(json!({ "data": { "password": "a" } }), begin);
-        let later = begin + REFRESH_INTERVAL;
+        let later = begin + VaultTimeouts::DEFAULT.refresh_interval;
         assert!(
             cache.record_failure("sealed".into(), later)
                 && !cache.record_failure("sealed".into(), later)
         );
         assert_eq!(cache.due_action(REFRESH_LOGIN, later), DueAction::Wait);
         assert_eq!(
-            cache.due_action(REFRESH_LOGIN, later + RETRY_DELAY),
+            cache.due_action(REFRESH_LOGIN, later + VaultTimeouts::DEFAULT.retry_delay),
             DueAction::Replace
         );
         assert_eq!(read_secret(&cache, "kv/a#password").unwrap().0, "a");

@@ -1,6 +1,9 @@
 //! Tests against a fake Vault server. The cluster tests use a real one.
 
-use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::{
+    sync::atomic::{AtomicUsize, Ordering::SeqCst},
+    time::Duration,
+};
 
 use axum::{
     Json, Router,
@@ -54,7 +57,9 @@ fn client_with_secret(
         site_key: None,
         vault: Some(Arc::new(vault_config)),
     });
-    (VaultClient::new(move || config.clone()), reference)
+    let mut client = VaultClient::new(move || config.clone());
+    Arc::get_mut(&mut client.0).unwrap().timeouts.lookup = Duration::from_millis(100);
+    (client, reference)
 }
 
 async fn issue_credentials(State(vault): State<Arc<FakeVault>>) -> Json<Value> {
@@ -105,7 +110,7 @@ async fn concurrent_lookups_share_one_dynamic_credential() {
     assert_eq!(vault.issued.load(SeqCst), 1);
 }
 
-/// Looks up a secret until the request to Vault has finished, which can outlast `LOOKUP_TIMEOUT`.
+/// Looks up a secret until the request to Vault has finished, which can outlast one lookup.
 async fn finished_lookup(
     client: &VaultClient,
     reference: &VaultSecretRef,

@@ -1,9 +1,6 @@
 //! Obtains and renews the agent's Vault token.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Instant};
 
 use serde_json::{Value, json};
 use thiserror::Error;
@@ -17,12 +14,8 @@ use super::{
 use crate::{
     config::{VaultAuthMethod, VaultConfig},
     local_sources::SourceError,
+    timeouts::VaultTimeouts,
 };
-
-/// Delay before logging in again after a failed login, or after a new token was rejected.
-const LOGIN_RETRY_DELAY: Duration = Duration::from_secs(10);
-/// Delay before retrying a failed renewal.
-const RENEWAL_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The agent could not obtain a token.
 #[derive(Debug, Clone, Error)]
@@ -78,6 +71,7 @@ pub(super) struct TokenManager {
     renewal_failed_at: Option<Instant>,
     /// Set at shutdown to prevent new logins.
     is_closed: bool,
+    timeouts: VaultTimeouts,
 }
 
 impl TokenManager {
@@ -108,7 +102,7 @@ impl TokenManager {
         }
         let is_backing_off = self
             .last_login_at
-            .is_some_and(|tried| tried.elapsed() < LOGIN_RETRY_DELAY);
+            .is_some_and(|tried| tried.elapsed() < self.timeouts.retry_delay);
         if let (true, None, Some(last_error)) = (is_backing_off, &provided, &self.last_error) {
             return Err(last_error.clone());
         }
@@ -158,7 +152,7 @@ impl TokenManager {
         };
         if self
             .renewal_failed_at
-            .is_some_and(|failed| failed.elapsed() < RENEWAL_RETRY_DELAY)
+            .is_some_and(|failed| failed.elapsed() < self.timeouts.retry_delay)
         {
             return;
         }

@@ -63,6 +63,10 @@ use crate::{
         bandwidth::BandwidthTask,
     },
     system_usage::{disk_monitor::DiskMonitor, sampler::UsageMonitor},
+    timeouts::{
+        BandwidthTimeouts, ControlServiceTimeouts, DecommissionTimeouts, DiskTimeouts,
+        HandoverTimeouts, MembershipTimeouts, ShutdownTimeouts, UpdateTimeouts,
+    },
     update::{UpdateProgress, UpdateTask},
     uplink::{self, TunnelContext, Uplink},
 };
@@ -241,6 +245,7 @@ pub(super) async fn build(
         group: group.clone(),
         view: group.watch_view(),
         config: live.subscribe(),
+        timeouts: BandwidthTimeouts::DEFAULT,
     };
     let tls = |client_cert, alpn| {
         GatewayTls::new(
@@ -270,6 +275,7 @@ pub(super) async fn build(
         instance: instance.clone(),
         audit_log: audit_log.clone(),
         conditions: conditions.clone(),
+        timeouts: DiskTimeouts::DEFAULT,
     };
     let connector = config
         .proxy
@@ -316,6 +322,7 @@ pub(super) async fn build(
         health: probe_channels.report.clone(),
         conditions: conditions.clone(),
         audit_log: audit_log.clone(),
+        timeouts: UpdateTimeouts::DEFAULT,
     };
     let control = ControlContext {
         group: group.clone(),
@@ -335,6 +342,7 @@ pub(super) async fn build(
         gateways: gateways.clone(),
         updates,
         config: live.subscribe(),
+        timeouts: ControlServiceTimeouts::DEFAULT,
     };
     let tunnel_context = TunnelContext {
         gateways: gateways.clone(),
@@ -363,6 +371,7 @@ pub(super) async fn build(
         config: live.subscribe(),
         conditions: conditions.clone(),
         uplink: uplink_status.clone(),
+        timeouts: MembershipTimeouts::DEFAULT,
     };
     let declaration = DeclarationTask {
         group: group.clone(),
@@ -375,6 +384,7 @@ pub(super) async fn build(
         enrollment_client: client,
         data_dir,
         agent_id: info.id,
+        timeouts: DecommissionTimeouts::DEFAULT,
     };
     let status_reader = StatusReader {
         info,
@@ -402,6 +412,7 @@ pub(super) async fn build(
         pause_files: pause.files_lock.clone(),
         released: Arc::default(),
         restart_requests: Arc::new(restart_requests.into()),
+        timeouts: &HandoverTimeouts::DEFAULT,
     };
     let background = BackgroundTasks {
         condition_task: ConditionTask::new(
@@ -438,6 +449,7 @@ pub(super) async fn build(
         audit_log,
         handover,
         background,
+        timeouts: ShutdownTimeouts::DEFAULT,
     })
 }
 

@@ -8,7 +8,7 @@
 //! The old process serves all sessions until the commit, from the last config that it had. Only
 //! Raft, the peer port and the pause change hands before that.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, sync::Arc};
 
 use parking_lot::Mutex;
 use tokio::{
@@ -29,17 +29,10 @@ use crate::{
     identity::AgentIdentity,
     peers::PeerListener,
     sessions::SessionHandler,
+    timeouts::HandoverTimeouts,
     update::RestartRequest,
     uplink::{ConnectedTunnels, UplinkStatus},
 };
-
-/// How long a successor may take to open a tunnel. The group cannot tell the gateway of its config
-/// meanwhile.
-const READY_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a successor that can serve waits for its other tunnels, and to catch up with its group.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the predecessors take to report their sessions.
-const SESSION_REPORT_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
@@ -67,6 +60,7 @@ pub struct AgentHandover {
     pub(super) pause_files: Arc<tokio::sync::Mutex<()>>,
     pub(super) released: Arc<Mutex<Option<ReleasedFiles>>>,
     pub(super) restart_requests: Arc<tokio::sync::Mutex<mpsc::Receiver<RestartRequest>>>,
+    pub(super) timeouts: &'static HandoverTimeouts,
 }
 
 /// Keeps this process from using the files that its successor has.
@@ -138,7 +132,7 @@ impl AgentHandover {
                 .conditions
                 .current()
                 .contains(ConditionKind::PeerPortUnavailable);
-        if timeout(READY_TIMEOUT, conditions.wait_for(can_serve))
+        if timeout(self.timeouts.ready, conditions.wait_for(can_serve))
             .await
             .is_err()
             || has_lost_peer_port
@@ -160,7 +154,7 @@ impl AgentHandover {
                 .wait_for(|now| !now.contains(ConditionKind::CatchingUp))
                 .await;
         };
-        let _ = timeout(SETTLE_TIMEOUT, settled).await;
+        let _ = timeout(self.timeouts.settle, settled).await;
         Ok(())
     }
 
@@ -232,7 +226,8 @@ impl AgentHandover {
     /// occupy, because a check could displace such a session.
     pub(super) async fn run_health_checks(self, checker: HealthChecker, stop: CancellationToken) {
         if self.generation.number > 0 {
-            stop.run_until_cancelled(sleep(SESSION_REPORT_DELAY)).await;
+            stop.run_until_cancelled(sleep(self.timeouts.session_report_delay))
+                .await;
         }
         checker.run(stop).await;
     }

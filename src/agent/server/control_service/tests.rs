@@ -1,5 +1,7 @@
 //! Tests of the Control service, called the way a gateway calls it.
 
+use std::time::Duration;
+
 use hyper_util::rt::TokioIo;
 use tokio::{io::DuplexStream, time::timeout};
 use tokio_stream::StreamExt;
@@ -11,7 +13,10 @@ use warren_api::v1::{control_client::ControlClient, propose_response::Outcome};
 use warren_core::{config::Resource, group::signed_config::SignedConfig, id::GroupId};
 
 use super::*;
-use crate::testing::{TEST_TIMEOUT, TestMember, TestSite, with_signed_resource};
+use crate::{
+    testing::{TEST_TIMEOUT, TestMember, TestSite, with_signed_resource},
+    timeouts::ControlServiceTimeouts,
+};
 
 async fn bootstrap_member(site: &TestSite) -> TestMember {
     let member = site.start_member(1, 1).await;
@@ -120,9 +125,12 @@ async fn watch_sends_initial_snapshot_and_changes() {
             }
         }
     };
-    timeout(POLL_INTERVAL / 5, changed)
-        .await
-        .expect("the change must be sent before the periodic snapshot");
+    timeout(
+        ControlServiceTimeouts::DEFAULT.snapshot_poll_interval / 5,
+        changed,
+    )
+    .await
+    .expect("the change must be sent before the periodic snapshot");
     tokio::time::resume();
     member.shutdown().await;
 }

@@ -31,15 +31,12 @@ use crate::identity::{
     enrollment_client::{FailoverClient, GatewayRequestError, error_chain},
 };
 
-/// Maximum sleep before checking the wall clock again, since it can jump.
-const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Reason code: this ephemeral agent was removed because it stayed offline.
 const SWEPT: &str = "swept";
 /// Minimum interval between renewals, however short the certificate's lifetime.
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of attempts to confirm a renewal. If all fail, the next tunnel's handshake confirms it.
 const CONFIRM_ATTEMPTS: u32 = 3;
-const CONFIRM_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The task that keeps the agent's certificate valid. Even after a late renewal, the agent keeps
 /// its key and its ID, and so its Raft log and its membership.
@@ -102,8 +99,11 @@ impl RenewalTask {
                 .time_until_due(SystemTime::now())
                 .filter(|_| !is_rejected)
             {
-                is_rejected =
-                    sleep_unless_rejected(wait.min(CLOCK_CHECK_INTERVAL), &mut rejections).await;
+                is_rejected = sleep_unless_rejected(
+                    wait.min(self.identity.timeouts.clock_check_interval),
+                    &mut rejections,
+                )
+                .await;
                 if !is_rejected
                     && checked_at.elapsed() >= Timing::current().configured_url_check_interval
                 {
@@ -252,7 +252,7 @@ impl RenewalTask {
                     }
                 }
             }
-            sleep(CONFIRM_RETRY_DELAY).await;
+            sleep(self.identity.timeouts.confirm_retry_delay).await;
         }
     }
 

@@ -21,12 +21,11 @@ use warren_core::{
 use warren_net::{dial::Connector, tls::TlsStream};
 use warren_tunnel::dial::{GatewayChannel, dial_grpc};
 
-use crate::{gateway_list::GatewayList, gateway_tls::GatewayTls, identity::CaRevocations};
+use crate::{
+    gateway_list::GatewayList, gateway_tls::GatewayTls, identity::CaRevocations,
+    timeouts::EnrollmentTimeouts,
+};
 
-/// Timeout for the HTTP/2 handshake. Dialing has its own timeout.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for one RPC.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The gRPC metadata key that carries the gateway's reason code.
 const REASON_KEY: &str = "warren-reason";
 /// Reason code: the agent has been revoked.
@@ -68,6 +67,7 @@ pub(crate) struct FailoverClient {
     tls: GatewayTls,
     instance: InstanceMetadata,
     ca_revocations: CaRevocations,
+    timeouts: EnrollmentTimeouts,
 }
 
 /// Identifies this process in each request, once the agent is enrolled.
@@ -97,6 +97,7 @@ impl FailoverClient {
             tls,
             instance: InstanceMetadata::default(),
             ca_revocations: CaRevocations::default(),
+            timeouts: EnrollmentTimeouts::DEFAULT,
         }
     }
 
@@ -202,17 +203,18 @@ impl FailoverClient {
     {
         let ca_revoked = self.ca_revocations.subscribe();
         let stream = self.dial(gateway).await?;
-        let channel = timeout(HANDSHAKE_TIMEOUT, Box::pin(channel(gateway, stream)))
+        let channel = timeout(self.timeouts.handshake, Box::pin(channel(gateway, stream)))
             .await
-            .map_err(|_| timeout_error(gateway, "HTTP/2 handshake", HANDSHAKE_TIMEOUT))?
+            .map_err(|_| timeout_error(gateway, "HTTP/2 handshake", self.timeouts.handshake))?
             .map_err(|error| unreachable_error(gateway, error_chain(&error)))?;
         let client =
             EnrollmentClient::with_interceptor(GatewayChannel(channel), self.instance.clone());
-        let response = timeout(REQUEST_TIMEOUT, call(client)).await;
+        let response = timeout(self.timeouts.request, call(client)).await;
         if ca_revoked.is_cancelled() {
             return Err(unreachable_error(gateway, "its CA was revoked".to_owned()));
         }
-        let response = response.map_err(|_| timeout_error(gateway, "request", REQUEST_TIMEOUT))?;
+        let response =
+            response.map_err(|_| timeout_error(gateway, "request", self.timeouts.request))?;
         response
             .map(Response::into_inner)
             .map_err(|status| grpc_status_to_error(gateway, &status))

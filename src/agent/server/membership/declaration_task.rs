@@ -1,7 +1,5 @@
 //! Keeps the group's record of this agent's labels and quick-start resource current.
 
-use std::time::Duration;
-
 use tokio::{sync::watch, time::sleep};
 use warren_core::{
     condition::ConditionKind,
@@ -11,13 +9,12 @@ use warren_core::{
         view::GroupView,
     },
     limits::backoff::Backoff,
+    timeouts,
 };
 use warren_group::Group;
 use warren_net::conditions::ProcessConditions;
 
 use crate::uplink::UplinkStatus;
-
-const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The task that declares the agent's attributes to its group.
 #[derive(Debug)]
@@ -77,7 +74,7 @@ impl DeclarationTask {
             };
             match self
                 .group
-                .propose(RequestId(rand::random()), command, PROPOSE_TIMEOUT)
+                .propose(RequestId(rand::random()), command, timeouts::PROPOSAL)
                 .await
             {
                 Ok(Ok(_)) => tracing::info!("labels and quick-start resource declared"),

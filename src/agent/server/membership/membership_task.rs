@@ -26,18 +26,9 @@ use warren_tunnel::peer_relay::APPROVAL_REQUIRED;
 use crate::{
     identity::enrollment_client::{FailoverClient, GatewayRequestError},
     membership::advertise_address::AddressDetector,
+    timeouts::MembershipTimeouts,
     uplink::UplinkStatus,
 };
-
-/// Interval between checks for a change of this host's address.
-const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Timeout for one attempt to join through the known peers.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often an agent without quorum asks a gateway for its peers' current addresses.
-const CUT_OFF_DISCOVERY_INTERVAL: Duration = Duration::from_secs(4);
-/// How often an agent with quorum registers its address again. A clone or a restore of the
-/// gateway's store may have replaced it.
-const DISCOVERY_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The task that joins the group and advertises the agent's address.
 #[derive(Debug)]
@@ -54,6 +45,7 @@ pub(crate) struct MembershipTask {
     pub(crate) conditions: ProcessConditions,
     pub(crate) uplink: watch::Receiver<UplinkStatus>,
     pub(crate) config: watch::Receiver<Arc<warren_agent_config::ReloadableConfig>>,
+    pub(crate) timeouts: MembershipTimeouts,
 }
 
 /// The gateway's response to a discovery request: bootstrap the group, or join through these peers.
@@ -96,8 +88,10 @@ enum MembershipError {
 impl MembershipTask {
     pub(crate) async fn run(mut self) {
         loop {
+            let detector = self.address_detector.as_ref();
+            let interval = self.timeouts.address_check_interval;
             let new_address = tokio::select! {
-                new_address = wait_for_address_change(self.address_detector.as_ref(), &self.address) => new_address,
+                new_address = wait_for_address_change(detector, &self.address, interval) => new_address,
                 // This never completes. It is restarted whenever the address changes.
                 () = self.join_and_advertise() => return,
                 () = self.suspend_while_displaced() => return,
@@ -135,13 +129,13 @@ impl MembershipTask {
         let mut discovered_at = Instant::now();
         let mut config = self.config.clone();
         loop {
-            sleep(CUT_OFF_DISCOVERY_INTERVAL).await;
+            sleep(self.timeouts.cut_off_discovery_interval).await;
             // A reload may have brought a site key, which the gateway must know of.
             let has_reloaded = config.borrow_and_update().has_changed();
             if has_reloaded
                 || !current_view(&self.group).quorum
                 || self.group.is_epoch_outdated()
-                || discovered_at.elapsed() >= DISCOVERY_INTERVAL
+                || discovered_at.elapsed() >= self.timeouts.discovery_interval
             {
                 self.join_with_retry().await;
                 discovered_at = Instant::now();
@@ -213,7 +207,7 @@ impl MembershipTask {
                     holders => MembershipError::HoldersUnreachable(holders),
                 });
             }
-            let join_result = self.group.join(&discovery.peers, JOIN_TIMEOUT).await;
+            let join_result = self.group.join(&discovery.peers, self.timeouts.join).await;
             return join_result.map_err(|error| match discovery.log_holders {
                 // The gateway asks for an approval only if a member is connected, so none needs
                 // revoking.
@@ -240,7 +234,7 @@ impl MembershipTask {
         let others = view.state.members.iter().filter(|(id, _)| **id != self.me);
         peers.extend(others.map(|(id, member)| (*id, member.peer_address.clone())));
         // The only member of a group needs no peers for this.
-        self.group.join(&peers, JOIN_TIMEOUT).await?;
+        self.group.join(&peers, self.timeouts.join).await?;
         // Retry until the gateway also has the address, because new agents get their peers from it.
         Ok(gateway_result?)
     }
@@ -305,6 +299,7 @@ fn wait_for_new_tunnel(mut uplink: watch::Receiver<UplinkStatus>) -> impl Future
 async fn wait_for_address_change(
     address_detector: Option<&AddressDetector>,
     current: &str,
+    address_check_interval: Duration,
 ) -> String {
     let Some(address_detector) = address_detector else {
         return std::future::pending().await;
@@ -313,7 +308,7 @@ async fn wait_for_address_change(
     // may briefly carry the route.
     let mut candidate = None;
     loop {
-        sleep(ADDRESS_CHECK_INTERVAL).await;
+        sleep(address_check_interval).await;
         // A new route to the gateway is no reason to move, as long as this host still has the
         // advertised address.
         if is_local_address(current) {

@@ -27,6 +27,7 @@ use warren_core::{
     },
     id::GroupId,
     message_formatting::error_chain,
+    timeouts,
 };
 use warren_group::{Group, current_view};
 use warren_identity::owner_only_file;
@@ -36,7 +37,6 @@ use crate::identity::remove_if_present;
 
 const STATE_FILE: &str = "agent.pause";
 const REQUEST_POLL_INTERVAL: Duration = Duration::from_millis(250);
-const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What the site's admin asks the agent to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -268,7 +268,7 @@ async fn publish_whenever_needed(group: Group, mut notices: watch::Receiver<Paus
             };
             if !matches!(
                 group
-                    .propose(RequestId(rand::random()), command, PROPOSE_TIMEOUT)
+                    .propose(RequestId(rand::random()), command, timeouts::PROPOSAL)
                     .await,
                 Ok(Ok(_))
             ) {

@@ -24,18 +24,9 @@ use crate::{
         enrollment_client::{FailoverClient, GatewayRequestError, error_chain},
     },
     membership::statefulset_scaledown_check,
+    timeouts::DecommissionTimeouts,
 };
 
-/// Total time allowed for leaving the group. Several members may leave at once, and the group
-/// removes one at a time.
-const LEAVE_GROUP_TIMEOUT: Duration = Duration::from_secs(8);
-/// Timeout for one leave request to the group.
-const LEAVE_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// Delay between leave requests.
-const RETRY_DELAY: Duration = Duration::from_millis(250);
-const NOTIFY_GATEWAY_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a gateway has to say whether this process is a copy. Its own check can take 3 seconds.
-const COPY_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// A stalled disk must not keep the agent from draining.
 const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -46,6 +37,7 @@ pub(crate) struct Decommission {
     pub(crate) enrollment_client: FailoverClient,
     pub(crate) data_dir: DataDir,
     pub(crate) agent_id: AgentId,
+    pub(crate) timeouts: DecommissionTimeouts,
 }
 
 /// Why a stopping agent will not come back.
@@ -143,7 +135,7 @@ impl Decommission {
             .call_any_gateway(
                 |mut client| async move { client.confirm(v1::ConfirmRequest {}).await },
             );
-        let result = timeout(COPY_CHECK_TIMEOUT, request).await;
+        let result = timeout(self.timeouts.gateway_request, request).await;
         matches!(result, Ok(Err(GatewayRequestError::Rejected { reason, .. })) if reason == "identity_cloned")
     }
 
@@ -159,23 +151,23 @@ impl Decommission {
         let request = self
             .enrollment_client
             .call_any_gateway(|mut client| async move { client.leave(v1::LeaveRequest {}).await });
-        match timeout(NOTIFY_GATEWAY_TIMEOUT, request).await {
+        match timeout(self.timeouts.gateway_request, request).await {
             Ok(Ok(_)) => None,
             // An earlier request succeeded, but its response was lost.
             Ok(Err(GatewayRequestError::Rejected { reason, .. })) if reason == "revoked" => None,
             Ok(Err(error)) => Some(error.to_string()),
             Err(_) => Some(format!(
                 "request timed out after {}",
-                message_formatting::display_duration(NOTIFY_GATEWAY_TIMEOUT)
+                message_formatting::display_duration(self.timeouts.gateway_request)
             )),
         }
     }
 
     /// Asks the group to remove this agent, retrying until a timeout.
     async fn leave_group(&self) -> LeaveOutcome {
-        let deadline = Instant::now() + LEAVE_GROUP_TIMEOUT;
+        let deadline = Instant::now() + self.timeouts.leave_group;
         loop {
-            let (outcome, error) = match self.group.leave(LEAVE_REQUEST_TIMEOUT).await {
+            let (outcome, error) = match self.group.leave(self.timeouts.leave_request).await {
                 Ok(
                     Ok(_)
                     | Err(ProposalRejection::UnknownMember(_) | ProposalRejection::Departed(_)),
@@ -189,12 +181,12 @@ impl Decommission {
                 }
                 Err(error) => (LeaveOutcome::Undecided, error.to_string()),
             };
-            if Instant::now() + RETRY_DELAY + LEAVE_REQUEST_TIMEOUT > deadline {
+            if Instant::now() + self.timeouts.retry_delay + self.timeouts.leave_request > deadline {
                 tracing::warn!(agent = %self.agent_id, error, "failed to leave the group, giving up");
                 return outcome;
             }
             tracing::debug!(agent = %self.agent_id, error, "failed to leave the group, retrying");
-            sleep(RETRY_DELAY).await;
+            sleep(self.timeouts.retry_delay).await;
         }
     }
 }

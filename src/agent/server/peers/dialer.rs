@@ -29,12 +29,11 @@ use warren_identity::{
 use warren_net::dial::connect_first;
 
 use super::{ALPN, dial_backoff::PeerBackoffs, paths::PeerPaths, stream::PeerStream};
-use crate::identity::{AgentIdentity, CaRevocations};
+use crate::{
+    identity::{AgentIdentity, CaRevocations},
+    timeouts::PeerDialTimeouts,
+};
 
-/// Timeout for DNS, TCP and TLS together. Peers are normally on the same network.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The HTTP/2 keepalive interval and timeout.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of concurrent DNS lookups for peers.
 const MAX_CONCURRENT_LOOKUPS: usize = 16;
 /// Maximum number of addresses tried for one hostname.
@@ -59,6 +58,7 @@ struct TlsPeerDialerInner {
     port: u16,
     resolver: CanonicalResolver,
     backoffs: Mutex<PeerBackoffs>,
+    timeouts: PeerDialTimeouts,
 }
 
 impl TlsPeerDialer {
@@ -86,6 +86,7 @@ impl TlsPeerDialer {
             port: own_address.map_or(DEFAULT_PEER_PORT, |own| own.port()),
             resolver: CanonicalResolver::new(MAX_CONCURRENT_LOOKUPS),
             backoffs: Mutex::default(),
+            timeouts: PeerDialTimeouts::DEFAULT,
         });
         Ok(Self {
             inner,
@@ -107,9 +108,9 @@ impl PeerDialer for TlsPeerDialer {
         let address = address.to_owned();
         // The URL only sets `:authority`. The connector supplies the real address.
         Endpoint::from_static("http://peer.warren.internal")
-            .connect_timeout(CONNECT_TIMEOUT)
-            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-            .keep_alive_timeout(KEEPALIVE_INTERVAL)
+            .connect_timeout(self.inner.timeouts.connect)
+            .http2_keep_alive_interval(self.inner.timeouts.keepalive_interval)
+            .keep_alive_timeout(self.inner.timeouts.keepalive_interval)
             .keep_alive_while_idle(true)
             .connect_with_connector_lazy(service_fn(move |_| {
                 let inner = inner.clone();
@@ -167,7 +168,7 @@ impl TlsPeerDialerInner {
             return Err(io::Error::other(error));
         }
         let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "connection timed out");
-        let connected = timeout(CONNECT_TIMEOUT, self.dial(peer, address))
+        let connected = timeout(self.timeouts.connect, self.dial(peer, address))
             .await
             .map_err(timed_out)
             .flatten();

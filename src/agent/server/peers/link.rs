@@ -34,7 +34,7 @@ use super::{
     path_selector::{PathSelector, PeerPath},
     relay_endpoint::RelayEndpoint,
 };
-use crate::identity::enrollment_client::error_chain;
+use crate::{identity::enrollment_client::error_chain, timeouts::PeerLinkTimeouts};
 
 const PING_METHOD: &str = "/warren.v1.Peer/Ping";
 const APPEND_METHOD: &str = "/warren.v1.Peer/Append";
@@ -45,27 +45,8 @@ const IDEMPOTENT_METHODS: [&str; 3] = [PING_METHOD, APPEND_METHOD, "/warren.v1.P
 const PROBE_METHOD: &str = "/warren.v1.Peer/ProbePath";
 /// Larger requests are not duplicated, because their size alone can delay the response. In bytes.
 const MAX_HEDGED_BYTES: usize = 64 << 10;
-/// Timeout for a probe, which may have to connect first.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(1_200);
-/// Timeout for opening a stream and completing the TLS handshake in it.
-const RELAY_CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long the copy of a request waits for the relay to connect.
-const HEDGE_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout for the response to the copy of a request.
-const HEDGE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A request on a relay connection that has been silent for this long also sends an HTTP/2 ping. It
-/// exceeds the time between relayed heartbeats.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(2_500);
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The ping gets this many round trips in addition, because it crosses two uplinks that may be full.
 const KEEPALIVE_RTTS: u32 = 12;
-/// Interval at which the background task checks for work that no event announces.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A link is in use for this long after a request. Members ping each other more often.
-const IN_USE_WINDOW: Duration = Duration::from_secs(9);
-/// A link that has carried no request for this long is closed. It exceeds the delay between join
-/// attempts.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 type PeerResult = Result<Response<Body>, Status>;
 
@@ -79,6 +60,7 @@ pub(super) struct PeerLink {
     relay: watch::Sender<Option<SendRequest<Body>>>,
     /// Notified when the direct path becomes suspect, or the relay comes up.
     changed: Notify,
+    timeouts: PeerLinkTimeouts,
 }
 
 #[derive(Debug)]
@@ -136,6 +118,7 @@ impl PeerLink {
             state: Mutex::new(state),
             relay,
             changed: Notify::new(),
+            timeouts: PeerLinkTimeouts::DEFAULT,
         }
     }
 
@@ -158,7 +141,7 @@ impl PeerLink {
         let state = self.state.lock();
         LinkStatus {
             is_relayed: state.selector.active_path() == PeerPath::Relay
-                && state.last_used.elapsed() < IN_USE_WINDOW,
+                && state.last_used.elapsed() < self.timeouts.in_use_window,
             direct_error: state.direct_error.clone(),
             needs_approval: state.needs_approval && state.selector.hedge_delay().is_zero(),
         }
@@ -167,8 +150,8 @@ impl PeerLink {
     /// Maintains the relay connection and probes the direct path, until the link is idle.
     pub(super) async fn run(&self, endpoint: &RelayEndpoint, tls: &Arc<ClientConfig>) {
         let idle = async {
-            while self.idle_time() < IDLE_TIMEOUT {
-                sleep(IDLE_TIMEOUT / 4).await;
+            while self.idle_time() < self.timeouts.idle {
+                sleep(self.timeouts.idle / 4).await;
             }
         };
         tokio::select! {
@@ -261,8 +244,8 @@ impl PeerLink {
     ) -> Option<Response<Body>> {
         let mut relay = self.relay.subscribe();
         let connected = async { relay.wait_for(Option::is_some).await.is_ok() };
-        timeout(HEDGE_CONNECT_TIMEOUT, connected).await.ok()?;
-        timeout(HEDGE_RESPONSE_TIMEOUT, self.send_relayed(request))
+        timeout(self.timeouts.hedge_connect, connected).await.ok()?;
+        timeout(self.timeouts.hedge_response, self.send_relayed(request))
             .await
             .ok()?
             .ok()
@@ -334,13 +317,17 @@ impl PeerLink {
                     "no response from a gateway or the peer",
                 )
             };
-            let connected = timeout(RELAY_CONNECT_TIMEOUT, self.connect_relay(endpoint, tls)).await;
+            let connected = timeout(
+                self.timeouts.relay_connect,
+                self.connect_relay(endpoint, tls),
+            )
+            .await;
             match connected.map_err(timed_out).flatten() {
                 Ok(connection) => {
                     let since = Instant::now();
                     self.hold_while_wanted(connection).await;
                     self.mark_relay_down();
-                    if since.elapsed() > POLL_INTERVAL {
+                    if since.elapsed() > self.timeouts.poll_interval {
                         backoff = Backoff::FAST;
                         continue;
                     }
@@ -369,8 +356,8 @@ impl PeerLink {
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder
             .timer(TokioTimer::new())
-            .keep_alive_interval(KEEPALIVE_INTERVAL)
-            .keep_alive_timeout(KEEPALIVE_TIMEOUT + rtt * KEEPALIVE_RTTS);
+            .keep_alive_interval(self.timeouts.keepalive_interval)
+            .keep_alive_timeout(self.timeouts.keepalive + rtt * KEEPALIVE_RTTS);
         let (sender, connection) = builder
             .handshake::<_, Body>(TokioIo::new(stream))
             .await
@@ -391,7 +378,11 @@ impl PeerLink {
     }
 
     async fn hold_while_wanted(&self, mut connection: AbortOnDropHandle<()>) {
-        while timeout(POLL_INTERVAL, &mut connection).await.is_err() && self.wants_relay() {}
+        while timeout(self.timeouts.poll_interval, &mut connection)
+            .await
+            .is_err()
+            && self.wants_relay()
+        {}
     }
 
     fn record_relay_error(&self, error: &io::Error) {
@@ -425,7 +416,7 @@ impl PeerLink {
         *request.uri_mut() = Uri::from_static(PROBE_METHOD);
         let direct = self.state.lock().direct.clone();
         let started = Instant::now();
-        let error = match timeout(PROBE_TIMEOUT, direct.oneshot(request)).await {
+        let error = match timeout(self.timeouts.probe, direct.oneshot(request)).await {
             Ok(Ok(_)) => None,
             Ok(Err(status)) => Some(status.message().to_owned()),
             Err(_) => Some(format!("no response from {}", self.address)),

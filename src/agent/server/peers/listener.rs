@@ -4,7 +4,7 @@ use std::{
     io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::Arc,
-    time::{Duration, SystemTime},
+    time::SystemTime,
 };
 
 use rustls::ServerConfig;
@@ -28,24 +28,19 @@ use warren_tunnel::SessionStream;
 
 use super::ALPN;
 use super::{relay_endpoint::RelayedStream, site_key_binding::SiteKeyBinding, stream::PeerStream};
-use crate::identity::{AgentIdentity, CaRevocations, enrollment_client::error_chain};
+use crate::{
+    identity::{AgentIdentity, CaRevocations, enrollment_client::error_chain},
+    timeouts::PeerListenerTimeouts,
+};
 
-/// Timeout for the TLS handshake.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent handshakes. At the limit, the source with the most handshakes loses
 /// its oldest one.
 const MAX_HANDSHAKES: usize = 256;
-/// The HTTP/2 keepalive interval and timeout.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of connections from one peer. It normally has one, or two while it reconnects.
 const MAX_CONNECTIONS_PER_AGENT: usize = 8;
-/// Maximum lifetime of a connection, so that certificates are verified again periodically.
-const MAX_CONNECTION_AGE: Duration = Duration::from_secs(3_600);
 /// Maximum number of concurrent RPCs on one connection, enough for everything that a peer can have
 /// in flight.
 const MAX_CONCURRENT_RPCS: u32 = 300;
-/// Timeout for one RPC, long enough to transfer a snapshot or for a proposal to reach quorum.
-const RPC_TIMEOUT: Duration = Duration::from_secs(90);
 /// Capacity of the queue of authenticated connections that are waiting to be served.
 const ACCEPT_QUEUE_LEN: usize = 16;
 /// Placeholder source address for relayed connections, which share one allowance of handshakes.
@@ -63,6 +58,7 @@ pub(crate) struct PeerListener {
     ca_revocations: CaRevocations,
     group_id: GroupId,
     limiter: KeyedLimiter<AgentId>,
+    timeouts: PeerListenerTimeouts,
 }
 
 impl PeerListener {
@@ -101,6 +97,7 @@ impl PeerListener {
             ca_revocations: identity.ca_revocations.clone(),
             group_id,
             limiter: KeyedLimiter::default(),
+            timeouts: PeerListenerTimeouts::DEFAULT,
         })
     }
 
@@ -110,11 +107,11 @@ impl PeerListener {
         let mut relayed = self.relayed.take();
         let (ready, connections) = mpsc::channel(ACCEPT_QUEUE_LEN);
         let serving = Server::builder()
-            .max_connection_age(MAX_CONNECTION_AGE)
+            .max_connection_age(self.timeouts.max_connection_age)
             .max_concurrent_streams(MAX_CONCURRENT_RPCS)
-            .timeout(RPC_TIMEOUT)
-            .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-            .http2_keepalive_timeout(Some(KEEPALIVE_INTERVAL))
+            .timeout(self.timeouts.rpc)
+            .http2_keepalive_interval(Some(self.timeouts.keepalive_interval))
+            .http2_keepalive_timeout(Some(self.timeouts.keepalive_interval))
             .add_service(group.peer_service())
             .serve_with_incoming(ReceiverStream::new(connections));
         tokio::select! {
@@ -190,9 +187,10 @@ impl PeerListener {
         let group = self.group_id;
         let limiter = self.limiter.clone();
         let abort_on = [stop.clone(), self.ca_revocations.subscribe()];
+        let limit = self.timeouts.handshake;
         tokio::spawn(async move {
             let handshake = tokio::select! {
-                result = timeout(HANDSHAKE_TIMEOUT, authenticate_peer(acceptor, socket, binding, group, limiter, abort_on)) => result,
+                result = timeout(limit, authenticate_peer(acceptor, socket, binding, group, limiter, abort_on)) => result,
                 () = ticket.evicted() => return record_rejection("handshake_evicted", from, "too many concurrent handshakes"),
             };
             drop(ticket);

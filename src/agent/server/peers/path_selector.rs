@@ -12,25 +12,11 @@
 
 use std::time::{Duration, Instant};
 
-/// How much longer than usual a direct response may take before the path is suspect.
-const STALL_MARGIN: Duration = Duration::from_millis(50);
-/// Upper limit on the wait before a request is hedged. It is well below the timeout of a ping.
-const MAX_HEDGE_DELAY: Duration = Duration::from_millis(600);
-/// How long the relay stays connected after the direct path has recovered.
-const RELAY_LINGER: Duration = Duration::from_secs(5);
+use crate::timeouts::PathTimeouts;
+
 /// Number of consecutive probes that the direct path must pass before traffic returns to it.
 const PROBES_TO_RETURN: u32 = 3;
-/// A fallback this soon after a return is a flap. Each flap doubles the probes needed for the next
-/// return.
-const FLAP_WINDOW: Duration = Duration::from_secs(60);
 const MAX_COUNTED_FLAPS: u32 = 5;
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Delay after a failed probe. It exceeds the dial backoff, so that each probe really dials.
-const FAILED_PROBE_INTERVAL: Duration = Duration::from_millis(2_500);
-/// Time added to Raft's timeouts besides the relay's round trips, for jitter and queueing in the
-/// tunnels.
-const RELAY_JITTER: Duration = Duration::from_millis(150);
-const MAX_RELAY_DELAY: Duration = Duration::from_secs(2);
 
 /// The route of traffic to a peer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -58,6 +44,7 @@ pub(super) struct PathSelector {
     returned_at: Option<Instant>,
     direct_rtt: Duration,
     relay_rtt: Duration,
+    timeouts: PathTimeouts,
 }
 
 impl PathSelector {
@@ -72,7 +59,10 @@ impl PathSelector {
 
     /// Returns whether the relay should be connected.
     pub(super) fn wants_relay(&self, now: Instant) -> bool {
-        self.is_direct_in_doubt() || self.recovered_at.is_some_and(|at| now < at + RELAY_LINGER)
+        self.is_direct_in_doubt()
+            || self
+                .recovered_at
+                .is_some_and(|at| now < at + self.timeouts.relay_linger)
     }
 
     /// Returns how long to wait for a direct response before a request is also sent over the relay.
@@ -80,7 +70,7 @@ impl PathSelector {
         if self.is_direct_in_doubt() {
             Duration::ZERO
         } else {
-            (self.direct_rtt * 2 + STALL_MARGIN).min(MAX_HEDGE_DELAY)
+            (self.direct_rtt * 2 + self.timeouts.stall_margin).min(self.timeouts.max_hedge_delay)
         }
     }
 
@@ -88,7 +78,7 @@ impl PathSelector {
     /// died, because the relay to it never comes up.
     pub(super) fn relay_delay(&self) -> Duration {
         if self.path == PeerPath::Relay || (self.is_suspect && self.is_relay_up) {
-            (self.relay_rtt * 2 + RELAY_JITTER).min(MAX_RELAY_DELAY)
+            (self.relay_rtt * 2 + self.timeouts.relay_jitter).min(self.timeouts.max_relay_delay)
         } else {
             Duration::ZERO
         }
@@ -127,9 +117,9 @@ impl PathSelector {
     pub(super) fn record_probe(&mut self, rtt: Option<Duration>, now: Instant) {
         self.next_probe_at = Some(
             now + if rtt.is_some() {
-                PROBE_INTERVAL
+                self.timeouts.probe_interval
             } else {
-                FAILED_PROBE_INTERVAL
+                self.timeouts.failed_probe_interval
             },
         );
         self.direct_rtt = rtt.map_or(self.direct_rtt, |sample| {
@@ -142,7 +132,9 @@ impl PathSelector {
         };
         match (self.path, rtt) {
             (PeerPath::Direct, None) if self.is_suspect && self.is_relay_up => {
-                let is_flap = self.returned_at.is_some_and(|at| now < at + FLAP_WINDOW);
+                let is_flap = self
+                    .returned_at
+                    .is_some_and(|at| now < at + self.timeouts.flap_window);
                 self.flaps = if is_flap {
                     (self.flaps + 1).min(MAX_COUNTED_FLAPS)
                 } else {
@@ -181,7 +173,9 @@ impl PathSelector {
     /// Records that Raft waited this long for a relayed request, with or without a response.
     /// Otherwise, a round trip that exceeds the timeouts would never be measured.
     pub(super) fn record_relay_wait(&mut self, waited: Duration) {
-        self.relay_rtt = self.relay_rtt.max(waited.min(MAX_RELAY_DELAY));
+        self.relay_rtt = self
+            .relay_rtt
+            .max(waited.min(self.timeouts.max_relay_delay));
     }
 
     fn is_direct_in_doubt(&self) -> bool {
@@ -216,6 +210,7 @@ fn smooth(estimate: Duration, sample: Duration) -> Duration {
 mod tests {
     use super::*;
 
+    const TIMEOUTS: PathTimeouts = PathTimeouts::DEFAULT;
     const RTT: Duration = Duration::from_millis(100);
 
     /// Applies one event per second: a direct response (`d`) or stall (`s`), a probe that passes
@@ -289,7 +284,7 @@ mod tests {
 
     #[test]
     fn timeouts_grow_only_while_the_relay_is_in_use() {
-        let relayed = RTT * 2 + RELAY_JITTER;
+        let relayed = RTT * 2 + TIMEOUTS.relay_jitter;
         let table = [
             ("ds", Duration::ZERO),
             ("dsu", relayed),
@@ -305,21 +300,21 @@ mod tests {
     fn relay_delay_rises_at_once_and_decays_slowly() {
         let (mut selector, ..) = run_script("su-");
         selector.record_relay_wait(RTT * 4);
-        assert_eq!(selector.relay_delay(), RTT * 8 + RELAY_JITTER);
+        assert_eq!(selector.relay_delay(), RTT * 8 + TIMEOUTS.relay_jitter);
         selector.record_relay_response(Some(RTT));
         assert!(selector.relay_delay() > RTT * 7);
         (0..50).for_each(|_| selector.record_relay_response(Some(RTT)));
         assert!(selector.relay_delay() < RTT * 4);
         selector.record_relay_response(Some(RTT * 100));
-        assert_eq!(selector.relay_delay(), MAX_RELAY_DELAY);
+        assert_eq!(selector.relay_delay(), TIMEOUTS.max_relay_delay);
     }
 
     #[test]
     fn healthy_direct_path_needs_no_relay_and_no_probes() {
         let (selector, _, now) = run_script("dd");
-        assert!(!selector.wants_relay(now) && selector.hedge_delay() == STALL_MARGIN);
+        assert!(!selector.wants_relay(now) && selector.hedge_delay() == TIMEOUTS.stall_margin);
         let (selector, _, now) = run_script("dsud");
-        assert!(selector.wants_relay(now) && !selector.wants_relay(now + RELAY_LINGER));
+        assert!(selector.wants_relay(now) && !selector.wants_relay(now + TIMEOUTS.relay_linger));
         assert_eq!(selector.time_until_probe(now), None);
         let (selector, _, now) = run_script("dsu");
         assert_eq!(selector.time_until_probe(now), Some(Duration::ZERO));

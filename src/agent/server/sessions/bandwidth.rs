@@ -28,12 +28,8 @@ use warren_tunnel::{
     shaper::{Shaper, ShaperPair},
 };
 
-/// How often the agent measures its demand while a limit is set.
-const MEASUREMENT_INTERVAL: Duration = Duration::from_millis(100);
-/// How often the agent repeats a report that has not changed.
-const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// After this long without a report, an agent's share goes to the others.
-const REPORT_LIFETIME: Duration = Duration::from_secs(3);
+use crate::timeouts::BandwidthTimeouts;
+
 /// The lowest share of a limit, in wire bytes per second. With less, the gateways' echo checks
 /// would time out.
 const MIN_SHARE: u64 = 1_000;
@@ -158,6 +154,7 @@ pub(crate) struct BandwidthTask {
     pub(crate) group: Group,
     pub(crate) view: watch::Receiver<Arc<GroupView>>,
     pub(crate) config: watch::Receiver<Arc<ReloadableConfig>>,
+    pub(crate) timeouts: BandwidthTimeouts,
 }
 
 type ActiveLimits = BTreeMap<LimitKey, ActiveLimit>;
@@ -199,6 +196,7 @@ impl BandwidthTask {
                 &limits,
                 &peers.borrow_and_update(),
                 &mut self.shapers.processes.lock(),
+                self.timeouts.report_lifetime,
             );
             let is_idle = limits.is_empty();
             tokio::select! {
@@ -206,10 +204,11 @@ impl BandwidthTask {
                 Ok(()) = self.config.changed() => self.apply_config(&mut limits),
                 Ok(()) = assigned.changed() => self.apply_config(&mut limits),
                 Ok(()) = peers.changed() => {}
-                () = sleep_until(measured_at + MEASUREMENT_INTERVAL), if !is_idle => {
+                () = sleep_until(measured_at + self.timeouts.measurement_interval), if !is_idle => {
                     let period = std::mem::replace(&mut measured_at, Instant::now()).elapsed();
                     self.measure(&mut limits, period);
-                    if let Some(report) = next_report(&mut limits, reported_at.elapsed() >= REPORT_INTERVAL) {
+                    let is_due = reported_at.elapsed() >= self.timeouts.report_interval;
+                    if let Some(report) = next_report(&mut limits, is_due) {
                         self.group.report_bandwidth_demand(&report);
                         reported_at = measured_at;
                     }
@@ -301,10 +300,15 @@ fn log_limit(key: &LimitKey, rates: ConfiguredRates) {
     );
 }
 
-fn apply_shares(limits: &ActiveLimits, peers: &PeerDemands, processes: &mut AgentProcesses) {
+fn apply_shares(
+    limits: &ActiveLimits,
+    peers: &PeerDemands,
+    processes: &mut AgentProcesses,
+    report_lifetime: Duration,
+) {
     let current = peers
         .values()
-        .filter(|(received_at, _)| received_at.elapsed() < REPORT_LIFETIME);
+        .filter(|(received_at, _)| received_at.elapsed() < report_lifetime);
     processes.rates.clear();
     for (key, limit) in limits {
         let others = current

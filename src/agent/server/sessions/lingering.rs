@@ -6,7 +6,7 @@
 //! never has to read anything that the new one writes, apart from an [`Instruction`]. Both directions
 //! carry JSON lines.
 
-use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, io, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -16,7 +16,7 @@ use tokio::{
 use warren_agent_targets::ConnectionGuard;
 use warren_core::bandwidth::{Demand, LimitKey};
 use warren_exec::ExternalCalls;
-use warren_net::handover::write_json_lines;
+use warren_net::handover::{self, write_json_lines};
 
 use super::{
     SessionHandler, SessionPermit,
@@ -24,8 +24,6 @@ use super::{
     grant::SessionGrant,
     open_sessions::{ByteCounts, ExportedSession, TrackedSession},
 };
-
-const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// From the lingering process.
 #[derive(Debug, Serialize, Deserialize)]
@@ -76,7 +74,7 @@ impl SessionHandler {
                 updates.push(SessionUpdate::Bandwidth(demand));
                 write_json_lines(&mut writer, &updates).await?;
                 reported = current;
-                sleep(REPORT_INTERVAL).await;
+                sleep(handover::SESSION_REPORT_INTERVAL).await;
             }
         };
         let obeying = async {

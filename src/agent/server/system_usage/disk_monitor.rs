@@ -1,10 +1,6 @@
 //! Reports a data directory that cannot be written, and catches up on the skipped writes afterward.
 
-use std::{
-    pin::pin,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{pin::pin, sync::Arc, time::Instant};
 
 use tokio::time::{sleep, timeout};
 use warren_agent_records::audit_log::AuditLog;
@@ -14,11 +10,11 @@ use warren_core::{
 use warren_net::{conditions::ProcessConditions, descriptors, offload};
 
 use super::DiskSpace;
-use crate::identity::{AgentIdentity, DataDir};
+use crate::{
+    identity::{AgentIdentity, DataDir},
+    timeouts::DiskTimeouts,
+};
 
-const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// Time between test writes while the disk works and has room. Each one costs a journal commit.
-const HEALTHY_WRITE_INTERVAL: Duration = Duration::from_secs(60);
 /// With less free space than this, every probe writes.
 const LOW_SPACE_BYTES: u64 = 64 << 20;
 
@@ -30,6 +26,7 @@ pub(crate) struct DiskMonitor {
     pub(crate) instance: AgentInstance,
     pub(crate) audit_log: AuditLog,
     pub(crate) conditions: ProcessConditions,
+    pub(crate) timeouts: DiskTimeouts,
 }
 
 impl DiskMonitor {
@@ -38,7 +35,7 @@ impl DiskMonitor {
         loop {
             let monitor = self.clone();
             let mut probing = pin!(offload!(monitor.probe(written_at)));
-            written_at = match timeout(PROBE_INTERVAL, &mut probing).await {
+            written_at = match timeout(self.timeouts.probe_interval, &mut probing).await {
                 Ok(probed) => probed,
                 Err(_) => {
                     self.conditions
@@ -47,7 +44,7 @@ impl DiskMonitor {
                 }
             };
             // This writes the marker for a gap, if the disk allows it again.
-            let is_stalled = timeout(PROBE_INTERVAL, self.audit_log.flush(false))
+            let is_stalled = timeout(self.timeouts.probe_interval, self.audit_log.flush(false))
                 .await
                 .is_err();
             let gap = self
@@ -56,7 +53,7 @@ impl DiskMonitor {
                 .or_else(|| is_stalled.then(|| "the disk does not respond".to_owned()));
             self.conditions
                 .set(ConditionKind::AuditLogIncomplete, gap.as_deref());
-            sleep(PROBE_INTERVAL).await;
+            sleep(self.timeouts.probe_interval).await;
         }
     }
 
@@ -66,7 +63,7 @@ impl DiskMonitor {
         let space = DiskSpace::of(self.data_dir.root());
         let is_low = space.is_some_and(|space| space.available_bytes < LOW_SPACE_BYTES);
         let written = match written_at {
-            Some(at) if !is_low && at.elapsed() < HEALTHY_WRITE_INTERVAL => Ok(at),
+            Some(at) if !is_low && at.elapsed() < self.timeouts.healthy_write_interval => Ok(at),
             _ => self.data_dir.check_writable().map(|()| Instant::now()),
         };
         let error = match &written {

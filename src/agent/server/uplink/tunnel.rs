@@ -1,9 +1,6 @@
 //! The lifecycle of one tunnel, from dial to close.
 
-use std::{
-    sync::atomic::Ordering::Relaxed,
-    time::{Duration, Instant},
-};
+use std::{sync::atomic::Ordering::Relaxed, time::Instant};
 
 use hyper::header::{HeaderMap, HeaderValue};
 use tokio::sync::mpsc;
@@ -23,6 +20,7 @@ use crate::{
     control_service::tunnel_verified_flag::TunnelVerification,
     gateway_tls::HandshakeObserver,
     identity::enrollment_client::{REVOKED, error_chain},
+    timeouts::ResumeTimeouts,
 };
 
 /// The HTTP status with which a gateway reports a missing client certificate.
@@ -30,11 +28,6 @@ const UNAUTHORIZED: u16 = 401;
 const FORBIDDEN: u16 = 403;
 /// The HTTP status with which a gateway reports that another process has this agent's identity.
 const CONFLICT: u16 = 409;
-/// If a tunnel that breaks has received a session this recently, another may have been on its way.
-const RECENT_SESSION_WINDOW: Duration = Duration::from_secs(60);
-/// Pause in resuming sessions after a proxy has rejected the agent, so that retries do not lock its
-/// account.
-const PROXY_REJECTED_DELAY: Duration = Duration::from_secs(10);
 
 /// An event from a tunnel, with the indexes that identify the tunnel and its connection attempt.
 #[derive(Debug)]
@@ -84,6 +77,7 @@ pub(super) struct TunnelTask {
     pub(super) context: TunnelContext,
     pub(super) tunnels: ConnectedTunnels,
     pub(super) events: mpsc::Sender<TunnelUpdate>,
+    pub(super) timeouts: ResumeTimeouts,
 }
 
 impl TunnelTask {
@@ -136,7 +130,7 @@ impl TunnelTask {
                 && may_have_replicas(gateway)
                 && usage
                     .last_session
-                    .is_some_and(|at| at.elapsed() < RECENT_SESSION_WINDOW);
+                    .is_some_and(|at| at.elapsed() < self.timeouts.recent_session_window);
             let urls = self.context.gateways.proven_urls();
             let mut turns = urls
                 .iter()
@@ -187,7 +181,7 @@ impl TunnelTask {
                     "failed to reach the gateway that holds waiting sessions"
                 );
                 if error.is_proxy_rejection() {
-                    tokio::time::sleep(PROXY_REJECTED_DELAY).await;
+                    tokio::time::sleep(self.timeouts.proxy_rejected_delay).await;
                 }
             }
         }

@@ -1,10 +1,6 @@
 //! A pool of idle connections to applications.
 
-use std::{
-    collections::HashMap,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::HashMap, sync::Arc, time::Instant};
 
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -15,18 +11,17 @@ use warren_core::{
 use warren_protocols::http::ConnectionReuse;
 
 use super::UpstreamConnection;
-use crate::DialRules;
+use crate::{DialRules, timeouts::PoolTimeouts};
 
-/// How long an idle connection stays in the pool. Many servers close one after 5 s.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum number of idle connections per key.
 const MAX_IDLE_PER_KEY: usize = 64;
-/// How long [`ConnectionReuse::IfRecent`] requests get new connections after an early close.
-const EARLY_CLOSE_PENALTY: Duration = Duration::from_secs(300);
 
 /// Idle connections that later sessions can reuse. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(super) struct ConnectionPool(Arc<Mutex<IdleConnections>>);
+pub(super) struct ConnectionPool {
+    idle: Arc<Mutex<IdleConnections>>,
+    timeouts: PoolTimeouts,
+}
 
 /// What two requests must have in common to share a connection.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -65,8 +60,8 @@ impl ConnectionPool {
         key: &ConnectionKey,
         reuse: ConnectionReuse,
     ) -> Option<UpstreamConnection> {
-        let (last_used, connection) = self.0.lock().connections.get_mut(key)?.pop()?;
-        (last_used.elapsed() < IDLE_TIMEOUT && self.may_reuse(key, &connection, reuse))
+        let (last_used, connection) = self.idle.lock().connections.get_mut(key)?.pop()?;
+        (last_used.elapsed() < self.timeouts.idle && self.may_reuse(key, &connection, reuse))
             .then_some(connection)
     }
 
@@ -88,15 +83,15 @@ impl ConnectionPool {
             self.record_early_close(key);
             return false;
         }
-        let closed_at = self.0.lock().early_closes.get(key).copied();
-        closed_at.is_none_or(|at| at.elapsed() > EARLY_CLOSE_PENALTY)
+        let closed_at = self.idle.lock().early_closes.get(key).copied();
+        closed_at.is_none_or(|at| at.elapsed() > self.timeouts.early_close_penalty)
     }
 
     /// Records that the server has closed a recently used connection without notice. Its next close
     /// could cross a request that cannot be sent again.
     pub(super) fn record_early_close(&self, key: &ConnectionKey) {
-        let closes = &mut self.0.lock().early_closes;
-        closes.retain(|_, at| at.elapsed() <= EARLY_CLOSE_PENALTY);
+        let closes = &mut self.idle.lock().early_closes;
+        closes.retain(|_, at| at.elapsed() <= self.timeouts.early_close_penalty);
         if closes.insert(key.clone(), Instant::now()).is_none() {
             tracing::debug!(target = %key.target, "application closed a connection early, limiting reuse");
         }
@@ -106,7 +101,7 @@ impl ConnectionPool {
         if connection.is_expired() || !connection.is_ready() {
             return;
         }
-        let mut idle = self.0.lock();
+        let mut idle = self.idle.lock();
         let connections = idle.connections.entry(key).or_default();
         if connections.len() < MAX_IDLE_PER_KEY {
             connections.push((Instant::now(), connection));
@@ -119,17 +114,17 @@ impl ConnectionPool {
     /// Closes the idle connections for `key`. When one has failed, the others have often failed
     /// too.
     pub(super) fn clear(&self, key: &ConnectionKey) {
-        self.0.lock().connections.remove(key);
+        self.idle.lock().connections.remove(key);
     }
 
     /// Closes expired connections until the pool is empty.
     async fn close_expired_until_empty(self) {
         loop {
-            sleep(IDLE_TIMEOUT).await;
-            let mut idle = self.0.lock();
+            sleep(self.timeouts.idle).await;
+            let mut idle = self.idle.lock();
             for connections in idle.connections.values_mut() {
                 connections.retain(|(last_used, connection)| {
-                    last_used.elapsed() < IDLE_TIMEOUT && connection.is_ready()
+                    last_used.elapsed() < self.timeouts.idle && connection.is_ready()
                 });
             }
             idle.connections

@@ -21,19 +21,15 @@ use warren_core::{
     status::target_health::{CheckResult, HealthTracker},
 };
 
-use crate::DialOutcome;
+use crate::{DialOutcome, timeouts::HealthCheckTimeouts};
 
 /// Maximum number of concurrent probes of resources that are down. Each may take its whole timeout,
 /// so they must leave slots for the resources that callers are using.
 pub(super) const MAX_DOWN_PROBES: usize = 32;
 /// While a resource's health is changing, the probe interval is divided by this factor.
 const FAST_PROBE_DIVISOR: u32 = 5;
-/// How long a failed session marks a resource as suspect when its probes are disabled.
-const SESSION_FAILURE_TTL: Duration = Duration::from_secs(30);
 /// A probe's result counts for this many intervals, each with the wait for a free slot.
 const RESULT_TTL_INTERVALS: u32 = 3;
-/// A result counts for at least this long, because a probe can take longer than a short interval.
-const MIN_RESULT_TTL: Duration = Duration::from_secs(60);
 const OVERDUE_DETAIL: &str = "health is unknown, because the health check is overdue";
 
 /// The health and error message of each resource.
@@ -69,6 +65,7 @@ pub(super) struct ProbeScheduler {
     revision: Revision,
     reset_resources: Vec<Name>,
     results: watch::Sender<HealthResults>,
+    timeouts: HealthCheckTimeouts,
 }
 
 #[derive(Debug)]
@@ -140,7 +137,7 @@ impl ProbeScheduler {
                     due: Some(now),
                     queue_delay: Duration::ZERO,
                     is_evaluated: false,
-                    expires_at: Some(now + MIN_RESULT_TTL),
+                    expires_at: Some(now + self.timeouts.min_result_ttl),
                 });
             // Failing the probes instead would keep the port closed for a while after the lock.
             let probe = match self.locks.covers(name) {
@@ -151,7 +148,7 @@ impl ProbeScheduler {
             if before != probe {
                 state.is_evaluated &= before != HealthCheckMode::Off;
                 state.due = Some(now).filter(|_| probe != HealthCheckMode::Off);
-                state.expires_at = state.due.map(|due| due + MIN_RESULT_TTL);
+                state.expires_at = state.due.map(|due| due + self.timeouts.min_result_ttl);
                 if probe == HealthCheckMode::Off {
                     // The results of earlier probes no longer count.
                     self.results.send_modify(|results| {
@@ -282,7 +279,10 @@ impl ProbeScheduler {
         } else {
             HealthState::Up
         };
-        state.expires_at = outcome.failure.is_some().then(|| now + SESSION_FAILURE_TTL);
+        state.expires_at = outcome
+            .failure
+            .is_some()
+            .then(|| now + self.timeouts.session_failure_ttl);
         let changed = state.tracker.status() != status;
         if changed {
             let detail = outcome.failure.as_deref().unwrap_or_default();
@@ -346,7 +346,7 @@ impl ProbeScheduler {
             HealthCheckMode::AgentDefault => interval,
         };
         let ttl = (interval + state.queue_delay) * RESULT_TTL_INTERVALS;
-        state.expires_at = Some(now + ttl.max(MIN_RESULT_TTL));
+        state.expires_at = Some(now + ttl.max(self.timeouts.min_result_ttl));
         let changed = state.tracker.record_check(evidence);
         let interval = if state.tracker.may_change_on_next_check() {
             interval / FAST_PROBE_DIVISOR
@@ -802,7 +802,10 @@ mod tests {
         scheduler.expire_results(now);
         assert_eq!(scheduler.health_of(&db()), Some(HealthState::Suspect));
         let expiry = scheduler.next_due().unwrap();
-        assert_eq!(expiry, now + SESSION_FAILURE_TTL);
+        assert_eq!(
+            expiry,
+            now + HealthCheckTimeouts::DEFAULT.session_failure_ttl
+        );
         scheduler.expire_results(expiry);
         assert_eq!(
             (scheduler.next_due(), scheduler.health_of(&db())),
@@ -885,7 +888,7 @@ mod tests {
             run_due_probe(&mut scheduler, evidence, now);
             scheduler.expire_results(now + 2 * INTERVAL);
             assert_eq!(scheduler.health_of(&db()), Some(status));
-            let late = now + MIN_RESULT_TTL;
+            let late = now + HealthCheckTimeouts::DEFAULT.min_result_ttl;
             scheduler.expire_results(late);
             assert_eq!(
                 unreported_health(&scheduler, &group),

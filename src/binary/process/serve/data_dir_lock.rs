@@ -15,13 +15,12 @@ use std::{
 use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::time::{Instant, sleep};
-use warren_core::message_formatting::display_duration;
+use warren_core::{message_formatting::display_duration, timeouts};
 use warren_identity::permissions;
 
 /// How long a process may need to exit after its drain has timed out.
 const EXIT_ALLOWANCE: Duration = Duration::from_secs(30);
 const LOCK_FILE: &str = "lock";
-const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// The lock that this process holds until it exits or hands over.
 static HELD: Mutex<Option<File>> = Mutex::new(None);
@@ -88,7 +87,7 @@ impl DataDirLock {
                 tracing::warn!(path = %data_dir.display(), timeout = %display_duration(timeout), "{detail}");
                 report(detail);
             }
-            sleep(POLL_INTERVAL).await;
+            sleep(timeouts::LOCAL_POLL).await;
         }
     }
 
@@ -150,7 +149,7 @@ mod tests {
             .unwrap();
         let second = DataDirLock::acquire(dir.path(), Duration::ZERO, |_| {});
         assert!(
-            tokio::time::timeout(POLL_INTERVAL * 2, second)
+            tokio::time::timeout(timeouts::LOCAL_POLL * 2, second)
                 .await
                 .is_err()
         );

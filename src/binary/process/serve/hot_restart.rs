@@ -37,7 +37,7 @@ use warren_gateway::GatewayHandover;
 use warren_net::handover::{Generation, ReleasedState};
 use warren_terminal::signals::ShutdownSignals;
 
-use crate::telemetry::Telemetry;
+use crate::{telemetry::Telemetry, timeouts::OldProcessTimeouts};
 
 mod channel;
 pub mod command;
@@ -208,6 +208,7 @@ impl HotRestart {
             telemetry,
             drain,
             stop,
+            timeouts: OldProcessTimeouts::DEFAULT,
         };
         AbortOnDropHandle::new(tokio::spawn(Box::pin(owner.run(requests, takeover))))
     }

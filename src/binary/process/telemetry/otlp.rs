@@ -7,10 +7,7 @@
 //! A session never waits for the collector. Warren derives span IDs instead of propagating them
 //! (see [`warren_core::trace`]), so finished spans go straight to the SDK's processor.
 
-use std::{
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::sync::{Arc, OnceLock};
 
 use opentelemetry::{KeyValue, trace::SpanKind};
 use opentelemetry_sdk::{
@@ -20,7 +17,10 @@ use opentelemetry_sdk::{
 };
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
-use warren_core::trace::{Span, SpanSink, TraceId, Tracer};
+use warren_core::{
+    timeouts,
+    trace::{Span, SpanSink, TraceId, Tracer},
+};
 
 mod collector_url;
 mod connect;
@@ -29,9 +29,6 @@ mod reporting_exporter;
 mod settings;
 
 use reporting_exporter::ReportingExporter;
-
-/// How long shutdown waits for the remaining spans to be exported.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Creates the tracer and its exporter, which the caller must start. Without a collector, there is
 /// no exporter and the tracer records nothing.
@@ -115,10 +112,17 @@ impl SpanExporter {
 pub(crate) struct ExporterHandle(Arc<SdkSink>);
 
 impl ExporterHandle {
-    /// Flushes the remaining spans. Gives up after [`FLUSH_TIMEOUT`] or when `stop` is canceled.
+    /// Flushes the remaining spans. Gives up after [`timeouts::CLOSE`] or when `stop` is canceled.
     pub(crate) async fn shutdown(self, stop: &CancellationToken) {
         // The SDK logs a timeout itself.
-        let flush = move || Some(self.0.processor.get()?.shutdown_with_timeout(FLUSH_TIMEOUT));
+        let flush = move || {
+            Some(
+                self.0
+                    .processor
+                    .get()?
+                    .shutdown_with_timeout(timeouts::CLOSE),
+            )
+        };
         stop.run_until_cancelled(async { spawn_blocking(flush).await })
             .await;
     }

@@ -21,18 +21,8 @@ use tokio::{
 };
 use warren_core::condition::ConditionKind;
 
-use crate::conditions::ProcessConditions;
+use crate::{conditions::ProcessConditions, timeouts::DnsTimeouts};
 
-/// How long a caller waits for a lookup if there is an earlier answer.
-const SLOW_LOOKUP_THRESHOLD: Duration = Duration::from_millis(800);
-/// After a slow or failed lookup, callers get the last good answer at once for this long.
-const TROUBLE_PERIOD: Duration = Duration::from_secs(60);
-/// Meanwhile, lookups run in the background and are at least this far apart.
-const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a stale answer may be served (RFC 8767, section 5).
-const MAX_STALE_AGE: Duration = Duration::from_secs(24 * 3_600);
-/// A lookup that takes this long counts as failing until it returns.
-const STALLED_LOOKUP_THRESHOLD: Duration = Duration::from_secs(15);
 /// Beyond this many hosts, the oldest answer is forgotten.
 const MAX_HOSTS: usize = 4_096;
 
@@ -47,6 +37,7 @@ pub struct Resolver {
     hosts: Arc<Mutex<HashMap<String, HostState>>>,
     permits: Arc<Semaphore>,
     conditions: Option<ProcessConditions>,
+    timeouts: DnsTimeouts,
 }
 
 /// The lookup in flight and the last good answer for one host. It is removed when the host has
@@ -61,9 +52,9 @@ struct HostState {
 }
 
 impl HostState {
-    fn last_good(&self) -> Option<Vec<IpAddr>> {
+    fn last_good(&self, max_stale_age: Duration) -> Option<Vec<IpAddr>> {
         let (addresses, at) = self.last_good.as_ref()?;
-        (at.elapsed() < MAX_STALE_AGE).then(|| addresses.clone())
+        (at.elapsed() < max_stale_age).then(|| addresses.clone())
     }
 
     fn was_troubled_within(&self, period: Duration) -> bool {
@@ -91,6 +82,7 @@ impl Resolver {
             hosts: Arc::default(),
             permits: Arc::new(Semaphore::new(max_concurrency)),
             conditions: None,
+            timeouts: DnsTimeouts::DEFAULT,
         }
     }
 
@@ -114,8 +106,8 @@ impl Resolver {
         let (mut in_flight, last_good) = {
             let mut hosts = self.hosts.lock();
             let state = hosts.entry(host.to_owned()).or_default();
-            let last_good = state.last_good();
-            if state.was_troubled_within(RETRY_INTERVAL)
+            let last_good = state.last_good(self.timeouts.max_stale_age);
+            if state.was_troubled_within(self.timeouts.retry_interval)
                 && let Some(addresses) = last_good
             {
                 return Ok(addresses);
@@ -128,7 +120,7 @@ impl Resolver {
                 .in_flight
                 .get_or_insert_with(|| self.spawn_lookup(host.to_owned()))
                 .clone();
-            if state.was_troubled_within(TROUBLE_PERIOD)
+            if state.was_troubled_within(self.timeouts.trouble_period)
                 && let Some(addresses) = last_good
             {
                 return Ok(addresses);
@@ -136,7 +128,7 @@ impl Resolver {
             (in_flight, last_good)
         };
         if let Some(addresses) = last_good
-            && timeout(SLOW_LOOKUP_THRESHOLD, in_flight.changed())
+            && timeout(self.timeouts.slow_lookup_threshold, in_flight.changed())
                 .await
                 .is_err()
         {
@@ -160,7 +152,7 @@ impl Resolver {
             let started = Instant::now();
             let mut lookup = pin!(this.run_lookup(host.clone()));
             let result = loop {
-                match timeout(STALLED_LOOKUP_THRESHOLD, &mut lookup).await {
+                match timeout(this.timeouts.stalled_lookup_threshold, &mut lookup).await {
                     Ok(result) => break result,
                     Err(_) => this.record_stall(&host),
                 }
@@ -174,7 +166,7 @@ impl Resolver {
             sender.send_replace(Some(result));
             if is_stale {
                 // The host may never be looked up again.
-                sleep(TROUBLE_PERIOD).await;
+                sleep(this.timeouts.trouble_period).await;
                 this.update_condition();
             }
         });
@@ -199,7 +191,7 @@ impl Resolver {
 
     fn record_stall(&self, host: &str) {
         if let Some(state) = self.hosts.lock().get_mut(host) {
-            state.has_failed = state.last_good().is_some();
+            state.has_failed = state.last_good(self.timeouts.max_stale_age).is_some();
             state.troubled_at = Some(Instant::now());
         }
         self.update_condition();
@@ -219,7 +211,7 @@ impl Resolver {
         let last_good = match (result, before.last_good) {
             (Ok(addresses), _) => (addresses, now),
             (Err((_, error)), Some(last))
-                if is_temporary(&error) && now < last.1 + MAX_STALE_AGE =>
+                if is_temporary(&error) && now < last.1 + self.timeouts.max_stale_age =>
             {
                 if !before.has_failed {
                     tracing::warn!(host, error, "DNS lookup failed, using the last good answer");
@@ -241,7 +233,8 @@ impl Resolver {
         let state = HostState {
             in_flight: None,
             last_good: Some(last_good),
-            troubled_at: (has_failed || elapsed > SLOW_LOOKUP_THRESHOLD).then_some(now),
+            troubled_at: (has_failed || elapsed > self.timeouts.slow_lookup_threshold)
+                .then_some(now),
             has_failed,
         };
         hosts.insert(host.to_owned(), state);
@@ -251,9 +244,9 @@ impl Resolver {
     fn update_condition(&self) {
         if let Some(conditions) = &self.conditions {
             let hosts = self.hosts.lock();
-            let failing = hosts
-                .iter()
-                .filter(|(_, state)| state.has_failed && state.was_troubled_within(TROUBLE_PERIOD));
+            let failing = hosts.iter().filter(|(_, state)| {
+                state.has_failed && state.was_troubled_within(self.timeouts.trouble_period)
+            });
             conditions.set(
                 ConditionKind::DnsFailing,
                 failing.map(|(host, _)| host.as_str()).min(),
@@ -297,6 +290,8 @@ mod tests {
 
     use super::*;
 
+    const TIMEOUTS: DnsTimeouts = DnsTimeouts::DEFAULT;
+
     /// A resolver that takes `delay` and returns `10.0.0.N` for its Nth lookup.
     fn resolver(delay: Duration) -> (Resolver, Arc<AtomicU8>) {
         let lookups = Arc::new(AtomicU8::new(0));
@@ -312,7 +307,8 @@ mod tests {
 
     #[tokio::test]
     async fn slow_result_is_cached_for_later_callers() {
-        let (resolver, lookups) = resolver(SLOW_LOOKUP_THRESHOLD + Duration::from_millis(100));
+        let (resolver, lookups) =
+            resolver(TIMEOUTS.slow_lookup_threshold + Duration::from_millis(100));
         for _ in 0..3 {
             assert!(resolver.resolve("db").now_or_never().is_none());
         }
@@ -352,12 +348,16 @@ mod tests {
         let is_raised = || conditions.current().contains(ConditionKind::DnsFailing);
         let outage = Some("Temporary failure in name resolution");
         for (pause, next_error, is_resolved) in [
-            (TROUBLE_PERIOD, None, true),
-            (TROUBLE_PERIOD, outage, true),
-            (MAX_STALE_AGE, outage, false),
-            (TROUBLE_PERIOD, None, true),
-            (TROUBLE_PERIOD, Some("Name or service not known"), false),
-            (TROUBLE_PERIOD, outage, false),
+            (TIMEOUTS.trouble_period, None, true),
+            (TIMEOUTS.trouble_period, outage, true),
+            (TIMEOUTS.max_stale_age, outage, false),
+            (TIMEOUTS.trouble_period, None, true),
+            (
+                TIMEOUTS.trouble_period,
+                Some("Name or service not known"),
+                false,
+            ),
+            (TIMEOUTS.trouble_period, outage, false),
         ] {
             sleep(pause).await;
             assert!(!is_raised());
@@ -388,10 +388,10 @@ mod tests {
         let first = resolver.resolve("db").await.unwrap();
         let stalled = resolver.permits.acquire_many(4).await.unwrap();
         assert_eq!(resolver.resolve("db").await.unwrap(), first);
-        sleep(2 * TROUBLE_PERIOD).await;
+        sleep(2 * TIMEOUTS.trouble_period).await;
         assert!(conditions.current().contains(ConditionKind::DnsFailing));
         drop(stalled);
-        sleep(RETRY_INTERVAL).await;
+        sleep(TIMEOUTS.retry_interval).await;
         assert!(!conditions.current().contains(ConditionKind::DnsFailing));
     }
 }

@@ -318,9 +318,9 @@ impl TunnelHandle {
         exchange: impl Future<Output = T>,
     ) -> Option<T> {
         tokio::select! {
-        biased;
-        result = exchange => Some(result),
-        () = self.shared.wait_until_stalled(limit, progress) => None,
+            biased;
+            result = exchange => Some(result),
+            () = self.shared.wait_until_stalled(limit, progress) => None,
         }
     }
 

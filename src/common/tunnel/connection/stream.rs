@@ -506,8 +506,8 @@ impl SessionStream {
     pub async fn close_gracefully(self) {
         self.finish();
         tokio::select! {
-        () = self.discard_input() => {}
-        () = self.wait_until_stalled(CLOSE_PROGRESS_TIMEOUT) => {}
+            () = self.discard_input() => {}
+            () = self.wait_until_stalled(CLOSE_PROGRESS_TIMEOUT) => {}
         }
     }
 

@@ -9,10 +9,11 @@
 use hyper::{Response, body::Incoming, client::conn::http1, header};
 use hyper_util::rt::TokioIo;
 use tokio::time::timeout;
+use warren_core::timeouts;
 use warren_net::{tls::TlsStream, transport::Transport};
 
 use super::{
-    DialError, DialTls, STEP_TIMEOUT, TunnelUrl, UPGRADE_ALPN, configure_socket, open_websocket,
+    DialError, DialTls, TunnelUrl, UPGRADE_ALPN, configure_socket, open_websocket,
     response::{REASON_HEADER, read_body_text},
     tls_handshake,
 };
@@ -74,11 +75,11 @@ pub async fn probe_authorization(
     stream: TlsStream,
 ) -> Result<GatewayResponse, DialError> {
     let gateway = TunnelUrl::parse(url)?;
-    timeout(STEP_TIMEOUT, send_probe_request(&gateway, stream))
+    timeout(timeouts::HANDSHAKE, send_probe_request(&gateway, stream))
         .await
         .map_err(|_| DialError::Timeout {
             step: "gateway request",
-            after: STEP_TIMEOUT,
+            after: timeouts::HANDSHAKE,
         })?
 }
 

@@ -30,11 +30,6 @@ use crate::{
     peer_request::{reason_code, send_to_peer},
 };
 
-/// How long a request waits for peer gateways.
-const FANOUT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long after a failed request a predecessor that was exiting has closed its tunnel.
-const PREDECESSOR_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// The peer gateways that returned no result, with the cause for each.
 pub(crate) type PeerFailures = BTreeMap<GatewayId, PeerFailure>;
 
@@ -150,7 +145,9 @@ impl ScopedApi {
         peers: Vec<PeerGateway>,
         mut on_response: impl FnMut(GatewayId, A),
     ) -> PeerFailures {
-        let Ok(_permit) = timeout(FANOUT_TIMEOUT, self.context.peers.acquire_fanout_permit()).await
+        let timeouts = &self.context.timeouts;
+        let Ok(_permit) =
+            timeout(timeouts.fanout, self.context.peers.acquire_fanout_permit()).await
         else {
             return peers
                 .into_iter()
@@ -160,12 +157,12 @@ impl ScopedApi {
         let body = encode_frame(request);
         let body = &body;
         let fetch = |peer: PeerGateway| async move {
-            let response = fetch_from_peer(&peer, head, body.clone()).await;
+            let response = fetch_from_peer(&peer, head, body.clone(), timeouts.fanout).await;
             // A predecessor exits when it has no more sessions, so nothing is missing without its
             // response.
             let has_exited = response.is_err()
                 && peer.gateway == self.context.gateway
-                && timeout(PREDECESSOR_EXIT_TIMEOUT, peer.tunnel.closed())
+                && timeout(timeouts.predecessor_exit, peer.tunnel.closed())
                     .await
                     .is_ok();
             (!has_exited).then_some((peer.gateway, response))
@@ -197,6 +194,7 @@ async fn fetch_from_peer<A: Message + Default>(
     peer: &PeerGateway,
     head: &Parts,
     body: Bytes,
+    limit: Duration,
 ) -> Result<A, PeerFailure> {
     let response = async {
         let response = send_to_peer(&peer.tunnel, head, body).await;
@@ -205,12 +203,10 @@ async fn fetch_from_peer<A: Message + Default>(
     let timed_out = |_| {
         Err(PeerFailure::new(format!(
             "no response within {}s",
-            FANOUT_TIMEOUT.as_secs()
+            limit.as_secs()
         )))
     };
-    timeout(FANOUT_TIMEOUT, response)
-        .await
-        .unwrap_or_else(timed_out)
+    timeout(limit, response).await.unwrap_or_else(timed_out)
 }
 
 async fn decode_response<A: Message + Default>(response: Response) -> Result<A, PeerFailure> {

@@ -55,9 +55,6 @@ use current_state::load_current_state;
 use document::SetupDocument;
 use plan::{CurrentState, Operation, Planner, PortClaim, SetupPlan, Step};
 
-/// How long a request waits for the groups to install its changes.
-const INSTALL_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// A plan with its bound ports, or all of the document's errors.
 type PlanResult = Result<(SetupPlan, BTreeMap<GroupId, Vec<Reservation>>), ConfigError>;
 
@@ -319,7 +316,7 @@ fn merge_changes(steps: Vec<Step>) -> Vec<AppliedChange> {
 
 /// Waits briefly for the `online` groups to install their changes, and marks the rest as pending.
 async fn wait_for_pending_changes(state: &ApiState, steps: &mut [Step], online: BTreeSet<GroupId>) {
-    let deadline = Instant::now() + INSTALL_TIMEOUT;
+    let deadline = Instant::now() + state.context.timeouts.install;
     for Step { operation, changes } in steps {
         let Operation::SetConfig { group, .. } = operation else {
             continue;

@@ -1,6 +1,6 @@
 //! The `Resources` service: manages a group's resources and their listen ports.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use tokio::time::sleep;
 use tonic::{Request, Response};
@@ -58,9 +58,6 @@ use probe::test_resource;
 
 /// Maximum length of a description, in bytes.
 pub(crate) const MAX_DESCRIPTION_BYTES: usize = 1_000;
-/// How long the response to a create request waits for the agents' first health check.
-const FIRST_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-const FIRST_PROBE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const PENDING_WARNING: &str = "the resource takes effect when the group's first agent joins";
 
 impl Resources for AdminServices {
@@ -214,7 +211,7 @@ async fn describe_after_first_probe(
     resource: &RoutedResource,
     metadata: &Metadata,
 ) -> Result<v1::Resource, Problem> {
-    let deadline = Instant::now() + FIRST_PROBE_TIMEOUT;
+    let deadline = Instant::now() + api.context.timeouts.first_probe;
     let mut overview = load_overview(api, group).await?;
     loop {
         let described = resource_to_proto(api, &overview, name, resource, metadata);
@@ -225,7 +222,7 @@ async fn describe_after_first_probe(
         if described.pending_agents == 0 || is_known_to_work || Instant::now() >= deadline {
             return Ok(described);
         }
-        sleep(FIRST_PROBE_POLL_INTERVAL).await;
+        sleep(api.context.timeouts.first_probe_poll_interval).await;
         overview = build_overview(api, overview.group, overview.agents);
     }
 }

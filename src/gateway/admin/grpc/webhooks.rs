@@ -1,7 +1,7 @@
 //! The `Webhooks` service: manages the endpoints that receive lifecycle events, and their
 //! deliveries.
 
-use std::{error::Error, time::Duration};
+use std::error::Error;
 
 use tonic::{Code, Request, Response};
 use tracing::error;
@@ -29,6 +29,7 @@ use warren_store::{
 use super::{
     AdminServices,
     lifecycle_events::{EventPage, check_event_type, event_to_proto},
+    users::MAX_TOKEN_OVERLAP,
 };
 use crate::{
     api::{ScopedApi, pagination::PageRequest, revoke_issued_credentials::creator_name},
@@ -38,7 +39,6 @@ use crate::{
 pub(crate) const MAX_DESCRIPTION_BYTES: usize = 256;
 const ALL_TYPES: &str = "*";
 const DEFAULT_OVERLAP_S: u64 = 86_400;
-const MAX_OVERLAP: Duration = Duration::from_secs(30 * 86_400);
 
 impl Webhooks for AdminServices {
     async fn create(&self, request: Request<CreateWebhookRequest>) -> RpcResult<WebhookSecret> {
@@ -203,7 +203,7 @@ async fn rotate_webhook(
     api: ScopedApi,
     params: RotateWebhookRequest,
 ) -> Result<WebhookSecret, Problem> {
-    let overlap_s = validate::duration_seconds("overlap", params.overlap, MAX_OVERLAP)?;
+    let overlap_s = validate::duration_seconds("overlap", params.overlap, MAX_TOKEN_OVERLAP)?;
     let mut webhook = api.find_webhook(&params.webhook).await?;
     let store = api.store.checked_for_scope(&webhook.scope())?;
     let secret = generate_secret(&api, webhook.id)?;

@@ -18,17 +18,12 @@ use warren_core::{
 };
 use warren_fleet::registry::Registry;
 
-use crate::method_table::MethodSpec;
+use crate::{method_table::MethodSpec, timeouts::QueueTimeouts};
 
 /// A tenant that has been idle may send this many seconds' worth of requests at once.
 const REQUEST_BURST_S: f64 = 10.0;
 /// The same for CPU time. It is longer, because one large `apply` can take seconds.
 const CPU_BURST_S: f64 = 60.0;
-/// How long a request waits for one of its tenant's earlier requests to finish.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Slows down a client that retries at once, because TLS and HTTP run on the threads that move
-/// data.
-const REFUSAL_DELAY: Duration = Duration::from_secs(1);
 /// An admin's requests that only remove access may use this multiple of a quota, so that a misused
 /// token can always be revoked. They need a bound too, because some can be repeated without end.
 pub(crate) const REMOVAL_FACTOR: u8 = 2;
@@ -39,6 +34,7 @@ const DAY_S: f64 = 86_400.0;
 pub(crate) struct ApiQuotas {
     registry: Registry,
     usage: Arc<Mutex<BTreeMap<Tenant, TenantUsage>>>,
+    timeouts: QueueTimeouts,
 }
 
 /// Counts a request as in progress until it is dropped.
@@ -81,6 +77,7 @@ impl ApiQuotas {
         Self {
             registry,
             usage: Arc::default(),
+            timeouts: QueueTimeouts::DEFAULT,
         }
     }
 
@@ -97,7 +94,7 @@ impl ApiQuotas {
     ) -> Result<ApiPermit, QuotaExceeded> {
         let result = self.wait_for_slot(tenant, spec).await;
         if result.is_err() {
-            sleep(REFUSAL_DELAY).await;
+            sleep(self.timeouts.refusal_delay).await;
         }
         result
     }
@@ -120,7 +117,7 @@ impl ApiQuotas {
         spec: &MethodSpec,
     ) -> Result<ApiPermit, QuotaExceeded> {
         let slots = self.count_request(tenant, spec, Instant::now())?;
-        let Ok(Ok(slot)) = timeout(QUEUE_TIMEOUT, slots.acquire_owned()).await else {
+        let Ok(Ok(slot)) = timeout(self.timeouts.request_slot, slots.acquire_owned()).await else {
             return Err(self.exceeded(tenant, Quota::ApiConcurrentRequests));
         };
         let permit = ApiPermit {

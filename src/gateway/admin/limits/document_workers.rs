@@ -1,6 +1,6 @@
 //! Parses and plans config documents away from the threads that carry traffic.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::{
@@ -13,12 +13,10 @@ use warren_net::sampled;
 use warren_problem::Problem;
 use warren_store::Scope;
 
-use crate::limits::request_account::run_blocking;
+use crate::{limits::request_account::run_blocking, timeouts::QueueTimeouts};
 
 /// Maximum number of documents in progress. Each can take seconds of CPU time and 200 MiB.
 const WORKERS: usize = 2;
-/// How long a document waits for a worker.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A bounded pool in which each customer has at most one document in progress. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -26,6 +24,7 @@ pub(crate) struct DocumentWorkers {
     workers: Arc<Semaphore>,
     /// The queue of each tenant that has a document waiting or in progress.
     queues: Arc<Mutex<WeakMap<Option<Tenant>, AsyncMutex<()>>>>,
+    timeouts: QueueTimeouts,
 }
 
 impl DocumentWorkers {
@@ -33,6 +32,7 @@ impl DocumentWorkers {
         Self {
             workers: Arc::new(Semaphore::new(WORKERS)),
             queues: Arc::default(),
+            timeouts: QueueTimeouts::DEFAULT,
         }
     }
 
@@ -56,7 +56,7 @@ impl DocumentWorkers {
                 self.workers.clone().acquire_owned().await,
             )
         };
-        let Ok(permits) = timeout(QUEUE_TIMEOUT, acquire).await else {
+        let Ok(permits) = timeout(self.timeouts.document_worker, acquire).await else {
             sampled!(
                 warn,
                 scope = scope.label(),

@@ -8,7 +8,6 @@
 use std::{
     io,
     path::{Path, PathBuf},
-    time::Duration,
 };
 
 use thiserror::Error;
@@ -33,8 +32,6 @@ use crate::{
         external_values::{list_external_sources, read_external_values},
     },
 };
-
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Error)]
 enum ApplyFileError {
@@ -106,7 +103,7 @@ pub async fn run(context: AdminContext, first_attempt: oneshot::Sender<()>) {
             }
         }
         drop(first_attempt.take());
-        sleep(POLL_INTERVAL).await;
+        sleep(state.context.timeouts.setup_file_poll_interval).await;
     }
 }
 

@@ -1,8 +1,6 @@
 //! Publishes the CA certificates in a Kubernetes ConfigMap, where new agents in the same cluster
 //! read them. The deployment ID goes with them, for gateways that start without a data directory.
 
-use std::time::Duration;
-
 use serde_json::{Value, json};
 use tokio::time::sleep;
 use tracing::info;
@@ -11,11 +9,6 @@ use warren_gateway_config::setup::{DEPLOYMENT_ID_KEY, deployment_id};
 use warren_net::kubernetes::{CA_CONFIG_MAP_KEY, ConfigMapName, KubernetesApi, KubernetesError};
 
 use crate::context::AdminContext;
-
-/// Interval between checks. The CA may be rotated, and a deployment tool may recreate the
-/// ConfigMap.
-const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs until it is dropped. Returns at once if no ConfigMap is configured.
 pub async fn run(context: AdminContext) {
@@ -36,9 +29,9 @@ pub async fn run(context: AdminContext) {
             .gateway_conditions()
             .set(ConditionKind::CaUnpublished, error.as_deref());
         sleep(if error.is_some() {
-            RETRY_INTERVAL
+            context.timeouts.publish_ca_retry_interval
         } else {
-            CHECK_INTERVAL
+            context.timeouts.publish_ca_interval
         })
         .await;
     }

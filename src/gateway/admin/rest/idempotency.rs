@@ -121,9 +121,12 @@ async fn run_or_replay(
     let (mut head, body) = request.into_parts();
     let (user, token) = auth::authorize_request(&state, &head, &operation.name).await?;
     auth::admit(&state, &user, &operation.name).await?;
-    let body = timeout(auth::REQUEST_TIMEOUT, to_bytes(body, MAX_REQUEST_BYTES))
-        .await
-        .map_err(|_| auth::timeout_error())?;
+    let body = timeout(
+        state.context.timeouts.request,
+        to_bytes(body, MAX_REQUEST_BYTES),
+    )
+    .await
+    .map_err(|_| auth::timeout_error())?;
     let body = body.map_err(|_| unreadable_body_error())?;
     let revision = head
         .headers

@@ -42,7 +42,7 @@ use warren_records::SessionLog;
 use warren_tunnel::Hello;
 
 use super::fake_site::FakeSite;
-use crate::{AdminContext, routes};
+use crate::{AdminContext, routes, timeouts::ApiTimeouts};
 
 pub(crate) struct TestGateway {
     pub(crate) context: AdminContext,
@@ -139,6 +139,7 @@ impl TestGateway {
             config,
             receivers: Receivers::new(Vec::new(), "https://gateway"),
             drain: stop,
+            timeouts: ApiTimeouts::DEFAULT,
         };
         let admin_token = fs::read_to_string(&foundation.token_path)
             .unwrap()

@@ -26,15 +26,7 @@ use super::{
     },
     observation::{KeyedConditions, ObservedGroup, ObservedStatus, condition_key},
 };
-
-/// How long an agent must be disconnected, or a resource or group in a critical state.
-const OUTAGE_DELAY: Duration = Duration::from_secs(5);
-/// How long a warning must last while agents are being restarted or installed.
-const MAINTENANCE_DELAY: Duration = Duration::from_secs(300);
-/// A new resource's metadata is saved just after the resource itself.
-const UP_DELAY: Duration = Duration::from_millis(500);
-/// A gateway that has just taken over may not have the latest config yet.
-const DELETION_DELAY: Duration = Duration::from_millis(2_500);
+use crate::timeouts::DebounceTimeouts;
 
 /// What the events so far have said about a group. Saved in the store.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,6 +73,7 @@ pub(crate) struct EventTracker {
     pub reported: ReportedState,
     timers: Debouncer,
     due: Vec<Transition>,
+    timeouts: DebounceTimeouts,
 }
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -175,7 +168,7 @@ impl EventTracker {
                 let has_grace = since_ms <= clock.disrupted_ms;
                 let delay = match has_grace {
                     true => Timing::current().reconnect_grace,
-                    false => OUTAGE_DELAY,
+                    false => self.timeouts.outage_delay,
                 };
                 if clock.now_ms >= since_ms + millis(delay) {
                     *is_connected = false;
@@ -205,7 +198,7 @@ impl EventTracker {
             let is_deleted = !resources.contains_key(name)
                 && self
                     .timers
-                    .has_lasted(PendingChange::Gone(subject()), DELETION_DELAY);
+                    .has_lasted(PendingChange::Gone(subject()), self.timeouts.deletion_delay);
             if is_deleted {
                 self.due.push(deletion(RESOURCE_DELETED, subject(), status));
             }
@@ -221,10 +214,13 @@ impl EventTracker {
             let pending = PendingChange::Status(subject.clone(), status.severity);
             let is_due = match previous {
                 _ if !is_known => false,
-                _ if comes_up => self.timers.has_lasted(pending, UP_DELAY),
+                _ if comes_up => self.timers.has_lasted(pending, self.timeouts.up_delay),
                 _ if is_in_grace => false,
-                None => self.timers.has_lasted(pending, OUTAGE_DELAY),
-                Some(previous) => self.timers.has_settled(&subject, previous, status),
+                None => self.timers.has_lasted(pending, self.timeouts.outage_delay),
+                Some(previous) => {
+                    self.timers
+                        .has_settled(&subject, previous, status, self.timeouts)
+                }
             };
             if is_due {
                 let kind = if is_up(status) {
@@ -245,7 +241,10 @@ impl EventTracker {
     fn update_status(&mut self, observed: &ObservedGroup) {
         let previous = &self.reported.status;
         let status = &observed.status;
-        if !self.timers.has_settled(&Subject::Group, previous, status) {
+        if !self
+            .timers
+            .has_settled(&Subject::Group, previous, status, self.timeouts)
+        {
             return;
         }
         let mut change = status_change(GROUP_STATE_CHANGED, Subject::Group, Some(previous), status);
@@ -279,7 +278,9 @@ impl EventTracker {
         for (key, condition) in observed {
             let delay = match condition.severity {
                 // The group's state change comes first, and names the condition.
-                Severity::Warning if self.timers.is_in_maintenance => MAINTENANCE_DELAY + delay,
+                Severity::Warning if self.timers.is_in_maintenance => {
+                    self.timeouts.maintenance_delay + delay
+                }
                 _ => delay,
             };
             if !self.reported.conditions.contains_key(key)
@@ -343,15 +344,16 @@ impl Debouncer {
         subject: &Subject,
         from: &ObservedStatus,
         to: &ObservedStatus,
+        timeouts: DebounceTimeouts,
     ) -> bool {
         use Severity::{Critical, Info, Warning};
         if from.state == to.state && from.severity == to.severity {
             return false;
         }
         let delay = match (from.severity, to.severity) {
-            (Info, Info) => OUTAGE_DELAY,
-            (Info, Warning) if self.is_in_maintenance => MAINTENANCE_DELAY,
-            (Info | Warning, Critical) if !self.is_in_maintenance => OUTAGE_DELAY,
+            (Info, Info) => timeouts.outage_delay,
+            (Info, Warning) if self.is_in_maintenance => timeouts.maintenance_delay,
+            (Info | Warning, Critical) if !self.is_in_maintenance => timeouts.outage_delay,
             _ => Timing::current().settle_delay,
         };
         let is_due = self.has_lasted(PendingChange::Status(subject.clone(), to.severity), delay);

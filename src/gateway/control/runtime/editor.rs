@@ -1,10 +1,6 @@
 //! Carries out an [`Edit`]: reads and writes the store, binds ports, and waits for the group.
 
-use std::{
-    error::Error,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{error::Error, sync::Arc, time::Instant};
 
 use thiserror::Error;
 use tokio::{sync::MutexGuard, time::timeout};
@@ -30,7 +26,6 @@ use crate::{
     controller::GATEWAY_AUTHOR,
 };
 
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the gateway picks other ports after a peer has taken the ones that it had picked.
 const MAX_PORT_ATTEMPTS: u32 = 3;
 
@@ -97,7 +92,10 @@ impl<'a> Editor<'a> {
                     loaded => self.edit.on_loaded(loaded.ok().as_deref()),
                 },
                 EditStep::Prepare(base) => return Ok(EditorStep::Prepare(base)),
-                EditStep::Wait => drop(timeout(POLL_INTERVAL, changed).await),
+                EditStep::Wait => {
+                    let interval = self.handle.services.timeouts.edit_poll_interval;
+                    drop(timeout(interval, changed).await);
+                }
                 EditStep::Done(Ok(outcome)) => return Ok(EditorStep::Done(outcome)),
                 EditStep::Done(Err(error)) => {
                     if matches!(error, EditError::Unconfirmed { .. }) {

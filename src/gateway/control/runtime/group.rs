@@ -55,13 +55,6 @@ use crate::{
     ReportedMembers, SiteRecord, SiteWrite, StoredState, Surroundings, Task,
 };
 
-/// Timeout for a request to an agent. A large config takes a while on a thin uplink.
-const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
-/// A quarter of a 128 kbit/s line is enough.
-const AGENT_TIMEOUT_PER_KIB: Duration = Duration::from_millis(250);
-const FETCH_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long a controller outlives a group that the registry does not have.
-const UNKNOWN_GROUP_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_REJECTION_BYTES: usize = 500;
 
 /// The controller of one group, and its task.
@@ -234,7 +227,8 @@ impl GroupHandle {
     /// Returns whether the group is deleted if the registry lacks it. A new group takes a moment to
     /// get there.
     pub(super) fn may_be_deleted(&self) -> bool {
-        self.has_existed.load(Relaxed) || self.started.elapsed() >= UNKNOWN_GROUP_TIMEOUT
+        self.has_existed.load(Relaxed)
+            || self.started.elapsed() >= self.services.timeouts.unknown_group
     }
 
     /// Stops the task and closes the group's ports.
@@ -451,7 +445,7 @@ impl GroupHandle {
         let request = v1::ExportConfigRequest {
             version: Some(convert::config_version_to_proto(version)),
         };
-        let response = timeout(FETCH_TIMEOUT, client.export_config(request))
+        let response = timeout(self.services.timeouts.fetch, client.export_config(request))
             .await
             .map_err(|error| error.to_string())?;
         let bytes = response
@@ -474,8 +468,9 @@ impl GroupHandle {
             return InstallResult::Failed;
         };
         let update = serde_json::to_vec(update).unwrap_or_default();
-        let limit = AGENT_TIMEOUT
-            + AGENT_TIMEOUT_PER_KIB * u32::try_from(update.len() >> 10).unwrap_or(u32::MAX);
+        let timeouts = &self.services.timeouts;
+        let size_kib = u32::try_from(update.len() >> 10).unwrap_or(u32::MAX);
+        let limit = timeouts.install + timeouts.install_per_kib * size_kib;
         let response = timeout(
             limit,
             client.install_config(v1::InstallConfigRequest {

@@ -3,10 +3,7 @@
 //! One part is in flight at a time. The agent's responses therefore set the pace, little is lost
 //! with a tunnel, and sessions on a thin link never queue behind much.
 
-use std::{
-    io::{self, SeekFrom},
-    time::Duration,
-};
+use std::io::{self, SeekFrom};
 
 use thiserror::Error;
 use tokio::{
@@ -19,21 +16,17 @@ use warren_api::v1::{InstallReleaseRequest, control_client::ControlClient};
 use warren_core::release::{BinaryName, rollout::UpdateState};
 
 use super::Releases;
+use crate::timeouts::RolloutTimeouts;
 
 const MIN_PART_BYTES: u64 = 16 << 10;
 const MAX_PART_BYTES: u64 = 512 << 10;
-/// Parts grow or shrink until each takes about this long.
-const PART_TIME: Duration = Duration::from_millis(250);
-/// Shorter than an agent waits for a part, so that the outcome says how much has arrived.
-const PART_TIMEOUT: Duration = Duration::from_secs(50);
-/// After this long, a slow site leaves its slot to the others, and continues in another attempt.
-const TURN_TIME: Duration = Duration::from_secs(5 * 60);
 
 #[derive(Debug)]
 pub(super) struct ReleaseTransfer {
     pub(super) client: ControlClient<Channel>,
     pub(super) attempt: u64,
     pub(super) name: BinaryName,
+    pub(super) timeouts: RolloutTimeouts,
 }
 
 /// Why the agent was not asked to start its trial.
@@ -69,7 +62,7 @@ impl ReleaseTransfer {
         let (first, mut file) = self.open(releases).await.map_err(unreadable)?;
         let size = first.size;
         let missing = self.send(first).await.ok_or(TransferError::NoResponse)?;
-        let deadline = Instant::now() + TURN_TIME;
+        let deadline = Instant::now() + self.timeouts.turn_time;
         let mut remaining = missing.min(size);
         let mut length = MIN_PART_BYTES;
         while is_wanted() && Instant::now() < deadline {
@@ -86,7 +79,11 @@ impl ReleaseTransfer {
             };
             // A modified agent cannot ask for the same bytes again.
             remaining = wanted.min(remaining - length);
-            let growth = PART_TIME.div_duration_f64(sent_at.elapsed()).min(2.0);
+            let growth = self
+                .timeouts
+                .part_time
+                .div_duration_f64(sent_at.elapsed())
+                .min(2.0);
             length = ((length as f64 * growth) as u64).clamp(MIN_PART_BYTES, MAX_PART_BYTES);
         }
         let sent = missing - remaining;
@@ -107,7 +104,7 @@ impl ReleaseTransfer {
     /// Returns how many bytes the agent still wants, or `None` if it does not respond.
     async fn send(&mut self, mut request: InstallReleaseRequest) -> Option<u64> {
         request.attempt = self.attempt;
-        let response = timeout(PART_TIMEOUT, self.client.install_release(request)).await;
+        let response = timeout(self.timeouts.part, self.client.install_release(request)).await;
         Some(response.ok()?.ok()?.get_ref().remaining)
     }
 }

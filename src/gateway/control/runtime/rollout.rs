@@ -8,7 +8,6 @@ use std::{
     error::Error,
     path::PathBuf,
     sync::Arc,
-    time::Duration,
 };
 
 use rand::seq::IteratorRandom;
@@ -41,16 +40,10 @@ use super::{
     Releases,
     release_transfer::{ReleaseTransfer, TransferError},
 };
+use crate::timeouts::RolloutTimeouts;
 
 /// The key of the rollout in the store's settings.
 const SETTING: &str = "rollout";
-/// Interval between rounds without changes in the store.
-const ROUND_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a customer leaves its slot to the others after an attempt. Every gateway has a round
-/// meanwhile.
-const YIELD_TIME: Duration = Duration::from_secs(2);
-/// How long agents and their gateways have to report, after a start or an outage of the store.
-const REPORT_GRACE: Duration = Duration::from_secs(120);
 
 /// Reads the rollout from the store.
 ///
@@ -115,6 +108,7 @@ pub struct RolloutTask {
     undelivered: BTreeMap<u64, TransferError>,
     /// When this task started, or the store last failed.
     stable_since: Instant,
+    timeouts: RolloutTimeouts,
 }
 
 impl RolloutTask {
@@ -132,6 +126,7 @@ impl RolloutTask {
             transfers: JoinSet::new(),
             undelivered: BTreeMap::new(),
             stable_since: Instant::now(),
+            timeouts: RolloutTimeouts::DEFAULT,
         }
     }
 
@@ -139,7 +134,7 @@ impl RolloutTask {
     pub async fn run(mut self) {
         let mut changes = self.store.changes().subscribe(&[Table::Settings]);
         loop {
-            let _ = timeout(ROUND_INTERVAL, changes.changed()).await;
+            let _ = timeout(self.timeouts.round_interval, changes.changed()).await;
             let round = async {
                 let batch = changes.take();
                 if batch.affects(Table::Settings) {
@@ -156,7 +151,7 @@ impl RolloutTask {
                     "failed to continue agent updates, retrying"
                 );
                 self.stable_since = Instant::now();
-                tokio::time::sleep(ROUND_INTERVAL).await;
+                tokio::time::sleep(self.timeouts.round_interval).await;
             }
         }
     }
@@ -190,7 +185,11 @@ impl RolloutTask {
             let outcome = match attempt.judge(report.as_ref(), now_s) {
                 _ if is_gone => Some((UpdateState::Interrupted, "the agent was removed")),
                 None => undelivered.as_ref().map(|(state, why)| (*state, &**why)),
-                _ if report.is_none() && self.stable_since.elapsed() < REPORT_GRACE => None,
+                _ if report.is_none()
+                    && self.stable_since.elapsed() < self.timeouts.report_grace =>
+                {
+                    None
+                }
                 outcome => outcome,
             };
             let (state, reason) = match outcome {
@@ -203,7 +202,7 @@ impl RolloutTask {
                 Some(outcome) => outcome,
             };
             self.finish(group, attempt, state, reason).await?;
-            let retry_at = Instant::now() + YIELD_TIME;
+            let retry_at = Instant::now() + self.timeouts.yield_time;
             self.retry_at
                 .entry(attempt.tenant(group))
                 .or_insert(retry_at);
@@ -346,6 +345,7 @@ impl RolloutTask {
             client,
             attempt: attempt.id,
             name,
+            timeouts: RolloutTimeouts::DEFAULT,
         };
         let dir = self.release_dir.clone();
         let registry = self.registry.clone();

@@ -5,7 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet, btree_map},
     error::Error,
     sync::{Arc, atomic::Ordering::Relaxed},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use hyper::HeaderMap;
@@ -35,13 +35,8 @@ use warren_tunnel::{
 };
 
 use super::{PeerGateways, lost_peers::LostPeers};
+use crate::timeouts::PeeringTimeouts;
 
-/// How often the list of gateways is read if the store sends no notification.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Timeout for the echo check on a new tunnel.
-const ECHO_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often a tunnel to a peer's old process is checked for sessions.
-const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// A peer without an `internal_url` is dialed through the load balancer, which may pick another
 /// gateway.
 const MAX_DIAL_ATTEMPTS: usize = 8;
@@ -133,7 +128,7 @@ impl PeerConnector {
     /// [`PeerGateways::drain`]. Peers that stay out of reach are reported in `conditions`.
     pub async fn run(mut self, conditions: ProcessConditions, stop: CancellationToken) {
         let mut changes = self.store.changes().subscribe(&[Table::Gateways]);
-        let mut ticks = interval(POLL_INTERVAL);
+        let mut ticks = interval(self.dialer.timeouts().list_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -228,6 +223,10 @@ impl PeerConnector {
 }
 
 impl PeerGatewayDialer {
+    pub(super) fn timeouts(&self) -> &PeeringTimeouts {
+        &self.peers.inner.timeouts
+    }
+
     async fn maintain_tunnel(self, peer: PeerEndpoint, mut is_listed: watch::Receiver<bool>) {
         let PeerEndpoint { gateway, address } = peer;
         let mut backoff = Backoff::STANDARD;
@@ -270,7 +269,7 @@ impl PeerGatewayDialer {
         address: &str,
     ) -> Result<Option<TunnelClosed>, Box<dyn Error + Send + Sync>> {
         let handle = self.dial(gateway, address, GatewaySelector::Any).await?;
-        if let Err(error) = check_echo(&handle, ECHO_TIMEOUT).await {
+        if let Err(error) = check_echo(&handle, self.timeouts().first_echo).await {
             handle.close(CloseReason::ConnectionLost, "echo check failed");
             return Err(error.into());
         }
@@ -284,7 +283,9 @@ impl PeerGatewayDialer {
         let dialer = self.clone();
         let address = address.to_owned();
         tokio::spawn(async move {
-            handle.close_when_idle(IDLE_CHECK_INTERVAL).await;
+            handle
+                .close_when_idle(dialer.timeouts().idle_check_interval)
+                .await;
             dialer.peers.remove_tunnel(gateway, number);
             resume_sessions(&dialer.bundles, &peer, false, || {
                 dialer.run_to_resume(gateway, &address, &peer)
@@ -301,7 +302,11 @@ impl PeerGatewayDialer {
             return;
         }
         match Box::pin(self.dial(gateway, address, GatewaySelector::sender_of(process))).await {
-            Ok(handle) => handle.close_when_idle(IDLE_CHECK_INTERVAL).await,
+            Ok(handle) => {
+                handle
+                    .close_when_idle(self.timeouts().idle_check_interval)
+                    .await
+            }
             Err(error) => {
                 info!(%gateway, error = error_chain(&*error), "failed to reach the gateway that holds waiting sessions")
             }

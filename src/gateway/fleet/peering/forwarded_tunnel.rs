@@ -44,10 +44,6 @@ use crate::client::info::ClientInfo;
 const ADDRESS_HEADER: &str = "warren-client-address";
 /// Carries the agent's certificate, as DER in base64.
 const CERTIFICATE_HEADER: &str = "warren-client-certificate";
-/// Timeout for reaching the peer. Well below the client's timeout for the upgrade.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the second direction may continue after the first has ended.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Buffer size for each direction, in bytes.
 const BUFFER_SIZE: usize = 64 << 10;
 
@@ -84,15 +80,16 @@ pub async fn forward_tunnel<B>(
         .ok_or(ForwardTunnelError::NotRunning)?;
     let headers = forwarded_headers(request.headers(), address, certificate);
     let dialed = timeout(
-        DIAL_TIMEOUT,
+        peers.inner.timeouts.forward_dial,
         Box::pin(dial_peer(gateway, &url, tls, headers)),
     )
     .await;
     let peer = dialed.map_err(|_| ForwardTunnelError::Timeout)??;
     let (response, upgrading) = accept_websocket::upgrade(request)?;
     let bbr = peers.inner.bbr.load(Relaxed);
+    let close_timeout = peers.inner.timeouts.forward_close;
     let copying = async move {
-        if let Err(error) = Box::pin(copy_tunnel(upgrading, peer, bbr)).await {
+        if let Err(error) = Box::pin(copy_tunnel(upgrading, peer, bbr, close_timeout)).await {
             debug!(%gateway, remote_addr = %address, error = &*error, "forwarded tunnel failed");
         }
     };
@@ -155,6 +152,7 @@ async fn copy_tunnel(
     upgrading: PendingUpgrade,
     peer: DialedStream,
     bbr: bool,
+    close_timeout: Duration,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     let client = upgrading.into_stream::<TlsStream>().await?;
     let socket = client.stream.socket();
@@ -172,7 +170,7 @@ async fn copy_tunnel(
         copied = outbound.as_mut() => (copied, Either::Right(inbound)),
     };
     // Closing a socket with unread data resets it, which could discard the tunnel's close frame.
-    drop(timeout(CLOSE_TIMEOUT, other).await);
+    drop(timeout(close_timeout, other).await);
     Ok(copied?)
 }
 

@@ -4,16 +4,14 @@
 //! and the tunnels on which those sessions resume are forwarded to it. It is never given a new
 //! session.
 
-use std::{convert::Infallible, time::Duration};
+use std::convert::Infallible;
 
 use tokio::time::sleep;
 use tracing::debug;
 use warren_core::{id::GatewayId, message_formatting::error_chain};
-use warren_tunnel::{CloseReason, TunnelHandle, replica::GatewaySelector};
+use warren_tunnel::{CloseReason, replica::GatewaySelector};
 
 use super::{PeerGateway, PeerGatewayDialer, PeerGateways, PeerLimits};
-
-const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 #[derive(Debug)]
 pub(super) struct Predecessor {
@@ -67,7 +65,7 @@ impl PeerGatewayDialer {
                     )
                 }
             }
-            sleep(RETRY_DELAY).await;
+            sleep(self.timeouts().predecessor_retry_delay).await;
         }
     }
 }

@@ -22,20 +22,12 @@ use warren_net::conditions::ProcessConditions;
 use warren_store::{Store, clock};
 
 use super::{PeerGateway, PeerGateways, client::is_any_ready};
+use crate::timeouts::StoreIsolationTimeouts;
 
 pub const ISOLATION_DETAIL: &str =
     "this gateway is out of sync with its store; connect to another gateway";
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A view is fresh for this long after a read has begun.
 const MAX_VIEW_AGE: Duration = Duration::from_secs(2);
-/// How long a peer must be ahead. Gateways notice the start and the end of an outage at different
-/// times.
-const ISOLATION_DELAY: Duration = Duration::from_secs(10);
-/// Readiness fails sooner, so that load balancers send no caller that would be refused.
-const UNREADY_DELAY: Duration = Duration::from_secs(5);
-/// How long an isolated gateway has to apply the changes that it has missed. A single read
-/// does not keep its view fresh for that long.
-const CATCH_UP_TIME: Duration = Duration::from_secs(3);
 
 /// Which sessions a gateway serves.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,6 +54,7 @@ pub struct IsolationRule {
     behind: Option<(Instant, Instant)>,
     current_since: Option<Instant>,
     isolated_at: Option<Instant>,
+    timeouts: StoreIsolationTimeouts,
 }
 
 impl IsolationRule {
@@ -70,13 +63,13 @@ impl IsolationRule {
         self.current_since =
             (reader == StoreReader::ThisGateway).then(|| self.current_since.unwrap_or(now));
         self.behind
-            .take_if(|(_, last)| now - *last > ISOLATION_DELAY / 2);
+            .take_if(|(_, last)| now - *last > self.timeouts.isolation_delay / 2);
         match reader {
             StoreReader::ThisGateway => self.behind = None,
             StoreReader::OnlyPeer => {
                 let first = self.behind.map_or(now, |(first, _)| first);
                 self.behind = Some((first, now));
-                if now - first >= ISOLATION_DELAY {
+                if now - first >= self.timeouts.isolation_delay {
                     self.isolated_at.get_or_insert(now);
                 }
             }
@@ -85,7 +78,7 @@ impl IsolationRule {
         }
         if self
             .current_since
-            .is_some_and(|since| now - since >= CATCH_UP_TIME)
+            .is_some_and(|since| now - since >= self.timeouts.catch_up_time)
         {
             self.isolated_at = None;
         }
@@ -96,7 +89,7 @@ impl IsolationRule {
         self.isolated_at.is_some()
             || self
                 .behind
-                .is_some_and(|(first, last)| last - first >= UNREADY_DELAY)
+                .is_some_and(|(first, last)| last - first >= self.timeouts.unready_delay)
     }
 }
 
@@ -112,7 +105,7 @@ impl PeerGateways {
         // Whether a peer has had the store since this gateway last did.
         let mut is_behind = false;
         loop {
-            sleep(CHECK_INTERVAL).await;
+            sleep(self.inner.timeouts.isolation_check_interval).await;
             let is_current = has_store(&store);
             let mut reader = self.find_store_reader(is_current).await;
             is_behind = !is_current && (is_behind || reader == StoreReader::OnlyPeer);

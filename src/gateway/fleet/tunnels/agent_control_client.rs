@@ -40,14 +40,6 @@ mod snapshot_stream;
 
 use snapshot_reader::SnapshotReader;
 
-/// How long the agent may send nothing before its first snapshot is complete.
-const FIRST_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Delay before a failed control session or request is retried.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for a trust update, which the agent writes to disk.
-const TRUST_UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Delay before a failed trust update is retried, unless the group changes first.
-const TRUST_RETRY_INTERVAL: Duration = Duration::from_secs(4);
 /// An error can quote what the agent has sent.
 const MAX_DETAIL_BYTES: usize = 200;
 /// Maximum size of a response from an agent, in bytes, unless the request raises it.
@@ -61,8 +53,8 @@ enum ControlError {
     Open(#[from] OpenError),
     #[error("gRPC handshake failed on control session")]
     Connect(#[from] tonic::transport::Error),
-    #[error("no response from the agent within {}s", FIRST_SNAPSHOT_TIMEOUT.as_secs())]
-    Timeout,
+    #[error("no response from the agent within {}s", .0.as_secs())]
+    Timeout(Duration),
     #[error("failed to read from the control session")]
     Read(#[from] io::Error),
     #[error(transparent)]
@@ -119,7 +111,7 @@ pub(crate) async fn run_control_sessions(
                 debug!(agent = %tunnel.agent, error = &error as &dyn Error, "control session failed")
             }
         }
-        sleep(RETRY_INTERVAL).await;
+        sleep(registry.control_timeouts().retry_interval).await;
     }
 }
 
@@ -135,11 +127,13 @@ async fn watch_group(
         let mut reader = SnapshotReader::start(channel.clone(), registry, tunnel.group).await?;
         Ok::<_, ControlError>(reader.read_latest().await?.map(|first| (first, reader)))
     };
-    let started =
-        tunnel
-            .handle
-            .run_until_stalled(FIRST_SNAPSHOT_TIMEOUT, || meter.received(), start);
-    let started = started.await.ok_or(ControlError::Timeout)??;
+    let stall_timeout = registry.control_timeouts().first_snapshot;
+    let started = tunnel
+        .handle
+        .run_until_stalled(stall_timeout, || meter.received(), start);
+    let started = started
+        .await
+        .ok_or(ControlError::Timeout(stall_timeout))??;
     let Some((first, reader)) = started else {
         return Ok(());
     };
@@ -165,6 +159,7 @@ async fn send_trust_updates(
 ) {
     let group = registry.get_or_create_group(tunnel.group);
     let mut changes = group.watch();
+    let timeouts = registry.control_timeouts();
     let mut revocations_read = None;
     let mut agents = Vec::new();
     let mut last_sent = None;
@@ -180,7 +175,7 @@ async fn send_trust_updates(
                     agents.retain(|agent| agent.is_revoked());
                     proofs = revocation_proofs::sign(registry, &agents, &proofs);
                 }
-                Err(error) => log_update_failure_and_wait(tunnel, &error).await,
+                Err(error) => log_update_failure_and_wait(registry, tunnel, &error).await,
             }
         }
         let view = group.view();
@@ -228,19 +223,22 @@ async fn send_trust_updates(
         if !last_sent.as_ref().is_some_and(is_same) {
             // A failed update may have been applied all the same.
             last_sent = None;
-            match timeout(TRUST_UPDATE_TIMEOUT, client.update_trust(update.clone())).await {
+            match timeout(timeouts.trust_update, client.update_trust(update.clone())).await {
                 Ok(Ok(response)) => {
                     last_sent = Some(update);
                     let returned = response.into_inner().revocation_proofs;
                     revocation_proofs::relearn(registry, store, tunnel.group, &returned).await;
                 }
-                Ok(Err(status)) => log_update_failure_and_wait(tunnel, &status).await,
-                Err(elapsed) => log_update_failure_and_wait(tunnel, &elapsed).await,
+                Ok(Err(status)) => log_update_failure_and_wait(registry, tunnel, &status).await,
+                Err(elapsed) => log_update_failure_and_wait(registry, tunnel, &elapsed).await,
             }
         }
         let has_failed = last_sent.is_none() || revocations_read != Some(revocations);
         let due = async {
-            match has_failed.then_some(TRUST_RETRY_INTERVAL).or(recheck_after) {
+            match has_failed
+                .then_some(timeouts.trust_retry_interval)
+                .or(recheck_after)
+            {
                 Some(recheck_after) => sleep(recheck_after).await,
                 None => std::future::pending().await,
             }
@@ -253,12 +251,13 @@ async fn send_trust_updates(
 }
 
 async fn log_update_failure_and_wait(
+    registry: &Registry,
     tunnel: &AgentTunnel,
     error: &(dyn Error + Send + Sync + 'static),
 ) {
     // An agent with an unwritable disk applies each update, but rejects it until it can be saved.
     warren_net::sampled!(warn, agent = %tunnel.agent, error = error as &dyn Error, "failed to send trust update to agent, retrying");
-    sleep(RETRY_INTERVAL).await;
+    sleep(registry.control_timeouts().retry_interval).await;
 }
 
 async fn connect(session: SessionStream) -> Result<Channel, ControlError> {

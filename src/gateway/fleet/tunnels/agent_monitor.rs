@@ -30,6 +30,7 @@ use warren_tunnel::CloseReason;
 
 use crate::{
     registry::{AgentTunnel, ConditionSubject, Registry},
+    timeouts::AgentMonitorTimeouts,
     tunnels::{identity_event::IdentityEvent, identity_tracker::IdentityTracker},
 };
 
@@ -37,20 +38,8 @@ mod sweep_policy;
 
 use sweep_policy::{OfflineAgent, OnlineAgent, sweep_reason};
 
-const TICK: Duration = Duration::from_secs(1);
-/// After a longer pause between two ticks, the gateway no longer knows how long agents have been
-/// offline.
-const MAX_TICK_GAP: Duration = Duration::from_secs(15);
-/// Interval between the checks that neither a change nor a tunnel prompts.
-const REVIEW_INTERVAL: Duration = Duration::from_secs(30);
-/// Interval between searches for groups whose voters the store has forgotten.
-const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(3);
-/// Interval at which the last-seen time of connected agents is refreshed.
-const LAST_SEEN_INTERVAL: Duration = Duration::from_secs(300);
 /// How long status shows that an agent was restored, in seconds.
 const RESTORED_CONDITION_S: u64 = 86_400;
-/// How long status shows that the store had gone back in time.
-const ROLLBACK_CONDITION: Duration = Duration::from_secs(3_600);
 /// Maximum number of tunnels that are checked for a clone per tick.
 const MAX_CLONE_CHECKS: usize = 64;
 /// How long a swept agent's record outlives its certificate, in seconds. Members' clocks may run
@@ -90,6 +79,7 @@ pub struct AgentMonitor {
     addresses_checked_at: Option<Instant>,
     last_seen_saved_at: Option<Instant>,
     rolled_back_at: Option<Instant>,
+    timeouts: AgentMonitorTimeouts,
 }
 
 /// Whether an agent is connected to any gateway, and since when this gateway has known that.
@@ -150,18 +140,21 @@ impl AgentMonitor {
             addresses_checked_at: None,
             last_seen_saved_at: None,
             rolled_back_at: None,
+            timeouts: AgentMonitorTimeouts::DEFAULT,
         }
     }
 
     /// Runs until the future is dropped.
     pub async fn run(mut self) {
         IdentityEvent::register_metrics();
-        let mut ticks = interval(TICK);
+        let mut ticks = interval(self.timeouts.tick_interval);
         let mut last_tick = Instant::now();
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            if std::mem::replace(&mut last_tick, Instant::now()).elapsed() > MAX_TICK_GAP {
+            if std::mem::replace(&mut last_tick, Instant::now()).elapsed()
+                > self.timeouts.max_tick_gap
+            {
                 self.presence.clear();
             }
             self.expire_rollback_condition();
@@ -200,13 +193,16 @@ impl AgentMonitor {
         // A gateway that registers deletes the rows of those that the store does not have.
         self.is_published_uncertain |= changes.affects(Table::Gateways);
         changes.finish();
-        let is_due = take_if_due(&mut self.reviewed_at, REVIEW_INTERVAL);
+        let is_due = take_if_due(&mut self.reviewed_at, self.timeouts.review_interval);
         let affected = local
             .values()
             .filter(|tunnel| is_due || groups.contains(&tunnel.group));
         self.check_tunnels(affected.collect()).await?;
         self.publish_presence(&local, is_due).await?;
-        if take_if_due(&mut self.addresses_checked_at, ADDRESS_CHECK_INTERVAL) {
+        if take_if_due(
+            &mut self.addresses_checked_at,
+            self.timeouts.address_check_interval,
+        ) {
             self.relearn_peer_addresses().await?;
         }
         self.sweep(&local).await?;
@@ -388,7 +384,10 @@ impl AgentMonitor {
         }
         let [current, previous] = [&connected, &self.published]
             .map(|agents| agents.keys().copied().collect::<BTreeSet<_>>());
-        match take_if_due(&mut self.last_seen_saved_at, LAST_SEEN_INTERVAL) {
+        match take_if_due(
+            &mut self.last_seen_saved_at,
+            self.timeouts.last_seen_interval,
+        ) {
             true => self.seen.extend(current.union(&previous)),
             false => self.seen.extend(current.symmetric_difference(&previous)),
         }
@@ -600,7 +599,7 @@ impl AgentMonitor {
                 .rolled_back_at
                 .get_or_insert_with(Instant::now)
                 .elapsed()
-                >= ROLLBACK_CONDITION
+                >= self.timeouts.rollback_condition_ttl
         {
             conditions.clear(ConditionKind::StoreRolledBack);
             self.rolled_back_at = None;
@@ -621,7 +620,12 @@ mod tests {
         let registry = Registry::default();
         let store = open_test_store(&dir).await;
         let gateway = GatewayId::from_random(1);
-        let mut monitor = AgentMonitor::new(registry.clone(), store.clone(), gateway, TICK);
+        let mut monitor = AgentMonitor::new(
+            registry.clone(),
+            store.clone(),
+            gateway,
+            Duration::from_secs(1),
+        );
         let _agent = connect_agent(&registry, 1, echo_handler).await;
         store.close().await;
         assert!(
@@ -647,7 +651,8 @@ mod tests {
         let registry = Registry::default();
         let store = open_test_store(&dir).await;
         let gateway = GatewayId::from_random(1);
-        let mut monitor = AgentMonitor::new(registry.clone(), store, gateway, TICK);
+        let mut monitor =
+            AgentMonitor::new(registry.clone(), store, gateway, Duration::from_secs(1));
         let agent = AgentRecord {
             ephemeral: true,
             ..test_agent_record(test_agent_id(1))
@@ -684,7 +689,8 @@ mod tests {
         let store = open_test_store(&dir).await;
         enroll_agents(&store, &[test_agent_id(1)]).await;
         let gateway = GatewayId::from_random(1);
-        let mut monitor = AgentMonitor::new(registry.clone(), store, gateway, TICK);
+        let mut monitor =
+            AgentMonitor::new(registry.clone(), store, gateway, Duration::from_secs(1));
         monitor.tick().await.unwrap();
         assert!(monitor.groups.is_empty());
 

@@ -4,7 +4,7 @@
 //! `classify` module compares them with the store's record. This module gathers the evidence, and
 //! saves and reports the result. It also records every other [`IdentityEvent`].
 
-use std::{error::Error, time::Duration};
+use std::error::Error;
 
 use futures_util::future::join_all;
 use tokio::time::timeout;
@@ -22,18 +22,16 @@ use warren_store::{AgentRecord, Result, Store, audit_writer, clock::now_s};
 use warren_tunnel::{CloseReason, echo::check_echo};
 
 use super::identity_event::{IdentityEvent, Subject};
-use crate::registry::{AgentTunnel, Registry};
+use crate::{
+    registry::{AgentTunnel, Registry},
+    timeouts::CloneCheckTimeouts,
+};
 
 mod classify;
 
 pub use classify::IdentityAccess;
 use classify::{IdentityAnomaly, PresentedIdentity, classify_identity};
 
-/// How long a process has to show that it is still running. A restart after a power loss waits this
-/// long.
-const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a request waits for a store operation. A slow store must not delay tunnels.
-const STORE_WAIT: Duration = Duration::from_millis(500);
 /// Maximum number of compare-and-swap attempts when several requests of one agent arrive at once.
 const MAX_SWAP_ATTEMPTS: usize = 4;
 
@@ -42,11 +40,16 @@ const MAX_SWAP_ATTEMPTS: usize = 4;
 pub struct IdentityTracker {
     registry: Registry,
     store: Store,
+    timeouts: CloneCheckTimeouts,
 }
 
 impl IdentityTracker {
     pub const fn new(registry: Registry, store: Store) -> Self {
-        Self { registry, store }
+        Self {
+            registry,
+            store,
+            timeouts: CloneCheckTimeouts::DEFAULT,
+        }
     }
 
     /// Records that a process presented `agent`'s identity, and returns what that process may do.
@@ -93,7 +96,7 @@ impl IdentityTracker {
                     debug!(agent = %agent.id, error = &error as &dyn Error, "failed to record the agent's process and certificate");
                 }
             });
-            drop(timeout(STORE_WAIT, saving).await);
+            drop(timeout(self.timeouts.store_wait, saving).await);
         }
         decision.access
     }
@@ -107,7 +110,9 @@ impl IdentityTracker {
         let boot_id = tunnel.hello.boot_id & MAX_BOOT_ID;
         // The echo comes second, so that an answer shows that both processes ran at the same time.
         if agent.history.boot_id == boot_id
-            || check_echo(&tunnel.handle, LIVENESS_TIMEOUT).await.is_err()
+            || check_echo(&tunnel.handle, self.timeouts.liveness)
+                .await
+                .is_err()
         {
             return Ok(());
         }
@@ -183,7 +188,7 @@ impl IdentityTracker {
             .store
             .connected_agents()
             .connected_processes(vec![agent.id]);
-        let connected = timeout(STORE_WAIT, read).await;
+        let connected = timeout(self.timeouts.store_wait, read).await;
         matches!(connected, Ok(Ok(processes)) if processes.contains(&(agent.id, holder)))
     }
 
@@ -193,7 +198,8 @@ impl IdentityTracker {
         let mut tunnels = self.registry.agent_tunnels(agent.group, agent.id);
         tunnels.retain(|tunnel| tunnel.hello.boot_id & MAX_BOOT_ID != boot_id);
         // However slow the old path is, the new process must get its response.
-        let echo = |handle| timeout(LIVENESS_TIMEOUT, check_echo(handle, LIVENESS_TIMEOUT));
+        let limit = self.timeouts.liveness;
+        let echo = |handle| timeout(limit, check_echo(handle, limit));
         let echoes = join_all(tunnels.iter().map(|tunnel| echo(&tunnel.handle))).await;
         let answered = echoes.iter().position(|echo| matches!(echo, Ok(Ok(_))))?;
         Some(tunnels[answered].hello.boot_id & MAX_BOOT_ID)

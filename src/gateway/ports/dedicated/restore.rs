@@ -15,7 +15,6 @@ use warren_store::{PortActivity, StoreError, clock::now_s, has_read_local_copy};
 use super::report_store_error;
 use crate::Ingress;
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the store is marked as in use within one quarantine period.
 const MARKS_PER_QUARANTINE: u32 = 10;
 
@@ -89,7 +88,7 @@ pub(super) async fn mark_activity_periodically(ingress: &Ingress) {
         sleep(if is_marked {
             ingress.dedicated.quarantine / MARKS_PER_QUARANTINE
         } else {
-            CHECK_INTERVAL
+            ingress.timeouts.check_interval
         })
         .await;
     }

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeSet,
     sync::{Arc, Weak},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use futures_util::future::BoxFuture;
@@ -21,13 +21,8 @@ use super::{
 };
 use crate::{Ingress, port_allocator::PortUse};
 
-/// Interval between checks for expired callers, and for ports that could not be bound.
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Interval between releases of the ports that have closed because their callers expired.
-const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an expired caller stays in the store, in seconds. There can be one for every execution.
 const EXPIRED_RETENTION_S: u64 = 60;
-const PURGE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Opens and closes dedicated ports as their callers change.
 #[derive(Debug)]
@@ -82,7 +77,7 @@ pub async fn run_dedicated_ports(ingress: Arc<Ingress>) {
 /// the leases have not been verified for too long. Binds the others if necessary.
 async fn close_invalid_ports(ingress: &Arc<Ingress>) {
     loop {
-        sleep(CHECK_INTERVAL).await;
+        sleep(ingress.timeouts.expiry_check_interval).await;
         let now_s = now_s();
         let journal = ingress.store.revocations().journal();
         let mut unavailable = 0;
@@ -131,7 +126,7 @@ async fn close_invalid_ports(ingress: &Arc<Ingress>) {
 async fn release_expired_ports(ingress: &Ingress) {
     let mut purged_at = Instant::now();
     loop {
-        sleep(RELEASE_INTERVAL).await;
+        sleep(ingress.timeouts.check_interval).await;
         record_lost_leases(ingress).await;
         let is_due = {
             let state = ingress.dedicated.state.lock();
@@ -139,7 +134,8 @@ async fn release_expired_ports(ingress: &Ingress) {
                 .leased
                 .values()
                 .any(|leased| leased.lease.credential.has_ended())
-                || !state.versions.is_empty() && purged_at.elapsed() >= PURGE_INTERVAL
+                || !state.versions.is_empty()
+                    && purged_at.elapsed() >= ingress.timeouts.purge_interval
         };
         if is_due {
             purged_at = Instant::now();

@@ -71,6 +71,7 @@ use warren_tunnel::RetirementHandle;
 
 use self::request_policy::RequestPolicy;
 use super::{CallerError, CallerServices};
+use crate::timeouts::HttpTimeouts;
 use request_policy::find_request_policy;
 use s3::{reject_signature_for_other_port, verify_signature};
 
@@ -97,15 +98,9 @@ use token::PresentedToken;
 
 /// Maximum number of concurrent connections, in addition to the unauthenticated ones.
 const MAX_CONNECTIONS: usize = 50_000;
-/// Timeout for the TLS handshake.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A connection is closed after this time unless one of its requests has been authorized.
-const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of unsent bytes in a caller's socket buffer.
 #[cfg(target_os = "linux")]
 const MAX_UNSENT_BYTES: u32 = 256 << 10;
-/// How long a connection may be idle between requests.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// How long a transfer may make no visible progress. A slow reader shows none until it has emptied
 /// a sixteenth of its receive buffer, which at 1 KiB/s takes up to 35 minutes on Linux.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3_600);
@@ -130,6 +125,7 @@ pub(super) struct HttpFrontend {
     /// Counts the responses whose callers have taken nothing for minutes.
     pause_limiter: KeyedLimiter<Tenant>,
     session_pool: HttpSessionPool,
+    timeouts: HttpTimeouts,
 }
 
 /// The state of one caller's HTTP connection. Clones share it.
@@ -197,6 +193,7 @@ impl HttpFrontend {
             tenant_limiter: KeyedLimiter::fair_share(MAX_CONNECTIONS, 4),
             pause_limiter: KeyedLimiter::fair_share(MAX_PAUSED_RESPONSES, 1),
             session_pool: HttpSessionPool::default(),
+            timeouts: HttpTimeouts::DEFAULT,
         }
     }
 
@@ -222,7 +219,7 @@ impl HttpFrontend {
             return count_rejected_request("handshake_failed");
         };
         let accepted = tokio::select! {
-            accepted = timeout(HANDSHAKE_TIMEOUT, self.accept_tls_or_plaintext(socket, remote_addr)) => accepted,
+            accepted = timeout(self.timeouts.handshake, self.accept_tls_or_plaintext(socket, remote_addr)) => accepted,
             () = ticket.evicted() => return count_rejected_request("login_evicted"),
         };
         let state = |is_tls| HttpConnection {
@@ -464,7 +461,7 @@ impl HttpConnection {
             () = self.services().dispatcher.peers.isolated() => {}
             Some(_) = OptionFuture::from(self.downstream.as_ref().map(|handle| handle.requested(0.0))) => {}
             Some(()) = OptionFuture::from(self.lease.as_ref().map(|lease| lease.credential.ended())) => {}
-            () = self.wait_until_idle(IDLE_TIMEOUT) => {}
+            () = self.wait_until_idle(self.frontend.timeouts.idle) => {}
         }
     }
 
@@ -491,7 +488,7 @@ impl HttpConnection {
             biased;
             () = self.authorized.cancelled() => {}
             () = ticket.evicted() => return "login_evicted",
-            () = sleep(AUTHENTICATION_TIMEOUT) => return "login_timeout",
+            () = sleep(self.frontend.timeouts.authentication) => return "login_timeout",
         }
         drop(ticket);
         std::future::pending().await

@@ -1,11 +1,7 @@
 //! Sessions for callers that select a resource by name, instead of connecting to the resource's
 //! port.
 
-use std::{
-    io,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{io, sync::Arc, time::Instant};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -38,7 +34,6 @@ use super::{
     session_outcome_of_splice,
 };
 
-const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 static CACHED_GREETING: Bytes = Bytes::from_static(backend::CACHED_GREETING);
 /// What a session is for, which determines its preface and retry behavior.
 #[derive(Debug)]
@@ -111,9 +106,9 @@ impl SessionPurpose {
                 ..dispatcher.default_options(preface)
             },
             Self::Cancel(preface) => SessionOpenOptions {
-                agent_wait_timeout: CANCEL_TIMEOUT,
-                open_timeout: CANCEL_TIMEOUT,
-                retry_window: CANCEL_TIMEOUT,
+                agent_wait_timeout: dispatcher.timeouts.cancel_open,
+                open_timeout: dispatcher.timeouts.cancel_open,
+                retry_window: dispatcher.timeouts.cancel_open,
                 takes_resource_slot: false,
                 is_best_effort: true,
                 is_observed: false,

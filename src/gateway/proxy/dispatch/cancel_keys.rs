@@ -11,7 +11,6 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::Duration,
 };
 
 use bytes::Bytes;
@@ -25,9 +24,6 @@ use warren_fleet::{peering::PeerGateway, resource_key::ResourceKey};
 
 use super::{CallerSession, Dispatcher};
 
-/// Timeout for a lookup at peer gateways. It is short, because a late cancellation could hit a
-/// later query.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of concurrent lookups at peer gateways. Further ones wait in order of arrival.
 const MAX_LOOKUPS: usize = 64;
 /// Longest key, in bytes.
@@ -122,7 +118,10 @@ async fn find_cancel_target_at(
         // The first match wins, so that a slow peer does not delay the cancellation.
         lookups.filter_map(ready).next().await
     };
-    timeout(LOOKUP_TIMEOUT, query_peers).await.ok().flatten()
+    timeout(dispatcher.timeouts.cancel_lookup, query_peers)
+        .await
+        .ok()
+        .flatten()
 }
 
 /// Answers a peer gateway's lookup from this gateway's own sessions.

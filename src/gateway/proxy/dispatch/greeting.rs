@@ -15,9 +15,6 @@ use super::{
     response_observer::ResponseObserver,
 };
 
-/// After this time, the session counts as open without a greeting.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// Returns how the server has refused the session, if it did so before any of the caller's data can
 /// have taken effect. Consumes nothing that the server sent, and keeps sending early data
 /// meanwhile.
@@ -30,8 +27,9 @@ pub(super) async fn wait_for_refusal(
     observer: &ResponseObserver,
     early: &mut EarlyData,
     source: EarlyDataSource<'_>,
+    limit: Duration,
 ) -> io::Result<Option<PathFault>> {
-    let mut deadline = pin!(sleep(GREETING_TIMEOUT));
+    let mut deadline = pin!(sleep(limit));
     while observer.expectation.has_greeting && early.chunks().is_empty()
         || early.is_ssh_identification()
     {

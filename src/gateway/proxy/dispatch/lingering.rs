@@ -5,11 +5,7 @@
 //! lines, each of which is a session's number with its [`SessionUsage`], or with `null` once it has
 //! ended.
 
-use std::{
-    collections::BTreeMap,
-    io,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, io, time::Instant};
 
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, BufReader},
@@ -17,13 +13,13 @@ use tokio::{
 };
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use warren_fleet::{registry::CountedSession, resource_key::ResourceKey};
-use warren_net::{handover::write_json_lines, keyed_limiter::Permit};
+use warren_net::{
+    handover::{self, write_json_lines},
+    keyed_limiter::Permit,
+};
 use warren_records::SessionUsage;
 
 use super::{Dispatcher, session_limits::SessionPermit};
-
-const REPORT_INTERVAL: Duration = Duration::from_millis(250);
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a predecessor's session holds in this process.
 struct HeldCapacity {
@@ -54,7 +50,10 @@ pub async fn report_to_successor(
         write_json_lines(&mut link, &updates).await?;
         reported = current;
         // The successor sends nothing, so a read ends only when it closes the link.
-        if timeout(REPORT_INTERVAL, link.read_u8()).await.is_ok() {
+        if timeout(handover::SESSION_REPORT_INTERVAL, link.read_u8())
+            .await
+            .is_ok()
+        {
             return Ok(());
         }
     }
@@ -90,7 +89,7 @@ pub fn has_lingering_sessions(dispatcher: &Dispatcher) -> bool {
 pub fn expect_agents_to_reconnect(dispatcher: &Dispatcher) {
     dispatcher
         .agents_expected_by
-        .get_or_init(|| Instant::now() + RECONNECT_TIMEOUT);
+        .get_or_init(|| Instant::now() + dispatcher.timeouts.agent_reconnect);
 }
 
 async fn hold_capacity(dispatcher: &Dispatcher, usage: SessionUsage) -> HeldCapacity {

@@ -327,7 +327,8 @@ impl SessionOpener<'_> {
         {
             return Ok(None);
         }
-        wait_for_refusal(stream, observer, &mut self.early, self.caller).await
+        let limit = self.dispatcher.timeouts.greeting;
+        wait_for_refusal(stream, observer, &mut self.early, self.caller, limit).await
     }
 
     /// Returns whether a healthy agent can be tried after the server has refused `agent`, and makes

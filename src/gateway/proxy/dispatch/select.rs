@@ -2,7 +2,7 @@
 
 use std::{
     ops::ControlFlow::{self, Break, Continue},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use tokio::{sync::watch, time::timeout_at};
@@ -14,10 +14,6 @@ use super::{
     early_data::EarlyData,
     forward_to_peer::{ForwardOutcome, ForwardedSession, PeerRejection, SessionForwarder},
 };
-
-/// How long a session waits for a resource that the connected agents have not reported. It may have
-/// just been created through a peer gateway.
-const UNKNOWN_RESOURCE_WAIT: Duration = Duration::from_millis(500);
 
 /// Where a session goes.
 pub(super) enum SelectedRoute {
@@ -72,7 +68,9 @@ pub(super) async fn select_route(
             no_agent.failure == SessionFailure::UnknownResource && group.can_serve_locally();
         unknown_since =
             is_conclusive.then(|| unknown_since.unwrap_or_else(tokio::time::Instant::now));
-        let until = unknown_since.map_or(until, |since| until.min(since + UNKNOWN_RESOURCE_WAIT));
+        let until = unknown_since.map_or(until, |since| {
+            until.min(since + dispatcher.timeouts.unknown_resource_wait)
+        });
         let is_draining = dispatcher.shutdown.drain.is_cancelled();
         let mut wake = until;
         if may_forward && !is_conclusive {

@@ -36,6 +36,7 @@ use warren_identity::{IdentityError, OperatorKey, SealError, SwappableKey, TlsEr
 use warren_store::{Store, StoreError, Table, clock::format_timestamp, with_cached_reads};
 
 use super::{GatewayComponents, PublicCertificate};
+use crate::timeouts::AcmeTimeouts;
 
 mod client;
 mod state;
@@ -47,12 +48,6 @@ const STATE_SETTING: &str = "acme";
 const ACCOUNT_KEY_SETTING: &str = "acme_account_key";
 const ACCOUNT_KEY_PURPOSE: &str = "ACME account key";
 const CERTIFICATE_KEY_PURPOSE: &str = "ACME certificate key";
-/// How long an order waits for a peer gateway to load the challenges. One without ACME never does.
-const PEER_TIMEOUT: Duration = Duration::from_secs(20);
-const PEER_POLL_INTERVAL: Duration = Duration::from_millis(100);
-const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// How often a gateway without ACME checks whether its peers have stopped using it.
-const PEER_USE_INTERVAL: Duration = Duration::from_secs(3_600);
 /// How far the CA's clock may be ahead of the gateway's.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(300);
 const MAX_SWAP_ATTEMPTS: usize = 10;
@@ -106,6 +101,7 @@ pub(super) struct AcmeTask {
     certificate: PublicCertificate,
     /// The stored certificate that is in use.
     installed: Mutex<Option<SealedCertificate>>,
+    timeouts: AcmeTimeouts,
 }
 
 impl AcmeTask {
@@ -123,6 +119,7 @@ impl AcmeTask {
             registry: components.registry.clone(),
             certificate: components.public_certificate.clone(),
             installed: Mutex::default(),
+            timeouts: AcmeTimeouts::DEFAULT,
         }
     }
 
@@ -147,7 +144,10 @@ impl AcmeTask {
                 let result = Box::pin(self.follow_and_renew()).await;
                 (result, Timing::current().ca_reload_interval)
             } else {
-                (self.report_use_by_peers().await, PEER_USE_INTERVAL)
+                (
+                    self.report_use_by_peers().await,
+                    self.timeouts.peer_use_interval,
+                )
             };
             match result {
                 // The store has its own conditions, and a concurrent update causes another round.
@@ -197,7 +197,7 @@ impl AcmeTask {
                 error = &error as &dyn Error,
                 "failed to save the result of an ACME order, retrying"
             );
-            sleep(SAVE_RETRY_INTERVAL).await;
+            sleep(self.timeouts.save_retry_interval).await;
         }
         Ok(())
     }
@@ -211,7 +211,7 @@ impl AcmeTask {
         if !challenges.is_empty() {
             self.update(|state| state.publish_challenges(self.gateway, challenges.clone()))
                 .await?;
-            let waited = timeout(PEER_TIMEOUT, self.wait_for_gateways()).await;
+            let waited = timeout(self.timeouts.peer, self.wait_for_gateways()).await;
             waited.unwrap_or(Ok(()))?;
         }
         let issued = order.complete().await?;
@@ -232,7 +232,7 @@ impl AcmeTask {
             if waiting.is_empty() {
                 return Ok(());
             }
-            sleep(PEER_POLL_INTERVAL).await;
+            sleep(self.timeouts.peer_poll_interval).await;
         }
     }
 

@@ -24,17 +24,8 @@ use super::{
     isolation::{IsolationDetector, Routes},
 };
 
-/// Interval between heartbeats, which show peer gateways that this one is alive.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval between group status updates. Determines the precision of a status's start time.
-const GROUP_STATUS_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum delay before a renewed caller-facing certificate is used.
-const CALLER_CERTIFICATE_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of groups to process before yielding to other tasks.
 const GROUPS_PER_YIELD: usize = 16;
-/// Interval between checks of the gateway's certificate. It is short because the wall clock jumps
-/// when a suspended host resumes.
-const CERTIFICATE_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Periodically updates group status, metrics and the advertised URLs, and renews the gateway's
 /// certificate. Runs until aborted and never waits for the store.
@@ -44,8 +35,8 @@ pub(super) async fn run_maintenance(
 ) {
     let mut changed = components.registry.subscribe();
     let mut isolation = IsolationDetector::default();
-    let mut status_ticker = new_ticker(GROUP_STATUS_INTERVAL);
-    let mut renewal_ticker = new_ticker(CERTIFICATE_RENEWAL_INTERVAL);
+    let mut status_ticker = new_ticker(components.timeouts.group_status_interval);
+    let mut renewal_ticker = new_ticker(components.timeouts.certificate_check_interval);
     loop {
         tokio::select! {
             _ = status_ticker.tick(), if !components.shutdown.handed_over.is_cancelled() => {
@@ -79,6 +70,7 @@ pub(super) async fn send_events(components: GatewayComponents) {
         peers: components.peers.clone(),
         receivers: components.admin.receivers.clone(),
         sender: components.admin.webhooks.clone(),
+        timeouts: Default::default(),
     };
     run_events(context, components.shutdown.resign.clone()).await;
 }
@@ -138,9 +130,9 @@ pub(super) async fn watch_ca(components: GatewayComponents, stop: CancellationTo
     let mut failed = false;
     loop {
         tokio::select! {
-        () = changes.changed() => changes.take().finish(),
-                    _ = ticker.tick() => {}
-                }
+            () = changes.changed() => changes.take().finish(),
+            _ = ticker.tick() => {}
+        }
         let reloaded = async {
             if components.state.has_retired_keys().await? {
                 warn!(
@@ -170,11 +162,14 @@ pub(super) async fn watch_ca(components: GatewayComponents, stop: CancellationTo
 }
 
 /// Reloads the caller-facing certificate when its files change. Runs until aborted.
-pub(super) async fn watch_caller_certificate(certificate: Option<CallerCertificate>) {
+pub(super) async fn watch_caller_certificate(
+    certificate: Option<CallerCertificate>,
+    check_interval: Duration,
+) {
     let Some(certificate) = certificate else {
         return std::future::pending().await;
     };
-    let mut ticker = new_ticker(CALLER_CERTIFICATE_RELOAD_INTERVAL);
+    let mut ticker = new_ticker(check_interval);
     let mut failed = false;
     loop {
         ticker.tick().await;
@@ -203,7 +198,7 @@ pub(super) async fn send_heartbeats(components: GatewayComponents) {
         return;
     }
     let heartbeats = async {
-        let mut heartbeats = new_ticker(HEARTBEAT_INTERVAL);
+        let mut heartbeats = new_ticker(components.timeouts.heartbeat_interval);
         loop {
             heartbeats.tick().await;
             if let Err(error) = store.gateways().heartbeat(&components.record).await {

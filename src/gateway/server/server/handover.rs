@@ -8,7 +8,7 @@
 //! It goes on checking its sessions' access, and accepts the tunnels on which they resume on a
 //! loopback port.
 
-use std::{io, net::Ipv4Addr, sync::Arc, time::Duration};
+use std::{io, net::Ipv4Addr, sync::Arc};
 
 use parking_lot::Mutex;
 use tokio::{
@@ -30,16 +30,7 @@ use warren_proxy::{
 };
 
 use super::GatewayComponents;
-
-/// How much longer than [`MIN_LINGER_TIME`] the old process waits for callers that are still
-/// logging in.
-const LOGIN_TIMEOUT: Duration = Duration::from_secs(3);
-/// Grace period for a request to open its session, after its HTTP connection begins a graceful
-/// shutdown.
-const REQUEST_DELAY: Duration = Duration::from_secs(1);
-/// How long the response may take to an admin request that has ended the last session.
-const RESPONSE_DELAY: Duration = Duration::from_millis(500);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+use crate::timeouts::LingerTimeouts;
 
 /// Takes a gateway through a hot restart, as the old process or as the new one. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -52,6 +43,7 @@ struct HandoverInner {
     /// The loopback port and its server, between [`GatewayHandover::release`] and the end of the
     /// handover.
     loopback: Mutex<Option<(Listener, Arc<MainListener>)>>,
+    timeouts: LingerTimeouts,
 }
 
 impl GatewayHandover {
@@ -60,6 +52,7 @@ impl GatewayHandover {
             components,
             dialer,
             loopback: Mutex::default(),
+            timeouts: LingerTimeouts::DEFAULT,
         }))
     }
 
@@ -167,14 +160,14 @@ impl GatewayHandover {
         sleep(MIN_LINGER_TIME).await;
         let logins = async {
             while callers.has_unauthenticated_connections() {
-                sleep(POLL_INTERVAL).await;
+                sleep(self.0.timeouts.poll_interval).await;
             }
         };
-        drop(timeout(LOGIN_TIMEOUT, logins).await);
+        drop(timeout(self.0.timeouts.login, logins).await);
         shutdown.close_main_port.cancel();
         shutdown.drain.cancel();
-        sleep(REQUEST_DELAY).await;
-        drop(timeout(LOGIN_TIMEOUT, dispatcher.wait_for_pending_opens()).await);
+        sleep(self.0.timeouts.request_delay).await;
+        drop(timeout(self.0.timeouts.login, dispatcher.wait_for_pending_opens()).await);
         registry.start_lingering();
         info!(
             sessions = sessions.open_session_count(),
@@ -186,6 +179,6 @@ impl GatewayHandover {
         {
             warn!("sessions have outlasted the time limit after a hot restart");
         }
-        sleep(RESPONSE_DELAY).await;
+        sleep(self.0.timeouts.response_delay).await;
     }
 }

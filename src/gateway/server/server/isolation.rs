@@ -4,17 +4,12 @@
 //! A load balancer also keeps agents away from a gateway that is not ready. Having no agents is
 //! therefore never enough: there must be a peer that can take them.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use warren_core::group::timing::Timing;
 
-/// How long every route must be lost. A peer that has crashed counts as having agents for 10 s, and
-/// its agents need this gateway to be ready.
-const ISOLATION_DELAY: Duration = Duration::from_secs(15);
-/// Without the store, an isolated gateway cannot tell whether its peers are any better off. After
-/// this time, it lets agents try to connect again. The time doubles with each round in which none
-/// does.
-const FIRST_UNCONFIRMED_ISOLATION: Duration = Duration::from_secs(60);
+use crate::timeouts::AgentIsolationTimeouts;
+
 const MAX_DOUBLINGS: u32 = 2;
 
 /// What a gateway knows about its routes to agents.
@@ -35,6 +30,7 @@ pub(super) struct IsolationDetector {
     has_had_route: bool,
     lost_at: Option<Instant>,
     doublings: u32,
+    timeouts: AgentIsolationTimeouts,
 }
 
 impl IsolationDetector {
@@ -54,8 +50,9 @@ impl IsolationDetector {
                 return None;
             }
         };
-        let isolated_at = *self.lost_at.get_or_insert(now) + ISOLATION_DELAY;
-        let retry_at = isolated_at + FIRST_UNCONFIRMED_ISOLATION * (1 << self.doublings);
+        let isolated_at = *self.lost_at.get_or_insert(now) + self.timeouts.isolation_delay;
+        let retry_at =
+            isolated_at + self.timeouts.first_unconfirmed_isolation * (1 << self.doublings);
         if routes == Routes::Unknown && now >= retry_at {
             self.doublings = MAX_DOUBLINGS.min(self.doublings + 1);
             self.lost_at = Some(now + Timing::current().max_redial_delay);
@@ -67,6 +64,8 @@ impl IsolationDetector {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     /// Returns the seconds in which the gateway is isolated, given its routes for so many seconds

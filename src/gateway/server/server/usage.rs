@@ -11,19 +11,18 @@ use tracing::warn;
 use warren_records::SessionLog;
 use warren_store::{Store, clock::now_s, repository::daily_usage::UnsavedUsage};
 
-/// A crash loses at most this much usage, while the store is available.
-const SAVE_INTERVAL: Duration = Duration::from_secs(60);
-
 /// Saves what has been sampled, periodically and once more after `stop`. While the store is
 /// unavailable, it keeps one entry for each day and each group with traffic.
-pub(super) async fn save_usage(sessions: SessionLog, store: Store, stop: CancellationToken) {
+pub(super) async fn save_usage(
+    sessions: SessionLog,
+    store: Store,
+    stop: CancellationToken,
+    interval: Duration,
+) {
     let mut unsaved = UnsavedUsage::new();
     let mut is_stopping = false;
     while !is_stopping {
-        is_stopping = stop
-            .run_until_cancelled(sleep(SAVE_INTERVAL))
-            .await
-            .is_none();
+        is_stopping = stop.run_until_cancelled(sleep(interval)).await.is_none();
         if is_stopping {
             sessions.sample_traffic(now_s(), |_| true);
         }

@@ -24,23 +24,16 @@ use tracing::warn;
 use warren_net::offload;
 
 use super::{ACQUIRE_TIMEOUT, STATEMENT_TIMEOUT, is_unavailable, pool_options};
-use crate::location::PostgresUrl;
+use crate::{location::PostgresUrl, timeouts::PostgresTimeouts};
 
 /// The pool size. A request holds a connection for a few round trips.
 const MAX_CONNECTIONS: usize = 16;
 /// The other connections are left for reads, which work even while commits wait.
 const MAX_WRITERS: usize = 12;
-/// A connection is pinged before use only if it has been idle for this long.
-const PING_AFTER_IDLE: Duration = Duration::from_millis(200);
 /// The number of prepared statements per connection. It has room for all that a gateway uses.
 const STATEMENT_CACHE_CAPACITY: usize = 400;
-/// Timeout for the first connection, including DNS and TLS.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for each of several hosts. It is below [`ACQUIRE_TIMEOUT`], so that the next gets a turn.
 const HOST_TIMEOUT: Duration = Duration::from_secs(3);
-const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(200);
-const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
-const MAX_CONNECTION_LIFETIME: Duration = Duration::from_secs(1_800);
 
 /// The SQLSTATE codes `too_many_connections` and `cannot_connect_now`.
 const TRANSIENT_SQLSTATES: [&str; 2] = ["53300", "57P03"];
@@ -66,6 +59,7 @@ pub(super) struct Connector {
     /// Held while connecting if there are such backends, so that the server has at most one more
     /// than [`MAX_CONNECTIONS`].
     replacing: tokio::sync::Mutex<()>,
+    timeouts: PostgresTimeouts,
 }
 
 /// A connection whose backend holds the advisory lock `key`. Unlike a process ID, that cannot name
@@ -94,6 +88,7 @@ impl ConnectionPool {
             writers: Arc::new(Semaphore::new(MAX_WRITERS)),
             abandoned: Mutex::default(),
             replacing: tokio::sync::Mutex::default(),
+            timeouts: PostgresTimeouts::DEFAULT,
         };
         managed::Pool::builder(connector)
             .max_size(MAX_CONNECTIONS)
@@ -126,13 +121,14 @@ impl ConnectionPool {
             first.close().await?;
             second.close().await
         };
-        let checked = timeout(CONNECT_TIMEOUT, Box::pin(check)).await;
-        checked.map_err(|_| timeout_error(CONNECT_TIMEOUT))?
+        let checked = timeout(self.timeouts().connect, Box::pin(check)).await;
+        checked.map_err(|_| timeout_error(self.timeouts().connect))?
     }
 
     pub(super) async fn acquire(&self) -> sqlx::Result<PooledConnection> {
         self.0.retain(|_, used| {
-            used.last_used() < IDLE_TIMEOUT && used.age() < MAX_CONNECTION_LIFETIME
+            used.last_used() < self.timeouts().idle
+                && used.age() < self.timeouts().max_connection_lifetime
         });
         match timeout(ACQUIRE_TIMEOUT, self.0.get()).await {
             Ok(Ok(connection)) => Ok(connection),
@@ -155,7 +151,7 @@ impl ConnectionPool {
     pub(super) async fn close_idle(&self) -> usize {
         for idle in self.0.retain(|_, _| false).removed {
             // The connection is gone whether or not it closes cleanly.
-            drop(timeout(CONNECT_RETRY_DELAY, idle.connection.close()).await);
+            drop(timeout(self.timeouts().connect_retry_delay, idle.connection.close()).await);
         }
         self.0.status().size
     }
@@ -163,6 +159,10 @@ impl ConnectionPool {
     pub(super) async fn close(&self) {
         self.close_idle().await;
         self.0.close();
+    }
+
+    fn timeouts(&self) -> &PostgresTimeouts {
+        &self.0.manager().timeouts
     }
 }
 
@@ -174,7 +174,9 @@ impl Connector {
         loop {
             let options = self.options.lock().clone();
             match connect_to_primary(&options, &self.current_host).await {
-                Err(error) if is_transient(&error) => sleep(CONNECT_RETRY_DELAY).await,
+                Err(error) if is_transient(&error) => {
+                    sleep(self.timeouts.connect_retry_delay).await
+                }
                 Err(sqlx::Error::Database(_)) if may_reread => {
                     may_reread = false;
                     let options = reread_options(&self.url).await?;
@@ -245,7 +247,7 @@ impl managed::Manager for Connector {
         self.terminate_abandoned(connection)
             .await
             .map_err(RecycleError::Backend)?;
-        if used.last_used() < PING_AFTER_IDLE {
+        if used.last_used() < self.timeouts.ping_after_idle {
             return Ok(());
         }
         connection.ping().await.map_err(RecycleError::Backend)

@@ -10,13 +10,12 @@ use super::purge;
 use crate::{
     Result, Store,
     audit_writer::{AuditDropReason, count_dropped_entries},
+    repository::BATCH_PAUSE,
     retention::PurgeRecord,
     retention_clock::read_retention_time,
 };
 
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(3_600);
-/// Pause between two batches, which lets other writers proceed.
-const BATCH_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of entries that are not administrative. They take up about half a gigabyte.
 const MAX_ENTRIES: u64 = 2_000_000;
 

@@ -8,7 +8,8 @@ use warren_api::v1;
 use warren_client::{AdminClient, with_deadline};
 use warren_terminal::{exit::Exit, output::print_stderr};
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+use crate::commands::polling::POLL_INTERVAL;
+
 /// The largest page that the gateway returns.
 const PAGE_SIZE: u32 = 1_000;
 

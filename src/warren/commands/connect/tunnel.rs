@@ -44,31 +44,14 @@ use warren_tunnel::{
     websocket::WebSocketSide,
 };
 
+use crate::timeouts::ConnectTimeouts;
+
 /// Buffer memory for all sessions together, in bytes.
 const MEMORY_BUDGET: usize = 256 << 20;
-/// How often an exiting client checks whether its last data has been delivered.
-const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How long a new session waits for the tunnel to reconnect.
-const RECONNECT_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for a control request.
-const CONTROL_TIMEOUT: Duration = Duration::from_secs(20);
 /// How many tunnels a session tries while gateways drain or fail.
 const MAX_OPEN_ATTEMPTS: u32 = 3;
 /// How much of a client's data may be sent before the gateway has accepted its session.
 const MAX_EARLY_BYTES: usize = 16 << 10;
-/// How often the token is reread. Well below the time for which a tunnel outlives a rotated token.
-const TOKEN_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Delay before a new token is offered again on a tunnel that did not switch to it.
-const RENEWAL_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Delay before a rejected token or proxy password is tried again, in case the rejection was
-/// temporary.
-const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(30);
-/// How long open sessions can continue after a signal, as at an agent or a gateway by default.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long to wait for the final frames to reach the gateway.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a tunnel that was opened to resume sessions is checked for being idle.
-const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum size of the response to a control request.
 const MAX_RESPONSE_BYTES: u64 = 4 << 20;
 
@@ -84,6 +67,7 @@ pub(crate) struct ClientTunnel {
     reconnect_task: AbortHandle,
     bundles: Bundles,
     draining: CancellationToken,
+    timeouts: ConnectTimeouts,
 }
 
 #[derive(Debug, Clone)]
@@ -128,6 +112,7 @@ struct ClientTunnelDialer {
     draining: CancellationToken,
     bundles: Bundles,
     hello: Hello,
+    timeouts: ConnectTimeouts,
 }
 
 impl AllowedResource {
@@ -178,6 +163,7 @@ impl ClientTunnel {
                 gateway_id: rand::random(),
                 ..Hello::new(rand::random(), 0, 0)
             },
+            timeouts: ConnectTimeouts::DEFAULT,
         };
         let first = dialer.dial(GatewaySelector::Any).await?;
         let (sender, tunnel) = watch::channel(ClientTunnelState::Up(first.clone()));
@@ -191,6 +177,7 @@ impl ClientTunnel {
             reconnect_task,
             bundles,
             draining,
+            timeouts: ConnectTimeouts::DEFAULT,
         })
     }
 
@@ -207,10 +194,10 @@ impl ClientTunnel {
         if !self.sessions.is_empty() {
             print_stderr(format_args!(
                 "Waiting up to {} for open connections to finish. Press Ctrl-C to exit now.",
-                display_duration(DRAIN_TIMEOUT)
+                display_duration(self.timeouts.drain)
             ));
         }
-        drop(timeout(DRAIN_TIMEOUT, self.sessions.wait()).await);
+        drop(timeout(self.timeouts.drain, self.sessions.wait()).await);
     }
 
     /// Spawns a task for one forwarded connection. [`Self::close`] waits for it.
@@ -230,7 +217,7 @@ impl ClientTunnel {
             } else if is_done || delivered_at.elapsed() >= linger {
                 return;
             }
-            sleep(FLUSH_POLL_INTERVAL).await;
+            sleep(self.timeouts.flush_poll_interval).await;
         }
     }
 
@@ -242,7 +229,7 @@ impl ClientTunnel {
         let finished = async {
             self.sessions.wait().await;
             while is_delivering() {
-                sleep(FLUSH_POLL_INTERVAL).await;
+                sleep(self.timeouts.flush_poll_interval).await;
             }
         };
         drop(timeout(drain_timeout, finished).await);
@@ -251,7 +238,7 @@ impl ClientTunnel {
             tunnel.close(CloseReason::Shutdown, "client exited");
         }
         self.drivers.close();
-        drop(timeout(CLOSE_TIMEOUT, self.drivers.wait()).await);
+        drop(timeout(self.timeouts.close, self.drivers.wait()).await);
     }
 
     /// Fetches the resources that the caller may use.
@@ -264,7 +251,13 @@ impl ClientTunnel {
         &self,
         name: &str,
     ) -> anyhow::Result<T> {
-        control_request(&self.wait_until_up().await?, name, b"").await
+        control_request(
+            &self.wait_until_up().await?,
+            name,
+            b"",
+            self.timeouts.control,
+        )
+        .await
     }
 
     /// Opens a session to a resource, or to a target by its private `HOST:PORT`. If the gateway has
@@ -308,7 +301,7 @@ impl ClientTunnel {
                 block_in_place!(self.config.reread_token()).is_none_or(|current| current == *token)
             }
         });
-        let settled = timeout(RECONNECT_WAIT_TIMEOUT, settled).await;
+        let settled = timeout(self.timeouts.reconnect_wait, settled).await;
         match settled.ok().and_then(Result::ok).as_deref() {
             Some(ClientTunnelState::Up(tunnel)) => Ok(tunnel.clone()),
             Some(ClientTunnelState::Rejected { message, .. }) => Err(CliError::refused(message)),
@@ -348,14 +341,18 @@ async fn open_with_early_data(
 }
 
 /// Tells the gateway process at the other end of `tunnel` when this one drains.
-async fn announce_drain(tunnel: TunnelHandle, draining: CancellationToken) {
+async fn announce_drain(
+    tunnel: TunnelHandle,
+    draining: CancellationToken,
+    drain_timeout: Duration,
+) {
     if draining
         .run_until_cancelled(tunnel.closed())
         .await
         .is_none()
     {
         tunnel
-            .drain(DRAIN_TIMEOUT, "warren connect is shutting down")
+            .drain(drain_timeout, "warren connect is shutting down")
             .await;
     }
 }
@@ -406,7 +403,11 @@ impl ClientTunnelDialer {
         let gateway = handshake.peer.gateway_id;
         let (handle, driver) = self.bundles.join(gateway, handshake.with_socket_features());
         self.drivers.spawn(driver.into_task());
-        tokio::spawn(announce_drain(handle.clone(), self.draining.clone()));
+        tokio::spawn(announce_drain(
+            handle.clone(),
+            self.draining.clone(),
+            self.timeouts.drain,
+        ));
         Ok(handle)
     }
 
@@ -464,7 +465,9 @@ impl ClientTunnelDialer {
     async fn run_tunnel_until_idle(&mut self, gateway: &Hello) {
         match Box::pin(self.dial(GatewaySelector::sender_of(gateway))).await {
             Ok(tunnel) => self.keep_until_idle(&tunnel).await,
-            Err(failure) if is_proxy_rejection(&failure) => sleep(REJECTED_RETRY_DELAY).await,
+            Err(failure) if is_proxy_rejection(&failure) => {
+                sleep(self.timeouts.rejected_retry_delay).await
+            }
             Err(failure) if matches!(dial_error(&failure), Some(DialError::Rejected { reason, .. }) if reason == GATEWAY_DOWN) =>
             {
                 self.bundles
@@ -477,7 +480,7 @@ impl ClientTunnelDialer {
 
     async fn keep_until_idle(&mut self, tunnel: &TunnelHandle) {
         tokio::select! {
-            () = tunnel.close_when_idle(IDLE_CHECK_INTERVAL) => {}
+            () = tunnel.close_when_idle(self.timeouts.idle_check_interval) => {}
             never = self.renew_token_on_change(tunnel) => match never {},
         }
     }
@@ -506,7 +509,7 @@ impl ClientTunnelDialer {
             };
             if failure.exit_code() == Exit::Unreachable {
                 delay = match is_proxy_rejection(&failure) {
-                    true => REJECTED_RETRY_DELAY,
+                    true => self.timeouts.rejected_retry_delay,
                     false => backoff.next_delay(rand::random()),
                 };
                 report_once(
@@ -527,7 +530,7 @@ impl ClientTunnelDialer {
                 message,
             });
             let replaced = timeout(
-                REJECTED_RETRY_DELAY,
+                self.timeouts.rejected_retry_delay,
                 self.wait_for_token_other_than(&self.token),
             )
             .await;
@@ -547,9 +550,13 @@ impl ClientTunnelDialer {
                 token = self.wait_for_token_other_than(&self.token) => token,
                 never = self.dial_bulk_connections(tunnel) => match never {},
             };
-            let response =
-                control_request::<RenewalResponse>(tunnel, RENEW_TOKEN_SESSION, token.as_bytes())
-                    .await;
+            let response = control_request::<RenewalResponse>(
+                tunnel,
+                RENEW_TOKEN_SESSION,
+                token.as_bytes(),
+                self.timeouts.control,
+            )
+            .await;
             match response.map_or_else(
                 |error| Some(format!("{error:#}")),
                 |response| response.error,
@@ -565,7 +572,11 @@ impl ClientTunnelDialer {
                     );
                     report_once(&mut reported, message);
                     drop(
-                        timeout(RENEWAL_RETRY_DELAY, self.wait_for_token_other_than(&token)).await,
+                        timeout(
+                            self.timeouts.renewal_retry_delay,
+                            self.wait_for_token_other_than(&token),
+                        )
+                        .await,
                     );
                 }
             }
@@ -574,7 +585,7 @@ impl ClientTunnelDialer {
 
     async fn wait_for_token_other_than(&self, known: &str) -> String {
         loop {
-            sleep(TOKEN_POLL_INTERVAL).await;
+            sleep(self.timeouts.token_poll_interval).await;
             let config = self.config.clone();
             let token = offload!(config.reread_token()).await;
             if let Some(token) = token.filter(|token| token != known) {
@@ -628,6 +639,7 @@ async fn control_request<T: DeserializeOwned>(
     tunnel: &TunnelHandle,
     name: &str,
     body: &[u8],
+    control_timeout: Duration,
 ) -> anyhow::Result<T> {
     let exchange = async {
         let request = OpenRequest {
@@ -646,7 +658,7 @@ async fn control_request<T: DeserializeOwned>(
             .await?;
         Ok::<_, anyhow::Error>(serde_json::from_str(&text)?)
     };
-    timeout(CONTROL_TIMEOUT, exchange).await?
+    timeout(control_timeout, exchange).await?
 }
 
 /// Prints `message` unless it is the `previous` one.

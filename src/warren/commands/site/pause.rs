@@ -6,11 +6,11 @@ use anyhow::Context;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 use warren_agent::{PauseRequest, PauseState};
+use warren_core::timeouts;
 use warren_terminal::{exit::CliError, output::OutputFormat};
 
 /// How long to wait for the agent, and for its group.
 const TIMEOUT: Duration = Duration::from_secs(5);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Serialize)]
 struct PauseResult {
@@ -45,11 +45,11 @@ pub(super) async fn request(
                            agent follows it when it starts, and one with a full disk follows it without confirming";
             return Err(CliError::unreachable(message).into());
         }
-        sleep(POLL_INTERVAL).await;
+        sleep(timeouts::LOCAL_POLL).await;
     }
     let mut state = PauseState::load(dir).with_context(failed)?;
     while !state.unconfirmed.is_empty() && Instant::now() < deadline {
-        sleep(POLL_INTERVAL).await;
+        sleep(timeouts::LOCAL_POLL).await;
         state = PauseState::load(dir).with_context(failed)?;
     }
 

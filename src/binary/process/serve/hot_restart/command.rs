@@ -10,6 +10,7 @@ use clap::Args;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
 use tokio::time::sleep;
+use warren_core::timeouts;
 use warren_gateway::store::clock::now_ms;
 use warren_terminal::{exit::CliError, output::OutputFormat, runtime::run_as_owner};
 
@@ -20,7 +21,6 @@ use super::owner_files::{OwnerMark, Upgrade, UpgradeResult};
 const TIMEOUT: Duration = Duration::from_secs(80);
 /// How long the result may take after the process has given up its mark.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(7);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Args)]
 pub struct UpgradeArgs {
@@ -107,7 +107,7 @@ async fn request(pid: Pid, data_dir: &Path, role: &str) -> anyhow::Result<Option
         if find_holder(data_dir, role)? != Some(pid) {
             deadline = deadline.min(Instant::now() + RESULT_TIMEOUT);
         }
-        sleep(POLL_INTERVAL).await;
+        sleep(timeouts::LOCAL_POLL).await;
     }
     let state = match find_holder(data_dir, role)? {
         Some(holder) if holder == pid => "it is still running".to_owned(),

@@ -41,18 +41,8 @@ use super::{
 use crate::{
     serve::data_dir_lock::DataDirLock,
     telemetry::{Telemetry, metrics_catalog::count_hot_restart},
+    timeouts::OldProcessTimeouts,
 };
-
-/// How long the new process may take to read its config and, for a gateway, to open its store and
-/// ports.
-const PREPARE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the rest of the handover may take. An agent gives up sooner by itself, and says why.
-const READY_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long to wait for a new process that was killed to exit, or for one that has taken over to
-/// serve.
-const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for a message that has either been sent already, or never will be.
-const UNREAD_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The process that runs the agent or gateway now.
 pub(super) struct Owner {
@@ -65,6 +55,7 @@ pub(super) struct Owner {
     pub(super) telemetry: Telemetry,
     pub(super) drain: CancellationToken,
     pub(super) stop: CancellationToken,
+    pub(super) timeouts: OldProcessTimeouts,
 }
 
 /// Why a hot restart failed. The old process carries on.
@@ -245,13 +236,16 @@ impl Owner {
         // successor too.
         listener::set_sharing(Sharing::Shared);
         let preparing = async {
-            let offering = timeout(PREPARE_TIMEOUT, self.offer(&mut successor, generation));
+            let offering = timeout(
+                self.timeouts.prepare,
+                self.offer(&mut successor, generation),
+            );
             offering
                 .await
-                .map_err(|_| RestartError::Timeout(PREPARE_TIMEOUT))??;
-            timeout(READY_TIMEOUT, self.release(&mut successor))
+                .map_err(|_| RestartError::Timeout(self.timeouts.prepare))??;
+            timeout(self.timeouts.ready, self.release(&mut successor))
                 .await
-                .map_err(|_| RestartError::Timeout(READY_TIMEOUT))?
+                .map_err(|_| RestartError::Timeout(self.timeouts.ready))?
         };
         match self
             .drain
@@ -263,7 +257,7 @@ impl Owner {
             Err(error) => {
                 // The successor must be gone before this process resumes, or both could use the
                 // released state.
-                let error = successor.abort(error).await;
+                let error = successor.abort(error, self.timeouts).await;
                 self.server.resume();
                 listener::set_sharing(Sharing::Exclusive);
                 Err(error)
@@ -354,7 +348,7 @@ impl Owner {
             successor.receive().await
         };
         // A timeout is not a failure. The successor is in charge now, and may only be slow.
-        if let Ok(Err(error)) = timeout(FINISH_TIMEOUT, confirming).await {
+        if let Ok(Err(error)) = timeout(self.timeouts.finish, confirming).await {
             return Err(format!(
                 "the new process took over, and then stopped ({}); start it again",
                 error_chain(&error)
@@ -417,11 +411,11 @@ impl Successor {
     }
 
     /// Kills it and waits until it has exited. Returns `error`, or a more specific cause.
-    async fn abort(mut self, error: RestartError) -> RestartError {
+    async fn abort(mut self, error: RestartError, timeouts: OldProcessTimeouts) -> RestartError {
         let mut error = match error {
             // A write fails if it has exited, perhaps after it said why.
             RestartError::Io(error) if error.kind() == io::ErrorKind::BrokenPipe => {
-                timeout(FINISH_TIMEOUT, self.receive())
+                timeout(timeouts.finish, self.receive())
                     .await
                     .ok()
                     .and_then(Result::err)
@@ -432,7 +426,7 @@ impl Successor {
         if let RestartError::Exited(status) = &mut error {
             // Its process ID may already be another's.
             self.started = None;
-            *status = timeout(FINISH_TIMEOUT, self.launcher.wait())
+            *status = timeout(timeouts.finish, self.launcher.wait())
                 .await
                 .ok()
                 .and_then(Result::ok)
@@ -444,7 +438,7 @@ impl Successor {
         // process ID from its unread report, the successor could not be killed.
         if self.started.is_none()
             && let Ok(Ok(FromSuccessor::Started { pid, version })) =
-                timeout(UNREAD_TIMEOUT, self.receive()).await
+                timeout(timeouts.unread, self.receive()).await
         {
             self.started = Some((pid, version));
         }
@@ -455,7 +449,7 @@ impl Successor {
             let _ = kill_process(pid, Signal::KILL);
             // Only a child can be waited for, but the successor's end of the channel closes when it
             // exits.
-            drop(timeout(FINISH_TIMEOUT, self.channel.wait_until_closed()).await);
+            drop(timeout(timeouts.finish, self.channel.wait_until_closed()).await);
         }
         error
     }

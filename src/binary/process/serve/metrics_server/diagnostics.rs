@@ -7,13 +7,12 @@ use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use warren_agent::LogBuffer;
 use warren_agent_doctor::DiagnosticsSocket;
+use warren_core::timeouts;
 use warren_net::listen::accept_with_retry;
 
 use super::{MetricsState, router, serve_connection, spawn_while_in_charge};
 use crate::serve::{hot_restart::RestartStatus, status_page::StatusSource};
 
-/// How often to try to bind the socket, for example while no descriptor is free.
-const BIND_INTERVAL: Duration = Duration::from_millis(50);
 /// Connections are served one at a time, each for at most this long.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -42,7 +41,7 @@ async fn accept_loop(socket: DiagnosticsSocket, router: Router, restart: Restart
     let listener = loop {
         match socket.bind() {
             Ok(listener) => break listener,
-            Err(_) => sleep(BIND_INTERVAL).await,
+            Err(_) => sleep(timeouts::LOCAL_POLL).await,
         }
     };
     loop {

@@ -10,7 +10,7 @@
 use std::{
     net::{IpAddr, SocketAddr},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use parking_lot::Mutex;
@@ -27,17 +27,13 @@ use super::{
     attempt::{ATTEMPT_LIFETIME, SignInAttempt},
     error::SignInError,
 };
+use crate::timeouts::SsoTimeouts;
 
 const MAX_EXCHANGES: usize = 32;
 const MAX_EXCHANGES_PER_ADDRESS: usize = 8;
-/// Minimum time for which an authorization code exchange holds its permits, even if it fails or is
-/// canceled. This turns the concurrency limits into rate limits: 80 exchanges per second for an
-/// address, and 320 in total.
-const MIN_HOLD_TIME: Duration = Duration::from_millis(100);
 /// Maximum number of authorization code exchanges that may wait. Beyond it, the source address with
 /// the most waiting exchanges loses its oldest one.
 const MAX_WAITING: usize = 4_096;
-const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The semaphore permits that an authorization code exchange holds while it runs.
 pub(super) type ExchangePermit = Arc<[OwnedSemaphorePermit; 3]>;
@@ -51,6 +47,7 @@ pub(super) struct ExchangeQueue {
     connections: Mutex<WeakMap<SocketAddr, Semaphore>>,
     addresses: Mutex<WeakMap<IpAddr, Semaphore>>,
     global: Arc<Semaphore>,
+    timeouts: SsoTimeouts,
 }
 
 impl ExchangeQueue {
@@ -61,6 +58,7 @@ impl ExchangeQueue {
             connections: Mutex::default(),
             addresses: Mutex::default(),
             global: Arc::new(Semaphore::new(MAX_EXCHANGES)),
+            timeouts: SsoTimeouts::DEFAULT,
         }
     }
 
@@ -95,7 +93,7 @@ impl ExchangeQueue {
             ]))
         };
         let permits = tokio::select! {
-            permits = timeout(WAIT_TIMEOUT, permits) => permits.ok().flatten(),
+            permits = timeout(self.timeouts.exchange_wait, permits) => permits.ok().flatten(),
             () = ticket.evicted() => None,
         };
         let permits = permits.ok_or(SignInError::Overloaded)?;
@@ -107,8 +105,9 @@ impl ExchangeQueue {
             return Err(SignInError::InvalidState);
         }
         let held = permits.clone();
+        let min_time = self.timeouts.min_exchange_time;
         tokio::spawn(async move {
-            sleep(MIN_HOLD_TIME).await;
+            sleep(min_time).await;
             drop(held);
         });
         Ok(permits)
@@ -145,7 +144,7 @@ mod tests {
                 }
             });
         }
-        sleep(MIN_HOLD_TIME / 2).await;
+        sleep(SsoTimeouts::DEFAULT.min_exchange_time / 2).await;
         exchanges
     }
 
@@ -176,7 +175,7 @@ mod tests {
         let queue = Arc::new(ExchangeQueue::new());
         let exchanges = flood(&queue, (0..=255).map(|host| client(host, 1))).await;
         assert_eq!(exchanges.load(SeqCst), MAX_EXCHANGES);
-        sleep(MIN_HOLD_TIME).await;
+        sleep(SsoTimeouts::DEFAULT.min_exchange_time).await;
         assert_eq!(exchanges.load(SeqCst), 2 * MAX_EXCHANGES);
     }
 
@@ -189,9 +188,12 @@ mod tests {
             .await
             .unwrap();
         assert!(
-            timeout(WAIT_TIMEOUT / 2, queue.acquire(&attempt, client(1, 1)))
-                .await
-                .is_err()
+            timeout(
+                SsoTimeouts::DEFAULT.exchange_wait / 2,
+                queue.acquire(&attempt, client(1, 1))
+            )
+            .await
+            .is_err()
         );
         assert!(matches!(
             queue.acquire(&attempt, client(1, 1)).await,

@@ -26,18 +26,13 @@ use super::{
     error::SignInError,
     provider_request::{ProviderRequest, fetch_json, send},
 };
-
-/// Deadline for all requests to the provider that one browser request causes.
-const PROVIDER_TIMEOUT: Duration = Duration::from_secs(9);
-/// How long the discovery document and the signing keys are cached.
-const METADATA_TTL: Duration = Duration::from_secs(3_600);
-/// Minimum interval between refreshes that an unknown key ID triggers.
-const MIN_KEY_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+use crate::timeouts::SsoTimeouts;
 
 #[derive(Debug)]
 pub(super) struct OidcClient {
     pub(super) config: OidcConfig,
     metadata: Mutex<Option<Arc<ProviderMetadata>>>,
+    timeouts: SsoTimeouts,
 }
 
 #[derive(Debug)]
@@ -64,13 +59,14 @@ impl OidcClient {
         Self {
             config,
             metadata: Mutex::default(),
+            timeouts: SsoTimeouts::DEFAULT,
         }
     }
 
     /// Checks that the client secret is readable and that discovery succeeds.
     pub(super) async fn check_config(&self) -> Result<(), SignInError> {
         self.read_client_secret().await?;
-        self.with_timeout(self.metadata(METADATA_TTL))
+        self.with_timeout(self.metadata(self.timeouts.metadata_ttl))
             .await
             .map(drop)
     }
@@ -81,7 +77,9 @@ impl OidcClient {
         attempt: &SignInAttempt,
         redirect_uri: &str,
     ) -> Result<String, SignInError> {
-        let metadata = self.with_timeout(self.metadata(METADATA_TTL)).await?;
+        let metadata = self
+            .with_timeout(self.metadata(self.timeouts.metadata_ttl))
+            .await?;
         let endpoint = &metadata.endpoints.authorization_endpoint;
         let mut query = Serializer::new(String::new());
         query
@@ -108,7 +106,7 @@ impl OidcClient {
         redirect_uri: &str,
     ) -> Result<Claims, SignInError> {
         self.with_timeout(async {
-            let metadata = self.metadata(METADATA_TTL).await?;
+            let metadata = self.metadata(self.timeouts.metadata_ttl).await?;
             let tokens = self
                 .exchange_code(&metadata.endpoints, code, attempt, redirect_uri)
                 .await?;
@@ -123,7 +121,9 @@ impl OidcClient {
                 .keys
                 .validate(id_token, expected, SystemTime::now());
             if checked == Err(IdTokenError::UnknownKey) {
-                let metadata = self.metadata(MIN_KEY_REFRESH_INTERVAL).await?;
+                let metadata = self
+                    .metadata(self.timeouts.min_key_refresh_interval)
+                    .await?;
                 checked = metadata
                     .keys
                     .validate(id_token, expected, SystemTime::now());
@@ -139,7 +139,7 @@ impl OidcClient {
         &self,
         future: impl Future<Output = Result<T, SignInError>>,
     ) -> Result<T, SignInError> {
-        timeout(PROVIDER_TIMEOUT, future)
+        timeout(self.timeouts.provider, future)
             .await
             .unwrap_or(Err(SignInError::Timeout))
     }

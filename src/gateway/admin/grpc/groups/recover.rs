@@ -1,7 +1,5 @@
 //! Online recovery of a group that has lost a majority of its voters.
 
-use std::time::Duration;
-
 use tokio::time::Instant;
 use tonic::Code;
 use warren_api::v1::{RecoverGroupRequest, RecoverGroupResponse, RecoveryCandidate};
@@ -11,11 +9,6 @@ use warren_problem::Problem;
 use warren_store::AgentRecord;
 
 use crate::api::ScopedApi;
-
-/// How long to wait for the other gateways to publish which agents they can reach.
-const INQUIRY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time for the whole request. Clients wait 10 s.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(9);
 
 pub(super) async fn recover_group(
     api: ScopedApi,
@@ -30,7 +23,10 @@ pub(super) async fn recover_group(
         evidence.is_complete || evidence.has_quorum()
     };
     handle
-        .wait_until(started + INQUIRY_TIMEOUT, is_conclusive)
+        .wait_until(
+            started + api.context.timeouts.recovery_inquiry,
+            is_conclusive,
+        )
         .await;
     let evidence = handle.read(GroupController::evidence);
     let seed = evidence.admin_seed(find_preferred(&request.agent, &agents, &evidence)?)?;
@@ -66,7 +62,7 @@ pub(super) async fn recover_group(
     let has_started =
         |controller: &GroupController| controller.site().membership.set.epoch >= grant.epoch;
     if !handle
-        .wait_until(started + RECOVERY_TIMEOUT, has_started)
+        .wait_until(started + api.context.timeouts.recovery, has_started)
         .await
     {
         let message = format!(

@@ -2,7 +2,7 @@
 //! them alone. This goes through the gateway because it must work without quorum and without a peer
 //! connection.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
@@ -16,13 +16,6 @@ use warren_store::Store;
 
 use crate::registry::{AgentTunnel, GroupObservation, Registry};
 
-const UPDATE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Minimum time between two updates.
-const MIN_INTERVAL: Duration = Duration::from_millis(50);
-/// Further delay for each agent and each busy target, which bounds the work that a large group can
-/// cause.
-const INTERVAL_PER_ENTRY: Duration = Duration::from_millis(2);
-
 /// Sends the list after each change. Never returns.
 pub(super) async fn send_busy_targets(
     registry: &Registry,
@@ -30,6 +23,7 @@ pub(super) async fn send_busy_targets(
     tunnel: &AgentTunnel,
     mut client: ControlClient<Channel>,
 ) {
+    let timeouts = registry.control_timeouts();
     let mut changes = registry.watch_group(tunnel.group);
     let mut sent = Some(Vec::new());
     loop {
@@ -44,15 +38,20 @@ pub(super) async fn send_busy_targets(
             let request = UpdateBusyTargetsRequest {
                 targets: targets.clone(),
             };
-            let result = timeout(UPDATE_TIMEOUT, client.update_busy_targets(request)).await;
+            let result = timeout(timeouts.busy_update, client.update_busy_targets(request)).await;
             sent = matches!(result, Ok(Ok(_))).then_some(targets);
             if sent.is_none() {
                 debug!(agent = %tunnel.agent, "failed to send busy targets to agent, retrying");
             }
         }
-        sleep(MIN_INTERVAL + INTERVAL_PER_ENTRY * u32::try_from(entries).unwrap_or(u32::MAX)).await;
+        sleep(
+            timeouts.min_busy_update_interval
+                + timeouts.busy_update_interval_per_entry
+                    * u32::try_from(entries).unwrap_or(u32::MAX),
+        )
+        .await;
         if sent.is_none() {
-            sleep(super::RETRY_INTERVAL).await;
+            sleep(timeouts.retry_interval).await;
         } else if changes.changed().await.is_err() {
             return std::future::pending().await;
         }

@@ -55,10 +55,6 @@ const MAX_SUMMARY_LEN: usize = 200;
 const MAX_BUFFERED_BODY_LEN: u64 = 64 << 10;
 /// The HTTP/2 receive window, in bytes. Large enough for a site with a long round trip.
 const HTTP2_WINDOW: u32 = 4 << 20;
-/// How long a request on a pooled session can outlast its access.
-const WATCH_DELAY: Duration = Duration::from_millis(100);
-/// Timeout for reading the body of an agent's error response.
-const ERROR_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A response, and the session that it holds until its body has been read.
 struct UpstreamResponse {
@@ -217,8 +213,15 @@ impl HttpConnection {
                 let context =
                     self.failure_context(FailureHop::Agent, agent_error::reason(&head), &guard);
                 let is_logged = !is_served_by_agent || is_service_failure(head.status);
-                explain_agent_error(&mut head, reply, &context, policy.has_commands, is_logged)
-                    .await
+                explain_agent_error(
+                    &mut head,
+                    reply,
+                    &context,
+                    policy.has_commands,
+                    is_logged,
+                    self.frontend.timeouts.error_body,
+                )
+                .await
             }
             false => reply,
         };
@@ -378,7 +381,7 @@ impl HttpConnection {
         };
         // Routing has just checked the access, and most responses arrive before it is worth watching.
         let watch = async {
-            sleep(WATCH_DELAY).await;
+            sleep(self.frontend.timeouts.access_watch_delay).await;
             let dispatcher = &self.services().dispatcher;
             tokio::select! {
                 never = Box::pin(dispatcher.enforce_open_timeout(&guard)) => match never {},
@@ -541,6 +544,7 @@ async fn explain_agent_error(
     context: &FailureContext,
     is_command: bool,
     is_logged: bool,
+    error_body_timeout: Duration,
 ) -> UpstreamBody {
     let body = match reply {
         UpstreamBody::Buffered(bytes) => bytes,
@@ -549,7 +553,7 @@ async fn explain_agent_error(
         UpstreamBody::BufferedChunks(bytes) => bytes,
         UpstreamBody::Streaming(body, _client) => {
             let read = timeout(
-                ERROR_BODY_TIMEOUT,
+                error_body_timeout,
                 Limited::new(body, MAX_HEAD_LEN).collect(),
             )
             .await;

@@ -6,7 +6,6 @@
 use std::{
     pin::Pin,
     task::{Context, Poll},
-    time::Duration,
 };
 
 use bytes::Bytes;
@@ -16,11 +15,11 @@ use hyper::{
     body::{Body, Frame, Incoming, SizeHint},
 };
 use tokio::{runtime::Handle, time::timeout};
+use warren_core::timeouts;
 use warren_protocols::http::expects_continue;
 
 /// Maximum number of bytes of an unread request body that are read and discarded.
 const MAX_DRAIN_LEN: usize = 1 << 20;
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request body that, when dropped, reads and discards its remaining bytes in the background.
 pub(super) struct DrainingBody {
@@ -74,7 +73,7 @@ impl Drop for DrainingBody {
             runtime.spawn(async move {
                 let mut rest = Limited::new(rest, MAX_DRAIN_LEN);
                 drop(
-                    timeout(DRAIN_TIMEOUT, async {
+                    timeout(timeouts::CLOSE, async {
                         while let Some(Ok(_)) = rest.frame().await {}
                     })
                     .await,

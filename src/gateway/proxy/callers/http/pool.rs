@@ -3,12 +3,7 @@
 //! Callers never share a session, because the site's audit log attributes all of it to the caller
 //! that opened it.
 
-use std::{
-    collections::HashMap,
-    net::IpAddr,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::HashMap, net::IpAddr, sync::Arc, time::Instant};
 
 use axum::body::Body;
 use hyper::client::conn::http1::SendRequest;
@@ -20,18 +15,20 @@ use warren_fleet::resource_key::ResourceKey;
 use warren_protocols::http::ResponseHeadLimit;
 
 use super::upload::finish_upload;
-use crate::dispatch::{ReusableSession, SessionRoute};
+use crate::{
+    dispatch::{ReusableSession, SessionRoute},
+    timeouts::SessionPoolTimeouts,
+};
 
-/// How long a session stays in the pool. This also delays an agent's drain.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// A session that is not ready this soon after its response is still sending the request body.
-const READY_TIMEOUT: Duration = Duration::from_millis(100);
 /// Maximum number of idle sessions per resource and caller.
 const MAX_IDLE_PER_KEY: usize = 256;
 
 /// Idle sessions that later HTTP requests can reuse. Cheap to clone.
 #[derive(Clone, Default)]
-pub(in crate::callers) struct HttpSessionPool(Arc<Mutex<IdleSessions>>);
+pub(in crate::callers) struct HttpSessionPool {
+    sessions: Arc<Mutex<IdleSessions>>,
+    timeouts: SessionPoolTimeouts,
+}
 
 /// An open session, on which the agent waits for the next request.
 pub(super) struct PooledSession {
@@ -84,7 +81,7 @@ impl HttpSessionPool {
     /// Returns whether the pool may have a session for the caller.
     pub(super) fn has_sessions(&self, access: &Access) -> bool {
         let key = access.into();
-        self.0
+        self.sessions
             .lock()
             .idle
             .get(&key)
@@ -93,11 +90,11 @@ impl HttpSessionPool {
 
     pub(super) fn take(&self, access: &Access, route: SessionRoute) -> Option<PooledSession> {
         let key = access.into();
-        let mut sessions = self.0.lock();
+        let mut sessions = self.sessions.lock();
         let idle = sessions.idle.get_mut(&key)?;
         let position = idle.iter().rposition(|(last_used, session, _)| {
             session.reuse_info.route == Some(route)
-                && last_used.elapsed() < IDLE_TIMEOUT
+                && last_used.elapsed() < self.timeouts.idle
                 && !session.sender.is_closed()
         })?;
         Some(idle.remove(position).1)
@@ -119,7 +116,7 @@ impl HttpSessionPool {
         let access = access.clone();
         let busy = busy.clone();
         tokio::spawn(async move {
-            match timeout(READY_TIMEOUT, session.sender.ready()).await {
+            match timeout(pool.timeouts.ready, session.sender.ready()).await {
                 Ok(Ok(())) => pool.put_idle(&access, session),
                 _ => session.finish(access, permit).await,
             }
@@ -128,7 +125,7 @@ impl HttpSessionPool {
     }
 
     fn put_idle(&self, access: &Access, session: PooledSession) {
-        let mut sessions = self.0.lock();
+        let mut sessions = self.sessions.lock();
         let idle = sessions.idle.entry(access.into()).or_default();
         if session.reuse_info.route.is_some()
             && idle.len() < MAX_IDLE_PER_KEY
@@ -145,11 +142,11 @@ impl HttpSessionPool {
 
     async fn sweep(self) {
         loop {
-            sleep(IDLE_TIMEOUT).await;
-            let mut sessions = self.0.lock();
+            sleep(self.timeouts.idle).await;
+            let mut sessions = self.sessions.lock();
             for idle in sessions.idle.values_mut() {
                 let expired = idle.extract_if(.., |(last_used, session, _)| {
-                    last_used.elapsed() >= IDLE_TIMEOUT || session.sender.is_closed()
+                    last_used.elapsed() >= self.timeouts.idle || session.sender.is_closed()
                 });
                 expired.for_each(|(_, session, access)| session.close(access));
             }

@@ -23,8 +23,6 @@ use super::{
 };
 use crate::dispatch::{CallerSession, SessionPurpose};
 
-/// Timeout for the first bytes. Browsers open connections well before they use them.
-const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(75);
 const FIRST_READ_LEN: usize = 4 << 10;
 
 impl HttpFrontend {
@@ -38,7 +36,9 @@ impl HttpFrontend {
             return;
         };
         let mut stream = upgraded.stream;
-        let Some(first_bytes) = read_first_bytes(&mut stream, upgraded.read_buf).await else {
+        let Some(first_bytes) =
+            read_first_bytes(&mut stream, upgraded.read_buf, self.timeouts.idle).await
+        else {
             return;
         };
         if !first_bytes.starts_with(&[TLS_HANDSHAKE]) {
@@ -61,7 +61,7 @@ impl HttpFrontend {
         let handle = session.retirement_handle();
         let first_bytes = tokio::select! {
             biased;
-            first_bytes = read_first_bytes(&mut session, Bytes::new()) => first_bytes,
+            first_bytes = read_first_bytes(&mut session, Bytes::new(), self.timeouts.idle) => first_bytes,
             // The latest time leaves room for a request that is on its way.
             _ = handle.requested(1.0) => None,
         };
@@ -109,11 +109,15 @@ impl HttpFrontend {
 
 /// Returns `buffered` if it is not empty, and otherwise reads. Returns `None` on a disconnect or
 /// timeout.
-async fn read_first_bytes(stream: &mut (impl AsyncRead + Unpin), buffered: Bytes) -> Option<Bytes> {
+async fn read_first_bytes(
+    stream: &mut (impl AsyncRead + Unpin),
+    buffered: Bytes,
+    idle_timeout: Duration,
+) -> Option<Bytes> {
     if !buffered.is_empty() {
         return Some(buffered);
     }
     let mut first_bytes = BytesMut::with_capacity(FIRST_READ_LEN);
-    let count = timeout(FIRST_READ_TIMEOUT, stream.read_buf(&mut first_bytes)).await;
+    let count = timeout(idle_timeout, stream.read_buf(&mut first_bytes)).await;
     matches!(count, Ok(Ok(1..))).then(|| first_bytes.freeze())
 }

@@ -27,8 +27,6 @@ use super::{
 };
 use crate::dispatch::RequestSession;
 
-/// A response counts as paused once its caller has taken nothing for this long.
-const MIN_PAUSE: Duration = Duration::from_secs(120);
 /// Keeps paused responses from holding all the memory that a tunnel's sessions share.
 const MAX_PAUSED_PER_TENANT: usize = 64;
 
@@ -105,6 +103,7 @@ impl StreamedBody {
         let watched = session.clone();
         let busy = connection.busy.clone();
         let limiter = connection.frontend.pause_limiter.clone();
+        let min_pause = connection.frontend.timeouts.min_pause;
         let watcher = tokio::spawn(async move {
             let acquire = || {
                 limiter
@@ -113,7 +112,7 @@ impl StreamedBody {
             };
             let (reason, detail) = tokio::select! {
                 denial = access.revoked() => (ResetReason::Revoked, denial.to_string()),
-                pause = wait_for_stall(&watched, acquire) => (
+                pause = wait_for_stall(&watched, acquire, min_pause) => (
                     ResetReason::CallerStalled,
                     format!("ended by the gateway after {} s without progress", pause.as_secs()),
                 ),
@@ -238,13 +237,14 @@ impl Drop for StreamedBody {
 async fn wait_for_stall<P>(
     session: &Mutex<StreamedSession>,
     acquire: impl Fn() -> Option<P>,
+    min_pause: Duration,
 ) -> Duration {
     let mut permit = None;
     loop {
-        sleep(MIN_PAUSE / 4).await;
+        sleep(min_pause / 4).await;
         let unread_since = session.lock().unread_since;
         let pause = unread_since.map_or(Duration::ZERO, |since| since.elapsed());
-        if pause < MIN_PAUSE {
+        if pause < min_pause {
             permit = None;
             continue;
         }
@@ -257,6 +257,7 @@ async fn wait_for_stall<P>(
 
 #[cfg(test)]
 mod tests {
+    use crate::timeouts::HttpTimeouts;
     use tokio::time::timeout;
 
     use super::*;
@@ -275,7 +276,7 @@ mod tests {
                 is_aborted: false,
                 unread_since: is_unread.then(Instant::now),
             });
-            let stall = wait_for_stall(&session, || permit);
+            let stall = wait_for_stall(&session, || permit, HttpTimeouts::DEFAULT.min_pause);
             let result = timeout(Duration::from_secs(minutes * 60), stall).await;
             assert_eq!(result.is_ok(), is_stall, "{minutes} minutes");
         }

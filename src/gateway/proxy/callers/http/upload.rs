@@ -38,8 +38,8 @@ pub(super) async fn finish_upload(
         }
     };
     tokio::select! {
-            () = delivered => {}
-            () = stalled => resetter.reset(ResetReason::CallerStalled, "the upload made no progress"),
-            denial = access.revoked() => resetter.reset(ResetReason::Revoked, &denial.to_string()),
+        () = delivered => {}
+        () = stalled => resetter.reset(ResetReason::CallerStalled, "the upload made no progress"),
+        denial = access.revoked() => resetter.reset(ResetReason::Revoked, &denial.to_string()),
     }
 }

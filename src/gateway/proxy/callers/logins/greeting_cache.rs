@@ -23,17 +23,9 @@ use warren_fleet::resource_key::ResourceKey;
 use crate::{
     callers::CallerServices,
     dispatch::{Dispatcher, SessionPurpose},
+    timeouts::GreetingTimeouts,
 };
 
-/// Minimum time between two requests to the agents for one resource's server greeting.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-/// How long the client that causes a refresh waits for it, before it gets the old greeting.
-const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
-/// Minimum time before a request that returned no greeting is retried.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the entry of an unused or deleted resource is kept.
-const RETENTION: Duration = Duration::from_secs(3_600);
-const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a greeting, in bytes.
 const MAX_GREETING_LEN: u64 = 64 << 10;
 
@@ -47,7 +39,10 @@ pub(super) struct GreetingCache {
 
 /// The cached greetings, at most one per resource.
 #[derive(Debug, Default)]
-struct GreetingTable(Mutex<BTreeMap<ResourceKey, GreetingEntry>>);
+struct GreetingTable {
+    entries: Mutex<BTreeMap<ResourceKey, GreetingEntry>>,
+    timeouts: GreetingTimeouts,
+}
 
 #[derive(Debug)]
 struct GreetingEntry {
@@ -90,8 +85,9 @@ impl GreetingCache {
             // evicted.
             let dispatcher = self.dispatcher.clone();
             let key = key.clone();
+            let limit = self.table.timeouts.read;
             self.tasks.spawn(async move {
-                let fetched = Box::pin(fetch_greeting(&dispatcher, key, remote_addr)).await;
+                let fetched = Box::pin(fetch_greeting(&dispatcher, key, remote_addr, limit)).await;
                 state.send_modify(|state| match fetched {
                     Some(greeting) => *state = GreetingState::Cached(greeting),
                     None if matches!(state, GreetingState::Cached(_)) => {}
@@ -104,7 +100,7 @@ impl GreetingCache {
             let _ = current.changed().await;
         } else if must_fetch {
             // The cached greeting may be hours old, and from before an upgrade of the server.
-            let _ = timeout(REFRESH_TIMEOUT, current.changed()).await;
+            let _ = timeout(self.table.timeouts.refresh, current.changed()).await;
         }
         match &*current.borrow() {
             GreetingState::Cached(greeting) => Some(greeting.clone()),
@@ -115,7 +111,7 @@ impl GreetingCache {
 
 impl GreetingTable {
     fn update(&self, key: &ResourceKey, greeting: Bytes) {
-        if let Some(entry) = self.0.lock().get(key) {
+        if let Some(entry) = self.entries.lock().get(key) {
             entry.state.send_replace(GreetingState::Cached(greeting));
         }
     }
@@ -128,16 +124,16 @@ impl GreetingTable {
         revision: Revision,
         now: Instant,
     ) -> (watch::Sender<GreetingState>, bool) {
-        let mut entries = self.0.lock();
+        let mut entries = self.entries.lock();
         if let Some(entry) = entries
             .get_mut(key)
             .filter(|entry| entry.revision == revision)
         {
             let has_failed = matches!(*entry.state.borrow(), GreetingState::Unavailable);
             let interval = if has_failed {
-                RETRY_INTERVAL
+                self.timeouts.retry_interval
             } else {
-                REFRESH_INTERVAL
+                self.timeouts.refresh_interval
             };
             let is_due = now.duration_since(entry.requested_at) >= interval;
             if is_due {
@@ -148,7 +144,7 @@ impl GreetingTable {
             }
             return (entry.state.clone(), is_due);
         }
-        entries.retain(|_, entry| now.duration_since(entry.requested_at) < RETENTION);
+        entries.retain(|_, entry| now.duration_since(entry.requested_at) < self.timeouts.retention);
         let state = watch::Sender::new(GreetingState::Fetching);
         entries.insert(
             key.clone(),
@@ -166,6 +162,7 @@ async fn fetch_greeting(
     dispatcher: &Dispatcher,
     key: ResourceKey,
     remote_addr: SocketAddr,
+    read_timeout: Duration,
 ) -> Option<Bytes> {
     let resource = key.resource.clone();
     let access = dispatcher.access(AccessRequest::internal(key, remote_addr), None);
@@ -181,7 +178,7 @@ async fn fetch_greeting(
     };
     let mut greeting = Vec::new();
     let mut reader = AsyncReadExt::take(session.agent_stream(), MAX_GREETING_LEN);
-    let read = timeout(READ_TIMEOUT, reader.read_to_end(&mut greeting)).await;
+    let read = timeout(read_timeout, reader.read_to_end(&mut greeting)).await;
     session.finish();
     matches!(read, Ok(Ok(1..))).then(|| greeting.into())
 }
@@ -191,6 +188,8 @@ mod tests {
     use warren_core::id::GroupId;
 
     use super::*;
+
+    const TIMEOUTS: GreetingTimeouts = GreetingTimeouts::DEFAULT;
 
     #[test]
     fn greeting_is_fetched_once_per_interval_for_any_number_of_clients() {
@@ -207,7 +206,7 @@ mod tests {
         };
         assert_eq!(fetches(1, Duration::ZERO), 1);
         assert_eq!(
-            fetches(1, RETRY_INTERVAL),
+            fetches(1, TIMEOUTS.retry_interval),
             0,
             "the first request is still running"
         );
@@ -216,10 +215,10 @@ mod tests {
             .0
             .send_replace(GreetingState::Unavailable);
         assert_eq!(fetches(1, Duration::ZERO), 0);
-        assert_eq!(fetches(1, RETRY_INTERVAL), 1);
+        assert_eq!(fetches(1, TIMEOUTS.retry_interval), 1);
         table.update(&resource_key, Bytes::from_static(b"greeting"));
-        assert_eq!(fetches(1, REFRESH_INTERVAL), 0);
-        assert_eq!(fetches(1, REFRESH_INTERVAL * 2), 1);
+        assert_eq!(fetches(1, TIMEOUTS.refresh_interval), 0);
+        assert_eq!(fetches(1, TIMEOUTS.refresh_interval * 2), 1);
         let state = |revision| table.lookup(&resource_key, revision, start).0;
         assert!(
             matches!(*state(1).borrow(), GreetingState::Cached(_)),
