@@ -5,42 +5,31 @@
 //! statement.
 
 use std::{
-    cell::Cell,
-    error::Error,
     io,
     path::Path,
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use futures_util::future::BoxFuture;
-use parking_lot::Mutex;
-use quota_check::QuotaCheck;
-use sqlx::{
-    AssertSqlSafe, Either, Sqlite, SqlitePool,
-    migrate::MigrateError,
-    pool::{PoolConnection, PoolOptions},
-    sqlite::SqliteError,
-};
+use sqlx::{SqlitePool, migrate::MigrateError, pool::PoolOptions};
 use tokio::{
     sync::{Notify, OwnedSemaphorePermit},
     time::timeout,
 };
-use tracing::debug;
-use warren_identity::owner_only_file;
+use warren_net::{block_in_place, line_appender::LineAppender};
 
 use crate::{
-    AuditRecord, Result, Revocation, RevocationJournal, StoreError, StoreLocation,
-    audit_writer::AuditRecorder, clock::now_s,
+    AuditRecord, Result, RevocationJournal, StoreError, StoreLocation, audit_writer::AuditRecorder,
 };
 
 pub(crate) mod audit_entry;
 mod batched_fsync;
+mod connection;
 pub(crate) mod copy_log;
 pub(crate) mod deployment;
+mod errors;
+mod fallback;
 pub(crate) mod idempotency;
 pub(crate) mod json_row;
 mod listen_notify;
@@ -52,15 +41,22 @@ mod replica;
 mod row;
 mod sqlite;
 mod statement;
+mod transaction;
 pub(crate) mod work_counter;
 mod write_lock;
 
 use batched_fsync::Wal;
+use connection::AnyConnection;
+pub(crate) use connection::ConnectionGuard;
+pub(crate) use errors::{classify_error, is_unavailable};
+use errors::{open_error, reword_tls_error};
+use fallback::OutageFallback;
+pub use fallback::{has_read_local_copy, with_cached_reads};
 pub(crate) use listen_notify::{ChangeListener, ListenerTimeouts};
 pub(crate) use replica::Replica;
 pub(crate) use row::{DbRow, map_unique_violation, not_found};
 pub(crate) use statement::{SqlExecutor, SqlValue, Statement, sql};
-use warren_net::{block_in_place, line_appender::LineAppender};
+pub(crate) use transaction::Transaction;
 use work_counter::WorkCounter;
 pub(crate) use write_lock::{Owner, WriteLock};
 
@@ -77,43 +73,13 @@ const BULK_TIMEOUT: Duration = Duration::from_secs(600);
 const BEGIN_WRITE: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
 const BEGIN_SNAPSHOT_READ: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
 
-/// The SQLSTATE codes besides class 08 that mean "unavailable": too many connections; a server that
-/// is starting or stopping; a statement, lock or transaction timeout; and a deadlock.
-const UNAVAILABLE_SQLSTATES: [&str; 8] = [
-    "53300", "57P01", "57P02", "57P03", "57014", "55P03", "25P03", "40P01",
-];
-/// The SQLSTATE codes `read_only_sql_transaction` and `disk_full`.
-const READ_ONLY_SQLSTATES: [&str; 2] = ["25006", "53100"];
-/// `SQLITE_READONLY`, `SQLITE_IOERR`, `SQLITE_FULL` and `SQLITE_CANTOPEN`. A full or read-only disk
-/// causes any of them, depending on which file SQLite touches first.
-const READ_ONLY_SQLITE_CODES: [u32; 4] = [8, 10, 13, 14];
-
 const SQLITE_UNIX_TIME: &str = "unixepoch()";
 const POSTGRES_UNIX_TIME: &str = "CAST(extract(epoch FROM now()) AS BIGINT)";
-
-tokio::task_local! {
-    /// Whether the local copy has answered a read.
-    static CACHED_READS: Cell<bool>;
-}
-
-/// Runs `future` with permission to read from the gateway's local copy of the store while the
-/// database is unavailable.
-///
-/// The copy may lack the latest changes. Use it to admit agents and callers and to show state,
-/// never to decide on a change. The permission does not extend to tasks that `future` spawns.
-pub fn with_cached_reads<F: Future>(future: F) -> impl Future<Output = F::Output> {
-    CACHED_READS.scope(Cell::new(false), future)
-}
-
-/// Returns whether the local copy has answered any read within the current [`with_cached_reads`].
-pub fn has_read_local_copy() -> bool {
-    CACHED_READS.try_with(Cell::get).unwrap_or_default()
-}
 
 #[derive(Debug, Clone)]
 pub(crate) struct Database {
     pool: DatabasePool,
-    fallback: Arc<OutageFallback>,
+    pub(crate) fallback: Arc<OutageFallback>,
     journal: RevocationJournal,
     pub(crate) audit_file: Arc<OnceLock<LineAppender<AuditRecord>>>,
     /// Notified after each write of this process.
@@ -129,55 +95,12 @@ enum DatabasePool {
     Postgres(postgres::ConnectionPool),
 }
 
-/// What the [`StoreMonitor`](crate::StoreMonitor) has prepared for an outage.
-#[derive(Debug, Default)]
-struct OutageFallback {
-    is_down: AtomicBool,
-    is_stalled: AtomicBool,
-    replica: Mutex<Option<Arc<Replica>>>,
-    is_replica_outdated: AtomicBool,
-}
-
-/// A connection from either pool.
-type AnyPoolConnection = Either<PoolConnection<Sqlite>, postgres::PooledConnection>;
-
-/// A connection that returns to its pool only if it is idle.
-///
-/// If it is dropped during a statement or transaction, it is closed instead, and the next use of
-/// a PostgreSQL pool terminates its backend.
-#[derive(Debug)]
-pub(crate) struct ConnectionGuard {
-    connection: Option<AnyPoolConnection>,
-    _write_permit: Option<OwnedSemaphorePermit>,
-    in_flight: bool,
-    in_transaction: bool,
-    timeout: Duration,
-    work: WorkCounter,
-}
-
-/// A transaction, which is rolled back unless [`Transaction::commit`] succeeds.
-#[derive(Debug)]
-pub(crate) struct Transaction {
-    guard: ConnectionGuard,
-    database: Database,
-    operation: &'static str,
-    revocations: Vec<Revocation>,
-    quota_checks: Vec<QuotaCheck>,
-    audit_entries: Vec<AuditRecord>,
-    deferred: Vec<Statement>,
-    changed_rows: u64,
-}
-
-impl StoreError {
-    /// Whether the database refused a write because it is read-only or out of disk space.
-    pub fn is_read_only(&self) -> bool {
-        let Self::Unavailable { source, .. } = self else {
-            return false;
-        };
-        source
-            .downcast_ref::<sqlx::Error>()
-            .is_some_and(is_read_only)
-    }
+/// The outcome of [`Database::probe_write`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WriteProbe {
+    Committed,
+    /// No response came in time. PostgreSQL ends every wait sooner, except that of a commit.
+    Stalled,
 }
 
 impl Database {
@@ -263,46 +186,6 @@ impl Database {
         &self.journal
     }
 
-    /// While the database is marked as down, statements fail at once instead of waiting for a
-    /// timeout.
-    pub(crate) fn set_down(&self, is_down: bool) {
-        self.fallback.is_down.store(is_down, Relaxed);
-    }
-
-    pub(crate) fn is_down(&self) -> bool {
-        self.fallback.is_down.load(Relaxed)
-    }
-
-    /// While the database is marked as stalled, writes fail at once.
-    pub(crate) fn set_stalled(&self, is_stalled: bool) {
-        self.fallback.is_stalled.store(is_stalled, Relaxed);
-    }
-
-    pub(crate) fn set_replica(&self, replica: Option<Replica>) {
-        let previous = std::mem::replace(&mut *self.fallback.replica.lock(), replica.map(Arc::new));
-        drop(previous);
-    }
-
-    pub(crate) fn set_replica_outdated(&self, is_outdated: bool) {
-        self.fallback
-            .is_replica_outdated
-            .store(is_outdated, Relaxed);
-    }
-
-    pub(crate) fn is_replica_outdated(&self) -> bool {
-        self.fallback.is_replica_outdated.load(Relaxed)
-    }
-
-    /// Returns the replica, unless it has expired or is known to lack changes.
-    pub(crate) fn usable_replica(&self) -> Option<Arc<Replica>> {
-        let replica = self.fallback.replica.lock().clone()?;
-        (!self.is_replica_outdated() && now_s() < replica.expires_s).then_some(replica)
-    }
-
-    pub(crate) fn has_replica(&self) -> bool {
-        self.fallback.replica.lock().is_some()
-    }
-
     /// Runs a query outside a transaction. Within [`with_cached_reads`], the replica answers it if
     /// the database is unavailable.
     pub(crate) fn read<'a>(
@@ -314,36 +197,19 @@ impl Database {
                 Ok(mut connection) => connection.fetch_rows(statement).await,
                 Err(error) => Err(error),
             };
-            let error = match result {
-                Err(error @ StoreError::Unavailable { .. })
-                    if CACHED_READS.try_with(|_| ()).is_ok() =>
-                {
-                    error
+            match result {
+                Err(error @ StoreError::Unavailable { .. }) => {
+                    self.fallback.read(statement).await.ok_or(error)
                 }
-                result => return result,
-            };
-            let Some(replica) = self.usable_replica() else {
-                return Err(error);
-            };
-            CACHED_READS.with(|has_read| has_read.set(true));
-            replica.fetch_rows(statement).await.map_err(|cause| {
-                let operation = statement.operation();
-                let cause = &cause as &dyn Error;
-                debug!(
-                    operation,
-                    error = cause,
-                    "failed to read the local copy of the store"
-                );
-                error
-            })
+                result => result,
+            }
         })
     }
 
-    /// Makes a write that changes nothing. Returns whether the database responded in time.
-    /// PostgreSQL ends every wait sooner than that, except that of a commit.
-    pub(crate) async fn probe_write(&self) -> Result<bool> {
+    /// Makes a write that changes nothing.
+    pub(crate) async fn probe_write(&self) -> Result<WriteProbe> {
         let operation = "write to the store";
-        // SQLite would skip an `UPDATE` that leaves the row as it is.
+        // SQLite would skip an `UPDATE` that leaves the row as it is. Nothing reads `user_version`.
         let text = if self.is_sqlite() {
             "PRAGMA user_version = 0"
         } else {
@@ -352,9 +218,12 @@ impl Database {
              DELETE FROM changes WHERE xid = pg_current_xact_id()::text::bigint"
         };
         let mut guard = self.acquire(operation).await?;
+        // The guard's own timeout would report a stall as an outage.
         guard.timeout = BULK_TIMEOUT;
-        let response = timeout(RESPONSE_TIMEOUT, guard.execute_raw(operation, text)).await;
-        Ok(response.ok().transpose()?.is_some())
+        match timeout(RESPONSE_TIMEOUT, guard.execute_raw(operation, text)).await {
+            Ok(result) => result.map(|()| WriteProbe::Committed),
+            Err(_) => Ok(WriteProbe::Stalled),
+        }
     }
 
     /// Closes the connections that are not in use. Returns the number that remain open.
@@ -375,10 +244,10 @@ impl Database {
     fn acquire_for_write(&self, operation: &'static str) -> BoxFuture<'_, Result<ConnectionGuard>> {
         Box::pin(async move {
             let permit = match &self.pool {
-                _ if self.fallback.is_stalled.load(Relaxed) => {
+                _ if self.fallback.is_stalled() => {
                     Err(sqlx::Error::Io(io::Error::other("commits are stalled")))
                 }
-                DatabasePool::Postgres(pool) if !self.is_down() => {
+                DatabasePool::Postgres(pool) if !self.fallback.is_down() => {
                     pool.acquire_write_permit().await.map(Some)
                 }
                 _ => Ok(None),
@@ -394,7 +263,8 @@ impl Database {
         write_permit: Option<OwnedSemaphorePermit>,
     ) -> BoxFuture<'_, Result<ConnectionGuard>> {
         Box::pin(async move {
-            if self.is_down() {
+            if self.fallback.is_down() {
+                // SQLite is only ever down because its disk is unwritable, and the API says so.
                 let kind = match self.is_sqlite() {
                     true => io::ErrorKind::ReadOnlyFilesystem,
                     false => io::ErrorKind::NotConnected,
@@ -403,18 +273,15 @@ impl Database {
                 return Err(classify_error(operation, source.into()));
             }
             let acquired = match &self.pool {
-                DatabasePool::Sqlite(pool, _) => pool.acquire().await.map(Either::Left),
-                DatabasePool::Postgres(pool) => pool.acquire().await.map(Either::Right),
+                DatabasePool::Sqlite(pool, _) => pool.acquire().await.map(AnyConnection::Sqlite),
+                DatabasePool::Postgres(pool) => pool.acquire().await.map(AnyConnection::Postgres),
             };
-            let connection = Some(acquired.map_err(|error| classify_error(operation, error))?);
-            Ok(ConnectionGuard {
+            let connection = acquired.map_err(|error| classify_error(operation, error))?;
+            Ok(ConnectionGuard::new(
                 connection,
-                _write_permit: write_permit,
-                in_flight: false,
-                in_transaction: false,
-                timeout: RESPONSE_TIMEOUT,
-                work: self.work.clone(),
-            })
+                write_permit,
+                self.work.clone(),
+            ))
         })
     }
 
@@ -525,348 +392,18 @@ impl Database {
         }
     }
 
+    /// Adds an entry to the file, if there is one.
+    pub(crate) fn copy_to_audit_file(&self, entry: &AuditRecord) {
+        if let Some(file) = self.audit_file.get() {
+            file.append(Box::new(entry.clone()));
+        }
+    }
+
     pub(crate) async fn close(&self) {
         match &self.pool {
             DatabasePool::Sqlite(pool, _) => pool.close().await,
             DatabasePool::Postgres(pool) => pool.close().await,
         }
-    }
-}
-
-impl Transaction {
-    async fn begin(
-        database: Database,
-        mut guard: ConnectionGuard,
-        operation: &'static str,
-        begin: &str,
-    ) -> Result<Self> {
-        guard.in_transaction = true;
-        guard.execute_raw(operation, begin).await?;
-        Ok(Self::new(database, guard, operation))
-    }
-
-    const fn new(database: Database, guard: ConnectionGuard, operation: &'static str) -> Self {
-        Self {
-            guard,
-            database,
-            operation,
-            revocations: Vec::new(),
-            quota_checks: Vec::new(),
-            audit_entries: Vec::new(),
-            deferred: Vec::new(),
-            changed_rows: 0,
-        }
-    }
-
-    /// Commits, together with the current action's audit entry and idempotency key if any row has
-    /// changed. Fails with [`StoreError::QuotaExceeded`] or [`StoreError::IdempotencyKeyInUse`]
-    /// instead if the request must not make the change.
-    pub(crate) fn commit(mut self) -> BoxFuture<'static, Result<()>> {
-        Box::pin(async move {
-            let recorder = AuditRecorder::current().filter(|_| self.changed_rows > 0);
-            let prepared = self.prepare_commit(recorder.as_ref()).await;
-            let (mut tx, entries) = self.continue_if_ok(prepared).await?;
-            let database = tx.database.clone();
-            let operation = tx.operation;
-            let revocations = std::mem::take(&mut tx.revocations);
-            // Release the connection first, so that others can write while this change waits for
-            // the disk.
-            tx.finish("COMMIT").await?;
-            if let Some(recorder) = recorder {
-                recorder.on_committed(&entries);
-            }
-            for entry in &entries {
-                database.copy_to_audit_file(entry);
-            }
-            if !revocations.is_empty() {
-                database.journal.add_committed(revocations);
-                database.journal.save().await;
-            }
-            database.finish_write(operation).await
-        })
-    }
-
-    /// Runs the statements that end a transaction. Returns the audit entries that it has written.
-    async fn prepare_commit(
-        &mut self,
-        recorder: Option<&AuditRecorder>,
-    ) -> Result<Vec<AuditRecord>> {
-        for check in std::mem::take(&mut self.quota_checks) {
-            check.finish(self).await?;
-        }
-        let mut entries = std::mem::take(&mut self.audit_entries);
-        entries.extend(recorder.and_then(|recorder| recorder.entry_for_commit(self.changed_rows)));
-        for entry in &mut entries {
-            audit_entry::insert(self, entry).await?;
-        }
-        if recorder.is_some() {
-            idempotency::claim_for_request(self).await?;
-        }
-        if let Some(last) = self.deferred.pop() {
-            last.execute_with_deferred(self).await?;
-        }
-        if let Some(recorder) = recorder {
-            recorder.on_commit_attempt();
-        }
-        Ok(entries)
-    }
-
-    /// Postpones a write until the commit, where all such writes share a round trip. They run in
-    /// no particular order, and neither they nor the quota checks see each other's effects.
-    pub(crate) fn defer(&mut self, write: Statement) {
-        self.deferred.push(write);
-    }
-
-    pub(crate) fn audit_on_commit(&mut self, entries: Vec<AuditRecord>) {
-        self.audit_entries.extend(entries);
-    }
-
-    pub(crate) fn add_to_journal_on_commit(&mut self, revocation: Revocation) {
-        self.revocations.push(revocation);
-    }
-
-    pub(crate) const fn journal(&self) -> &RevocationJournal {
-        &self.database.journal
-    }
-
-    /// Takes another lock. To avoid deadlocks, a tenant's lock must come before a named one.
-    pub(crate) async fn lock(&mut self, lock: WriteLock) -> Result<()> {
-        match lock.to_sql().filter(|_| !self.database.is_sqlite()) {
-            Some(text) => self.guard.execute_raw(self.operation, &text).await,
-            None => Ok(()),
-        }
-    }
-
-    /// Locks a value that several tenants may want, such as an external ID.
-    pub(crate) async fn lock_value(&mut self, value: &str) -> Result<()> {
-        if self.database.is_sqlite() {
-            return Ok(());
-        }
-        let lock = sql(
-            self.operation,
-            "SELECT pg_advisory_xact_lock(hashtextextended($1, 1))",
-        );
-        lock.bind(value).fetch_rows(self).await.map(drop)
-    }
-
-    pub(crate) async fn rollback(self) -> Result<()> {
-        self.finish("ROLLBACK").await
-    }
-
-    /// See [`Database::unix_time_sql`].
-    pub(crate) const fn unix_time_sql(&self) -> &'static str {
-        self.database.unix_time_sql()
-    }
-
-    async fn finish(mut self, command: &'static str) -> Result<()> {
-        if self.guard.in_transaction {
-            self.guard.execute_raw(self.operation, command).await?;
-        }
-        self.guard.in_transaction = false;
-        Ok(())
-    }
-
-    async fn use_bulk_timeout(&mut self) -> Result<()> {
-        self.guard.timeout = BULK_TIMEOUT;
-        if matches!(self.guard.connection, Some(Either::Right(_))) {
-            let command = format!("SET LOCAL statement_timeout = {}", BULK_TIMEOUT.as_millis());
-            self.guard.execute_raw(self.operation, &command).await?;
-        }
-        Ok(())
-    }
-}
-
-impl ConnectionGuard {
-    /// Returns the number of affected rows.
-    pub(crate) fn execute<'a>(
-        &'a mut self,
-        statement: &'a Statement,
-    ) -> BoxFuture<'a, Result<u64>> {
-        Box::pin(async move {
-            let operation = statement.operation();
-            let limit = self.timeout;
-            let result = match self.start_statement(operation)? {
-                Either::Left(conn) => {
-                    with_timeout(limit, statement.to_sqlx_query().execute(&mut **conn))
-                        .await
-                        .map(|result| result.rows_affected())
-                }
-                Either::Right(conn) => with_timeout(
-                    limit,
-                    statement.to_sqlx_query().execute(&mut conn.connection),
-                )
-                .await
-                .map(|result| result.rows_affected()),
-            };
-            self.finish_statement(operation, result)
-                .inspect(|rows| self.work.add_rows(*rows))
-        })
-    }
-
-    pub(crate) fn fetch_rows<'a>(
-        &'a mut self,
-        statement: &'a Statement,
-    ) -> BoxFuture<'a, Result<Vec<DbRow>>> {
-        Box::pin(async move {
-            let operation = statement.operation();
-            let limit = self.timeout;
-            let result = match self.start_statement(operation)? {
-                Either::Left(conn) => {
-                    with_timeout(limit, statement.to_sqlx_query().fetch_all(&mut **conn))
-                        .await
-                        .map(|rows| rows.into_iter().map(DbRow::Sqlite).collect())
-                }
-                Either::Right(conn) => with_timeout(
-                    limit,
-                    statement.to_sqlx_query().fetch_all(&mut conn.connection),
-                )
-                .await
-                .map(|rows| rows.into_iter().map(DbRow::Postgres).collect()),
-            };
-            self.finish_statement(operation, result)
-                .inspect(|rows: &Vec<DbRow>| self.work.add_rows(rows.len() as u64))
-        })
-    }
-
-    /// Runs SQL without parameters and without preparing it.
-    fn execute_raw<'a>(
-        &'a mut self,
-        operation: &'static str,
-        text: &'a str,
-    ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            let limit = self.timeout;
-            let command = sqlx::raw_sql(AssertSqlSafe(text));
-            let result = match self.start_statement(operation)? {
-                Either::Left(conn) => with_timeout(limit, command.execute(&mut **conn))
-                    .await
-                    .map(drop),
-                Either::Right(conn) => with_timeout(limit, command.execute(&mut conn.connection))
-                    .await
-                    .map(drop),
-            };
-            self.finish_statement(operation, result)
-        })
-    }
-
-    fn start_statement(&mut self, operation: &'static str) -> Result<&mut AnyPoolConnection> {
-        self.in_flight = true;
-        self.work.add_statement();
-        self.connection
-            .as_mut()
-            .ok_or_else(|| classify_error(operation, sqlx::Error::PoolClosed))
-    }
-
-    fn finish_statement<T>(
-        &mut self,
-        operation: &'static str,
-        result: sqlx::Result<T>,
-    ) -> Result<T> {
-        self.in_flight = match &result {
-            Ok(_) => false,
-            Err(sqlx::Error::Database(error)) => postgres::ends_session(&**error),
-            Err(_) => true,
-        };
-        result.map_err(|error| classify_error(operation, error))
-    }
-}
-
-impl Drop for ConnectionGuard {
-    fn drop(&mut self) {
-        if self.in_flight || self.in_transaction {
-            match self.connection.take() {
-                Some(Either::Left(conn)) => drop(conn.detach()),
-                Some(Either::Right(conn)) => drop(postgres::PooledConnection::take(conn)),
-                None => {}
-            }
-        }
-    }
-}
-
-async fn with_timeout<T>(
-    limit: Duration,
-    future: impl Future<Output = sqlx::Result<T>>,
-) -> sqlx::Result<T> {
-    let timed_out = |_| {
-        let message = format!("query timed out after {}s", limit.as_secs());
-        sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, message))
-    };
-    timeout(limit, future).await.map_err(timed_out)?
-}
-
-/// Converts the error of a failed `operation`, distinguishing an unavailable database from a
-/// rejection, and counts it.
-pub(crate) fn classify_error(operation: &'static str, source: sqlx::Error) -> StoreError {
-    let error = match reword_tls_error(source) {
-        sqlx::Error::PoolTimedOut => {
-            let message = format!("connection timed out after {}s", ACQUIRE_TIMEOUT.as_secs());
-            StoreError::Unavailable {
-                operation,
-                source: io::Error::new(io::ErrorKind::TimedOut, message).into(),
-            }
-        }
-        source if is_unavailable(&source) => StoreError::Unavailable {
-            operation,
-            source: source.into(),
-        },
-        source => StoreError::Database { operation, source },
-    };
-    let reason = match error {
-        StoreError::Unavailable { .. } => "unavailable",
-        _ => "rejected",
-    };
-    metrics::counter!(work_counter::STORE_ERRORS_TOTAL, "reason" => reason).increment(1);
-    error
-}
-
-/// Replaces an error from rustls with what is wrong with the certificate and which setting helps.
-fn reword_tls_error(error: sqlx::Error) -> sqlx::Error {
-    let Some(failure) = warren_net::tls::TlsFailure::find(&error) else {
-        return error;
-    };
-    sqlx::Error::Tls(format!("{failure}{}", failure.strict_ca_advice("sslrootcert")).into())
-}
-
-pub(crate) fn is_unavailable(error: &sqlx::Error) -> bool {
-    match error {
-        sqlx::Error::Io(_) | sqlx::Error::Tls(_) | sqlx::Error::PoolClosed => true,
-        sqlx::Error::Database(cause) => {
-            cause.code().is_some_and(|code| {
-                code.starts_with("08") || UNAVAILABLE_SQLSTATES.contains(&&*code)
-            }) || is_read_only(error)
-        }
-        _ => false,
-    }
-}
-
-/// Whether the database is read-only or out of disk space.
-fn is_read_only(error: &sqlx::Error) -> bool {
-    match error {
-        sqlx::Error::Io(cause) => owner_only_file::is_disk_unwritable(cause),
-        sqlx::Error::Database(cause) => cause.code().is_some_and(|code| {
-            if cause.try_downcast_ref::<SqliteError>().is_none() {
-                return READ_ONLY_SQLSTATES.contains(&&*code);
-            }
-            // The low byte of an extended result code is the primary result code.
-            code.parse::<u32>()
-                .is_ok_and(|code| READ_ONLY_SQLITE_CODES.contains(&(code & 0xff)))
-        }),
-        _ => false,
-    }
-}
-
-fn open_error(location: &StoreLocation, error: sqlx::Error) -> StoreError {
-    let path = location.to_string();
-    match reword_tls_error(error) {
-        sqlx::Error::Configuration(source) => StoreError::Open { path, source },
-        error if is_unavailable(&error) => StoreError::OpenUnavailable {
-            path,
-            source: error,
-        },
-        error => StoreError::Open {
-            path,
-            source: error.into(),
-        },
     }
 }
 
@@ -889,15 +426,6 @@ fn pool_options<D: sqlx::Database>() -> PoolOptions<D> {
     PoolOptions::new().acquire_slow_level(log::LevelFilter::Debug)
 }
 
-impl Database {
-    /// Adds an entry to the file, if there is one.
-    pub(crate) fn copy_to_audit_file(&self, entry: &AuditRecord) {
-        if let Some(file) = self.audit_file.get() {
-            file.append(Box::new(entry.clone()));
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -912,7 +440,7 @@ mod tests {
         let _guard = tracing::subscriber::set_default(
             subscriber.with_writer(log.reopen().unwrap()).finish(),
         );
-        let options = pool_options::<Sqlite>().acquire_slow_threshold(Duration::ZERO);
+        let options = pool_options::<sqlx::Sqlite>().acquire_slow_threshold(Duration::ZERO);
         options
             .connect("sqlite::memory:")
             .await
@@ -922,22 +450,5 @@ mod tests {
             .unwrap();
         let log = std::fs::read_to_string(log.path()).unwrap();
         assert!(log.contains("DEBUG") && !log.contains("WARN"), "{log}");
-    }
-
-    #[test]
-    fn unavailable_database_is_distinguished_from_rejection() {
-        let classify = |error| classify_error("list groups", error);
-        assert!(matches!(
-            classify(sqlx::Error::PoolTimedOut),
-            StoreError::Unavailable { .. }
-        ));
-        assert!(matches!(
-            classify(sqlx::Error::Io(io::ErrorKind::BrokenPipe.into())),
-            StoreError::Unavailable { .. }
-        ));
-        assert!(matches!(
-            classify(sqlx::Error::RowNotFound),
-            StoreError::Database { .. }
-        ));
     }
 }

@@ -154,7 +154,7 @@ impl Store {
     /// Sets whether the local copy is known to lack changes. Neither it nor a stale view then
     /// answers any read.
     pub fn set_copy_outdated(&self, is_outdated: bool) {
-        self.database.set_replica_outdated(is_outdated);
+        self.database.fallback.set_replica_outdated(is_outdated);
     }
 
     /// Returns what this process knows of the store without reading it.

@@ -35,7 +35,7 @@ use crate::{
     cache_file::copy_rows,
     clock::{host_time, now_s},
     db::{
-        Database, Replica,
+        Database, Replica, WriteProbe,
         copy_log::{CopyLog, StoreCacheConfig},
         deployment::check_deployment,
         position_file::PositionFile,
@@ -213,6 +213,7 @@ impl Store {
                     self.copy_read_at.get_or_init(|| read_at);
                 }
                 self.database
+                    .fallback
                     .set_replica(Some(Replica::new(Arc::new(log), expires_s)));
                 Ok(())
             }
@@ -240,12 +241,14 @@ impl Store {
         };
         file.close().await;
         let log = Arc::new(CopyLog::new(rows?, now_s()));
-        self.database.set_replica(Some(Replica::new(log, u64::MAX)));
+        self.database
+            .fallback
+            .set_replica(Some(Replica::new(log, u64::MAX)));
         Ok(())
     }
 
     fn set_down(&self, error: &StoreError) {
-        self.database.set_down(true);
+        self.database.fallback.set_down(true);
         let error = root_cause(error);
         self.set_health(match self.is_shared() {
             true => StoreHealth::Unreachable { error },
@@ -254,7 +257,9 @@ impl Store {
     }
 
     fn set_health(&self, health: StoreHealth) {
-        self.database.set_stalled(health == StoreHealth::Stalled);
+        self.database
+            .fallback
+            .set_stalled(health == StoreHealth::Stalled);
         self.health
             .send_if_modified(|current| std::mem::replace(current, health.clone()) != health);
     }
@@ -282,7 +287,7 @@ impl StoreMonitor {
             for reason in ["unavailable", "rejected"] {
                 metrics::counter!(crate::STORE_ERRORS_TOTAL, "reason" => reason).increment(0);
             }
-            let is_down = store.database.is_down();
+            let is_down = store.database.fallback.is_down();
 
             let mut prober = StoreProber {
                 store: store.clone(),
@@ -359,9 +364,9 @@ impl StoreProber {
     /// Updates the health of a database that can be read, and fails otherwise.
     async fn probe_read_and_write(&mut self, database: &Database) -> Result<()> {
         self.probe_read(database).await?;
-        self.store.database.set_down(false);
+        self.store.database.fallback.set_down(false);
         if !self.store.is_shared() {
-            self.store.database.set_replica(None);
+            self.store.database.fallback.set_replica(None);
         }
         if self.store.health() == StoreHealth::Available && Instant::now() < self.next_write_probe {
             return Ok(());
@@ -381,7 +386,7 @@ impl StoreProber {
                 // writable.
                 database.close_idle_connections().await;
             }
-            Ok(false) if self.store.is_shared() => {
+            Ok(WriteProbe::Stalled) if self.store.is_shared() => {
                 // An unreachable database does not respond either.
                 self.probe_read(database).await?;
                 self.store.set_health(StoreHealth::Stalled);
@@ -407,7 +412,7 @@ impl StoreProber {
 
     /// Loads the replica, so that the first caller does not have to wait for that.
     async fn prepare_replica(&self) {
-        if !self.store.database.has_replica()
+        if !self.store.database.fallback.has_replica()
             && let Err(error) = self.store.load_replica_from_sqlite(&self.location).await
         {
             debug!(error = &error as &dyn Error, "failed to copy the store");
@@ -422,7 +427,8 @@ impl ReplicaRefresher {
         loop {
             self.store.database.journal().save().await;
             self.position.save(&self.store).await;
-            if self.store.database.is_replica_outdated() && !self.store.has_successor.load(Relaxed)
+            if self.store.database.fallback.is_replica_outdated()
+                && !self.store.has_successor.load(Relaxed)
             {
                 // Otherwise, a restart would serve from it again. It may already be gone.
                 let path = self.cache.path.clone();
@@ -485,6 +491,7 @@ impl ReplicaRefresher {
         let expires_s = now_s().saturating_sub(age.as_secs()) + self.cache.max_age.as_secs();
         self.store
             .database
+            .fallback
             .set_replica(Some(Replica::new(log.clone(), expires_s)));
         if is_due || has_rows && !self.is_unsaved {
             self.save(log).await?;
