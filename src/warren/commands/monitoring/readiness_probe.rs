@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::Args;
 use futures_util::future::try_join_all;
 use tokio::{
@@ -64,16 +64,17 @@ pub(crate) struct ProbeArgs {
 }
 
 pub(crate) async fn run(args: ProbeArgs) -> anyhow::Result<()> {
-    let started = Instant::now();
-    let mut retrying_since = started;
+    let setup_deadline = Instant::now() + SETUP_FILE_TIMEOUT;
+    let mut retrying_since = Instant::now();
     loop {
         let error = match check(&args).await {
             Ok(report) => return output::print(&report),
             Err(error) => error,
         };
-        if error.downcast_ref::<SetupFileError>() == Some(&SetupFileError::NotRead)
-            && started.elapsed() < SETUP_FILE_TIMEOUT
-        {
+        // The wait for a setup file to reach the gateways does not count toward `--wait`. The
+        // resources in that file need all of it to come up.
+        let is_unread = error.downcast_ref::<SetupFileError>() == Some(&SetupFileError::NotRead);
+        if is_unread && Instant::now() < setup_deadline {
             retrying_since = Instant::now();
         } else if retrying_since.elapsed() >= args.wait {
             return Err(error);
@@ -92,48 +93,59 @@ async fn check(args: &ProbeArgs) -> anyhow::Result<String> {
             _ => format!("{address}: {}", body.with_context(|| address.clone())?),
         };
     }
-    if let Some(sha256) = &args.setup_sha256 {
-        setup_file::check_applied(&fetch_metrics(&args.metrics).await?, sha256)?;
-    }
-    if args.resources {
-        let unserved = unserved::find(&fetch_metrics(&args.metrics).await?);
-        if !unserved.is_empty() {
-            bail!(unserved.join("\n"));
+    if args.resources || args.setup_sha256.is_some() {
+        let Scrape { pages, failures } = scrape(&args.metrics).await?;
+        if let Some(sha256) = &args.setup_sha256 {
+            setup_file::check_applied(&pages, sha256)?;
         }
+        if args.resources {
+            let unserved = unserved::find(&pages);
+            ensure!(unserved.is_empty(), unserved.join("\n"));
+        }
+        report.extend(
+            failures
+                .iter()
+                .map(|error| format!("not checked: {error}\n")),
+        );
     }
     report.extend(try_join_all(args.connect.iter().map(String::as_str).map(open_session)).await?);
     Ok(report)
 }
 
-/// Returns the metrics of every process behind `names`, each of which may be a headless Service.
-async fn fetch_metrics(names: &[String]) -> anyhow::Result<Vec<String>> {
-    let mut pages = Vec::new();
-    let mut failure = None;
+/// The metrics of the processes that have responded, and the errors of the others.
+#[derive(Default)]
+struct Scrape {
+    pages: Vec<String>,
+    failures: Vec<anyhow::Error>,
+}
+
+/// Scrapes every process behind `names`, each of which may be a headless Service. Fails only if
+/// none responds, because such a Service also lists the pods that are starting or have just exited.
+async fn scrape(names: &[String]) -> anyhow::Result<Scrape> {
+    let mut scrape = Scrape::default();
     for name in names {
-        for address in lookup_host(name.as_str())
-            .await
-            .with_context(|| format!("failed to resolve {name}"))?
-        {
+        let addresses = lookup_host(name.as_str()).await;
+        for address in addresses.with_context(|| format!("failed to resolve {name}"))? {
             match fetch(&address.to_string(), "/metrics").await {
-                Ok(page) => pages.push(page),
-                Err(error) => failure = Some(error),
+                Ok(page) => scrape.pages.push(page),
+                Err(error) => scrape.failures.push(error),
             }
         }
     }
-    match failure {
-        Some(error) if pages.is_empty() => Err(error),
-        _ => Ok(pages),
+    if scrape.pages.is_empty()
+        && let Some(error) = scrape.failures.pop()
+    {
+        return Err(error);
     }
+    Ok(scrape)
 }
 
 /// Connects to a resource's port. The gateway refuses or resets a session that does not reach its
 /// target.
 async fn open_session(address: &str) -> anyhow::Result<String> {
     let failed = || format!("failed to open a session to {address}");
-    let connected = timeout(PROBE_TIMEOUT, TcpStream::connect(address))
-        .await
-        .ok()
-        .with_context(failed)?;
+    let connected = timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await;
+    let connected = connected.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
     let mut stream = connected.with_context(failed)?;
     match timeout(SESSION_OBSERVATION, stream.read(&mut [0; 1])).await {
         Ok(Err(error)) => Err(error).with_context(failed),

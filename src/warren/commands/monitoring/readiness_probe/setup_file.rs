@@ -15,8 +15,7 @@ pub(super) enum SetupFileError {
     NotApplied,
 }
 
-/// Checks that every gateway has applied the file with this hash. `pages` has each gateway's
-/// metrics.
+/// Checks that each gateway whose metrics are in `pages` has applied the file with this hash.
 pub(super) fn check_applied(pages: &[String], sha256: &str) -> Result<(), SetupFileError> {
     let series = format!(
         "{SETUP_FILE_APPLIED}{{sha256=\"{}\"}} ",
