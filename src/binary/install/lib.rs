@@ -2,5 +2,6 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
+pub mod secret_flags;
 #[cfg_attr(windows, path = "service/windows.rs")]
 pub mod service;

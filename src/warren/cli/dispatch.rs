@@ -1,7 +1,7 @@
 //! Runs a parsed command on the runtime that it needs.
 
 use clap::CommandFactory;
-use warren_install::service;
+use warren_install::{secret_flags::SecretFlags, service};
 use warren_process::serve;
 use warren_terminal::{
     output::{OutputFormat, print_stderr},
@@ -43,21 +43,21 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<()> {
         CliCommand::Agent(agent) => match agent.command {
             Some(AgentSubcommand::Site(subcommand)) => site::run(&subcommand, cli.output),
             Some(AgentSubcommand::Service(subcommand)) => {
-                service::hide_secrets()?;
+                service::hide_secrets(SecretFlags::Agent)?;
                 runtime::run_command(service::run(subcommand, cli.output))
             }
             None => {
-                hide_secrets_if_possible();
+                hide_secrets_if_possible(SecretFlags::Agent);
                 run_agent(&agent.run)
             }
         },
         CliCommand::Connect(args) => {
-            hide_secrets_if_possible();
+            hide_secrets_if_possible(SecretFlags::Connect);
             // Do not wait for a thread that is still blocked on stdin.
             runtime::run_command_without_joining(connect::run(args, cli.output))
         }
         CliCommand::Doctor(args) => {
-            hide_secrets_if_possible();
+            hide_secrets_if_possible(SecretFlags::Agent);
             doctor::run(*args, cli.output)
         }
         // A DNS lookup may outlast the timeout.
@@ -70,8 +70,8 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<()> {
 
 /// Hides secrets from the process list, or only warns if re-executing the binary fails (for
 /// example, without /proc).
-fn hide_secrets_if_possible() {
-    if let Err(error) = service::hide_secrets() {
+fn hide_secrets_if_possible(flags: SecretFlags) {
+    if let Err(error) = service::hide_secrets(flags) {
         print_stderr(format_args!(
             "warning: other users on this machine can read a secret because it could not be hidden from the process list: {error:#}"
         ));

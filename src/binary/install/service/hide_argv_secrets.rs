@@ -11,20 +11,48 @@ use std::{
 };
 
 use anyhow::Context;
+use warren_identity::SiteKey;
 
-/// Each flag that may hold a secret, with its equivalent environment variable.
-const AGENT_SECRET_FLAGS: [(&str, &str); 3] = [
-    ("--token", "REGISTRATION_JWT"),
-    ("--proxy", "WARREN_PROXY"),
-    ("--site-key", "WARREN_SITE_KEY"),
+use crate::secret_flags::SecretFlags;
+
+/// A flag that may hold a secret.
+struct SecretFlag {
+    name: &'static str,
+    /// The equivalent environment variable.
+    variable: &'static str,
+    /// Whether a value is the name of a file, which may stay visible.
+    is_file: fn(&[u8]) -> bool,
+}
+
+const AGENT_FLAGS: &[SecretFlag] = &[
+    SecretFlag {
+        name: "--token",
+        variable: "REGISTRATION_JWT",
+        is_file: has_file_prefix,
+    },
+    SecretFlag {
+        name: "--proxy",
+        variable: "WARREN_PROXY",
+        is_file: has_file_prefix,
+    },
+    SecretFlag {
+        name: "--site-key",
+        variable: "WARREN_SITE_KEY",
+        is_file: |value| !value.starts_with(SiteKey::PREFIX.as_bytes()),
+    },
 ];
-const CONNECT_SECRET_FLAGS: [(&str, &str); 1] = [("--token", "WARREN_TOKEN")];
+/// The `--proxy` of `connect` is only a listen address.
+const CONNECT_FLAGS: &[SecretFlag] = &[SecretFlag {
+    name: "--token",
+    variable: "WARREN_TOKEN",
+    is_file: has_file_prefix,
+}];
 
 /// Re-executes the process with any secrets moved from its command line to its environment. Returns
 /// `Ok` if there are no secrets to hide.
-pub fn hide_secrets() -> anyhow::Result<()> {
+pub fn hide_secrets(command: SecretFlags) -> anyhow::Result<()> {
     let arguments = env::args_os().skip(1).collect::<Vec<_>>();
-    let (visible, secrets) = extract_secrets(&arguments);
+    let (visible, secrets) = extract_secrets(command, &arguments);
     if secrets.is_empty() {
         return Ok(());
     }
@@ -38,55 +66,53 @@ pub fn hide_secrets() -> anyhow::Result<()> {
 }
 
 /// Splits `arguments` into those that may stay visible, and environment variables for the secrets.
-fn extract_secrets(arguments: &[OsString]) -> (Vec<OsString>, Vec<(&'static str, OsString)>) {
+fn extract_secrets(
+    command: SecretFlags,
+    arguments: &[OsString],
+) -> (Vec<OsString>, Vec<(&'static str, OsString)>) {
+    let flags = match command {
+        SecretFlags::Agent => AGENT_FLAGS,
+        SecretFlags::Connect => CONNECT_FLAGS,
+    };
     let mut visible = Vec::new();
     let mut secrets = Vec::new();
     let mut rest = arguments.iter();
-    // `connect` reads its token from a different variable, and its --proxy is only a listen
-    // address.
-    let is_connect = arguments
-        .iter()
-        .take_while(|argument| *argument != "agent")
-        .any(|argument| argument == "connect");
-    let secret_flags = if is_connect {
-        &CONNECT_SECRET_FLAGS[..]
-    } else {
-        &AGENT_SECRET_FLAGS[..]
-    };
     while let Some(argument) = rest.next() {
-        if is_connect && argument == "--exec" {
+        // What follows belongs to another program.
+        if command == SecretFlags::Connect && argument == "--exec" {
             visible.extend([argument].into_iter().chain(rest).cloned());
             break;
         }
-        let flag = |flag: &str, argument: &OsString| -> Option<OsString> {
-            let after = argument.as_bytes().strip_prefix(flag.as_bytes())?;
-            match after {
-                [] => rest.clone().next().cloned(),
-                [b'=', value @ ..] => Some(OsStr::from_bytes(value).to_owned()),
-                _ => None,
-            }
-        };
-        let secret = secret_flags
+        let next = rest.as_slice().first();
+        let found = flags
             .iter()
-            .find_map(|(name, variable)| Some((*name, *variable, flag(name, argument)?)));
-        match secret {
-            Some((name, variable, value)) if !names_a_file(name, value.as_bytes()) => {
-                if argument == name {
-                    rest.next();
-                }
-                secrets.push((variable, value));
-            }
-            _ => visible.push(argument.clone()),
+            .find_map(|flag| Some((flag, flag.secret_in(argument, next)?)));
+        let Some((flag, value)) = found else {
+            visible.push(argument.clone());
+            continue;
+        };
+        if argument == flag.name {
+            rest.next();
         }
+        secrets.push((flag.variable, value.to_owned()));
     }
     (visible, secrets)
 }
 
-fn names_a_file(flag: &str, value: &[u8]) -> bool {
-    match flag {
-        "--site-key" => !value.starts_with(warren_identity::SiteKey::PREFIX.as_bytes()),
-        _ => value.starts_with(b"@"),
+impl SecretFlag {
+    /// Returns the secret if `argument` is this flag, as `--flag=VALUE` or with its value in `next`.
+    fn secret_in<'a>(&self, argument: &'a OsStr, next: Option<&'a OsString>) -> Option<&'a OsStr> {
+        let value = match argument.as_bytes().strip_prefix(self.name.as_bytes())? {
+            [] => next?.as_os_str(),
+            [b'=', value @ ..] => OsStr::from_bytes(value),
+            _ => return None,
+        };
+        (!(self.is_file)(value.as_bytes())).then_some(value)
     }
+}
+
+fn has_file_prefix(value: &[u8]) -> bool {
+    value.starts_with(b"@")
 }
 
 #[cfg(test)]
@@ -94,8 +120,14 @@ mod tests {
     use super::*;
 
     fn extract_from(line: &str) -> (String, Vec<(&'static str, OsString)>) {
-        let (visible, secrets) =
-            extract_secrets(&line.split(' ').map(OsString::from).collect::<Vec<_>>());
+        let command = match line.starts_with("connect") {
+            true => SecretFlags::Connect,
+            false => SecretFlags::Agent,
+        };
+        let (visible, secrets) = extract_secrets(
+            command,
+            &line.split(' ').map(OsString::from).collect::<Vec<_>>(),
+        );
         let visible = visible
             .iter()
             .map(|word| word.to_str().unwrap())
@@ -124,6 +156,13 @@ mod tests {
             "connect --proxy 127.0.0.1:1 s/db --exec curl --token b"
         );
         assert_eq!(secrets, [("WARREN_TOKEN", "wrn_a".into())]);
+    }
+
+    #[test]
+    fn value_that_reads_like_a_command_changes_nothing() {
+        let (visible, secrets) = extract_from("doctor --instance connect --site-key wsk_a");
+        assert_eq!(visible, "doctor --instance connect");
+        assert_eq!(secrets, [("WARREN_SITE_KEY", "wsk_a".into())]);
     }
 
     #[test]

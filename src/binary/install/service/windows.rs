@@ -30,6 +30,7 @@ mod settings;
 #[path = "windows/step.rs"]
 mod step;
 
+use crate::secret_flags::SecretFlags;
 use existing_agent::AgentIdFile;
 use flags::{AgentInstallArgs, AgentUninstallArgs, ServiceSelector};
 use paths::{BINARY_PATH, InstallPaths, STATE_DIR};
@@ -47,7 +48,7 @@ struct WindowsInstallOutput {
 
 /// Does nothing: on Windows, only the same user and administrators can read a process's command
 /// line.
-pub fn hide_secrets() -> anyhow::Result<()> {
+pub fn hide_secrets(_: SecretFlags) -> anyhow::Result<()> {
     Ok(())
 }
 
