@@ -5,7 +5,7 @@ use std::{fmt, net::IpAddr, str::FromStr};
 use ipnet::IpNet;
 use thiserror::Error;
 
-use crate::net::ip_network::{IpNetwork, network_contains, parse_network};
+use crate::net::ip_network::{network_contains, parse_network};
 
 /// Whether callers need a token, and where they may connect from. The networks apply at every entry
 /// point.
@@ -19,9 +19,9 @@ pub enum SourceAcl {
     Open,
     /// Only callers with a token. For a TCP resource, the port refuses all connections.
     Token,
-    /// Callers from one of these networks; never empty.
+    /// Callers from one of these networks.
     Networks(Vec<IpNet>),
-    /// Callers that have a token and are in one of these networks; never empty.
+    /// Callers that have a token and are in one of these networks.
     TokenFrom(Vec<IpNet>),
 }
 
@@ -48,11 +48,12 @@ impl SourceAcl {
 
     /// Whether a caller may connect from this address. It may also need a token.
     pub fn allows(&self, from: IpAddr) -> bool {
-        self.networks().is_empty()
-            || self
-                .networks()
+        match self {
+            Self::Auto | Self::Open | Self::Token => true,
+            Self::Networks(networks) | Self::TokenFrom(networks) => networks
                 .iter()
-                .any(|network| network_contains(network, from))
+                .any(|network| network_contains(network, from)),
+        }
     }
 
     /// Ranks the kinds of rule. Two lists of networks are not compared.
@@ -115,8 +116,6 @@ impl fmt::Display for SourceAcl {
 
 crate::text_value!(SourceAcl);
 
-crate::text_value!(IpNetwork => |network| network.0);
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -166,6 +165,11 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn empty_list_of_networks_allows_nobody() {
+        assert!(!SourceAcl::Networks(Vec::new()).allows([10, 1, 0, 1].into()));
     }
 
     #[test]

@@ -13,6 +13,8 @@ pub struct IpNetwork(pub(crate) IpNet);
 #[error("invalid network `{0}`: expected an IP address or a CIDR range such as 10.0.3.0/24")]
 pub struct IpNetworkError(String);
 
+crate::text_value!(IpNetwork => |network| network.0);
+
 impl FromStr for IpNetwork {
     type Err = IpNetworkError;
 
