@@ -16,18 +16,18 @@ use std::{
 };
 
 use axum::{
-    body::{Body, to_bytes},
+    body::{Body, Bytes, to_bytes},
     extract::{Request, State},
     http::{
         HeaderName, HeaderValue, StatusCode,
         header::{CONTENT_TYPE, IF_MATCH},
+        request::Parts,
     },
     middleware::Next,
     response::{IntoResponse, Response},
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use tokio::time::timeout;
 use tonic::Code;
 use tracing::warn;
@@ -60,6 +60,22 @@ const LEASE_KEY_RETENTION_MS: u64 = 600_000;
 /// A request extension with the hashes of the key and the request, in Base64.
 #[derive(Clone)]
 pub(super) struct KeyToClaim(pub(super) HeaderValue);
+
+impl KeyToClaim {
+    fn new(keyed: &IdempotentRequest) -> Result<Self, Problem> {
+        let hashes = STANDARD.encode([keyed.key, keyed.request].concat());
+        hashes.try_into().map(Self).map_err(internal_error)
+    }
+}
+
+/// When a request claims its key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum KeyClaim {
+    InTransaction,
+    /// The request acts outside the store, so no transaction could claim the key. If the request
+    /// fails without effect, it releases the key.
+    BeforeRequest,
+}
 
 /// Encrypts the response to one request.
 #[derive(Debug)]
@@ -121,41 +137,20 @@ async fn run_or_replay(
     let (mut head, body) = request.into_parts();
     let (user, token) = auth::authorize_request(&state, &head, &operation.name).await?;
     auth::admit(&state, &user, &operation.name).await?;
-    let body = timeout(
-        state.context.timeouts.request,
-        to_bytes(body, MAX_REQUEST_BYTES),
-    )
-    .await
-    .map_err(|_| auth::timeout_error())?;
-    let body = body.map_err(|_| unreadable_body_error())?;
-    let revision = head
-        .headers
-        .get(IF_MATCH)
-        .map(|tag| STANDARD.encode(tag))
-        .unwrap_or_default();
-    let path = head.uri.path();
-    let query = head.uri.query().unwrap_or_default();
-    let fingerprint = [
-        &*token,
-        &operation.name,
-        path,
-        query,
-        &revision,
-        &STANDARD.encode(&body),
-    ]
-    .join("\n");
+    let body = read_body(&state, body).await?;
     let keyed = IdempotentRequest {
         user: user.id,
         key,
-        request: hash_secret(&fingerprint),
+        request: fingerprint(&token, &operation, &head, &body),
     };
     let seal_key =
         OperatorKey::from_text(&format!("{SEAL_CONTEXT} {token}")).map_err(internal_error)?;
-    let claims_first = find_spec(&operation.name).is_some_and(MethodSpec::acts_outside_store);
-    if !claims_first {
-        let hashes = STANDARD.encode([keyed.key, keyed.request].concat());
-        let value = hashes.try_into().map_err(internal_error)?;
-        head.extensions.insert(KeyToClaim(value));
+    let claim = match find_spec(&operation.name).is_some_and(MethodSpec::acts_outside_store) {
+        true => KeyClaim::BeforeRequest,
+        false => KeyClaim::InTransaction,
+    };
+    if claim == KeyClaim::InTransaction {
+        head.extensions.insert(KeyToClaim::new(&keyed)?);
     }
     head.extensions.insert(auth::Actor(user.clone()));
     let request = Request::from_parts(head, body.into());
@@ -173,11 +168,33 @@ async fn run_or_replay(
         user,
         keyed,
         sealer,
-        claims_first,
+        claim,
     };
     // Use a separate task, so that the response is saved even if the client disconnects.
     let task = threads.spawn(attempt.run(request, next));
     task.await.map_err(internal_error)?
+}
+
+async fn read_body(state: &ApiState, body: Body) -> Result<Bytes, Problem> {
+    let reading = to_bytes(body, MAX_REQUEST_BYTES);
+    let body = timeout(state.context.timeouts.request, reading).await;
+    body.map_err(|_| auth::timeout_error())?
+        .map_err(|_| unreadable_body_error())
+}
+
+/// Hashes everything that a retry must repeat. That includes the token, because only the same token
+/// can decrypt the saved response.
+fn fingerprint(token: &str, operation: &RestOperation, head: &Parts, body: &[u8]) -> [u8; 32] {
+    let revision = head.headers.get(IF_MATCH).map(|tag| STANDARD.encode(tag));
+    let parts = [
+        token,
+        &operation.name,
+        head.uri.path(),
+        head.uri.query().unwrap_or_default(),
+        &revision.unwrap_or_default(),
+        &STANDARD.encode(body),
+    ];
+    hash_secret(&parts.join("\n"))
 }
 
 /// One of the attempts to make a request with an idempotency key.
@@ -186,8 +203,7 @@ struct KeyedAttempt {
     user: UserRecord,
     keyed: IdempotentRequest,
     sealer: Arc<ResponseSealer>,
-    /// Whether the request has no transaction that could claim the key.
-    claims_first: bool,
+    claim: KeyClaim,
 }
 
 impl KeyedAttempt {
@@ -196,10 +212,11 @@ impl KeyedAttempt {
         if let Some(response) = self.replay().await? {
             return Ok(response);
         }
-        if self.claims_first {
+        if self.claim == KeyClaim::BeforeRequest {
             keys.claim(&self.keyed, now_ms()).await?;
         }
         let response = next.run(request).await;
+        // The transaction has saved the response too.
         if response.status().is_success() && self.sealer.is_staged.load(Relaxed) {
             return Ok(response);
         }
@@ -212,8 +229,14 @@ impl KeyedAttempt {
                     "failed to save the response for an idempotency key"
                 );
             }
-        } else if self.claims_first {
-            keys.release(&self.keyed).await?;
+        } else if self.claim == KeyClaim::BeforeRequest {
+            // The client needs the request's own error more than this one.
+            if let Err(error) = keys.release(&self.keyed).await {
+                warn!(
+                    error = &error as &dyn Error,
+                    "failed to release an idempotency key"
+                );
+            }
         } else if let Some(response) = self.replay().await? {
             // A concurrent attempt has made the change, which may be why this one failed.
             return Ok(response);
@@ -327,9 +350,17 @@ impl SavedResponse {
 
     /// Whether the request may have changed anything.
     fn may_have_changed(&self) -> bool {
-        let json: Value = serde_json::from_str(&self.body).unwrap_or_default();
+        #[derive(Deserialize)]
+        struct ProblemBody {
+            maybe_applied: bool,
+        }
+
         // After a panic or a timeout, nobody knows.
-        json["maybe_applied"] != false || matches!(self.status, 500 | 504)
+        if self.status < 400 || matches!(self.status, 500 | 504) {
+            return true;
+        }
+        // Only an error that says so has had no effect.
+        serde_json::from_str(&self.body).map_or(true, |body: ProblemBody| body.maybe_applied)
     }
 
     fn try_into_response(self) -> Result<Response, Problem> {
