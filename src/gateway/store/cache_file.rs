@@ -65,7 +65,7 @@ async fn copy_changed_rows(store: &Store, table: Table, changes: &Changes) -> Re
                 _ => key.as_str().into(),
             });
             let table = name.to_owned();
-            text += &LogLine::Key { table, key }.to_text();
+            text += &LogLine::Delete { table, key }.to_text();
         }
         let select = format!("SELECT * FROM {name} WHERE {} IN (?)", key_column(table));
         let read = |row: &DbRow| Ok(format_row(name, row.to_json()?));

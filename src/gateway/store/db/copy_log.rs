@@ -1,4 +1,7 @@
 //! The local copy of the store: a log of rows, which grows by those that change.
+//!
+//! Each line of the file is a [`LogLine`] in JSON. The first batch has all rows. A later one deletes
+//! the keys that have changed, and adds their current rows. A batch counts once its `Commit` is there.
 
 use std::{
     collections::BTreeMap,
@@ -44,6 +47,7 @@ const MIN_GROWTH_BYTES: usize = 8 << 20;
 /// The log. Its methods block.
 #[derive(Debug)]
 pub(crate) struct CopyLog {
+    /// The size at which this process has started or found the log.
     first_bytes: usize,
     content: Mutex<LogContent>,
 }
@@ -63,19 +67,16 @@ pub(crate) enum LogLine {
         table: String,
         row: Map<String, Json>,
     },
-    Key {
-        table: String,
-        key: String,
-    },
-    End {
-        read_s: u64,
-    },
+    /// Removes the rows whose [`key_column`] has this value.
+    Delete { table: String, key: String },
+    /// Ends a batch, which was read from the database at `read_s`, in Unix seconds.
+    Commit { read_s: u64 },
 }
 
 impl CopyLog {
-    /// Starts a log in memory, with a result of `copy_rows`.
+    /// Starts a log in memory, with the lines of all rows.
     pub(crate) fn new(rows: String, read_s: u64) -> Self {
-        let unsaved = rows + &LogLine::End { read_s }.to_text();
+        let unsaved = rows + &LogLine::Commit { read_s }.to_text();
         Self {
             first_bytes: unsaved.len(),
             content: Mutex::new(LogContent {
@@ -102,11 +103,11 @@ impl CopyLog {
         Ok((log, read_s))
     }
 
-    /// Adds a result of `copy_rows`, in memory.
+    /// Adds the lines of one batch, in memory.
     pub(crate) fn add_batch(&self, rows: &str, read_s: u64) {
         let unsaved = &mut self.content.lock().unsaved;
         *unsaved += rows;
-        *unsaved += &LogLine::End { read_s }.to_text();
+        *unsaved += &LogLine::Commit { read_s }.to_text();
     }
 
     /// Returns whether a new log would be much smaller.
@@ -127,22 +128,12 @@ impl CopyLog {
         if content.append(config).is_ok() {
             return Ok(());
         }
-        *content = LogContent {
-            unsaved: content.read()?,
-            file: None,
-        };
-        let write = || owner_only_file::write_private(&config.path, content.unsaved.as_bytes());
-        if write().is_err() {
-            // On a full disk, this may free enough space.
+        let rewritten = content.rewrite(config);
+        if rewritten.is_err() {
             drop(fs::remove_file(&config.path));
-            write()?;
         }
-        let file = File::options().read(true).append(true).open(&config.path)?;
-        *content = LogContent {
-            file: Some((file, content.unsaved.len())),
-            unsaved: String::new(),
-        };
-        Ok(())
+        // On a full disk, the removal may have freed enough space.
+        rewritten.or_else(|_| content.rewrite(config))
     }
 
     /// Returns an `INSERT` statement for each current row, and when they were current. Ignores a
@@ -154,18 +145,18 @@ impl CopyLog {
         let mut lines: Vec<_> = complete.lines().collect();
         let last = lines
             .iter()
-            .rposition(|line| line.starts_with(r#"{"read_s""#));
+            .rposition(|line| matches!(serde_json::from_str(line), Ok(LogLine::Commit { .. })));
         lines.truncate(last.ok_or_else(invalid)? + 1);
         let mut rows = BTreeMap::<_, Vec<Statement>>::new();
         let mut current_s = 0;
         for line in lines {
             match serde_json::from_str(line)? {
-                LogLine::Key { table, key } => drop(rows.remove(&(table, key))),
+                LogLine::Delete { table, key } => drop(rows.remove(&(table, key))),
                 LogLine::Row { table, row } => {
                     let (key, insert) = to_insert(&table, &row).ok_or_else(invalid)?;
                     rows.entry((table, key)).or_default().push(insert);
                 }
-                LogLine::End { read_s } => current_s = read_s,
+                LogLine::Commit { read_s } => current_s = read_s,
             }
         }
         Ok((rows.into_values().flatten().collect(), current_s))
@@ -180,6 +171,23 @@ impl LogContent {
             file.take(*size as u64).read_to_end(&mut bytes)?;
         }
         Ok(String::from_utf8_lossy(&bytes).into_owned() + &self.unsaved)
+    }
+
+    /// Replaces the file with one that has the whole log.
+    #[allow(clippy::disallowed_methods, reason = "blocking API")]
+    fn rewrite(&mut self, config: &StoreCacheConfig) -> Result<(), Box<dyn Error + Send + Sync>> {
+        // Closing the old file first lets its removal free space.
+        *self = Self {
+            unsaved: self.read()?,
+            file: None,
+        };
+        owner_only_file::write_private(&config.path, self.unsaved.as_bytes())?;
+        let file = File::options().read(true).append(true).open(&config.path)?;
+        *self = Self {
+            file: Some((file, self.unsaved.len())),
+            unsaved: String::new(),
+        };
+        Ok(())
     }
 
     #[allow(clippy::disallowed_methods, reason = "blocking API")]
@@ -252,4 +260,26 @@ pub struct StoreCacheConfig {
     pub path: PathBuf,
     /// How long after it was read from the database a copy may be used. Zero disables the cache.
     pub max_age: Duration,
+}
+
+#[cfg(unix)]
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_that_can_be_neither_extended_nor_read_is_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = StoreCacheConfig {
+            path: dir.path().join("copy"),
+            max_age: Duration::MAX,
+        };
+        let log = CopyLog::new(String::new(), 1);
+        log.save(&config).unwrap();
+        // Reading and writing a directory both fail.
+        log.content.lock().file.as_mut().unwrap().0 = File::open(dir.path()).unwrap();
+        log.add_batch("", 2);
+        log.save(&config).unwrap_err();
+        assert!(!config.path.exists());
+    }
 }
