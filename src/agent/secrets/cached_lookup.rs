@@ -1,11 +1,6 @@
 //! Looks up secrets by name, and caches their values.
 
-use std::{
-    collections::BTreeMap,
-    fmt,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use parking_lot::Mutex;
 use thiserror::Error;
@@ -18,11 +13,11 @@ use warren_core::{
 use warren_identity::{SiteKey, SiteKeyError};
 
 use crate::{
+    command_cache::{CommandCache, Freshness, warn_of_fallback},
     config::{CurrentConfig, LocalSecret, SecretSource, SecretsConfig},
     local_sources::SourceError,
     release::{Secret, SecretEvent, SecretObserver, SecretValue},
     sealed_counters::{SealedCounters, counter_of},
-    timeouts::LocalTimeouts,
     vault::VaultClient,
 };
 
@@ -56,13 +51,14 @@ pub enum SecretError {
 pub struct SecretStore {
     config: CurrentConfig,
     sealed: SealedSecrets,
+    /// The last value of each file or variable, for an outage of its source.
     cache: Arc<Mutex<BTreeMap<Name, CachedValue>>>,
+    commands: Arc<Mutex<BTreeMap<Name, Arc<CommandCache>>>>,
     /// A cache of sealed secrets that have been decrypted, with their counters. Decryption costs
     /// about as much as 100 cache lookups.
     decrypted: Arc<Mutex<BTreeMap<Name, (Secret, u64)>>>,
     observer: SecretObserver,
     pub vault_client: VaultClient,
-    timeouts: LocalTimeouts,
 }
 
 /// The secrets stored in the group's replicated state, encrypted for the site key.
@@ -104,9 +100,6 @@ impl SealedSecrets {
 struct CachedValue {
     value: SecretValue,
     source: SecretSource,
-    read_at: Instant,
-    /// Whether the source was read because a target had rejected the secret.
-    is_refresh: bool,
 }
 
 impl SecretStore {
@@ -121,10 +114,10 @@ impl SecretStore {
             config: Arc::new(config),
             sealed,
             cache: Arc::default(),
+            commands: Arc::default(),
             decrypted: Arc::default(),
             observer: SecretObserver::default(),
             vault_client,
-            timeouts: LocalTimeouts::DEFAULT,
         }
     }
 
@@ -140,20 +133,27 @@ impl SecretStore {
     /// Returns the secret called `name`. If its source fails, returns the last value that was read,
     /// unless its file was deleted.
     ///
-    /// Set `refresh` after a target has rejected the secret. It bypasses the caches of `exec:` and
-    /// `vault:` sources, subject to a rate limit.
-    ///
     /// # Errors
     ///
     /// Fails if the secret is not defined, cannot be decrypted, or has never been read
     /// successfully.
-    pub async fn get(&self, name: &Name, refresh: bool) -> Result<Secret, SecretError> {
+    pub async fn get(&self, name: &Name) -> Result<Secret, SecretError> {
+        self.look_up(name, Freshness::Cached).await
+    }
+
+    /// Like [`Self::get`], for use after a target has rejected the secret. Bypasses the caches of
+    /// `exec:` and `vault:` sources, subject to a rate limit.
+    pub async fn refresh(&self, name: &Name) -> Result<Secret, SecretError> {
+        self.look_up(name, Freshness::Refreshed).await
+    }
+
+    async fn look_up(&self, name: &Name, freshness: Freshness) -> Result<Secret, SecretError> {
         let local = (self.config)().local.get(name).cloned();
         // The config file takes precedence over the group's sealed secrets.
         let secret = match local {
             Some(LocalSecret { source, policy, .. }) => Secret::new(
                 name.clone(),
-                self.read_local(name, source, refresh).await?,
+                self.read_local(name, source, freshness).await?,
                 policy,
                 None,
             ),
@@ -179,63 +179,69 @@ impl SecretStore {
         &self,
         name: &Name,
         source: SecretSource,
-        refresh: bool,
+        freshness: Freshness,
     ) -> Result<SecretValue, SecretError> {
         let source_kind = source.description();
-        let unreadable = |cause| SecretError::Unreadable {
+        let result = match &source {
+            SecretSource::Vault(reference) => {
+                let refresh = freshness == Freshness::Refreshed;
+                self.vault_client.get(reference, refresh).await
+            }
+            SecretSource::Exec(_) => {
+                let command = self.command_cache(name, source);
+                command.get(name.clone(), freshness).await
+            }
+            _ => self.read_with_fallback(name, source).await,
+        };
+        result.map_err(|cause| SecretError::Unreadable {
             name: name.clone(),
             source_kind,
             cause,
-        };
-        if let SecretSource::Vault(reference) = &source {
-            return self
-                .vault_client
-                .get(reference, refresh)
-                .await
-                .map_err(unreadable);
-        }
-        let cached = self
-            .cache
-            .lock()
+        })
+    }
+
+    /// Returns the secret's cache, which starts over when a reload changes its command.
+    fn command_cache(&self, name: &Name, source: SecretSource) -> Arc<CommandCache> {
+        let mut commands = self.commands.lock();
+        if commands
             .get(name)
-            .filter(|cached| cached.source == source)
-            .cloned();
-        if let (Some(cached), SecretSource::Exec(_)) = (&cached, &source) {
-            let max_age = match (refresh, cached.is_refresh) {
-                (false, _) => self.timeouts.exec_cache_ttl,
-                (true, true) => self.timeouts.min_exec_refresh_interval,
-                (true, false) => Duration::ZERO,
-            };
-            if cached.read_at.elapsed() < max_age {
-                return Ok(cached.value.clone());
-            }
+            .is_none_or(|known| known.source != source)
+        {
+            commands.insert(name.clone(), Arc::new(CommandCache::new(source)));
         }
-        match (source.read().await, cached) {
-            (Ok(value), _) => {
+        commands[name].clone()
+    }
+
+    /// Reads a source that is cheap enough to read for each lookup.
+    async fn read_with_fallback(
+        &self,
+        name: &Name,
+        source: SecretSource,
+    ) -> Result<SecretValue, SourceError> {
+        let result = source.read().await;
+        let mut cache = self.cache.lock();
+        let cause = match result {
+            Ok(value) => {
                 let value = SecretValue::from(value);
                 let cached = CachedValue {
                     value: value.clone(),
                     source,
-                    read_at: Instant::now(),
-                    is_refresh: refresh,
                 };
-                self.cache.lock().insert(name.clone(), cached);
-                Ok(value)
+                cache.insert(name.clone(), cached);
+                return Ok(value);
             }
-            // Deleting the file withdraws the secret. Any other failure is an outage of its source.
-            (Err(SourceError::Io(path, error)), _)
-                if matches!(source, SecretSource::File(_))
-                    && error.kind() == std::io::ErrorKind::NotFound =>
-            {
-                self.cache.lock().remove(name);
-                Err(unreadable(SourceError::Io(path, error)))
-            }
-            (Err(cause), Some(CachedValue { value, .. })) => {
-                tracing::warn!(secret = %name, error = %cause, "failed to read secret, using the cached value");
-                Ok(value)
-            }
-            (Err(cause), None) => Err(unreadable(cause)),
+            Err(cause) => cause,
+        };
+        // Deleting the file withdraws the secret. Any other failure is an outage of its source.
+        if matches!(&cause, SourceError::Io(_, error) if error.kind() == std::io::ErrorKind::NotFound)
+        {
+            cache.remove(name);
         }
+        let Some(cached) = cache.get(name).filter(|cached| cached.source == source) else {
+            return Err(cause);
+        };
+        warn_of_fallback(name, &cause);
+        Ok(cached.value.clone())
     }
 
     fn get_sealed(&self, name: &Name) -> Result<Secret, SecretError> {
@@ -321,7 +327,7 @@ mod tests {
     async fn earlier_sealed_value_is_refused_after_a_restart() {
         let key = Arc::new(SiteKey::from_text(&SiteKey::generate()).unwrap());
         let earlier = sealed_secrets(Some(&key));
-        tokio::time::sleep(Duration::from_millis(2)).await;
+        tokio::time::sleep(std::time::Duration::from_millis(2)).await;
         let later = sealed_secrets(Some(&key));
         let dir = tempfile::tempdir().unwrap();
         let load = || SealedCounters::load(dir.path().join("counters"));
@@ -334,7 +340,7 @@ mod tests {
             sealed.counters = load().await;
             let config = config.clone();
             let store = SecretStore::new(move || config.clone(), sealed);
-            let found = store.get(&"sealed".parse().unwrap(), false).await;
+            let found = store.get(&"sealed".parse().unwrap()).await;
             assert_eq!(found.is_ok(), is_accepted, "{found:?}");
         }
     }
@@ -353,14 +359,14 @@ mod tests {
         let name = "sealed".parse().unwrap();
         assert_eq!(
             SecretStore::new(config.clone(), sealed_store.clone())
-                .get(&name, false)
+                .get(&name)
                 .await
                 .unwrap()
                 .as_slice(),
             b"hunter2"
         );
         let store = SecretStore::new(config, sealed_store);
-        let secret = store.get(&"bound".parse().unwrap(), false).await.unwrap();
+        let secret = store.get(&"bound".parse().unwrap()).await.unwrap();
         for (target, is_allowed) in [("erp.corp:443", true), ("db.corp:5432", false)] {
             let target = target.parse().unwrap();
             let purpose = SecretPurpose {
@@ -376,7 +382,7 @@ mod tests {
         }
         assert_eq!(
             store
-                .get(&"bound".parse().unwrap(), false)
+                .get(&"bound".parse().unwrap())
                 .await
                 .unwrap()
                 .as_slice(),
@@ -390,12 +396,12 @@ mod tests {
             ..SecretsConfig::default()
         }));
         assert!(matches!(
-            store.get(&name, false).await,
+            store.get(&name).await,
             Err(SecretError::Decrypt { .. })
         ));
         settings.send_replace(Arc::default());
         assert!(matches!(
-            store.get(&name, false).await,
+            store.get(&name).await,
             Err(SecretError::NoSiteKey(_))
         ));
     }
@@ -421,7 +427,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("db");
         let (secrets, name) = secrets(&format!("file:{}", path.display()));
-        let message = secrets.get(&name, false).await.unwrap_err().to_string();
+        let message = secrets.get(&name).await.unwrap_err().to_string();
         assert!(
             message.contains("failed to read secret `db` from file"),
             "{message}"
@@ -429,23 +435,20 @@ mod tests {
         for value in ["first\n", "second\r\n"] {
             std::fs::write(&path, value).unwrap();
             assert_eq!(
-                secrets.get(&name, false).await.unwrap().as_slice(),
+                secrets.get(&name).await.unwrap().as_slice(),
                 value.trim().as_bytes()
             );
         }
         std::fs::write(&path, "").unwrap();
-        assert_eq!(
-            secrets.get(&name, false).await.unwrap().as_slice(),
-            b"second"
-        );
+        assert_eq!(secrets.get(&name).await.unwrap().as_slice(), b"second");
         std::fs::remove_file(&path).unwrap();
         assert!(matches!(
-            secrets.get(&name, false).await,
+            secrets.get(&name).await,
             Err(SecretError::Unreadable { .. })
         ));
         let other = "other".parse().unwrap();
         assert!(matches!(
-            secrets.get(&other, false).await,
+            secrets.get(&other).await,
             Err(SecretError::NotFound(_))
         ));
     }
@@ -457,18 +460,9 @@ mod tests {
         let path = folder.path().join("db");
         std::fs::write(&path, "first").unwrap();
         let (secrets, name) = secrets(&format!("exec:cat {}", path.display()));
-        assert_eq!(
-            secrets.get(&name, false).await.unwrap().as_slice(),
-            b"first"
-        );
+        assert_eq!(secrets.get(&name).await.unwrap().as_slice(), b"first");
         std::fs::write(&path, "second").unwrap();
-        assert_eq!(
-            secrets.get(&name, false).await.unwrap().as_slice(),
-            b"first"
-        );
-        assert_eq!(
-            secrets.get(&name, true).await.unwrap().as_slice(),
-            b"second"
-        );
+        assert_eq!(secrets.get(&name).await.unwrap().as_slice(), b"first");
+        assert_eq!(secrets.refresh(&name).await.unwrap().as_slice(), b"second");
     }
 }

@@ -12,6 +12,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod cached_lookup;
+mod command_cache;
 mod config;
 mod local_sources;
 mod release;

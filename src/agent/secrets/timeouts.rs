@@ -5,13 +5,15 @@ use std::time::Duration;
 use warren_core::timeouts;
 
 timeouts! {
-    /// Files and commands.
-    pub(crate) struct LocalTimeouts {
-        /// How long the output of an `exec:` source is cached.
-        exec_cache_ttl = Duration::from_secs(60),
-        /// Minimum interval between two reruns of an `exec:` source that rejections cause. Without
-        /// it, callers could make the agent run the command at any rate.
-        min_exec_refresh_interval = Duration::from_secs(1),
+    /// The command of an `exec:` source.
+    pub(crate) struct CommandTimeouts {
+        /// How long its output is cached.
+        cache_ttl = Duration::from_secs(60),
+        /// How long the earlier output is used after a run has failed.
+        retry_delay = Duration::from_secs(10),
+        /// Minimum time between two runs that rejections or failures cause. Without it, callers
+        /// could make the agent run the command at any rate.
+        min_run_interval = Duration::from_secs(1),
     }
 }
 

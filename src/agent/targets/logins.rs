@@ -262,7 +262,7 @@ impl LoginClient {
         if !backend_for(server.protocol).servers_lock_accounts() {
             return None;
         }
-        self.secrets.get(&server.login.password, false).await.ok()
+        self.secrets.get(&server.login.password).await.ok()
     }
 
     /// Decides whether to send `password`, by what the account's other targets and the other agents

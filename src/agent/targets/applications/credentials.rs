@@ -89,10 +89,10 @@ impl ApplicationClient {
         let is_tls = key.tls != HttpTls::Off;
         let mut secrets = ResourceSecrets::default();
         if let HttpTls::Ca(name) = &key.tls {
-            secrets.tls.ca = Some(self.secrets.get(name, false).await?);
+            secrets.tls.ca = Some(self.secrets.get(name).await?);
         }
         if let Some(certificate) = &http.client_certificate {
-            let secret = self.secrets.get(certificate, false).await?;
+            let secret = self.secrets.get(certificate).await?;
             secret.precheck_policy(
                 &SecretPurpose::client_certificate(&key.target, &hosts),
                 is_tls,
@@ -101,7 +101,7 @@ impl ApplicationClient {
             secrets.tls.certificate = Some(secret);
         }
         if let Some(credentials) = &http.credentials {
-            let secret = self.secrets.get(credentials.secret(), false).await?;
+            let secret = self.secrets.get(credentials.secret()).await?;
             secret.precheck_policy(&application.secret_purpose(credentials, &hosts), is_tls)?;
             let user = match credentials {
                 HttpCredentials::Basic { user, .. } | HttpCredentials::Ntlm { user, .. } => {
@@ -229,7 +229,7 @@ impl ApplicationClient {
             let mut fresh = fetch(secret.clone()).await?;
             if fresh.result.is_err() {
                 // The secret is being rotated. Either its cached value or the server may be behind.
-                let latest = self.secrets.get(secret.name(), true).await?;
+                let latest = self.secrets.refresh(secret.name()).await?;
                 if latest != *secret {
                     fresh = fetch(latest).await?;
                 }

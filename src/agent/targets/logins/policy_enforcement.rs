@@ -125,7 +125,7 @@ impl LoginContext {
         let LoginTarget { target, login, .. } = &self.configured;
         let password = password.fingerprint();
         let ca = match &login.tls {
-            TargetTls::Ca(name) => Some(self.logins.secrets.get(name, false).await?.fingerprint()),
+            TargetTls::Ca(name) => Some(self.logins.secrets.get(name).await?.fingerprint()),
             _ => None,
         };
         let budget = LoginBudget::of(target, (login.user.as_str(), password, &login.tls, ca));
@@ -402,11 +402,11 @@ impl LoginContext {
     }
 
     async fn load_password(&self, bypass_cache: bool) -> Result<Secret, LoginFailure> {
-        Ok(self
-            .logins
-            .secrets
-            .get(&self.configured.login.password, bypass_cache)
-            .await?)
+        let name = &self.configured.login.password;
+        Ok(match bypass_cache {
+            true => self.logins.secrets.refresh(name).await?,
+            false => self.logins.secrets.get(name).await?,
+        })
     }
 
     /// Returns the username to log in with: the one that came with the password, such as a dynamic
@@ -448,7 +448,7 @@ impl BackendContext for LoginContext {
                 let roots = self
                     .logins
                     .secrets
-                    .get(secret, false)
+                    .get(secret)
                     .await
                     .map_err(LoginFailure::from)?;
                 (roots.release_as_ca_bundle(&self.current.target)?, true)

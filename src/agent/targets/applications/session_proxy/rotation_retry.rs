@@ -189,7 +189,7 @@ impl HttpSessionProxy {
         let latest = self
             .applications
             .secrets
-            .get(current.name(), true)
+            .refresh(current.name())
             .await
             .ok()?;
         self.applications
