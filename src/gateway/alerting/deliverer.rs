@@ -17,6 +17,7 @@ use warren_store::{
 
 use crate::{
     EventContext,
+    email::Recipients,
     in_flight::{InFlight, MAX_PER_WEBHOOK_AND_CUSTOMER},
     lifecycle::event::sanitize_line,
     metrics,
@@ -162,7 +163,7 @@ async fn send(
         Destination::Receiver(name) => {
             context
                 .receivers
-                .send(name, &delivery.event, &delivery.remaining)
+                .send(name, &delivery.event, Recipients::of(delivery))
                 .await
         }
     }

@@ -20,7 +20,7 @@ use lettre::{
 use thiserror::Error;
 use warren_gateway_config::config::notify::{EmailAddress, EmailConfig, SmtpServer, SmtpTlsMode};
 use warren_net::{offload, tls::TlsFailure};
-use warren_store::EventRecord;
+use warren_store::{DeliveryRecord, EventRecord};
 
 use crate::{
     outcome::{Accepted, DeliveryError, ReceiverError},
@@ -56,23 +56,56 @@ fn describe_smtp_error(error: &SmtpError) -> String {
     }
 }
 
-/// Emails the notification to the addresses in `remaining`, or to all recipients if `remaining` is
-/// empty.
+/// Which of a receiver's addresses an attempt is for.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Recipients<'a> {
+    All,
+    /// Those that the server has deferred. The others must not get the email twice.
+    Deferred(&'a [String]),
+}
+
+impl<'a> Recipients<'a> {
+    /// Returns the recipients of a delivery's next attempt. Its record lists none until the server
+    /// has deferred some.
+    pub(crate) fn of(delivery: &'a DeliveryRecord) -> Self {
+        match delivery.remaining.as_slice() {
+            [] => Self::All,
+            deferred => Self::Deferred(deferred),
+        }
+    }
+
+    fn contains(self, address: &EmailAddress) -> bool {
+        match self {
+            Self::All => true,
+            Self::Deferred(deferred) => deferred.contains(&address_to_string(address)),
+        }
+    }
+
+    /// The inverse of [`Self::of`].
+    fn to_record(self) -> Vec<String> {
+        match self {
+            Self::All => Vec::new(),
+            Self::Deferred(deferred) => deferred.to_vec(),
+        }
+    }
+}
+
+/// Emails the notification.
 pub(crate) async fn send(
     config: &EmailConfig,
     ca: Option<&Path>,
     event: &EventRecord,
-    remaining: &[String],
+    recipients: Recipients<'_>,
 ) -> Result<Accepted, DeliveryError> {
     let to: Vec<&EmailAddress> = config
         .to
         .iter()
-        .filter(|to| remaining.is_empty() || remaining.contains(&address_to_string(to)))
+        .filter(|to| recipients.contains(to))
         .collect();
     let server = format!("{}:{}", config.server.host, config.server.port);
     let failed = |reason| DeliveryError::Email {
         reason,
-        remaining: remaining.to_vec(),
+        remaining: recipients.to_record(),
     };
     let email = build_email(config, event).map_err(|error| failed(error.to_string()))?;
     let connected = connect(config, ca).await;

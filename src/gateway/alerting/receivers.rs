@@ -10,7 +10,7 @@ use warren_gateway_config::config::notify::{ReceiverConfig, ReceiverTransport};
 use warren_store::{DeliveryState, Destination, EventRecord, EventSubject, Result, Store};
 
 use crate::{
-    email,
+    email::{self, Recipients},
     lifecycle::event::{EventData, TEST, unrecorded_event},
     outcome::{Accepted, DeliveryError, TEST_TIMEOUT, with_timeout},
     webhook,
@@ -93,13 +93,13 @@ impl Receivers {
         Ok(list)
     }
 
-    /// Sends a test notification without retries. Returns a warning, which is empty if all
-    /// recipients accepted it.
+    /// Sends a test notification without retries. Returns a warning if only some recipients
+    /// accepted it.
     ///
     /// # Errors
     ///
     /// Fails if no receiver is called `name`, or if the delivery fails or times out.
-    pub async fn send_test(&self, name: &str) -> Result<String, TestNotificationError> {
+    pub async fn send_test(&self, name: &str) -> Result<Option<String>, TestNotificationError> {
         let receiver = self.names().find(|known| known.as_str() == name);
         let receiver = receiver.ok_or_else(|| TestNotificationError::UnknownReceiver {
             name: name.to_owned(),
@@ -109,8 +109,8 @@ impl Receivers {
             },
         })?;
         let event = unrecorded_event(TEST, name, &self.url, &EventData::default());
-        match with_timeout(TEST_TIMEOUT, self.send(receiver, &event, &[])).await {
-            Ok(accepted) => Ok(accepted.warning),
+        match with_timeout(TEST_TIMEOUT, self.send(receiver, &event, Recipients::All)).await {
+            Ok(accepted) => Ok(Some(accepted.warning).filter(|text| !text.is_empty())),
             Err(error) => Err(TestNotificationError::DeliveryFailed {
                 name: receiver.clone(),
                 reason: error.to_string(),
@@ -118,12 +118,12 @@ impl Receivers {
         }
     }
 
-    /// `remaining` limits an email to some of its recipients, unless it is empty.
+    /// Makes one attempt to deliver `event`. A webhook ignores `recipients`.
     pub(crate) async fn send(
         &self,
         name: &Name,
         event: &EventRecord,
-        remaining: &[String],
+        recipients: Recipients<'_>,
     ) -> Result<Accepted, DeliveryError> {
         let Some(receiver) = self.all.iter().find(|receiver| receiver.name == *name) else {
             return Err(DeliveryError::Rejected(
@@ -133,7 +133,7 @@ impl Receivers {
         let ca = receiver.ca.as_deref();
         match &receiver.transport {
             ReceiverTransport::Webhook(config) => webhook::send(config, ca, event).await,
-            ReceiverTransport::Email(config) => email::send(config, ca, event, remaining).await,
+            ReceiverTransport::Email(config) => email::send(config, ca, event, recipients).await,
         }
     }
 }

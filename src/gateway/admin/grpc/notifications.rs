@@ -53,5 +53,7 @@ async fn test_receiver(
             };
             Problem::new(code, reason, error.to_string())
         })?;
-    Ok(TestReceiverResponse { warning })
+    Ok(TestReceiverResponse {
+        warning: warning.unwrap_or_default(),
+    })
 }
