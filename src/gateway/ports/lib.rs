@@ -64,7 +64,7 @@ mod tests;
 mod timeouts;
 
 pub use lease_error::LeaseError;
-pub use reservation::{PortBinder, PortPolicy, Reservation};
+pub use reservation::{PortBinder, PortPolicy, PortRules, Reservation};
 
 /// Why a resource could not get a listen address.
 #[derive(Debug, Error)]

@@ -11,25 +11,33 @@ use std::{
 use tracing::warn;
 use warren_core::{
     config::ListenAddress,
-    group::signed_config::{Setting, SignedConfig},
+    group::signed_config::{ResourceSetting, Setting, SignedConfig},
     id::{GroupId, Name},
 };
 use warren_gateway_config::config::PortRange;
 use warren_net::listener::Listener;
-use warren_store::{PortOwner, QUARANTINE_S, RetiredPort, StoreError, clock::now_s};
+use warren_store::{PortOwner, QUARANTINE_S, RetiredPort, Scope, StoreError, clock::now_s};
 
 use super::{
     Ingress, IngressError, ResourceKey, bind,
     port_allocator::{PortAllocator, PortUse},
 };
 
+/// Which ports a request may have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PortRules {
+    /// The tenant's quota applies, and so does the quarantine of other resources' ports.
+    Tenant,
+    /// Any port that is free, for a user who administers all tenants.
+    Unrestricted,
+}
+
 /// The rules for the ports of one change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PortPolicy {
-    /// Whether the tenant's quota applies, and the quarantine of other resources' ports.
-    pub has_quota: bool,
-    /// Whether the ports come from an old revision. Nobody has chosen them, so the rules of
-    /// `has_quota` apply to those that the group no longer has.
+    /// The rules for the change's author.
+    pub rules: PortRules,
+    /// Whether the ports come from an old revision.
     pub is_rollback: bool,
     /// Whether the change fails if no free port is left. Otherwise, the resource gets one later,
     /// within the quota.
@@ -51,19 +59,44 @@ pub struct PortBinder {
     allocator: PortAllocator,
     /// The groups that may hold any port that seems to be free.
     unreported: Vec<GroupId>,
+    /// When the store was last restored from a backup, in Unix seconds, or 0.
     restored_s: u64,
     /// The ports on each host that have not been tried yet. Listing them takes too long to do for
     /// each resource.
     free: BTreeMap<IpAddr, std::vec::IntoIter<u16>>,
 }
 
+impl PortRules {
+    /// Returns the rules for a user with this scope.
+    pub fn for_scope(scope: &Scope) -> Self {
+        match scope {
+            Scope::All => Self::Unrestricted,
+            _ => Self::Tenant,
+        }
+    }
+}
+
 impl PortPolicy {
     /// For a change that no user has asked for.
     pub const AUTOMATIC: Self = Self {
-        has_quota: true,
+        rules: PortRules::Tenant,
         is_rollback: false,
         is_required: false,
     };
+
+    /// Whether the change succeeds even if the request for `address` does not.
+    const fn is_optional(self, address: SocketAddr) -> bool {
+        address.port() == 0 && !self.is_required
+    }
+
+    /// Returns the rules for one address. They are lifted only for a port that the author has
+    /// chosen or insists on, and nobody has chosen those of an old revision.
+    const fn rules_for(self, address: SocketAddr) -> PortRules {
+        match self.is_rollback || self.is_optional(address) {
+            true => PortRules::Tenant,
+            false => self.rules,
+        }
+    }
 }
 
 impl Drop for Reservation {
@@ -108,22 +141,15 @@ impl Ingress {
         policy: PortPolicy,
     ) -> Result<Vec<Reservation>, IngressError> {
         let mut released = self.keep_or_release_ports(base, settings)?;
-        if policy.has_quota {
+        // A tenant cannot pass a port from one resource to another, whose callers would reach the
+        // wrong target. The port goes into quarantine instead.
+        if policy.rules == PortRules::Tenant {
             released.clear();
         }
-        let moved = settings.iter_mut().filter_map(|setting| match setting {
-            Setting::Resource(name, Some(new)) if held_address(base, name) != Some(new.listen) => {
-                Some((&*name, new))
-            }
-            _ => None,
-        });
-        let mut moved: Vec<_> = moved.collect();
-        moved.retain(|(_, new)| new.listen.port != 0 || !new.resource.is_port_closed());
+        let moved = moved_resources(base, settings);
         if moved.is_empty() {
             return Ok(Vec::new());
         }
-        // A request for any free port must not get one that another resource names.
-        moved.sort_by_key(|(_, new)| new.listen.port == 0);
         let mut binder = self.port_binder().await?;
         let tenant = self.registry.directory().tenant(group);
         let mut reservations = Vec::new();
@@ -134,7 +160,8 @@ impl Ingress {
             if released.remove(&requested) {
                 continue;
             }
-            let is_optional = requested.port() == 0 && !policy.is_required;
+            let is_optional = policy.is_optional(requested);
+            // Searching the range again for each further resource would find nothing either.
             if let Some(error) = shortage.as_ref().filter(|_| is_optional) {
                 self.report_missing_port(group, name, error);
                 continue;
@@ -145,11 +172,7 @@ impl Ingress {
                 resource: name.clone(),
                 resource_type: new.resource.resource_type(),
             };
-            match binder.reserve(
-                &owner,
-                requested,
-                policy.has_quota || policy.is_rollback || is_optional,
-            ) {
+            match binder.reserve(&owner, requested, policy.rules_for(requested)) {
                 Ok(reservation) => {
                     Arc::make_mut(new).listen.port = reservation.address.port();
                     reservations.push(reservation);
@@ -159,7 +182,8 @@ impl Ingress {
                     | IngressError::QuotaExceeded { .. }
                     | IngressError::StoreRestored),
                 ) if is_optional => {
-                    self.report_missing_port(group, name, shortage.insert(error));
+                    self.report_missing_port(group, name, &error);
+                    shortage = Some(error);
                 }
                 Err(error) => return Err(error),
             }
@@ -272,6 +296,24 @@ impl Ingress {
     }
 }
 
+/// Returns the resources that need an address other than the one that they hold.
+fn moved_resources<'a>(
+    base: &SignedConfig,
+    settings: &'a mut [Setting],
+) -> Vec<(&'a Name, &'a mut Arc<ResourceSetting>)> {
+    let moved = settings.iter_mut().filter_map(|setting| match setting {
+        Setting::Resource(name, Some(new)) if held_address(base, name) != Some(new.listen) => {
+            Some((&*name, new))
+        }
+        _ => None,
+    });
+    let mut moved: Vec<_> = moved.collect();
+    moved.retain(|(_, new)| new.listen.port != 0 || !new.resource.is_port_closed());
+    // A request for any free port must not get one that another resource names.
+    moved.sort_by_key(|(_, new)| new.listen.port == 0);
+    moved
+}
+
 fn held_address(config: &SignedConfig, resource: &Name) -> Option<ListenAddress> {
     config
         .resource(resource)
@@ -280,7 +322,7 @@ fn held_address(config: &SignedConfig, resource: &Name) -> Option<ListenAddress>
 }
 
 impl PortBinder {
-    /// Binds one address, where port 0 means any free port. `has_quota` is as in [`PortPolicy`].
+    /// Binds one address, where port 0 means any free port.
     ///
     /// # Errors
     ///
@@ -289,17 +331,12 @@ impl PortBinder {
         &mut self,
         owner: &PortOwner,
         requested: SocketAddr,
-        has_quota: bool,
+        rules: PortRules,
     ) -> Result<Reservation, IngressError> {
-        let is_named_by_admin = !has_quota && requested.port() != 0;
-        let awaits_others = self.unreported.iter().any(|group| *group != owner.group);
-        let may_be_lost = requested.port() != 0 && self.may_be_lost(requested.port());
-        if !is_named_by_admin && (awaits_others || may_be_lost) {
-            return Err(IngressError::StoreRestored);
-        }
+        self.check_restore(owner.group, requested.port(), rules)?;
         let socket = match requested.port() {
-            0 => self.bind_free_port(owner, requested.ip(), has_quota)?,
-            _ => self.bind_exact(owner, requested, has_quota)?,
+            0 => self.bind_free_port(owner, requested.ip(), rules)?,
+            _ => self.bind_exact(owner, requested, rules)?,
         };
         let address = bind::local_address(&socket)?;
         self.allocator.set(address, PortUse::Active(owner.tenant));
@@ -311,6 +348,26 @@ impl PortBinder {
         ))
     }
 
+    /// A store that was restored from a backup has lost the ports that were assigned since, and
+    /// their callers still use them. So no port is assigned until the other groups have reported
+    /// theirs, and none that may have been retired unrecorded.
+    fn check_restore(
+        &self,
+        group: GroupId,
+        port: u16,
+        rules: PortRules,
+    ) -> Result<(), IngressError> {
+        // An administrator who names a port takes that risk, and can so repair a resource.
+        if rules == PortRules::Unrestricted && port != 0 {
+            return Ok(());
+        }
+        let awaits_others = self.unreported.iter().any(|other| *other != group);
+        if awaits_others || (port != 0 && self.may_be_lost(port)) {
+            return Err(IngressError::StoreRestored);
+        }
+        Ok(())
+    }
+
     fn may_be_lost(&self, port: u16) -> bool {
         self.allocator.may_be_lost(port, self.restored_s)
     }
@@ -319,7 +376,7 @@ impl PortBinder {
         &self,
         owner: &PortOwner,
         address: SocketAddr,
-        has_quota: bool,
+        rules: PortRules,
     ) -> Result<Listener, IngressError> {
         let range = self.ingress.dedicated.range;
         if range.contains(address.port()) {
@@ -328,7 +385,7 @@ impl PortBinder {
                 range,
             });
         }
-        if has_quota {
+        if rules == PortRules::Tenant {
             self.allocator.check(owner, address)?;
         }
         if !self.allocator.is_used(address) {
@@ -351,12 +408,12 @@ impl PortBinder {
         &mut self,
         owner: &PortOwner,
         host: IpAddr,
-        has_quota: bool,
+        rules: PortRules,
     ) -> Result<Listener, IngressError> {
         let previous = self.allocator.previous_port(owner, host);
         let previous = previous.filter(|port| !self.may_be_lost(*port));
         if let Some(socket) =
-            previous.and_then(|port| self.bind_exact(owner, (host, port).into(), has_quota).ok())
+            previous.and_then(|port| self.bind_exact(owner, (host, port).into(), rules).ok())
         {
             return Ok(socket);
         }
@@ -369,7 +426,7 @@ impl PortBinder {
             if self.may_be_lost(port) {
                 continue;
             }
-            match self.bind_exact(owner, (host, port).into(), has_quota) {
+            match self.bind_exact(owner, (host, port).into(), rules) {
                 Err(
                     IngressError::InUse { .. }
                     | IngressError::UsedByResource { .. }
@@ -380,6 +437,7 @@ impl PortBinder {
             }
         }
         let PortRange { low, high } = self.ingress.range;
+        // After a restore, only the top of the range was searched. Widening it is not the remedy.
         if self.may_be_lost(low) {
             return Err(IngressError::StoreRestored);
         }

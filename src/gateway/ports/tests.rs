@@ -14,6 +14,7 @@ use warren_gateway_config::config::GatewayConfig;
 use warren_store::{CustomerRef, GroupRecord, PortOwner};
 
 use super::*;
+use crate::PortRules;
 
 const LOOPBACK: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
@@ -24,7 +25,7 @@ const WIDE_RANGE: PortRange = PortRange {
 };
 
 const REQUIRED: PortPolicy = PortPolicy {
-    has_quota: false,
+    rules: PortRules::Unrestricted,
     is_rollback: false,
     is_required: true,
 };
@@ -97,7 +98,7 @@ impl IngressFixture {
         group: GroupId,
         resource: &str,
         address: SocketAddr,
-        has_quota: bool,
+        rules: PortRules,
     ) -> Result<Reservation, IngressError> {
         let tenant = self.registry.directory().tenant(group);
         let owner = PortOwner {
@@ -109,7 +110,7 @@ impl IngressFixture {
         self.ingress
             .port_binder()
             .await?
-            .reserve(&owner, address, has_quota)
+            .reserve(&owner, address, rules)
     }
 
     fn address(&self, resource: &str) -> Option<SocketAddr> {
@@ -159,7 +160,12 @@ async fn resource_keeps_its_port_until_it_is_deleted() {
 async fn port_of_a_change_that_is_not_committed_is_freed() {
     let fixture = IngressFixture::new(WIDE_RANGE).await;
     let reservation = fixture
-        .reserve(test_group_id(), "db", (LOOPBACK, 0).into(), false)
+        .reserve(
+            test_group_id(),
+            "db",
+            (LOOPBACK, 0).into(),
+            PortRules::Unrestricted,
+        )
         .await
         .unwrap();
     let address = reservation.address();
@@ -191,7 +197,12 @@ async fn resources_can_swap_their_ports() {
 async fn address_in_use_at_startup_is_bound_once_free() {
     let fixture = IngressFixture::new(WIDE_RANGE).await;
     let squatter = fixture
-        .reserve(GroupId::from_random(2), "db", (LOOPBACK, 0).into(), false)
+        .reserve(
+            GroupId::from_random(2),
+            "db",
+            (LOOPBACK, 0).into(),
+            PortRules::Unrestricted,
+        )
         .await
         .unwrap();
     let address = squatter.address();
@@ -299,7 +310,7 @@ async fn groups_of_one_customer_share_port_quota() {
                 groups[group],
                 &format!("r{resource}"),
                 (LOOPBACK, 0).into(),
-                true,
+                PortRules::Tenant,
             )
             .await
     };
@@ -319,7 +330,12 @@ async fn groups_of_one_customer_share_port_quota() {
     );
     assert!(
         fixture
-            .reserve(groups[0], "asked-for", (LOOPBACK, 0).into(), false)
+            .reserve(
+                groups[0],
+                "asked-for",
+                (LOOPBACK, 0).into(),
+                PortRules::Unrestricted
+            )
             .await
             .is_ok()
     );
@@ -341,7 +357,7 @@ async fn quarantine_error_states_end_time() {
     };
     let before = tomorrow();
     let refused = fixture
-        .reserve(other, "db", address, true)
+        .reserve(other, "db", address, PortRules::Tenant)
         .await
         .unwrap_err();
     assert_eq!(refused.reason(), "address_quarantined");
@@ -383,7 +399,7 @@ async fn change_of_type_retires_the_port() {
     );
 
     let as_tenant = PortPolicy {
-        has_quota: true,
+        rules: PortRules::Tenant,
         is_rollback: false,
         is_required: true,
     };

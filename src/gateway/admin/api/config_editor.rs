@@ -15,7 +15,7 @@ use warren_core::{
     },
 };
 use warren_gateway_config::config::IngressConfig;
-use warren_ports::{IngressError, bind::parse_listen_address};
+use warren_ports::{IngressError, PortRules, bind::parse_listen_address};
 use warren_problem::Problem;
 use warren_store::{GroupRecord, Scope, UserRecord, UserRole};
 
@@ -99,9 +99,8 @@ impl<'a> ConfigEditor<'a> {
             let settings = changes(&base)?;
             self.check_listen_addresses(&base, &settings)?;
             self.api.check_config_quota(&base, &settings).await?;
-            let has_quota = self.api.user.scope != Scope::All;
             let ports = PortPolicy {
-                has_quota,
+                rules: PortRules::for_scope(&self.api.user.scope),
                 is_rollback: self.is_rollback,
                 is_required: self.requires_ports,
             };

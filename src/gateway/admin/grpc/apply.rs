@@ -6,10 +6,7 @@
 //! The steps are not one transaction, because each group has its own config. Each is idempotent, so
 //! applying the document again finishes an interrupted run. Each has its own audit entry.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::time::Instant;
 use warren_api::{
@@ -28,7 +25,7 @@ use warren_core::{
 use warren_enroll::service_account_rule::ServiceAccountRule;
 use warren_fleet::registry::Registry;
 use warren_identity::bearer_secret;
-use warren_ports::{PortBinder, Reservation};
+use warren_ports::{PortBinder, PortRules, Reservation};
 use warren_problem::Problem;
 use warren_store::{
     CallerRecord, PortOwner, Scope, UserRecord, audit_writer::amend_entry, clock::now_s,
@@ -259,7 +256,11 @@ async fn free_port_of_another_group(
     let spare = ingress
         .port_binder()
         .await?
-        .reserve(&moved, (claim.address.ip(), 0).into(), false)?
+        .reserve(
+            &moved,
+            (claim.address.ip(), 0).into(),
+            PortRules::Unrestricted,
+        )?
         .address();
     let listen = ListenAddress::from_local(spare, state.context.config.ingress.host);
     let changes = |config: &SignedConfig| {
@@ -403,7 +404,11 @@ fn plan_document(
     for claim in &plan.ports {
         let checked = check_listen_allowed(&config.ingress, user, claim.address).and_then(|()| {
             if claim.previous_owner.is_none() {
-                let port = ports.reserve(&claim.owner, claim.address, user.scope != Scope::All)?;
+                let port = ports.reserve(
+                    &claim.owner,
+                    claim.address,
+                    PortRules::for_scope(&user.scope),
+                )?;
                 held.entry(claim.owner.group).or_default().push(port);
             }
             Ok(())
