@@ -22,6 +22,14 @@ pub const MAX_LINGER_TIME: Duration = Duration::from_secs(24 * 3_600);
 /// How long a process lingers even without sessions, because some may be on their way to it.
 pub const MIN_LINGER_TIME: Duration = Duration::from_secs(2);
 
+/// The result of scraping one predecessor.
+#[derive(Debug)]
+pub struct PredecessorMetrics {
+    pub generation: u32,
+    /// In the Prometheus text format, or `None` if the process has not responded.
+    pub text: Option<String>,
+}
+
 /// Identifies a process among those of one agent or gateway.
 ///
 /// A hot restart keeps the boot ID and passes it on in memory. Any other start, including that of a

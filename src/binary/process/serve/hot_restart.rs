@@ -34,7 +34,7 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use warren_agent::{AgentHandover, RestartRequest};
 use warren_gateway::GatewayHandover;
-use warren_net::handover::{Generation, ReleasedState};
+use warren_net::handover::{Generation, PredecessorMetrics, ReleasedState};
 use warren_terminal::signals::ShutdownSignals;
 
 use crate::{telemetry::Telemetry, timeouts::OldProcessTimeouts};
@@ -42,6 +42,7 @@ use crate::{telemetry::Telemetry, timeouts::OldProcessTimeouts};
 mod channel;
 pub mod command;
 mod launcher;
+mod lingering;
 mod new_process;
 mod old_process;
 mod owner_files;
@@ -242,9 +243,8 @@ impl RestartStatus {
             .await;
     }
 
-    /// Returns the generation number and the metrics of each predecessor. They are empty if it does
-    /// not respond.
-    pub(crate) async fn fetch_predecessor_metrics(&self) -> Vec<(u32, String)> {
+    /// Scrapes each predecessor.
+    pub(crate) async fn fetch_predecessor_metrics(&self) -> Vec<PredecessorMetrics> {
         self.predecessors.fetch_metrics().await
     }
 }

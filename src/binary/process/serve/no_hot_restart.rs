@@ -10,7 +10,7 @@ use std::{future::pending, io, path::PathBuf};
 use tokio_util::sync::CancellationToken;
 use warren_agent::AgentHandover;
 use warren_gateway::GatewayHandover;
-use warren_net::handover::{Generation, ReleasedState};
+use warren_net::handover::{Generation, PredecessorMetrics, ReleasedState};
 use warren_terminal::signals::ShutdownSignals;
 
 use crate::telemetry::Telemetry;
@@ -91,7 +91,7 @@ impl RestartStatus {
         pending().await
     }
 
-    pub(crate) async fn fetch_predecessor_metrics(&self) -> Vec<(u32, String)> {
+    pub(crate) async fn fetch_predecessor_metrics(&self) -> Vec<PredecessorMetrics> {
         Vec::new()
     }
 }

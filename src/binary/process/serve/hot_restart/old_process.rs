@@ -33,10 +33,10 @@ use super::{
     ENVIRONMENT_VARIABLE, PredecessorInfo, RestartStatus, Role, Server, Takeover,
     channel::{self, Channel, FromSuccessor, MAX_DESCRIPTORS, ToSuccessor},
     launcher::INSTALLED_BINARY,
+    lingering::serve_successors,
     new_process::DETACH,
     notify_service_manager,
     owner_files::{OwnerMark, Upgrade, UpgradeResult},
-    predecessors::serve_successors,
 };
 use crate::{
     serve::data_dir_lock::DataDirLock,

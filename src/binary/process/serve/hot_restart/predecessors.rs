@@ -1,5 +1,4 @@
-//! The processes that linger after hot restarts, as the current one sees them, and the other way
-//! around.
+//! The processes that linger after hot restarts, as the current one sees them.
 //!
 //! Each has one channel, whose other end passes from successor to successor. Its closing tells the
 //! current process that the old one has exited, and the old one that it has been left alone.
@@ -8,35 +7,25 @@ use std::{io, os::fd::AsFd, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::UnixStream,
-    sync::watch,
-    task::JoinSet,
-    time::{sleep, timeout},
-};
-use tokio_util::sync::CancellationToken;
+use tokio::{io::AsyncReadExt, net::UnixStream, sync::watch, task::JoinSet, time::timeout};
 use tracing::{debug, info, warn};
-use warren_net::handover::MAX_PREDECESSORS;
+use warren_net::handover::{MAX_PREDECESSORS, PredecessorMetrics};
 
 use super::{
     Server,
     channel::{self, Channel, ToPredecessor, ToSuccessor},
 };
-use crate::telemetry::Telemetry;
 
-/// Timeout for a request to a lingering process, which may be stopped or starved.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for a request to a lingering process, and for its response.
+/// Either process may be stopped or starved.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a process without sessions lingers, at most.
 const IDLE_EXIT_TIMEOUT: Duration = Duration::from_secs(7);
-/// How long a process drains after its successor has crashed. A service manager waits for it before
-/// it starts another.
-const ORPHAN_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct PredecessorInfo {
     pub(super) generation: u32,
-    /// A gateway's loopback port, or 0 for an agent.
+    /// The loopback port on which an old gateway serves its successor. Agents ignore it.
     pub(super) port: u16,
 }
 
@@ -114,13 +103,15 @@ impl Predecessors {
         join_all(self.list().iter().map(|predecessor| predecessor.drain())).await;
     }
 
-    pub(super) async fn fetch_metrics(&self) -> Vec<(u32, String)> {
+    pub(super) async fn fetch_metrics(&self) -> Vec<PredecessorMetrics> {
         let fetch = |predecessor: Arc<Predecessor>| async move {
-            let text = timeout(REQUEST_TIMEOUT, predecessor.fetch_metrics()).await;
-            (
-                predecessor.info.generation,
-                text.ok().and_then(Result::ok).unwrap_or_default(),
-            )
+            let generation = predecessor.info.generation;
+            let fetched = timeout(REQUEST_TIMEOUT, predecessor.fetch_metrics()).await;
+            let text = fetched
+                .unwrap_or_else(|elapsed| Err(elapsed.into()))
+                .inspect_err(|error| debug!(generation, %error, "failed to scrape an old process"))
+                .ok();
+            PredecessorMetrics { generation, text }
         };
         join_all(self.list().into_iter().map(fetch)).await
     }
@@ -173,57 +164,5 @@ impl Predecessor {
         let (socket, other_end) = channel::socket_pair()?;
         self.channel.send(&request, &[other_end.as_fd()]).await?;
         Ok(socket)
-    }
-}
-
-/// Answers the `requests` of this process's successors. Drains if they ask for that, and stops if
-/// they exit without asking, because nothing would check its sessions anymore.
-pub(super) async fn serve_successors(
-    requests: Channel,
-    server: &Server,
-    telemetry: &Telemetry,
-    drain: &CancellationToken,
-    stop: &CancellationToken,
-) {
-    let mut was_asked_to_drain = false;
-    loop {
-        let (request, descriptors) = match requests.receive().await {
-            Ok(Some(received)) => received,
-            // A later version may have more requests.
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => continue,
-            Ok(None) | Err(_) => break,
-        };
-        let socket = descriptors
-            .into_iter()
-            .next()
-            .and_then(|socket| channel::into_stream(socket).ok());
-        match (request, socket) {
-            (ToPredecessor::Drain, _) => {
-                was_asked_to_drain = true;
-                drain.cancel();
-            }
-            (ToPredecessor::Metrics, Some(mut socket)) => {
-                let telemetry = telemetry.clone();
-                tokio::spawn(async move {
-                    let text = telemetry.scrape(|text| text).await.unwrap_or_default();
-                    timeout(REQUEST_TIMEOUT, socket.write_all(text.as_bytes())).await
-                });
-            }
-            (ToPredecessor::Sessions, Some(socket)) => {
-                let server = server.clone();
-                tokio::spawn(async move {
-                    if let Err(error) = server.report_sessions(socket).await {
-                        debug!(%error, "stopped reporting sessions to the new process");
-                    }
-                });
-            }
-            (_, None) => {}
-        }
-    }
-    if !was_asked_to_drain {
-        warn!("the new process has exited, stopping");
-        drain.cancel();
-        sleep(ORPHAN_DRAIN_TIMEOUT).await;
-        stop.cancel();
     }
 }

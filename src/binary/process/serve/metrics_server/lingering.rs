@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use warren_net::handover::PredecessorMetrics;
+
 /// The counters and gauges that describe a process's own sessions, so that their sum covers all of
 /// them.
 const SESSION_METRICS: [&str; 9] = [
@@ -27,9 +29,10 @@ struct Family<'a> {
 /// Returns `own` with the samples of each of `predecessors`, which get its number as the label
 /// `generation`. All are in the Prometheus text format, which requires the lines of one metric to
 /// be together.
-pub(super) fn add_session_metrics(own: String, predecessors: &[(u32, String)]) -> String {
+pub(super) fn add_session_metrics(own: String, predecessors: &[PredecessorMetrics]) -> String {
     let mut families = BTreeMap::<&str, Family<'_>>::new();
-    for (generation, text) in predecessors {
+    for PredecessorMetrics { generation, text } in predecessors {
+        let Some(text) = text else { continue };
         for line in text
             .split_inclusive('\n')
             .filter(|line| SESSION_METRICS.contains(&metric_name(line)))
@@ -91,8 +94,10 @@ mod tests {
         let old = "# TYPE up gauge\nup 0\n# TYPE warren_agent_sessions gauge\nwarren_agent_sessions 5\n\
                    # HELP warren_agent_sessions_total All.\n# TYPE warren_agent_sessions_total counter\n\
                    warren_agent_sessions_total{result=\"ok\"} 9\n";
+        let predecessors = [(3, Some(old.to_owned())), (4, None)]
+            .map(|(generation, text)| PredecessorMetrics { generation, text });
         assert_eq!(
-            add_session_metrics(own.to_owned(), &[(3, old.to_owned()), (4, String::new())]),
+            add_session_metrics(own.to_owned(), &predecessors),
             "# TYPE warren_agent_sessions gauge\nwarren_agent_sessions{generation=\"3\"} 5\nwarren_agent_sessions 1\n\n\
              # TYPE up gauge\nup 1\n# HELP warren_agent_sessions_total All.\n# TYPE warren_agent_sessions_total counter\n\
              warren_agent_sessions_total{generation=\"3\",result=\"ok\"} 9\n"
