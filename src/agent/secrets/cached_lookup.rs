@@ -183,10 +183,7 @@ impl SecretStore {
     ) -> Result<SecretValue, SecretError> {
         let source_kind = source.description();
         let result = match &source {
-            SecretSource::Vault(reference) => {
-                let refresh = freshness == Freshness::Refreshed;
-                self.vault_client.get(reference, refresh).await
-            }
+            SecretSource::Vault(reference) => self.vault_client.get(reference, freshness).await,
             SecretSource::Exec(_) => {
                 let command = self.command_cache(name, source);
                 command.get(name.clone(), freshness).await

@@ -20,6 +20,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    command_cache::Freshness,
     config::{CurrentConfig, SecretSource, SecretsConfig, VaultConfig, VaultSecretRef},
     local_sources::SourceError,
     release::SecretValue,
@@ -75,14 +76,15 @@ impl VaultClient {
         }))
     }
 
-    /// Returns the cached secret, fetching it first if necessary. `refresh` requests a new read,
-    /// subject to a rate limit.
+    /// Returns the cached secret, fetching it first if necessary. A new read for
+    /// [`Freshness::Refreshed`] is subject to a rate limit.
     pub(crate) async fn get(
         &self,
         reference: &VaultSecretRef,
-        refresh: bool,
+        freshness: Freshness,
     ) -> Result<SecretValue, SourceError> {
         let entry = self.entry_for(reference)?;
+        let refresh = freshness == Freshness::Refreshed;
         let trigger = RefreshTrigger::Login { refresh };
         if entry.cache.lock().due_action(trigger, Instant::now()) != DueAction::Wait {
             // The result does not matter, because the cache records both success and failure.
@@ -183,6 +185,8 @@ impl VaultClient {
                 let request = VaultRequest::post("auth/token/revoke-self", Value::Null);
                 return token.send(&config, &request).await.map(drop);
             }
+            // One lease that cannot be revoked must not keep the others alive.
+            let mut result = Ok(());
             for lease in self
                 .entries()
                 .iter()
@@ -190,9 +194,9 @@ impl VaultClient {
             {
                 let request =
                     VaultRequest::post("sys/leases/revoke", json!({ "lease_id": &*lease.id }));
-                token.send(&config, &request).await?;
+                result = result.and(token.send(&config, &request).await.map(drop));
             }
-            Ok(())
+            result
         };
         match timeout(self.0.timeouts.revoke, revoke).await {
             Ok(Ok(())) => {}
@@ -335,7 +339,9 @@ impl VaultClient {
         Ok(entry)
     }
 
-    /// Evicts paths that the config no longer refers to. Their leases are left to expire.
+    /// Evicts the paths that the config no longer refers to, and those read with earlier Vault
+    /// settings. Refreshing one of those would log in with them again, and so replace the token and
+    /// leases of all other paths. Their leases are left to expire.
     fn evict_unconfigured_paths(&self) {
         let config = (self.0.config)();
         let is_referenced = |path: &String| {
@@ -343,7 +349,10 @@ impl VaultClient {
                 |secret| matches!(&secret.source, SecretSource::Vault(reference) if reference.path == *path),
             )
         };
-        self.0.entries.lock().retain(|path, _| is_referenced(path));
+        let mut entries = self.0.entries.lock();
+        entries.retain(|path, entry| {
+            is_referenced(path) && config.vault.as_ref() == Some(&entry.config)
+        });
     }
 
     fn entries(&self) -> Vec<Arc<VaultPathEntry>> {

@@ -85,14 +85,14 @@ async fn concurrent_lookups_share_one_dynamic_credential() {
     let folder = tempfile::tempdir().unwrap();
     let (client, reference) =
         client_with_secret(&start_server(routes).await, &folder, "database/creds/app");
-    let all = (0..50).map(|_| client.get(&reference, false));
+    let all = (0..50).map(|_| client.get(&reference, Freshness::Cached));
     for secret in futures_util::future::join_all(all).await {
         assert_eq!(secret.unwrap_err().to_string(), "timed out");
     }
     vault.permits.add_permits(9);
     let secret = timeout(Duration::from_secs(10), async {
         loop {
-            if let Ok(secret) = client.get(&reference, false).await {
+            if let Ok(secret) = client.get(&reference, Freshness::Cached).await {
                 break secret;
             }
         }
@@ -104,7 +104,11 @@ async fn concurrent_lookups_share_one_dynamic_credential() {
     );
     // A rejected login does not immediately create another user.
     assert_eq!(
-        client.get(&reference, true).await.unwrap().user(),
+        client
+            .get(&reference, Freshness::Refreshed)
+            .await
+            .unwrap()
+            .user(),
         Some("v-0")
     );
     assert_eq!(vault.issued.load(SeqCst), 1);
@@ -117,7 +121,7 @@ async fn finished_lookup(
 ) -> Result<SecretValue, SourceError> {
     let finished = async {
         loop {
-            match client.get(reference, false).await {
+            match client.get(reference, Freshness::Cached).await {
                 Err(error) if error.to_string() == "timed out" => tokio::task::yield_now().await,
                 result => break result,
             }
@@ -163,4 +167,18 @@ async fn standby_redirect_repeats_original_request() {
         .unwrap_err()
         .to_string();
     assert!(message.contains("redirected to"), "{message}");
+}
+
+#[tokio::test]
+async fn path_read_with_earlier_settings_is_not_refreshed() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut client, reference) = client_with_secret("http://127.0.0.1:1", &folder, "kv/db");
+    let (reloaded, _) = client_with_secret("http://127.0.0.1:2", &folder, "kv/db");
+    client.entry_for(&reference).unwrap();
+    client.evict_unconfigured_paths();
+    assert_eq!(client.entries().len(), 1);
+
+    Arc::get_mut(&mut client.0).unwrap().config = reloaded.0.config.clone();
+    client.evict_unconfigured_paths();
+    assert!(client.entries().is_empty());
 }
