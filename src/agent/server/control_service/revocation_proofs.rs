@@ -3,7 +3,7 @@
 //!
 //! The proofs are opaque to the agent. The file has one per line in Base64, newest first.
 
-use std::{collections::BTreeSet, fs, path::Path};
+use std::{collections::BTreeSet, fs, io, path::Path};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -19,11 +19,21 @@ const MAX_PROOF_BYTES: usize = 128;
 static FILE_LOCK: Mutex<()> = Mutex::new(());
 
 /// Adds the `received` proofs to the file, and returns the stored ones that are not among them.
-/// Blocks on file I/O. A write error is only logged, because the gateway sends the proofs again.
+/// Blocks on file I/O. An error is only logged, because the gateway sends the proofs again.
 #[allow(clippy::disallowed_methods, reason = "blocking API")]
 pub(crate) fn exchange(path: &Path, received: &[Bytes]) -> Vec<Bytes> {
     let _guard = FILE_LOCK.lock();
-    let text = fs::read_to_string(path).unwrap_or_default();
+    let bytes = match fs::read(path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        // Writing now would lose the proofs that no gateway has anymore.
+        Err(error) => {
+            tracing::warn!(%error, "failed to read the proofs of revocation");
+            return Vec::new();
+        }
+    };
+    // A damaged line must not cost the others.
+    let text = String::from_utf8_lossy(&bytes);
     let stored: BTreeSet<&str> = text.lines().collect();
     let received = received
         .iter()
@@ -64,5 +74,18 @@ mod tests {
         assert_eq!(exchange(&path, &proofs[1..]), proofs[..1]);
         assert!(exchange(&path, &proofs).is_empty());
         assert_eq!(exchange(&path, &[]).len(), 2);
+    }
+
+    #[test]
+    fn damaged_line_does_not_cost_the_other_proofs() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("proofs");
+        fs::write(
+            &path,
+            [STANDARD.encode("old").as_bytes(), b"\n\xff"].concat(),
+        )
+        .unwrap();
+        assert_eq!(exchange(&path, &["new".into()]), ["old"]);
+        assert_eq!(exchange(&path, &[]), ["new", "old"]);
     }
 }
