@@ -83,7 +83,11 @@ impl<'a> Recorder<'a> {
                 Some(id) => groups.entry(id).or_default(),
                 None => &mut gateway_conditions,
             };
-            loaded.tracker.reported = serde_json::from_str(&saved.state).unwrap_or_default();
+            loaded.tracker.reported = serde_json::from_str(&saved.state).unwrap_or_else(|error| {
+                // Starting over repeats some events, which is better than recording none.
+                tracing::warn!(group = group.map(tracing::field::display), %error, "ignoring invalid saved lifecycle state");
+                Default::default()
+            });
             loaded.version = saved.version;
         }
         let store_changes = context

@@ -17,6 +17,7 @@ use warren_core::id::{CustomerId, WebhookId};
 use warren_gateway_config::config::{WebhooksConfig, notify::WebhookUrl};
 use warren_identity::{KeyRing, OperatorKey, SealError};
 use warren_net::{
+    descriptors::is_exhausted,
     http_client::{self, HttpError, ProxySelection, ServerTrust, Url},
     keyed_limiter::KeyedLimiter,
 };
@@ -226,8 +227,9 @@ impl WebhookSender {
         let egress = &self.config.egress;
         let uses_tls = url.scheme() == "https";
         let is_permitted = |address: &IpAddr| {
-            egress.permits(*address, false)
-                || egress.permits(*address, uses_tls) && !is_own_address(*address)
+            // Only the allowed networks are permitted without TLS.
+            let is_listed = egress.permits(*address, false);
+            is_listed || (egress.permits(*address, uses_tls) && !is_own_address(*address))
         };
         let (permitted, forbidden): (Vec<_>, Vec<_>) =
             resolved.map(|address| address.ip()).partition(is_permitted);
@@ -259,7 +261,8 @@ impl WebhookSender {
     }
 }
 
-/// Whether `address` belongs to this host. Sends no packet.
+/// Whether `address` belongs to this host. Sends no packet. If there is no descriptor or port with
+/// which to find out, it counts as one of this host's.
 fn is_own_address(address: IpAddr) -> bool {
     let (unspecified, unassigned): (IpAddr, IpAddr) = match address.to_canonical() {
         IpAddr::V4(_) => (
@@ -279,7 +282,8 @@ fn is_own_address(address: IpAddr) -> bool {
         socket.connect((address.to_canonical(), 9))?;
         io::Result::Ok(socket.local_addr()?.ip() == address.to_canonical())
     };
-    bind(address).is_ok() && (bind(unassigned).is_err() || is_route_source().unwrap_or(false))
+    let is_own = bind(address).and_then(|_| Ok(bind(unassigned).is_err() || is_route_source()?));
+    is_own.unwrap_or_else(|error| is_exhausted(&error) || error.kind() == io::ErrorKind::AddrInUse)
 }
 
 fn host_of(url: &Url) -> &str {

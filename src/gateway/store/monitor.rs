@@ -392,7 +392,12 @@ impl StoreProber {
                 self.store.set_health(StoreHealth::Stalled);
             }
             // Other errors, such as a lock timeout, say nothing about the database as a whole.
-            Err(_) if self.store.health() == StoreHealth::Stalled => {}
+            // Only a write that succeeds shows that it accepts writes again.
+            Ok(WriteProbe::Stalled) | Err(_)
+                if matches!(
+                    self.store.health(),
+                    StoreHealth::Stalled | StoreHealth::ReadOnly { .. }
+                ) => {}
             Ok(_) | Err(_) => self.store.set_health(StoreHealth::Available),
         }
         Ok(())

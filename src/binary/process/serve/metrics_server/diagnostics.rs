@@ -38,10 +38,17 @@ pub(crate) fn serve(
 }
 
 async fn accept_loop(socket: DiagnosticsSocket, router: Router, restart: RestartStatus) {
+    let mut has_warned = false;
     let listener = loop {
         match socket.bind() {
             Ok(listener) => break listener,
-            Err(_) => sleep(timeouts::LOCAL_POLL).await,
+            // This fails while no descriptor is free, for example.
+            Err(error) => {
+                if !std::mem::replace(&mut has_warned, true) {
+                    tracing::warn!(%error, "failed to open the socket for `warren doctor`, retrying");
+                }
+                sleep(timeouts::LOCAL_POLL).await;
+            }
         }
     };
     loop {
