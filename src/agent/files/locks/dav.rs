@@ -90,6 +90,8 @@ impl DavLockSystem for RequestLocks {
     /// Checks the request's lock tokens. With `is_condition`, checks that one of `tokens` belongs
     /// to an existing lock, as the `If` header requires. Otherwise, checks that no lock prevents a
     /// write to `path`.
+    ///
+    /// dav-server calls that parameter `ignore_principal`, and sets it only to evaluate `If`.
     fn check(
         &self,
         path: &DavPath,

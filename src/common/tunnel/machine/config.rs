@@ -34,7 +34,7 @@ impl From<TunnelRole> for WebSocketSide {
 pub enum Liveness {
     #[default]
     Alive,
-    /// Silent for [`Config::suspect_timeout`]. The tunnel gets no new sessions.
+    /// Silent for [`Config::suspect_timeout`]. The tunnel is only a last resort.
     Suspect,
     /// Silent for [`Config::dead_timeout`], or closed.
     Dead,

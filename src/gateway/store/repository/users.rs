@@ -194,6 +194,8 @@ pub(super) async fn discard_token(
     effective_s: u64,
 ) -> Result<Option<UserId>> {
     let op = "revoke a user's token";
+    // Only the previous token has an expiry of its own, so a current one takes its place. The user
+    // is left with a current token that nobody has.
     let current = "UPDATE users SET previous_token_hash = $1, previous_expires_s = $2, token_hash = $3 \
                    WHERE token_hash = $1 RETURNING id";
     let previous = "UPDATE users SET previous_expires_s = $2 \
