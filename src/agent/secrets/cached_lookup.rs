@@ -36,6 +36,10 @@ pub enum SecretError {
         "secret `{0}` was sealed before a value that this agent has already seen; set it again, from a machine whose clock is correct"
     )]
     RolledBack(Name),
+    #[error(
+        "cannot check that secret `{0}` is current: `secrets.counters` in the agent's data directory is unreadable; repair or delete it, and restart the agent"
+    )]
+    CountersUnreadable(Name),
     #[error("failed to decrypt secret `{name}`: {source}")]
     Decrypt { name: Name, source: SiteKeyError },
     #[error("failed to read secret `{name}` from {source_kind}: {cause}")]
@@ -257,6 +261,9 @@ impl SecretStore {
             );
         }
         let (secret, counter) = &cache[name];
+        if self.sealed.counters.is_unreadable() {
+            return Err(SecretError::CountersUnreadable(name.clone()));
+        }
         match self.sealed.counters.admit(name, *counter) {
             true => Ok(secret.clone()),
             false => Err(SecretError::RolledBack(name.clone())),
@@ -340,6 +347,29 @@ mod tests {
             let found = store.get(&"sealed".parse().unwrap()).await;
             assert_eq!(found.is_ok(), is_accepted, "{found:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn damaged_counters_refuse_sealed_secrets_and_are_not_replaced() {
+        let key = Arc::new(SiteKey::from_text(&SiteKey::generate()).unwrap());
+        let mut sealed = sealed_secrets(Some(&key));
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("counters");
+        std::fs::write(&path, "{").unwrap();
+        sealed.counters = SealedCounters::load(path.clone()).await;
+        sealed
+            .counters
+            .clone()
+            .save_changes(sealed.view.clone())
+            .await;
+        assert_eq!(std::fs::read(path).unwrap(), b"{");
+        let config = Arc::new(SecretsConfig {
+            site_key: Some(key),
+            ..SecretsConfig::default()
+        });
+        let store = SecretStore::new(move || config.clone(), sealed);
+        let found = store.get(&"sealed".parse().unwrap()).await;
+        assert!(matches!(found, Err(SecretError::CountersUnreadable(_))));
     }
 
     #[tokio::test]

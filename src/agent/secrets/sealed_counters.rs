@@ -1,7 +1,9 @@
 //! Remembers the highest counter of each sealed secret, so that a gateway cannot bring back an
 //! earlier value with its wider policy.
 
-use std::{collections::BTreeMap, error::Error, fs, path::PathBuf, sync::Arc, time::UNIX_EPOCH};
+use std::{
+    collections::BTreeMap, error::Error, fs, io, path::PathBuf, sync::Arc, time::UNIX_EPOCH,
+};
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -19,18 +21,30 @@ const MAX_NAMES: usize = 50_000;
 pub struct SealedCounters {
     highest: Arc<Mutex<BTreeMap<Name, u64>>>,
     path: PathBuf,
+    is_unreadable: bool,
 }
 
 impl SealedCounters {
     /// Loads the counters from `path`, if it exists.
     pub async fn load(path: PathBuf) -> Self {
         let source = path.clone();
-        let saved = offload!(fs::read(source)).await.unwrap_or_default();
-        let highest = serde_json::from_slice(&saved).unwrap_or_default();
+        let loaded = match offload!(fs::read(source)).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeMap::new()),
+            read => read.and_then(|saved| Ok(serde_json::from_slice(&saved)?)),
+        };
+        if let Err(error) = &loaded {
+            tracing::error!(path = %path.display(), %error, "failed to read the counters of sealed secrets; no sealed secret will be used");
+        }
         Self {
-            highest: Arc::new(Mutex::new(highest)),
+            is_unreadable: loaded.is_err(),
+            highest: Arc::new(Mutex::new(loaded.unwrap_or_default())),
             path,
         }
+    }
+
+    /// Whether the file exists but could not be loaded. Any value may then be an earlier one.
+    pub(crate) const fn is_unreadable(&self) -> bool {
+        self.is_unreadable
     }
 
     /// Records the counter of a value. Returns `false` if a later one has been seen.
@@ -49,6 +63,10 @@ impl SealedCounters {
 
     /// Records and saves each of the group's secrets, whether or not it is used.
     pub async fn save_changes(self, mut views: watch::Receiver<Arc<GroupView>>) {
+        // The next start may be able to read the file, and would trust one that has replaced it.
+        if self.is_unreadable {
+            return;
+        }
         let mut saved = Default::default();
         views.mark_changed();
         while views.changed().await.is_ok() {

@@ -41,7 +41,15 @@ impl PositionFile {
     /// Records a restore if the store is behind the file. Call this before writing to the store.
     pub(crate) async fn detect_restore(&self, store: &Store) -> Result<()> {
         let path = self.path.clone();
-        let text = offload!(fs::read_to_string(path)).await.unwrap_or_default();
+        let text = match offload!(fs::read_to_string(path)).await {
+            Ok(text) => text,
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+            // Agents still reveal a restore, once they report what the store has lost.
+            Err(error) => {
+                tracing::warn!(%error, "failed to read the saved position of the change feed");
+                return Ok(());
+            }
+        };
         let numbers: Vec<u64> = text.split(' ').flat_map(str::parse).collect();
         let [position, saved_ms] = numbers[..] else {
             return Ok(());
