@@ -39,10 +39,9 @@ use crate::{
     service::message_limits::SizeLimitedPeerService,
     store::{self, LogLocation, config_file},
     supervisor::Supervisor,
-    tasks::{bandwidth_exchange, leader_transfer, ping},
+    tasks::{bandwidth_exchange, leader_transfer, ping, view_publisher::ViewPublisher},
     timeouts::{HandleTimeouts, SupervisorTimeouts},
     trust::peer_trust::TrustUpdate,
-    view_publisher::ViewPublisher,
 };
 
 /// A handle to this agent's member of the Raft group. Clones share one member, which runs until

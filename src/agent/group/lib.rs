@@ -34,7 +34,6 @@ mod supervisor;
 mod tasks;
 mod timeouts;
 mod trust;
-mod view_publisher;
 
 #[cfg(test)]
 mod tests;

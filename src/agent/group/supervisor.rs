@@ -45,10 +45,9 @@ use crate::{
     peer::{pool::PeerPool, table::PeerTable},
     raft::types::{RaftMembership, RaftNode},
     store::{LogLocation, LogWriter, RaftStore, STALL_TIMEOUT, STALLED_MESSAGE},
-    tasks::{election_timer, metadata_persistence, ping},
+    tasks::{election_timer, metadata_persistence, ping, view_publisher::ViewPublisher},
     timeouts::{MemberTimeouts, SupervisorTimeouts},
     trust::persisted_gateway_trust::PersistedTrust,
-    view_publisher::ViewPublisher,
 };
 
 /// Timeout for sending a whole snapshot, in milliseconds.

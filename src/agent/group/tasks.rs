@@ -5,3 +5,4 @@ pub(crate) mod election_timer;
 pub(crate) mod leader_transfer;
 pub(crate) mod metadata_persistence;
 pub(crate) mod ping;
+pub(crate) mod view_publisher;

@@ -12,7 +12,7 @@ use warren_core::{group::timing::millis, id::Name, limits::backoff::Backoff};
 use warren_net::sampled;
 use warren_store::{
     AttemptRecord, DeliveryRecord, DeliveryState, Destination, EventRecord, Result, clock::now_ms,
-    retention_clock::read_retention_time,
+    retention::clock::read_retention_time,
 };
 
 use crate::{

@@ -6,7 +6,7 @@ use tokio::time::sleep;
 use tracing::{debug, warn};
 use warren_store::{
     Destination, Result, Store, clock::now_ms, log_purge, repository::BATCH_PAUSE,
-    retention_clock::read_retention_time,
+    retention::clock::read_retention_time,
 };
 
 use crate::{EventContext, metrics};

@@ -2,7 +2,7 @@
 //! by the offset that each read of the change feed measures.
 //!
 //! Do not use it to measure durations, or to decide what to delete: see
-//! [`read_retention_time`](crate::retention_clock::read_retention_time).
+//! [`read_retention_time`](crate::retention::clock::read_retention_time).
 
 use std::{
     sync::atomic::{AtomicI64, Ordering::Relaxed},

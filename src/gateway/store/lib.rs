@@ -39,7 +39,6 @@ mod monitor;
 pub mod relocate;
 pub mod repository;
 pub mod retention;
-pub mod retention_clock;
 mod revocation_journal;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
@@ -63,8 +62,8 @@ pub use model::*;
 pub use monitor::{StoreHealth, StoreMonitor};
 pub use repository::listeners::{PortOwner, QUARANTINE_S, RetiredPort};
 pub use repository::selection::{Page, Selection};
+use retention::clock::RetentionClock;
 pub use retention::log_purge;
-use retention_clock::RetentionClock;
 pub use revocation_journal::RevocationJournal;
 use view::ViewState;
 pub use view::{Follower, Records, TokenOwner, View};

@@ -10,10 +10,11 @@ use crate::{
     Result, Store,
     audit_writer::{AuditRecorder, new_entry},
     repository::{BATCH_PAUSE, DELETE_BATCH_SIZE, daily_usage::SECONDS_PER_DAY},
-    retention_clock::read_retention_time,
+    retention::clock::read_retention_time,
 };
 
 pub mod audit_log;
+pub mod clock;
 
 const INTERVAL: Duration = Duration::from_secs(60);
 /// How long an expired caller is kept, so that its client learns why its token fails. In seconds.

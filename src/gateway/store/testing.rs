@@ -137,7 +137,7 @@ pub async fn enroll_agents(store: &Store, agents: &[AgentId]) -> TokenId {
 
 /// Makes it look as if the clock had just jumped from the Unix time `trusted_s` to the present.
 pub async fn set_trusted_time(store: &Store, trusted_s: u64) {
-    let key = crate::retention_clock::TRUSTED_TIME_KEY;
+    let key = crate::retention::clock::TRUSTED_TIME_KEY;
     let saved = store.settings().set(key, &trusted_s.to_string()).await;
     saved.expect("the store is writable");
     *store.retention_clock.lock() = Default::default();

@@ -20,7 +20,7 @@ use warren_records::{SessionCounts, SessionFilter, SessionLog, SessionRecord};
 use warren_store::{
     AgentRecord, AuditFilter, AuditRecord, CallerRecord, CustomerRecord, EventFilter, EventRecord,
     GatewayRecord, GroupRecord, LockRecord, LockTarget, Result, Scope, Selection, Store,
-    TokenRecord, UserRecord, WebhookRecord, retention_clock::read_retention_time,
+    TokenRecord, UserRecord, WebhookRecord, retention::clock::read_retention_time,
 };
 
 use super::{resource_metadata::ResourceMetadata, scoped_traffic::ScopedTraffic};

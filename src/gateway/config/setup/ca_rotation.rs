@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use tracing::info;
 use warren_identity::CertificateAuthority;
-use warren_store::{AgentRecord, Store, audit_writer, retention_clock::read_retention_time};
+use warren_store::{AgentRecord, Store, audit_writer, retention::clock::read_retention_time};
 
 use super::{
     SetupError,

@@ -24,7 +24,7 @@ use warren_store::{
     AgentRecord, Keys, Result, Store, Subscription, Table,
     clock::{format_timestamp, now_s},
     repository::agents::connected::AgentProcesses,
-    retention_clock::{read_retention_time, set_agents_time},
+    retention::clock::{read_retention_time, set_agents_time},
 };
 use warren_tunnel::CloseReason;
 

@@ -12,7 +12,7 @@ use warren_fleet::metrics;
 use warren_net::sampled;
 use warren_store::{
     Changes, Credential, Follower, Keys, PortHolder, PortRecord, Result, Store, Table,
-    clock::now_s, log_purge, retention_clock::read_retention_time,
+    clock::now_s, log_purge, retention::clock::read_retention_time,
 };
 
 use super::{

@@ -11,8 +11,7 @@ use crate::{
     Result, Store,
     audit_writer::{AuditDropReason, count_dropped_entries},
     repository::BATCH_PAUSE,
-    retention::PurgeRecord,
-    retention_clock::read_retention_time,
+    retention::{PurgeRecord, clock::read_retention_time},
 };
 
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(3_600);

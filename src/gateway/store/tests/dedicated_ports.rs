@@ -3,7 +3,7 @@
 use warren_core::config::SourceAcl;
 
 use super::*;
-use crate::retention_clock::read_retention_time;
+use crate::retention::clock::read_retention_time;
 
 const QUARANTINE_S: u64 = 3_600;
 

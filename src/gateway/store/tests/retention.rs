@@ -6,9 +6,10 @@ use super::{
     dedicated_ports::{caller, port},
     *,
 };
-use crate::{
-    retention::{audit_log::purge_audit_log, purge_expired},
-    retention_clock::{TRUSTED_TIME_KEY, read_retention_time},
+use crate::retention::{
+    audit_log::purge_audit_log,
+    clock::{TRUSTED_TIME_KEY, read_retention_time},
+    purge_expired,
 };
 
 const DAY_S: u64 = 86_400;
