@@ -1,6 +1,5 @@
 //! The saved responses of requests with an idempotency key.
 
-use super::{DELETE_BATCH_SIZE, IdempotencyKeyRepository};
 use crate::{
     IdempotencyState, IdempotentRequest, Result, StoreError,
     db::{
@@ -8,6 +7,7 @@ use crate::{
         idempotency::{RETENTION_MS, claim_statement, key_statement},
         sql,
     },
+    repository::{DELETE_BATCH_SIZE, IdempotencyKeyRepository},
 };
 
 impl IdempotencyKeyRepository<'_> {
