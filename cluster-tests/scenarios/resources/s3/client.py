@@ -71,7 +71,12 @@ def refusals():
     assert code(s3.get_object, Key="link") == "AccessDenied"
     assert code(s3.get_object, Key="dir/x", Range="bytes=99-") == "InvalidRange"
     assert code(s3.put_object, Key="../out", Body=b"") == "InvalidArgument"
-    assert code(s3.put_object, Key="dir/x/below-a-file", Body=b"") == "OperationAborted"
+    for key, other in (("dir/x/below/a-file", "`dir/x`"), ("dir", "`dir/`")):
+        try:
+            s3.put_object(Key=key, Body=b"")
+            raise AssertionError(f"{key} was created")
+        except ClientError as error:
+            assert error.response["Error"]["Code"] == "OperationAborted" and other in str(error), error
     assert code(s3.put_object, Key="dir/x", Body=b"", IfNoneMatch="*") == "PreconditionFailed"
     assert code(s3.delete_object, Key="dir/x", IfMatch='"stale"') == "PreconditionFailed"
     assert code(s3.put_object_tagging, Key="dir/x", Tagging={"TagSet": []}) == "NotImplemented"

@@ -254,10 +254,10 @@ pub(super) async fn create_upload_temp_file(
         let create = || TempFile::create_for_upload(fs.dir.clone(), &path);
         directories::create_with_parents(&fs.dir, &path, create).map_err(|error| {
             match error.kind() {
-                io::ErrorKind::NotADirectory | io::ErrorKind::NotFound | io::ErrorKind::IsADirectory => {
-                    let message = format!(
-                        "cannot create `{key}`: a directory with that name exists, or a parent path is a file"
-                    );
+                io::ErrorKind::NotADirectory
+                | io::ErrorKind::NotFound
+                | io::ErrorKind::IsADirectory => {
+                    let message = describe_collision(&fs.dir, &path, &key);
                     S3Error::new(StatusCode::CONFLICT, "OperationAborted", message)
                 }
                 _ => error.into(),
@@ -265,6 +265,21 @@ pub(super) async fn create_upload_temp_file(
         })
     })
     .await
+}
+
+/// Names the key that stands in the way of `key`. In a file system, `a` and `a/b` cannot both be
+/// objects.
+fn describe_collision(dir: &Dir, path: &Path, key: &str) -> String {
+    match path.ancestors().skip(1).find(|parent| dir.is_file(parent)) {
+        Some(file) => {
+            let other: Vec<_> = key.split('/').take(file.iter().count()).collect();
+            format!(
+                "cannot create `{key}`, because the object `{}` exists",
+                other.join("/")
+            )
+        }
+        None => format!("cannot create `{key}`, because the directory `{key}/` exists"),
+    }
 }
 
 /// Writes the request body to `file` and syncs it. Returns the checksum headers for the response.
