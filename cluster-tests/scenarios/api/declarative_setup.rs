@@ -114,7 +114,7 @@ fn document_is_applied_before_and_after_the_first_agent_joins() {
         "customers: [zulu]\ngroups:\n  site:\n    resources:\n      \
          a: {{tarket: 'x:1', target: 'x:1'}}\n      \
          b: {{target: 'x:1', listen: '{echo}'}}\n      \
-         c: {{target: 'x:1', listen: '{db}'}}\n  nobody/site: {{}}\n\
+         c: {{target: 'x:1', listen: '{created}'}}\n  nobody/site: {{}}\n\
          callers:\n  one: {{allow: [site/nothing]}}\n  two: {{allow: [site/a], token: {{file: missing}}}}\n"
     );
     let rejected = apply(&site, &invalid, &[]);
@@ -126,13 +126,25 @@ fn document_is_applied_before_and_after_the_first_agent_joins() {
         );
     }
     assert_eq!(list_names(&site, "customers"), ["acme"]);
-    for (document, error) in [("groups:\n", "empty"), ("groups: {}", "revoke its agents")] {
-        let rejected = apply(&site, document, &["--prune"]);
-        assert!(
-            rejected.code == 2 && rejected.stderr.contains(error),
-            "{rejected:?}"
-        );
-    }
+    let truncated = apply(&site, "groups:\n", &[]);
+    assert!(
+        truncated.code == 2 && truncated.stderr.contains("empty"),
+        "{truncated:?}"
+    );
+
+    let check = || apply(&site, &document, &["--dry-run", "--exit-code"]).code;
+    assert_eq!(check(), 0);
+    let edited = site.run(&[
+        "resources",
+        "update",
+        "db",
+        "--group",
+        GROUP,
+        "--description",
+        "x",
+    ]);
+    assert!(edited.stderr.contains("setup.yaml`"), "{edited:?}");
+    assert_eq!(check(), 5);
 
     let renamed = format!(
         "groups: {{site: {{resources: {{orders: {{target: '{echo}', listen: '{db}'}}}}}}}}"
@@ -140,14 +152,16 @@ fn document_is_applied_before_and_after_the_first_agent_joins() {
     let expected = [
         "delete caller etl",
         "delete resource site/closed",
-        "delete resource site/created",
         "delete resource site/db",
         "create resource site/orders",
         "delete group acme/plant",
         "delete customer acme",
     ];
-    assert_eq!(list_changes(apply(&site, &renamed, &["--prune"])), expected);
-    assert_eq!(list_changes(apply(&site, &renamed, &["--prune"])), [""; 0]);
+    assert_eq!(list_changes(apply(&site, &renamed, &[])), expected);
+    assert_eq!(
+        list_changes(apply(&site, &renamed, &["--prune"])),
+        ["delete resource site/created"]
+    );
     eventually("the renamed resource has the port", TIMEOUT, || {
         caller::open_echo(db).ok()
     });
@@ -196,7 +210,7 @@ fn gateways_apply_their_file_and_follow_its_changes() {
     };
     let failed = probe();
     assert!(
-        failed.code == 1 && failed.stderr.contains("[apply_failed]"),
+        failed.code == 1 && failed.stderr.contains("groups.site.resources.db.target"),
         "{failed:?}"
     );
 
@@ -219,6 +233,14 @@ fn gateways_apply_their_file_and_follow_its_changes() {
     assert_eq!(list_names(&site, "groups"), ["new", GROUP]);
     assert_eq!(list_names(&site, "callers"), ["etl"]);
     assert!(!has_failed());
+    write("groups: {site: {}}");
+    eventually("the removed caller and group are gone", TIMEOUT, || {
+        (list_names(&site, "callers").is_empty() && list_names(&site, "groups") == [GROUP])
+            .then_some(())
+    });
+    eventually("the probe reports that version", TIMEOUT, || {
+        (probe().code == 0).then_some(())
+    });
 
     // The second gateway has no tunnel, so the first one commits the change. `apply` waits for that
     // only if the store lists the agent as connected.
@@ -241,7 +263,8 @@ fn gateways_apply_their_file_and_follow_its_changes() {
                 .then_some(())
         },
     );
-    let document = format!("groups: {{site: {{resources: {{web: {{target: '{echo}'}}}}}}}}");
+    let document =
+        format!("owner: cli\ngroups: {{site: {{resources: {{web: {{target: '{echo}'}}}}}}}}");
     assert_eq!(
         list_changes(apply(&site, &document, &["--api", &other.url])),
         ["create resource site/web"]

@@ -215,7 +215,7 @@ fn run_client(
             let request = v1::DeleteResourceRequest {
                 group: GROUP.into(),
                 name: name.clone(),
-                expected_revision: None,
+                ..Default::default()
             };
             let deleted =
                 gateway.call::<_, v1::ChangeResponse>("Resources/Delete", request, CALL_TIMEOUT);

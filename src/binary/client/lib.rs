@@ -10,8 +10,11 @@ use tonic::{
     service::{Interceptor, interceptor::InterceptedService},
     transport::Endpoint,
 };
-use warren_api::v1;
-use warren_terminal::exit::{CliError, OrUsage};
+use warren_api::{WARNING_HEADER, v1};
+use warren_terminal::{
+    exit::{CliError, OrUsage},
+    output::print_stderr,
+};
 use warren_tunnel::dial::GatewayChannel;
 
 mod connection_args;
@@ -141,7 +144,7 @@ fn bearer_header(token: &str) -> Option<MetadataValue<Ascii>> {
 }
 
 /// Awaits an RPC and returns its response message, or an error if it fails or exceeds
-/// [`RPC_TIMEOUT`].
+/// [`RPC_TIMEOUT`]. Prints the gateway's warning, if there is one.
 pub async fn with_deadline<T>(
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, RpcError> {
@@ -154,7 +157,13 @@ pub async fn with_custom_deadline<T>(
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, RpcError> {
     match tokio::time::timeout(timeout + RPC_TIMEOUT_GRACE, call).await {
-        Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Ok(response)) => {
+            let warning = response.metadata().get(WARNING_HEADER);
+            if let Some(text) = warning.and_then(|value| value.to_str().ok()) {
+                print_stderr(format_args!("warning: {text}"));
+            }
+            Ok(response.into_inner())
+        }
         Ok(Err(status)) => Err(RpcError::from(status)),
         Err(_) => Err(RpcError::timed_out(timeout)),
     }

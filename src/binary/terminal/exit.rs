@@ -13,6 +13,8 @@ pub enum Exit {
     Refused = 3,
     /// The server was unreachable or timed out.
     Unreachable = 4,
+    /// `warren apply --dry-run --exit-code` has found changes.
+    Drifted = 5,
 }
 
 impl From<Exit> for ExitCode {

@@ -5762,6 +5762,10 @@ pub struct DeleteResourceRequest {
     /// If set, the request fails unless this is the current config revision.
     #[prost(uint64, optional, tag = "3")]
     pub expected_revision: ::core::option::Option<u64>,
+    /// Succeed even if the group is offline or has no quorum. The gateway stops serving the resource at once, and the agents
+    /// follow when they can.
+    #[prost(bool, tag = "4")]
+    pub allow_pending: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TestResourceRequest {
@@ -6030,13 +6034,20 @@ pub struct ApplyRequest {
     /// Whether to only report the changes and errors.
     #[prost(bool, tag = "2")]
     pub dry_run: bool,
-    /// Whether to delete everything in your scope that the document does not declare.
+    /// Whether to also remove the resources and settings that were added by hand to the declared objects.
     #[prost(bool, tag = "3")]
     pub prune: bool,
     /// The values that the document refers to with `{file: PATH}` or `{env: NAME}`. The gateway never reads its own files
     /// or environment for a request.
     #[prost(message, repeated, tag = "4")]
     pub values: ::prost::alloc::vec::Vec<ExternalValue>,
+    /// The owner of the declared objects, unless the document has the key `owner`. Whatever it owns and the document no
+    /// longer declares is removed. Without an owner, nothing is recorded or removed.
+    #[prost(string, tag = "5")]
+    pub owner: ::prost::alloc::string::String,
+    /// Whether to take over the declared objects that have another owner. By default, they are errors.
+    #[prost(bool, tag = "6")]
+    pub take_over: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExternalValue {
@@ -6066,6 +6077,9 @@ pub struct ApplyResponse {
     /// continue until they close or are terminated.
     #[prost(uint32, tag = "4")]
     pub outdated_sessions: u32,
+    /// The customers and groups that have left the document, but are kept because they are still in use.
+    #[prost(string, repeated, tag = "5")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AppliedChange {
@@ -8025,6 +8039,8 @@ pub enum ObjectKind {
     Group = 2,
     Resource = 3,
     Caller = 4,
+    User = 5,
+    Webhook = 6,
 }
 impl ObjectKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -8038,6 +8054,8 @@ impl ObjectKind {
             Self::Group => "OBJECT_KIND_GROUP",
             Self::Resource => "OBJECT_KIND_RESOURCE",
             Self::Caller => "OBJECT_KIND_CALLER",
+            Self::User => "OBJECT_KIND_USER",
+            Self::Webhook => "OBJECT_KIND_WEBHOOK",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -8048,6 +8066,8 @@ impl ObjectKind {
             "OBJECT_KIND_GROUP" => Some(Self::Group),
             "OBJECT_KIND_RESOURCE" => Some(Self::Resource),
             "OBJECT_KIND_CALLER" => Some(Self::Caller),
+            "OBJECT_KIND_USER" => Some(Self::User),
+            "OBJECT_KIND_WEBHOOK" => Some(Self::Webhook),
             _ => None,
         }
     }

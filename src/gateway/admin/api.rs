@@ -1,6 +1,6 @@
 //! The operations that the gRPC services share, restricted to the scope of one user.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use warren_alerting::{Receivers, sender::WebhookSender};
 use warren_control::runtime::Control;
@@ -26,6 +26,7 @@ pub(crate) mod fanout;
 pub(crate) mod group_agent_status;
 pub(crate) mod group_summary;
 mod lookup;
+pub(crate) mod owner_warning;
 pub(crate) mod pagination;
 pub(crate) mod resource_metadata;
 pub(crate) mod revoke_issued_credentials;
@@ -41,6 +42,8 @@ pub(crate) struct ScopedApi {
     pub(crate) store: ScopedStore,
     /// Collects details for the request's audit entry.
     pub(crate) audit: AuditRecorder,
+    /// The warning that goes with the response to a successful change.
+    pub(crate) warning: Arc<OnceLock<String>>,
     /// Set if the request may query peer gateways.
     pub(crate) fanout: Option<FanoutContext>,
 }
@@ -94,6 +97,7 @@ impl ScopedApi {
             },
             store: ScopedStore::new(context, user.scope.clone()),
             audit: AuditRecorder::default(),
+            warning: Arc::default(),
             fanout: None,
         }
     }

@@ -6,7 +6,7 @@ use futures_util::{TryFutureExt, future::BoxFuture};
 use tokio::sync::oneshot;
 use tonic::{Request, Response, Status, service::Routes};
 use tracing::error;
-use warren_api::v1;
+use warren_api::{WARNING_HEADER, v1};
 use warren_problem::{Problem, RpcResult};
 use warren_store::{
     IdempotentRequest, UserRecord,
@@ -112,15 +112,17 @@ impl AdminServices {
         let key = key_to_claim(request.metadata(), user.id);
         let params = request.into_inner();
         let recorder = api.audit.clone();
+        let warning = api.warning.clone();
         let subject = subject(&params);
         let (sender, response) = oneshot::channel();
         let change = apply(api, params).map_ok(move |response| drop(sender.send(response)));
         self.spawn_and_audit(Box::pin(change), user, recorder, spec, subject, key)
             .await?;
-        response
-            .await
-            .map(Response::new)
-            .map_err(|_| internal_error())
+        let mut response = Response::new(response.await.map_err(|_| internal_error())?);
+        if let Some(value) = warning.get().and_then(|text| text.parse().ok()) {
+            response.metadata_mut().insert(WARNING_HEADER, value);
+        }
+        Ok(response)
     }
 
     /// The part of [`Self::run_change`] that is not generic, so that it is compiled only

@@ -34,7 +34,7 @@ use prost_reflect::{DynamicMessage, MessageDescriptor};
 use serde_json::{Map, Value};
 use tonic::{Code, Status};
 use tower::ServiceExt;
-use warren_api::json::Json;
+use warren_api::{WARNING_HEADER, json::Json};
 use warren_core::settings::duplicate_keys;
 use warren_problem::{
     Problem,
@@ -341,8 +341,10 @@ async fn to_json_response(
         Some(status) => return Err(status),
         None => return Err(Status::internal("the gRPC response has no status")),
     }
+    let warning = head.headers.get(WARNING_HEADER).cloned();
+    let warning = warning.map(|text| [(WARNING_HEADER, text)]);
     if operation.output.fields().len() == 0 {
-        return Ok(StatusCode::NO_CONTENT.into_response());
+        return Ok((StatusCode::NO_CONTENT, warning, ()).into_response());
     }
     let descriptor = operation.output.clone();
     let body = body.to_bytes();
@@ -355,6 +357,7 @@ async fn to_json_response(
     let mut response = (
         operation.success_status(),
         [(CONTENT_TYPE, "application/json")],
+        warning,
         json,
     )
         .into_response();

@@ -31,6 +31,7 @@ mod health_reflection;
 mod idempotency;
 mod malformed;
 mod metadata;
+mod ownership;
 mod pagination;
 mod request_cost;
 mod rest;
@@ -543,7 +544,7 @@ async fn group_without_agents_keeps_its_resources_until_one_joins() {
     let delete = DeleteResourceRequest {
         group: "site".into(),
         name: created.name,
-        expected_revision: None,
+        ..Default::default()
     };
     admin.resources().delete(delete).await.unwrap();
     assert!(
@@ -622,6 +623,7 @@ async fn resource_can_be_created_updated_and_deleted() {
         group: "site".into(),
         name: "db".into(),
         expected_revision: Some(1),
+        allow_pending: false,
     };
     let rejected = admin.resources().delete(stale.clone()).await.unwrap_err();
     assert_eq!(
@@ -695,7 +697,7 @@ async fn only_global_admin_can_listen_on_unlisted_address() {
         let gone = DeleteResourceRequest {
             group: "site".into(),
             name: "db".into(),
-            expected_revision: None,
+            ..Default::default()
         };
         user.resources().delete(gone).await.unwrap();
     }
@@ -1126,7 +1128,7 @@ async fn request_for_remote_group_is_forwarded_to_peer() {
     let delete = DeleteResourceRequest {
         group: "site".into(),
         name: "db".into(),
-        expected_revision: None,
+        ..Default::default()
     };
     let unavailable = admin.resources().delete(delete).await.unwrap_err();
     assert_eq!(

@@ -40,6 +40,7 @@ pub use context::EventContext;
 pub use event_task::run_events;
 pub use outcome::DeliveryError;
 pub use receivers::{Receivers, TestNotificationError};
+pub use signature::{InvalidWebhookSecret, check_secret};
 
 /// Logs the first of consecutive failures.
 fn warn_once(has_failed: &mut bool, result: Result<(), StoreError>, message: &str) {

@@ -126,14 +126,24 @@ impl WebhookSender {
     /// Generates a signing secret. Its encrypted form is valid only for this webhook.
     pub fn generate_secret(&self, webhook: WebhookId) -> Result<SigningSecret, SealError> {
         let plaintext = generate_secret();
-        let encrypted = self.key.seal(
-            &WebhookRecord::secret_purpose(webhook),
-            plaintext.as_bytes(),
-        )?;
+        let encrypted = self.encrypt_secret(webhook, &plaintext)?;
         Ok(SigningSecret {
             plaintext,
             encrypted,
         })
+    }
+
+    /// Encrypts a signing secret for the store. The result is valid only for this webhook.
+    pub fn encrypt_secret(&self, webhook: WebhookId, secret: &str) -> Result<String, SealError> {
+        self.key
+            .seal(&WebhookRecord::secret_purpose(webhook), secret.as_bytes())
+    }
+
+    /// Returns whether `secret` is a webhook's current signing secret.
+    pub fn has_secret(&self, webhook: &WebhookRecord, secret: &str) -> bool {
+        let purpose = WebhookRecord::secret_purpose(webhook.id);
+        let current = self.key.open(&purpose, &webhook.secret);
+        current.is_ok_and(|current| current[..] == *secret.as_bytes())
     }
 
     /// Sends a test event once. It is not recorded.

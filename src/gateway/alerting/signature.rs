@@ -23,6 +23,15 @@ pub(crate) fn generate_secret() -> String {
     )
 }
 
+/// Checks a secret that a user has chosen.
+///
+/// # Errors
+///
+/// Fails unless it has the format of Standard Webhooks.
+pub fn check_secret(secret: &str) -> Result<(), InvalidWebhookSecret> {
+    WebhookSigner::new(secret).map(drop)
+}
+
 pub(crate) struct WebhookSigner(hmac::Key);
 
 impl WebhookSigner {

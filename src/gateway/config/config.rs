@@ -258,7 +258,7 @@ pub struct ApplyConfig {
     /// at startup and whenever it changes.
     #[schemars(extend("format" = "path"))]
     pub file: Option<PathBuf>,
-    /// Delete everything that `apply.file` does not declare.
+    /// Also remove the resources and settings that were added by hand to the declared objects.
     pub prune: bool,
 }
 

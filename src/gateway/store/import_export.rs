@@ -52,7 +52,7 @@ pub struct StoreExport {
 }
 
 /// The exported tables. Each comes after those that it refers to.
-pub(crate) const TABLES: [&str; 21] = [
+pub(crate) const TABLES: [&str; 22] = [
     "settings",
     "customers",
     "groups",
@@ -70,6 +70,7 @@ pub(crate) const TABLES: [&str; 21] = [
     "callers",
     "ports",
     "webhooks",
+    "owners",
     "lifecycle_states",
     "events",
     "deliveries",

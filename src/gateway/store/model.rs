@@ -14,6 +14,7 @@ mod dedicated_port;
 mod idempotency;
 mod lifecycle_event;
 mod lock;
+mod ownership;
 mod revocation;
 mod scope;
 pub(crate) mod table;
@@ -29,6 +30,7 @@ pub use lifecycle_event::{
     LifecycleState, NewEvent,
 };
 pub use lock::{LockRecord, LockTarget};
+pub use ownership::{OwnedKey, SetupOwner};
 pub use revocation::{Credential, Revocation};
 pub use scope::{GroupRef, Scope, ScopeLevel};
 pub use user::{Creator, PreviousToken, UserRecord, UserRole, UserRoleError, UserToken};

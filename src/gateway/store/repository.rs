@@ -22,6 +22,7 @@ pub mod lifecycle_events;
 pub mod listeners;
 pub mod locks;
 mod metadata;
+mod owners;
 pub mod registration_tokens;
 pub mod resource_metadata;
 mod restores;
@@ -85,6 +86,8 @@ repositories! {
     tokens: TokenRepository,
     /// The display name, external ID and labels of each resource.
     resource_metadata: ResourceMetadataRepository,
+    /// Which setup file owns each declared object.
+    owners: OwnerRepository,
     /// Users of the admin API.
     users: UserRepository,
     /// The sessions of users who are signed in to the console.

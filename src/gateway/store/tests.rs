@@ -48,7 +48,7 @@ use group_states::{
 };
 use metadata::{
     agents_start_with_the_metadata_of_their_token, external_ids_are_unique_per_owner,
-    resource_metadata_is_per_group,
+    key_has_one_owner_at_a_time, resource_metadata_is_per_group,
 };
 use retention::{
     clock_jump_releases_only_the_ports_of_later_callers,
@@ -173,6 +173,7 @@ on_each_store![
     external_ids_are_unique_per_owner,
     agents_start_with_the_metadata_of_their_token,
     resource_metadata_is_per_group,
+    key_has_one_owner_at_a_time,
     last_admin_cannot_be_deleted,
     user_names_are_per_scope_and_deleted_with_scope,
     sso_user_has_bounded_sessions_and_expires_with_them,

@@ -1,4 +1,4 @@
-//! `warren apply`: makes customers, groups, resources and callers match a file.
+//! `warren apply`: makes the objects that a setup file owns match the file.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -9,8 +9,11 @@ use warren_client::{AdminClient, ConnectionArgs, with_custom_deadline};
 use warren_core::settings::config_reader::{
     ConfigError, ConfigProblem, ProblemLocation, parse_yaml,
 };
-use warren_gateway::{list_external_sources, read_external_values};
-use warren_terminal::output::{OutputFormat, TextPage, View};
+use warren_gateway::{default_owner, list_external_sources, read_external_values};
+use warren_terminal::{
+    exit::{CliError, Exit},
+    output::{OutputFormat, TextPage, View, print_stderr},
+};
 
 use super::config::document;
 
@@ -19,7 +22,10 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
+Objects that have left the file are removed. Those that it has never declared are left alone.
+
 Example file (see docs/guides/apply.md):
+  owner: platform
   groups:
     site-1:
       resources:
@@ -33,9 +39,15 @@ pub(crate) struct ApplyArgs {
     /// Print the changes without making them
     #[arg(long)]
     dry_run: bool,
-    /// Also delete everything in your scope that the file does not declare
+    /// With --dry-run, exit with code 5 if there are changes
+    #[arg(long, requires = "dry_run")]
+    exit_code: bool,
+    /// Also remove the resources and settings that were added by hand to the declared objects
     #[arg(long)]
     prune: bool,
+    /// Take over the declared objects that another setup file owns
+    #[arg(long)]
+    take_over: bool,
     #[command(flatten)]
     api: ConnectionArgs,
 }
@@ -59,6 +71,8 @@ pub(crate) async fn run(args: ApplyArgs, format: OutputFormat) -> anyhow::Result
         dry_run: true,
         prune: args.prune,
         values,
+        owner: default_owner(&args.file),
+        take_over: args.take_over,
     };
     let api = args.api.connect().await?;
     // Only a dry run returns every error, however many there are.
@@ -82,10 +96,19 @@ pub(crate) async fn run(args: ApplyArgs, format: OutputFormat) -> anyhow::Result
         .await?;
     }
     super::sessions::print_outdated_sessions(response.outdated_sessions, None);
+    for warning in &response.warnings {
+        print_stderr(format_args!("warning: {warning}"));
+    }
+    let has_drifted = args.exit_code && !response.changes.is_empty();
     format.show(&ApplyReport {
         response,
         dry_run: args.dry_run,
-    })
+    })?;
+    if has_drifted {
+        let message = format!("the gateway's setup differs from {origin}");
+        return Err(CliError::new(Exit::Drifted, message).into());
+    }
+    Ok(())
 }
 
 async fn send(api: &AdminClient, request: v1::ApplyRequest) -> anyhow::Result<v1::ApplyResponse> {

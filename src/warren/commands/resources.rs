@@ -453,6 +453,7 @@ pub(crate) async fn run(
                 group,
                 name: name.clone(),
                 expected_revision: expect_revision,
+                allow_pending: false,
             };
             let changed = with_deadline(resources.delete(request)).await?;
             let message = format!("Deleted resource {name} (revision {})", changed.revision);

@@ -68,7 +68,7 @@ pub struct GatewayArgs {
         help_heading = "Runtime"
     )]
     pub(super) apply: Option<PathBuf>,
-    /// Delete everything that the --apply file does not declare
+    /// Also remove the resources and settings that were added by hand to the objects in the --apply file
     #[arg(long, env = "WARREN_APPLY_PRUNE", help_heading = "Runtime", value_parser = clap::builder::BoolishValueParser::new())]
     pub(super) apply_prune: bool,
     #[command(flatten)]

@@ -1,6 +1,6 @@
 //! Makes a user's changes to a group's config, and records them in the request's audit entry.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 
 use tonic::Code;
 use warren_control::{
@@ -10,16 +10,18 @@ use warren_control::{
 use warren_core::{
     config::{GroupDocument, ListenAddress},
     group::{
-        signed_config::{Setting, SignedConfig},
+        signed_config::{Setting, SettingKey, SignedConfig},
         state::Revision,
     },
 };
 use warren_gateway_config::config::IngressConfig;
 use warren_ports::{IngressError, PortRules, bind::parse_listen_address};
 use warren_problem::Problem;
-use warren_store::{GroupRecord, Scope, UserRecord, UserRole};
+use warren_store::{GroupRecord, OwnedKey, Scope, UserRecord, UserRole};
 
-use super::{ScopedApi, group_agent_status::refine_no_agent_error};
+use super::{
+    ScopedApi, group_agent_status::refine_no_agent_error, owner_warning::warn_if_part_is_owned,
+};
 
 /// Decides on the changes to a config. It is called again if another gateway commits first.
 type Changes<'a> = &'a (dyn Fn(&SignedConfig) -> Result<Vec<Setting>, Problem> + Sync);
@@ -99,6 +101,7 @@ impl<'a> ConfigEditor<'a> {
             let settings = changes(&base)?;
             self.check_listen_addresses(&base, &settings)?;
             self.api.check_config_quota(&base, &settings).await?;
+            self.warn_if_owned(&base, &settings).await?;
             let ports = PortPolicy {
                 rules: PortRules::for_scope(&self.api.user.scope),
                 is_rollback: self.is_rollback,
@@ -107,6 +110,27 @@ impl<'a> ConfigEditor<'a> {
             let author = self.api.user.label();
             editor.commit(&base, settings, ports, &author).await?;
         }
+    }
+
+    async fn warn_if_owned(
+        &self,
+        base: &SignedConfig,
+        settings: &[Setting],
+    ) -> Result<(), Problem> {
+        let id = self.group.id;
+        let to_key = |setting: &Setting| match setting.key() {
+            key if base.setting(&key) == *setting => None,
+            SettingKey::Resource(name) => Some(OwnedKey::resource(id, &name)),
+            SettingKey::Destinations => Some(OwnedKey::object(id).setting("destinations")),
+            SettingKey::Bandwidth => Some(OwnedKey::object(id).setting("bandwidth")),
+            SettingKey::Secret(_) | SettingKey::Agent(_) => None,
+        };
+        let changed: BTreeSet<_> = settings.iter().filter_map(to_key).collect();
+        if changed.is_empty() {
+            return Ok(());
+        }
+        let is_changed = |key: &OwnedKey| changed.contains(key);
+        warn_if_part_is_owned(self.api, "group", &self.group.label(), id, is_changed).await
     }
 
     /// Checks the addresses that the change gives to resources. Keeping an address needs no

@@ -9,9 +9,9 @@ use warren_core::{
     metadata::{Metadata, MetadataUpdate},
 };
 use warren_problem::Problem;
-use warren_store::{GroupRecord, StoreError};
+use warren_store::{GroupRecord, OwnedKey, StoreError};
 
-use super::{ScopedApi, group_agent_status::routing_table};
+use super::{ScopedApi, group_agent_status::routing_table, owner_warning::warn_if_part_is_owned};
 
 /// The metadata of the resources of some groups.
 #[derive(Debug, Default)]
@@ -74,6 +74,11 @@ pub(crate) async fn update_resource_metadata(
     name: &Name,
     update: &MetadataUpdate,
 ) -> Result<(), Problem> {
+    let resource = OwnedKey::resource(group.id, name);
+    warn_if_part_is_owned(api, "group", &group.label(), group.id, |key| {
+        *key == resource
+    })
+    .await?;
     let view = routing_table(api, group);
     let exists = |other: &Name| view.resources.contains_key(other);
     let rows = api.store.checked_for_group(group)?.resource_metadata();

@@ -2,6 +2,7 @@
 
 import { currentToken, holdToken, removeTokens, storeSession, storedTokens } from './browser-session.js';
 import { t } from './i18n.js';
+import { warningToast } from './ui/layout.js';
 
 const REQUEST_TIMEOUT_MS = 35_000;
 
@@ -97,6 +98,8 @@ async function send(method, path, { token, body, revision, keepalive }) {
   } catch {
     throw new ApiError(0, 'unreachable', t`Cannot reach the gateway.`);
   }
+  const warning = response.headers.get('warren-warning');
+  if (warning) warningToast(warning);
   const payload = response.status === 204 ? {} : await response.json().catch(() => ({}));
   return checkResponse(response.status, payload, token);
 }

@@ -1,4 +1,5 @@
-//! Declarative setup: makes customers, groups, resources and callers match one document.
+//! Declarative setup: makes customers, groups, resources, callers, users and webhooks match one
+//! document. [`ownership`] decides which of them the document may change and remove.
 //!
 //! ```text
 //! document ─▶ read ─▶ plan against the current state ─▶ try the ports ─ no error ─▶ carry out each step
@@ -28,10 +29,12 @@ use warren_identity::bearer_secret;
 use warren_ports::{PortBinder, PortRules, Reservation};
 use warren_problem::Problem;
 use warren_store::{
-    CallerRecord, PortOwner, Scope, UserRecord, audit_writer::amend_entry, clock::now_s,
+    CallerRecord, PortOwner, Scope, SetupOwner, UserRecord,
+    audit_writer::amend_entry,
+    clock::{now_ms, now_s},
 };
 
-use super::callers::derive_scram_verifier;
+use super::{callers::derive_scram_verifier, webhooks::DEFAULT_OVERLAP_S};
 use crate::{
     api::{
         ScopedApi,
@@ -43,14 +46,22 @@ use crate::{
 };
 
 mod current_state;
+pub(crate) mod default_owner;
 mod document;
 pub(crate) mod external_values;
+mod ownership;
 mod patch;
 mod plan;
 
 use current_state::load_current_state;
 use document::SetupDocument;
 use plan::{CurrentState, Operation, Planner, PortClaim, SetupPlan, Step};
+
+/// Maximum length of an owner's name, in bytes.
+const MAX_OWNER_BYTES: usize = 255;
+/// Maximum number of objects and settings that the files of a customer's own users can own. A run
+/// that fails leaves its records behind, so no quota on objects bounds them.
+const MAX_OWNED_PER_CUSTOMER: usize = 20_000;
 
 /// A plan with its bound ports, or all of the document's errors.
 type PlanResult = Result<(SetupPlan, BTreeMap<GroupId, Vec<Reservation>>), ConfigError>;
@@ -66,11 +77,17 @@ pub(super) async fn dry_run(
         .1
         .map(|(plan, _)| plan)
     {
-        Ok(SetupPlan { steps, groups, .. }) => {
+        Ok(SetupPlan {
+            steps,
+            groups,
+            warnings,
+            ..
+        }) => {
             let pending_groups = list_pending_groups(&state.context.registry, groups);
             Ok(ApplyResponse {
                 changes: merge_changes(steps),
                 pending_groups,
+                warnings,
                 ..ApplyResponse::default()
             })
         }
@@ -98,6 +115,7 @@ pub(crate) async fn run(
             mut steps,
             ports,
             groups,
+            warnings,
         },
         mut held,
     ) = planned.map_err(|error| Problem::invalid(error).with_field("document"))?;
@@ -126,6 +144,7 @@ pub(crate) async fn run(
     Ok(ApplyResponse {
         changes: merge_changes(steps),
         pending_groups,
+        warnings,
         ..ApplyResponse::default()
     })
 }
@@ -148,16 +167,50 @@ async fn load_and_plan(
         Ok(read) => read,
         Err(error) => return Ok((CurrentState::default(), Err(error))),
     };
-    let current = load_current_state(&api, &document, request.prune).await?;
+    let owner = identify_owner(user, &document, &request, &problems);
+    let current = load_current_state(&api, &document, owner.as_ref()).await?;
     let ports = state.context.ingress.port_binder().await?;
     let plan = move || {
-        let planned = plan_document(&api, &current, ports, &document, request.prune, &problems);
+        let planner = Planner {
+            current: &current,
+            user: &api.user,
+            config: &api.context.config,
+            sender: &api.context.webhooks,
+            owner: owner.as_ref(),
+            take_over: request.take_over,
+            prune: request.prune,
+            now_s: now_s(),
+            problems: &problems,
+        };
+        let planned = plan_document(&planner, ports, &document);
         let planned = problems
             .into_result(&origin, planned)
             .map_err(|error| error.with_line_numbers(&request.document));
         (current, planned)
     };
     state.documents.run(&user.scope, plan).await
+}
+
+/// Returns the owner that the document names, or else the request.
+fn identify_owner(
+    user: &UserRecord,
+    document: &SetupDocument,
+    request: &ApplyRequest,
+    problems: &ProblemCollector,
+) -> Option<SetupOwner> {
+    let requested = Some(&request.owner).filter(|name| !name.is_empty());
+    let name = document.owner.as_ref().or(requested)?.clone();
+    if !(1..=MAX_OWNER_BYTES).contains(&name.len()) || name.contains(char::is_control) {
+        let message =
+            format!("must be set to 1 to {MAX_OWNER_BYTES} bytes, without control characters");
+        problems.report("owner", message);
+        return None;
+    }
+    let customer = match &user.scope {
+        Scope::Customer(customer) => Some(customer.id),
+        Scope::All | Scope::Group(_) => None,
+    };
+    Some(SetupOwner { customer, name })
 }
 
 /// Carries out a step and writes its audit entry.
@@ -171,6 +224,7 @@ async fn run_step(state: &ApiState, user: &UserRecord, step: &mut Step) -> Resul
             group.label()
         }
         Operation::DeleteCaller(caller) | Operation::DeleteRenamedCaller(caller) => caller.label(),
+        Operation::Claim(owner, _) | Operation::Release(owner, _) => owner.name.clone(),
         _ => step
             .changes
             .first()
@@ -364,11 +418,13 @@ fn read_document(
     request: &ApplyRequest,
 ) -> Result<(SetupDocument, ProblemCollector), ConfigError> {
     let tree = parse_yaml(origin, &request.document)?;
-    // With `prune`, a truncated file would otherwise delete everything.
+    // A truncated file would otherwise delete everything that it owns.
+    let declares_nothing =
+        |(key, value): (&String, &serde_json::Value)| key == "owner" || value.is_null();
     if tree.is_null()
         || tree
             .as_object()
-            .is_some_and(|keys| keys.values().all(serde_json::Value::is_null))
+            .is_some_and(|keys| keys.iter().all(declares_nothing))
     {
         return Err(ConfigError::for_document(
             origin,
@@ -382,23 +438,16 @@ fn read_document(
 
 /// Also returns the plan's ports, bound, so that nothing takes them before their step.
 fn plan_document(
-    api: &ScopedApi,
-    current: &CurrentState,
+    planner: &Planner<'_>,
     mut ports: PortBinder,
     document: &SetupDocument,
-    prune: bool,
-    problems: &ProblemCollector,
 ) -> (SetupPlan, BTreeMap<GroupId, Vec<Reservation>>) {
-    let user = &api.user;
-    let config = &*api.context.config;
-    let planner = Planner {
-        current,
+    let Planner {
         user,
         config,
-        prune,
-        now_s: now_s(),
         problems,
-    };
+        ..
+    } = *planner;
     let plan = planner.plan(document);
     let mut held = BTreeMap::<_, Vec<_>>::new();
     for claim in &plan.ports {
@@ -438,6 +487,13 @@ async fn carry_out(api: &ScopedApi, Step { operation, changes }: &mut Step) -> R
         | Operation::UpdateCaller(caller, _)
         | Operation::DeleteCaller(caller)
         | Operation::DeleteRenamedCaller(caller) => caller.scope.clone(),
+        Operation::CreateUser(user) | Operation::UpdateUser(user) | Operation::DeleteUser(user) => {
+            user.scope.clone()
+        }
+        Operation::CreateWebhook(webhook)
+        | Operation::UpdateWebhook(webhook, ..)
+        | Operation::DeleteWebhook(webhook) => webhook.scope(),
+        Operation::Claim(..) | Operation::Release(..) => api.user.scope.clone(),
     };
     let store = api.store.checked_for_scope(&scope)?;
     api.audit.set_scope(&scope);
@@ -458,6 +514,19 @@ async fn carry_out(api: &ScopedApi, Step { operation, changes }: &mut Step) -> R
         }
     }
     match &*operation {
+        Operation::Claim(owner, keys) => {
+            if let Some(customer) = owner.customer {
+                let owned = store.owners().count_of_customer(customer).await? as usize;
+                if owned + keys.len() > MAX_OWNED_PER_CUSTOMER {
+                    let message = format!(
+                        "a customer's setup files can own at most {MAX_OWNED_PER_CUSTOMER} objects and settings"
+                    );
+                    return Err(Problem::invalid_field("document", message));
+                }
+            }
+            store.owners().claim(owner, keys).await?;
+        }
+        Operation::Release(owner, keys) => store.owners().release(owner, keys).await?,
         Operation::CreateCustomer(customer) => store.customers().create(customer).await?,
         Operation::CreateGroup(group) => {
             api.check_quota(Quota::Groups, 1).await?;
@@ -544,6 +613,27 @@ async fn carry_out(api: &ScopedApi, Step { operation, changes }: &mut Step) -> R
         Operation::DeleteCustomer(customer) => {
             store.customers().delete(customer.id, now_s()).await?
         }
+        Operation::CreateUser(user) => {
+            api.check_quota(Quota::Users, 1).await?;
+            store.users().create(user).await?;
+        }
+        Operation::UpdateUser(user) => store.users().upsert(user).await?,
+        Operation::DeleteUser(user) => store.users().delete(user.id, now_s()).await?,
+        Operation::CreateWebhook(webhook) => store.webhooks().create(webhook).await?,
+        Operation::UpdateWebhook(webhook, change, secret) => {
+            store
+                .webhooks()
+                .update(webhook.id, change, now_ms())
+                .await?;
+            if let Some(secret) = secret {
+                let overlap_ends_s = now_s() + DEFAULT_OVERLAP_S;
+                store
+                    .webhooks()
+                    .rotate_secret(webhook.id, secret, overlap_ends_s)
+                    .await?;
+            }
+        }
+        Operation::DeleteWebhook(webhook) => store.webhooks().delete(webhook.id).await?,
     }
     Ok(())
 }

@@ -31,6 +31,7 @@ use crate::{
     api::{
         ScopedApi,
         group_agent_status::routing_table,
+        owner_warning::warn_if_owned,
         pagination::PageRequest,
         revoke_issued_credentials::{creator_name, describe_expiry},
     },
@@ -197,6 +198,7 @@ async fn find_changeable_caller(api: &ScopedApi, text: &str) -> Result<CallerRec
         let message = "is a lease, which cannot be changed; create another lease instead";
         return Err(Problem::invalid_field("caller", message));
     }
+    warn_if_owned(api, "caller", &caller.label(), caller.id).await?;
     Ok(caller)
 }
 
@@ -263,6 +265,7 @@ async fn delete_caller(
     params: DeleteCallerRequest,
 ) -> Result<DeleteCallerResponse, Problem> {
     let caller = api.find_caller(&params.caller).await?;
+    warn_if_owned(&api, "caller", &caller.label(), caller.id).await?;
     remove_caller(&api, &caller).await?;
     Ok(DeleteCallerResponse {})
 }

@@ -25,7 +25,7 @@ use warren_store::{
 
 use super::AdminServices;
 use crate::{
-    api::{ScopedApi, pagination::PageRequest},
+    api::{ScopedApi, owner_warning::warn_if_owned, pagination::PageRequest},
     validate,
 };
 
@@ -125,7 +125,8 @@ async fn update_customer(
     api: ScopedApi,
     params: UpdateCustomerRequest,
 ) -> Result<Customer, Problem> {
-    let id = api.find_customer(&params.customer).await?.id;
+    let CustomerRecord { id, name, .. } = api.find_customer(&params.customer).await?;
+    warn_if_owned(&api, "customer", name.as_str(), id).await?;
     let groups = group_names(&api, &[id]).await?;
     let update = MetadataUpdate::new(
         params.display_name.as_deref(),
@@ -144,6 +145,7 @@ async fn delete_customer(
     params: DeleteCustomerRequest,
 ) -> Result<DeleteCustomerResponse, Problem> {
     let customer = api.find_customer(&params.customer).await?;
+    warn_if_owned(&api, "customer", customer.name.as_str(), customer.id).await?;
     api.audit
         .record_old_value(format_args!("customer {}", customer.id));
     api.store

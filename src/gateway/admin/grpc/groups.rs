@@ -11,13 +11,14 @@ use warren_core::{
     id::GroupId, limits::quota::Quota, metadata::MetadataUpdate, status::MAX_EXPECTED_AGENTS,
 };
 use warren_problem::{Problem, RpcResult};
-use warren_store::{GroupRecord, Scope, Updated, clock::now_s};
+use warren_store::{GroupRecord, OwnedKey, Scope, Updated, clock::now_s};
 
 use super::{AdminServices, resources};
 use crate::{
     api::{
         ScopedApi,
         group_agent_status::{build_overview, load_overview},
+        owner_warning::{warn_if_owned, warn_if_part_is_owned},
     },
     validate,
 };
@@ -164,6 +165,8 @@ async fn update_group(api: ScopedApi, params: UpdateGroupRequest) -> Result<Grou
         .map(check_expected_agents)
         .transpose()?;
     let group = api.find_group(&params.group).await?;
+    let is_own_part = |key: &OwnedKey| key.split_part().0.is_none();
+    warn_if_part_is_owned(&api, "group", &group.label(), group.id, is_own_part).await?;
     let update = MetadataUpdate::new(
         params.display_name.as_deref(),
         params.external_id.as_deref(),
@@ -183,6 +186,7 @@ pub(super) async fn delete_group(
     request: DeleteGroupRequest,
 ) -> Result<DeleteGroupResponse, Problem> {
     let group = api.find_group_by_scoped_name(&request.group).await?;
+    warn_if_owned(api, "group", &group.label(), group.id).await?;
     let store = api.store.checked_for_group(&group)?;
     let agents = store.agents().list_in_group(group.id).await?;
     let active_agents = agents.iter().filter(|agent| !agent.is_revoked()).count();

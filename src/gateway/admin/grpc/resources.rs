@@ -124,10 +124,11 @@ async fn delete_resource(
         Some(_) => Ok(vec![Setting::Resource(name.clone(), None)]),
         None => Err(Problem::not_found("resource", name.as_str())),
     };
-    let outcome = ConfigEditor::new(&api, &group)
-        .expecting(params.expected_revision)
-        .run(&changes)
-        .await?;
+    let mut editor = ConfigEditor::new(&api, &group).expecting(params.expected_revision);
+    if params.allow_pending {
+        editor = editor.deferred();
+    }
+    let outcome = editor.run(&changes).await?;
     Ok(ChangeResponse {
         revision: outcome.config.revision(),
         outdated_sessions: 0,

@@ -21,6 +21,7 @@ use super::AdminServices;
 use crate::{
     api::{
         ScopedApi,
+        owner_warning::warn_if_owned,
         pagination::PageRequest,
         revoke_issued_credentials::{
             creator_name, describe_expiry, find_deleted_creator, list_or_revoke_issued_credentials,
@@ -175,6 +176,7 @@ async fn renew_user(
     let overlap = validate::duration_seconds("overlap", params.overlap, MAX_TOKEN_OVERLAP)?;
     let limit_s = own_expiry(&api).await?;
     let mut user = api.find_user(&params.user).await?;
+    warn_if_owned(&api, "user", &user.label(), user.id).await?;
     if user.sso_name.is_some() {
         let message = format!(
             "user `{}` signs in with SSO and has no API token to renew",
@@ -217,6 +219,7 @@ async fn delete_user(
 ) -> Result<DeleteUserResponse, Problem> {
     let id = match api.find_user(&params.user).await {
         Ok(user) => {
+            warn_if_owned(&api, "user", &user.label(), user.id).await?;
             api.audit
                 .record_old_value(format_args!("user {}, {}", user.id, user.role));
             api.store
@@ -261,7 +264,7 @@ fn bearer_token<T>(request: &Request<T>) -> &str {
 }
 
 /// Returns when the access of the requesting user ends, in Unix seconds.
-async fn own_expiry(api: &ScopedApi) -> Result<Option<u64>, Problem> {
+pub(super) async fn own_expiry(api: &ScopedApi) -> Result<Option<u64>, Problem> {
     if api.user.sso_name.is_some() || api.user.token.expires_s.is_none() {
         return Ok(api.user.token.expires_s);
     }

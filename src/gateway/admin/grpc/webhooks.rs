@@ -32,13 +32,16 @@ use super::{
     users::MAX_TOKEN_OVERLAP,
 };
 use crate::{
-    api::{ScopedApi, pagination::PageRequest, revoke_issued_credentials::creator_name},
+    api::{
+        ScopedApi, owner_warning::warn_if_owned, pagination::PageRequest,
+        revoke_issued_credentials::creator_name,
+    },
     validate,
 };
 
 pub(crate) const MAX_DESCRIPTION_BYTES: usize = 256;
 const ALL_TYPES: &str = "*";
-const DEFAULT_OVERLAP_S: u64 = 86_400;
+pub(super) const DEFAULT_OVERLAP_S: u64 = 86_400;
 
 impl Webhooks for AdminServices {
     async fn create(&self, request: Request<CreateWebhookRequest>) -> RpcResult<WebhookSecret> {
@@ -134,6 +137,7 @@ async fn create_webhook(
     let secret = generate_secret(&api, id)?;
     let webhook = WebhookRecord {
         id,
+        name: None,
         customer,
         url: encrypt_url(&api, id, &params.url)?,
         event_types: parse_event_types(params.event_types)?,
@@ -158,7 +162,7 @@ async fn create_webhook(
 }
 
 async fn update_webhook(api: ScopedApi, params: UpdateWebhookRequest) -> Result<Webhook, Problem> {
-    let old = api.find_webhook(&params.webhook).await?;
+    let old = find_webhook_to_change(&api, &params.webhook).await?;
     let event_types = Some(params.event_types).filter(|types| !types.is_empty());
     let change = WebhookChange {
         creator: params.url.is_some().then(|| Creator::from(&api.user)),
@@ -189,7 +193,7 @@ async fn delete_webhook(
     api: ScopedApi,
     params: DeleteWebhookRequest,
 ) -> Result<DeleteWebhookResponse, Problem> {
-    let webhook = api.find_webhook(&params.webhook).await?;
+    let webhook = find_webhook_to_change(&api, &params.webhook).await?;
     api.audit.record_old_value(audit_summary(&api, &webhook));
     api.store
         .checked_for_scope(&webhook.scope())?
@@ -204,7 +208,7 @@ async fn rotate_webhook(
     params: RotateWebhookRequest,
 ) -> Result<WebhookSecret, Problem> {
     let overlap_s = validate::duration_seconds("overlap", params.overlap, MAX_TOKEN_OVERLAP)?;
-    let mut webhook = api.find_webhook(&params.webhook).await?;
+    let mut webhook = find_webhook_to_change(&api, &params.webhook).await?;
     let store = api.store.checked_for_scope(&webhook.scope())?;
     let secret = generate_secret(&api, webhook.id)?;
     webhook.previous_expires_s = match overlap_s.unwrap_or(DEFAULT_OVERLAP_S) {
@@ -256,6 +260,12 @@ async fn retry_delivery(api: ScopedApi, params: RetryDeliveryRequest) -> Result<
         .ok_or_else(unknown)
 }
 
+async fn find_webhook_to_change(api: &ScopedApi, text: &str) -> Result<WebhookRecord, Problem> {
+    let webhook = api.find_webhook(text).await?;
+    warn_if_owned(api, "webhook", &webhook.label(), webhook.id).await?;
+    Ok(webhook)
+}
+
 /// Validates a URL, and returns it as it is stored.
 fn encrypt_url(api: &ScopedApi, id: WebhookId, text: &str) -> Result<String, Problem> {
     let url = api
@@ -279,7 +289,7 @@ fn decrypt_url(api: &ScopedApi, webhook: &WebhookRecord) -> String {
 }
 
 /// Returns an empty list for all types.
-fn parse_event_types(mut types: Vec<String>) -> Result<Vec<String>, Problem> {
+pub(super) fn parse_event_types(mut types: Vec<String>) -> Result<Vec<String>, Problem> {
     for (index, text) in types
         .iter()
         .enumerate()
@@ -295,7 +305,7 @@ fn parse_event_types(mut types: Vec<String>) -> Result<Vec<String>, Problem> {
     Ok(types)
 }
 
-fn parse_description(text: String) -> Result<String, Problem> {
+pub(super) fn parse_description(text: String) -> Result<String, Problem> {
     if text.len() > MAX_DESCRIPTION_BYTES || text.contains(char::is_control) {
         let message =
             format!("must be at most {MAX_DESCRIPTION_BYTES} bytes, without control characters");
@@ -311,7 +321,7 @@ fn generate_secret(api: &ScopedApi, id: WebhookId) -> Result<SigningSecret, Prob
         .map_err(encryption_failed)
 }
 
-fn encryption_failed(error: SealError) -> Problem {
+pub(super) fn encryption_failed(error: SealError) -> Problem {
     error!(
         error = &error as &dyn Error,
         "failed to encrypt a webhook's URL or secret"
@@ -324,7 +334,7 @@ fn encryption_failed(error: SealError) -> Problem {
 }
 
 /// Returns a URL without its path and query, which may be secret.
-fn origin(url: &str) -> String {
+pub(super) fn origin(url: &str) -> String {
     url.parse::<WebhookUrl>()
         .map(|url| url.origin())
         .unwrap_or_default()

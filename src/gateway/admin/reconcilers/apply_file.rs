@@ -29,6 +29,7 @@ use crate::{
     context::AdminContext,
     grpc::apply::{
         self,
+        default_owner::default_owner,
         external_values::{list_external_sources, read_external_values},
     },
 };
@@ -125,8 +126,9 @@ async fn read_request(path: PathBuf, previous: ApplyRequest) -> io::Result<Apply
         Ok(ApplyRequest {
             document,
             values,
-            dry_run: false,
+            owner: default_owner(&path),
             prune: previous.prune,
+            ..ApplyRequest::default()
         })
     };
     spawn_blocking(read).await?
@@ -147,6 +149,9 @@ async fn apply_request(
             pending = change.pending,
             "declared change applied"
         );
+    }
+    for warning in &response.warnings {
+        warn!(warning, "undeclared object kept");
     }
     info!(file, changes = response.changes.len(), "setup file applied");
     Ok(())

@@ -157,8 +157,8 @@ async fn declared_token_survives_a_rename_but_not_a_deletion() {
             "{{groups: {{site: {{}}}}, callers: {{{name}: {{allow: ['site/*'], token: {{env: T}}}}}}}}"
         ),
         values: vec![token.clone()],
-        prune: true,
-        dry_run: false,
+        owner: "setup".into(),
+        ..Default::default()
     };
     for name in ["old", "new", "old"] {
         admin.config().apply(request(name)).await.unwrap();

@@ -48,7 +48,7 @@ async fn entry_records_address_actor_and_old_values() {
     let gone = DeleteResourceRequest {
         group: "site".into(),
         name: "db".into(),
-        expected_revision: None,
+        ..Default::default()
     };
     admin.resources().delete(gone).await.unwrap();
     let request = CreateTokenRequest {

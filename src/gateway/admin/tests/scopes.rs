@@ -381,7 +381,7 @@ pub(super) fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
         "Resources/Delete" => DeleteResourceRequest {
             group,
             name: resource,
-            expected_revision: None,
+            ..Default::default()
         }
         .encode_to_vec(),
         "Resources/Test" => TestResourceRequest {

@@ -23,6 +23,7 @@ fn webhook(sender: &WebhookSender, url: String) -> (WebhookRecord, String) {
     let secret = sender.generate_secret(id).unwrap();
     let record = WebhookRecord {
         id,
+        name: None,
         customer: None,
         url: sender.encrypt_url(id, &url).unwrap(),
         event_types: Vec::new(),

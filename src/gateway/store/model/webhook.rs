@@ -10,6 +10,8 @@ use super::{Creator, CustomerRef, EventId, EventRecord, Scope};
 #[derive(Clone, PartialEq, Eq)]
 pub struct WebhookRecord {
     pub id: WebhookId,
+    /// Its name in the setup file that declared it, which is unique within its scope.
+    pub name: Option<Name>,
     /// `None` if it receives the events of all groups.
     pub customer: Option<CustomerRef>,
     /// The URL, encrypted, because it often contains a token.
@@ -115,6 +117,20 @@ impl WebhookRecord {
     /// Returns the purpose for which a webhook's signing secrets are encrypted.
     pub fn secret_purpose(webhook: WebhookId) -> String {
         format!("signing secret of webhook {webhook}")
+    }
+
+    /// Returns its name, or else its ID.
+    pub fn name_or_id(&self) -> String {
+        let name = self.name.as_ref();
+        name.map_or_else(|| self.id.to_string(), Name::to_string)
+    }
+
+    /// Returns [`Self::name_or_id`], after `CUSTOMER/` if it has a customer.
+    pub fn label(&self) -> String {
+        match &self.customer {
+            Some(customer) => format!("{}/{}", customer.name, self.name_or_id()),
+            None => self.name_or_id(),
+        }
     }
 
     pub fn scope(&self) -> Scope {

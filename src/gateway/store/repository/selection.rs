@@ -7,7 +7,7 @@
 //! names of their customer and group, so one index serves the order, the scope and lookups by
 //! qualified name.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 use warren_core::{
@@ -202,6 +202,22 @@ impl<'a, T> Selection<'a, T> {
         let keys = distinct_strings(labels.iter().flat_map(|label| sort_keys_of(label)));
         let condition = format!("(u.sort_key IN (?) OR u.id = {})", self.bind(id));
         self.find(&condition, keys).await
+    }
+
+    /// Reads the rows that have one of these IDs or qualified names, each once, in order of ID.
+    pub async fn find_by_ids_or_labels(
+        self,
+        ids: Vec<String>,
+        labels: &[String],
+    ) -> Result<Vec<T>> {
+        let keys = distinct_strings(labels.iter().flat_map(|label| sort_keys_of(label)));
+        let read = |row: &DbRow| Ok((row.text("id")?, (self.read)(row)?));
+        let mut found = BTreeMap::new();
+        for (column, values) in [("u.id", distinct_strings(ids)), ("u.sort_key", keys)] {
+            let query = self.statement(self.table.columns, &format!("AND {column} IN (?)"));
+            found.extend(query.fetch_by_keys(self.db, values, read).await?);
+        }
+        Ok(found.into_values().collect())
     }
 
     /// Reads the rows with these external IDs.

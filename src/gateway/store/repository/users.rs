@@ -29,13 +29,15 @@ impl UserRepository<'_> {
     ///
     /// # Errors
     ///
-    /// Fails if the name is in use, the scope does not exist or the database operation fails.
+    /// Fails if the name is in use, the token was revoked, the scope does not exist or the database
+    /// operation fails.
     pub async fn create(self, user: &UserRecord) -> Result<()> {
         let op = "create a user";
         let mut tx = self
             .db
             .begin(op, WriteLock::Shared(Owner::from(&user.scope)))
             .await?;
+        revocations::reject_revoked_token(&mut tx, user.token.hash).await?;
         insert(&mut tx, op, user).await?;
         tx.commit().await
     }

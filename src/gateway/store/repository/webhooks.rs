@@ -9,7 +9,7 @@ use super::{
 use crate::{
     Credential, Result, Revocation, StoreError, WebhookChange, WebhookRecord,
     clock::now_ms,
-    db::{DbRow, Owner, Transaction, WriteLock, not_found, sql},
+    db::{DbRow, Owner, Transaction, WriteLock, map_unique_violation, not_found, sql},
 };
 
 pub mod deliveries;
@@ -17,7 +17,7 @@ pub mod deliveries;
 /// Maximum number of webhooks per customer, and of webhooks for all groups.
 pub const MAX_WEBHOOKS: u32 = 16;
 
-const SELECT: &str = "SELECT w.id, w.customer, c.name AS customer_name, w.url, w.event_types, w.description, \
+const SELECT: &str = "SELECT w.id, w.name, w.customer, c.name AS customer_name, w.url, w.event_types, w.description, \
     w.paused, w.created_s, w.secret, w.previous_secret, w.previous_expires_s, w.creator_id, w.creator_name \
     FROM webhooks w LEFT JOIN customers c ON c.id = w.customer";
 const DELETE: &str = "delete a webhook";
@@ -27,8 +27,8 @@ impl WebhookRepository<'_> {
     ///
     /// # Errors
     ///
-    /// Fails if its customer was deleted or already has [`MAX_WEBHOOKS`], or if the database
-    /// operation fails.
+    /// Fails if its name is in use, its customer was deleted or already has [`MAX_WEBHOOKS`], or
+    /// the database operation fails.
     pub async fn create(self, webhook: &WebhookRecord) -> Result<()> {
         let op = "create a webhook";
         let customer = webhook
@@ -54,8 +54,8 @@ impl WebhookRepository<'_> {
             });
         }
         let insert = "INSERT INTO webhooks (id, customer, url, event_types, description, paused, created_s, secret, \
-            previous_secret, previous_expires_s, creator_id, creator_name, sort_key) \
-            SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13 \
+            previous_secret, previous_expires_s, creator_id, creator_name, sort_key, name) \
+            SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14 \
             WHERE $2 IS NULL OR EXISTS (SELECT 1 FROM customers WHERE id = $2 AND deleted_s IS NULL)";
         let created = sql(op, insert)
             .bind(webhook.id)
@@ -69,9 +69,11 @@ impl WebhookRepository<'_> {
             .bind(&webhook.previous_secret)
             .bind(webhook.previous_expires_s)
             .bind_creator(webhook.creator.as_ref())
-            .bind(webhook.scope().sort_key(&webhook.id.to_string()))
+            .bind(webhook.scope().sort_key(&webhook.name_or_id()))
+            .bind_optional(webhook.name.as_ref())
             .execute(&mut tx)
-            .await?;
+            .await
+            .map_err(|error| map_unique_violation(error, "webhook", webhook.label()))?;
         tx.commit().await?;
         match (created, &webhook.customer) {
             (0, Some(customer)) => Err(not_found("customer", &customer.name)),
@@ -163,6 +165,7 @@ pub(super) async fn delete_row(tx: &mut Transaction, id: WebhookId) -> Result<bo
 pub(super) fn webhook_from_row(row: &DbRow) -> Result<WebhookRecord> {
     Ok(WebhookRecord {
         id: row.parse("id")?,
+        name: row.parse_optional("name")?,
         customer: customer_ref_from_row(row, "customer", "customer_name")?,
         url: row.text("url")?,
         event_types: row

@@ -169,3 +169,22 @@ pub(super) async fn resource_metadata_is_per_group(test: TestStore) {
     store.groups().delete(two, NOW).await.unwrap();
     assert_eq!(rows.list().await.unwrap(), BTreeMap::new());
 }
+
+pub(super) async fn key_has_one_owner_at_a_time(test: TestStore) {
+    let owners = test.store.owners();
+    let customer = CustomerId::from_random(1);
+    let [global, tenant] = [None, Some(customer)].map(|customer| SetupOwner {
+        customer,
+        name: "setup".to_owned(),
+    });
+    let object = OwnedKey::object("one");
+    let keys: Vec<_> = (0..300).map(|n| object.setting(&n.to_string())).collect();
+    owners.claim(&global, &keys).await.unwrap();
+    owners.claim(&tenant, &keys[..2]).await.unwrap();
+    owners.release(&global, &keys).await.unwrap();
+    let left = owners.find(vec!["one".to_owned()]).await.unwrap();
+    assert_eq!(Vec::from_iter(left.values()), [&tenant, &tenant]);
+    assert_eq!(owners.list_objects_of(&global).await.unwrap(), [""; 0]);
+    assert_eq!(owners.list_objects_of(&tenant).await.unwrap(), ["one"]);
+    assert_eq!(owners.count_of_customer(customer).await.unwrap(), 2);
+}

@@ -15,6 +15,7 @@ pub(super) async fn create_webhook(
 ) -> WebhookId {
     let webhook = WebhookRecord {
         id: WebhookId::from_random(number),
+        name: None,
         customer: customer.cloned().map(CustomerRef::from),
         url: "https://example.com/".to_owned(),
         event_types: types.iter().map(|text| (*text).to_owned()).collect(),

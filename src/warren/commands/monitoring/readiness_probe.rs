@@ -88,6 +88,11 @@ async fn check(args: &ProbeArgs) -> anyhow::Result<String> {
     let mut report = String::new();
     for address in &args.metrics {
         let body = fetch(address, if args.live { "/livez" } else { "/readyz" }).await;
+        // A gateway that is still starting has not read its setup file either.
+        let body = match args.setup_sha256 {
+            Some(_) => body.context(SetupFileError::NotRead),
+            None => body,
+        };
         report += &match args.metrics.len() {
             1 => body?,
             _ => format!("{address}: {}", body.with_context(|| address.clone())?),
@@ -96,7 +101,11 @@ async fn check(args: &ProbeArgs) -> anyhow::Result<String> {
     if args.resources || args.setup_sha256.is_some() {
         let Scrape { pages, failures } = scrape(&args.metrics).await?;
         if let Some(sha256) = &args.setup_sha256 {
-            setup_file::check_applied(&pages, sha256)?;
+            match setup_file::check_applied(&pages, sha256) {
+                // The readiness report has the gateway's reasons, with the keys at fault.
+                Err(error @ SetupFileError::NotApplied) => bail!("{error}\n{}", report.trim_end()),
+                result => result?,
+            }
         }
         if args.resources {
             let unserved = unserved::find(&pages);

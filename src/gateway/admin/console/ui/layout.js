@@ -5,6 +5,7 @@ import { icon } from './icons.js';
 import { t } from '../i18n.js';
 
 const TOAST_MS = 5000;
+const WARNING_TOAST_MS = 15_000;
 let tabListCount = 0;
 
 /**
@@ -102,10 +103,16 @@ export const richText = (text) => text.replace(/^[a-z](?=[a-z]*[ ,])/, (first) =
 
 // Briefly confirms that an action succeeded.
 /** @param {string} text */
-export function toast(text) {
-  const message = el('p', {}, icon('good'), text);
+export const toast = (text) => showToast(el('p', {}, icon('good'), text), TOAST_MS);
+
+// Shows the gateway's warning about an action that succeeded.
+/** @param {string} text */
+export const warningToast = (text) => showToast(el('p', {}, icon('warn'), el('span', {}, richText(text))), WARNING_TOAST_MS);
+
+/** @param {HTMLElement} message @param {number} durationMs */
+function showToast(message, durationMs) {
   document.getElementById('toasts').append(message);
-  setTimeout(() => message.remove(), TOAST_MS);
+  setTimeout(() => message.remove(), durationMs);
 }
 
 // Saves `text` as a file.

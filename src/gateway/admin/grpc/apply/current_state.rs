@@ -1,84 +1,150 @@
-//! Reads what a document is planned against: the objects that it names, and those that could
-//! conflict with them. With `prune`, that is everything in the user's scope.
+//! Reads what a document is planned against: the objects that it names or owns, and those that
+//! could conflict with them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    str::FromStr,
+};
 
 use tokio::task::yield_now;
-use warren_core::id::Name;
+use warren_core::id::{CallerId, CustomerId, GroupId, Name, UserId, WebhookId};
 use warren_enroll::service_account_rule::ServiceAccountRule;
 use warren_identity::bearer_secret::hash_secret;
 use warren_problem::Problem;
-use warren_store::{CallerRecord, CustomerRecord, GroupRecord, Scope};
+use warren_store::{CallerRecord, CustomerRecord, GroupRecord, Scope, SetupOwner};
 
 use super::{
-    document::{ScopedName, SetupDocument},
+    document::{DeclaredUser, ScopedName, SetupDocument, qualify_group},
     patch::tree_of,
     plan::{CurrentState, GroupSetup},
 };
-use crate::api::{ScopedApi, group_agent_status::routing_table};
+use crate::{
+    api::{ScopedApi, group_agent_status::routing_table},
+    grpc::users::own_expiry,
+};
 
 pub(super) async fn load_current_state(
     api: &ScopedApi,
     document: &SetupDocument,
-    prune: bool,
+    owner: Option<&SetupOwner>,
 ) -> Result<CurrentState, Problem> {
-    let customers;
-    let callers;
-    let groups;
-    if prune {
-        customers = api.store.customers().all().await?;
-        callers = api.store.callers().all().await?;
-        groups = api.store.groups().all().await?;
-    } else {
-        customers = find_customers(api, document).await?;
-        let labels = document
-            .callers
-            .iter()
-            .map(|caller| label_of(api, &caller.name));
-        callers = api
-            .store
-            .callers()
-            .find_by_labels(&labels.collect::<Vec<_>>())
-            .await?;
-        groups = find_groups(api, document, &customers, &callers).await?;
-    }
+    let store = api.store.checked_for_scope(api.store.scope())?;
+    let owned = match owner {
+        Some(owner) => store.owners().list_objects_of(owner).await?,
+        None => Vec::new(),
+    };
+    let customers = find_customers(api, document, &owned).await?;
+
+    let labels = Vec::from_iter(document.callers.iter().map(|it| label_of(api, &it.name)));
+    let ids = ids_of::<CallerId>(&owned);
+    let callers = api
+        .store
+        .callers()
+        .find_by_ids_or_labels(ids, &labels)
+        .await?;
+    let labels = Vec::from_iter(document.users.iter().map(|it| user_label(api, it)));
+    let ids = ids_of::<UserId>(&owned);
+    let users = api
+        .store
+        .users()
+        .find_by_ids_or_labels(ids, &labels)
+        .await?;
+    let labels = Vec::from_iter(document.webhooks.iter().map(|it| label_of(api, &it.name)));
+    let ids = ids_of::<WebhookId>(&owned);
+    let webhooks = api
+        .store
+        .webhooks()
+        .find_by_ids_or_labels(ids, &labels)
+        .await?;
+    let groups = find_groups(api, document, &customers, &callers, &owned).await?;
+
+    let mut objects = BTreeSet::from_iter(owned);
+    let occupied = find_occupied(api, document, &customers, &groups, &objects).await?;
+    objects.extend(customers.iter().map(|it| it.id.to_string()));
+    objects.extend(groups.iter().map(|it| it.id.to_string()));
+    objects.extend(callers.iter().map(|it| it.id.to_string()));
+    objects.extend(users.iter().map(|it| it.id.to_string()));
+    objects.extend(webhooks.iter().map(|it| it.id.to_string()));
+    let own_expiry_s = match document.users.is_empty() {
+        true => None,
+        false => own_expiry(api).await?,
+    };
     Ok(CurrentState {
+        owners: store.owners().find(objects.into_iter().collect()).await?,
         other_tokens: find_other_tokens(api, document, &callers).await?,
-        revocations: api
-            .store
-            .checked_for_scope(api.store.scope())?
-            .revocations()
-            .journal()
-            .clone(),
+        revocations: store.revocations().journal().clone(),
         resource_metadata: api.store.resource_metadata(&groups).await?,
         groups: load_setups(api, groups).await?,
         customers,
         callers,
+        users,
+        webhooks,
+        occupied,
+        own_expiry_s,
     })
 }
 
-/// Returns the customers that the document names, or whose external IDs it declares.
+/// Returns those of `objects` that are IDs of this type.
+fn ids_of<Id: FromStr>(objects: &[String]) -> Vec<String> {
+    let is_of_type = |id: &&String| id.parse::<Id>().is_ok();
+    objects.iter().filter(is_of_type).cloned().collect()
+}
+
+/// Returns the IDs of the `owned` customers and groups that have left the document, and have
+/// callers, users or webhooks of others. Deleting them would delete those too.
+async fn find_occupied(
+    api: &ScopedApi,
+    document: &SetupDocument,
+    customers: &[CustomerRecord],
+    groups: &[GroupRecord],
+    owned: &BTreeSet<String>,
+) -> Result<BTreeSet<String>, Problem> {
+    let names: BTreeSet<_> = document.customers.iter().map(|it| &it.name).collect();
+    let labels = document.groups.iter().map(|it| label_of(api, &it.name));
+    let labels: BTreeSet<_> = labels.collect();
+    let mut containers = Vec::new();
+    for customer in customers.iter().filter(|it| !names.contains(&it.name)) {
+        let scope = Scope::Customer(customer.clone().into());
+        containers.push((customer.id.to_string(), scope));
+    }
+    for group in groups.iter().filter(|it| !labels.contains(&it.label())) {
+        containers.push((group.id.to_string(), Scope::from(group)));
+    }
+    containers.retain(|(id, _)| owned.contains(id));
+
+    let mut occupied = BTreeSet::new();
+    for (id, scope) in containers {
+        let callers = api.store.callers().within(&scope).all().await?;
+        let users = api.store.users().within(&scope).all().await?;
+        let webhooks = api.store.webhooks().within(&scope).all().await?;
+        let callers = callers.iter().filter(|caller| !caller.is_lease);
+        let mut contents = callers
+            .map(|it| it.id.to_string())
+            .chain(users.iter().map(|it| it.id.to_string()))
+            .chain(webhooks.iter().map(|it| it.id.to_string()));
+        if contents.any(|id| !owned.contains(&id)) {
+            occupied.insert(id);
+        }
+    }
+    Ok(occupied)
+}
+
+/// Returns the customers that the document names or owns, or whose external IDs it declares.
 async fn find_customers(
     api: &ScopedApi,
     document: &SetupDocument,
+    owned: &[String],
 ) -> Result<Vec<CustomerRecord>, Problem> {
     if *api.store.scope() != Scope::All {
         return Ok(api.store.customers().all().await?);
     }
     let declared = document.customers.iter();
     let mut names: Vec<&Name> = declared.clone().map(|customer| &customer.name).collect();
-    names.extend(
-        document
-            .groups
-            .iter()
-            .filter_map(|group| group.name.customer.as_ref()),
-    );
-    names.extend(
-        document
-            .callers
-            .iter()
-            .filter_map(|caller| caller.name.customer.as_ref()),
-    );
+    let mut members: Vec<_> = document.groups.iter().map(|it| &it.name).collect();
+    members.extend(document.callers.iter().map(|it| &it.name));
+    members.extend(document.users.iter().map(|it| &it.name));
+    members.extend(document.webhooks.iter().map(|it| &it.name));
+    names.extend(members.iter().filter_map(|name| name.customer.as_ref()));
     let external_ids: Vec<_> = declared
         .filter_map(|customer| customer.metadata.external_id.clone())
         .collect();
@@ -89,18 +155,21 @@ async fn find_customers(
             .find_by_external_ids(&external_ids)
             .await?,
     );
+    let ids = ids_of::<CustomerId>(owned);
+    found.extend(api.store.customers().find_by_ids(ids).await?);
     found.sort_by(|one, other| one.name.cmp(&other.name));
     found.dedup_by_key(|customer| customer.id);
     Ok(found)
 }
 
-/// Returns the groups of `customers`, those that the document or `callers` name, and those that have
-/// an external ID, a port or a ServiceAccount that the document may claim.
+/// Returns the groups of `customers`, those that the document owns, those that it or `callers` name,
+/// and those that have an external ID, a port or a ServiceAccount that the document may claim.
 async fn find_groups(
     api: &ScopedApi,
     document: &SetupDocument,
     customers: &[CustomerRecord],
     callers: &[CallerRecord],
+    owned: &[String],
 ) -> Result<Vec<GroupRecord>, Problem> {
     let declared = &document.groups;
     let owners: Vec<_> = customers.iter().map(|customer| customer.id).collect();
@@ -110,6 +179,7 @@ async fn find_groups(
         .collect();
     let grants = document.callers.iter().flat_map(|caller| &caller.allow);
     labels.extend(grants.filter_map(|(_, grant)| Some(grant.rsplit_once('/')?.0.to_owned())));
+    labels.extend(document.users.iter().filter_map(|user| user.group.clone()));
     let held = callers.iter().flat_map(|caller| &caller.allow);
     let granted: Vec<_> = held.map(|grant| grant.group).collect();
     let external_ids: Vec<_> = declared
@@ -123,6 +193,7 @@ async fn find_groups(
     let mut found = groups().find_by_customers(&owners).await?;
     found.extend(groups().find_by_labels(&labels).await?);
     found.extend(groups().find_by_groups(&granted).await?);
+    found.extend(groups().find_by_ids(ids_of::<GroupId>(owned)).await?);
     found.extend(
         groups()
             .without_customer()
@@ -151,7 +222,8 @@ async fn find_other_tokens(
         .callers
         .iter()
         .filter_map(|caller| caller.token.as_deref());
-    let hashes: Vec<_> = tokens.map(hash_secret).collect();
+    let mut hashes: Vec<_> = tokens.map(hash_secret).collect();
+    hashes.extend(document.users.iter().map(|user| hash_secret(&user.token)));
     // A token is unique across all scopes.
     let store = api.store.checked_for_scope(api.store.scope())?;
     let holders = store
@@ -162,7 +234,10 @@ async fn find_other_tokens(
     for caller in callers {
         found.remove(&caller.token_hash);
     }
-    let users = api.store.users().find_by_tokens(&hashes).await?;
+    let users = store
+        .select_users(&Scope::All)
+        .find_by_tokens(&hashes)
+        .await?;
     found.extend(users.iter().map(|user| user.token.hash));
     Ok(found)
 }
@@ -218,14 +293,24 @@ async fn load_setups(
     Ok(groups)
 }
 
-/// Returns the qualified name of an object, whose customer defaults to the user's own.
-fn label_of(api: &ScopedApi, ScopedName { customer, name }: &ScopedName) -> String {
-    match customer
-        .as_ref()
-        .map(ToString::to_string)
-        .or_else(|| api.store.scope().label())
-    {
-        Some(customer) => format!("{customer}/{name}"),
-        None => name.to_string(),
+/// Returns the qualified name of an object.
+fn label_of(api: &ScopedApi, name: &ScopedName) -> String {
+    match customer_of(api, name) {
+        Some(customer) => format!("{customer}/{}", name.name),
+        None => name.name.to_string(),
     }
+}
+
+fn user_label(api: &ScopedApi, user: &DeclaredUser) -> String {
+    let Some(group) = &user.group else {
+        return label_of(api, &user.name);
+    };
+    let group = qualify_group(customer_of(api, &user.name), group);
+    format!("{group}/{}", user.name.name)
+}
+
+/// An object's customer defaults to the user's own.
+fn customer_of(api: &ScopedApi, name: &ScopedName) -> Option<String> {
+    let named = name.customer.as_ref().map(ToString::to_string);
+    named.or_else(|| api.store.scope().label())
 }

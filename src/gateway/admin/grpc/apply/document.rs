@@ -8,22 +8,28 @@ use std::{cell::Cell, collections::BTreeMap, fmt, str::FromStr};
 use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::Value;
+use warren_alerting::check_secret;
 use warren_api::v1::ExternalValue;
 use warren_core::{
     config::{GroupDocument, ListenAddress},
     id::{Name, NameError},
-    metadata::{Metadata, MetadataUpdate},
+    metadata::MetadataUpdate,
     settings::config_reader::{ProblemCollector, SectionReader, keys_of},
     status::MAX_EXPECTED_AGENTS,
 };
 use warren_enroll::service_account_rule::{RemoteCluster, ServiceAccountRule};
 use warren_identity::{bearer_secret, service_account_token::parse_cluster_keys};
 use warren_net::kubernetes::is_object_name;
+use warren_problem::Problem;
 use warren_protocols::postgres::SCRAM_USER_PREFIX;
+use warren_store::UserRole;
 
 use super::external_values::source_of;
 use super::patch::ConfigTree;
-use crate::grpc::callers::MAX_GRANTS;
+use crate::grpc::{
+    callers::MAX_GRANTS,
+    webhooks::{parse_description, parse_event_types},
+};
 
 const DEFAULT_AUDIENCE: &str = "warren";
 /// Maximum number of ServiceAccount rules per group. Every enrollment may be checked against all
@@ -33,7 +39,9 @@ const MAX_SERVICE_ACCOUNTS: usize = 16;
 /// be random.
 const TOKEN_LENGTH: std::ops::RangeInclusive<usize> = 32..=200;
 
-/// Maximum number of customers, of groups and of callers in one document.
+/// The top-level keys that declare objects.
+const OBJECT_KEYS: [&str; 5] = ["customers", "groups", "callers", "users", "webhooks"];
+/// Maximum number of objects of each kind in one document.
 const MAX_OBJECTS: usize = 20_000;
 /// Maximum total size of the values that a document refers to, in bytes. Each reference counts.
 const MAX_RESOLVED_BYTES: usize = 32 << 20;
@@ -54,17 +62,21 @@ pub(super) struct ScopedName {
 /// The valid parts of a document. Each has the `path` at which further errors are reported.
 #[derive(Default)]
 pub(super) struct SetupDocument {
+    /// The name under which the document owns its objects, if it has one.
+    pub(super) owner: Option<String>,
     pub(super) customers: Vec<DeclaredCustomer>,
     pub(super) groups: Vec<DeclaredGroup>,
     pub(super) callers: Vec<DeclaredCaller>,
+    pub(super) users: Vec<DeclaredUser>,
+    pub(super) webhooks: Vec<DeclaredWebhook>,
 }
 
 /// The metadata keys of one object. A key that is absent is `None`.
 #[derive(Default, Deserialize)]
 pub(super) struct DeclaredMetadata {
-    display_name: Option<String>,
+    pub(super) display_name: Option<String>,
     pub(super) external_id: Option<String>,
-    labels: Option<BTreeMap<String, String>>,
+    pub(super) labels: Option<BTreeMap<String, String>>,
 }
 
 pub(super) struct DeclaredCustomer {
@@ -95,6 +107,26 @@ pub(super) struct DeclaredCaller {
     pub(super) expires_s: Option<u64>,
 }
 
+pub(super) struct DeclaredUser {
+    pub(super) path: String,
+    pub(super) name: ScopedName,
+    pub(super) role: UserRole,
+    /// The group that the user is limited to.
+    pub(super) group: Option<String>,
+    pub(super) token: String,
+    pub(super) expires_s: Option<u64>,
+}
+
+pub(super) struct DeclaredWebhook {
+    pub(super) path: String,
+    pub(super) name: ScopedName,
+    pub(super) url: String,
+    pub(super) secret: String,
+    /// Empty for all types.
+    pub(super) event_types: Vec<String>,
+    pub(super) description: String,
+}
+
 /// An item of `service_accounts`, without its `keys`.
 #[derive(Deserialize)]
 #[serde(expecting = "a ServiceAccount, such as {namespace: site, name: agent, cluster: local}")]
@@ -116,11 +148,28 @@ struct CallerKeys {
     expires_at: Option<String>,
 }
 
+/// A user's keys, without its `token`.
+#[derive(Deserialize)]
+struct UserKeys {
+    role: UserRole,
+    group: Option<String>,
+    expires_at: Option<String>,
+}
+
+/// A webhook's keys, without its `url` and `secret`.
+#[derive(Deserialize)]
+struct WebhookKeys {
+    #[serde(default)]
+    event_types: Vec<String>,
+    #[serde(default)]
+    description: String,
+}
+
 impl SetupDocument {
     /// Reads `tree`, and reports the errors that do not depend on the gateway's state to
     /// `problems`.
     pub(super) fn read(tree: Value, values: &[ExternalValue], problems: &ProblemCollector) -> Self {
-        for key in ["customers", "groups", "callers"] {
+        for key in OBJECT_KEYS {
             let count = match &tree[key] {
                 Value::Object(entries) => entries.len(),
                 Value::Array(entries) => entries.len(),
@@ -143,6 +192,8 @@ impl SetupDocument {
             resolved_bytes: Cell::new(0),
         };
         let mut root = SectionReader::root(tree, problems);
+        root.reject_null("owner");
+        let owner = root.read_key("owner");
         let customers = read_customers(&mut root);
         let groups = root.entries("groups").into_iter();
         let groups = groups
@@ -152,11 +203,22 @@ impl SetupDocument {
         let callers = callers
             .filter_map(|(name, value)| read_caller(&name, value, values, problems))
             .collect();
+        let users = root.entries("users").into_iter();
+        let users = users
+            .filter_map(|(name, value)| read_user(&name, value, values, problems))
+            .collect();
+        let webhooks = root.entries("webhooks").into_iter();
+        let webhooks = webhooks
+            .filter_map(|(name, value)| read_webhook(&name, value, values, problems))
+            .collect();
         root.finish();
         Self {
+            owner,
             customers,
             groups,
             callers,
+            users,
+            webhooks,
         }
     }
 }
@@ -170,6 +232,22 @@ impl ExternalValues<'_> {
                 .saturating_add(value.value.len() + value.error.len()),
         );
         self.resolved_bytes.get() <= MAX_RESOLVED_BYTES
+    }
+}
+
+impl DeclaredGroup {
+    /// Stands for a group that has left the document.
+    pub(super) fn empty(name: ScopedName) -> Self {
+        Self {
+            path: "groups".to_owned(),
+            name,
+            config: ConfigTree::new(),
+            listen: BTreeMap::new(),
+            metadata: DeclaredMetadata::default(),
+            expected_agents: None,
+            resource_metadata: BTreeMap::new(),
+            service_accounts: None,
+        }
     }
 }
 
@@ -195,20 +273,6 @@ impl DeclaredMetadata {
                 fields.report(&error.field, error.message);
                 Self::default()
             }
-        }
-    }
-
-    /// Returns `current` with the declared values. With `prune`, the others are removed.
-    pub(super) fn apply_to(&self, current: &Metadata, prune: bool) -> Metadata {
-        let kept = if prune {
-            Metadata::default()
-        } else {
-            current.clone()
-        };
-        Metadata {
-            display_name: self.display_name.clone().unwrap_or(kept.display_name),
-            external_id: self.external_id.clone().unwrap_or(kept.external_id),
-            labels: self.labels.clone().unwrap_or(kept.labels),
         }
     }
 }
@@ -394,7 +458,7 @@ fn read_caller(
     fields.reject_null("token");
     let token = fields
         .value("token")
-        .and_then(|reference| resolve(&fields, "token", &reference, values));
+        .and_then(|reference| read_token(&fields, &reference, values));
     fields.finish();
     let CallerKeys { allow, expires_at } = caller?;
     if !(1..=MAX_GRANTS).contains(&allow.len()) {
@@ -403,27 +467,7 @@ fn read_caller(
             format!("must have between 1 and {MAX_GRANTS} entries"),
         );
     }
-    if token.as_deref().is_some_and(|token| !is_valid_token(token)) {
-        let prefix = bearer_secret::PREFIX;
-        let min = TOKEN_LENGTH.start();
-        let max = TOKEN_LENGTH.end();
-        let expected =
-            format!("`{prefix}` followed by {min} to {max} random letters, digits, `-` or `_`");
-        fields.report("token", format!("the token must be {expected}"));
-    }
-    let expires_s = expires_at.and_then(|text| {
-        let seconds = text
-            .parse::<Timestamp>()
-            .ok()
-            .and_then(|time| u64::try_from(time.as_second()).ok());
-        if seconds.is_none() {
-            fields.report(
-                "expires_at",
-                format!("invalid time `{text}`: expected a value such as 2030-01-31T00:00:00Z"),
-            );
-        }
-        seconds
-    });
+    let expires_s = expires_at.and_then(|text| parse_expiry(&fields, &text));
     let name = name
         .parse::<ScopedName>()
         .map_err(|error| problems.report(&path, error))
@@ -443,6 +487,107 @@ fn read_caller(
         token,
         expires_s,
     })
+}
+
+fn read_user(
+    name: &str,
+    value: Value,
+    values: &ExternalValues<'_>,
+    problems: &ProblemCollector,
+) -> Option<DeclaredUser> {
+    let path = format!("users.{name}");
+    let mut fields = SectionReader::at_path(path.clone(), value, problems);
+    let user = fields.read::<UserKeys>();
+    // An empty `group` would otherwise widen the user's scope.
+    fields.reject_null("group");
+    let token = fields.value("token").unwrap_or_default();
+    let token = read_token(&fields, &token, values);
+    fields.finish();
+    let user = user?;
+    let expires_s = user
+        .expires_at
+        .and_then(|text| parse_expiry(&fields, &text));
+    let name = name.parse().map_err(|error| fields.report_section(error));
+    Some(DeclaredUser {
+        name: name.ok()?,
+        role: user.role,
+        group: user.group,
+        token: token?,
+        expires_s,
+        path,
+    })
+}
+
+fn read_webhook(
+    name: &str,
+    value: Value,
+    values: &ExternalValues<'_>,
+    problems: &ProblemCollector,
+) -> Option<DeclaredWebhook> {
+    let path = format!("webhooks.{name}");
+    let mut fields = SectionReader::at_path(path.clone(), value, problems);
+    let webhook = fields.read::<WebhookKeys>();
+    let url = match fields.value("url").unwrap_or_default() {
+        Value::String(url) => Some(url),
+        Value::Null => {
+            fields.report("url", "required");
+            None
+        }
+        reference => resolve(&fields, "url", &reference, values),
+    };
+    let secret = fields.value("secret").unwrap_or_default();
+    let secret = resolve(&fields, "secret", &secret, values);
+    fields.finish();
+    if let Some(Err(error)) = secret.as_deref().map(check_secret) {
+        fields.report("secret", error);
+    }
+    let report = |problem: Problem| {
+        let field = problem.field.unwrap_or_default();
+        let message = problem.message.trim_start_matches(&format!("{field}: "));
+        fields.report(&field, message);
+    };
+    let webhook = webhook?;
+    let event_types = parse_event_types(webhook.event_types).map_err(report);
+    let description = parse_description(webhook.description).map_err(report);
+    let name = name.parse().map_err(|error| fields.report_section(error));
+    Some(DeclaredWebhook {
+        name: name.ok()?,
+        url: url?,
+        secret: secret?,
+        event_types: event_types.ok()?,
+        description: description.ok()?,
+        path,
+    })
+}
+
+fn read_token(
+    fields: &SectionReader<'_>,
+    reference: &Value,
+    values: &ExternalValues<'_>,
+) -> Option<String> {
+    let token = resolve(fields, "token", reference, values)?;
+    if !is_valid_token(&token) {
+        let prefix = bearer_secret::PREFIX;
+        let min = TOKEN_LENGTH.start();
+        let max = TOKEN_LENGTH.end();
+        let expected =
+            format!("`{prefix}` followed by {min} to {max} random letters, digits, `-` or `_`");
+        fields.report("token", format!("the token must be {expected}"));
+    }
+    Some(token)
+}
+
+/// Parses `expires_at` to Unix seconds.
+fn parse_expiry(fields: &SectionReader<'_>, text: &str) -> Option<u64> {
+    let time = text.parse::<Timestamp>().ok();
+    let seconds = time.and_then(|time| u64::try_from(time.as_second()).ok());
+    if seconds.is_none() {
+        fields.report(
+            "expires_at",
+            format!("invalid time `{text}`: expected a value such as 2030-01-31T00:00:00Z"),
+        );
+    }
+    seconds
 }
 
 fn is_valid_token(token: &str) -> bool {
@@ -480,6 +625,14 @@ fn resolve(
     };
     fields.report(key, error);
     None
+}
+
+/// Returns the label of the group `text`. Without a slash, it is a group of `customer`.
+pub(super) fn qualify_group(customer: Option<String>, text: &str) -> String {
+    match customer {
+        Some(customer) if !text.contains('/') => format!("{customer}/{text}"),
+        _ => text.to_owned(),
+    }
 }
 
 impl FromStr for ScopedName {

@@ -11,7 +11,7 @@ use warren_net::text_file;
 /// Maximum size of a token or key file, in bytes.
 const MAX_VALUE_BYTES: u64 = 64 << 10;
 
-/// Returns `file:PATH` or `env:NAME` for each caller token and cluster key that `document` refers
+/// Returns `file:PATH` or `env:NAME` for each token, key and webhook value that `document` refers
 /// to.
 pub fn list_external_sources(document: &str) -> Vec<String> {
     let root = parse_yaml("document", document).unwrap_or_default();
@@ -21,11 +21,14 @@ pub fn list_external_sources(document: &str) -> Vec<String> {
             .into_iter()
             .flat_map(|map| map.values())
     };
-    let tokens = entries("callers").map(|caller| &caller["token"]);
+    let holders = entries("callers").chain(entries("users"));
+    let tokens = holders.map(|holder| &holder["token"]);
+    let webhooks = entries("webhooks").flat_map(|webhook| [&webhook["url"], &webhook["secret"]]);
     let rules = entries("groups")
         .filter_map(|group| group["service_accounts"].as_array())
         .flatten();
     tokens
+        .chain(webhooks)
         .chain(rules.map(|rule| &rule["keys"]))
         .filter_map(source_of)
         .collect()

@@ -14,27 +14,30 @@ use warren_core::{
 };
 
 const RESOURCES: &str = "resources";
+/// The keys of a group's config, other than its resources.
+pub(super) const SETTINGS: [&str; 2] = ["destinations", "bandwidth"];
 
 /// A group's config document, parsed as YAML but not validated.
 pub(super) type ConfigTree = Map<String, Value>;
 
-/// Declared resources and settings. Each replaces its namesake, and the others stay.
+/// Declared resources and settings. Each replaces its namesake, and the others stay unless they
+/// are listed as removed.
 #[derive(Debug, Clone)]
 pub(super) struct ConfigPatch {
     pub(super) config: ConfigTree,
-    /// Whether everything else is removed, except the quick-start resources, which belong to their
-    /// agents.
-    pub(super) prune: bool,
+    pub(super) removed_resources: Vec<Name>,
+    /// Some of [`SETTINGS`].
+    pub(super) removed_settings: Vec<&'static str>,
 }
 
 impl ConfigPatch {
     /// Returns `current` with this patch applied.
     pub(super) fn apply_to(&self, mut current: ConfigTree) -> ConfigTree {
         let mut resources = resources_of(&current).cloned().unwrap_or_default();
-        if self.prune {
-            current.clear();
-            resources.retain(|_, resource| !resource["agents"]["quick_start"].is_null());
+        for name in &self.removed_resources {
+            resources.remove(name.as_str());
         }
+        current.retain(|key, _| !self.removed_settings.contains(&key.as_str()));
         resources.extend(resources_of(&self.config).cloned().unwrap_or_default());
         current.extend(
             self.config
@@ -55,13 +58,10 @@ impl ConfigPatch {
         host: IpAddr,
     ) -> Vec<Setting> {
         let declared = read_tree(self.config.clone()).config;
-        let pruned = base.resources().filter(|(name, known)| {
-            self.prune
-                && known.resource.agents.quick_start.is_none()
-                && !declared.resources.contains_key(*name)
-        });
-        let mut settings: Vec<_> = pruned
-            .map(|(name, _)| Setting::Resource(name.clone(), None))
+        let removed = self.removed_resources.iter();
+        let mut settings: Vec<_> = removed
+            .filter(|name| base.resource(name).is_some())
+            .map(|name| Setting::Resource(name.clone(), None))
             .collect();
         for (name, resource) in declared.resources {
             let named = listen
@@ -71,12 +71,16 @@ impl ConfigPatch {
             settings.push(Setting::resource(name, resource, listen));
         }
         let is_set =
-            |key: &str| self.prune || self.config.get(key).is_some_and(|value| !value.is_null());
+            |key: &str| self.removed_settings.contains(&key) || has_setting(&self.config, key);
         settings
             .extend(is_set("destinations").then_some(Setting::Destinations(declared.destinations)));
         settings.extend(is_set("bandwidth").then_some(Setting::Bandwidth(declared.bandwidth)));
         settings
     }
+}
+
+pub(super) fn has_setting(tree: &ConfigTree, key: &str) -> bool {
+    tree.get(key).is_some_and(|value| !value.is_null())
 }
 
 pub(super) fn resources_of(tree: &ConfigTree) -> Option<&Map<String, Value>> {
@@ -105,13 +109,14 @@ mod tests {
 
     #[test]
     fn committed_settings_have_the_planned_effect() {
-        let patch = |text, prune| ConfigPatch {
+        let patch = |text, is_removing: bool| ConfigPatch {
             config: parse_yaml("test", text)
                 .unwrap()
                 .as_object()
                 .unwrap()
                 .clone(),
-            prune,
+            removed_resources: Vec::from_iter(is_removing.then(|| "own".parse().unwrap())),
+            removed_settings: Vec::from_iter(is_removing.then_some("bandwidth")),
         };
         let commit = |base: &SignedConfig, patch: &ConfigPatch| {
             testing::edited(

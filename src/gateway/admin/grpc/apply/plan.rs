@@ -5,6 +5,7 @@ use std::{
     net::SocketAddr,
 };
 
+use warren_alerting::sender::WebhookSender;
 use warren_api::v1::{AppliedChange, ChangeAction, ObjectKind};
 use warren_core::{
     config::{GroupConfig, MAX_RESOURCES, Resource},
@@ -17,12 +18,17 @@ use warren_gateway_config::config::GatewayConfig;
 use warren_identity::bearer_secret::hash_secret;
 use warren_ports::IngressError;
 use warren_store::{
-    CallerRecord, Creator, Credential, CustomerRecord, CustomerRef, GroupRecord, PortOwner,
-    ResourceGrant, RevocationJournal, Scope, StoreError, UserRecord, UserRole,
+    CallerRecord, Creator, Credential, CustomerRecord, CustomerRef, GroupRecord, OwnedKey,
+    PortOwner, ResourceGrant, RevocationJournal, Scope, SetupOwner, StoreError, UserRecord,
+    UserRole, WebhookChange, WebhookRecord,
 };
 
-use super::document::{DeclaredCaller, DeclaredCustomer, DeclaredGroup, ScopedName, SetupDocument};
-use super::patch::{ConfigPatch, ConfigTree, read_tree, resources_of};
+use super::document::{
+    DeclaredCaller, DeclaredCustomer, DeclaredGroup, DeclaredMetadata, ScopedName, SetupDocument,
+    qualify_group,
+};
+use super::ownership::Ownership;
+use super::patch::{ConfigPatch, ConfigTree, SETTINGS, has_setting, read_tree, resources_of};
 use crate::{
     api::{
         access_choice::{Exposure, check_access_choice},
@@ -34,12 +40,29 @@ use crate::{
     validate::NAME_IS_ID,
 };
 
+mod owner_changes;
+mod users;
+mod webhooks;
+
+use owner_changes::describe_owner_changes;
+
+const TOKEN_IN_USE: &str = "another caller or user has the same token";
+
 /// What exists in the user's scope, as far as the document concerns it.
 #[derive(Default)]
 pub(super) struct CurrentState {
     pub(super) customers: Vec<CustomerRecord>,
     pub(super) groups: Vec<GroupSetup>,
     pub(super) callers: Vec<CallerRecord>,
+    pub(super) users: Vec<UserRecord>,
+    pub(super) webhooks: Vec<WebhookRecord>,
+    /// The owners of these objects, and all that the document's owner has.
+    pub(super) owners: BTreeMap<OwnedKey, SetupOwner>,
+    /// The IDs of the customers and groups that have left the document, but have others' callers,
+    /// users or webhooks.
+    pub(super) occupied: BTreeSet<String>,
+    /// When the access of the user who applies the document ends, if it declares users.
+    pub(super) own_expiry_s: Option<u64>,
     /// The hashes of those declared tokens that a user has, or a caller that is not in `callers`.
     pub(super) other_tokens: BTreeSet<[u8; 32]>,
     pub(super) revocations: RevocationJournal,
@@ -58,6 +81,8 @@ pub(super) struct GroupSetup {
 }
 
 pub(super) enum Operation {
+    Claim(SetupOwner, Vec<OwnedKey>),
+    Release(SetupOwner, Vec<OwnedKey>),
     CreateCustomer(CustomerRecord),
     UpdateCustomer(CustomerRecord, MetadataUpdate),
     CreateGroup(GroupRecord),
@@ -80,6 +105,14 @@ pub(super) enum Operation {
     DeleteRenamedCaller(CallerRecord),
     DeleteGroup(GroupRecord),
     DeleteCustomer(CustomerRecord),
+    CreateUser(UserRecord),
+    /// Saves a user's role, token and expiration time.
+    UpdateUser(UserRecord),
+    DeleteUser(UserRecord),
+    CreateWebhook(WebhookRecord),
+    /// Changes a webhook, and rotates to the encrypted signing secret if there is one.
+    UpdateWebhook(WebhookRecord, WebhookChange, Option<String>),
+    DeleteWebhook(WebhookRecord),
 }
 
 /// An operation, and how it is shown to the user.
@@ -103,26 +136,29 @@ pub(super) struct SetupPlan {
     pub(super) ports: Vec<PortClaim>,
     /// The labels of the declared groups.
     pub(super) groups: BTreeMap<GroupId, String>,
+    pub(super) warnings: Vec<String>,
 }
 
 pub(super) struct Planner<'a> {
     pub(super) current: &'a CurrentState,
     pub(super) user: &'a UserRecord,
     pub(super) config: &'a GatewayConfig,
+    pub(super) sender: &'a WebhookSender,
+    pub(super) owner: Option<&'a SetupOwner>,
+    pub(super) take_over: bool,
+    /// Whether the declared objects also lose the resources and settings that nobody owns.
     pub(super) prune: bool,
     pub(super) now_s: u64,
     pub(super) problems: &'a ProblemCollector,
 }
 
 /// The state after the steps so far.
-#[derive(Default)]
 struct Draft<'a> {
     plan: SetupPlan,
+    ownership: Ownership<'a>,
     /// The groups that exist, by label.
     current_groups: BTreeMap<String, &'a GroupSetup>,
     customers: BTreeMap<Name, CustomerRecord>,
-    /// The customers that the document declares or refers to.
-    used_customers: BTreeSet<CustomerId>,
     /// The groups that the document declares, and later also those that it leaves alone.
     groups: Vec<GroupSetup>,
     /// The position in `groups` of each label.
@@ -135,6 +171,58 @@ struct Draft<'a> {
 }
 
 impl Draft<'_> {
+    /// Returns the metadata that the object or resource `key` is to have.
+    fn resolve_metadata(
+        &mut self,
+        path: &str,
+        key: &OwnedKey,
+        declared: &DeclaredMetadata,
+        current: &Metadata,
+        prune: bool,
+    ) -> Metadata {
+        let owned = &mut self.ownership;
+        let DeclaredMetadata {
+            display_name,
+            external_id,
+            labels,
+        } = declared;
+        Metadata {
+            display_name: owned.resolve(
+                path,
+                (key, "display_name"),
+                display_name.as_ref(),
+                &current.display_name,
+                prune,
+            ),
+            external_id: owned.resolve(
+                path,
+                (key, "external_id"),
+                external_id.as_ref(),
+                &current.external_id,
+                prune,
+            ),
+            labels: owned.resolve(
+                path,
+                (key, "labels"),
+                labels.as_ref(),
+                &current.labels,
+                prune,
+            ),
+        }
+    }
+
+    /// Warns about a customer or group that has left the document, but is still in use. It loses
+    /// its owner, so it is not deleted later either, when nobody would expect that.
+    fn warn_kept(&mut self, subject: &str) {
+        self.plan.warnings.push(format!(
+            "{subject} is no longer declared, but is kept because it has agents or objects that this file does not own"
+        ));
+    }
+
+    fn group(&self, label: &str) -> Option<&GroupSetup> {
+        self.groups.get(*self.group_positions.get(label)?)
+    }
+
     fn add_group(&mut self, group: GroupSetup) {
         self.group_positions
             .insert(group.record.label(), self.groups.len());
@@ -161,32 +249,48 @@ impl Operation {
             Self::CreateGroup(_) => "Groups/Create",
             Self::UpdateGroup(..) => "Groups/Update",
             Self::UpdateResourceMetadata(..) => "Resources/Update",
-            Self::SetServiceAccounts(..) => "Config/Apply",
+            Self::Claim(..) | Self::Release(..) | Self::SetServiceAccounts(..) => "Config/Apply",
             Self::SetConfig { .. } => "Config/Set",
             Self::CreateCaller(..) => "Callers/Create",
             Self::UpdateCaller(..) => "Callers/Update",
             Self::DeleteCaller(_) | Self::DeleteRenamedCaller(_) => "Callers/Delete",
             Self::DeleteGroup(_) => "Groups/Delete",
             Self::DeleteCustomer(_) => "Customers/Delete",
+            Self::CreateUser(_) => "Users/Create",
+            Self::UpdateUser(_) => "Users/Renew",
+            Self::DeleteUser(_) => "Users/Delete",
+            Self::CreateWebhook(_) => "Webhooks/Create",
+            Self::UpdateWebhook(..) => "Webhooks/Update",
+            Self::DeleteWebhook(_) => "Webhooks/Delete",
         }
     }
 
-    /// Operations run in this order. A deleted caller frees its token first, and pods may enroll
-    /// only once their group is set up. Generated tokens come last, because an error response
-    /// cannot return them.
+    /// Operations run in this order. An object has its owner for as long as it exists, so that an
+    /// interrupted run leaves nothing that a later one would not remove. A deleted caller frees its
+    /// token first, and pods may enroll only once their group is set up. Generated tokens come last,
+    /// because an error response cannot return them.
     const fn phase(&self) -> u8 {
         match self {
-            Self::CreateCustomer(_) | Self::UpdateCustomer(..) => 0,
-            Self::CreateGroup(_) | Self::UpdateGroup(..) => 1,
-            Self::DeleteCaller(_) | Self::DeleteRenamedCaller(_) => 2,
-            Self::SetConfig { .. } => 3,
+            Self::Claim(..) => 0,
+            Self::CreateCustomer(_) | Self::UpdateCustomer(..) => 1,
+            Self::CreateGroup(_) | Self::UpdateGroup(..) => 2,
+            Self::DeleteCaller(_)
+            | Self::DeleteRenamedCaller(_)
+            | Self::DeleteUser(_)
+            | Self::DeleteWebhook(_) => 3,
+            Self::SetConfig { .. } => 4,
             Self::UpdateResourceMetadata(..)
             | Self::CreateCaller(_, Some(_))
-            | Self::UpdateCaller(..) => 4,
-            Self::DeleteGroup(_) => 5,
-            Self::SetServiceAccounts(..) => 6,
-            Self::DeleteCustomer(_) => 7,
-            Self::CreateCaller(_, None) => 8,
+            | Self::UpdateCaller(..)
+            | Self::CreateUser(_)
+            | Self::UpdateUser(_)
+            | Self::CreateWebhook(_)
+            | Self::UpdateWebhook(..) => 5,
+            Self::DeleteGroup(_) => 6,
+            Self::SetServiceAccounts(..) => 7,
+            Self::DeleteCustomer(_) => 8,
+            Self::Release(..) => 9,
+            Self::CreateCaller(_, None) => 10,
         }
     }
 }
@@ -210,10 +314,23 @@ impl Planner<'_> {
                 .iter()
                 .map(|group| (group.record.id, group.record.label()))
                 .collect(),
-            ..Draft::default()
+            ownership: Ownership::new(
+                self.owner,
+                &self.current.owners,
+                self.take_over,
+                self.problems,
+            ),
+            plan: SetupPlan::default(),
+            groups: Vec::new(),
+            group_positions: BTreeMap::new(),
+            callers: BTreeMap::new(),
+            token_hashes: BTreeSet::new(),
         };
         for customer in &document.customers {
+            let is_new = !draft.customers.contains_key(&customer.name);
             self.plan_customer(&mut draft, customer);
+            let key = OwnedKey::object(draft.customers[&customer.name].id);
+            draft.ownership.declare_container(key, is_new);
         }
         let declared: Vec<_> = document
             .groups
@@ -244,9 +361,38 @@ impl Planner<'_> {
             }
             self.plan_caller(&mut draft, caller, scope);
         }
-        self.plan_undeclared_customers(&mut draft);
+        self.plan_users(&mut draft, &document.users);
+        self.plan_webhooks(&mut draft, &document.webhooks);
+        self.plan_undeclared_customers(&mut draft, document);
+        self.plan_owner(&mut draft);
         draft.plan.steps.sort_by_key(|step| step.operation.phase());
         draft.plan
+    }
+
+    fn plan_owner(&self, draft: &mut Draft<'_>) {
+        let Some(owner) = self.owner else { return };
+        let gained = draft.ownership.gained();
+        let lost = draft.ownership.lost();
+        let [gains, losses] = [('+', &gained), ('-', &lost)].map(|(sign, keys)| {
+            let line = format!("{sign} owner {}", owner.name);
+            describe_owner_changes(self.current, &draft.plan.steps, keys, &line)
+        });
+        if !gained.is_empty() {
+            self.add_step(
+                draft,
+                "owner",
+                Operation::Claim(owner.clone(), gained),
+                gains,
+            );
+        }
+        if !lost.is_empty() {
+            self.add_step(
+                draft,
+                "owner",
+                Operation::Release(owner.clone(), lost),
+                losses,
+            );
+        }
     }
 
     fn add_step(
@@ -284,9 +430,10 @@ impl Planner<'_> {
         if existing.is_none() && name.as_str().parse::<CustomerId>().is_ok() {
             self.problems.report(path, NAME_IS_ID);
         }
+        let key = OwnedKey::object(old.id);
         // A customer's own users cannot change its metadata, so it is not theirs to prune.
-        let metadata =
-            metadata.apply_to(&old.metadata, self.prune && self.user.scope == Scope::All);
+        let prune = self.prune && self.user.scope == Scope::All;
+        let metadata = draft.resolve_metadata(path, &key, metadata, &old.metadata, prune);
         let diff = old.metadata.diff(&metadata);
         let update = old.metadata.update_to(&metadata);
         let others = self
@@ -302,7 +449,6 @@ impl Planner<'_> {
             others.map(|other| (&other.name, &other.metadata)),
         );
         let record = CustomerRecord { metadata, ..old };
-        draft.used_customers.insert(record.id);
         draft.customers.insert(name.clone(), record.clone());
         let (action, operation) = match existing {
             Some(_) if diff.is_empty() => return,
@@ -339,23 +485,52 @@ impl Planner<'_> {
         }
     }
 
-    fn plan_undeclared_customers(&self, draft: &mut Draft<'_>) {
-        let is_pruning = self.prune && self.user.scope == Scope::All;
-        for customer in self.current.customers.iter().filter(|_| is_pruning) {
-            if !draft.used_customers.contains(&customer.id) {
-                let changes = vec![change(
-                    ChangeAction::Delete,
-                    ObjectKind::Customer,
-                    &customer.name,
-                    Vec::new(),
-                )];
+    fn plan_undeclared_customers(&self, draft: &mut Draft<'_>, document: &SetupDocument) {
+        let declared: BTreeSet<_> = document.customers.iter().map(|it| &it.name).collect();
+        let with_groups: BTreeSet<_> = draft
+            .groups
+            .iter()
+            .filter_map(|group| Some(group.record.customer.as_ref()?.id))
+            .collect();
+        for customer in &self.current.customers {
+            if declared.contains(&customer.name) || !draft.ownership.owns_any_of(customer.id) {
+                continue;
+            }
+            let name = &customer.name;
+            let has_left = draft.ownership.has_left(&OwnedKey::object(customer.id));
+            let is_in_use =
+                with_groups.contains(&customer.id) || self.is_used_by_others(draft, customer.id);
+            if has_left && !is_in_use {
+                let changes = vec![deletion(ObjectKind::Customer, name)];
                 self.add_step(
                     draft,
                     "customers",
                     Operation::DeleteCustomer(customer.clone()),
                     changes,
                 );
+                continue;
             }
+            let empty = DeclaredCustomer {
+                path: "customers".to_owned(),
+                name: name.clone(),
+                metadata: DeclaredMetadata::default(),
+            };
+            self.without_prune().plan_customer(draft, &empty);
+            if has_left {
+                draft.warn_kept(&format!("customer `{name}`"));
+            }
+        }
+    }
+
+    fn is_used_by_others(&self, draft: &Draft<'_>, id: impl ToString) -> bool {
+        self.current.occupied.contains(&id.to_string()) || draft.ownership.is_shared(id)
+    }
+
+    /// Returns a planner for the objects that have left the document.
+    const fn without_prune(&self) -> Self {
+        Self {
+            prune: false,
+            ..*self
         }
     }
 
@@ -379,7 +554,8 @@ impl Planner<'_> {
             );
             return None;
         };
-        draft.used_customers.insert(customer.id);
+        // The file keeps a customer for as long as it declares anything in it.
+        draft.ownership.keep(OwnedKey::object(customer.id));
         Some(Some(customer.clone().into()))
     }
 
@@ -401,7 +577,7 @@ impl Planner<'_> {
         if is_new && declared.name.name.as_str().parse::<GroupId>().is_ok() {
             self.problems.report(path, NAME_IS_ID);
         }
-        let mut group = existing.unwrap_or_else(|| {
+        let group = existing.unwrap_or_else(|| {
             let (config, listen, service_accounts) = Default::default();
             GroupSetup {
                 record,
@@ -412,12 +588,25 @@ impl Planner<'_> {
                 is_offline: true,
             }
         });
+        draft
+            .ownership
+            .declare_container(OwnedKey::object(group.record.id), is_new);
+        self.plan_group_contents(draft, declared, group, is_new);
+        true
+    }
+
+    fn plan_group_contents(
+        &self,
+        draft: &mut Draft<'_>,
+        declared: &DeclaredGroup,
+        mut group: GroupSetup,
+        is_new: bool,
+    ) {
         self.plan_group_record(draft, declared, &mut group.record, is_new);
         self.plan_config(draft, declared, &mut group);
         self.plan_resource_metadata(draft, declared, &group);
         self.plan_service_accounts(draft, declared, &mut group);
         draft.add_group(group);
-        true
     }
 
     fn plan_group_record(
@@ -428,11 +617,17 @@ impl Planner<'_> {
         is_new: bool,
     ) {
         let old = record.clone();
-        record.metadata = declared.metadata.apply_to(&old.metadata, self.prune);
-        record.expected_agents =
-            declared
-                .expected_agents
-                .unwrap_or(if self.prune { 0 } else { old.expected_agents });
+        let path = &declared.path;
+        let key = OwnedKey::object(old.id);
+        record.metadata =
+            draft.resolve_metadata(path, &key, &declared.metadata, &old.metadata, self.prune);
+        record.expected_agents = draft.ownership.resolve(
+            path,
+            (&key, "expected_agents"),
+            declared.expected_agents.as_ref(),
+            &old.expected_agents,
+            self.prune,
+        );
         let others = self
             .current
             .groups
@@ -477,7 +672,11 @@ impl Planner<'_> {
             .filter_map(|(name, _)| name.parse::<Name>().ok());
         let plan = |name: Name| {
             let metadata = match declared.resource_metadata.get(&name) {
-                Some(metadata) => metadata.apply_to(current(&name), self.prune),
+                Some(metadata) => {
+                    let path = format!("{}.resources.{name}", declared.path);
+                    let key = OwnedKey::resource(group.record.id, &name);
+                    draft.resolve_metadata(&path, &key, metadata, current(&name), self.prune)
+                }
                 None => current(&name).clone(),
             };
             (name, metadata)
@@ -512,12 +711,49 @@ impl Planner<'_> {
         }
     }
 
-    fn plan_config(&self, draft: &mut Draft<'_>, declared: &DeclaredGroup, group: &mut GroupSetup) {
-        let patch = ConfigPatch {
+    /// Declares a group's resources and settings, and finds those to remove from `current`.
+    fn build_patch(
+        &self,
+        ownership: &mut Ownership<'_>,
+        declared: &DeclaredGroup,
+        group: GroupId,
+        current: &GroupConfig,
+    ) -> ConfigPatch {
+        let path = &declared.path;
+        for name in declared.resource_metadata.keys() {
+            ownership.declare(
+                &format!("{path}.resources.{name}"),
+                OwnedKey::resource(group, name),
+            );
+        }
+        let mut removed_resources = Vec::new();
+        for (name, resource) in &current.resources {
+            // A quick-start resource was not added by hand, and its agent would add it again.
+            let prune = self.prune && resource.agents.quick_start.is_none();
+            let is_declared = declared.resource_metadata.contains_key(name);
+            if !is_declared && ownership.removes(&OwnedKey::resource(group, name), prune) {
+                removed_resources.push(name.clone());
+            }
+        }
+        let mut removed_settings = Vec::new();
+        for name in SETTINGS {
+            let key = OwnedKey::object(group).setting(name);
+            if has_setting(&declared.config, name) {
+                ownership.declare(&format!("{path}.{name}"), key);
+            } else if ownership.removes(&key, self.prune) {
+                removed_settings.push(name);
+            }
+        }
+        ConfigPatch {
             config: declared.config.clone(),
-            prune: self.prune,
-        };
+            removed_resources,
+            removed_settings,
+        }
+    }
+
+    fn plan_config(&self, draft: &mut Draft<'_>, declared: &DeclaredGroup, group: &mut GroupSetup) {
         let before = read_tree(group.config.clone()).config;
+        let patch = self.build_patch(&mut draft.ownership, declared, group.record.id, &before);
         group.config = patch.apply_to(std::mem::take(&mut group.config));
         let after = read_tree(group.config.clone()).config;
         if resources_of(&group.config).is_some_and(|resources| resources.len() > MAX_RESOURCES) {
@@ -656,20 +892,22 @@ impl Planner<'_> {
         declared: &DeclaredGroup,
         group: &mut GroupSetup,
     ) {
-        let rules: Vec<_> = declared
-            .service_accounts
-            .iter()
-            .flatten()
-            .map(|(_, rule)| rule.clone())
-            .collect();
+        let rules = declared.service_accounts.as_ref();
+        let rules = rules.map(|rules| Vec::from_iter(rules.iter().map(|(_, rule)| rule.clone())));
+        // A customer's own users cannot change the rules, so those are not theirs to prune.
+        let rules = draft.ownership.resolve(
+            &declared.path,
+            (&OwnedKey::object(group.record.id), "service_accounts"),
+            rules.as_ref(),
+            &group.service_accounts,
+            self.prune && self.user.scope == Scope::All,
+        );
         let old = &group.service_accounts;
         let diff = diff_lines(
             old.iter().filter(|rule| !rules.contains(rule)),
             rules.iter().filter(|rule| !old.contains(rule)),
         );
-        // A customer's own users cannot change the rules, so those are not theirs to prune.
-        let is_pruning = self.prune && self.user.scope == Scope::All;
-        if diff.is_empty() || (declared.service_accounts.is_none() && !is_pruning) {
+        if diff.is_empty() {
             return;
         }
         let path = format!("{}.service_accounts", declared.path);
@@ -703,30 +941,40 @@ impl Planner<'_> {
             .iter()
             .filter(|group| !declared.contains(&group.record.id))
         {
-            if !self.prune {
+            let record = &group.record;
+            if !draft.ownership.owns_any_of(record.id) {
                 draft.add_group(group.clone());
                 continue;
             }
-            let label = group.record.label();
-            if group.agent_count > 0 {
-                let message = format!(
-                    "pruning group `{label}` would permanently revoke its agents ({}); declare the group, or delete it first",
-                    group.agent_count
+            let has_left = draft.ownership.has_left(&OwnedKey::object(record.id));
+            let resources = read_tree(group.config.clone()).config.resources;
+            let is_owned = |name| draft.ownership.owns(&OwnedKey::resource(record.id, name));
+            // Deleting a group would revoke its agents for good, which a typo must not do.
+            let is_in_use = group.agent_count > 0
+                || !resources.keys().all(is_owned)
+                || self.is_used_by_others(draft, record.id);
+            if has_left && !is_in_use {
+                let label = record.label();
+                let mut changes = vec![deletion(ObjectKind::Group, &label)];
+                let delete = |name| deletion(ObjectKind::Resource, format!("{label}/{name}"));
+                changes.extend(resources.keys().map(delete));
+                self.add_step(
+                    draft,
+                    "groups",
+                    Operation::DeleteGroup(record.clone()),
+                    changes,
                 );
-                self.problems.report("groups", message);
+                continue;
             }
-            let changes = vec![change(
-                ChangeAction::Delete,
-                ObjectKind::Group,
-                label,
-                Vec::new(),
-            )];
-            self.add_step(
-                draft,
-                "groups",
-                Operation::DeleteGroup(group.record.clone()),
-                changes,
-            );
+            let empty = DeclaredGroup::empty(ScopedName {
+                customer: record.customer.as_ref().map(|it| it.name.clone()),
+                name: record.name.clone(),
+            });
+            self.without_prune()
+                .plan_group_contents(draft, &empty, group.clone(), false);
+            if has_left {
+                draft.warn_kept(&format!("group `{}`", record.label()));
+            }
         }
     }
 
@@ -832,18 +1080,8 @@ impl Planner<'_> {
         for caller in &self.current.callers {
             let is_declared =
                 declared.get(&(caller.scope.label(), &caller.name)) == Some(&&caller.scope);
-            // A document cannot declare a lease, or a caller that belongs to a single group or has
-            // dedicated ports.
-            let is_declarable = !matches!(caller.scope, Scope::Group(_))
-                && caller.dedicated_port.is_none()
-                && !caller.is_lease;
-            if self.prune && !is_declared && is_declarable {
-                let changes = vec![change(
-                    ChangeAction::Delete,
-                    ObjectKind::Caller,
-                    caller.label(),
-                    Vec::new(),
-                )];
+            if !is_declared && draft.ownership.owns(&OwnedKey::object(caller.id)) {
+                let changes = vec![deletion(ObjectKind::Caller, caller.label())];
                 let operation = match declared_tokens.contains(&caller.token_hash) {
                     true => Operation::DeleteRenamedCaller(caller.clone()),
                     false => Operation::DeleteCaller(caller.clone()),
@@ -882,18 +1120,8 @@ impl Planner<'_> {
                 .as_ref()
                 .is_none_or(|caller| caller.token_hash != *hash)
         });
-        if let Some(hash) = new_hash
-            && (draft.token_hashes.contains(&hash) || self.current.other_tokens.contains(&hash))
-        {
-            self.problems.report(
-                format!("{path}.token"),
-                "another caller or user has the same token",
-            );
-        }
-        if new_hash.is_some_and(|hash| self.current.revocations.contains(&Credential::Token(hash)))
-        {
-            self.problems
-                .report(format!("{path}.token"), StoreError::TokenRevoked);
+        if let Some(hash) = new_hash {
+            self.check_new_token(draft, path, hash);
         }
         if let Some(max) = max.filter(|max| declared.expires_s > Some(self.now_s + max.as_secs())) {
             let message = format!(
@@ -927,6 +1155,11 @@ impl Planner<'_> {
             creator: Some(Creator::from(self.user)),
             dedicated_port: None,
         });
+        // An expired caller is deleted after a while, and must not come back then.
+        if existing.is_none() && record.is_expired(self.now_s) {
+            return;
+        }
+        draft.ownership.declare(path, OwnedKey::object(record.id));
         let describe = |grant: &ResourceGrant| {
             let group = draft
                 .group_labels
@@ -967,8 +1200,7 @@ impl Planner<'_> {
             diff.push("+ declared token".to_owned());
         }
         record.is_token_declared |= hash.is_some();
-        // An expired caller is deleted after a while, and must not come back then.
-        if diff.is_empty() || (existing.is_none() && record.is_expired(self.now_s)) {
+        if diff.is_empty() {
             return;
         }
         draft.add_caller(record.clone());
@@ -984,6 +1216,17 @@ impl Planner<'_> {
             operation,
             vec![change(action, ObjectKind::Caller, label, diff)],
         );
+    }
+
+    /// Reports an error if the token with this hash is in use or revoked. `path` is its holder's.
+    fn check_new_token(&self, draft: &Draft<'_>, path: &str, hash: [u8; 32]) {
+        let path = format!("{path}.token");
+        if draft.token_hashes.contains(&hash) || self.current.other_tokens.contains(&hash) {
+            self.problems.report(&path, TOKEN_IN_USE);
+        }
+        if self.current.revocations.contains(&Credential::Token(hash)) {
+            self.problems.report(&path, StoreError::TokenRevoked);
+        }
     }
 
     /// Resolves `GROUP/RESOURCE`. A group's name without a customer means one of the caller's own
@@ -1002,15 +1245,8 @@ impl Planner<'_> {
         let Some((group, resource)) = text.rsplit_once('/') else {
             return fail(format!("expected GROUP/RESOURCE or GROUP/*, got `{text}`"));
         };
-        let label = match scope.label() {
-            Some(customer) if !group.contains('/') => format!("{customer}/{group}"),
-            _ => group.to_owned(),
-        };
-        let Some(group) = draft
-            .group_positions
-            .get(&label)
-            .map(|position| &draft.groups[*position])
-        else {
+        let label = qualify_group(scope.label(), group);
+        let Some(group) = draft.group(&label) else {
             return fail(format!(
                 "group `{label}` not found; write a customer's group as CUSTOMER/GROUP"
             ));
@@ -1066,6 +1302,10 @@ fn change(
         diff,
         ..AppliedChange::default()
     }
+}
+
+fn deletion(kind: ObjectKind, name: impl ToString) -> AppliedChange {
+    change(ChangeAction::Delete, kind, name, Vec::new())
 }
 
 fn diff_lines<T: std::fmt::Display>(

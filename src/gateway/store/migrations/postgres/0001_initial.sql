@@ -387,6 +387,8 @@ CREATE TABLE gateways (
 CREATE TABLE webhooks (
     id TEXT NOT NULL PRIMARY KEY,
     sort_key TEXT COLLATE "C" NOT NULL,
+    -- Its name in a setup file. NULL if it was not declared in one.
+    name TEXT,
     -- NULL if it receives the events of all groups.
     customer TEXT REFERENCES customers (id) DEFERRABLE,
     url TEXT NOT NULL,
@@ -403,8 +405,21 @@ CREATE TABLE webhooks (
     creator_id TEXT,
     creator_name TEXT
 );
-CREATE INDEX webhooks_by_sort_key ON webhooks (sort_key);
+CREATE UNIQUE INDEX webhooks_by_sort_key ON webhooks (sort_key);
 CREATE INDEX webhooks_by_customer ON webhooks (customer);
+
+-- Which setup file owns an object, or a part of one. A row is written before its object, so it has no foreign key.
+CREATE TABLE owners (
+    -- The ID of a customer, group, caller, user or webhook.
+    object TEXT NOT NULL,
+    -- Empty for the object itself.
+    part TEXT NOT NULL,
+    -- The customer whose user has applied the file. Empty for global scope.
+    customer TEXT NOT NULL,
+    name TEXT NOT NULL,
+    PRIMARY KEY (object, part)
+);
+CREATE INDEX owners_by_name ON owners (customer, name);
 
 -- What the events so far have said about each group and its agents and resources, as JSON.
 CREATE TABLE lifecycle_states (

@@ -181,7 +181,7 @@ impl Store {
         Selection::new(&self.database, &CALLERS, caller_from_row).within(scope)
     }
 
-    /// Selects the webhooks in `scope`, by customer and ID.
+    /// Selects the webhooks in `scope`, by customer, and by name or ID.
     pub fn select_webhooks(&self, scope: &Scope) -> Selection<'_, WebhookRecord> {
         Selection::new(&self.database, &WEBHOOKS, webhook_from_row).within(scope)
     }

@@ -6,7 +6,7 @@ use warren_gateway::metrics::SETUP_FILE_APPLIED;
 #[derive(Debug, PartialEq, Eq, Error)]
 pub(super) enum SetupFileError {
     #[error(
-        "a gateway has not read this version of the setup file; check that its copy of the file is updated"
+        "a gateway has not read this version of the setup file; check that it is ready, and that its copy of the file is updated"
     )]
     NotRead,
     #[error(

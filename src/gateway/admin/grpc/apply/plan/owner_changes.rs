@@ -1,0 +1,66 @@
+//! Shows a change of owner for the objects that a run does not otherwise change.
+
+use std::collections::BTreeMap;
+
+use warren_api::v1::{AppliedChange, ChangeAction, ObjectKind};
+use warren_store::OwnedKey;
+
+use super::{CurrentState, Step, change};
+
+/// Returns a change with `line` for each existing object that has one of `keys`, and is not in
+/// `steps`.
+pub(super) fn describe_owner_changes(
+    current: &CurrentState,
+    steps: &[Step],
+    keys: &[OwnedKey],
+    line: &str,
+) -> Vec<AppliedChange> {
+    let objects = index_objects(current);
+    let mut diffs = BTreeMap::<_, Vec<_>>::new();
+    for key in keys {
+        let Some((kind, label)) = objects.get(&key.object) else {
+            continue;
+        };
+        let (resource, setting) = key.split_part();
+        let subject = match resource {
+            Some(resource) => (ObjectKind::Resource, format!("{label}/{resource}")),
+            None => (*kind, label.clone()),
+        };
+        diffs.entry(subject).or_default().push(match setting {
+            "" => line.to_owned(),
+            _ => format!("{line} of {setting}"),
+        });
+    }
+    for shown in steps.iter().flat_map(|step| &step.changes) {
+        diffs.remove(&(shown.kind(), shown.name.clone()));
+    }
+    let to_change = |((kind, name), diff)| change(ChangeAction::Update, kind, name, diff);
+    diffs.into_iter().map(to_change).collect()
+}
+
+/// Returns the kind and label of each object, by ID.
+fn index_objects(current: &CurrentState) -> BTreeMap<String, (ObjectKind, String)> {
+    let mut objects = BTreeMap::new();
+    for customer in &current.customers {
+        objects.insert(
+            customer.id.to_string(),
+            (ObjectKind::Customer, customer.name.to_string()),
+        );
+    }
+    for group in current.groups.iter().map(|group| &group.record) {
+        objects.insert(group.id.to_string(), (ObjectKind::Group, group.label()));
+    }
+    for caller in &current.callers {
+        objects.insert(caller.id.to_string(), (ObjectKind::Caller, caller.label()));
+    }
+    for user in &current.users {
+        objects.insert(user.id.to_string(), (ObjectKind::User, user.label()));
+    }
+    for webhook in &current.webhooks {
+        objects.insert(
+            webhook.id.to_string(),
+            (ObjectKind::Webhook, webhook.label()),
+        );
+    }
+    objects
+}

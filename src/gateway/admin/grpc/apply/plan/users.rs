@@ -1,0 +1,153 @@
+//! Plans the users of the admin API that a document declares.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use warren_api::v1::{ChangeAction, ObjectKind};
+use warren_core::id::UserId;
+use warren_identity::bearer_secret::hash_secret;
+use warren_store::{Creator, OwnedKey, Scope, UserRecord, UserToken};
+
+use super::{Draft, Operation, Planner, TOKEN_IN_USE, change, deletion, diff_lines};
+use crate::{
+    api::revoke_issued_credentials::describe_expiry,
+    grpc::apply::document::{DeclaredUser, qualify_group},
+};
+
+/// The gateway sets up this user itself, and it is the way back in after a mistake in the file.
+const FIRST_ADMIN: &str = "admin";
+const IS_OWN_USER: &str = "a setup file cannot change or delete the user who applies it";
+
+impl Planner<'_> {
+    pub(super) fn plan_users(&self, draft: &mut Draft<'_>, users: &[DeclaredUser]) {
+        let current = self.current.users.iter();
+        let current: BTreeMap<_, _> = current.map(|it| (identify(it), it)).collect();
+        // A deleted caller's token is revoked, so it cannot pass to a user.
+        let caller_tokens = self.current.callers.iter().map(|it| it.token_hash);
+        let caller_tokens: BTreeSet<_> = caller_tokens.collect();
+        let mut seen = BTreeSet::new();
+        for declared in users {
+            let Some(user) = self.build_user(draft, declared) else {
+                continue;
+            };
+            let path = &declared.path;
+            if !seen.insert(identify(&user)) {
+                self.problems.report(path, "the user is declared twice");
+            } else if user.label() == FIRST_ADMIN {
+                self.problems.report(
+                    path,
+                    "the first admin cannot be declared; choose another name",
+                );
+            } else if caller_tokens.contains(&user.token.hash) {
+                self.problems.report(format!("{path}.token"), TOKEN_IN_USE);
+            } else {
+                let existing = current.get(&identify(&user)).copied();
+                self.plan_user(draft, path, existing, user);
+            }
+        }
+        for user in &self.current.users {
+            if !draft.ownership.has_left(&OwnedKey::object(user.id)) {
+                continue;
+            }
+            if user.id == self.user.id {
+                self.problems.report("users", IS_OWN_USER);
+            }
+            let changes = vec![deletion(ObjectKind::User, user.label())];
+            self.add_step(draft, "users", Operation::DeleteUser(user.clone()), changes);
+        }
+    }
+
+    /// Returns `declared` as a new user, or `None` after an error.
+    fn build_user(&self, draft: &mut Draft<'_>, declared: &DeclaredUser) -> Option<UserRecord> {
+        let customer = self.resolve_customer(draft, &declared.path, &declared.name)?;
+        let mut scope = customer.map_or(Scope::All, Scope::Customer);
+        if let Some(group) = &declared.group {
+            let label = qualify_group(scope.label(), group);
+            let group = draft.group(&label).map(|group| &group.record);
+            let Some(group) = group.filter(|group| scope.contains_group(group)) else {
+                let path = format!("{}.group", declared.path);
+                self.problems
+                    .report(path, format!("group `{label}` not found"));
+                return None;
+            };
+            scope = Scope::from(group);
+        }
+        Some(UserRecord {
+            id: UserId::from_random(rand::random()),
+            name: declared.name.name.clone(),
+            sso_name: None,
+            role: declared.role,
+            scope,
+            created_s: self.now_s,
+            token: UserToken {
+                hash: hash_secret(&declared.token),
+                created_s: self.now_s,
+                expires_s: declared.expires_s,
+            },
+            previous_token: None,
+            creator: Some(Creator::from(self.user)),
+        })
+    }
+
+    fn plan_user(
+        &self,
+        draft: &mut Draft<'_>,
+        path: &str,
+        existing: Option<&UserRecord>,
+        mut user: UserRecord,
+    ) {
+        user.id = existing.map_or(user.id, |old| old.id);
+        draft.ownership.declare(path, OwnedKey::object(user.id));
+        let describe = |user: &UserRecord| {
+            format!(
+                "role {}, {}",
+                user.role,
+                describe_expiry(user.token.expires_s)
+            )
+        };
+        let mut diff = Vec::new();
+        if existing.map(describe) != Some(describe(&user)) {
+            diff = diff_lines(existing.map(describe), Some(describe(&user)));
+        }
+        match existing.filter(|old| old.token.hash == user.token.hash) {
+            Some(old) => user.token.created_s = old.token.created_s,
+            None => {
+                self.check_new_token(draft, path, user.token.hash);
+                diff.push("+ new token".to_owned());
+            }
+        }
+        draft.token_hashes.insert(user.token.hash);
+        if diff.is_empty() {
+            return;
+        }
+        if user.id == self.user.id {
+            self.problems.report(path, IS_OWN_USER);
+        }
+        if existing.is_some_and(|old| old.sso_name.is_some()) {
+            self.problems
+                .report(path, "a user who signs in with SSO has this name");
+        }
+        // Temporary access must not be able to make itself permanent.
+        if let Some(limit_s) = self.current.own_expiry_s
+            && user.token.expires_s.is_none_or(|at_s| at_s > limit_s)
+        {
+            let message = format!(
+                "the token must not outlive your own access, which {}",
+                describe_expiry(Some(limit_s))
+            );
+            self.problems.report(format!("{path}.expires_at"), message);
+        }
+        let label = user.label();
+        let (action, operation) = match existing {
+            Some(_) => (ChangeAction::Update, Operation::UpdateUser(user)),
+            None => (ChangeAction::Create, Operation::CreateUser(user)),
+        };
+        let changes = vec![change(action, ObjectKind::User, label, diff)];
+        self.add_step(draft, path, operation, changes);
+    }
+}
+
+/// A customer and a group without one can have the same name, so a label is not unique.
+fn identify(user: &UserRecord) -> (bool, Option<String>, String) {
+    let is_in_group = matches!(user.scope, Scope::Group(_));
+    (is_in_group, user.scope.label(), user.name.to_string())
+}

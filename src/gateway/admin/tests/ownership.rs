@@ -1,0 +1,295 @@
+//! Tests of what a setup file owns, and so removes.
+
+use axum::body::Body;
+use serde_json::{Value, json};
+use warren_api::WARNING_HEADER;
+
+use super::{gateway::TestGateway, rest::send_rest};
+
+const CALLER_TOKEN: &str = "wrn_caller0123456789abcdef0123456789ab";
+const USER_TOKEN: &str = "wrn_user0123456789abcdef0123456789abcd";
+const EVERYTHING: &str = "
+owner: git
+customers: {acme: {display_name: Acme}}
+groups:
+  acme/site:
+    labels: {tier: gold}
+    destinations: {allow: ['*.corp']}
+    resources: {db: {target: 'db.corp:1', labels: {a: b}}}
+callers: {acme/etl: {allow: [site/db], token: {env: CALLER}}}
+users: {acme/ann: {role: viewer, group: site, token: {env: USER}}}
+webhooks: {acme/ops: {url: 'https://hooks.example.com/secret-path', secret: {env: SECRET}}}
+";
+const NOTHING: &str = "{owner: git, groups: {}}";
+
+/// A user of a test gateway.
+struct User<'a>(&'a TestGateway, String);
+
+impl<'a> User<'a> {
+    fn admin(gateway: &'a TestGateway) -> Self {
+        Self(gateway, gateway.admin_token().to_owned())
+    }
+
+    async fn create_user(&self, fields: Value) -> Self {
+        let created = self.send("POST /v1/users", fields).await;
+        Self(self.0, created["token"].as_str().unwrap().to_owned())
+    }
+
+    async fn send(&self, request: &str, body: Value) -> Value {
+        let (status, _, response) = send_rest(self.0, &self.1, request, body).await;
+        assert!(status < 300, "{request}: {response}");
+        response
+    }
+
+    async fn status_of(&self, path: &str) -> u16 {
+        let request = format!("GET /v1/{path}");
+        send_rest(self.0, &self.1, &request, Value::Null).await.0
+    }
+
+    async fn apply_with(&self, document: &str, mut options: Value) -> Value {
+        options["document"] = document.into();
+        options["values"] = json!([
+            {"source": "env:CALLER", "value": CALLER_TOKEN},
+            {"source": "env:USER", "value": USER_TOKEN},
+            {"source": "env:SECRET", "value": format!("whsec_{}", "A".repeat(32))},
+        ]);
+        self.send("POST /v1/apply", options).await
+    }
+
+    /// Returns each change as `ACTION KIND NAME`.
+    async fn apply(&self, document: &str) -> Vec<String> {
+        let response = self.apply_with(document, json!({})).await;
+        list(&response["changes"], &["action", "kind", "name"])
+    }
+
+    /// Returns each error as `PATH MESSAGE`.
+    async fn errors(&self, document: &str, take_over: bool) -> Vec<String> {
+        let options = json!({"dry_run": true, "take_over": take_over});
+        let response = self.apply_with(document, options).await;
+        list(&response["errors"], &["path", "message"])
+    }
+
+    /// Makes a change, and returns its warning.
+    async fn warning_of(&self, line: &str, body: Value) -> Option<String> {
+        let (method, path) = line.split_once(' ').unwrap();
+        let request = hyper::Request::builder()
+            .method(method)
+            .uri(format!("/v1/{path}"))
+            .header("authorization", format!("Bearer {}", self.1));
+        let request = request.body(Body::from(body.to_string())).unwrap();
+        let response = self.0.handle_http(request).await;
+        assert!(response.status().is_success(), "{line}: {response:?}");
+        let warning = response.headers().get(WARNING_HEADER);
+        warning.map(|text| text.to_str().unwrap().to_owned())
+    }
+}
+
+fn list(entries: &Value, keys: &[&str]) -> Vec<String> {
+    let describe = |entry: &Value| {
+        let words = keys.iter().map(|key| entry[key].as_str().unwrap());
+        words.collect::<Vec<_>>().join(" ")
+    };
+    entries.as_array().unwrap().iter().map(describe).collect()
+}
+
+#[tokio::test]
+async fn file_removes_what_has_left_it_and_nothing_else() {
+    let gateway = TestGateway::new().await;
+    let admin = User::admin(&gateway);
+    let created = admin.apply_with(EVERYTHING, json!({})).await;
+    assert!(!created.to_string().contains("secret-path"), "{created}");
+    assert_eq!(admin.apply(EVERYTHING).await, [""; 0]);
+    let ann = User(&gateway, USER_TOKEN.to_owned());
+    assert_eq!(ann.status_of("groups/site").await, 200);
+
+    admin
+        .send("POST /v1/customers", json!({"name": "sdk"}))
+        .await;
+    admin.apply("{owner: other, groups: {other: {}}}").await;
+    let expected = [
+        "delete caller acme/etl",
+        "delete user acme/site/ann",
+        "delete webhook acme/ops",
+        "delete group acme/site",
+        "delete resource acme/site/db",
+        "delete customer acme",
+    ];
+    let response = admin.apply_with(NOTHING, json!({"prune": true})).await;
+    assert_eq!(
+        list(&response["changes"], &["action", "kind", "name"]),
+        expected
+    );
+    assert_eq!(admin.apply(NOTHING).await, [""; 0]);
+    assert_eq!(ann.status_of("whoami").await, 401);
+    for path in ["customers/sdk", "groups/other"] {
+        assert_eq!(admin.status_of(path).await, 200, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn settings_are_removed_only_by_the_file_that_declared_them() {
+    let gateway = TestGateway::new().await;
+    let admin = User::admin(&gateway);
+    let by_hand = json!({"name": "site", "external_id": "x"});
+    admin.send("POST /v1/groups", by_hand).await;
+    admin
+        .apply("groups: {site: {bandwidth: 1Mbit, resources: {mine: {target: 'a:1'}}}}")
+        .await;
+    let declared = "{owner: git, groups: {site: {expected_agents: 2, destinations: {deny: [x]}, \
+                    resources: {db: {target: 'a:2'}}}}}";
+    admin.apply(declared).await;
+    admin.apply(NOTHING).await;
+
+    let group = admin.send("GET /v1/groups/site", Value::Null).await;
+    assert_eq!(
+        (&group["external_id"], &group["expected_agents"]),
+        (&json!("x"), &json!(0))
+    );
+    let config = admin.send("GET /v1/groups/site/config", Value::Null).await;
+    let config = config["document"].as_str().unwrap();
+    for (key, is_kept) in [
+        ("bandwidth", true),
+        ("mine", true),
+        ("deny", false),
+        ("db", false),
+    ] {
+        assert_eq!(
+            config.contains(&format!("{key}:")),
+            is_kept,
+            "{key}: {config}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn group_and_customer_are_kept_while_others_use_them() {
+    let user = json!({"name": "bob", "role": "viewer", "group": "site"});
+    let resource = json!({"name": "web", "target": "web.corp:1"});
+    let webhook = json!({"customer": "acme", "url": "https://example.com"});
+    for (path, body, kept) in [
+        ("users", user, 2),
+        ("groups/site/resources", resource, 2),
+        ("webhooks", webhook, 1),
+    ] {
+        let gateway = TestGateway::new().await;
+        let admin = User::admin(&gateway);
+        admin.apply(EVERYTHING).await;
+        admin.send(&format!("POST /v1/{path}"), body).await;
+        let response = admin.apply_with(NOTHING, json!({})).await;
+        assert_eq!(
+            response["warnings"].as_array().unwrap().len(),
+            kept,
+            "{response}"
+        );
+        assert_eq!(admin.status_of("customers/acme").await, 200);
+        assert_eq!(admin.status_of("groups/site/resources/db").await, 404);
+        assert_eq!(admin.status_of("callers/acme%2Fetl").await, 404);
+        let again = admin.apply_with(NOTHING, json!({})).await;
+        assert_eq!(
+            (&again["changes"], &again["warnings"]),
+            (&json!([]), &json!([]))
+        );
+    }
+}
+
+#[tokio::test]
+async fn object_of_another_file_is_an_error_until_it_is_taken_over() {
+    let gateway = TestGateway::new().await;
+    let admin = User::admin(&gateway);
+    admin.apply(EVERYTHING).await;
+    let renamed = EVERYTHING.replace("owner: git", "owner: renamed");
+    let errors = admin.errors(&renamed, false).await;
+    assert_eq!(errors.len(), 8, "{errors:#?}");
+    assert!(errors.iter().all(|error| error.contains("`git`")));
+
+    admin.apply_with(&renamed, json!({"take_over": true})).await;
+    assert_eq!(admin.apply(NOTHING).await, [""; 0]);
+    let removed = admin.apply(&NOTHING.replace("git", "renamed")).await;
+    assert_eq!(removed.len(), 6, "{removed:?}");
+}
+
+#[tokio::test]
+async fn customer_cannot_make_the_operators_file_fail() {
+    let gateway = TestGateway::new().await;
+    let admin = User::admin(&gateway);
+    admin.apply(EVERYTHING).await;
+    let fields = json!({"name": "bob", "role": "admin", "customer": "acme"});
+    let tenant = admin.create_user(fields).await;
+    // The same name is another owner.
+    assert_eq!(tenant.apply(NOTHING).await, [""; 0]);
+    let with = |name| {
+        format!(
+            "{{owner: git, groups: {{acme/site: {{resources: {{{name}: {{target: 'a.corp:1'}}}}}}}}}}"
+        )
+    };
+    assert_eq!(tenant.errors(&with("db"), true).await.len(), 1);
+    tenant.apply(&with("web")).await;
+    assert_eq!(admin.errors(&with("web"), false).await, [""; 0]);
+}
+
+#[tokio::test]
+async fn change_by_hand_names_the_owner_and_shows_as_drift() {
+    let gateway = TestGateway::new().await;
+    let admin = User::admin(&gateway);
+    admin.apply(EVERYTHING).await;
+    let webhooks = admin.send("GET /v1/webhooks", Value::Null).await;
+    let webhook = format!(
+        "PATCH webhooks/{}",
+        webhooks["webhooks"][0]["id"].as_str().unwrap()
+    );
+    let unowned = json!({"name": "web", "target": "web.corp:1"});
+    assert_eq!(
+        admin
+            .warning_of("POST groups/site/resources", unowned)
+            .await,
+        None
+    );
+    for (request, body) in [
+        ("PATCH customers/acme", json!({"display_name": "x"})),
+        ("PATCH groups/site", json!({"labels": {"tier": "x"}})),
+        (
+            "PATCH groups/site/resources/db",
+            json!({"description": "x"}),
+        ),
+        (
+            "PATCH groups/site/resources/db",
+            json!({"labels": {"a": "x"}}),
+        ),
+        ("PATCH callers/acme%2Fetl", json!({"allow": ["site/*"]})),
+        (&webhook, json!({"description": "x"})),
+    ] {
+        let warning = admin.warning_of(request, body).await.unwrap_or_default();
+        assert!(warning.contains("`git`"), "{request}: {warning}");
+        assert_eq!(admin.apply(EVERYTHING).await.len(), 1, "{request}");
+    }
+    for request in [
+        "DELETE users/acme%2Fsite%2Fann",
+        "DELETE callers/acme%2Fetl",
+    ] {
+        assert!(
+            admin.warning_of(request, json!({})).await.is_some(),
+            "{request}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn declared_user_gains_nothing_that_the_applying_user_lacks() {
+    let gateway = TestGateway::new().await;
+    let admin = User::admin(&gateway);
+    let operator = admin
+        .create_user(json!({"name": "op", "role": "operator"}))
+        .await;
+    let guest = json!({"name": "guest", "role": "admin", "ttl": "600s"});
+    let guest = admin.create_user(guest).await;
+    for (user, name, expected) in [
+        (&operator, "ann", "permission denied"),
+        (&guest, "ann", "outlive"),
+        (&guest, "guest", "who applies it"),
+        (&admin, "admin", "first admin"),
+    ] {
+        let document = format!("users: {{{name}: {{role: admin, token: {{env: USER}}}}}}");
+        let errors = user.errors(&document, false).await.join("\n");
+        assert!(errors.contains(expected), "{name}: {errors}");
+    }
+}
