@@ -62,6 +62,9 @@ class Deployment:
 
     def _install_gateway(self, values):
         CLOUD.install("gateway", "warren-gateway", values)
+        self.assign_load_balancer()
+
+    def assign_load_balancer(self):
         # The part of a cloud's load balancer. CoreDNS has this address, and kube-proxy routes it.
         status = json.dumps({"status": {"loadBalancer": {"ingress": [{"ip": "10.99.0.100"}]}}})
         CLOUD.kubectl("patch", "service", GATEWAY, "--subresource", "status", "--type", "merge", "--patch", status)
@@ -79,7 +82,7 @@ class Deployment:
         SITE.install("site-1", "warren-agent", values)
 
     def _install_with_token(self):
-        service = {"name": "db", "port": 5432, "targetPort": 15432}
+        service = {"name": "site-1-db", "port": 5432, "targetPort": 15432}
         self._install_gateway({"publicUrl": URL, "callers": {"services": [service]}})
         self.wait_for_gateway()
         self.cli("groups", "create", "site-1")
@@ -112,7 +115,7 @@ class Deployment:
         return self.cli_json("groups", "status", "site-1")
 
     def caller(self, label, **options):
-        return Caller(CLOUD.service_address("db"), label, **options)
+        return Caller(CLOUD.service_address("site-1-db"), label, **options)
 
     def upgrade_gateway(self, values=None):
         CLOUD.upgrade("gateway", "warren-gateway", values or new_revision())
@@ -140,7 +143,7 @@ class Deployment:
             return True
 
         eventually("the group's members are the pods", is_complete)
-        eventually("a query succeeds", lambda: query(CLOUD.service_address("db")))
+        eventually("a query succeeds", lambda: query(CLOUD.service_address("site-1-db")))
 
 
 def new_revision():
@@ -164,8 +167,8 @@ def assert_no_restarts(namespace, release):
         assert pod["status"]["containerStatuses"][0]["restartCount"] == 0, f"{pod['metadata']['name']} has restarted"
 
 
-def postgres_values():
-    """Starts a new PostgreSQL database on the node, and returns the values for two gateways that use it."""
+def start_postgres():
+    """Starts PostgreSQL on port 5433 of the node, unless it is running."""
     data, tools = WORK / "postgres", sorted(WORK.joinpath("/usr/lib/postgresql").glob("*/bin"))[-1]
     as_postgres = ("setpriv", "--reuid", "postgres", "--regid", "postgres", "--clear-groups", "env", "--chdir=/")
     if not data.exists():
@@ -175,6 +178,11 @@ def postgres_values():
         options = "-h 10.99.0.1 -p 5433 -k '' -F"
         run(*as_postgres, tools / "pg_ctl", "start", "-D", data, "-l", data / "server.log", "-o", options)
         run(tools / "createuser", "-h", "10.99.0.1", "-p", 5433, "-U", "postgres", "app")
+
+
+def postgres_values():
+    """Creates a new PostgreSQL database on the node, and returns the values for two gateways that use it."""
+    start_postgres()
     key = run("openssl", "rand", "-base64", 32).strip()
     CLOUD.secret("keys", **{"operator-key": key, "token": f"wrn_{secrets.token_hex(32)}"})
     return {

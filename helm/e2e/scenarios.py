@@ -1,6 +1,7 @@
 """The scenarios of helm/test-on-kubernetes. Each leaves three agents running, and all failures are reported."""
 
 import base64
+import copy
 import json
 import os
 import re
@@ -11,12 +12,13 @@ import time
 import traceback
 from contextlib import contextmanager
 from datetime import datetime
+from pathlib import Path
 
 import cluster
 from cluster import CHARTS, WORK, CommandError, Namespace, eventually, failure_of, http_get, run
 from deployment import (
     AGENT_VALUES, AGENTS, CLOUD, GATEWAY, GATEWAY_VALUES, SITE, Deployment, assert_no_restarts, create_store,
-    postgres_values, render, wait_for_pods,
+    postgres_values, render, start_postgres, wait_for_pods,
 )
 from load import EchoTarget, query
 from monitoring import duplicate_legends, prometheus
@@ -186,27 +188,89 @@ def gateway_user():
 
 @scenario()
 def apply():
-    """An invalid document changes nothing and fails `helm test`. A valid one is applied without a restart."""
+    """Ten wrong documents fail the release and name their key. A valid one is applied without a restart."""
 
-    def declare(**resources):
-        document = {"groups": {"site-1": {"resources": resources}}}
-        CLOUD.upgrade("gateway", "warren-gateway", {"apply": {"document": document}})
+    def declare(document):
+        flags = ("--values", "-")
+        values = copy.deepcopy(GATEWAY_VALUES)
+        site = values["apply"]["document"]["groups"]["site-1"]
+        site["resources"] |= document.pop("resources", {})
+        values["apply"]["document"] |= document
+        # A change to the pod makes the kubelet update its volumes now, and not within 90 seconds.
+        timer = threading.Timer(8, CLOUD.kubectl, ("annotate", "pod", pod, "--overwrite", f"sync={time.time()}"))
+        timer.start()
+        try:
+            CLOUD.helm("upgrade", "gateway", f"{CHARTS}/warren-gateway", *flags, stdin=json.dumps(values))
+        finally:
+            timer.cancel()
 
+    # Undoes the values of earlier scenarios, which may replace the pod.
+    pod = gateway_pod()
+    declare({})
+    warren.wait_for_gateway()
     pod, before = gateway_pod(), warren.cli("config", "get", "--group", "site-1")
     valid = {"target": "db.internal:5432", "listen": 6000, "callers": "open"}
+    # The chart's schema rejects the first five, and the gateway the others.
+    wrong = {
+        "taget": {"resources": {"bad": {"taget": "db.internal:1"}}},
+        "policy": {"resources": {"bad": {**valid, "policy": "fastest"}}},
+        "password": {"resources": {"bad": {**valid, "postgres": {"user": "app", "password": "plain"}}}},
+        "calers": {"calers": {}},
+        "role": {"users": {"ann": {"role": "root", "token": {"env": "ANN"}}}},
+        "bad.target": {"resources": {"added": valid, "bad": {"target": "no-port"}}},
+        "bad.listen": {"resources": {"bad": {**valid, "listen": 5432}}},
+        "etl.allow[0]": {"callers": {"etl": {"allow": ["site-1/missing"]}}},
+        "etl.token": {"callers": {"etl": {"allow": ["site-1/db"], "token": {"file": "/etc/warren/tokens/etl"}}}},
+        "ops.secret": {"webhooks": {"ops": {"url": "https://example.com", "secret": {"env": "UNSET"}}}},
+    }
     with warren.caller("apply"):
-        declare(added=valid, bad={"target": "no-port"}, worse={"target": "db.internal:1", "colour": "red"})
-        # A change to the pod makes the kubelet update its volumes now.
-        CLOUD.kubectl("annotate", "pod", pod, "--overwrite", f"sync={time.time()}")
-        assert "apply_failed" in failure_of(CLOUD.helm, "test", "gateway", "--logs")
+        for key, document in wrong.items():
+            error = failure_of(declare, document)
+            assert key in error, error
         assert warren.cli("config", "get", "--group", "site-1") == before
-        log = CLOUD.kubectl("logs", pod)
-        for path in ("bad.target", "worse.colour"):
-            assert re.search(rf"line \d+: groups.site-1.resources.{path}", log), log
-        CLOUD.helm("rollback", "gateway")
-        declare(added=valid)
-        CLOUD.helm("test", "gateway", "--logs")
-    assert query(CLOUD.service_address("added")) and gateway_pod() == pod
+        declare({"resources": {"added": valid}})
+    assert query(CLOUD.service_address("site-1-added")) and gateway_pod() == pod
+
+
+@scenario(store=None)
+def guide():
+    """The Kubernetes guide leads to a verified login. A removed caller is refused, and an API customer stays."""
+    warren.remove()
+    warren.store = "broken"
+    text = Path("docs/guides/kubernetes.md").read_text().replace("registry.example.com/warren", "warren")
+    # The node's port 5432 is the echo target.
+    text = text.replace("db.internal:5432", "db.internal:5433")
+    files = dict(re.findall(r"```yaml\n# (\S+)\n(.*?)```", text, re.DOTALL))
+    _, gateway, agents, login, _, upgrade, _ = re.findall(r"```sh\n(.*?)```", text, re.DOTALL)
+    directory = WORK / "guide"
+    directory.mkdir()
+    (directory / "helm").symlink_to(Path(CHARTS).resolve())
+    for name, content in {**files, "db.password": "of-the-site"}.items():
+        (directory / name).write_text(content)
+    start_postgres()
+    sql = ("-c", "alter role app password 'of-the-site'", "-c", "create database shop")
+    run("psql", "-h", "10.99.0.1", "-p", 5433, "-U", "postgres", *sql)
+
+    def follow(commands):
+        return run("bash", "-ec", f"cd {directory}\n{commands}")
+
+    balancer = threading.Thread(target=eventually, args=("the Service exists", lambda: warren.assign_load_balancer() or True))
+    balancer.start()
+    follow(gateway)
+    follow(agents)
+    (directory / "ca.pem").write_text(CLOUD.get("configmap", f"{GATEWAY}-ca")["data"]["ca.pem"])
+    token = base64.b64decode(CLOUD.get("secret", "tokens")["data"]["etl"]).decode()
+    # The node does not use the cluster's DNS.
+    login = f"PGHOSTADDR={CLOUD.service_address('site-1-db')[0]} PGPASSWORD={token} {login.strip()} -Atc 'select current_user'"
+    for host in ("site-1-db.warren", "site-1-db.warren.svc", "site-1-db.warren.svc.cluster.local"):
+        assert follow(login.replace("site-1-db.warren", host)) == "app\n"
+
+    warren.cli("customers", "create", "signed-up")
+    values = files["gateway.yaml"]
+    (directory / "gateway.yaml").write_text(values[: values.index("      etl: ")])
+    follow(upgrade)
+    assert "FATAL" in failure_of(follow, login)
+    assert "signed-up" in warren.cli("customers", "list")
 
 
 @scenario()

@@ -87,6 +87,16 @@ extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []
 
+# Containers that run to completion before Warren starts, and containers that run beside it, such as a proxy.
+# Sidecars start first, and stop after Warren has drained.
+initContainers: []
+sidecars: []
+
+# Name resolution, as in a pod's spec.
+hostAliases: []
+dnsPolicy: ""
+dnsConfig: {}
+
 # Whether running replicas on different nodes is `preferred` or `required`. Spreading across zones is always best effort.
 podAntiAffinity: preferred
 
@@ -164,7 +174,7 @@ readinessProbe: {periodSeconds: 1, timeoutSeconds: 5, failureThreshold: 3}
 test:
   # Also fail if no agent can reach a resource's target.
   resources: true
-  # Resource ports to open a session to, such as [db.warren:5432]. The gateway's networkPolicy.callers must allow it.
+  # Resource ports to open a session to, such as [site-1-db.warren:5432]. The gateway's networkPolicy must allow it.
   connect: []
   # How long to retry before failing.
   waitSeconds: 20
@@ -173,8 +183,9 @@ test:
 topologySpreadConstraints:
   - {topologyKey: topology.kubernetes.io/zone, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway}
 
-# Labels for every object and pod, except the volume claims.
+# Labels and annotations for every object and pod, except the volume claims.
 commonLabels: {}
+commonAnnotations: {}
 podAnnotations: {}
 podLabels: {}
 nodeSelector: {}

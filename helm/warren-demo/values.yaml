@@ -10,6 +10,7 @@ warren-gateway:
   publicUrl: https://warren-gateway
   service: {type: ClusterIP}
   persistence: {keep: false}
+  callers: {services: [{name: hello, port: 8080, targetPort: 8080}]}
   apply:
     document:
       groups:

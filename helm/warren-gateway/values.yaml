@@ -14,18 +14,21 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# Customers, groups, resources and callers, which the gateway applies without a restart. See docs/guides/apply.md.
+# Customers, groups, resources, callers, users and webhooks. See docs/guides/apply.md.
 apply:
-  # Each resource with a `listen` port gets a Service. For example:
+  # What you remove from the document is deleted. Each resource with a `listen` port gets a Service. For example:
   #   groups:
   #     site-1:
-  #       resources: {db: {target: "db.internal:5432", listen: 5432, callers: open}}
+  #       resources:
+  #         db: {target: "db.internal:5432", listen: 5432, postgres: {user: app, password: {secret: db}}}
   #       service_accounts: [{cluster: local, namespace: site, name: site-1-warren-agent}]
   document: {}
-  # Delete everything that the document does not declare. An empty document is not applied.
+  # Also remove the resources and settings that were added by hand to the declared objects.
   prune: false
-  # Existing Secret to mount at /etc/warren/tokens, for callers with `token: {file: /etc/warren/tokens/KEY}`.
+  # Existing Secret to mount at /etc/warren/tokens, for values such as `token: {file: /etc/warren/tokens/KEY}`.
   secret: ""
+  # Make each install and upgrade wait until the gateways have applied the document, and fail if they reject it.
+  wait: true
 
 # Publishes the gateway's CA certificate in the ConfigMap FULLNAME-ca, for agents and callers in this cluster.
 publishCa: true
@@ -96,6 +99,8 @@ config:
 
 # Address of resource ports. Use "[::]" if the primary pod IP is IPv6. The other ports accept both families.
 bindAddress: 0.0.0.0
+# Cluster DNS domain, for the names of Services in the gateway's certificate.
+clusterDomain: cluster.local
 
 # Service for agents and the CLI. The gateway terminates TLS, so the load balancer must pass it through.
 service:
@@ -245,8 +250,19 @@ extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []
 
-# Labels for every object and pod.
+# Containers that run to completion before Warren starts, and containers that run beside it, such as a proxy.
+# Sidecars start first, and stop after Warren has drained.
+initContainers: []
+sidecars: []
+
+# Name resolution, as in a pod's spec.
+hostAliases: []
+dnsPolicy: ""
+dnsConfig: {}
+
+# Labels and annotations for every object and pod.
 commonLabels: {}
+commonAnnotations: {}
 podAnnotations: {}
 podLabels: {}
 nodeSelector: {}

@@ -32,6 +32,25 @@ app.kubernetes.io/instance: {{ quote .Release.Name }}
 {{- toYaml (merge (include "warren-agent.selector" . | fromYaml) (omit .Values.commonLabels "app.kubernetes.io/component") $defaults) }}
 {{- end }}
 
+{{/* An object's `annotations` key, if it has any. Takes a list of the root context and, optionally, the object's own. */}}
+{{- define "warren-agent.annotations" -}}
+{{- $own := gt (len .) 1 | ternary (last .) nil | default dict }}
+{{- with merge (deepCopy $own) (first .).Values.commonAnnotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+{{- end }}
+{{- end }}
+
+{{/* Sidecars are init containers that keep running, so that they start first and outlast the drain. */}}
+{{- define "warren-agent.initContainers" -}}
+{{- $containers := list }}
+{{- range .Values.sidecars }}{{ $containers = append $containers (merge (dict "restartPolicy" "Always") .) }}{{ end }}
+{{- with concat $containers .Values.initContainers -}}
+initContainers:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
 {{- define "warren-agent.serviceAccount" -}}
 {{- .Values.serviceAccount.name | default (ternary (include "warren-agent.fullname" .) "default" .Values.serviceAccount.create) }}
 {{- end }}
@@ -45,7 +64,7 @@ app.kubernetes.io/instance: {{ quote .Release.Name }}
 {{- toYaml (mergeOverwrite (deepCopy .Values.image) (((.Values.global).warren).image | default dict)) }}
 {{- end }}
 
-{{/* The fields that all pods share: where they may run, and as whom. */}}
+{{/* The fields that all pods share: where they may run, as whom, and how they resolve names. */}}
 {{- define "warren-agent.podSpec" -}}
 automountServiceAccountToken: false
 # Service link variables can collide with Warren's own WARREN_* variables.
@@ -64,13 +83,10 @@ imagePullSecrets:
 {{- end }}
 securityContext:
   {{- toYaml $context | nindent 2 }}
-{{- with .Values.nodeSelector }}
-nodeSelector:
-  {{- toYaml . | nindent 2 }}
+{{- range $key, $value := pick .Values "nodeSelector" "tolerations" "hostAliases" "dnsPolicy" "dnsConfig" }}
+{{- if $value }}
+{{ toYaml (dict $key $value) }}
 {{- end }}
-{{- with .Values.tolerations }}
-tolerations:
-  {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
 

@@ -2,6 +2,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ include "warren-agent.fullname" . }}
+  {{- include "warren-agent.annotations" (list $) }}
   labels:
     {{- include "warren-agent.labels" . | nindent 4 }}
 data:
@@ -17,6 +18,7 @@ apiVersion: v1
 kind: Secret
 metadata:
   name: {{ include "warren-agent.tokenSecret" . }}
+  {{- include "warren-agent.annotations" (list $) }}
   labels:
     {{- include "warren-agent.labels" . | nindent 4 }}
 stringData:
@@ -28,6 +30,7 @@ apiVersion: v1
 kind: Secret
 metadata:
   name: {{ include "warren-agent.fullname" . }}-site-key
+  {{- include "warren-agent.annotations" (list $) }}
   labels:
     {{- include "warren-agent.labels" . | nindent 4 }}
 stringData:

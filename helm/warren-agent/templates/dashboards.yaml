@@ -6,6 +6,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ include "warren-agent.fullname" $ | trunc 48 | trimSuffix "-" }}-{{ base $path | trimSuffix ".json" }}
+  {{- include "warren-agent.annotations" (list $) }}
   labels:
     {{- include "warren-agent.labels" $ | nindent 4 }}
     {{- with $.Values.metrics.dashboards.labels }}

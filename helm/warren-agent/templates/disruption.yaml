@@ -4,6 +4,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ include "warren-agent.fullname" $ }}
+  {{- include "warren-agent.annotations" (list $) }}
   labels:
     {{- include "warren-agent.labels" $ | nindent 4 }}
 spec:

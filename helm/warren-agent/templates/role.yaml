@@ -4,6 +4,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: {{ include "warren-agent.fullname" . }}
+  {{- include "warren-agent.annotations" (list $) }}
   labels:
     {{- include "warren-agent.labels" . | nindent 4 }}
 rules:
@@ -16,6 +17,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: {{ include "warren-agent.fullname" . }}
+  {{- include "warren-agent.annotations" (list $) }}
   labels:
     {{- include "warren-agent.labels" . | nindent 4 }}
 roleRef:

@@ -3,11 +3,8 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: {{ include "warren-agent.serviceAccount" . }}
+  {{- include "warren-agent.annotations" (list $ .Values.serviceAccount.annotations) }}
   labels:
     {{- include "warren-agent.labels" . | nindent 4 }}
-  {{- with .Values.serviceAccount.annotations }}
-  annotations:
-    {{- toYaml . | nindent 4 }}
-  {{- end }}
 automountServiceAccountToken: false
 {{- end }}

@@ -4,6 +4,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
   name: {{ include "warren-agent.fullname" $ }}
+  {{- include "warren-agent.annotations" (list $) }}
   labels:
     {{- include "warren-agent.labels" $ | nindent 4 }}
     {{- with .labels }}

@@ -4,6 +4,7 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ include "warren-agent.fullname" . }}
+  {{- include "warren-agent.annotations" (list $) }}
   labels:
     {{- include "warren-agent.labels" . | nindent 4 }}
 spec:
@@ -30,7 +31,7 @@ spec:
       annotations:
         kubectl.kubernetes.io/default-container: agent
         checksum/config: {{ toJson (list .Values.config .Values.ca.pem) | sha256sum }}
-        {{- with .Values.podAnnotations }}
+        {{- with merge (deepCopy .Values.podAnnotations) .Values.commonAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
@@ -41,6 +42,7 @@ spec:
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ . }}
       {{- end }}
+      {{- include "warren-agent.initContainers" . | nindent 6 }}
       containers:
         - name: agent
           image: {{ include "warren-agent.image" . }}

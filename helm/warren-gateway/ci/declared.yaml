@@ -12,7 +12,11 @@
 # with: {name: resource, port: 22, targetPort: 2222}
 # without: {name: resource, port: 2222
 # without: targetPort: 7000
-# with: --connect=db:5432
+# with: --connect=site-1-db:5432
+# with: --connect=site-2-db:5433
+# with: - site-2-db.site
+# without: - site-1-db.site
+# with: owner: helm:site/release-warren-gateway
 # with: namespace: site
 # with: admin_token_file: /etc/warren/admin/token
 # with: hostnames: ["gateway.example.com","*.apps.example.com"]
@@ -31,7 +35,8 @@ apply:
   prune: true
   secret: caller-tokens
   document:
-    customers: [acme]
+    customers: {acme: {display_name: Acme}}
+    callers:
     groups:
       empty: {}
       site-1:
@@ -41,6 +46,9 @@ apply:
           private: {target: "db:5432", listen: "127.0.0.1:7000"}
           portless: {target: "db:5432", callers: open}
         service_accounts: [{cluster: local, name: agent}]
+      site-2:
+        resources:
+          db: {target: "db:5432", listen: 5433, postgres: {user: app, password: {secret: db}}}
       acme/plant:
         resources:
           erp_v2: {target: "erp:443", listen: 8080, callers: open}

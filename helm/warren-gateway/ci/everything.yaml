@@ -1,3 +1,8 @@
+# with: restartPolicy: Always
+# with: name: fetch-ca
+# with: - db.legacy
+# with: name: ndots
+# with: example.com/team: platform
 # with: {name: OTEL_EXPORTER_OTLP_ENDPOINT, value: "https://collector.example.com:4317"}
 # with: {name: OTEL_TRACES_SAMPLER_ARG, value: "0.05"}
 # with: {name: OTEL_EXPORTER_OTLP_CERTIFICATE, value: /etc/warren/otlp/ca.pem}
@@ -76,3 +81,9 @@ affinity:
         - matchExpressions: [{key: kubernetes.io/os, operator: In, values: [linux]}]
 priorityClassName: high
 nameOverride: gw
+sidecars: [{name: proxy, image: proxy}]
+initContainers: [{name: fetch-ca, image: fetch}]
+hostAliases: [{ip: 10.0.0.7, hostnames: [db.legacy]}]
+dnsPolicy: ClusterFirst
+dnsConfig: {options: [{name: ndots, value: "2"}]}
+commonAnnotations: {example.com/team: platform}

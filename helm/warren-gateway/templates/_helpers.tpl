@@ -31,6 +31,25 @@ app.kubernetes.io/instance: {{ quote .Release.Name }}
 {{- toYaml (merge (include "warren-gateway.selector" . | fromYaml) (omit .Values.commonLabels "app.kubernetes.io/component") $defaults) }}
 {{- end }}
 
+{{/* An object's `annotations` key, if it has any. Takes a list of the root context and, optionally, the object's own. */}}
+{{- define "warren-gateway.annotations" -}}
+{{- $own := gt (len .) 1 | ternary (last .) nil | default dict }}
+{{- with merge (deepCopy $own) (first .).Values.commonAnnotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+{{- end }}
+{{- end }}
+
+{{/* Sidecars are init containers that keep running, so that they start first and outlast the drain. */}}
+{{- define "warren-gateway.initContainers" -}}
+{{- $containers := list }}
+{{- range .Values.sidecars }}{{ $containers = append $containers (merge (dict "restartPolicy" "Always") .) }}{{ end }}
+{{- with concat $containers .Values.initContainers -}}
+initContainers:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
 {{- define "warren-gateway.serviceAccount" -}}
 {{- .Values.serviceAccount.name | default (ternary (include "warren-gateway.fullname" .) "default" .Values.serviceAccount.create) }}
 {{- end }}
@@ -44,7 +63,7 @@ app.kubernetes.io/instance: {{ quote .Release.Name }}
 {{- toYaml (mergeOverwrite (deepCopy .Values.image) (((.Values.global).warren).image | default dict)) }}
 {{- end }}
 
-{{/* The fields that all pods share: where they may run, and as whom. */}}
+{{/* The fields that all pods share: where they may run, as whom, and how they resolve names. */}}
 {{- define "warren-gateway.podSpec" -}}
 automountServiceAccountToken: false
 # Service link variables can collide with Warren's own WARREN_* variables.
@@ -63,13 +82,10 @@ imagePullSecrets:
 {{- end }}
 securityContext:
   {{- toYaml $context | nindent 2 }}
-{{- with .Values.nodeSelector }}
-nodeSelector:
-  {{- toYaml . | nindent 2 }}
+{{- range $key, $value := pick .Values "nodeSelector" "tolerations" "hostAliases" "dnsPolicy" "dnsConfig" }}
+{{- if $value }}
+{{ toYaml (dict $key $value) }}
 {{- end }}
-{{- with .Values.tolerations }}
-tolerations:
-  {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
 
@@ -173,9 +189,32 @@ resources:
 {{- .Values.service.type | default (or .Values.ingress.enabled .Values.tlsRoute.enabled | ternary "ClusterIP" "LoadBalancer") }}
 {{- end }}
 
+{{/* config.aliases as a JSON list. */}}
+{{- define "warren-gateway.aliases" -}}
+{{- $aliases := .Values.config.aliases | default list }}
+{{- toJson (kindIs "string" $aliases | ternary (list $aliases) $aliases) }}
+{{- end }}
+
+{{/*
+A JSON list of the Services' names, for the gateway's certificate. Most clients reject a wildcard for NAME.NAMESPACE,
+so those names are listed. A change replaces the pods, so plain TCP resources, which need no name, are left out.
+*/}}
+{{- define "warren-gateway.serviceNames" -}}
+{{- $namespace := .Release.Namespace }}
+{{- $names := list (printf "*.%s.svc" $namespace) (printf "*.%s.svc.%s" $namespace .Values.clusterDomain) }}
+{{- $plainPorts := list }}
+{{- range include "warren-gateway.declaredPorts" . | fromJsonArray }}
+{{- if .isPlain }}{{ $plainPorts = append $plainPorts (int .port) }}{{ end }}
+{{- end }}
+{{- range prepend (include "warren-gateway.callerServices" . | fromJsonArray) (dict "name" (include "warren-gateway.fullname" .)) }}
+{{- if not (has (int .targetPort) $plainPorts) }}{{ $names = concat $names (list .name (printf "%s.%s" .name $namespace)) }}{{ end }}
+{{- end }}
+{{- toJson $names }}
+{{- end }}
+
 {{/* A JSON list of the host names that reach the gateway, including the wildcard for resource host names. */}}
 {{- define "warren-gateway.hosts" -}}
-{{- $hosts := concat (list (urlParse .Values.publicUrl).hostname) (.Values.config.aliases | default list) }}
+{{- $hosts := concat (list (urlParse .Values.publicUrl).hostname) (include "warren-gateway.aliases" . | fromJsonArray) }}
 {{- with .Values.config.domain }}{{ $hosts = append $hosts (print "*." .) }}{{ end }}
 {{- $names := list }}
 {{- range $hosts }}
@@ -187,9 +226,8 @@ resources:
 {{/* The gateway's config file. */}}
 {{- define "warren-gateway.config" -}}
 {{- $config := deepCopy .Values.config }}
-{{- if .Values.apply.document }}
 {{- $_ := set $config "apply" (dict "file" "/etc/warren/apply/setup.yaml" "prune" .Values.apply.prune) }}
-{{- end }}
+{{- $_ := set $config "aliases" (concat (include "warren-gateway.aliases" . | fromJsonArray) (include "warren-gateway.serviceNames" . | fromJsonArray)) }}
 {{- if .Values.publishCa }}
 {{- $_ := set $config "kubernetes" (dict "ca_config_map" (print .Release.Namespace "/" (include "warren-gateway.caConfigMap" .))) }}
 {{- end }}
@@ -199,9 +237,14 @@ resources:
 {{- toYaml $config }}
 {{- end }}
 
-{{/* The setup file. A ServiceAccount of this cluster is in the release's namespace by default. */}}
+{{/*
+The setup file. It is applied even if it is empty, so that the last object to leave it is removed too. A ServiceAccount
+of this cluster is in the release's namespace by default.
+*/}}
 {{- define "warren-gateway.document" -}}
-{{- $document := deepCopy .Values.apply.document }}
+{{- $document := deepCopy (.Values.apply.document | default dict) }}
+{{- $_ := set $document "owner" ($document.owner | default (printf "helm:%s/%s" .Release.Namespace (include "warren-gateway.fullname" .))) }}
+{{- $_ := set $document "groups" ($document.groups | default dict) }}
 {{- range $group := $document.groups }}
 {{- range ($group).service_accounts }}
 {{- if and .cluster (not .namespace) }}{{ $_ := set . "namespace" $.Release.Namespace }}{{ end }}
@@ -215,19 +258,33 @@ resources:
 {{- ternary "setup-prune.yaml" "setup.yaml" .Values.apply.prune }}
 {{- end }}
 
+{{/* A JSON list of the ports that declared resources have, with the default names of their Services. */}}
+{{- define "warren-gateway.declaredPorts" -}}
+{{- $ports := list }}
+{{- range $groupName, $group := (.Values.apply.document).groups }}
+{{- range $name, $resource := ($group).resources }}
+{{- $listen := toString (($resource).listen | default 0) }}
+{{- $port := regexFind "[0-9]+$" $listen | int }}
+{{- if and $port (not (regexMatch "^(127\\.|\\[::1\\])" $listen)) }}
+{{- /* With its group's name, a Service keeps its name when another group gets a resource of the same name. */}}
+{{- $name = regexReplaceAll "[^a-z0-9]" (print $groupName "-" $name | lower) "-" }}
+{{- $settings := pick $resource "postgres" "mysql" "sqlserver" "ldap" "http" "folder" "commands" }}
+{{- $isPlain := and (eq ($resource.type | default "tcp") "tcp") (not $settings) }}
+{{- $ports = append $ports (dict "name" $name "port" $port "isPlain" $isPlain) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- toJson $ports }}
+{{- end }}
+
 {{/* A JSON list of callers.services, plus a Service for each other port on which a declared resource listens. */}}
 {{- define "warren-gateway.callerServices" -}}
 {{- $services := .Values.callers.services }}
 {{- $listed := list }}
 {{- range $services }}{{ $listed = append $listed (int .targetPort) }}{{ end }}
-{{- range $groupName, $group := .Values.apply.document.groups }}
-{{- range $name, $resource := ($group).resources }}
-{{- $listen := toString (($resource).listen | default 0) }}
-{{- $port := regexFind "[0-9]+$" $listen | int }}
-{{- if and $port (not (has $port $listed)) (not (regexMatch "^(127\\.|\\[::1\\])" $listen)) }}
-{{- $name = contains "/" $groupName | ternary (print $groupName "-" $name) $name }}
-{{- $services = append $services (dict "name" (regexReplaceAll "[^a-z0-9]" (lower $name) "-") "port" $port "targetPort" $port) }}
-{{- end }}
+{{- range include "warren-gateway.declaredPorts" . | fromJsonArray }}
+{{- if not (has (int .port) $listed) }}
+{{- $services = append $services (dict "name" .name "port" .port "targetPort" .port) }}
 {{- end }}
 {{- end }}
 {{- toJson $services }}

@@ -4,6 +4,7 @@ apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
 metadata:
   name: {{ include "warren-gateway.fullname" $ }}
+  {{- include "warren-gateway.annotations" (list $) }}
   labels:
     {{- include "warren-gateway.labels" $ | nindent 4 }}
 spec:

@@ -4,6 +4,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ include "warren-gateway.caConfigMap" . }}
+  {{- include "warren-gateway.annotations" (list $) }}
   labels:
     {{- include "warren-gateway.labels" . | nindent 4 }}
 ---
@@ -11,6 +12,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: {{ include "warren-gateway.caConfigMap" . }}-writer
+  {{- include "warren-gateway.annotations" (list $) }}
   labels:
     {{- include "warren-gateway.labels" . | nindent 4 }}
 rules:
@@ -23,6 +25,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: {{ include "warren-gateway.caConfigMap" . }}-writer
+  {{- include "warren-gateway.annotations" (list $) }}
   labels:
     {{- include "warren-gateway.labels" . | nindent 4 }}
 roleRef:
@@ -36,6 +39,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: {{ include "warren-gateway.caConfigMap" . }}-reader
+  {{- include "warren-gateway.annotations" (list $) }}
   labels:
     {{- include "warren-gateway.labels" . | nindent 4 }}
 rules:
@@ -48,6 +52,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: {{ include "warren-gateway.caConfigMap" . }}-reader
+  {{- include "warren-gateway.annotations" (list $) }}
   labels:
     {{- include "warren-gateway.labels" . | nindent 4 }}
 roleRef:

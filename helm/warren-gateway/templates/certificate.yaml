@@ -3,6 +3,7 @@ apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
   name: {{ include "warren-gateway.fullname" . }}
+  {{- include "warren-gateway.annotations" (list $) }}
   labels:
     {{- include "warren-gateway.labels" . | nindent 4 }}
 spec:

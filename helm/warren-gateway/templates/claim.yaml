@@ -3,12 +3,9 @@ apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: {{ include "warren-gateway.claim" . }}
+  {{- include "warren-gateway.annotations" (list $ (ternary (dict "helm.sh/resource-policy" "keep") nil .Values.persistence.keep)) }}
   labels:
     {{- include "warren-gateway.labels" . | nindent 4 }}
-  {{- if .Values.persistence.keep }}
-  annotations:
-    helm.sh/resource-policy: keep
-  {{- end }}
 spec:
   {{- include "warren-gateway.claimSpec" . | nindent 2 }}
 {{- end }}

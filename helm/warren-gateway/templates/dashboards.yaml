@@ -6,6 +6,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ include "warren-gateway.fullname" $ | trunc 48 | trimSuffix "-" }}-{{ base $path | trimSuffix ".json" }}
+  {{- include "warren-gateway.annotations" (list $) }}
   labels:
     {{- include "warren-gateway.labels" $ | nindent 4 }}
     {{- with $.Values.metrics.dashboards.labels }}

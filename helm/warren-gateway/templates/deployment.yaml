@@ -7,6 +7,7 @@ apiVersion: apps/v1
 kind: {{ ternary "Deployment" "StatefulSet" $sqlite }}
 metadata:
   name: {{ include "warren-gateway.workload" . | base }}
+  {{- include "warren-gateway.annotations" (list $) }}
   labels:
     {{- include "warren-gateway.labels" . | nindent 4 }}
 spec:
@@ -44,7 +45,7 @@ spec:
       annotations:
         kubectl.kubernetes.io/default-container: gateway
         checksum/config: {{ include "warren-gateway.config" . | sha256sum }}
-        {{- with .Values.podAnnotations }}
+        {{- with merge (deepCopy .Values.podAnnotations) .Values.commonAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
@@ -54,6 +55,7 @@ spec:
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ . }}
       {{- end }}
+      {{- include "warren-gateway.initContainers" . | nindent 6 }}
       containers:
         - name: gateway
           image: {{ include "warren-gateway.image" . }}
@@ -135,9 +137,7 @@ spec:
             {{- if ((.Values.otlp).caSecret).name }}
             - {name: otlp, mountPath: /etc/warren/otlp, readOnly: true}
             {{- end }}
-            {{- if .Values.apply.document }}
             - {name: apply, mountPath: /etc/warren/apply, readOnly: true}
-            {{- end }}
             {{- if .Values.apply.secret }}
             - {name: tokens, mountPath: /etc/warren/tokens, readOnly: true}
             {{- end }}
@@ -187,12 +187,10 @@ spec:
         - name: otlp
           secret: {secretName: {{ .Values.otlp.caSecret.name }}, items: [{key: {{ .Values.otlp.caSecret.key }}, path: ca.pem}]}
         {{- end }}
-        {{- if .Values.apply.document }}
         - name: apply
           configMap:
             name: {{ include "warren-gateway.fullname" . }}
             items: [{key: {{ include "warren-gateway.documentKey" . }}, path: setup.yaml}]
-        {{- end }}
         {{- with .Values.apply.secret }}
         - name: tokens
           secret:

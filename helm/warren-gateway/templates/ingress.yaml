@@ -3,12 +3,9 @@ apiVersion: networking.k8s.io/v1
 kind: Ingress
 metadata:
   name: {{ include "warren-gateway.fullname" . }}
+  {{- include "warren-gateway.annotations" (list $ .Values.ingress.annotations) }}
   labels:
     {{- include "warren-gateway.labels" . | nindent 4 }}
-  {{- with .Values.ingress.annotations }}
-  annotations:
-    {{- toYaml . | nindent 4 }}
-  {{- end }}
 spec:
   {{- with .Values.ingress.className }}
   ingressClassName: {{ . }}

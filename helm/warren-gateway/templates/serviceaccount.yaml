@@ -3,11 +3,8 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: {{ include "warren-gateway.serviceAccount" . }}
+  {{- include "warren-gateway.annotations" (list $ .Values.serviceAccount.annotations) }}
   labels:
     {{- include "warren-gateway.labels" . | nindent 4 }}
-  {{- with .Values.serviceAccount.annotations }}
-  annotations:
-    {{- toYaml . | nindent 4 }}
-  {{- end }}
 automountServiceAccountToken: false
 {{- end }}

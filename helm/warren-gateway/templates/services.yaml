@@ -2,12 +2,9 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ include "warren-gateway.fullname" . }}
+  {{- include "warren-gateway.annotations" (list $ .Values.service.annotations) }}
   labels:
     {{- include "warren-gateway.labels" . | nindent 4 }}
-  {{- with .Values.service.annotations }}
-  annotations:
-    {{- toYaml . | nindent 4 }}
-  {{- end }}
 spec:
   type: {{ include "warren-gateway.serviceType" . }}
   {{- with .Values.service.loadBalancerClass }}
@@ -29,6 +26,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ include "warren-gateway.metrics" . }}
+  {{- include "warren-gateway.annotations" (list $) }}
   labels:
     {{- include "warren-gateway.labels" . | nindent 4 }}
     app.kubernetes.io/component: metrics
@@ -46,6 +44,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ include "warren-gateway.ports" . }}
+  {{- include "warren-gateway.annotations" (list $) }}
   labels:
     {{- include "warren-gateway.labels" . | nindent 4 }}
     app.kubernetes.io/component: callers
@@ -59,13 +58,10 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ quote .name }}
+  {{- include "warren-gateway.annotations" (list $ .annotations) }}
   labels:
     {{- include "warren-gateway.labels" $ | nindent 4 }}
     app.kubernetes.io/component: callers
-  {{- with .annotations }}
-  annotations:
-    {{- toYaml . | nindent 4 }}
-  {{- end }}
 spec:
   type: {{ default "ClusterIP" .type }}
   ports:

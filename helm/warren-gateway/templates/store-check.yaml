@@ -22,9 +22,13 @@ metadata:
     helm.sh/hook: pre-upgrade
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
     helm.sh/hook-output-log-policy: hook-failed
+    {{- with .Values.commonAnnotations }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
 spec:
   restartPolicy: Never
   {{- include "warren-gateway.podSpec" . | nindent 2 }}
+  {{- include "warren-gateway.initContainers" . | nindent 2 }}
   containers:
     - name: store
       image: {{ include "warren-gateway.image" . }}
@@ -58,6 +62,9 @@ spec:
     - {name: deployment-id, configMap: {name: {{ include "warren-gateway.caConfigMap" . }}, optional: true}}
     {{- if $move }}
     - {name: data, persistentVolumeClaim: {claimName: {{ include "warren-gateway.claim" . }}}}
+    {{- else if or .Values.sidecars .Values.initContainers }}
+    # They may mount it.
+    - {name: data, emptyDir: {}}
     {{- end }}
     {{- with .Values.store.postgres.caSecret }}
     - {name: store-ca, secret: {secretName: {{ . }}}}

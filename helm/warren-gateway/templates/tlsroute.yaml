@@ -3,6 +3,7 @@ apiVersion: {{ .Values.tlsRoute.apiVersion }}
 kind: TLSRoute
 metadata:
   name: {{ include "warren-gateway.fullname" . }}
+  {{- include "warren-gateway.annotations" (list $) }}
   labels:
     {{- include "warren-gateway.labels" . | nindent 4 }}
 spec:

@@ -102,16 +102,42 @@ fn helm_schemas_match_the_declarations() {
             let keys = schema.pointer_mut(section).unwrap().as_object_mut();
             keys.unwrap().remove(name).unwrap();
         }
-        let schema = format_schema(&schema, "    ");
         let file = format!("helm/warren-{chart}/values.schema.json");
-        let text = fs::read_to_string(repo_root().join(&file)).unwrap();
-        let (before, rest) = text.split_once("\n    \"config\": ").unwrap();
-        let (_, after) = rest.split_once("\n    },\n").unwrap();
-        check_file(
-            &file,
-            &format!("{before}\n    \"config\": {schema},\n{after}"),
-        );
+        let mut text = fs::read_to_string(repo_root().join(&file)).unwrap();
+        text = replace_key(&text, "    ", "config", &schema);
+        if chart == "gateway" {
+            text = replace_key(
+                &text,
+                "  ",
+                "definitions",
+                &setup_file_definitions(&annotations),
+            );
+        }
+        check_file(&file, &text);
     }
+}
+
+/// Returns the definitions of the setup file's schema, with the file itself as `document`.
+fn setup_file_definitions(annotations: &[&str]) -> Value {
+    let text = fs::read_to_string(repo_root().join("docs/reference/apply.schema.json")).unwrap();
+    let mut document = without_keywords(serde_json::from_str(&text).unwrap(), annotations);
+    let mut definitions = document
+        .as_object_mut()
+        .unwrap()
+        .remove("definitions")
+        .unwrap();
+    definitions["document"] = document;
+    // The chart fills in the namespace.
+    definitions["service_account"]["required"] = json!(["name"]);
+    definitions
+}
+
+/// Replaces the value of the `key` that has this indentation in a JSON text.
+fn replace_key(text: &str, indent: &str, key: &str, value: &Value) -> String {
+    let head = format!("\n{indent}\"{key}\": ");
+    let (before, rest) = text.split_once(&head).unwrap();
+    let (_, after) = rest.split_once(&format!("\n{indent}}},\n")).unwrap();
+    format!("{before}{head}{},\n{after}", format_schema(value, indent))
 }
 
 /// The installers would leave such a path relative.

@@ -8,6 +8,9 @@ metadata:
     helm.sh/hook: test
     # The pod stays, so that `helm test --logs` can read it.
     helm.sh/hook-delete-policy: before-hook-creation
+    {{- with .Values.commonAnnotations }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
 spec:
   restartPolicy: Never
   {{- include "warren-agent.podSpec" . | nindent 2 }}

@@ -1,3 +1,3 @@
-# refused: a Service named db already exists
+# refused: a Service named a-b-c already exists
 publicUrl: https://gateway.example.com
-apply: {document: {groups: {a: {resources: {db: {listen: 5432}}}, b: {resources: {db: {listen: 5433}}}}}}
+apply: {document: {groups: {a: {resources: {b-c: {listen: 5432}}}, a-b: {resources: {c: {listen: 5433}}}}}}

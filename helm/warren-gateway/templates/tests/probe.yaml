@@ -8,6 +8,9 @@ metadata:
     helm.sh/hook: test
     # The pod stays, so that `helm test --logs` can read it.
     helm.sh/hook-delete-policy: before-hook-creation
+    {{- with .Values.commonAnnotations }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
 spec:
   restartPolicy: Never
   {{- include "warren-gateway.podSpec" . | nindent 2 }}
@@ -21,9 +24,7 @@ spec:
         - --metrics={{ include "warren-gateway.metrics" . }}:9100
         {{- if .Values.test.resources }}
         - --resources
-        {{- if .Values.apply.document }}
         - --setup-sha256={{ print (include "warren-gateway.document" .) "\n" | sha256sum }}
-        {{- end }}
         {{- if or .Values.networkPolicy.callers (not .Values.networkPolicy.enabled) }}
         {{- range include "warren-gateway.callerServices" . | fromJsonArray }}
         - --connect={{ .name }}:{{ .port }}
