@@ -1,4 +1,5 @@
-//! The Python and TypeScript SDKs and their examples. The checks are in `sdk/tests`.
+//! The Python and TypeScript SDKs, the Terraform provider and their examples. The checks are in
+//! `sdk/tests` and `sdk/terraform`.
 
 use std::{fs, path::Path, process::Command, thread};
 
@@ -11,9 +12,9 @@ use warren_testkit::{
 const PASSWORD: &str = "only-the-site-knows-this";
 
 #[test(heavy)]
-#[ignore = "needs Python, Node.js and PostgreSQL"]
+#[ignore = "needs Python, Node.js, Go, OpenTofu and PostgreSQL"]
 fn sdks_take_a_customer_from_sign_up_to_a_query() {
-    require(&["python3", "node"].map(Requirement::Program));
+    require(&["python3", "node", "go", "tofu"].map(Requirement::Program));
     let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../sdk/tests");
     let database = Postgres::start(&[
         "listen_addresses=127.0.0.1",
@@ -47,8 +48,11 @@ fn sdks_take_a_customer_from_sign_up_to_a_query() {
         ("TEST_ECHO", target::echo().to_string()),
     ];
     thread::scope(|scope| {
-        for language in ["python", "typescript"] {
-            let mut command = Command::new(tests.join("run"));
+        for language in ["python", "typescript", "terraform"] {
+            let mut command = match language {
+                "terraform" => Command::new(tests.join("../terraform/acceptance-test")),
+                _ => Command::new(tests.join("run")),
+            };
             command.arg(language).envs(env.clone());
             scope.spawn(move || {
                 let run = command.output().unwrap();
