@@ -99,7 +99,7 @@ test *filter:
 test-all *filter:
     cargo test --workspace --features warren-cluster-tests/tools -- --include-ignored --skip manual:: "$@"
 
-# Test the Python and TypeScript SDKs and their examples (needs PostgreSQL)
+# Test the SDKs, the Terraform provider and their examples (needs PostgreSQL and OpenTofu)
 [group("test")]
 test-sdks:
     sdk/tests/install-tools
@@ -145,6 +145,11 @@ e2e *args:
 test-deb: build-debug
     packaging/deb/test-package
 
+# Install, upgrade and remove the RPM on a disposable machine (root)
+[group("end-to-end")]
+test-rpm: build-debug
+    packaging/rpm/test-package
+
 # Test the installer and the production guide under systemd (root)
 [group("end-to-end")]
 test-systemd: build-debug
@@ -177,7 +182,7 @@ test-release +roots:
 bench *args:
     cargo run --release -p warren-cluster-tests -F tools --bin bench -- "$@"
 
-# Measure a release build, and rewrite the tables in README.md and docs/performance.md (root, idle machine)
+# Measure a release build, and rewrite the tables in docs/performance.md (root, idle machine)
 [group("measure")]
 publish-benchmarks *args:
     cluster-tests/bench/publish "$@"
