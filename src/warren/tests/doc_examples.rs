@@ -1,4 +1,4 @@
-//! Checks that the `warren` commands in the documentation parse, and that its relative links
+//! Checks that the commands that the documentation names exist, and that its relative links
 //! resolve.
 
 use std::{
@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use clap::Parser;
+use clap::{Command, CommandFactory, Parser};
 
 use super::repo_root;
 use crate::cli::Cli;
@@ -24,6 +24,85 @@ fn documented_commands_parse() {
         }
     }
     assert!(checked > 30, "only {checked} commands were found");
+}
+
+/// Unlike a line in a code block, a command in a sentence or a pipeline is often incomplete.
+#[test]
+fn mentioned_commands_and_flags_exist() {
+    let mention = r"(?m)(?:`|^\s*|sudo |\$\(|\| |; |-- )warren((?: [^`\n|;)#>]+)+)";
+    let mention = regex_lite::Regex::new(mention).unwrap();
+    let mut root = Cli::command();
+    root.build();
+    let mut errors = Vec::new();
+    for (page, text) in doc_pages() {
+        for found in mention.captures_iter(&text.replace("\\\n", " ")) {
+            // These are labels in the format of sealed secrets.
+            let is_label = [" site key 1", " secret 1"].contains(&&found[1]);
+            if !is_label && let Some(word) = find_unknown_word(&root, &split_words(&found[1])) {
+                errors.push(format!(
+                    "{}: `{word}` in `warren{}`",
+                    page.display(),
+                    &found[1]
+                ));
+            }
+        }
+    }
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
+    for line in ["group list", "groups remove g", "apply --purge"] {
+        assert!(
+            find_unknown_word(&root, &split_words(line)).is_some(),
+            "{line}"
+        );
+    }
+}
+
+#[test]
+fn mentioned_recipes_and_scripts_exist() {
+    let recipe = regex_lite::Regex::new(r"(?m)(?:`|^)just ([a-z][a-z0-9-]*)").unwrap();
+    let directories = r"\.ci|cluster-tests|docs|findings|grafana|helm|packaging|proto|sdk|src";
+    let path =
+        regex_lite::Regex::new(&format!(r"(?m)(?:`|^)((?:{directories})/[\w./-]+)[` \n]")).unwrap();
+    let justfile = fs::read_to_string(repo_root().join("justfile")).unwrap();
+    let recipes: Vec<_> = justfile
+        .lines()
+        .filter_map(|line| line.split([' ', ':']).next())
+        .collect();
+    let mut errors = Vec::new();
+    for (page, text) in doc_pages() {
+        let unknown_recipes = recipe
+            .captures_iter(&text)
+            .filter(|it| !recipes.contains(&&it[1]));
+        let unknown_paths = path
+            .captures_iter(&text)
+            .filter(|it| !it[1].contains("NAME") && !repo_root().join(&it[1]).exists());
+        for found in unknown_recipes.chain(unknown_paths) {
+            errors.push(format!("{}: `{}`", page.display(), &found[1]));
+        }
+    }
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
+}
+
+/// Returns the first subcommand or long flag in `words` that does not exist.
+fn find_unknown_word(root: &Command, words: &[String]) -> Option<String> {
+    let mut command = root;
+    let mut expects_subcommand = true;
+    for word in words.iter().take_while(|word| *word != "--") {
+        let is_name = word.starts_with(|c: char| c.is_ascii_lowercase());
+        if let Some(flag) = word.strip_prefix("--") {
+            let name = flag.split('=').next();
+            if !command.get_arguments().any(|arg| arg.get_long() == name) {
+                return Some(word.clone());
+            }
+        } else if expects_subcommand && is_name && command.has_subcommands() {
+            let Some(subcommand) = command.find_subcommand(word) else {
+                return Some(word.clone());
+            };
+            command = subcommand;
+            continue;
+        }
+        expects_subcommand = false;
+    }
+    None
 }
 
 #[test]
@@ -69,6 +148,8 @@ fn doc_pages() -> Vec<(PathBuf, String)> {
         "helm/README.md",
         "helm/warren-gateway/README.md",
         "helm/warren-agent/README.md",
+        "sdk/README.md",
+        "CHANGELOG.md",
     ];
     let pages = named
         .into_iter()
