@@ -151,9 +151,12 @@ impl AttemptError {
         }
     }
 
-    /// Returns whether the attempt got no answer from its agent.
-    pub(super) fn is_unanswered(&self) -> bool {
-        self.failure().open_result() == OpenResult::AgentTimeout
+    /// Returns whether the agent was lost or is leaving, which says nothing about the target.
+    pub(super) fn is_agent_gone(&self) -> bool {
+        matches!(
+            self.failure().open_result(),
+            OpenResult::AgentTimeout | OpenResult::Draining
+        )
     }
 
     pub(super) fn is_agent_fault(&self) -> bool {

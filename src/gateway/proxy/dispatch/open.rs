@@ -394,8 +394,8 @@ impl SessionOpener<'_> {
             self.missed.push(agent);
         }
         self.tried.push(agent);
-        // The window and the budget protect a struggling target, which a lost agent does not indicate.
-        let is_free = failed.is_unanswered();
+        // The window and the budget protect a struggling target.
+        let is_free = failed.is_agent_gone();
         if is_free {
             self.forwarder.until = tokio::time::Instant::now() + self.options.retry_window;
         }

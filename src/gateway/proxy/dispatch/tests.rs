@@ -213,6 +213,21 @@ async fn denied_session_is_not_retried() {
     assert_eq!(attempt_results(&fixture.first_record().await), ["denied"]);
 }
 
+fn reject_as_draining(incoming: IncomingSession) {
+    incoming.reject(OpenResult::Draining, "the agent is draining");
+}
+
+#[tokio::test]
+async fn rejections_by_draining_agents_spend_no_retry_budget() {
+    let (fixture, _members) =
+        DispatchFixture::with_agents(&[reject_as_draining, reject_as_draining, echo_handler]).await;
+    // About twice as many retries as the budget allows.
+    for number in 0..300 {
+        let echoed = round_trip(fixture.connect_caller().await, "hello").await;
+        assert!(echoed.is_ok(), "session {number}");
+    }
+}
+
 /// Rejects the session with a result code from a newer version.
 fn reject_with_unknown_code(incoming: IncomingSession) {
     incoming.reject(OpenResult::Other(200), "for a reason of its own");
