@@ -435,9 +435,7 @@ impl ReplicaRefresher {
             if self.store.database.fallback.is_replica_outdated()
                 && !self.store.has_successor.load(Relaxed)
             {
-                // Otherwise, a restart would serve from it again. It may already be gone.
-                let path = self.cache.path.clone();
-                drop(warren_net::offload!(fs::remove_file(path)).await);
+                self.remove_file().await;
             } else {
                 self.refresh().await;
             }
@@ -466,7 +464,17 @@ impl ReplicaRefresher {
                 "failed to update the local copy of the store, retrying"
             );
         }
+        // Without a log, the full copy has failed, and the file lacks what the view has read since.
+        if self.log.is_none() && !self.store.has_successor.load(Relaxed) {
+            self.remove_file().await;
+        }
         self.failed = result.is_err() || self.is_unsaved;
+    }
+
+    /// Keeps a restart from serving access that has been removed. The file may already be gone.
+    async fn remove_file(&self) {
+        let path = self.cache.path.clone();
+        drop(warren_net::offload!(fs::remove_file(path)).await);
     }
 
     async fn copy_store(&mut self, age: Duration) -> Result<(), CopyError> {

@@ -215,6 +215,25 @@ async fn cached_copy_answers_only_permitted_reads() {
     monitor.abort();
 }
 
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn copy_that_cannot_be_brought_up_to_date_is_removed() {
+    let fixture = TestStore::postgres().await;
+    let dir = tempfile::tempdir().unwrap();
+    let cache = cache_in(&dir);
+    std::fs::write(&cache.path, "an earlier copy").unwrap();
+    // The copy has this table, and the view does not.
+    let hide = db::sql("hide", "ALTER TABLE tokens RENAME TO hidden");
+    hide.execute(&fixture.store.database).await.unwrap();
+    let monitor = StoreMonitor::start(
+        fixture.store.clone(),
+        fixture.location.clone(),
+        cache.clone(),
+    );
+    monitor.await.unwrap();
+    assert!(!cache.path.exists());
+}
+
 async fn wait_for_health(store: &Store, wanted: StoreHealth) {
     let mut health = store.watch_health();
     let reached = health.wait_for(|health| *health == wanted);
