@@ -57,7 +57,9 @@ use retention::{
 };
 use revocations::{
     every_revocation_is_applied_again_after_a_restore,
-    journal_keeps_agents_out_before_the_store_is_repaired, revoked_token_cannot_be_declared_again,
+    journal_keeps_agents_out_before_the_store_is_repaired,
+    pending_agent_stays_revoked_with_its_token_after_a_restore,
+    revoked_token_cannot_be_declared_again,
 };
 use selection::{filters_match_like_the_metadata_filter, selections_are_scoped_and_paged};
 use webhooks::{
@@ -167,6 +169,7 @@ on_each_store![
     every_revocation_is_applied_again_after_a_restore,
     journal_keeps_agents_out_before_the_store_is_repaired,
     revoked_token_cannot_be_declared_again,
+    pending_agent_stays_revoked_with_its_token_after_a_restore,
     only_swept_agents_are_purged,
     listen_address_has_one_resource_and_history_is_bounded,
     forgotten_deletion_releases_its_row_and_address,

@@ -114,21 +114,21 @@ impl TokenRepository<'_> {
             .ok_or_else(|| not_found("token", id));
         let (mut tx, token) = tx.continue_if_ok(token).await?;
         let is_new = mark_revoked(&mut tx, id, now_s).await?;
-        let pending = "UPDATE agents SET revoked_s = $1 WHERE token = $2 AND approved_s = 0 AND revoked_s IS NULL";
-        sql(REVOKE, pending)
-            .bind(now_s)
-            .bind(id)
-            .execute(&mut tx)
-            .await?;
         revocations::record(&mut tx, is_new.then(|| revocation_of(&token))).await?;
         tx.commit().await?;
         Ok(is_new)
     }
 }
 
-/// Revokes only the token, without recording a revocation. Returns `false` if it is unknown or
-/// already revoked.
+/// Revokes a token and the agents that await approval with it, without recording a revocation.
+/// Returns `false` if it is unknown or already revoked.
 pub(super) async fn mark_revoked(tx: &mut Transaction, id: TokenId, now_s: u64) -> Result<bool> {
+    let pending = "UPDATE agents SET revoked_s = $1 WHERE token = $2 AND approved_s = 0 AND revoked_s IS NULL";
+    sql(REVOKE, pending)
+        .bind(now_s)
+        .bind(id)
+        .execute(&mut *tx)
+        .await?;
     let update = sql(
         REVOKE,
         "UPDATE tokens SET revoked_s = $1 WHERE id = $2 AND revoked_s IS NULL",

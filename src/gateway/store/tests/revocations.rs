@@ -515,3 +515,46 @@ pub(super) async fn revoked_token_cannot_be_declared_again(fixture: TestStore) {
         );
     }
 }
+
+pub(super) async fn pending_agent_stays_revoked_with_its_token_after_a_restore(fixture: TestStore) {
+    let store = &fixture.store;
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("journal");
+    store
+        .revocations()
+        .journal()
+        .open_file(&path)
+        .await
+        .unwrap();
+    let site = create_group(store, 1).await;
+    let token = TokenRecord {
+        id: TokenId::from_random(1),
+        group: site.id,
+        customer: None,
+        created_s: NOW,
+        expires_s: LATER,
+        max_uses: None,
+        uses: 0,
+        generation: 1,
+        revoked_s: None,
+        require_approval: true,
+        ephemeral: false,
+        allow_relay: false,
+        members_offline: false,
+        agent_metadata: Default::default(),
+        creator: None,
+    };
+    store.tokens().create(&token).await.unwrap();
+    let enrolled = store
+        .agents()
+        .enroll(&new_agent(1, &site), token.id, NOW)
+        .await;
+    let agent = enrolled.unwrap().unwrap().agent;
+    let backup = export_store(store).await.unwrap();
+    store.tokens().revoke(token.id, NOW).await.unwrap();
+
+    let restored = restore(&fixture, &backup, &path).await;
+    sync_all(&restored.store).await;
+    let agent = restored.store.agents().get(agent).await.unwrap().unwrap();
+    assert!(!agent.awaits_approval());
+}
