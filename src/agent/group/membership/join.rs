@@ -282,15 +282,12 @@ fn peers_to_contact(
         .collect();
     for (peer, node) in member.membership().nodes {
         let candidate = (peer, node.address);
-        if peer == member.me() || all.contains(&candidate) {
-            continue;
-        }
-        if Some(peer) == leader {
-            all.push_front(candidate)
-        } else {
-            all.push_back(candidate)
+        if peer != member.me() && !all.contains(&candidate) {
+            all.push_back(candidate);
         }
     }
+    all.make_contiguous()
+        .sort_by_key(|(peer, _)| Some(*peer) != leader);
     all
 }
 
