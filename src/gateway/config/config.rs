@@ -590,6 +590,7 @@ impl GatewayConfig {
             self.quotas.0.extend(limit.map(|limit| (quota, limit)));
         }
         self.notify = notify::collect_receivers(root, &mut self.notify_sections);
+        root.reject_null("max_caller_lifetime");
         self.ingress.validate(&root.section("ingress"));
         self.webhooks.validate(&root.section("webhooks"));
         acme::validate(&root.section("acme"));
