@@ -164,6 +164,11 @@ func resourceKind() kind {
 			if state["type"] == "http" && body["http"] == nil {
 				body["http"] = object{}
 			}
+			// The gateway takes any value of `callers` as consent to removing a resource's authentication.
+			if body["callers"] == "auto" && state["callers"] == "auto" {
+				delete(body, "callers")
+				delete(body, "allowed_networks")
+			}
 			// Sending the address again would need the permission to choose it.
 			if body["listen"] == state["listen"] {
 				delete(body, "listen")
@@ -302,7 +307,7 @@ func userKind() kind {
 			groupAttribute("The `qualified_name` of the group that the user is limited to. Cannot be combined with `customer`.", 0),
 			ttlAttribute("By default, it lasts as long as the provider's own token."),
 			field(answer, "expire_time", output),
-			text("token", "The user's API token.", secret),
+			text("token", "The user's API token. Renewing it outside Terraform is not detected.", secret),
 		},
 		create: func(c call, body object) (object, error) {
 			if err := encodeTTL(body); err != nil {
@@ -328,9 +333,14 @@ func webhookKind() kind {
 			customerAttribute("webhook"),
 			field(body, "event_types", unordered).withDefault([]any{"*"}),
 			field(body, "description", 0),
-			text("secret", "The Standard Webhooks signing secret.", secret),
+			field(answer, "paused", 0),
+			text("secret", "The Standard Webhooks signing secret. Rotating it outside Terraform is not detected.", secret),
 		},
 		create: func(c call, body object) (object, error) {
+			if body["paused"] == true {
+				return nil, &apiError{api.Problem{Field: new("paused"), Detail: "a new webhook cannot be paused; create it first"}}
+			}
+			delete(body, "paused")
 			created, err := c.decode(c.WebhooksCreateWithBody(c.ctx, nil, jsonType, encode(body)))
 			return flatten(created, "webhook"), err
 		},
@@ -358,7 +368,7 @@ func metadata(body api.Schema) []attribute {
 }
 
 func customerAttribute(subject string) attribute {
-	return text("customer", "The name of the customer that the "+subject+" belongs to. Defaults to the scope of the provider's token.", immutable)
+	return text("customer", "The name of the customer that the "+subject+" belongs to. Defaults to the scope of the provider's token.", assigned|immutable)
 }
 
 func groupAttribute(description string, traits trait) attribute {

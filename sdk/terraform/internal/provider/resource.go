@@ -40,11 +40,12 @@ type kind struct {
 
 // The attributes that an error can be about if it names no field, by its reason and in order of preference.
 var attributesByReason = map[string][]string{
-	"unknown_customer": {"customer"},
-	"unknown_group":    {"group", "allow"},
-	"unknown_resource": {"allow"},
-	"address_in_use":   {"listen"},
-	"listen_denied":    {"listen"},
+	"unknown_customer":  {"customer"},
+	"unknown_group":     {"group", "allow"},
+	"unknown_resource":  {"allow"},
+	"address_in_use":    {"listen"},
+	"would_remove_auth": {"callers"},
+	"listen_denied":     {"listen"},
 }
 
 type objectResource struct {
