@@ -16,7 +16,8 @@ image:
 
 # Customers, groups, resources, callers, users and webhooks. See docs/guides/apply.md.
 apply:
-  # What you remove from the document is deleted. Each resource with a `listen` port gets a Service. For example:
+  # What you remove from the document is deleted. Quote `off`, and text that looks like a number or a Boolean.
+  # Each resource with a `listen` port gets a Service. For example:
   #   groups:
   #     site-1:
   #       resources:

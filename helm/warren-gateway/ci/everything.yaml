@@ -1,5 +1,6 @@
 # with: restartPolicy: Always
 # with: name: fetch-ca
+# with: {name: notify, emptyDir: {}}
 # with: - db.legacy
 # with: name: ndots
 # with: example.com/team: platform
@@ -81,7 +82,7 @@ affinity:
         - matchExpressions: [{key: kubernetes.io/os, operator: In, values: [linux]}]
 priorityClassName: high
 nameOverride: gw
-sidecars: [{name: proxy, image: proxy}]
+sidecars: [{name: proxy, image: proxy, volumeMounts: [{name: notify, mountPath: /notify}]}]
 initContainers: [{name: fetch-ca, image: fetch}]
 hostAliases: [{ip: 10.0.0.7, hostnames: [db.legacy]}]
 dnsPolicy: ClusterFirst

@@ -265,7 +265,7 @@ of this cluster is in the release's namespace by default.
 {{- range $name, $resource := ($group).resources }}
 {{- $listen := toString (($resource).listen | default 0) }}
 {{- $port := regexFind "[0-9]+$" $listen | int }}
-{{- if and $port (not (regexMatch "^(127\\.|\\[::1\\])" $listen)) }}
+{{- if and $port (not (regexMatch "^(localhost:|127\\.|\\[::1\\])" $listen)) }}
 {{- /* With its group's name, a Service keeps its name when another group gets a resource of the same name. */}}
 {{- $name = regexReplaceAll "[^a-z0-9]" (print $groupName "-" $name | lower) "-" }}
 {{- $settings := pick $resource "postgres" "mysql" "sqlserver" "ldap" "http" "folder" "commands" }}

@@ -62,9 +62,15 @@ spec:
     - {name: deployment-id, configMap: {name: {{ include "warren-gateway.caConfigMap" . }}, optional: true}}
     {{- if $move }}
     - {name: data, persistentVolumeClaim: {claimName: {{ include "warren-gateway.claim" . }}}}
-    {{- else if or .Values.sidecars .Values.initContainers }}
-    # They may mount it.
-    - {name: data, emptyDir: {}}
+    {{- end }}
+    {{- /* Sidecars and init containers may mount volumes that only the gateway's pods have. */}}
+    {{- $missing := list }}
+    {{- range concat .Values.sidecars .Values.initContainers }}
+    {{- range .volumeMounts }}{{ $missing = append $missing .name }}{{ end }}
+    {{- end }}
+    {{- range .Values.extraVolumes }}{{ $missing = without $missing .name }}{{ end }}
+    {{- range without (uniq $missing) "store-ca" (ternary "data" "" (not (not $move))) }}
+    - {name: {{ . }}, emptyDir: {}}
     {{- end }}
     {{- with .Values.store.postgres.caSecret }}
     - {name: store-ca, secret: {secretName: {{ . }}}}

@@ -120,6 +120,8 @@ fn helm_schemas_match_the_declarations() {
 /// Returns the definitions of the setup file's schema, with the file itself as `document`.
 fn setup_file_definitions(annotations: &[&str]) -> Value {
     let text = fs::read_to_string(repo_root().join("docs/reference/apply.schema.json")).unwrap();
+    // Helm parses the values first, and would turn the ID 0012345 into 5349.
+    let text = text.replace(r#"["string", "number"]"#, r#""string""#);
     let mut document = without_keywords(serde_json::from_str(&text).unwrap(), annotations);
     let mut definitions = document
         .as_object_mut()
