@@ -6067,7 +6067,7 @@ pub struct ApplyResponse {
     #[prost(message, repeated, tag = "1")]
     pub changes: ::prost::alloc::vec::Vec<AppliedChange>,
     /// The errors, in order of lines. Syntax and type errors are reported one at a time. Only a dry run returns errors
-    /// here; otherwise, the request fails.
+    /// here; otherwise, the request fails. A revoked token is the only error that does not hold back the other changes.
     #[prost(message, repeated, tag = "2")]
     pub errors: ::prost::alloc::vec::Vec<DocumentError>,
     /// The declared groups that have not committed this or an earlier request's changes yet.
@@ -6092,7 +6092,7 @@ pub struct AppliedChange {
     /// The object's name, including its customer and group.
     #[prost(string, tag = "3")]
     pub name: ::prost::alloc::string::String,
-    /// The old values, each starting with `-`, and the new ones, each starting with `+`.
+    /// The old values, each starting with `-`, and the new ones, each starting with `+`. A note starts with `?`.
     #[prost(string, repeated, tag = "4")]
     pub diff: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Whether the change waits for the group to have agents and quorum.

@@ -77,7 +77,8 @@ pub(crate) async fn run(args: ApplyArgs, format: OutputFormat) -> anyhow::Result
     let api = args.api.connect().await?;
     // Only a dry run returns every error, however many there are.
     let mut response = send(&api, request.clone()).await?;
-    if !response.errors.is_empty() {
+    // Errors that come with changes hold back only their own objects, and the real run reports them.
+    if !response.errors.is_empty() && (args.dry_run || response.changes.is_empty()) {
         let problems = response
             .errors
             .into_iter()

@@ -29,7 +29,7 @@ use warren_identity::bearer_secret;
 use warren_ports::{PortBinder, PortRules, Reservation};
 use warren_problem::Problem;
 use warren_store::{
-    CallerRecord, PortOwner, Scope, SetupOwner, UserRecord,
+    CallerRecord, PortOwner, Scope, SetupOwner, StoreError, UserRecord, UserRole,
     audit_writer::amend_entry,
     clock::{now_ms, now_s},
 };
@@ -39,6 +39,7 @@ use crate::{
     api::{
         ScopedApi,
         config_editor::{ConfigEditor, check_listen_allowed},
+        revoke_issued_credentials::list_or_revoke_issued_credentials,
     },
     api_state::ApiState,
     grpc::groups::delete_group,
@@ -81,13 +82,20 @@ pub(super) async fn dry_run(
             steps,
             groups,
             warnings,
+            revoked_tokens,
             ..
         }) => {
             let pending_groups = list_pending_groups(&state.context.registry, groups);
+            let to_error = |path| DocumentError {
+                line: 0,
+                path,
+                message: StoreError::TokenRevoked.to_string(),
+            };
             Ok(ApplyResponse {
                 changes: merge_changes(steps),
                 pending_groups,
                 warnings,
+                errors: revoked_tokens.into_iter().map(to_error).collect(),
                 ..ApplyResponse::default()
             })
         }
@@ -102,7 +110,7 @@ pub(super) async fn dry_run(
 }
 
 /// Applies a document, which `origin` names in errors. Changes nothing if the document has an
-/// error.
+/// error other than a revoked token.
 pub(crate) async fn run(
     state: &ApiState,
     user: &UserRecord,
@@ -116,6 +124,7 @@ pub(crate) async fn run(
             ports,
             groups,
             warnings,
+            revoked_tokens,
         },
         mut held,
     ) = planned.map_err(|error| Problem::invalid(error).with_field("document"))?;
@@ -140,6 +149,14 @@ pub(crate) async fn run(
         .collect();
     wait_for_pending_changes(state, declared, online).await;
     let pending_groups = list_pending_groups(&state.context.registry, groups);
+    if !revoked_tokens.is_empty() {
+        let paths = revoked_tokens.join(", ");
+        let message = format!(
+            "{origin}: {paths}: {}; the other changes were made, except creating callers without a declared token",
+            StoreError::TokenRevoked
+        );
+        return Err(Problem::invalid(message).with_field("document"));
+    }
     create_callers_or_none(state, user, generated).await?;
     Ok(ApplyResponse {
         changes: merge_changes(steps),
@@ -198,6 +215,13 @@ fn identify_owner(
     request: &ApplyRequest,
     problems: &ProblemCollector,
 ) -> Option<SetupOwner> {
+    // An owner can keep an object from being removed, so taking one is as strong as creating it.
+    if request.take_over && user.role != UserRole::Admin {
+        problems.report(
+            "owner",
+            "permission denied: only an admin can take over objects",
+        );
+    }
     let requested = Some(&request.owner).filter(|name| !name.is_empty());
     let name = document.owner.as_ref().or(requested)?.clone();
     if !(1..=MAX_OWNER_BYTES).contains(&name.len()) || name.contains(char::is_control) {
@@ -618,7 +642,20 @@ async fn carry_out(api: &ScopedApi, Step { operation, changes }: &mut Step) -> R
             store.users().create(user).await?;
         }
         Operation::UpdateUser(user) => store.users().upsert(user).await?,
-        Operation::DeleteUser(user) => store.users().delete(user.id, now_s()).await?,
+        Operation::DeleteUser(user) => {
+            store.users().delete(user.id, now_s()).await?;
+            let issued = list_or_revoke_issued_credentials(api, user.id, false).await?;
+            for (kind, names) in [
+                ("caller", issued.callers),
+                ("registration token", issued.registration_tokens),
+                ("user", issued.users),
+                ("webhook", issued.webhooks),
+            ] {
+                let describe =
+                    |name| format!("? {kind} {name}, which this user created, is still valid");
+                changes[0].diff.extend(names.into_iter().map(describe));
+            }
+        }
         Operation::CreateWebhook(webhook) => store.webhooks().create(webhook).await?,
         Operation::UpdateWebhook(webhook, change, secret) => {
             store

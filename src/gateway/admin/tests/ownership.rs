@@ -46,14 +46,9 @@ impl<'a> User<'a> {
         send_rest(self.0, &self.1, &request, Value::Null).await.0
     }
 
-    async fn apply_with(&self, document: &str, mut options: Value) -> Value {
-        options["document"] = document.into();
-        options["values"] = json!([
-            {"source": "env:CALLER", "value": CALLER_TOKEN},
-            {"source": "env:USER", "value": USER_TOKEN},
-            {"source": "env:SECRET", "value": format!("whsec_{}", "A".repeat(32))},
-        ]);
-        self.send("POST /v1/apply", options).await
+    async fn apply_with(&self, document: &str, options: Value) -> Value {
+        self.send("POST /v1/apply", request(document, options))
+            .await
     }
 
     /// Returns each change as `ACTION KIND NAME`.
@@ -82,6 +77,16 @@ impl<'a> User<'a> {
         let warning = response.headers().get(WARNING_HEADER);
         warning.map(|text| text.to_str().unwrap().to_owned())
     }
+}
+
+fn request(document: &str, mut options: Value) -> Value {
+    options["document"] = document.into();
+    options["values"] = json!([
+        {"source": "env:CALLER", "value": CALLER_TOKEN},
+        {"source": "env:USER", "value": USER_TOKEN},
+        {"source": "env:SECRET", "value": format!("whsec_{}", "A".repeat(32))},
+    ]);
+    options
 }
 
 fn list(entries: &Value, keys: &[&str]) -> Vec<String> {
@@ -169,6 +174,7 @@ async fn group_and_customer_are_kept_while_others_use_them() {
     for (path, body, kept) in [
         ("users", user, 2),
         ("groups/site/resources", resource, 2),
+        ("tokens", json!({"group": "site"}), 2),
         ("webhooks", webhook, 1),
     ] {
         let gateway = TestGateway::new().await;
@@ -223,6 +229,8 @@ async fn customer_cannot_make_the_operators_file_fail() {
         )
     };
     assert_eq!(tenant.errors(&with("db"), true).await.len(), 1);
+    let without_owner = with("db").replace("owner: git, ", "");
+    assert_eq!(tenant.errors(&without_owner, true).await.len(), 1);
     tenant.apply(&with("web")).await;
     assert_eq!(admin.errors(&with("web"), false).await, [""; 0]);
 }
@@ -292,4 +300,81 @@ async fn declared_user_gains_nothing_that_the_applying_user_lacks() {
         let errors = user.errors(&document, false).await.join("\n");
         assert!(errors.contains(expected), "{name}: {errors}");
     }
+}
+
+#[tokio::test]
+async fn revoked_token_holds_back_only_its_own_holder() {
+    let gateway = TestGateway::new().await;
+    let admin = User::admin(&gateway);
+    admin.apply(EVERYTHING).await;
+    admin
+        .send("DELETE /v1/callers/acme%2Fetl", Value::Null)
+        .await;
+    let body = request(&EVERYTHING.replace("\nusers:", "\n#"), json!({}));
+    let (status, _, problem) = send_rest(&gateway, &admin.1, "POST /v1/apply", body).await;
+    assert!(
+        status == 400 && problem.to_string().contains("callers.acme/etl.token"),
+        "{problem}"
+    );
+    assert_eq!(admin.status_of("callers/acme%2Fetl").await, 404);
+    assert_eq!(
+        User(&gateway, USER_TOKEN.to_owned())
+            .status_of("whoami")
+            .await,
+        401
+    );
+}
+
+#[tokio::test]
+async fn edit_that_would_widen_access_unnoticed_is_an_error() {
+    let gateway = TestGateway::new().await;
+    let admin = User::admin(&gateway);
+    admin.apply(EVERYTHING).await;
+    admin
+        .send(
+            "POST /v1/locks",
+            json!({"kind": "caller", "target": "acme/etl"}),
+        )
+        .await;
+    for (old, new, expected) in [
+        ("acme/etl", "acme/renamed", "is locked"),
+        (
+            "allow: [site/db]",
+            "expires_at: , allow: [site/db]",
+            "must not be empty",
+        ),
+        (
+            "role: viewer",
+            "expires_at: , role: viewer",
+            "must not be empty",
+        ),
+        ("group: site, ", "", "needs a new token"),
+    ] {
+        let errors = admin
+            .errors(&EVERYTHING.replace(old, new), false)
+            .await
+            .join("\n");
+        assert!(errors.contains(expected), "{new}: {errors}");
+    }
+    let operator = admin
+        .create_user(json!({"name": "op", "role": "operator"}))
+        .await;
+    let errors = operator
+        .errors("{owner: op, groups: {acme/site: {}}}", true)
+        .await;
+    assert!(errors.concat().contains("only an admin"), "{errors:?}");
+}
+
+#[tokio::test]
+async fn removing_a_user_names_the_credentials_that_outlive_it() {
+    let gateway = TestGateway::new().await;
+    let admin = User::admin(&gateway);
+    admin
+        .apply("{owner: git, users: {eve: {role: admin, token: {env: USER}}}}")
+        .await;
+    let eve = User(&gateway, USER_TOKEN.to_owned());
+    eve.create_user(json!({"name": "spare", "role": "admin"}))
+        .await;
+    let response = admin.apply_with(NOTHING, json!({})).await;
+    assert!(response.to_string().contains("user spare"), "{response}");
 }

@@ -11,7 +11,10 @@ use warren_core::id::{CallerId, CustomerId, GroupId, Name, UserId, WebhookId};
 use warren_enroll::service_account_rule::ServiceAccountRule;
 use warren_identity::bearer_secret::hash_secret;
 use warren_problem::Problem;
-use warren_store::{CallerRecord, CustomerRecord, GroupRecord, Scope, SetupOwner};
+use warren_store::{
+    CallerRecord, CustomerRecord, GroupRecord, LockRecord, LockTarget, Scope, SetupOwner,
+    TokenState, clock::now_s,
+};
 
 use super::{
     document::{DeclaredUser, ScopedName, SetupDocument, qualify_group},
@@ -59,6 +62,8 @@ pub(super) async fn load_current_state(
     let groups = find_groups(api, document, &customers, &callers, &owned).await?;
 
     let mut objects = BTreeSet::from_iter(owned);
+    // The groups' configs are read from this gateway's copy below.
+    api.context.control.refresh_all().await?;
     let occupied = find_occupied(api, document, &customers, &groups, &objects).await?;
     objects.extend(customers.iter().map(|it| it.id.to_string()));
     objects.extend(groups.iter().map(|it| it.id.to_string()));
@@ -71,6 +76,7 @@ pub(super) async fn load_current_state(
     };
     Ok(CurrentState {
         owners: store.owners().find(objects.into_iter().collect()).await?,
+        locked_callers: find_locked_callers(api, &callers).await?,
         other_tokens: find_other_tokens(api, document, &callers).await?,
         revocations: store.revocations().journal().clone(),
         resource_metadata: api.store.resource_metadata(&groups).await?,
@@ -84,6 +90,21 @@ pub(super) async fn load_current_state(
     })
 }
 
+async fn find_locked_callers(
+    api: &ScopedApi,
+    callers: &[CallerRecord],
+) -> Result<BTreeSet<CallerId>, Problem> {
+    if callers.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    let locks = api.store.locks_in_effect().await?.into_iter();
+    let caller_of = |lock: LockRecord| match lock.target {
+        LockTarget::Caller(id) => Some(id),
+        _ => None,
+    };
+    Ok(locks.filter_map(caller_of).collect())
+}
+
 /// Returns those of `objects` that are IDs of this type.
 fn ids_of<Id: FromStr>(objects: &[String]) -> Vec<String> {
     let is_of_type = |id: &&String| id.parse::<Id>().is_ok();
@@ -91,7 +112,8 @@ fn ids_of<Id: FromStr>(objects: &[String]) -> Vec<String> {
 }
 
 /// Returns the IDs of the `owned` customers and groups that have left the document, and have
-/// callers, users or webhooks of others. Deleting them would delete those too.
+/// secrets, valid registration tokens, or callers, users or webhooks of others. Deleting them would
+/// delete those too.
 async fn find_occupied(
     api: &ScopedApi,
     document: &SetupDocument,
@@ -105,15 +127,18 @@ async fn find_occupied(
     let mut containers = Vec::new();
     for customer in customers.iter().filter(|it| !names.contains(&it.name)) {
         let scope = Scope::Customer(customer.clone().into());
-        containers.push((customer.id.to_string(), scope));
+        containers.push((customer.id.to_string(), scope, false));
     }
     for group in groups.iter().filter(|it| !labels.contains(&it.label())) {
-        containers.push((group.id.to_string(), Scope::from(group)));
+        let has_secrets = routing_table(api, group).config.secrets().next().is_some();
+        containers.push((group.id.to_string(), Scope::from(group), has_secrets));
     }
-    containers.retain(|(id, _)| owned.contains(id));
+    containers.retain(|(id, ..)| owned.contains(id));
 
     let mut occupied = BTreeSet::new();
-    for (id, scope) in containers {
+    for (id, scope, has_secrets) in containers {
+        let tokens = api.store.tokens().within(&scope);
+        let has_tokens = tokens.in_state(TokenState::Active, now_s()).count().await? > 0;
         let callers = api.store.callers().within(&scope).all().await?;
         let users = api.store.users().within(&scope).all().await?;
         let webhooks = api.store.webhooks().within(&scope).all().await?;
@@ -122,7 +147,7 @@ async fn find_occupied(
             .map(|it| it.id.to_string())
             .chain(users.iter().map(|it| it.id.to_string()))
             .chain(webhooks.iter().map(|it| it.id.to_string()));
-        if contents.any(|id| !owned.contains(&id)) {
+        if has_secrets || has_tokens || contents.any(|id| !owned.contains(&id)) {
             occupied.insert(id);
         }
     }
@@ -258,7 +283,6 @@ async fn load_setups(
         let all = agents.values().flatten().copied().collect();
         connected = store.connected_agents().filter_connected(all).await?;
     }
-    api.context.control.refresh_all().await?;
     let mut groups = Vec::new();
     for record in records {
         // Converting every group's config takes long enough to stall the sessions on this thread.

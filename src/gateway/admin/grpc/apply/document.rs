@@ -456,6 +456,7 @@ fn read_caller(
     let mut fields = SectionReader::at_path(path.clone(), value, problems);
     let caller = fields.read::<CallerKeys>();
     fields.reject_null("token");
+    fields.reject_null("expires_at");
     let token = fields
         .value("token")
         .and_then(|reference| read_token(&fields, &reference, values));
@@ -498,8 +499,9 @@ fn read_user(
     let path = format!("users.{name}");
     let mut fields = SectionReader::at_path(path.clone(), value, problems);
     let user = fields.read::<UserKeys>();
-    // An empty `group` would otherwise widen the user's scope.
+    // An unset variable in a template must not widen the user's access.
     fields.reject_null("group");
+    fields.reject_null("expires_at");
     let token = fields.value("token").unwrap_or_default();
     let token = read_token(&fields, &token, values);
     fields.finish();

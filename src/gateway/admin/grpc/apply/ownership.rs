@@ -13,6 +13,8 @@ pub(super) struct Ownership<'a> {
     /// Without one, the document records nothing and removes nothing.
     owner: Option<&'a SetupOwner>,
     records: &'a BTreeMap<OwnedKey, SetupOwner>,
+    /// Whether the user who applies the document has global scope.
+    is_global: bool,
     take_over: bool,
     problems: &'a ProblemCollector,
     declared: BTreeSet<OwnedKey>,
@@ -22,12 +24,14 @@ impl<'a> Ownership<'a> {
     pub(super) const fn new(
         owner: Option<&'a SetupOwner>,
         records: &'a BTreeMap<OwnedKey, SetupOwner>,
+        is_global: bool,
         take_over: bool,
         problems: &'a ProblemCollector,
     ) -> Self {
         Self {
             owner,
             records,
+            is_global,
             take_over,
             problems,
             declared: BTreeSet::new(),
@@ -137,12 +141,15 @@ impl<'a> Ownership<'a> {
 
     /// A customer's file always yields to the operator's. It could otherwise make that file fail,
     /// and with it the changes for all other customers.
-    fn may_take_from(&self, other: &SetupOwner) -> bool {
-        let is_global = self.owner.is_some_and(|owner| owner.customer.is_none());
-        is_global && other.customer.is_some() || self.take_over && !self.is_outranked_by(other)
+    const fn may_take_from(&self, other: &SetupOwner) -> bool {
+        match (self.is_global, other.customer.is_none()) {
+            (true, false) => true,
+            (false, true) => false,
+            _ => self.take_over,
+        }
     }
 
-    fn is_outranked_by(&self, other: &SetupOwner) -> bool {
-        self.owner.is_some_and(|owner| owner.customer.is_some()) && other.customer.is_none()
+    const fn is_outranked_by(&self, other: &SetupOwner) -> bool {
+        !self.is_global && other.customer.is_none()
     }
 }

@@ -19,8 +19,8 @@ use warren_identity::bearer_secret::hash_secret;
 use warren_ports::IngressError;
 use warren_store::{
     CallerRecord, Creator, Credential, CustomerRecord, CustomerRef, GroupRecord, OwnedKey,
-    PortOwner, ResourceGrant, RevocationJournal, Scope, SetupOwner, StoreError, UserRecord,
-    UserRole, WebhookChange, WebhookRecord,
+    PortOwner, ResourceGrant, RevocationJournal, Scope, SetupOwner, UserRecord, UserRole,
+    WebhookChange, WebhookRecord,
 };
 
 use super::document::{
@@ -54,12 +54,13 @@ pub(super) struct CurrentState {
     pub(super) customers: Vec<CustomerRecord>,
     pub(super) groups: Vec<GroupSetup>,
     pub(super) callers: Vec<CallerRecord>,
+    pub(super) locked_callers: BTreeSet<CallerId>,
     pub(super) users: Vec<UserRecord>,
     pub(super) webhooks: Vec<WebhookRecord>,
     /// The owners of these objects, and all that the document's owner has.
     pub(super) owners: BTreeMap<OwnedKey, SetupOwner>,
-    /// The IDs of the customers and groups that have left the document, but have others' callers,
-    /// users or webhooks.
+    /// The IDs of the customers and groups that have left the document, but have secrets or
+    /// credentials that it does not own.
     pub(super) occupied: BTreeSet<String>,
     /// When the access of the user who applies the document ends, if it declares users.
     pub(super) own_expiry_s: Option<u64>,
@@ -137,6 +138,8 @@ pub(super) struct SetupPlan {
     /// The labels of the declared groups.
     pub(super) groups: BTreeMap<GroupId, String>,
     pub(super) warnings: Vec<String>,
+    /// The paths of the declared tokens that have been revoked. The steps do without them.
+    pub(super) revoked_tokens: Vec<String>,
 }
 
 pub(super) struct Planner<'a> {
@@ -317,6 +320,7 @@ impl Planner<'_> {
             ownership: Ownership::new(
                 self.owner,
                 &self.current.owners,
+                self.user.scope == Scope::All,
                 self.take_over,
                 self.problems,
             ),
@@ -894,14 +898,23 @@ impl Planner<'_> {
     ) {
         let rules = declared.service_accounts.as_ref();
         let rules = rules.map(|rules| Vec::from_iter(rules.iter().map(|(_, rule)| rule.clone())));
-        // A customer's own users cannot change the rules, so those are not theirs to prune.
-        let rules = draft.ownership.resolve(
-            &declared.path,
-            (&OwnedKey::object(group.record.id), "service_accounts"),
-            rules.as_ref(),
-            &group.service_accounts,
-            self.prune && self.user.scope == Scope::All,
-        );
+        let key = OwnedKey::object(group.record.id);
+        // A token does not name its group, so a tenant could otherwise claim another tenant's pods.
+        let may_change = self.user.role == UserRole::Admin && self.user.scope == Scope::All;
+        let rules = match rules {
+            // Whoever cannot change the rules must not come to own them either.
+            Some(rules) if !may_change => {
+                draft.ownership.keep(key.setting("service_accounts"));
+                rules
+            }
+            rules => draft.ownership.resolve(
+                &declared.path,
+                (&key, "service_accounts"),
+                rules.as_ref(),
+                &group.service_accounts,
+                self.prune && self.user.scope == Scope::All,
+            ),
+        };
         let old = &group.service_accounts;
         let diff = diff_lines(
             old.iter().filter(|rule| !rules.contains(rule)),
@@ -911,8 +924,7 @@ impl Planner<'_> {
             return;
         }
         let path = format!("{}.service_accounts", declared.path);
-        // A token does not name its group, so a tenant could otherwise claim another tenant's pods.
-        if self.user.role != UserRole::Admin || self.user.scope != Scope::All {
+        if !may_change {
             self.problems.report(
                 &path,
                 "permission denied: only an admin with global scope can change service accounts",
@@ -1082,7 +1094,15 @@ impl Planner<'_> {
                 declared.get(&(caller.scope.label(), &caller.name)) == Some(&&caller.scope);
             if !is_declared && draft.ownership.owns(&OwnedKey::object(caller.id)) {
                 let changes = vec![deletion(ObjectKind::Caller, caller.label())];
-                let operation = match declared_tokens.contains(&caller.token_hash) {
+                let is_renamed = declared_tokens.contains(&caller.token_hash);
+                if is_renamed && self.current.locked_callers.contains(&caller.id) {
+                    let message = format!(
+                        "caller `{}` is locked, so its token cannot pass to another name",
+                        caller.label()
+                    );
+                    self.problems.report("callers", message);
+                }
+                let operation = match is_renamed {
                     true => Operation::DeleteRenamedCaller(caller.clone()),
                     false => Operation::DeleteCaller(caller.clone()),
                 };
@@ -1114,14 +1134,17 @@ impl Planner<'_> {
                 "a lease or a caller with dedicated ports has this name; choose another name",
             );
         }
-        let hash = declared.token.as_deref().map(hash_secret);
-        let new_hash = hash.filter(|hash| {
+        let mut hash = declared.token.as_deref().map(hash_secret);
+        let mut new_hash = hash.filter(|hash| {
             existing
                 .as_ref()
                 .is_none_or(|caller| caller.token_hash != *hash)
         });
-        if let Some(hash) = new_hash {
-            self.check_new_token(draft, path, hash);
+        if new_hash.is_some_and(|hash| !self.check_new_token(draft, path, hash)) {
+            if existing.is_none() {
+                return;
+            }
+            (hash, new_hash) = (None, None);
         }
         if let Some(max) = max.filter(|max| declared.expires_s > Some(self.now_s + max.as_secs())) {
             let message = format!(
@@ -1218,15 +1241,20 @@ impl Planner<'_> {
         );
     }
 
-    /// Reports an error if the token with this hash is in use or revoked. `path` is its holder's.
-    fn check_new_token(&self, draft: &Draft<'_>, path: &str, hash: [u8; 32]) {
+    /// Returns whether the holder at `path` can get the token with this hash.
+    ///
+    /// Any customer can revoke its own declared token. That must not keep the rest of the file from
+    /// being applied, which may remove someone else's access.
+    fn check_new_token(&self, draft: &mut Draft<'_>, path: &str, hash: [u8; 32]) -> bool {
         let path = format!("{path}.token");
+        if self.current.revocations.contains(&Credential::Token(hash)) {
+            draft.plan.revoked_tokens.push(path);
+            return false;
+        }
         if draft.token_hashes.contains(&hash) || self.current.other_tokens.contains(&hash) {
             self.problems.report(&path, TOKEN_IN_USE);
         }
-        if self.current.revocations.contains(&Credential::Token(hash)) {
-            self.problems.report(&path, StoreError::TokenRevoked);
-        }
+        true
     }
 
     /// Resolves `GROUP/RESOURCE`. A group's name without a customer means one of the caller's own

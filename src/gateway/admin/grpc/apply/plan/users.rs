@@ -24,6 +24,8 @@ impl Planner<'_> {
         // A deleted caller's token is revoked, so it cannot pass to a user.
         let caller_tokens = self.current.callers.iter().map(|it| it.token_hash);
         let caller_tokens: BTreeSet<_> = caller_tokens.collect();
+        let holders = self.current.users.iter();
+        let holders: BTreeMap<_, _> = holders.map(|it| (it.token.hash, identify(it))).collect();
         let mut seen = BTreeSet::new();
         for declared in users {
             let Some(user) = self.build_user(draft, declared) else {
@@ -39,6 +41,12 @@ impl Planner<'_> {
                 );
             } else if caller_tokens.contains(&user.token.hash) {
                 self.problems.report(format!("{path}.token"), TOKEN_IN_USE);
+            } else if holders
+                .get(&user.token.hash)
+                .is_some_and(|holder| *holder != identify(&user))
+            {
+                let message = "another user has this token; a user with a new name or scope needs a new token";
+                self.problems.report(format!("{path}.token"), message);
             } else {
                 let existing = current.get(&identify(&user)).copied();
                 self.plan_user(draft, path, existing, user);
@@ -108,12 +116,13 @@ impl Planner<'_> {
         if existing.map(describe) != Some(describe(&user)) {
             diff = diff_lines(existing.map(describe), Some(describe(&user)));
         }
-        match existing.filter(|old| old.token.hash == user.token.hash) {
-            Some(old) => user.token.created_s = old.token.created_s,
-            None => {
-                self.check_new_token(draft, path, user.token.hash);
-                diff.push("+ new token".to_owned());
-            }
+        let is_new_token = existing.is_none_or(|old| old.token.hash != user.token.hash);
+        if is_new_token && self.check_new_token(draft, path, user.token.hash) {
+            diff.push("+ new token".to_owned());
+        } else {
+            let Some(old) = existing else { return };
+            user.token.hash = old.token.hash;
+            user.token.created_s = old.token.created_s;
         }
         draft.token_hashes.insert(user.token.hash);
         if diff.is_empty() {
