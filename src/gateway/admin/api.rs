@@ -20,7 +20,6 @@ use crate::{context::AdminContext, timeouts::MethodTimeouts};
 use fanout::FanoutContext;
 use scoped_store::ScopedStore;
 
-pub(crate) mod access_choice;
 pub(crate) mod config_editor;
 pub(crate) mod fanout;
 pub(crate) mod group_agent_status;

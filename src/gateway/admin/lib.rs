@@ -36,10 +36,6 @@ pub mod timeouts;
 mod validate;
 
 pub use context::AdminContext;
-pub use grpc::apply::{
-    default_owner::default_owner,
-    external_values::{list_external_sources, read_external_values},
-};
 pub use limits::api_threads::ApiThreads;
 
 /// Builds the routes for enrollment, the admin API and the console. Every request must carry a

@@ -3,6 +3,7 @@
 use std::{fmt::Display, str::FromStr, time::Duration};
 
 use warren_api::time;
+use warren_apply::rules::NAME_IS_ID;
 use warren_core::id::Name;
 use warren_problem::Problem;
 
@@ -13,10 +14,6 @@ pub(crate) fn parse_field<T: FromStr<Err: Display>>(field: &str, text: &str) -> 
     text.parse()
         .map_err(|error| Problem::invalid_field(field, error))
 }
-
-/// Why an object cannot have a name that is also a valid ID of its kind. Requests accept either, so
-/// such a name would refer to another object.
-pub(crate) const NAME_IS_ID: &str = "must not have the form of an ID";
 
 /// Parses the `name` of a new object whose IDs have the type `Id`.
 pub(crate) fn parse_new_name<Id: FromStr>(text: &str) -> Result<Name, Problem> {

@@ -13,7 +13,7 @@
 pub mod server;
 mod timeouts;
 
-pub use warren_admin::{console, default_owner, list_external_sources, read_external_values};
+pub use warren_admin::console;
 pub use warren_alerting::metrics as notification_metrics;
 pub use warren_fleet::{client::address::skip_proxy_header, metrics};
 pub use warren_gateway_config::{

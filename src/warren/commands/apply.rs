@@ -5,11 +5,11 @@ use std::{path::PathBuf, time::Duration};
 use clap::Args;
 use serde::Serialize;
 use warren_api::{enum_names::ApiEnum, v1};
+use warren_apply::{default_owner, list_external_sources, read_external_values};
 use warren_client::{AdminClient, ConnectionArgs, with_custom_deadline};
 use warren_core::settings::config_reader::{
     ConfigError, ConfigProblem, ProblemLocation, parse_yaml,
 };
-use warren_gateway::{default_owner, list_external_sources, read_external_values};
 use warren_terminal::{
     exit::{CliError, Exit},
     output::{OutputFormat, TextPage, View, print_stderr},

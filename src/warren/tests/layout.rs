@@ -10,7 +10,7 @@ const LAYERS: [&str; 4] = [
     "common/core common/api common/identity common/net common/tunnel protocols",
     "gateway/store gateway/config gateway/balance gateway/fleet gateway/records gateway/access \
      gateway/ports gateway/proxy gateway/control gateway/alerting gateway/problem gateway/enroll \
-     gateway/admin gateway/server",
+     gateway/apply gateway/admin gateway/server",
     "agent/reconnect agent/group agent/secrets agent/files agent/exec agent/config agent/records \
      agent/targets agent/server agent/doctor",
     "binary/terminal binary/client binary/process binary/install binary/demo warren",

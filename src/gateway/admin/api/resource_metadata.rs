@@ -2,39 +2,11 @@
 //!
 //! Changing it therefore needs no quorum, creates no config revision and restarts no health check.
 
-use std::collections::BTreeMap;
-
-use warren_core::{
-    id::{GroupId, Name},
-    metadata::{Metadata, MetadataUpdate},
-};
+use warren_core::{id::Name, metadata::MetadataUpdate};
 use warren_problem::Problem;
 use warren_store::{GroupRecord, OwnedKey, StoreError};
 
 use super::{ScopedApi, group_agent_status::routing_table, owner_warning::warn_if_part_is_owned};
-
-/// The metadata of the resources of some groups.
-#[derive(Debug, Default)]
-pub(crate) struct ResourceMetadata {
-    by_group: BTreeMap<GroupId, BTreeMap<Name, Metadata>>,
-    empty: Metadata,
-}
-
-impl ResourceMetadata {
-    pub(super) fn new(by_group: BTreeMap<GroupId, BTreeMap<Name, Metadata>>) -> Self {
-        Self {
-            by_group,
-            empty: Metadata::default(),
-        }
-    }
-
-    pub(crate) fn get(&self, group: GroupId, resource: &Name) -> &Metadata {
-        self.by_group
-            .get(&group)
-            .and_then(|all| all.get(resource))
-            .unwrap_or(&self.empty)
-    }
-}
 
 /// Fails if [`update_resource_metadata`] would. Call it before committing the rest of a change.
 pub(crate) async fn check_resource_metadata(

@@ -5,10 +5,7 @@ use std::collections::BTreeSet;
 use warren_api::v1::DeleteUserResponse;
 use warren_core::id::UserId;
 use warren_problem::Problem;
-use warren_store::{
-    Creator, TokenState,
-    clock::{format_timestamp, now_s},
-};
+use warren_store::{Creator, TokenState, clock::now_s};
 
 use super::ScopedApi;
 
@@ -17,14 +14,6 @@ pub(crate) fn creator_name(creator: Option<&Creator>) -> String {
     creator
         .map(|creator| creator.name.clone())
         .unwrap_or_default()
-}
-
-/// Describes a token's expiration time for the audit log.
-pub(crate) fn describe_expiry(expires_s: Option<u64>) -> String {
-    expires_s.map_or_else(
-        || "never expires".to_owned(),
-        |at_s| format!("expires {}", format_timestamp(at_s)),
-    )
 }
 
 /// Looks up a former user in the requester's scope, by ID or name, among the creators of callers,

@@ -9,6 +9,7 @@ use std::{
 };
 
 use tokio::task::yield_now;
+use warren_apply::ResourceMetadata;
 use warren_core::{
     id::{AgentId, GroupId, Name, TokenId, WebhookId},
     metadata::{Metadata, MetadataFilter},
@@ -23,7 +24,7 @@ use warren_store::{
     TokenRecord, UserRecord, WebhookRecord, retention::clock::read_retention_time,
 };
 
-use super::{resource_metadata::ResourceMetadata, scoped_traffic::ScopedTraffic};
+use super::scoped_traffic::ScopedTraffic;
 use crate::context::AdminContext;
 
 #[derive(Debug, Clone)]

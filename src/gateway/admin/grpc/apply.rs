@@ -1,5 +1,5 @@
 //! Declarative setup: makes customers, groups, resources, callers, users and webhooks match one
-//! document. [`ownership`] decides which of them the document may change and remove.
+//! document. [`warren_apply`] reads and plans it.
 //!
 //! ```text
 //! document ─▶ read ─▶ plan against the current state ─▶ try the ports ─ no error ─▶ carry out each step
@@ -13,6 +13,10 @@ use tokio::time::Instant;
 use warren_api::{
     enum_names::ApiEnum,
     v1::{AppliedChange, ApplyRequest, ApplyResponse, DeleteGroupRequest, DocumentError},
+};
+use warren_apply::{
+    document::SetupDocument,
+    plan::{CurrentState, Operation, Planner, PortClaim, SetupPlan, Step},
 };
 use warren_core::{
     config::ListenAddress,
@@ -47,16 +51,8 @@ use crate::{
 };
 
 mod current_state;
-pub(crate) mod default_owner;
-mod document;
-pub(crate) mod external_values;
-mod ownership;
-mod patch;
-mod plan;
 
 use current_state::load_current_state;
-use document::SetupDocument;
-use plan::{CurrentState, Operation, Planner, PortClaim, SetupPlan, Step};
 
 /// Maximum length of an owner's name, in bytes.
 const MAX_OWNER_BYTES: usize = 255;
@@ -191,6 +187,7 @@ async fn load_and_plan(
         let planner = Planner {
             current: &current,
             user: &api.user,
+            denial_reason: &|method| method_table::find_spec(method)?.denial_reason(&api.user),
             config: &api.context.config,
             sender: &api.context.webhooks,
             owner: owner.as_ref(),

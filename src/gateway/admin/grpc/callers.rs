@@ -11,6 +11,7 @@ use warren_api::{
         UpdateCallerRequest, callers_server::Callers,
     },
 };
+use warren_apply::rules::{MAX_GRANTS, cap_expiry, describe_expiry};
 use warren_core::{
     config::SourceAcl,
     id::{CallerId, GroupId, Name},
@@ -29,11 +30,8 @@ use warren_store::{
 use super::AdminServices;
 use crate::{
     api::{
-        ScopedApi,
-        group_agent_status::routing_table,
-        owner_warning::warn_if_owned,
-        pagination::PageRequest,
-        revoke_issued_credentials::{creator_name, describe_expiry},
+        ScopedApi, group_agent_status::routing_table, owner_warning::warn_if_owned,
+        pagination::PageRequest, revoke_issued_credentials::creator_name,
     },
     limits::request_account::run_blocking,
     validate,
@@ -45,7 +43,7 @@ use endpoints::dedicated_host;
 use endpoints::list_endpoints;
 
 pub(crate) const MAX_CALLER_LIFETIME: Duration = Duration::from_secs(3_650 * 86_400);
-pub(crate) const MAX_GRANTS: usize = 100;
+
 const MAX_NETWORKS: usize = 64;
 
 impl Callers for AdminServices {
@@ -558,15 +556,6 @@ pub(super) async fn derive_scram_verifier(token: &str) -> Result<String, Problem
     let token = token.to_owned();
     let derived = run_blocking(move || ScramVerifier::from_token(&token).to_base64()).await;
     derived.map_err(|_| Problem::unavailable("stopping", "gateway is shutting down"))
-}
-
-/// Caps the expiration time `expires_s` at `max` after `now_s`. An expiration time of `None` means
-/// never, and a `max` of `None` means no cap.
-pub(super) fn cap_expiry(expires_s: Option<u64>, max: Option<Duration>, now_s: u64) -> Option<u64> {
-    expires_s
-        .into_iter()
-        .chain(max.map(|max| now_s + max.as_secs()))
-        .min()
 }
 
 /// Returns who may connect to a new caller's dedicated ports, or `None` if it is to have none.

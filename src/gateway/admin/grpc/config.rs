@@ -12,6 +12,7 @@ use warren_api::{
         config_server::Config,
     },
 };
+use warren_apply::rules::{Exposure, check_access_choice};
 use warren_core::{
     config::GroupDocument,
     group::{signed_config::SignedConfig, state::Revision},
@@ -27,7 +28,6 @@ use super::{
 use crate::{
     api::{
         ScopedApi,
-        access_choice::{Exposure, check_access_choice},
         config_editor::{ConfigEditor, read_config, settings_of_document},
         group_agent_status::routing_table,
     },

@@ -1,7 +1,7 @@
 //! The `LifecycleEvents` service: lists the recorded changes of agents, groups and resources.
 
 use tonic::{Request, Response};
-use warren_alerting::lifecycle::{EVENT_TYPES, EventCondition, EventData, SPEC_VERSION};
+use warren_alerting::lifecycle::{EventCondition, EventData, SPEC_VERSION};
 use warren_api::{
     time,
     v1::{
@@ -9,6 +9,7 @@ use warren_api::{
         ListLifecycleEventsResponse, lifecycle_events_server::LifecycleEvents,
     },
 };
+use warren_apply::rules::check_event_type;
 use warren_problem::{Problem, RpcResult};
 use warren_store::{EventFilter, EventId, EventRecord, EventSubject};
 
@@ -123,19 +124,6 @@ impl EventPage {
         self.request
             .token_after(&event(&entries[count - 1]).id.to_string())
     }
-}
-
-pub(super) fn check_event_type(field: &str, text: &str) -> Result<(), Problem> {
-    if EVENT_TYPES.contains(&text) {
-        return Ok(());
-    }
-    Err(Problem::invalid_field(
-        field,
-        format!(
-            "unknown event type; expected one of: {}",
-            EVENT_TYPES.join(", ")
-        ),
-    ))
 }
 
 pub(super) fn event_to_proto(event: EventRecord) -> LifecycleEvent {

@@ -13,6 +13,7 @@ use warren_api::{
         resources_server::Resources,
     },
 };
+use warren_apply::rules::{ACCESS_ADVICE, Exposure, check_access_choice};
 use warren_core::{
     config::{ListenAddress, Resource, ResourceSpec},
     group::{
@@ -34,7 +35,6 @@ use super::AdminServices;
 use crate::{
     api::{
         ScopedApi,
-        access_choice::{ACCESS_ADVICE, Exposure, check_access_choice},
         config_editor::{
             ConfigEditor, check_listen_allowed, check_revision, parse_listen, read_config,
         },

@@ -12,6 +12,7 @@ use warren_api::{
         SignOutRequest, SignOutResponse, User, WhoamiRequest, WhoamiResponse, users_server::Users,
     },
 };
+use warren_apply::rules::describe_expiry;
 use warren_core::{id::UserId, limits::quota::Quota, metadata::MetadataFilter};
 use warren_identity::bearer_secret;
 use warren_problem::{Problem, RpcResult};
@@ -24,7 +25,7 @@ use crate::{
         owner_warning::warn_if_owned,
         pagination::PageRequest,
         revoke_issued_credentials::{
-            creator_name, describe_expiry, find_deleted_creator, list_or_revoke_issued_credentials,
+            creator_name, find_deleted_creator, list_or_revoke_issued_credentials,
         },
     },
     auth, validate,

@@ -16,8 +16,8 @@ use warren_api::{
         webhooks_server::Webhooks,
     },
 };
+use warren_apply::rules::{ALL_TYPES, origin, parse_description, parse_event_types};
 use warren_core::id::WebhookId;
-use warren_gateway_config::config::notify::WebhookUrl;
 use warren_identity::SealError;
 use warren_net::sampled;
 use warren_problem::{Problem, RpcResult};
@@ -28,7 +28,7 @@ use warren_store::{
 
 use super::{
     AdminServices,
-    lifecycle_events::{EventPage, check_event_type, event_to_proto},
+    lifecycle_events::{EventPage, event_to_proto},
     users::MAX_TOKEN_OVERLAP,
 };
 use crate::{
@@ -39,8 +39,6 @@ use crate::{
     validate,
 };
 
-pub(crate) const MAX_DESCRIPTION_BYTES: usize = 256;
-const ALL_TYPES: &str = "*";
 pub(super) const DEFAULT_OVERLAP_S: u64 = 86_400;
 
 impl Webhooks for AdminServices {
@@ -288,32 +286,6 @@ fn decrypt_url(api: &ScopedApi, webhook: &WebhookRecord) -> String {
     })
 }
 
-/// Returns an empty list for all types.
-pub(super) fn parse_event_types(mut types: Vec<String>) -> Result<Vec<String>, Problem> {
-    for (index, text) in types
-        .iter()
-        .enumerate()
-        .filter(|(_, text)| *text != ALL_TYPES)
-    {
-        check_event_type(&format!("event_types[{index}]"), text)?;
-    }
-    if types.iter().any(|text| text == ALL_TYPES) {
-        return Ok(Vec::new());
-    }
-    types.sort();
-    types.dedup();
-    Ok(types)
-}
-
-pub(super) fn parse_description(text: String) -> Result<String, Problem> {
-    if text.len() > MAX_DESCRIPTION_BYTES || text.contains(char::is_control) {
-        let message =
-            format!("must be at most {MAX_DESCRIPTION_BYTES} bytes, without control characters");
-        return Err(Problem::invalid_field("description", message));
-    }
-    Ok(text)
-}
-
 fn generate_secret(api: &ScopedApi, id: WebhookId) -> Result<SigningSecret, Problem> {
     api.context
         .webhooks
@@ -321,7 +293,7 @@ fn generate_secret(api: &ScopedApi, id: WebhookId) -> Result<SigningSecret, Prob
         .map_err(encryption_failed)
 }
 
-pub(super) fn encryption_failed(error: SealError) -> Problem {
+fn encryption_failed(error: SealError) -> Problem {
     error!(
         error = &error as &dyn Error,
         "failed to encrypt a webhook's URL or secret"
@@ -331,13 +303,6 @@ pub(super) fn encryption_failed(error: SealError) -> Problem {
         "internal",
         "internal error; see the gateway log for details",
     )
-}
-
-/// Returns a URL without its path and query, which may be secret.
-pub(super) fn origin(url: &str) -> String {
-    url.parse::<WebhookUrl>()
-        .map(|url| url.origin())
-        .unwrap_or_default()
 }
 
 fn audit_summary(api: &ScopedApi, webhook: &WebhookRecord) -> String {

@@ -18,21 +18,13 @@ use tokio::{
 };
 use tracing::{info, warn};
 use warren_api::{enum_names::ApiEnum, v1::ApplyRequest};
+use warren_apply::{default_owner, list_external_sources, read_external_values};
 use warren_core::{condition::ConditionKind, limits::backoff::Backoff};
 use warren_fleet::metrics::set_setup_file_applied;
 use warren_net::text_file;
 use warren_problem::Problem;
 
-use crate::{
-    api_state::ApiState,
-    auth::Actor,
-    context::AdminContext,
-    grpc::apply::{
-        self,
-        default_owner::default_owner,
-        external_values::{list_external_sources, read_external_values},
-    },
-};
+use crate::{api_state::ApiState, auth::Actor, context::AdminContext, grpc::apply};
 
 #[derive(Debug, Error)]
 enum ApplyFileError {

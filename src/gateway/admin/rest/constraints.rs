@@ -1,6 +1,7 @@
 //! Constraints on request fields that protobuf types cannot express, for the OpenAPI document.
 
 use serde_json::{Value, json};
+use warren_apply::rules;
 use warren_core::{
     config::MAX_TARGETS,
     group::state::{MAX_TIER, MAX_WEIGHT},
@@ -9,11 +10,7 @@ use warren_core::{
 };
 use warren_store::repository::daily_usage::RETENTION_DAYS;
 
-use crate::{
-    api::group_summary::MAX_GROUP_IDS,
-    grpc::{callers, resources, webhooks},
-    validate::MAX_FILTER_CHARS,
-};
+use crate::{api::group_summary::MAX_GROUP_IDS, grpc::resources, validate::MAX_FILTER_CHARS};
 
 /// The regular expression for names that `warren_core::id::Name` accepts.
 const NAME_PATTERN: &str = "^[a-z0-9][a-z0-9._-]{0,62}$";
@@ -59,11 +56,11 @@ pub(super) fn for_field(method: &str, field: &str) -> Value {
         ("Agents", "tier") => json!({ "maximum": MAX_TIER }),
         ("Callers", "allow") => json!({
             "minItems": 1,
-            "maxItems": callers::MAX_GRANTS,
+            "maxItems": rules::MAX_GRANTS,
             "items": { "type": "string", "format": "right" },
         }),
         ("Webhooks", "url") => json!({ "format": "webhook-url" }),
-        ("Webhooks", "description") => json!({ "maxLength": webhooks::MAX_DESCRIPTION_BYTES }),
+        ("Webhooks", "description") => json!({ "maxLength": rules::MAX_WEBHOOK_DESCRIPTION_BYTES }),
         ("Webhooks", "event_types") => {
             json!({ "items": { "type": "string", "format": "event-type" } })
         }

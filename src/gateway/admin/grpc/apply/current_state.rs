@@ -7,6 +7,11 @@ use std::{
 };
 
 use tokio::task::yield_now;
+use warren_apply::{
+    document::{DeclaredUser, ScopedName, SetupDocument, qualify_group},
+    patch::tree_of,
+    plan::{CurrentState, GroupSetup},
+};
 use warren_core::id::{CallerId, CustomerId, GroupId, Name, UserId, WebhookId};
 use warren_enroll::service_account_rule::ServiceAccountRule;
 use warren_identity::bearer_secret::hash_secret;
@@ -16,11 +21,6 @@ use warren_store::{
     TokenState, clock::now_s,
 };
 
-use super::{
-    document::{DeclaredUser, ScopedName, SetupDocument, qualify_group},
-    patch::tree_of,
-    plan::{CurrentState, GroupSetup},
-};
 use crate::{
     api::{ScopedApi, group_agent_status::routing_table},
     grpc::users::own_expiry,

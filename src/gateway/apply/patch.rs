@@ -15,24 +15,24 @@ use warren_core::{
 
 const RESOURCES: &str = "resources";
 /// The keys of a group's config, other than its resources.
-pub(super) const SETTINGS: [&str; 2] = ["destinations", "bandwidth"];
+pub const SETTINGS: [&str; 2] = ["destinations", "bandwidth"];
 
 /// A group's config document, parsed as YAML but not validated.
-pub(super) type ConfigTree = Map<String, Value>;
+pub type ConfigTree = Map<String, Value>;
 
 /// Declared resources and settings. Each replaces its namesake, and the others stay unless they
 /// are listed as removed.
 #[derive(Debug, Clone)]
-pub(super) struct ConfigPatch {
-    pub(super) config: ConfigTree,
-    pub(super) removed_resources: Vec<Name>,
+pub struct ConfigPatch {
+    pub config: ConfigTree,
+    pub removed_resources: Vec<Name>,
     /// Some of [`SETTINGS`].
-    pub(super) removed_settings: Vec<&'static str>,
+    pub removed_settings: Vec<&'static str>,
 }
 
 impl ConfigPatch {
     /// Returns `current` with this patch applied.
-    pub(super) fn apply_to(&self, mut current: ConfigTree) -> ConfigTree {
+    pub fn apply_to(&self, mut current: ConfigTree) -> ConfigTree {
         let mut resources = resources_of(&current).cloned().unwrap_or_default();
         for name in &self.removed_resources {
             resources.remove(name.as_str());
@@ -51,7 +51,7 @@ impl ConfigPatch {
 
     /// Returns the changes that have the effect of [`Self::apply_to`] on `base`, and give resources
     /// the addresses in `listen`. The patch must be valid.
-    pub(super) fn to_settings(
+    pub fn to_settings(
         &self,
         base: &SignedConfig,
         listen: &BTreeMap<Name, SocketAddr>,
@@ -79,15 +79,15 @@ impl ConfigPatch {
     }
 }
 
-pub(super) fn has_setting(tree: &ConfigTree, key: &str) -> bool {
+pub fn has_setting(tree: &ConfigTree, key: &str) -> bool {
     tree.get(key).is_some_and(|value| !value.is_null())
 }
 
-pub(super) fn resources_of(tree: &ConfigTree) -> Option<&Map<String, Value>> {
+pub fn resources_of(tree: &ConfigTree) -> Option<&Map<String, Value>> {
     tree.get(RESOURCES)?.as_object()
 }
 
-pub(super) fn tree_of(config: &SignedConfig) -> ConfigTree {
+pub fn tree_of(config: &SignedConfig) -> ConfigTree {
     match serde_json::to_value(config.to_document().config) {
         Ok(Value::Object(tree)) => tree,
         _ => ConfigTree::new(),
@@ -95,7 +95,7 @@ pub(super) fn tree_of(config: &SignedConfig) -> ConfigTree {
 }
 
 /// Returns the valid parts of `tree`.
-pub(super) fn read_tree(tree: ConfigTree) -> GroupDocument {
+pub fn read_tree(tree: ConfigTree) -> GroupDocument {
     let problems = ProblemCollector::default();
     let root = SectionReader::root(Value::Object(tree), &problems);
     GroupDocument::read(root, &mut |_, _| {})

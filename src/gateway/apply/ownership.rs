@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use warren_core::settings::config_reader::ProblemCollector;
 use warren_store::{OwnedKey, SetupOwner};
 
-pub(super) struct Ownership<'a> {
+pub(crate) struct Ownership<'a> {
     /// Without one, the document records nothing and removes nothing.
     owner: Option<&'a SetupOwner>,
     records: &'a BTreeMap<OwnedKey, SetupOwner>,
@@ -21,7 +21,7 @@ pub(super) struct Ownership<'a> {
 }
 
 impl<'a> Ownership<'a> {
-    pub(super) const fn new(
+    pub(crate) const fn new(
         owner: Option<&'a SetupOwner>,
         records: &'a BTreeMap<OwnedKey, SetupOwner>,
         is_global: bool,
@@ -39,22 +39,22 @@ impl<'a> Ownership<'a> {
     }
 
     /// Whether the file owned `key` before this run.
-    pub(super) fn owns(&self, key: &OwnedKey) -> bool {
+    pub(crate) fn owns(&self, key: &OwnedKey) -> bool {
         self.owner.is_some() && self.records.get(key) == self.owner
     }
 
     /// Whether the file owns `key`, and the document has not declared it so far.
-    pub(super) fn has_left(&self, key: &OwnedKey) -> bool {
+    pub(crate) fn has_left(&self, key: &OwnedKey) -> bool {
         self.owns(key) && !self.declared.contains(key)
     }
 
     /// Whether the file owns the object with this ID, or any part of it.
-    pub(super) fn owns_any_of(&self, id: impl ToString) -> bool {
+    pub(crate) fn owns_any_of(&self, id: impl ToString) -> bool {
         self.owners_of(id).any(|owner| Some(owner) == self.owner)
     }
 
     /// Whether another file owns any part of the object with this ID.
-    pub(super) fn is_shared(&self, id: impl ToString) -> bool {
+    pub(crate) fn is_shared(&self, id: impl ToString) -> bool {
         self.owners_of(id).any(|owner| Some(owner) != self.owner)
     }
 
@@ -67,12 +67,12 @@ impl<'a> Ownership<'a> {
     }
 
     /// Whether `key` is removed if the document does not declare it.
-    pub(super) fn removes(&self, key: &OwnedKey, prune: bool) -> bool {
+    pub(crate) fn removes(&self, key: &OwnedKey, prune: bool) -> bool {
         self.owns(key) || prune && !self.records.contains_key(key)
     }
 
     /// Makes the file the owner of `key`. Reports an error at `path` if it has another one.
-    pub(super) fn declare(&mut self, path: &str, key: OwnedKey) {
+    pub(crate) fn declare(&mut self, path: &str, key: OwnedKey) {
         let other = self.records.get(&key).filter(|_| !self.owns(&key));
         if let Some(other) = other.filter(|other| !self.may_take_from(other)) {
             let name = &other.name;
@@ -92,7 +92,7 @@ impl<'a> Ownership<'a> {
     }
 
     /// Declares a customer or group, which the file owns only if it has created it.
-    pub(super) fn declare_container(&mut self, key: OwnedKey, is_new: bool) {
+    pub(crate) fn declare_container(&mut self, key: OwnedKey, is_new: bool) {
         let other = self.records.get(&key);
         let is_taken = self.take_over && other.is_some_and(|other| self.may_take_from(other));
         if is_new || is_taken || self.owns(&key) {
@@ -101,14 +101,14 @@ impl<'a> Ownership<'a> {
     }
 
     /// Declares `key` only if the file owns it already.
-    pub(super) fn keep(&mut self, key: OwnedKey) {
+    pub(crate) fn keep(&mut self, key: OwnedKey) {
         if self.owns(&key) {
             self.declared.insert(key);
         }
     }
 
     /// Returns the value that the setting `name` of `parent` is to have. `path` is the parent's.
-    pub(super) fn resolve<T: Clone + Default>(
+    pub(crate) fn resolve<T: Clone + Default>(
         &mut self,
         path: &str,
         (parent, name): (&OwnedKey, &str),
@@ -128,13 +128,13 @@ impl<'a> Ownership<'a> {
     }
 
     /// Returns the keys that the file gains in this run.
-    pub(super) fn gained(&self) -> Vec<OwnedKey> {
+    pub(crate) fn gained(&self) -> Vec<OwnedKey> {
         let is_gained = |key: &&OwnedKey| self.owner.is_some() && !self.owns(key);
         self.declared.iter().filter(is_gained).cloned().collect()
     }
 
     /// Returns the keys that the file gives up in this run.
-    pub(super) fn lost(&self) -> Vec<OwnedKey> {
+    pub(crate) fn lost(&self) -> Vec<OwnedKey> {
         let keys = self.records.keys();
         keys.filter(|key| self.has_left(key)).cloned().collect()
     }

@@ -24,11 +24,10 @@ use warren_problem::Problem;
 use warren_protocols::postgres::SCRAM_USER_PREFIX;
 use warren_store::UserRole;
 
-use super::external_values::source_of;
-use super::patch::ConfigTree;
-use crate::grpc::{
-    callers::MAX_GRANTS,
-    webhooks::{parse_description, parse_event_types},
+use crate::{
+    external_values::source_of,
+    patch::ConfigTree,
+    rules::{MAX_GRANTS, parse_description, parse_event_types},
 };
 
 const DEFAULT_AUDIENCE: &str = "warren";
@@ -54,77 +53,77 @@ struct ExternalValues<'a> {
 
 /// `NAME` or `CUSTOMER/NAME`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct ScopedName {
-    pub(super) customer: Option<Name>,
-    pub(super) name: Name,
+pub struct ScopedName {
+    pub customer: Option<Name>,
+    pub name: Name,
 }
 
 /// The valid parts of a document. Each has the `path` at which further errors are reported.
 #[derive(Default)]
-pub(super) struct SetupDocument {
+pub struct SetupDocument {
     /// The name under which the document owns its objects, if it has one.
-    pub(super) owner: Option<String>,
-    pub(super) customers: Vec<DeclaredCustomer>,
-    pub(super) groups: Vec<DeclaredGroup>,
-    pub(super) callers: Vec<DeclaredCaller>,
-    pub(super) users: Vec<DeclaredUser>,
-    pub(super) webhooks: Vec<DeclaredWebhook>,
+    pub owner: Option<String>,
+    pub customers: Vec<DeclaredCustomer>,
+    pub groups: Vec<DeclaredGroup>,
+    pub callers: Vec<DeclaredCaller>,
+    pub users: Vec<DeclaredUser>,
+    pub webhooks: Vec<DeclaredWebhook>,
 }
 
 /// The metadata keys of one object. A key that is absent is `None`.
 #[derive(Default, Deserialize)]
-pub(super) struct DeclaredMetadata {
-    pub(super) display_name: Option<String>,
-    pub(super) external_id: Option<String>,
-    pub(super) labels: Option<BTreeMap<String, String>>,
+pub struct DeclaredMetadata {
+    pub display_name: Option<String>,
+    pub external_id: Option<String>,
+    pub labels: Option<BTreeMap<String, String>>,
 }
 
-pub(super) struct DeclaredCustomer {
-    pub(super) path: String,
-    pub(super) name: Name,
-    pub(super) metadata: DeclaredMetadata,
+pub struct DeclaredCustomer {
+    pub path: String,
+    pub name: Name,
+    pub metadata: DeclaredMetadata,
 }
 
-pub(super) struct DeclaredGroup {
-    pub(super) path: String,
-    pub(super) name: ScopedName,
-    pub(super) config: ConfigTree,
-    pub(super) listen: BTreeMap<Name, ListenAddress>,
-    pub(super) metadata: DeclaredMetadata,
-    pub(super) expected_agents: Option<u32>,
+pub struct DeclaredGroup {
+    pub path: String,
+    pub name: ScopedName,
+    pub config: ConfigTree,
+    pub listen: BTreeMap<Name, ListenAddress>,
+    pub metadata: DeclaredMetadata,
+    pub expected_agents: Option<u32>,
     /// Has an entry for each declared resource.
-    pub(super) resource_metadata: BTreeMap<Name, DeclaredMetadata>,
+    pub resource_metadata: BTreeMap<Name, DeclaredMetadata>,
     /// The rules with their paths, or `None` if the key is absent.
-    pub(super) service_accounts: Option<Vec<(String, ServiceAccountRule)>>,
+    pub service_accounts: Option<Vec<(String, ServiceAccountRule)>>,
 }
 
-pub(super) struct DeclaredCaller {
-    pub(super) path: String,
-    pub(super) name: ScopedName,
+pub struct DeclaredCaller {
+    pub path: String,
+    pub name: ScopedName,
     /// The grants with their paths.
-    pub(super) allow: Vec<(String, String)>,
-    pub(super) token: Option<String>,
-    pub(super) expires_s: Option<u64>,
+    pub allow: Vec<(String, String)>,
+    pub token: Option<String>,
+    pub expires_s: Option<u64>,
 }
 
-pub(super) struct DeclaredUser {
-    pub(super) path: String,
-    pub(super) name: ScopedName,
-    pub(super) role: UserRole,
+pub struct DeclaredUser {
+    pub path: String,
+    pub name: ScopedName,
+    pub role: UserRole,
     /// The group that the user is limited to.
-    pub(super) group: Option<String>,
-    pub(super) token: String,
-    pub(super) expires_s: Option<u64>,
+    pub group: Option<String>,
+    pub token: String,
+    pub expires_s: Option<u64>,
 }
 
-pub(super) struct DeclaredWebhook {
-    pub(super) path: String,
-    pub(super) name: ScopedName,
-    pub(super) url: String,
-    pub(super) secret: String,
+pub struct DeclaredWebhook {
+    pub path: String,
+    pub name: ScopedName,
+    pub url: String,
+    pub secret: String,
     /// Empty for all types.
-    pub(super) event_types: Vec<String>,
-    pub(super) description: String,
+    pub event_types: Vec<String>,
+    pub description: String,
 }
 
 /// An item of `service_accounts`, without its `keys`.
@@ -168,7 +167,7 @@ struct WebhookKeys {
 impl SetupDocument {
     /// Reads `tree`, and reports the errors that do not depend on the gateway's state to
     /// `problems`.
-    pub(super) fn read(tree: Value, values: &[ExternalValue], problems: &ProblemCollector) -> Self {
+    pub fn read(tree: Value, values: &[ExternalValue], problems: &ProblemCollector) -> Self {
         for key in OBJECT_KEYS {
             let count = match &tree[key] {
                 Value::Object(entries) => entries.len(),
@@ -237,7 +236,7 @@ impl ExternalValues<'_> {
 
 impl DeclaredGroup {
     /// Stands for a group that has left the document.
-    pub(super) fn empty(name: ScopedName) -> Self {
+    pub fn empty(name: ScopedName) -> Self {
         Self {
             path: "groups".to_owned(),
             name,
@@ -630,7 +629,7 @@ fn resolve(
 }
 
 /// Returns the label of the group `text`. Without a slash, it is a group of `customer`.
-pub(super) fn qualify_group(customer: Option<String>, text: &str) -> String {
+pub fn qualify_group(customer: Option<String>, text: &str) -> String {
     match customer {
         Some(customer) if !text.contains('/') => format!("{customer}/{text}"),
         _ => text.to_owned(),

@@ -12,20 +12,20 @@ use warren_core::config::Resource;
 use warren_problem::Problem;
 
 /// What to do about a port that needs a choice.
-pub(crate) const ACCESS_ADVICE: &str = "set `callers` to `token` to admit only tokens and dedicated ports, set \
+pub const ACCESS_ADVICE: &str = "set `callers` to `token` to admit only tokens and dedicated ports, set \
      `allowed_networks`, or set `callers` to `open` to admit anyone who can reach the port";
 
 /// A resource's settings and listen address, before or after a change.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Exposure<'a> {
-    pub(crate) resource: &'a Resource,
+pub struct Exposure<'a> {
+    pub resource: &'a Resource,
     /// `None` if the gateway chooses the address.
-    pub(crate) listen: Option<SocketAddr>,
+    pub listen: Option<SocketAddr>,
 }
 
 /// Fails if `after` needs a choice. A resource that already needed one, and so is closed, can still
 /// be edited.
-pub(crate) fn check_access_choice(
+pub fn check_access_choice(
     before: Option<Exposure<'_>>,
     after: Exposure<'_>,
     default_host: IpAddr,

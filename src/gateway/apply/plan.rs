@@ -23,21 +23,15 @@ use warren_store::{
     WebhookChange, WebhookRecord,
 };
 
-use super::document::{
-    DeclaredCaller, DeclaredCustomer, DeclaredGroup, DeclaredMetadata, ScopedName, SetupDocument,
-    qualify_group,
-};
-use super::ownership::Ownership;
-use super::patch::{ConfigPatch, ConfigTree, SETTINGS, has_setting, read_tree, resources_of};
 use crate::{
-    api::{
-        access_choice::{Exposure, check_access_choice},
-        resource_metadata::ResourceMetadata,
-        revoke_issued_credentials::describe_expiry,
+    ResourceMetadata,
+    document::{
+        DeclaredCaller, DeclaredCustomer, DeclaredGroup, DeclaredMetadata, ScopedName,
+        SetupDocument, qualify_group,
     },
-    grpc::callers::cap_expiry,
-    method_table,
-    validate::NAME_IS_ID,
+    ownership::Ownership,
+    patch::{ConfigPatch, ConfigTree, SETTINGS, has_setting, read_tree, resources_of},
+    rules::{Exposure, NAME_IS_ID, cap_expiry, check_access_choice, describe_expiry},
 };
 
 mod owner_changes;
@@ -50,38 +44,38 @@ const TOKEN_IN_USE: &str = "another caller or user has the same token";
 
 /// What exists in the user's scope, as far as the document concerns it.
 #[derive(Default)]
-pub(super) struct CurrentState {
-    pub(super) customers: Vec<CustomerRecord>,
-    pub(super) groups: Vec<GroupSetup>,
-    pub(super) callers: Vec<CallerRecord>,
-    pub(super) locked_callers: BTreeSet<CallerId>,
-    pub(super) users: Vec<UserRecord>,
-    pub(super) webhooks: Vec<WebhookRecord>,
+pub struct CurrentState {
+    pub customers: Vec<CustomerRecord>,
+    pub groups: Vec<GroupSetup>,
+    pub callers: Vec<CallerRecord>,
+    pub locked_callers: BTreeSet<CallerId>,
+    pub users: Vec<UserRecord>,
+    pub webhooks: Vec<WebhookRecord>,
     /// The owners of these objects, and all that the document's owner has.
-    pub(super) owners: BTreeMap<OwnedKey, SetupOwner>,
+    pub owners: BTreeMap<OwnedKey, SetupOwner>,
     /// The IDs of the customers and groups that have left the document, but have secrets or
     /// credentials that it does not own.
-    pub(super) occupied: BTreeSet<String>,
+    pub occupied: BTreeSet<String>,
     /// When the access of the user who applies the document ends, if it declares users.
-    pub(super) own_expiry_s: Option<u64>,
+    pub own_expiry_s: Option<u64>,
     /// The hashes of those declared tokens that a user has, or a caller that is not in `callers`.
-    pub(super) other_tokens: BTreeSet<[u8; 32]>,
-    pub(super) revocations: RevocationJournal,
-    pub(super) resource_metadata: ResourceMetadata,
+    pub other_tokens: BTreeSet<[u8; 32]>,
+    pub revocations: RevocationJournal,
+    pub resource_metadata: ResourceMetadata,
 }
 
 #[derive(Clone)]
-pub(super) struct GroupSetup {
-    pub(super) record: GroupRecord,
-    pub(super) config: ConfigTree,
-    pub(super) listen: BTreeMap<Name, SocketAddr>,
-    pub(super) service_accounts: Vec<ServiceAccountRule>,
-    pub(super) agent_count: usize,
+pub struct GroupSetup {
+    pub record: GroupRecord,
+    pub config: ConfigTree,
+    pub listen: BTreeMap<Name, SocketAddr>,
+    pub service_accounts: Vec<ServiceAccountRule>,
+    pub agent_count: usize,
     /// Whether a change would have to wait for the group.
-    pub(super) is_offline: bool,
+    pub is_offline: bool,
 }
 
-pub(super) enum Operation {
+pub enum Operation {
     Claim(SetupOwner, Vec<OwnedKey>),
     Release(SetupOwner, Vec<OwnedKey>),
     CreateCustomer(CustomerRecord),
@@ -117,42 +111,44 @@ pub(super) enum Operation {
 }
 
 /// An operation, and how it is shown to the user.
-pub(super) struct Step {
-    pub(super) operation: Operation,
-    pub(super) changes: Vec<AppliedChange>,
+pub struct Step {
+    pub operation: Operation,
+    pub changes: Vec<AppliedChange>,
 }
 
 /// A port that a resource is to get.
-pub(super) struct PortClaim {
-    pub(super) path: String,
-    pub(super) owner: PortOwner,
-    pub(super) address: SocketAddr,
+pub struct PortClaim {
+    pub path: String,
+    pub owner: PortOwner,
+    pub address: SocketAddr,
     /// The resource that gives up the port in the same document.
-    pub(super) previous_owner: Option<(GroupId, Name)>,
+    pub previous_owner: Option<(GroupId, Name)>,
 }
 
 #[derive(Default)]
-pub(super) struct SetupPlan {
-    pub(super) steps: Vec<Step>,
-    pub(super) ports: Vec<PortClaim>,
+pub struct SetupPlan {
+    pub steps: Vec<Step>,
+    pub ports: Vec<PortClaim>,
     /// The labels of the declared groups.
-    pub(super) groups: BTreeMap<GroupId, String>,
-    pub(super) warnings: Vec<String>,
+    pub groups: BTreeMap<GroupId, String>,
+    pub warnings: Vec<String>,
     /// The paths of the declared tokens that have been revoked. The steps do without them.
-    pub(super) revoked_tokens: Vec<String>,
+    pub revoked_tokens: Vec<String>,
 }
 
-pub(super) struct Planner<'a> {
-    pub(super) current: &'a CurrentState,
-    pub(super) user: &'a UserRecord,
-    pub(super) config: &'a GatewayConfig,
-    pub(super) sender: &'a WebhookSender,
-    pub(super) owner: Option<&'a SetupOwner>,
-    pub(super) take_over: bool,
+pub struct Planner<'a> {
+    pub current: &'a CurrentState,
+    pub user: &'a UserRecord,
+    /// Returns why `user` may not call an API method, if that is so.
+    pub denial_reason: &'a dyn Fn(&str) -> Option<String>,
+    pub config: &'a GatewayConfig,
+    pub sender: &'a WebhookSender,
+    pub owner: Option<&'a SetupOwner>,
+    pub take_over: bool,
     /// Whether the declared objects also lose the resources and settings that nobody owns.
-    pub(super) prune: bool,
-    pub(super) now_s: u64,
-    pub(super) problems: &'a ProblemCollector,
+    pub prune: bool,
+    pub now_s: u64,
+    pub problems: &'a ProblemCollector,
 }
 
 /// The state after the steps so far.
@@ -245,7 +241,7 @@ impl Draft<'_> {
 
 impl Operation {
     /// The API method whose permission the operation needs, and under whose name it is audited.
-    pub(super) const fn method(&self) -> &'static str {
+    pub const fn method(&self) -> &'static str {
         match self {
             Self::CreateCustomer(_) => "Customers/Create",
             Self::UpdateCustomer(..) => "Customers/Update",
@@ -300,7 +296,7 @@ impl Operation {
 
 impl Planner<'_> {
     /// Returns the steps in order. They may be carried out only if no problem was reported.
-    pub(super) fn plan(&self, document: &SetupDocument) -> SetupPlan {
+    pub fn plan(&self, document: &SetupDocument) -> SetupPlan {
         let CurrentState {
             customers, groups, ..
         } = self.current;
@@ -406,9 +402,7 @@ impl Planner<'_> {
         operation: Operation,
         changes: Vec<AppliedChange>,
     ) {
-        if let Some(denial) = method_table::find_spec(operation.method())
-            .and_then(|spec| spec.denial_reason(self.user))
-        {
+        if let Some(denial) = (self.denial_reason)(operation.method()) {
             self.problems.report(path, denial);
         }
         draft.plan.steps.push(Step { operation, changes });

@@ -63,7 +63,7 @@ pub fn read_external_values(sources: &[String], directory: &Path) -> Vec<Externa
 }
 
 /// Returns the source that `{file: PATH}` or `{env: NAME}` names, or `None` for any other value.
-pub(super) fn source_of(reference: &Value) -> Option<String> {
+pub(crate) fn source_of(reference: &Value) -> Option<String> {
     let (kind, name) = reference
         .as_object()
         .filter(|map| map.len() == 1)?

@@ -8,10 +8,7 @@ use warren_identity::SealError;
 use warren_store::{Creator, CustomerRef, OwnedKey, WebhookChange, WebhookRecord};
 
 use super::{Draft, Operation, Planner, change, deletion, diff_lines};
-use crate::grpc::{
-    apply::document::DeclaredWebhook,
-    webhooks::{encryption_failed, origin},
-};
+use crate::{document::DeclaredWebhook, rules::origin};
 
 impl Planner<'_> {
     pub(super) fn plan_webhooks(&self, draft: &mut Draft<'_>, webhooks: &[DeclaredWebhook]) {
@@ -32,7 +29,8 @@ impl Planner<'_> {
             let old = existing.cloned().unwrap_or(blank);
             draft.ownership.declare(path, OwnedKey::object(old.id));
             if let Err(error) = self.plan_webhook(draft, declared, old, existing.is_none()) {
-                self.problems.report(path, encryption_failed(error).message);
+                self.problems
+                    .report(path, format!("failed to encrypt the webhook: {error}"));
             }
         }
         for webhook in &self.current.webhooks {

@@ -9,8 +9,8 @@ use warren_store::{Creator, OwnedKey, Scope, UserRecord, UserToken};
 
 use super::{Draft, Operation, Planner, TOKEN_IN_USE, change, deletion, diff_lines};
 use crate::{
-    api::revoke_issued_credentials::describe_expiry,
-    grpc::apply::document::{DeclaredUser, qualify_group},
+    document::{DeclaredUser, qualify_group},
+    rules::describe_expiry,
 };
 
 /// The gateway sets up this user itself, and it is the way back in after a mistake in the file.
