@@ -62,9 +62,6 @@ class Deployment:
 
     def _install_gateway(self, values):
         CLOUD.install("gateway", "warren-gateway", values)
-        self.assign_load_balancer()
-
-    def assign_load_balancer(self):
         # The part of a cloud's load balancer. CoreDNS has this address, and kube-proxy routes it.
         status = json.dumps({"status": {"loadBalancer": {"ingress": [{"ip": "10.99.0.100"}]}}})
         CLOUD.kubectl("patch", "service", GATEWAY, "--subresource", "status", "--type", "merge", "--patch", status)

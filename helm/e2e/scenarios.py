@@ -240,8 +240,11 @@ def guide():
     text = Path("docs/guides/kubernetes.md").read_text().replace("registry.example.com/warren", "warren")
     # The node's port 5432 is the echo target.
     text = text.replace("db.internal:5432", "db.internal:5433")
+    # It has no load balancer either, so this takes the guide's way for agents in the same cluster.
+    text = text.replace("https://gateway.example.com", f"https://{GATEWAY}.warren")
+    text = text.replace("\napply:\n", "\nservice: {type: ClusterIP}\napply:\n")
     files = dict(re.findall(r"```yaml\n# (\S+)\n(.*?)```", text, re.DOTALL))
-    _, gateway, agents, login, _, upgrade, _ = re.findall(r"```sh\n(.*?)```", text, re.DOTALL)
+    _, _, gateway, agents, login, _, _, upgrade, _ = re.findall(r"```sh\n(.*?)```", text, re.DOTALL)
     directory = WORK / "guide"
     directory.mkdir()
     (directory / "helm").symlink_to(Path(CHARTS).resolve())
@@ -254,14 +257,10 @@ def guide():
     def follow(commands):
         return run("bash", "-ec", f"cd {directory}\n{commands}")
 
-    balancer = threading.Thread(target=eventually, args=("the Service exists", lambda: warren.assign_load_balancer() or True))
-    balancer.start()
     follow(gateway)
     follow(agents)
-    (directory / "ca.pem").write_text(CLOUD.get("configmap", f"{GATEWAY}-ca")["data"]["ca.pem"])
-    token = base64.b64decode(CLOUD.get("secret", "tokens")["data"]["etl"]).decode()
     # The node does not use the cluster's DNS.
-    login = f"PGHOSTADDR={CLOUD.service_address('site-1-db')[0]} PGPASSWORD={token} {login.strip()} -Atc 'select current_user'"
+    login = f"export PGHOSTADDR={CLOUD.service_address('site-1-db')[0]}\n{login.strip()} -Atc 'select current_user'"
     for host in ("site-1-db.warren", "site-1-db.warren.svc", "site-1-db.warren.svc.cluster.local"):
         assert follow(login.replace("site-1-db.warren", host)) == "app\n"
 
