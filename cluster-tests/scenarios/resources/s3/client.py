@@ -73,7 +73,7 @@ def refusals():
     assert code(s3.put_object, Key="../out", Body=b"") == "InvalidArgument"
     for key, other in (("dir/x/below/a-file", "`dir/x`"), ("dir", "`dir/`")):
         try:
-            s3.put_object(Key=key, Body=b"")
+            s3.put_object(Bucket=BUCKET, Key=key, Body=b"")
             raise AssertionError(f"{key} was created")
         except ClientError as error:
             assert error.response["Error"]["Code"] == "OperationAborted" and other in str(error), error
