@@ -121,7 +121,7 @@ pub(crate) enum CliCommand {
     Tokens(ApiCommand<tokens::TokensCommand>),
     /// View, replace and roll back a group's configuration
     Config(ApiCommand<config::ConfigCommand>),
-    /// Apply a file of customers, groups, resources, callers, users and webhooks
+    /// Make the setup match a file, and remove what has left it
     ///
     /// Creates and updates what the file declares, and prints the changes. If the file has errors,
     /// lists them and changes nothing. Applying the same file again changes nothing.
