@@ -201,19 +201,19 @@ impl GroupFacts {
     }
 
     /// Returns the newest agent with the same name, if it enrolled once agent `id` had stopped
-    /// being seen.
-    fn successor_of(&self, id: AgentId) -> Option<AgentId> {
+    /// being seen. Of those that enrolled in the same second, a connected one counts as newer.
+    fn successor_of(&self, id: AgentId, is_connected: impl Fn(AgentId) -> bool) -> Option<AgentId> {
         let old = self.enrolled.get(&id)?;
+        let recency = |id, agent: &EnrolledAgent| (agent.enrolled_s, is_connected(id));
         let namesakes = self
             .enrolled
             .iter()
             .filter(|(_, other)| other.name == old.name);
-        let (newest_id, newest) = namesakes.max_by_key(|(_, other)| other.enrolled_s)?;
+        let (newest_id, newest) = namesakes.max_by_key(|(id, other)| recency(**id, other))?;
         let overlapped = old
             .last_seen_s
             .is_some_and(|seen_s| seen_s > newest.enrolled_s + MAX_SUCCESSOR_OVERLAP_S);
-        (*newest_id != id && newest.enrolled_s >= old.enrolled_s && !overlapped)
-            .then_some(*newest_id)
+        (recency(*newest_id, newest) > recency(id, old) && !overlapped).then_some(*newest_id)
     }
 
     /// Judges a certificate that expires at `not_after_s`, where 0 means unknown.
@@ -428,7 +428,11 @@ fn member_observations(
     // Until a connected agent has reported, its record may be older than its certificate.
     let is_certificate_known = tunnels == 0 || snapshot.is_some();
     let successor = if tunnels == 0 {
-        facts.successor_of(id)
+        facts.successor_of(id, |other| {
+            let seen = members.get(&other);
+            seen.is_some_and(|seen| !seen.tunnels.is_empty())
+                || facts.remote_agents.contains_key(&other)
+        })
     } else {
         None
     };
@@ -895,13 +899,27 @@ mod tests {
                 enrolled,
                 ..Default::default()
             }
-            .successor_of(test_agent_id(of))
+            .successor_of(test_agent_id(of), |_| false)
         };
         assert_eq!(successor(Some(990), 1), Some(test_agent_id(2)));
         assert_eq!(
             [successor(Some(5_000), 1), successor(Some(990), 2)],
             [None; 2]
         );
+    }
+
+    #[test]
+    fn connected_namesake_replaces_one_that_enrolled_in_the_same_second() {
+        let ids = [1, 2].map(test_agent_id);
+        let enrolled = ids.map(|id| (id, EnrolledAgent::named(name("a")).into()));
+        let facts = GroupFacts {
+            enrolled: enrolled.into(),
+            ..Default::default()
+        };
+        for [old, new] in [ids, [ids[1], ids[0]]] {
+            assert_eq!(facts.successor_of(old, |id| id == new), Some(new));
+            assert_eq!(facts.successor_of(old, |_| false), None);
+        }
     }
 
     #[test]
