@@ -352,6 +352,7 @@ fn setup_file_does_not_bring_back_a_revoked_token() {
             .log()
             .contains("callers.rotated.token: the token has been revoked")
     );
+    assert!(!site.gateway.log().contains("the setup file, retrying"));
     wait_until_accepted(&site, &site.admin_token());
     assert!(
         !leaked
@@ -359,7 +360,21 @@ fn setup_file_does_not_bring_back_a_revoked_token() {
             .any(|token| is_caller_accepted(&site, &site.url(), token))
     );
 
-    for token in [declare("deleted", "c"), declare("rotated", "d")] {
-        wait_until_accepted(&site, &token);
+    let renewed = [declare("deleted", "c"), declare("rotated", "d")];
+    for token in &renewed {
+        wait_until_accepted(&site, token);
+    }
+
+    // A gateway that has missed the new version must not revoke what that has added.
+    site.kill_gateway();
+    fs::write(&setup, "groups: {}").unwrap();
+    let hour_ago = std::time::SystemTime::now() - Duration::from_hours(1);
+    let old = fs::File::open(&setup).unwrap();
+    old.set_modified(hour_ago).unwrap();
+    site.restart_gateway();
+    wait_for_condition(&mut site.gateway, "apply_failed");
+    assert!(site.gateway.log().contains("a newer version of the setup"));
+    for token in &renewed {
+        wait_until_accepted(&site, token);
     }
 }

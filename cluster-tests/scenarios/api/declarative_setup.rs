@@ -1,6 +1,11 @@
 //! `warren apply`, and the setup file that a gateway applies by itself.
 
-use std::{fs, net::SocketAddr, process::Command, time::Duration};
+use std::{
+    fs,
+    net::SocketAddr,
+    process::Command,
+    time::{Duration, SystemTime},
+};
 
 use aws_lc_rs::digest::{SHA256, digest};
 use serde_json::Value;
@@ -233,7 +238,13 @@ fn gateways_apply_their_file_and_follow_its_changes() {
     assert_eq!(list_names(&site, "groups"), ["new", GROUP]);
     assert_eq!(list_names(&site, "callers"), ["etl"]);
     assert!(!has_failed());
-    write("groups: {site: {}}");
+
+    // A rollback counts as a new version, although the file has its old time.
+    fs::write(dir.path().join("old"), "groups: {site: {}}").unwrap();
+    let old = fs::File::open(dir.path().join("old")).unwrap();
+    old.set_modified(SystemTime::now() - Duration::from_hours(1))
+        .unwrap();
+    fs::rename(dir.path().join("old"), &file).unwrap();
     eventually("the removed caller and group are gone", TIMEOUT, || {
         (list_names(&site, "callers").is_empty() && list_names(&site, "groups") == [GROUP])
             .then_some(())

@@ -134,6 +134,8 @@ pub struct SetupPlan {
     pub warnings: Vec<String>,
     /// The paths of the declared tokens that have been revoked. The steps do without them.
     pub revoked_tokens: Vec<String>,
+    /// Whose file the document is.
+    pub owner: Option<SetupOwner>,
 }
 
 pub struct Planner<'a> {
@@ -320,7 +322,10 @@ impl Planner<'_> {
                 self.take_over,
                 self.problems,
             ),
-            plan: SetupPlan::default(),
+            plan: SetupPlan {
+                owner: self.owner.cloned(),
+                ..SetupPlan::default()
+            },
             groups: Vec::new(),
             group_positions: BTreeMap::new(),
             callers: BTreeMap::new(),

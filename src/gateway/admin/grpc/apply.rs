@@ -12,7 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 use warren_api::{
     enum_names::ApiEnum,
-    v1::{AppliedChange, ApplyRequest, ApplyResponse, DeleteGroupRequest, DocumentError},
+    v1::{
+        AppliedChange, ApplyRequest, ApplyResponse, ChangeAction, DeleteGroupRequest, DocumentError,
+    },
 };
 use warren_apply::{
     document::SetupDocument,
@@ -51,8 +53,10 @@ use crate::{
 };
 
 mod current_state;
+mod file_version;
 
 use current_state::load_current_state;
+use file_version::record_version;
 
 /// Maximum length of an owner's name, in bytes.
 const MAX_OWNER_BYTES: usize = 255;
@@ -62,6 +66,13 @@ const MAX_OWNED_PER_CUSTOMER: usize = 20_000;
 
 /// A plan with its bound ports, or all of the document's errors.
 type PlanResult = Result<(SetupPlan, BTreeMap<GroupId, Vec<Reservation>>), ConfigError>;
+
+/// What a run has done.
+pub(crate) struct Applied {
+    pub(crate) response: ApplyResponse,
+    /// Names the declared tokens that were left out. Applying the document again cannot help.
+    pub(crate) revoked_tokens: Option<Problem>,
+}
 
 /// Returns the changes that [`run`] would make, or all of the document's errors.
 pub(super) async fn dry_run(
@@ -106,13 +117,15 @@ pub(super) async fn dry_run(
 }
 
 /// Applies a document, which `origin` names in errors. Changes nothing if the document has an
-/// error other than a revoked token.
+/// error other than a revoked token. `modified_ms` is the Unix time of a file that nobody has asked
+/// to apply, which fails if a newer version was applied.
 pub(crate) async fn run(
     state: &ApiState,
     user: &UserRecord,
     origin: &str,
     request: &ApplyRequest,
-) -> Result<ApplyResponse, Problem> {
+    modified_ms: Option<u64>,
+) -> Result<Applied, Problem> {
     let (current, planned) = load_and_plan(state, user, origin, request).await?;
     let (
         SetupPlan {
@@ -121,9 +134,14 @@ pub(crate) async fn run(
             groups,
             warnings,
             revoked_tokens,
+            owner,
         },
         mut held,
     ) = planned.map_err(|error| Problem::invalid(error).with_field("document"))?;
+    // A gateway's file has global scope.
+    if let Some(owner) = owner.filter(|_| user.scope == Scope::All) {
+        record_version(state, &owner.name, &request.document, modified_ms).await?;
+    }
     for claim in &ports {
         free_port_of_another_group(state, user, &current, claim).await?;
     }
@@ -145,20 +163,27 @@ pub(crate) async fn run(
         .collect();
     wait_for_pending_changes(state, declared, online).await;
     let pending_groups = list_pending_groups(&state.context.registry, groups);
-    if !revoked_tokens.is_empty() {
+    let revoked_tokens = if revoked_tokens.is_empty() {
+        create_callers_or_none(state, user, generated).await?;
+        None
+    } else {
+        steps.truncate(first_generated);
         let paths = revoked_tokens.join(", ");
         let message = format!(
             "{origin}: {paths}: {}; the other changes were made, except creating callers without a declared token",
             StoreError::TokenRevoked
         );
-        return Err(Problem::invalid(message).with_field("document"));
-    }
-    create_callers_or_none(state, user, generated).await?;
-    Ok(ApplyResponse {
+        Some(Problem::invalid(message).with_field("document"))
+    };
+    let response = ApplyResponse {
         changes: merge_changes(steps),
         pending_groups,
         warnings,
         ..ApplyResponse::default()
+    };
+    Ok(Applied {
+        response,
+        revoked_tokens,
     })
 }
 
@@ -202,7 +227,44 @@ async fn load_and_plan(
             .map_err(|error| error.with_line_numbers(&request.document));
         (current, planned)
     };
-    state.documents.run(&user.scope, plan).await
+    let (current, mut planned) = state.documents.run(&user.scope, plan).await?;
+    if let Ok((plan, _)) = &mut planned {
+        warn_about_issued_credentials(&ScopedApi::new(&state.context, user), plan).await?;
+    }
+    Ok((current, planned))
+}
+
+/// Adds a warning for each credential that outlives the user who created it.
+async fn warn_about_issued_credentials(
+    api: &ScopedApi,
+    plan: &mut SetupPlan,
+) -> Result<(), Problem> {
+    let changes = plan.steps.iter().flat_map(|step| &step.changes);
+    let deleted: BTreeSet<_> = changes
+        .filter(|change| change.action() == ChangeAction::Delete)
+        .map(|change| (change.kind().json_name(), change.name.as_str()))
+        .collect();
+    for step in &plan.steps {
+        let Operation::DeleteUser(user) = &step.operation else {
+            continue;
+        };
+        let issued = list_or_revoke_issued_credentials(api, user.id, false).await?;
+        for (kind, names) in [
+            ("caller", issued.callers),
+            ("registration token", issued.registration_tokens),
+            ("user", issued.users),
+            ("webhook", issued.webhooks),
+        ] {
+            let kept = names
+                .iter()
+                .filter(|name| !deleted.contains(&(kind.to_owned(), name.as_str())));
+            let creator = user.label();
+            let describe =
+                |name| format!("{kind} {name} stays valid without user {creator}, who created it");
+            plan.warnings.extend(kept.map(describe));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the owner that the document names, or else the request.
@@ -639,20 +701,7 @@ async fn carry_out(api: &ScopedApi, Step { operation, changes }: &mut Step) -> R
             store.users().create(user).await?;
         }
         Operation::UpdateUser(user) => store.users().upsert(user).await?,
-        Operation::DeleteUser(user) => {
-            store.users().delete(user.id, now_s()).await?;
-            let issued = list_or_revoke_issued_credentials(api, user.id, false).await?;
-            for (kind, names) in [
-                ("caller", issued.callers),
-                ("registration token", issued.registration_tokens),
-                ("user", issued.users),
-                ("webhook", issued.webhooks),
-            ] {
-                let describe =
-                    |name| format!("? {kind} {name}, which this user created, is still valid");
-                changes[0].diff.extend(names.into_iter().map(describe));
-            }
-        }
+        Operation::DeleteUser(user) => store.users().delete(user.id, now_s()).await?,
         Operation::CreateWebhook(webhook) => store.webhooks().create(webhook).await?,
         Operation::UpdateWebhook(webhook, change, secret) => {
             store

@@ -218,7 +218,8 @@ impl Config for AdminServices {
             ));
         }
         let run = |api: ScopedApi, params: ApplyRequest| async move {
-            let mut response = apply::run(&state, &api.user, "document", &params).await?;
+            let applied = apply::run(&state, &api.user, "document", &params, None).await?;
+            let mut response = applied.revoked_tokens.map_or(Ok(applied.response), Err)?;
             let is_updated_resource = |change: &AppliedChange| {
                 change.kind() == ObjectKind::Resource && change.action() == ChangeAction::Update
             };

@@ -2,12 +2,13 @@
 //! changes.
 //!
 //! Gateways that share a store need no lock. Each step is idempotent, so the loser of a race finds
-//! nothing left to do when it retries. An unchanged file is never applied twice, so a gateway that
-//! still has the previous file during a rollout does not undo the new one.
+//! nothing left to do when it retries. A file that is older than the latest version is refused, so
+//! a gateway that still has the previous file during a rollout does not undo the new one.
 
 use std::{
-    io,
+    fs, io,
     path::{Path, PathBuf},
+    time::UNIX_EPOCH,
 };
 
 use thiserror::Error;
@@ -19,10 +20,11 @@ use tokio::{
 use tracing::{info, warn};
 use warren_api::{enum_names::ApiEnum, v1::ApplyRequest};
 use warren_apply::{default_owner, list_external_sources, read_external_values};
-use warren_core::{condition::ConditionKind, limits::backoff::Backoff};
+use warren_core::{condition::ConditionKind, group::timing::millis, limits::backoff::Backoff};
 use warren_fleet::metrics::set_setup_file_applied;
 use warren_net::text_file;
 use warren_problem::Problem;
+use warren_store::clock::now_ms;
 
 use crate::{api_state::ApiState, auth::Actor, context::AdminContext, grpc::apply};
 
@@ -32,6 +34,9 @@ enum ApplyFileError {
     Read { path: PathBuf, cause: io::Error },
     #[error(transparent)]
     Apply(#[from] Problem),
+    /// Everything else was applied.
+    #[error(transparent)]
+    RevokedTokens(Problem),
 }
 
 /// Runs until it is dropped. Drops `first_attempt` after the first attempt, or at once if no file
@@ -52,17 +57,25 @@ pub async fn run(context: AdminContext, first_attempt: oneshot::Sender<()>) {
     let mut backoff = Backoff::SLOW;
     let mut retry_at = Some(Instant::now());
     let mut last_error = None;
+    let mut changed_ms = 0;
     loop {
         let result = match read_request(path.clone(), latest.clone()).await {
-            Ok(request) if request == latest && retry_at.is_none_or(|at| Instant::now() < at) => {
+            Ok((request, _))
+                if request == latest && retry_at.is_none_or(|at| Instant::now() < at) =>
+            {
                 None
             }
-            Ok(request) => {
+            Ok((request, modified_ms)) => {
                 if request != latest {
                     backoff = Backoff::SLOW;
                 }
                 let previous = std::mem::replace(&mut latest, request);
-                let result = apply_request(&state, &path, &latest).await;
+                // A rollback may bring back the old time too, as `mv` does.
+                if !previous.document.is_empty() && previous.document != latest.document {
+                    changed_ms = now_ms();
+                }
+                let modified_ms = modified_ms.max(changed_ms);
+                let result = apply_request(&state, &path, &latest, modified_ms).await;
                 if previous.document != latest.document {
                     set_setup_file_applied(&previous.document, None);
                 }
@@ -81,6 +94,17 @@ pub async fn run(context: AdminContext, first_attempt: oneshot::Sender<()>) {
                 retry_at = None;
                 last_error = None;
                 conditions.clear(ConditionKind::ApplyFailed);
+            }
+            // A retry could only undo what has been changed by hand since.
+            Some(Err(error @ ApplyFileError::RevokedTokens(_))) => {
+                let error = error.to_string();
+                warn!(
+                    error,
+                    "failed to apply the setup file, waiting for it to change"
+                );
+                conditions.raise(ConditionKind::ApplyFailed, &error);
+                retry_at = None;
+                last_error = Some(error);
             }
             Some(Err(error)) => {
                 let error = error.to_string();
@@ -101,10 +125,13 @@ pub async fn run(context: AdminContext, first_attempt: oneshot::Sender<()>) {
 }
 
 /// Reads the document and the values that it refers to. Parses it only if it differs from
-/// `previous`.
+/// `previous`. Also returns its modification time, in Unix milliseconds.
 #[allow(clippy::disallowed_methods, reason = "runs off the runtime")]
-async fn read_request(path: PathBuf, previous: ApplyRequest) -> io::Result<ApplyRequest> {
+async fn read_request(path: PathBuf, previous: ApplyRequest) -> io::Result<(ApplyRequest, u64)> {
     let read = move || {
+        // In this order, a file that is replaced meanwhile does not lend its time to the old text.
+        let modified = fs::metadata(&path)?.modified()?;
+        let modified_ms = millis(modified.duration_since(UNIX_EPOCH).unwrap_or_default());
         let document = text_file::read(&path)?;
         let sources = match document == previous.document {
             true => previous
@@ -115,13 +142,14 @@ async fn read_request(path: PathBuf, previous: ApplyRequest) -> io::Result<Apply
             false => list_external_sources(&document),
         };
         let values = read_external_values(&sources, path.parent().unwrap_or(&path));
-        Ok(ApplyRequest {
+        let request = ApplyRequest {
             document,
             values,
             owner: default_owner(&path),
             prune: previous.prune,
             ..ApplyRequest::default()
-        })
+        };
+        Ok((request, modified_ms))
     };
     spawn_blocking(read).await?
 }
@@ -130,9 +158,12 @@ async fn apply_request(
     state: &ApiState,
     path: &Path,
     request: &ApplyRequest,
+    modified_ms: u64,
 ) -> Result<(), ApplyFileError> {
     let file = path.display().to_string();
-    let response = Box::pin(apply::run(state, &Actor::gateway().0, &file, request)).await?;
+    let Actor(user) = Actor::gateway();
+    let applied = Box::pin(apply::run(state, &user, &file, request, Some(modified_ms))).await?;
+    let response = applied.response;
     for change in &response.changes {
         info!(
             action = change.action().json_name(),
@@ -144,6 +175,9 @@ async fn apply_request(
     }
     for warning in &response.warnings {
         warn!(warning, "undeclared object kept");
+    }
+    if let Some(problem) = applied.revoked_tokens {
+        return Err(ApplyFileError::RevokedTokens(problem));
     }
     info!(file, changes = response.changes.len(), "setup file applied");
     Ok(())

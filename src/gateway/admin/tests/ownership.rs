@@ -375,6 +375,9 @@ async fn removing_a_user_names_the_credentials_that_outlive_it() {
     let eve = User(&gateway, USER_TOKEN.to_owned());
     eve.create_user(json!({"name": "spare", "role": "admin"}))
         .await;
-    let response = admin.apply_with(NOTHING, json!({})).await;
-    assert!(response.to_string().contains("user spare"), "{response}");
+    for dry_run in [true, false] {
+        let response = admin.apply_with(NOTHING, json!({"dry_run": dry_run})).await;
+        let warnings = response["warnings"].to_string();
+        assert!(warnings.contains("user spare"), "{response}");
+    }
 }

@@ -50,7 +50,7 @@ impl SettingRepository<'_> {
     }
 
     /// Stores `value`, whatever the key's current value is.
-    pub(crate) async fn set(self, key: &str, value: &str) -> Result<()> {
+    pub async fn set(self, key: &str, value: &str) -> Result<()> {
         let save = sql("save a setting", UPSERT).bind(key).bind(value);
         unaudited(save.execute(self.db)).await.map(drop)
     }
