@@ -33,7 +33,7 @@ use crate::{
         ScopedApi, group_agent_status::routing_table, owner_warning::warn_if_owned,
         pagination::PageRequest, revoke_issued_credentials::creator_name,
     },
-    limits::request_account::run_blocking,
+    limits::request_account::{ChangeKind, run_blocking, stage_response},
     validate,
 };
 
@@ -117,8 +117,13 @@ async fn create_caller(
     caller.dedicated_port = parse_port_sources(params.dedicated_port, &params.allowed_networks)?;
     api.check_quota(Quota::Callers, 1).await?;
     caller.scram_verifier = Some(derive_scram_verifier(&token).await?);
-    let ports = save_new_caller(&api, &caller, &params.allow, &|_| ()).await?;
-    Ok(build_token_response(&api, &caller, &groups, &ports, token))
+    let respond = |ports: &[DedicatedPort]| {
+        build_token_response(&api, &caller, &groups, ports, token.clone())
+    };
+    let stage =
+        |ports: &[DedicatedPort]| stage_response(&respond(ports), ChangeKind::Administration);
+    let ports = save_new_caller(&api, &caller, &params.allow, &stage).await?;
+    Ok(respond(&ports))
 }
 
 pub(super) fn parse_caller_name(name: &str) -> Result<Name, Problem> {
@@ -254,8 +259,13 @@ async fn rotate_caller(
     let groups = granted_groups(&api, slice::from_ref(&caller)).await?;
     api.audit
         .record_new_value(describe_expiry(caller.expires_s));
-    let ports = save_caller(&api, Some(&previous), &caller, &|_| ()).await?;
-    Ok(build_token_response(&api, &caller, &groups, &ports, token))
+    let respond = |ports: &[DedicatedPort]| {
+        build_token_response(&api, &caller, &groups, ports, token.clone())
+    };
+    let stage =
+        |ports: &[DedicatedPort]| stage_response(&respond(ports), ChangeKind::Administration);
+    let ports = save_caller(&api, Some(&previous), &caller, &stage).await?;
+    Ok(respond(&ports))
 }
 
 async fn delete_caller(

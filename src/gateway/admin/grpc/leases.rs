@@ -25,7 +25,11 @@ use super::{
         save_new_caller,
     },
 };
-use crate::{api::ScopedApi, limits::request_account::stage_lease_response, validate};
+use crate::{
+    api::ScopedApi,
+    limits::request_account::{ChangeKind, stage_response},
+    validate,
+};
 
 /// A restore can bring back a released lease, whose revocation is kept only until it expires.
 const MAX_LEASE_LIFETIME: Duration = Duration::from_secs(86_400);
@@ -75,8 +79,8 @@ async fn create_lease(api: ScopedApi, params: CreateLeaseRequest) -> Result<Call
     }
     let respond =
         |ports: &[DedicatedPort]| build_token_response(&api, &lease, &groups, ports, token.clone());
-    let stage_response = |ports: &[DedicatedPort]| stage_lease_response(&respond(ports));
-    let ports = save_new_caller(&api, &lease, resources, &stage_response).await?;
+    let stage = |ports: &[DedicatedPort]| stage_response(&respond(ports), ChangeKind::Lease);
+    let ports = save_new_caller(&api, &lease, resources, &stage).await?;
     Ok(respond(&ports))
 }
 
@@ -94,7 +98,7 @@ async fn release_lease(
         Err(problem) if problem.code != Code::NotFound => return Err(problem),
         _ => return Err(Problem::not_found("lease", &params.lease)),
     };
-    stage_lease_response(&ReleaseLeaseResponse {});
+    stage_response(&ReleaseLeaseResponse {}, ChangeKind::Lease);
     remove_caller(&api, &lease).await?;
     Ok(ReleaseLeaseResponse {})
 }

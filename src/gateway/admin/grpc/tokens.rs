@@ -29,6 +29,7 @@ use warren_store::{
 use super::AdminServices;
 use crate::{
     api::{ScopedApi, pagination::PageRequest, revoke_issued_credentials::creator_name},
+    limits::request_account::{ChangeKind, stage_response},
     validate,
 };
 
@@ -199,7 +200,6 @@ async fn create_token(
             ""
         },
     ));
-    store.tokens().create(&record).await?;
     let expected_agents = group.expected_agents;
     let has_site_key = request.site_key_placeholder;
     let install = InstallRequest {
@@ -211,11 +211,14 @@ async fn create_token(
         has_site_key,
     };
     let install = Some(build_install_commands(&api.context.config, &install));
-    Ok(CreateTokenResponse {
+    let response = CreateTokenResponse {
         info: Some(token_to_proto(&record, &group, now_s)),
         token,
         install,
-    })
+    };
+    stage_response(&response, ChangeKind::Administration);
+    store.tokens().create(&record).await?;
+    Ok(response)
 }
 
 /// Checks that the customer in the request, if any, owns the group.

@@ -28,7 +28,9 @@ use crate::{
             creator_name, find_deleted_creator, list_or_revoke_issued_credentials,
         },
     },
-    auth, validate,
+    auth,
+    limits::request_account::{ChangeKind, stage_response},
+    validate,
 };
 
 pub(crate) const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(3_650 * 86_400);
@@ -158,15 +160,17 @@ async fn create_user(
     let expiry = describe_expiry(user.token.expires_s);
     api.audit
         .record_new_value(format_args!("user {}, token {expiry}", user.id));
+    let response = CreateUserResponse {
+        user: Some(user_to_proto(&user, now_s())),
+        token: secret,
+    };
+    stage_response(&response, ChangeKind::Administration);
     api.store
         .checked_for_scope(&user.scope)?
         .users()
         .create(&user)
         .await?;
-    Ok(CreateUserResponse {
-        user: Some(user_to_proto(&user, now_s())),
-        token: secret,
-    })
+    Ok(response)
 }
 
 async fn renew_user(
@@ -203,15 +207,17 @@ async fn renew_user(
         "token {}",
         describe_expiry(user.token.expires_s)
     ));
+    let response = RenewUserResponse {
+        user: Some(user_to_proto(&user, now_s())),
+        token: secret,
+    };
+    stage_response(&response, ChangeKind::Administration);
     api.store
         .checked_for_scope(&user.scope)?
         .users()
         .update_token(&user)
         .await?;
-    Ok(RenewUserResponse {
-        user: Some(user_to_proto(&user, now_s())),
-        token: secret,
-    })
+    Ok(response)
 }
 
 async fn delete_user(

@@ -36,6 +36,7 @@ use crate::{
         ScopedApi, owner_warning::warn_if_owned, pagination::PageRequest,
         revoke_issued_credentials::creator_name,
     },
+    limits::request_account::{ChangeKind, stage_response},
     validate,
 };
 
@@ -148,15 +149,17 @@ async fn create_webhook(
         creator: Some(Creator::from(&api.user)),
     };
     api.audit.record_new_value(audit_summary(&api, &webhook));
+    let response = WebhookSecret {
+        webhook: Some(webhook_to_proto(&api, webhook.clone(), 0)),
+        secret: secret.plaintext,
+    };
+    stage_response(&response, ChangeKind::Administration);
     api.store
         .checked_for_scope(&webhook.scope())?
         .webhooks()
         .create(&webhook)
         .await?;
-    Ok(WebhookSecret {
-        webhook: Some(webhook_to_proto(&api, webhook, 0)),
-        secret: secret.plaintext,
-    })
+    Ok(response)
 }
 
 async fn update_webhook(api: ScopedApi, params: UpdateWebhookRequest) -> Result<Webhook, Problem> {
@@ -216,16 +219,16 @@ async fn rotate_webhook(
     };
     let id = webhook.id;
     let expires_s = webhook.previous_expires_s;
-    // Read first, so that no failure can hide the new secret from the user.
-    let described = describe(&api, webhook).await?;
+    let response = WebhookSecret {
+        webhook: Some(describe(&api, webhook).await?),
+        secret: secret.plaintext,
+    };
+    stage_response(&response, ChangeKind::Administration);
     store
         .webhooks()
         .rotate_secret(id, &secret.encrypted, expires_s)
         .await?;
-    Ok(WebhookSecret {
-        webhook: Some(described),
-        secret: secret.plaintext,
-    })
+    Ok(response)
 }
 
 async fn test_webhook(

@@ -31,14 +31,23 @@ pub(crate) struct RequestAccount {
 /// Prepares a response to be saved under its request's idempotency key.
 pub(crate) trait ResponseStager: std::fmt::Debug + Send + Sync {
     /// Makes the request's next commit save the message in the gRPC `frame`.
-    fn stage(&self, frame: &[u8]);
+    fn stage(&self, frame: &[u8], kind: ChangeKind);
+}
+
+/// Decides how long a response is kept, and whether it counts toward a quota.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ChangeKind {
+    Administration,
+    /// Leases are traffic, so their keys are kept only briefly.
+    Lease,
 }
 
 /// Makes the request's next commit save `message` as its response, if it has an idempotency key.
-pub(crate) fn stage_lease_response(message: &impl prost::Message) {
+/// Every response with a new secret needs this, because nobody can read the secret later.
+pub(crate) fn stage_response(message: &impl prost::Message, kind: ChangeKind) {
     let account = RequestAccount::current().unwrap_or_default();
     if let Some(stager) = account.stager.get() {
-        stager.stage(&encode_frame(message));
+        stager.stage(&encode_frame(message), kind);
     }
 }
 

@@ -1,19 +1,14 @@
 //! Applies a request with an `Idempotency-Key` header only once, even if it is retried on another
 //! gateway.
 //!
-//! The transaction that makes the change also claims the key, so the store has both or neither. The
-//! response for a lease is part of that transaction too. Any other is saved afterward.
+//! The transaction that makes the change also claims the key, so the store has both or neither. A
+//! response that concerns a lease or has a new secret is part of that transaction too. Any other is
+//! saved afterward.
 //!
 //! A response may contain a new token. It is therefore stored encrypted with a key derived from the
 //! request's bearer token, of which the store has only a hash.
 
-use std::{
-    error::Error,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
-};
+use std::{error::Error, sync::Arc};
 
 use axum::{
     body::{Body, Bytes, to_bytes},
@@ -27,6 +22,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use tonic::Code;
@@ -44,7 +40,7 @@ use crate::{
     api_state::ApiState,
     auth,
     framing::{MAX_REQUEST_BYTES, unreadable_body_error},
-    limits::request_account::{RequestAccount, ResponseStager},
+    limits::request_account::{ChangeKind, RequestAccount, ResponseStager},
     method_table::{MethodSpec, find_spec},
 };
 
@@ -82,8 +78,8 @@ enum KeyClaim {
 struct ResponseSealer {
     operation: Arc<RestOperation>,
     key: OperatorKey,
-    /// Whether the request's transaction saves the response.
-    is_staged: AtomicBool,
+    /// If the request's transaction saves the response, how many bytes count toward the quota.
+    staged_bytes: Mutex<Option<usize>>,
 }
 
 impl ResponseSealer {
@@ -99,14 +95,17 @@ impl ResponseSealer {
 }
 
 impl ResponseStager for ResponseSealer {
-    /// Leases are traffic rather than administration, so their keys are kept only briefly.
-    fn stage(&self, frame: &[u8]) {
+    fn stage(&self, frame: &[u8], kind: ChangeKind) {
         let response = SavedResponse::render(&self.operation, frame);
         // Even without a response, the key keeps the change from being repeated.
         let sealed = response.and_then(|response| self.seal(&response));
-        let is_staged =
-            stage_idempotent_response(sealed.unwrap_or_default(), LEASE_KEY_RETENTION_MS);
-        self.is_staged.store(is_staged, Relaxed);
+        let sealed = sealed.unwrap_or_default();
+        let (retention_ms, bytes) = match kind {
+            ChangeKind::Administration => (None, sealed.as_ref().map_or(0, String::len)),
+            ChangeKind::Lease => (Some(LEASE_KEY_RETENTION_MS), 0),
+        };
+        let is_staged = stage_idempotent_response(sealed, retention_ms);
+        *self.staged_bytes.lock() = is_staged.then_some(bytes);
     }
 }
 
@@ -158,7 +157,7 @@ async fn run_or_replay(
     let sealer = Arc::new(ResponseSealer {
         operation,
         key: seal_key,
-        is_staged: AtomicBool::new(false),
+        staged_bytes: Mutex::default(),
     });
     if let Some(account) = RequestAccount::current() {
         account.stager.get_or_init(|| sealer.clone());
@@ -216,8 +215,10 @@ impl KeyedAttempt {
             keys.claim(&self.keyed, now_ms()).await?;
         }
         let response = next.run(request).await;
+        let staged_bytes = *self.sealer.staged_bytes.lock();
         // The transaction has saved the response too.
-        if response.status().is_success() && self.sealer.is_staged.load(Relaxed) {
+        if let Some(bytes) = staged_bytes.filter(|_| response.status().is_success()) {
+            self.state.charge_audit_bytes(&self.user, bytes);
             return Ok(response);
         }
         let response = SavedResponse::capture(response).await?;

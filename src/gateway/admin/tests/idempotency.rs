@@ -177,21 +177,36 @@ async fn lease_is_short_unchangeable_and_for_one_resource() {
 }
 
 #[tokio::test]
-async fn lease_commits_with_its_response() {
+async fn response_with_a_secret_commits_with_its_change() {
     let gateway = TestGateway::new().await;
     add_group(&gateway.admin(), "site", "").await;
     let lease = json!({ "name": "run-1", "resource": "site/db", "ttl": "600s" });
+    let caller = json!({ "name": "etl", "allow": ["site/db"] });
+    let user = json!({ "name": "ann", "role": "viewer" });
+    let webhook = json!({ "url": "https://hooks.example.com/" });
+    let admin = gateway.admin_token();
+    let (_, _, created) = send_rest(&gateway, admin, "POST /v1/webhooks", webhook.clone()).await;
+    let id = created["webhook"]["id"].as_str().unwrap();
+    let rotate_webhook = format!("/v1/webhooks/{id}/rotate");
     for (method, path, body, status) in [
-        ("POST", "/v1/leases", lease.to_string(), 201),
-        ("DELETE", "/v1/leases/run-1", String::new(), 204),
+        ("POST", "/v1/leases", lease, 201),
+        ("DELETE", "/v1/leases/run-1", Value::Null, 204),
+        ("POST", "/v1/tokens", json!({ "group": "site" }), 201),
+        ("POST", "/v1/callers", caller, 201),
+        ("POST", "/v1/callers/etl/rotate", json!({}), 200),
+        ("POST", "/v1/users", user, 201),
+        ("POST", "/v1/users/ann/renew", json!({}), 200),
+        ("POST", "/v1/webhooks", webhook, 201),
+        ("POST", &rotate_webhook, json!({}), 200),
     ] {
+        let body = body.as_object().map(|_| body.to_string());
         let send = async || {
             let request = hyper::Request::builder()
                 .method(method)
                 .uri(path)
-                .header("authorization", format!("Bearer {}", gateway.admin_token()))
-                .header("idempotency-key", method)
-                .body(Body::from(body.clone()));
+                .header("authorization", format!("Bearer {admin}"))
+                .header("idempotency-key", path)
+                .body(Body::from(body.clone().unwrap_or_default()));
             let (head, content) = gateway.handle_http(request.unwrap()).await.into_parts();
             let content = to_bytes(content, usize::MAX).await.unwrap();
             (
@@ -200,12 +215,16 @@ async fn lease_commits_with_its_response() {
                 content,
             )
         };
-        for event in ["INSERT ON lease_audit", "INSERT ON idempotency_keys"] {
+        let audit = match path.contains("leases") {
+            true => "INSERT ON lease_audit",
+            false => "INSERT ON audit",
+        };
+        for event in [audit, "INSERT ON idempotency_keys"] {
             assert_eq!(while_failing(&gateway, event, send()).await.0, 503);
         }
         let first = while_failing(&gateway, "UPDATE ON idempotency_keys", send()).await;
-        assert_eq!(first.0, status);
-        assert_eq!(send().await, first);
+        assert_eq!(first.0, status, "{path}");
+        assert_eq!(send().await, first, "{path}");
     }
 }
 
@@ -220,7 +239,7 @@ async fn retry_after_a_store_failure_makes_the_change_once() {
         ("INSERT ON tokens", [503, 201]),
         ("INSERT ON audit", [503, 201]),
         ("INSERT ON idempotency_keys", [503, 201]),
-        ("UPDATE ON idempotency_keys", [201, 409]),
+        ("UPDATE ON idempotency_keys", [201, 201]),
     ] {
         let gateway = TestGateway::new().await;
         add_group(&gateway.admin(), "site", "").await;

@@ -29,8 +29,9 @@ pub async fn with_idempotency_key<F: Future>(
 }
 
 /// Makes the transaction that claims the current request's key save `response` too, and keep the
-/// key for `retention_ms`. Returns `false` if there is no key left to claim.
-pub fn stage_idempotent_response(response: Option<String>, retention_ms: u64) -> bool {
+/// key for `retention_ms` instead of a day. Returns `false` if there is no key left to claim.
+pub fn stage_idempotent_response(response: Option<String>, retention_ms: Option<u64>) -> bool {
+    let retention_ms = retention_ms.unwrap_or(RETENTION_MS);
     let has_key = matches!(UNCLAIMED.try_with(Cell::get), Ok(Some(_)));
     if has_key {
         STAGED.with(|staged| staged.set(Some((response, retention_ms))));

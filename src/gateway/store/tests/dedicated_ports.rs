@@ -235,7 +235,10 @@ pub(super) async fn release_commits_with_its_key_or_not_at_all(fixture: TestStor
         ports.save_caller(None, &lease, &claims, 0).await.unwrap();
         let entry = audit_writer::new_entry("admin", "leases.release", "run", "ok");
         let release = audit_writer::audited(entry, async {
-            assert!(stage_idempotent_response(Some(number.to_string()), 60_000));
+            assert!(stage_idempotent_response(
+                Some(number.to_string()),
+                Some(60_000)
+            ));
             ports.delete_caller(lease.id).await
         });
         let (result, _) = with_idempotency_key(Some(key), Box::pin(release)).await;
