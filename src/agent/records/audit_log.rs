@@ -190,7 +190,7 @@ impl AuditLog {
         self.files.iter().any(is_unusable) || !sessions.lock().has_room_for(source, Instant::now())
     }
 
-    /// Waits until all earlier entries and the markers for gaps are written, or have failed. A marker
+    /// Waits until all earlier entries and the markers for gaps are on disk, or have failed. A marker
     /// for omitted entries waits for its interval, unless this flush `is_last`.
     pub async fn flush(&self, is_last: bool) {
         for file in self.files.iter() {

@@ -410,11 +410,17 @@ impl Agent {
         tasks.close();
         let stopped = async {
             tasks.wait().await;
-            audit_log.flush(true).await;
             group.shutdown().await;
         };
         if timeout(timeouts.tasks, stopped).await.is_err() {
             tracing::warn!("timed out waiting for background tasks to stop");
+        }
+        audit_log.record(AuditEntry::AgentStopped);
+        if timeout(timeouts.tasks, audit_log.flush(true))
+            .await
+            .is_err()
+        {
+            tracing::warn!("timed out writing the audit log");
         }
         tracing::info!(agent = %status_reader.info.id, "agent stopped");
     }

@@ -2,7 +2,7 @@
 //!
 //! Sessions never wait for the disk. Lines go through a bounded queue. Those that do not fit, or
 //! that the disk refuses, are counted as a [`Gap`], which the file can get a marker for once it is
-//! writable again.
+//! writable again. The file is synced to disk by each flush, and before it is rotated.
 
 use std::{
     error::Error,
@@ -81,7 +81,7 @@ pub struct Gap {
 
 enum AppenderMessage<T> {
     Line(Box<T>),
-    /// Asks the writer thread to reply once all earlier lines are written.
+    /// Asks the writer thread to reply once all earlier lines are on disk.
     Flush(oneshot::Sender<()>),
 }
 
@@ -98,6 +98,8 @@ struct LineFile {
     file: Option<File>,
     /// The file ends in the middle of a line.
     has_partial_line: bool,
+    /// How many lines a power loss could still take.
+    unsynced_lines: u64,
     options: AppenderOptions,
     losses: Arc<Losses>,
 }
@@ -146,6 +148,7 @@ impl<T: Send + 'static> LineAppender<T> {
             path: path.to_owned(),
             file,
             has_partial_line,
+            unsynced_lines: 0,
             options,
             losses: losses.clone(),
         };
@@ -163,7 +166,7 @@ impl<T: Send + 'static> LineAppender<T> {
         }
     }
 
-    /// Waits until all earlier lines, and the marker for a gap, are written or have failed.
+    /// Waits until all earlier lines, and the marker for a gap, are on disk or have failed.
     pub async fn flush(&self) {
         let (done, written) = oneshot::channel();
         if self.sender.send(AppenderMessage::Flush(done)).await.is_ok() {
@@ -236,6 +239,9 @@ fn run_writer<T>(
         }
         file.append(&text);
         text.clear();
+        if !flushes.is_empty() {
+            file.sync();
+        }
         for done in flushes {
             // The waiting side may have given up.
             let _ = done.send(());
@@ -260,7 +266,9 @@ impl LineFile {
             .and_then(|()| self.write(&mut rest));
         let count_lines = |text: &[u8]| text.iter().filter(|byte| **byte == b'\n').count() as u64;
         let lost = count_lines(rest);
-        (self.options.count)(LineResult::Written, count_lines(lines) - lost);
+        let written = count_lines(lines) - lost;
+        self.unsynced_lines += written;
+        (self.options.count)(LineResult::Written, written);
         if let Err(error) = result
             && lost > 0
         {
@@ -269,6 +277,27 @@ impl LineFile {
             }
             self.losses
                 .add(LineResult::Failed, lost, &error.to_string());
+        }
+    }
+
+    /// Counts the lines as lost if the disk does not confirm them.
+    #[allow(clippy::disallowed_methods, reason = "blocking API")]
+    fn sync(&mut self) {
+        let lines = std::mem::take(&mut self.unsynced_lines);
+        let Some(file) = self.file.as_ref().filter(|_| lines > 0) else {
+            return;
+        };
+        // A pipe, a terminal and some file systems cannot be synced.
+        if file.metadata().is_ok_and(|file| file.is_file())
+            && let Err(error) = file.sync_data()
+            && !matches!(
+                error.kind(),
+                io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported
+            )
+        {
+            warn!(path = %self.path.display(), error = &error as &dyn Error, "failed to sync a log file");
+            self.losses
+                .add(LineResult::Failed, lines, &error.to_string());
         }
     }
 
@@ -310,6 +339,7 @@ impl LineFile {
             && fs::metadata(&self.path).is_ok_and(|file| file.len() >= max_bytes)
             && !is_younger_than(&rotated_path(&self.path, keep), min_age)
         {
+            self.sync();
             self.file = None;
             for age in (0..keep).rev() {
                 match fs::rename(

@@ -92,6 +92,8 @@ pub enum AuditEntry {
         revision: Revision,
         egress: EgressRules,
     },
+    /// The last entry of a process that was not killed.
+    AgentStopped,
     ConfigFileReloaded {
         changed: bool,
         egress: EgressRules,
@@ -194,6 +196,7 @@ impl AuditEntry {
             } => Some(&claims.author),
             Self::ConnectionAttempted { target, .. } => Some(target.host()),
             Self::AgentStarted { .. }
+            | Self::AgentStopped
             | Self::ConfigFileReloaded { .. }
             | Self::ConfigFileRejected { .. }
             | Self::PauseRequested

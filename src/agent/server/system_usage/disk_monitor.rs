@@ -43,7 +43,7 @@ impl DiskMonitor {
                     probing.await
                 }
             };
-            // This writes the marker for a gap, if the disk allows it again.
+            // This syncs the log, and writes the marker for a gap if the disk allows it again.
             let is_stalled = timeout(self.timeouts.probe_interval, self.audit_log.flush(false))
                 .await
                 .is_err();

@@ -20,7 +20,7 @@ use warren_terminal::{
 
 use super::DataDirArg;
 
-const EVENTS: [&str; 20] = [
+const EVENTS: [&str; 22] = [
     "session_opened",
     "session_closed",
     "session_refused",
@@ -36,6 +36,8 @@ const EVENTS: [&str; 20] = [
     "config_file_rejected",
     "members_changed",
     "agent_started",
+    "agent_stopped",
+    "update",
     "pause_requested",
     "resume_requested",
     "paused",
