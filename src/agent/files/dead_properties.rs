@@ -163,6 +163,15 @@ pub(crate) mod attribute {
         Ok(text)
     }
 
+    /// Returns `false` on a file system without extended attributes.
+    pub(crate) fn is_known_to_be_absent(dir: &Dir, path: &Path, name: &str) -> io::Result<bool> {
+        match fgetxattr(open(dir, path)?, name, &mut [0_u8; 0]) {
+            Err(NO_ATTRIBUTE) => Ok(true),
+            Ok(_) | Err(Errno::NOTSUP) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+
     /// Sets the extended attribute `name` to `text`, or removes the attribute if `text` is empty.
     pub(crate) fn set(dir: &Dir, path: &Path, name: &str, text: &[u8]) -> io::Result<()> {
         let file = open(dir, path)?;
@@ -187,6 +196,10 @@ pub(crate) mod attribute {
 
     pub(crate) fn get(_: &Dir, _: &Path, _: &str) -> io::Result<Vec<u8>> {
         Ok(Vec::new())
+    }
+
+    pub(crate) const fn is_known_to_be_absent(_: &Dir, _: &Path, _: &str) -> io::Result<bool> {
+        Ok(false)
     }
 
     pub(crate) fn set(_: &Dir, _: &Path, _: &str, value: &[u8]) -> io::Result<()> {

@@ -3,10 +3,13 @@
 //! In S3, a prefix exists while any key starts with it. Clients keep an empty directory by creating
 //! a *marker*, which is an empty object whose key ends with a slash. Here, a directory counts as
 //! having a marker unless it is *implicit*: an upload created it as a missing parent, or its marker
-//! was deleted. Only an implicit directory is removed with its last entry, so the site's own
-//! directories stay until a client deletes their marker.
+//! was deleted. Only an implicit directory is removed with its last entry.
 //!
-//! The flag is an extended attribute. On a file system without them, no directory is implicit.
+//! A directory that no S3 client has created is the site's, and is never removed. Clients delete
+//! every key that they list, and its owner and permissions would be lost.
+//!
+//! An extended attribute tells the three apart. On a file system without them, every directory
+//! counts as a client's marker.
 
 use std::{io, path::Path};
 
@@ -14,12 +17,15 @@ use cap_std::fs::Dir;
 
 use super::super::{FolderFs, WriteKind, dead_properties::attribute};
 
-const IMPLICIT_ATTRIBUTE: &str = "user.warren.implicit";
+/// Is [`IMPLICIT`] or [`MARKER`]. The site's directories lack it.
+const ORIGIN_ATTRIBUTE: &str = "user.warren.implicit";
+const IMPLICIT: &[u8] = b"1";
+const MARKER: &[u8] = b"0";
 /// Maximum number of attempts to create an entry whose parents are being removed.
 const MAX_ATTEMPTS: usize = 8;
 
 pub(super) fn is_implicit(dir: &Dir, path: &Path) -> bool {
-    attribute::get(dir, path, IMPLICIT_ATTRIBUTE).is_ok_and(|value| !value.is_empty())
+    attribute::get(dir, path, ORIGIN_ATTRIBUTE).is_ok_and(|value| value == IMPLICIT)
 }
 
 /// Calls `create`, which creates an entry next to `path`, and supplies any missing parents.
@@ -43,23 +49,28 @@ pub(super) fn create_with_parents<T>(
 
 pub(super) fn create_marker(dir: &Dir, path: &Path) -> io::Result<()> {
     create_with_parents(dir, path, || {
-        if is_implicit(dir, path) {
-            attribute::set(dir, path, IMPLICIT_ATTRIBUTE, b"")?;
-        }
         match dir.create_dir(path) {
-            Err(_) if dir.is_dir(path) => Ok(()),
-            result => result,
+            Ok(()) => record_origin(dir, path, MARKER),
+            Err(_) if is_implicit(dir, path) => {
+                attribute::set(dir, path, ORIGIN_ATTRIBUTE, MARKER)?
+            }
+            Err(_) if dir.is_dir(path) => {}
+            Err(error) => return Err(error),
         }
+        Ok(())
     })
 }
 
-/// Removes an empty directory, or makes any other implicit.
+/// Removes an empty directory, or makes any other implicit. Leaves the site's own as they are.
 pub(super) fn delete_marker(dir: &Dir, path: &Path) -> io::Result<()> {
+    if attribute::is_known_to_be_absent(dir, path, ORIGIN_ATTRIBUTE)? {
+        return Ok(());
+    }
     dir.remove_dir(path).or_else(|error| {
         if error.kind() != io::ErrorKind::DirectoryNotEmpty {
             return Err(error);
         }
-        mark_implicit(dir, path);
+        record_origin(dir, path, IMPLICIT);
         // Its last entry may have been deleted in the meantime.
         dir.remove_dir(path)
     })
@@ -83,7 +94,7 @@ fn create_parents(dir: &Dir, path: &Path) -> io::Result<()> {
         .collect();
     for parent in missing.into_iter().rev() {
         match dir.create_dir(parent) {
-            Ok(()) => mark_implicit(dir, parent),
+            Ok(()) => record_origin(dir, parent, IMPLICIT),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             Err(error) => return Err(error),
         }
@@ -91,9 +102,9 @@ fn create_parents(dir: &Dir, path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn mark_implicit(dir: &Dir, path: &Path) {
-    if let Err(error) = attribute::set(dir, path, IMPLICIT_ATTRIBUTE, b"1") {
-        tracing::debug!(%error, "failed to mark a directory as implicit");
+fn record_origin(dir: &Dir, path: &Path, origin: &[u8]) {
+    if let Err(error) = attribute::set(dir, path, ORIGIN_ATTRIBUTE, origin) {
+        tracing::debug!(%error, "failed to record the origin of a directory");
     }
 }
 

@@ -158,11 +158,17 @@ async fn directory_without_a_marker_is_removed_with_its_last_key() {
         ("DELETE", "site/a/b/x", "", "site/"),
         ("PUT", "site/a/x", "", "site/ site/a/x"),
         ("PUT", "site/a/", "", "site/ site/a/ site/a/x"),
-        ("DELETE", "site/", "", "site/a/ site/a/x"),
-        ("DELETE", "site/a/x", "", "site/a/"),
-        ("PUT", "b/c/", "/drop/site/a/", "b/c/ site/a/"),
-        ("DELETE", "site/a/", "", "b/c/"),
-        ("PUT", "site", "", "b/c/ site"),
+        ("DELETE", "site/a/x", "", "site/ site/a/"),
+        ("PUT", "b/c/", "/drop/site/a/", "b/c/ site/ site/a/"),
+        ("PUT", "b/c/x", "", "b/c/ b/c/x site/ site/a/"),
+        ("DELETE", "b/c/", "", "b/c/x site/ site/a/"),
+        ("DELETE", "b/c/x", "", "site/ site/a/"),
+        ("PUT", "b", "", "b site/ site/a/"),
+        // The site's own directory stays, whether or not it is empty.
+        ("DELETE", "site/", "", "b site/ site/a/"),
+        ("DELETE", "site/a/", "", "b site/"),
+        ("PUT", "site/", "", "b site/"),
+        ("DELETE", "site/", "", "b site/"),
     ] {
         let handler = config.create_handler(Arc::default()).unwrap();
         let path = format!("{PATH_PREFIX}/drop/{key}");
