@@ -128,7 +128,7 @@ pub const CATALOG: &[MetricInfo] = &[
         SECRET_REFUSALS_TOTAL,
         Counter,
         &["rule"],
-        "Number of times that a secret's policy refused a use, including health checks. The `rule` label is `server`, `use`, `private_key`, `virtual_host`, `token_url`, `weak_auth`, `tls_required`, `tls_unverified`, `user`, `read_only`, `method`, `path` or `request_override`.",
+        "Number of times that a secret's policy refused a use, including health checks. The `rule` label is `server`, `use`, `private_key`, `virtual_host`, `token_url`, `weak_auth`, `tls_required`, `tls_unverified`, `user`, `read_only`, `method`, `path`, `request_override` or `form_body`.",
     ),
     metric(
         PREVIOUS_SECRET_USES_TOTAL,

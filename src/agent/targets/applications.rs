@@ -431,7 +431,7 @@ impl ApplicationClient {
         let authority = &application.key.authority;
         let head = build_request(target, authority, check)?;
         let secrets = self.read_secrets(&application).await?;
-        secrets.check_request(target, &head)?;
+        secrets.check_request(target, &head, false)?;
         let stream = self
             .connect_application(&application, &secrets, time_limit)
             .await?;

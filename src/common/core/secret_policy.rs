@@ -21,7 +21,7 @@ mod decision;
 mod field_types;
 pub mod sealed_secret_format;
 
-pub use account_limits::{AccountLimits, RequestLine};
+pub use account_limits::{AccountLimits, RequestLine, is_form_type};
 pub use decision::{AuthMethod, IntendedUse, PolicyRefusal, Recipient, Transport};
 pub use field_types::{MinTls, SecretUse, ServerPin, ValueKind, VirtualHost};
 

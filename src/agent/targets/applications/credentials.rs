@@ -6,14 +6,14 @@ use std::{
 };
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use hyper::header::{self, HeaderName, HeaderValue};
+use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request;
 use tokio::time::timeout;
 use warren_agent_records::metrics;
 use warren_core::{
     config::{HostHeader, HttpCredentials, HttpTls, OAuthConfig},
     net::destination::Target,
-    secret_policy::{AuthMethod, Recipient, RequestLine, SecretUse},
+    secret_policy::{AuthMethod, Recipient, RequestLine, SecretUse, is_form_type},
 };
 use warren_net::{
     login_budget::{AttemptFailure, LoginBudget},
@@ -55,6 +55,7 @@ impl ResourceSecrets {
         &self,
         target: &Target,
         head: &request::Parts,
+        has_body: bool,
     ) -> Result<(), LoginFailure> {
         let line = RequestLine {
             method: head.method.as_str(),
@@ -66,6 +67,7 @@ impl ResourceSecrets {
                 .iter()
                 .map(HeaderValue::as_bytes)
                 .max_by_key(|name| !name.eq_ignore_ascii_case(b"websocket")),
+            has_form_body: has_body && has_form_type(&head.headers),
         };
         for secret in self.credential.iter().chain(&self.tls.certificate) {
             let decision = secret
@@ -75,6 +77,12 @@ impl ResourceSecrets {
         }
         Ok(())
     }
+}
+
+/// Returns whether a server may parse the body of a request with these headers as an HTML form.
+fn has_form_type(headers: &HeaderMap) -> bool {
+    let mut types = headers.get_all(header::CONTENT_TYPE).iter().peekable();
+    types.peek().is_none() || types.any(|value| is_form_type(value.as_bytes()))
 }
 
 impl ApplicationClient {

@@ -264,11 +264,14 @@ impl HttpSessionProxy {
         // The gateway keeps no copy of a session's first body.
         let may_resend = !is_first || (head.method.is_safe() && body.is_end_stream());
         let application = self.upstream.application();
-        let result =
-            match application.map_or(Ok(()), |app| secrets.check_request(&app.key.target, &head)) {
-                Ok(()) => self.send_with_rotation(head, body, &secrets).await,
-                Err(refusal) => Err(refusal.into()),
-            };
+        let has_body = !body.is_end_stream();
+        let allowed = application.map_or(Ok(()), |app| {
+            secrets.check_request(&app.key.target, &head, has_body)
+        });
+        let result = match allowed {
+            Ok(()) => self.send_with_rotation(head, body, &secrets).await,
+            Err(refusal) => Err(refusal.into()),
+        };
         let mut must_close = self.state.lock().must_close;
         let mut response = match result {
             Ok(response) if !has_ntlm && ntlm::has_challenge(response.headers()) => {

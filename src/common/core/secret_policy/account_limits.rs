@@ -42,6 +42,16 @@ pub struct RequestLine<'a> {
     pub query: &'a str,
     /// The value of the `Upgrade` header, if there is one.
     pub upgrade: Option<&'a [u8]>,
+    /// Whether a server may parse the body as an HTML form. See [`is_form_type`].
+    pub has_form_body: bool,
+}
+
+/// Returns whether a `Content-Type` value names an HTML form. Rack also takes an empty one for that.
+pub fn is_form_type(value: &[u8]) -> bool {
+    let value = value.trim_ascii().to_ascii_lowercase();
+    matches!(value.first(), None | Some(b';' | b','))
+        || value.starts_with(b"application/x-www-form-urlencoded")
+        || value.starts_with(b"multipart/")
 }
 
 impl AccountLimits {
@@ -132,6 +142,14 @@ impl AccountLimits {
         if !allows(&self.methods, |listed| listed == request.method) {
             return Err(PolicyRefusal::Method);
         }
+        // They read that parameter from a form too. Bodies are streamed, and so cannot be checked.
+        let is_listed = |method| allows(&self.methods, |listed| listed == method);
+        if request.method == "POST"
+            && request.has_form_body
+            && !["PUT", "PATCH", "DELETE"].into_iter().all(is_listed)
+        {
+            return Err(PolicyRefusal::FormBody);
+        }
         let is_allowed = allows(&self.paths, |prefix| {
             is_below(request.path, prefix) && is_plain_path(request.path)
         });
@@ -213,6 +231,7 @@ mod tests {
                 path,
                 query,
                 upgrade: None,
+                has_form_body: header == "content-type",
             },
             ["host", header].into_iter(),
         )
@@ -245,6 +264,16 @@ mod tests {
                 "{path}"
             );
         }
+    }
+
+    #[test]
+    fn form_is_refused_if_it_could_name_a_forbidden_method() {
+        let post = |methods| check(&limits(methods, &["/a"]), "POST", "/a", "content-type");
+        assert_eq!(post(&["POST", "PUT"]), Err(PolicyRefusal::FormBody));
+        assert_eq!(post(&["POST", "PUT", "PATCH", "DELETE"]), Ok(()));
+        assert_eq!(post(&[]), Ok(()));
+        assert!(is_form_type(b"Multipart/Form-Data; boundary=x") && is_form_type(b""));
+        assert!(!is_form_type(b"application/json"));
     }
 
     #[test]

@@ -92,6 +92,11 @@ pub enum PolicyRefusal {
     Path,
     #[error("its policy limits methods or paths, and the request could make the server use others")]
     RequestOverride,
+    #[error(
+        "its policy limits methods, and a form can make the server use another; send a different `Content-Type`, \
+         or the site can add PUT, PATCH and DELETE to `methods`"
+    )]
+    FormBody,
 }
 
 impl SecretPolicy {
