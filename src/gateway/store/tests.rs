@@ -60,6 +60,7 @@ use revocations::{
     journal_keeps_agents_out_before_the_store_is_repaired,
     pending_agent_stays_revoked_with_its_token_after_a_restore,
     revoked_token_cannot_be_declared_again,
+    webhook_whose_destination_was_replaced_is_paused_after_a_restore,
 };
 use selection::{filters_match_like_the_metadata_filter, selections_are_scoped_and_paged};
 use webhooks::{
@@ -170,6 +171,8 @@ on_each_store![
     journal_keeps_agents_out_before_the_store_is_repaired,
     revoked_token_cannot_be_declared_again,
     pending_agent_stays_revoked_with_its_token_after_a_restore,
+    webhook_whose_destination_was_replaced_is_paused_after_a_restore,
+    quota_of_a_later_version_is_kept_but_ignored,
     only_swept_agents_are_purged,
     listen_address_has_one_resource_and_history_is_bounded,
     forgotten_deletion_releases_its_row_and_address,
@@ -231,6 +234,24 @@ async fn held_ports(store: &Store) -> Vec<u16> {
     let held =
         db::sql("list held ports", text).fetch_all(&store.database, |row| row.number("port"));
     held.await.unwrap()
+}
+
+async fn quota_of_a_later_version_is_kept_but_ignored(fixture: TestStore) {
+    let store = &fixture.store;
+    let acme = create_customer(store, 1, "acme").await;
+    let update = db::sql("set quotas", "UPDATE customers SET quotas = $1");
+    let update = update.bind(r#"{"later": 1, "revocations": 7}"#);
+    update.execute(&store.database).await.unwrap();
+    let read = store.customers().get(acme.id).await.unwrap().unwrap();
+    assert_eq!(Vec::from_iter(read.quotas.0.into_values()), [7]);
+    let customers = store.customers();
+    let updated = customers
+        .update(acme.id, &Default::default(), &Default::default())
+        .await;
+    updated.unwrap();
+    let select = db::sql("read quotas", "SELECT quotas FROM customers");
+    let stored = select.fetch_all(&store.database, |row| row.text("quotas"));
+    assert!(stored.await.unwrap()[0].contains("later"));
 }
 
 async fn create_customer(store: &Store, number: u64, text: &str) -> CustomerRecord {

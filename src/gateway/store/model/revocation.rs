@@ -23,6 +23,8 @@ pub enum Credential {
     /// The part of a caller's lifetime that begins when the revocation takes effect.
     Lifetime(CallerId),
     Webhook(WebhookId),
+    /// The URL or signing secret that a webhook had before a change.
+    WebhookDestination(WebhookId),
     /// The access that a lock suspends. The revocation holds until that of [`Self::Lock`].
     LockedAccess(Box<LockRecord>),
     /// A lock, which is revoked by unlocking.
@@ -180,6 +182,7 @@ impl fmt::Display for Credential {
             Self::Grant(id, grant) => write!(f, "grant {id} {grant}"),
             Self::Lifetime(id) => write!(f, "lifetime {id}"),
             Self::Webhook(id) => write!(f, "webhook {id}"),
+            Self::WebhookDestination(id) => write!(f, "webhook_destination {id}"),
             Self::LockedAccess(lock) => {
                 write!(
                     f,
@@ -218,6 +221,7 @@ impl FromStr for Credential {
             ["grant", id, grant] => Self::Grant(parse(id)?, parse(grant)?),
             ["lifetime", id] => Self::Lifetime(parse(id)?),
             ["webhook", id] => Self::Webhook(parse(id)?),
+            ["webhook_destination", id] => Self::WebhookDestination(parse(id)?),
             ["locked_access", lock] => Self::LockedAccess(
                 serde_json::from_slice(&STANDARD.decode(lock).map_err(drop)?).map_err(drop)?,
             ),

@@ -1,5 +1,7 @@
 //! Customers, which own groups.
 
+use std::collections::BTreeMap;
+
 use warren_core::{id::CustomerId, limits::quota::Quotas, metadata::MetadataUpdate};
 
 use super::{
@@ -66,8 +68,18 @@ impl CustomerRepository<'_> {
         }
         .await;
         let (mut tx, Updated { old, mut new }) = tx.continue_if_ok(checked).await?;
-        new.quotas.0.extend(&quotas.0);
-        new.quotas.0.retain(|_, limit| *limit > 0);
+        // Starting from the stored text keeps the quotas of a later version.
+        let read = sql(op, "SELECT quotas FROM customers WHERE id = $1").bind(id);
+        let limits = read.fetch_optional(&mut tx, limits_from_row).await?;
+        let mut limits = limits.unwrap_or_default();
+        limits.extend(
+            quotas
+                .0
+                .iter()
+                .map(|(quota, limit)| (quota.to_string(), *limit)),
+        );
+        limits.retain(|_, limit| *limit > 0);
+        new.quotas = known_quotas(&limits);
         let query = sql(
             op,
             format!("UPDATE customers SET {SET_METADATA}, quotas = $5 WHERE id = $4"),
@@ -75,7 +87,7 @@ impl CustomerRepository<'_> {
         query
             .bind_metadata(&new.metadata)
             .bind(id)
-            .bind(serde_json::to_string(&new.quotas).map_err(corrupt_quotas)?)
+            .bind(serde_json::to_string(&limits).map_err(corrupt_quotas)?)
             .execute(&mut tx)
             .await?;
         let mut lines = old.metadata.diff(&new.metadata);
@@ -179,8 +191,18 @@ pub(super) fn customer_from_row(row: &DbRow) -> Result<CustomerRecord> {
         name: row.parse("name")?,
         created_s: row.number("created_s")?,
         metadata: metadata_from_row(row)?,
-        quotas: serde_json::from_str(&row.text("quotas")?).map_err(corrupt_quotas)?,
+        quotas: known_quotas(&limits_from_row(row)?),
     })
+}
+
+/// Skips the quotas that only a later version knows, which may share the store during an upgrade.
+fn known_quotas(limits: &BTreeMap<String, u64>) -> Quotas {
+    let known = |(name, limit): (&String, &u64)| Some((name.parse().ok()?, *limit));
+    Quotas(limits.iter().filter_map(known).collect())
+}
+
+fn limits_from_row(row: &DbRow) -> Result<BTreeMap<String, u64>> {
+    serde_json::from_str(&row.text("quotas")?).map_err(corrupt_quotas)
 }
 
 fn corrupt_quotas(error: serde_json::Error) -> StoreError {

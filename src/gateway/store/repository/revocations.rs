@@ -210,6 +210,12 @@ pub(super) async fn apply(tx: &mut Transaction, revocation: &Revocation) -> Resu
             callers::limit_lifetime(tx, *id, revocation.effective_s).await?
         }
         Credential::Webhook(id) => webhooks::delete_row(tx, *id).await?,
+        // The new values are lost, and whoever has the old URL must get no more events.
+        Credential::WebhookDestination(id) => {
+            let describe =
+                || format!("~ webhook {id} paused, because its URL or secret is outdated");
+            return Ok(webhooks::pause(tx, *id).await?.then(describe));
+        }
         Credential::LockedAccess(lock) => {
             let is_restored =
                 !exists(tx, &Credential::Lock(lock.id)).await? && locks::insert(tx, lock).await?;

@@ -112,6 +112,9 @@ impl WebhookRepository<'_> {
             .bind(now_ms)
             .execute(&mut tx)
             .await?;
+        if change.url.is_some() {
+            revoke_destination(&mut tx, id).await?;
+        }
         tx.commit().await
     }
 
@@ -123,11 +126,12 @@ impl WebhookRepository<'_> {
         previous_expires_s: u64,
     ) -> Result<()> {
         let text = "UPDATE webhooks SET previous_secret = secret, secret = $2, previous_expires_s = $3 WHERE id = $1";
-        let rotate = sql("rotate a webhook's secret", text)
-            .bind(id)
-            .bind(secret)
-            .bind(previous_expires_s);
-        rotate.execute(self.db).await.map(drop)
+        let op = "rotate a webhook's secret";
+        let mut tx = self.db.begin(op, WriteLock::None).await?;
+        let rotate = sql(op, text).bind(id).bind(secret).bind(previous_expires_s);
+        rotate.execute(&mut tx).await?;
+        revoke_destination(&mut tx, id).await?;
+        tx.commit().await
     }
 
     /// Deletes a webhook with its deliveries.
@@ -136,6 +140,17 @@ impl WebhookRepository<'_> {
         delete_and_revoke(&mut tx, id).await?;
         tx.commit().await
     }
+}
+
+async fn revoke_destination(tx: &mut Transaction, id: WebhookId) -> Result<()> {
+    let revocation = Revocation::new(Credential::WebhookDestination(id), None, now_ms());
+    revocations::record(tx, [revocation]).await
+}
+
+/// Returns whether the webhook exists, and was not paused yet.
+pub(super) async fn pause(tx: &mut Transaction, id: WebhookId) -> Result<bool> {
+    let text = "UPDATE webhooks SET paused = 1 WHERE id = $1 AND paused = 0";
+    Ok(sql("pause a webhook", text).bind(id).execute(tx).await? > 0)
 }
 
 pub(super) async fn delete_and_revoke(tx: &mut Transaction, id: WebhookId) -> Result<()> {

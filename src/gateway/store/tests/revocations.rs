@@ -558,3 +558,42 @@ pub(super) async fn pending_agent_stays_revoked_with_its_token_after_a_restore(f
     let agent = restored.store.agents().get(agent).await.unwrap().unwrap();
     assert!(!agent.awaits_approval());
 }
+
+pub(super) async fn webhook_whose_destination_was_replaced_is_paused_after_a_restore(
+    fixture: TestStore,
+) {
+    let store = &fixture.store;
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("journal");
+    let journal = store.revocations().journal();
+    journal.open_file(&path).await.unwrap();
+    let moved = webhooks::create_webhook(store, 1, None, &[]).await;
+    let rotated = webhooks::create_webhook(store, 2, None, &[]).await;
+    let described = webhooks::create_webhook(store, 3, None, &[]).await;
+    let backup = export_store(store).await.unwrap();
+    let new_url = WebhookChange {
+        url: Some("https://example.org/".to_owned()),
+        ..WebhookChange::default()
+    };
+    let new_description = WebhookChange {
+        description: Some("new".to_owned()),
+        ..WebhookChange::default()
+    };
+    let webhooks = store.webhooks();
+    webhooks.update(moved, &new_url, 0).await.unwrap();
+    webhooks.rotate_secret(rotated, "new", 0).await.unwrap();
+    webhooks
+        .update(described, &new_description, 0)
+        .await
+        .unwrap();
+    sync_all(store).await;
+
+    let restored = restore(&fixture, &backup, &path).await;
+    sync_all(&restored.store).await;
+    for (id, is_replaced) in [(moved, true), (rotated, true), (described, false)] {
+        let is_paused =
+            async |store: &Store| store.webhooks().get(id).await.unwrap().unwrap().paused;
+        assert!(!is_paused(store).await);
+        assert_eq!(is_paused(&restored.store).await, is_replaced, "{id}");
+    }
+}
