@@ -210,6 +210,34 @@ fn deleting_a_group_does_not_reset_its_customers_quota() {
     );
 }
 
+#[test]
+fn leases_avoid_the_ports_that_resources_have_just_lost() {
+    let range = ports::reserve_range(100);
+    let dir = tempfile::tempdir().unwrap();
+    let [config, setup] = ["gateway.yaml", "setup.yaml"].map(|name| dir.path().join(name));
+    fs::write(&config, "{}").unwrap();
+    let mut site = Site::builder()
+        .gateway_args(&["--config", config.to_str().unwrap()])
+        .start();
+    let former = range.low..=range.high - 3;
+    let declare = |port| format!("db-{port}: {{target: 'db:1', listen: {port}}},");
+    for resources in [former.clone().map(declare).collect(), String::new()] {
+        let document = format!("groups: {{site: {{resources: {{{resources}}}}}}}");
+        fs::write(&setup, document).unwrap();
+        site.run_json(&["apply", "-f", setup.to_str().unwrap()]);
+    }
+    site.kill_gateway();
+    let document = format!("ingress: {{dedicated_ports: '{range}'}}");
+    fs::write(&config, document).unwrap();
+    site.restart_gateway();
+    for name in ["first", "second", "third"] {
+        let create = ["callers", "create", name, "--allow", "site/db"];
+        let caller = site.run_json(&[&create[..], &["--dedicated-port"]].concat());
+        let port = caller["caller"]["dedicated_ports"][0]["port"].as_u64();
+        assert!(port > Some((*former.end()).into()), "{caller}");
+    }
+}
+
 /// Two gateways with agents of the groups `site` and `acme/plant`. The second reaches the store
 /// through a relay.
 struct TwoGateways {

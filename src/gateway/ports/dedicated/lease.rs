@@ -9,11 +9,14 @@ use warren_fleet::{
 };
 use warren_net::sampled;
 use warren_store::{
-    CallerRecord, DedicatedPort, PortHolder, PortOwner, PortRecord, PortSaveOutcome, clock::now_s,
+    CallerRecord, DedicatedPort, PortHolder, PortOwner, PortRecord, PortSaveOutcome, QUARANTINE_S,
+    clock::now_s,
 };
 
 use crate::{
-    Ingress, IngressError, Reservation, bind, lease_error::LeaseError, port_allocator::LeaseRequest,
+    Ingress, IngressError, Reservation, bind,
+    lease_error::LeaseError,
+    port_allocator::{LeaseRequest, PortUse},
 };
 
 /// Maximum number of claims for one request. A claim fails if a peer gateway was faster.
@@ -135,11 +138,33 @@ impl Ingress {
                 PortSaveOutcome::PortTaken(port) => {
                     count_dedicated_port_event(DedicatedPortEvent::Conflict);
                     skipped.insert(port);
+                    // A peer is rarely faster twice.
+                    if attempt == 1 {
+                        self.quarantine_former_listen_ports().await?;
+                    }
                 }
                 PortSaveOutcome::CallerChanged => return Err(LeaseError::CallerChanged),
             }
         }
         Err(LeaseError::Contended)
+    }
+
+    /// Tells the allocator which ports were listen addresses before the range moved onto them. The
+    /// store refuses those for a longer quarantine, and the view has only dedicated ports.
+    async fn quarantine_former_listen_ports(&self) -> Result<(), LeaseError> {
+        let retired = self.store.listeners().list_retired(0, 0).await?;
+        let mut state = self.dedicated.state.lock();
+        for port in retired {
+            let end_s = port.retired_s + QUARANTINE_S;
+            if port.address.host.is_none() && end_s > now_s() {
+                let port_use = PortUse::Retired {
+                    owner: port.owner,
+                    at_s: end_s.saturating_sub(self.dedicated.quarantine.as_secs()),
+                };
+                state.set_use(port.address.port, port_use);
+            }
+        }
+        Ok(())
     }
 
     /// Binds a port for a resource. Adds the ports that other processes use to `skipped`.
