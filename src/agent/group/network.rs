@@ -221,10 +221,11 @@ impl RaftNetworkV2<Types> for RaftConnection {
             vote,
             meta: snapshot.meta,
         })?;
+        let allowance = transfer_allowance(snapshot.snapshot.len());
         let chunks = snapshot_chunks(self.envelope(peer), head, snapshot.snapshot);
         let mut client = self.pool.client(peer, &self.node.address);
         let send = timeout(
-            option.hard_ttl(),
+            option.hard_ttl() + allowance,
             client.snapshot(tokio_stream::iter(chunks)),
         );
         let sent = tokio::select! {
@@ -242,6 +243,12 @@ impl RaftNetworkV2<Types> for RaftConnection {
     }
 }
 
+/// Returns the time that `bytes` take on a link of 256 kbit/s, such as a thin uplink to the gateway's
+/// relay. It is zero for the usual entries of less than 16 KiB.
+fn transfer_allowance(bytes: usize) -> Duration {
+    Duration::from_millis(500 * (bytes as u64 / (16 << 10)))
+}
+
 // Every failure is `Unreachable`, which makes openraft back off instead of retrying immediately.
 impl RaftConnection {
     async fn send_heartbeat(
@@ -251,7 +258,8 @@ impl RaftConnection {
         let peer = self.peer_if_allowed()?;
         // Followers that cannot store entries still acknowledge heartbeats. Without heartbeats, a
         // leader that commits nothing loses its quorum, and can be replaced.
-        if self.log.commit_stall() > self.timing.quorum_wait_timeout() {
+        let (stall, waiting_bytes) = self.log.commit_stall();
+        if stall > self.timing.quorum_wait_timeout() + transfer_allowance(waiting_bytes) {
             return Err(Unreachable::from_string("no entries are being committed"));
         }
         let started = Instant::now();
@@ -287,9 +295,13 @@ impl RaftConnection {
     ) -> Result<AppendResponse, Unreachable<Types>> {
         let peer = self.peer_if_allowed()?;
         let rpc_timeout = self.append_timeout(peer);
+        let allowance = transfer_allowance(payload.len());
         let started = Instant::now();
-        let response = self.send_rpc(RaftRpc::Append, payload, rpc_timeout).await;
-        let elapsed = started.elapsed();
+        let response = self
+            .send_rpc(RaftRpc::Append, payload, rpc_timeout + allowance)
+            .await;
+        // The time on the wire says nothing about the peer's disk.
+        let elapsed = started.elapsed().saturating_sub(allowance);
         // The request carries the timeout, so the peer may report it slightly before it expires
         // here.
         let timed_out = elapsed >= rpc_timeout * 9 / 10;

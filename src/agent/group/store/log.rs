@@ -271,15 +271,16 @@ impl LogStore {
         self.cache.lock().committed.map_or(0, |id| id.index)
     }
 
-    /// Returns how long entries have been waiting without any being committed, or zero if none are
-    /// waiting.
-    pub(crate) fn commit_stall(&self) -> Duration {
+    /// Returns how long entries have been waiting without any being committed, and their size in
+    /// bytes. Both are zero if none are waiting.
+    pub(crate) fn commit_stall(&self) -> (Duration, usize) {
         let cache = self.cache.lock();
-        if cache.has_uncommitted_entries() {
-            cache.progress_at.elapsed()
-        } else {
-            Duration::ZERO
+        if !cache.has_uncommitted_entries() {
+            return (Duration::ZERO, 0);
         }
+        let first = cache.committed.map_or(0, |id| id.index + 1);
+        let lengths = cache.entries.range(first..).map(|(_, (_, length))| length);
+        (cache.progress_at.elapsed(), lengths.sum())
     }
 
     /// If the entries up to `applied` take more than `max_bytes`, returns the last one to purge. A

@@ -6,7 +6,9 @@ use openraft::ChangeMembers;
 use tokio::time::{Instant, sleep, timeout};
 use warren_core::{
     condition::ConditionKind,
+    config::Resource,
     group::{
+        signed_config::testing,
         state::{HealthState, RequestId},
         view::GroupView,
     },
@@ -434,4 +436,33 @@ async fn member_catches_up_after_each_restart() {
             .await;
     }
     cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_config_replicates_over_a_thin_link() {
+    let mut cluster = TestCluster::new();
+    cluster.has_thin_links = true;
+    cluster.start(1).await.bootstrap().await.unwrap();
+    cluster.join(2).await;
+    cluster.wait_for_voters(2).await;
+    // This takes twice as long to send as a small append may.
+    for number in 0..100 {
+        let resource = Resource {
+            description: "x".repeat(4_000),
+            ..Resource::new("db:5432".parse().unwrap())
+        };
+        let name = format!("db-{number}").parse().unwrap();
+        cluster.commit(testing::resource(name, resource));
+    }
+    let leader = cluster.leader().await;
+    cluster
+        .put_resource(leader, 1, "web")
+        .await
+        .unwrap()
+        .unwrap();
+    for number in [1, 2] {
+        cluster
+            .wait_for_view(number, "has the config", |view| has_resource(view, "web"))
+            .await;
+    }
 }

@@ -12,7 +12,8 @@ use std::{
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::{
-    net::{TcpListener, TcpSocket},
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpSocket, TcpStream},
     task::JoinHandle,
     time,
 };
@@ -62,6 +63,8 @@ pub(super) struct TestCluster {
     stored: Mutex<SignedConfig>,
     /// Whether members get the key when they start.
     pub(super) has_gateway: bool,
+    /// Whether peers send to the members that start from now on at only 100 kB/s.
+    pub(super) has_thin_links: bool,
     /// Members that are isolated in both directions.
     isolated: Arc<Mutex<BTreeSet<AgentId>>>,
     /// One-way partitions, as (from, to).
@@ -91,6 +94,34 @@ impl PeerDialer for PlaintextDialer {
     }
 }
 
+/// Returns an address that forwards to `to` at 100 kB/s per connection, and back at full speed.
+async fn start_thin_link(to: SocketAddr) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let forward = move |mut client: TcpStream| async move {
+        let mut server = TcpStream::connect(to).await?;
+        client.set_nodelay(true)?;
+        server.set_nodelay(true)?;
+        let (mut from_client, mut to_client) = client.split();
+        let (mut from_server, mut to_server) = server.split();
+        let send = async {
+            let mut chunk = vec![0; 4_096];
+            while let count @ 1.. = from_client.read(&mut chunk).await? {
+                time::sleep(Duration::from_micros(10 * count as u64)).await;
+                to_server.write_all(&chunk[..count]).await?;
+            }
+            to_server.shutdown().await
+        };
+        tokio::try_join!(send, tokio::io::copy(&mut from_server, &mut to_client))
+    };
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            tokio::spawn(forward(client));
+        }
+    });
+    address
+}
+
 impl TestCluster {
     pub(super) fn new() -> Self {
         Self {
@@ -102,6 +133,7 @@ impl TestCluster {
             key: KeyRing::generate().unwrap(),
             stored: Mutex::default(),
             has_gateway: true,
+            has_thin_links: false,
             isolated: Arc::default(),
             blocked_links: Arc::default(),
             reserved_ports: Vec::new(),
@@ -149,7 +181,10 @@ impl TestCluster {
     /// Starts a member on `address`. The member must not be running.
     pub(super) async fn start_at(&mut self, number: u64, address: SocketAddr) -> Group {
         let listener = TcpListener::bind(address).await.unwrap();
-        let options = self.options(number, address);
+        let options = match self.has_thin_links {
+            true => self.options(number, start_thin_link(address).await),
+            false => self.options(number, address),
+        };
         let dialer = Arc::new(PlaintextDialer(agent(number).to_string()));
         let group = Group::open_at(
             LogLocation::Directory(self.dir(number)),
