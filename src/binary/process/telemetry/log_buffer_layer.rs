@@ -35,7 +35,9 @@ impl LogBufferFilter {
             directives,
             debug_enabled,
         } = &*state;
-        let filter = if *debug_enabled {
+        // The last default level wins, and `debug` would be less than `trace`.
+        let is_tracing = directives.split(',').any(|it| it.trim() == "trace");
+        let filter = if *debug_enabled && !is_tracing {
             format!("{directives},debug")
         } else {
             directives.clone()
