@@ -41,7 +41,7 @@ pub(super) type ExchangePermit = Arc<[OwnedSemaphorePermit; 3]>;
 #[derive(Debug)]
 pub(super) struct ExchangeQueue {
     /// The `state` values of the sign-in attempts that have already exchanged an authorization
-    /// code.
+    /// code. The oldest are forgotten under load, but the provider accepts a code only once.
     used_attempts: Mutex<RateLimit<String>>,
     waiting: Pool,
     connections: Mutex<WeakMap<SocketAddr, Semaphore>>,
