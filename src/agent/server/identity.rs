@@ -17,6 +17,7 @@
 //! | `agent.locks` | The locks that gateways last reported | When they change |
 //! | `agent.pause` | The pauses that the agent knows | When one begins or ends |
 //! | `agent.pause-requested`, `agent.resume-requested` | Nothing | By `warren agent pause` and `resume` |
+//! | `secrets.counters` | The highest counter of each sealed secret | When a newer value arrives |
 //! | `gateways.json` | The known gateway URLs | When the agent learns or first uses one |
 //! | `peer.port`, `peer.address` | The address advertised to peers | On each start that detects it |
 //! | `leave-requested` | A request to leave the group on shutdown | By the uninstaller |

@@ -6,7 +6,7 @@ use std::{fs, io, path::Path};
 /// Name prefixes of the files that an agent or its Raft store creates.
 const OWNED_PREFIXES: [&str; 4] = ["agent.", "audit.", "peer.", "group."];
 /// Full names of an agent's other files.
-const OWNED_NAMES: [&str; 8] = [
+const OWNED_NAMES: [&str; 9] = [
     "ca-bundle.pem",
     "boot-id",
     "pending-approval",
@@ -15,6 +15,7 @@ const OWNED_NAMES: [&str; 8] = [
     "lock",
     "upgrade.json",
     "gateways.json",
+    "secrets.counters",
 ];
 
 /// Returns whether every entry in `dir` belongs to an agent. Also true if `dir` does not exist.
