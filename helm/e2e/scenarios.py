@@ -6,6 +6,7 @@ import json
 import os
 import re
 import signal
+import subprocess
 import sys
 import threading
 import time
@@ -234,7 +235,7 @@ def apply():
 
 @scenario(store=None)
 def guide():
-    """The Kubernetes guide leads to a verified login. A removed caller is refused, and an API customer stays."""
+    """The Kubernetes guide leads to a verified login. A removed caller is refused, and an SDK's customer stays."""
     warren.remove()
     warren.store = "broken"
     text = Path("docs/guides/kubernetes.md").read_text().replace("registry.example.com/warren", "warren")
@@ -264,7 +265,16 @@ def guide():
     for host in ("site-1-db.warren", "site-1-db.warren.svc", "site-1-db.warren.svc.cluster.local"):
         assert follow(login.replace("site-1-db.warren", host)) == "app\n"
 
-    warren.cli("customers", "create", "signed-up")
+    token = warren.cli_json("users", "create", "app", "--role", "admin")["token"]
+    forward = ["kubectl", "port-forward", "--namespace", "warren", f"service/{GATEWAY}", "8443:443"]
+    with subprocess.Popen(forward, stdout=subprocess.PIPE) as forwarding:
+        try:
+            assert b"Forwarding" in forwarding.stdout.readline()
+            settings = ("WARREN_API=https://localhost:8443", f"WARREN_CA={directory}/ca.pem", f"WARREN_TOKEN={token}")
+            sign_up = "from warren_sdk import Warren; Warren().customers.create(name='signed-up')"
+            run("env", *settings, f"PYTHONPATH=sdk/python:{os.environ['SDK_LIBRARIES']}", sys.executable, "-c", sign_up)
+        finally:
+            forwarding.terminate()
     values = files["gateway.yaml"]
     (directory / "gateway.yaml").write_text(values[: values.index("      etl: ")])
     follow(upgrade)
