@@ -10,9 +10,9 @@ from collections import Counter
 SESSIONS_PER_SECOND = 10
 POOLED_CONNECTIONS = 6
 TIMEOUT_SECONDS = 10
-# Pooled connections are reset when a drain times out. For 10 seconds, the node then routes their source ports to the
-# deleted pod (findings/conntrack-reset-keeps-backend.sh), so these are outside the range that new sessions use.
-POOL_PORTS = itertools.cycle(range(20_000, 30_000))
+# The node keeps routing a source port to a deleted pod: for 10 seconds after a reset, and for two minutes after an
+# unanswered SYN (findings/conntrack-reset-keeps-backend.sh shows the first). So the caller reuses no port that soon.
+SOURCE_PORTS = itertools.cycle(range(20_000, 30_000))
 
 
 class EchoTarget(socketserver.ThreadingTCPServer):
@@ -103,7 +103,7 @@ class Caller:
     def _open_session(self):
         opened, step = time.monotonic() - self.started, "connect"
         try:
-            with socket.create_connection(self.address, TIMEOUT_SECONDS) as connection:
+            with socket.create_connection(self.address, TIMEOUT_SECONDS, ("", next(SOURCE_PORTS))) as connection:
                 step = f"round trip from port {connection.getsockname()[1]}"
                 round_trip(connection)
             self.successes.append(time.monotonic())
@@ -114,7 +114,7 @@ class Caller:
         while not self.stopped.wait(0.2):
             was_open = False
             try:
-                with socket.create_connection(self.address, TIMEOUT_SECONDS, ("", next(POOL_PORTS))) as connection:
+                with socket.create_connection(self.address, TIMEOUT_SECONDS, ("", next(SOURCE_PORTS))) as connection:
                     while not self.stopped.wait(1 if was_open else 0):
                         round_trip(connection)
                         was_open = True
