@@ -106,6 +106,9 @@ fn pooled_connections_follow_a_dns_failover() {
             (get(address, "/").text() == "second").then_some(())
         })
         .is_some();
+        // The agent has declined a pooled session, but no caller has noticed.
+        let failed = site.run_list(&["sessions", "list", "--failed"]);
+        assert_eq!(failed.to_string(), "[]");
 
         get_concurrently(address, "/together", POOLED_CONNECTIONS);
         let rule = "add rule inet faults in ip daddr 127.0.0.2-127.0.0.3 drop";

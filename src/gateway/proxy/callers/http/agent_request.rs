@@ -1,6 +1,6 @@
 //! Sends one request to an agent over a new or pooled session, and returns the response.
 
-use std::{error::Error, time::Duration};
+use std::{error::Error, ops::ControlFlow, time::Duration};
 
 use axum::{
     body::Body,
@@ -286,19 +286,14 @@ impl HttpConnection {
             let request = Request::from_parts(head.clone(), std::mem::take(&mut body));
             let mut progress = RequestProgress::Sent;
             let outcome = if let Some((session, guard)) = pooled.take() {
-                let (head, first) = request.into_parts();
-                let (first, recorder) = record_body(first);
-                let request = Request::from_parts(head, Body::new(first));
-                let outcome = self
-                    .send_on_pooled(request, access, session, guard, &mut progress)
-                    .await;
-                if progress == RequestProgress::Declined
-                    && let Some(replayed) = recorder.replay()
-                {
-                    body = Body::new(replayed);
-                    continue;
+                let sending = self.send_on_pooled(request, access, session, guard, &mut progress);
+                match sending.await {
+                    ControlFlow::Break(outcome) => outcome,
+                    ControlFlow::Continue(replayed) => {
+                        body = replayed;
+                        continue;
+                    }
                 }
-                outcome
             } else {
                 let purpose = SessionPurpose::Request {
                     preface: Bytes::copy_from_slice(&preface.to_bytes()),
@@ -341,15 +336,19 @@ impl HttpConnection {
         reused.map_err(|chosen| *routed = Some(chosen)).ok()
     }
 
-    /// Sends the request on a session from the pool.
+    /// Sends the request on a session from the pool. If the agent declines it, returns the body for
+    /// another attempt.
     async fn send_on_pooled(
         &self,
-        mut request: Request<Body>,
+        request: Request<Body>,
         access: &Access,
         mut session: PooledSession,
         guard: RequestSession,
         progress: &mut RequestProgress,
-    ) -> Result<UpstreamResponse, UpstreamError> {
+    ) -> ControlFlow<Result<UpstreamResponse, UpstreamError>, Body> {
+        let (head, body) = request.into_parts();
+        let (body, recording) = record_body(body);
+        let mut request = Request::from_parts(head, Body::new(body));
         guard
             .recorder
             .set_request_summary(request_summary(request.method(), request.uri()));
@@ -391,12 +390,20 @@ impl HttpConnection {
         let read = tokio::select! {
             biased;
             read = exchange => read,
-            denial = watch => return Err(self.end_denied(guard, denial)),
+            denial = watch => return ControlFlow::Break(Err(self.end_denied(guard, denial))),
         };
-        match read {
+        if *progress == RequestProgress::Declined
+            && let Some(replayed) = recording.replay()
+        {
+            // Nothing has failed, and the target has not seen the request.
+            let detail = "the agent closed this idle session; the request moved to a new one";
+            guard.end(SessionOutcome::Closed, detail.to_owned());
+            return ControlFlow::Continue(Body::new(replayed));
+        }
+        ControlFlow::Break(match read {
             Ok(response) => Ok(UpstreamResponse { response, guard }),
             Err(error) => Err(self.end_lost(guard, &error)),
-        }
+        })
     }
 
     /// Sends the request on a new session.
