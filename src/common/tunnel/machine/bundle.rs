@@ -482,7 +482,7 @@ impl Bundle {
     }
 
     /// Whether queued bytes are waiting to be sent. If so,
-    /// [`TunnelEvent::Writable`](super::TunnelEvent::Writable) follows, possibly before the queue
+    /// [`TunnelEvent::Writable`] follows, possibly before the queue
     /// is empty. Returns `false` for an unknown session.
     pub fn has_backlog(&mut self, id: u64) -> bool {
         self.entry_mut(id).is_some_and(SessionEntry::has_backlog)
