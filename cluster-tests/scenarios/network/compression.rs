@@ -88,7 +88,7 @@ fn http_bodies_are_compressed_and_headers_are_not() {
     let web = site.create_resource_with("web", http_app::mirror(), &options);
     assert_eq!(http::get(web, "/large").unwrap().1.len(), LARGE_BODY_LEN);
     // The request line comes back in the body, so half of the data is compressible.
-    let long_path = format!("/?{}", "a".repeat(20_000));
+    let long_path = format!("/?{}", "a".repeat(10_000));
     http::get(web, &long_path).unwrap();
     let ratios = wait_for_ratios(&site, "web", 2);
     assert!(

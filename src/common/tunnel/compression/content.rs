@@ -126,16 +126,20 @@ impl StreamScanner {
             Part::ChunkSize | Part::FrameHeader => FRAME_HEADER_LEN,
         };
         let before = self.buffer.len();
-        let step = step.max(before).min(data.len());
+        let step = step.max(before).min(data.len()).min(MAX_HEAD_LEN - before);
         self.pieces += 1;
         self.buffer.extend_from_slice(&data[..step]);
         let parsed = match self.part {
-            _ if before >= MAX_HEAD_LEN || self.pieces > MAX_PIECES => self.give_up(),
+            _ if self.pieces > MAX_PIECES => self.give_up(),
             Part::Start => parse_start(&self.buffer, exchanges),
             Part::Head => parse_head(&self.buffer, exchanges).unwrap_or(self.give_up()),
             Part::ChunkSize => parse_chunk_size(&self.buffer).unwrap_or(self.give_up()),
             Part::Trailers => parse_trailers(&self.buffer).unwrap_or(self.give_up()),
             _ => parse_frame_header(&self.buffer),
+        };
+        let parsed = match parsed {
+            None if self.buffer.len() == MAX_HEAD_LEN => self.give_up(),
+            parsed => parsed,
         };
         let Some((len, next)) = parsed else {
             return step;

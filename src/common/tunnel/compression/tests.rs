@@ -156,6 +156,21 @@ fn nothing_is_compressed_after_malformed_http() {
 }
 
 #[test]
+fn limit_on_a_head_does_not_depend_on_where_writes_end() {
+    for (head_len, is_compressed) in [(16 * 1024, true), (16 * 1024 + 1, false)] {
+        let mut request = b"POST / HTTP/1.1\r\ncontent-length: 20000\r\nx: ".to_vec();
+        request.resize(head_len - 4, b'a');
+        request.extend(b"\r\n\r\n");
+        request.extend(rows(20_000));
+        for step in [2_500, 8_191, 16_000, MAX_BLOCK_LEN] {
+            let (mut gateway, mut agent) = started_pair();
+            let (_, compressed) = transfer(&mut gateway, &mut agent, &request, step);
+            assert_eq!(!compressed.is_empty(), is_compressed, "{head_len}, {step}");
+        }
+    }
+}
+
+#[test]
 fn nothing_is_compressed_or_decompressed_until_the_agent_starts() {
     let mut gateway = BlockCodec::new(TunnelRole::Gateway);
     let mut agent = BlockCodec::new(TunnelRole::Agent);
