@@ -71,6 +71,9 @@ struct Call {
 struct Report {
     port: u16,
     at: Duration,
+    /// When the gateway last failed to answer. It cannot know of the callers that it refused while it
+    /// was dead, so its lag counts from then.
+    silent_at: Duration,
     is_healthy: bool,
     is_critical: bool,
     is_canary: bool,
@@ -116,8 +119,7 @@ impl StatusOracle {
             }
             let violation = if have_most_failed(calls, report.at) {
                 findings.during_outage += 1;
-                report
-                    .is_healthy
+                (report.is_healthy && report.at >= report.silent_at + MAX_LAG)
                     .then_some("healthy while most sessions failed")
             } else if settled.contains(&report.port)
                 && have_all_succeeded(calls, report.at, report.is_canary)
@@ -195,15 +197,16 @@ impl Witness {
         read: impl Fn() -> Option<Value> + Send + 'static,
     ) {
         thread::spawn(move || {
+            let mut silent_at = Duration::ZERO;
             while let Some(is_idle) = self.0.upgrade().map(|all| lock(&all).calls.is_empty()) {
-                if !is_idle
-                    && let Some(status) = read()
-                    && let Some(evidence) = self.0.upgrade()
-                {
-                    let resources = items(&status["resources"]);
-                    lock(&evidence)
-                        .reports
-                        .extend(resources.filter_map(|one| Report::parse(gateway, &status, one)));
+                match ((!is_idle).then(&read), self.0.upgrade()) {
+                    (Some(Some(status)), Some(evidence)) => {
+                        let parse = |one| Report::parse(gateway, silent_at, &status, one);
+                        let reports = items(&status["resources"]).filter_map(parse);
+                        lock(&evidence).reports.extend(reports);
+                    }
+                    (Some(None), _) => silent_at = uptime(),
+                    _ => {}
                 }
                 sleep(POLL_INTERVAL);
             }
@@ -212,7 +215,12 @@ impl Witness {
 }
 
 impl Report {
-    fn parse(gateway: SocketAddr, group: &Value, resource: &Value) -> Option<Self> {
+    fn parse(
+        gateway: SocketAddr,
+        silent_at: Duration,
+        group: &Value,
+        resource: &Value,
+    ) -> Option<Self> {
         // Another resource's failure may be what makes the group critical.
         let is_explained = items(&group["resources"]).any(|one| one["severity"] == "critical");
         let subjects = items(&group["members"])
@@ -228,6 +236,7 @@ impl Report {
                 .parse()
                 .ok()?,
             at: uptime(),
+            silent_at,
             is_healthy: is_healthy(resource) || is_healthy(group) && resource["state"] != "unknown",
             is_critical: rated.any(|one| one["severity"] == "critical"),
             is_canary: resource["name"] == CANARY,
@@ -285,18 +294,21 @@ mod tests {
         });
         let oracle = StatusOracle::start();
         lock(&oracle.0).calls.insert(1, calls.collect());
-        for (second, is_healthy, violations) in [
-            (10, true, 0),
-            (10, false, 0),
-            (20, false, 1),
-            (50, true, 0),
-            (56, true, 1),
-            (56, false, 0),
+        for (second, silent_at, is_healthy, violations) in [
+            (10, 0, true, 0),
+            (10, 0, false, 0),
+            (20, 0, false, 1),
+            (50, 0, true, 0),
+            (56, 0, true, 1),
+            (56, 0, false, 0),
+            (56, 50, true, 0),
+            (66, 50, true, 1),
         ] {
             let at = Duration::from_secs(second);
             lock(&oracle.0).reports = vec![Report {
                 port: 1,
                 at,
+                silent_at: Duration::from_secs(silent_at),
                 is_healthy,
                 is_critical: !is_healthy,
                 is_canary: false,
