@@ -300,6 +300,14 @@ fn restored_store_waits_for_an_offline_group_and_a_restarted_one_does_not() {
     site.agents[0].restart();
     wait_for_port(&site, "last");
     assert_eq!(read_config(&site)["stale"], false);
+
+    // A copy of the whole directory differs from the original only in its files' creation times.
+    site.agents[0].process.kill();
+    site.kill_gateway();
+    copy_dir(&data, &backup);
+    copy_dir(&backup, &data);
+    site.restart_gateway();
+    assert_held(create(&site, "after-copy"));
 }
 
 #[test]

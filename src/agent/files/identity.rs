@@ -239,13 +239,10 @@ fn read_marker(dir: &Dir) -> io::Result<Option<String>> {
 }
 
 fn inode_digest(dir: &Dir) -> io::Result<Option<u64>> {
-    let metadata = dir.dir_metadata()?;
-    let created = metadata
-        .created()
-        .ok()
-        .and_then(|time| time.into_std().duration_since(std::time::UNIX_EPOCH).ok());
+    let created = warren_net::creation_time::of_file(&dir.try_clone()?.into_std_file())
+        .and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
     #[cfg(unix)]
-    let inode = cap_std::fs::MetadataExt::ino(&metadata);
+    let inode = cap_std::fs::MetadataExt::ino(&dir.dir_metadata()?);
     #[cfg(not(unix))]
     let inode = 0;
     // The root of every FUSE mount is inode 1, and that of every ext4 volume is inode 2.

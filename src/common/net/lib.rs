@@ -6,6 +6,7 @@
 
 pub mod blocking;
 pub mod conditions;
+pub mod creation_time;
 pub mod descriptors;
 pub mod dial;
 pub mod drain;

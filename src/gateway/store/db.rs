@@ -372,7 +372,7 @@ impl Database {
             return None;
         };
         let path = pool.connect_options().get_filename().to_owned();
-        warren_net::offload!(std::fs::metadata(path).ok()?.created().ok()).await
+        warren_net::offload!(warren_net::creation_time::of_path(&path)).await
     }
 
     /// Waits until this process has written to the database since the last call.
