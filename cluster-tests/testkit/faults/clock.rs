@@ -1,6 +1,6 @@
 //! Fakes the wall clock of child processes with libfaketime.
 
-use std::{fs, path::PathBuf};
+use std::{env, fs, path::PathBuf};
 
 use tempfile::TempDir;
 
@@ -32,10 +32,12 @@ impl FakeClock {
         fs::rename(temp_file, self.offset_file()).expect("write temporary file");
     }
 
-    /// Returns a launch environment whose processes use this clock.
+    /// Returns a launch environment whose processes use this clock. A static binary cannot load the
+    /// library, so they run `WARREN_DYNAMIC_BIN` if that is set.
     pub fn launch_env(&self) -> LaunchEnv {
         let library = requirements::libfaketime_path().expect("libfaketime is installed");
-        LaunchEnv::default()
+        env::var_os("WARREN_DYNAMIC_BIN")
+            .map_or_else(LaunchEnv::default, LaunchEnv::with_binary)
             .with_env("LD_PRELOAD", library.display().to_string())
             .with_env(
                 "FAKETIME_TIMESTAMP_FILE",
