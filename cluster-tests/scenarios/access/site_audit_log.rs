@@ -204,7 +204,12 @@ fn full_disk_stops_no_session_and_leaves_a_marker() {
     disk.fill();
     let payload = 1_234;
     (0..SESSIONS).for_each(|_| caller::verify_echo(echo, payload).unwrap());
+    let mut sessions = SESSIONS;
     eventually("the gateway shows the condition", TIMEOUT, || {
+        // The Raft log shares the disk. If it frees a page, one gap ends and another must begin.
+        disk.fill();
+        caller::verify_echo(echo, payload).unwrap();
+        sessions += 1;
         has_condition().then_some(())
     });
     disk.free_space();
@@ -222,7 +227,6 @@ fn full_disk_stops_no_session_and_leaves_a_marker() {
         .lines()
         .filter_map(|line| serde_json::from_str(line).ok())
         .collect();
-    // The Raft log shares the disk. If it frees a page, one gap ends and another begins.
     let gaps = entries.iter().filter(|entry| entry["event"] == "gap");
     let mut lost = 0;
     for gap in gaps {
@@ -238,7 +242,7 @@ fn full_disk_stops_no_session_and_leaves_a_marker() {
         .filter(|entry| entry["event"].as_str().unwrap().starts_with("session"))
         .count();
     assert!(
-        recorded as u64 + lost >= 2 * SESSIONS,
+        recorded as u64 + lost >= 2 * sessions,
         "{recorded} entries recorded, {lost} lost"
     );
 }
