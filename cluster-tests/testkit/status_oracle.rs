@@ -197,7 +197,8 @@ impl Witness {
         read: impl Fn() -> Option<Value> + Send + 'static,
     ) {
         thread::spawn(move || {
-            let mut silent_at = Duration::ZERO;
+            // A restarted gateway gets a new watcher, which has not seen the outage.
+            let mut silent_at = uptime();
             while let Some(is_idle) = self.0.upgrade().map(|all| lock(&all).calls.is_empty()) {
                 match ((!is_idle).then(&read), self.0.upgrade()) {
                     (Some(Some(status)), Some(evidence)) => {
