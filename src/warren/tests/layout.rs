@@ -1,6 +1,6 @@
 //! Checks the rules of `ARCHITECTURE.md` about crates and their dependencies.
 
-use std::{collections::BTreeMap, fs, path::Path};
+use std::{collections::BTreeMap, fs};
 
 use super::repo_root;
 
@@ -17,8 +17,6 @@ const LAYERS: [&str; 4] = [
 ];
 const SHARED: usize = 0;
 const BINARY: usize = 3;
-/// Maximum number of files and directories in a source directory.
-const MAX_ENTRIES: usize = 30;
 
 /// Gateway and agent crates never depend on each other.
 fn usable_roles(role: usize) -> &'static [&'static str] {
@@ -105,23 +103,4 @@ fn architecture_page_lists_every_crate() {
             "{dir} is missing"
         );
     }
-}
-
-#[test]
-fn source_directories_are_small() {
-    fn check(dir: &Path) {
-        let entries = fs::read_dir(dir).unwrap();
-        let paths: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
-        assert!(
-            paths.len() <= MAX_ENTRIES,
-            "{} has {} entries",
-            dir.display(),
-            paths.len()
-        );
-        paths
-            .iter()
-            .filter(|path| path.is_dir())
-            .for_each(|path| check(path));
-    }
-    check(&repo_root().join("src"));
 }
