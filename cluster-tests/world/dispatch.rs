@@ -36,7 +36,9 @@ impl Simulation {
         if !gateway_state.is_up(now) || gateway_state.drains > 0 {
             return;
         }
-        gateway_state.budget.deposit();
+        gateway_state
+            .balancer
+            .deposit_retry_budget(&self.resources[resource], at);
         let session = SimSession {
             gateway,
             gateway_boot: gateway_state.boot,
@@ -308,7 +310,9 @@ impl Simulation {
         self.check(|world| {
             invariants::outcomes::check_failure_has_cause(world, number, attempt, failed)
         });
-        if may_retry && self.gateways[gateway].budget.try_withdraw(at) {
+        let resource = &self.sessions[&number].resource;
+        let balancer = &mut self.gateways[gateway].balancer;
+        if may_retry && balancer.try_withdraw_retry_budget(resource, at) {
             self.run_log.record_retry(gateway, at);
             self.check(|world| invariants::bounds::check_retry_budget(world, gateway));
             self.try_next_member(number);

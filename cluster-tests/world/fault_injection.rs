@@ -206,7 +206,7 @@ impl Simulation {
                     drains,
                     frozen_until,
                     view,
-                    ..SimGateway::new(number, boot, at)
+                    ..SimGateway::new(number, boot)
                 };
                 self.run_log.reset_gateway(number);
                 self.queue.schedule(

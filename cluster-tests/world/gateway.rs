@@ -1,10 +1,8 @@
-//! One gateway's process: tunnels, the members' reports, the balancer and the retry budget.
+//! One gateway's process: tunnels, the members' reports and the balancer.
 
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
-use warren_balance::{
-    Balancer, Candidate, RetryBudget, RoutingPlan, RoutingRequest, TunnelAvailability,
-};
+use warren_balance::{Balancer, Candidate, RoutingPlan, RoutingRequest, TunnelAvailability};
 use warren_core::{
     group::{
         signed_config::SettingKey,
@@ -36,7 +34,6 @@ pub(crate) struct SimGateway {
     /// store.
     pub(crate) view: Option<Arc<GroupState>>,
     pub(crate) balancer: Balancer,
-    pub(crate) budget: RetryBudget,
     pub(crate) drains: u32,
 }
 
@@ -53,7 +50,7 @@ pub(crate) struct MemberEntry {
 }
 
 impl SimGateway {
-    pub(crate) fn new(number: usize, boot: u32, now: Instant) -> Self {
+    pub(crate) fn new(number: usize, boot: u32) -> Self {
         Self {
             number,
             is_alive: true,
@@ -64,7 +61,6 @@ impl SimGateway {
             members: BTreeMap::new(),
             view: None,
             balancer: Balancer::default(),
-            budget: RetryBudget::new(now),
             drains: 0,
         }
     }

@@ -101,7 +101,7 @@ impl Simulation {
             ids: agents.iter().map(|agent| agent.id).collect(),
             agents,
             gateways: (0..setup.gateways)
-                .map(|number| SimGateway::new(number, 1, base))
+                .map(|number| SimGateway::new(number, 1))
                 .collect(),
             resources: (0..setup.policies.len())
                 .map(|n| format!("r{n}").parse().unwrap())

@@ -7,7 +7,7 @@ use warren_core::group::state::MemberAdminState;
 use super::RunLog;
 use crate::{agent::SLOTS, simulation::Simulation};
 
-/// The budget is 20% of first attempts, plus ten per second, plus an initial 100.
+/// Each resource's budget is 20% of first attempts, plus ten per second, plus an initial 100.
 pub(crate) fn check_retry_budget(world: &Simulation, gateway: usize) -> Result<(), String> {
     for seconds in [1, 10, 60] {
         let within = Duration::from_secs(seconds);
@@ -19,7 +19,8 @@ pub(crate) fn check_retry_budget(world: &Simulation, gateway: usize) -> Result<(
             world.instant(),
             Duration::from_secs(86_400),
         );
-        let most = first / 5 + 10 * usize::try_from(seconds).unwrap() + 101;
+        let reserve = 10 * usize::try_from(seconds).unwrap() + 101;
+        let most = first / 5 + reserve * world.resources.len();
         if retries > most {
             return Err(format!(
                 "{retries} retries within {seconds} s at g{gateway}, {first} first tries"

@@ -65,7 +65,7 @@ use path_breakers::PathBreakers;
 pub use path_breakers::{MAX_CONSECUTIVE_MISSES, ResponseExpectation};
 pub use response::{PathFault, Response};
 pub use response_times::SlowEvidence;
-pub use retry_budget::RetryBudget;
+use retry_budget::RetryBudget;
 pub use sticky::{MAX_LOAD_FACTOR, MIN_SESSION_ALLOWANCE, caller_key};
 use turns::Turns;
 
@@ -232,6 +232,8 @@ pub struct Balancer {
     disconnected: BTreeMap<AgentId, DisconnectedMember>,
     paths: BTreeMap<Name, PathBreakers>,
     turns: BTreeMap<Name, Turns>,
+    /// One for each resource, so that a failing target cannot spend the retries of the others.
+    retry_budgets: BTreeMap<Name, RetryBudget>,
     /// Until when each resource's sessions go to the least loaded member. See
     /// [`Self::start_rebalancing`].
     rebalancing_until: BTreeMap<Name, Instant>,
@@ -339,6 +341,7 @@ impl Balancer {
     pub fn retain_resources(&mut self, exists: impl Fn(&Name) -> bool) {
         self.turns.retain(|resource, _| exists(resource));
         self.paths.retain(|resource, _| exists(resource));
+        self.retry_budgets.retain(|resource, _| exists(resource));
         self.rebalancing_until
             .retain(|resource, _| exists(resource));
     }
@@ -470,6 +473,25 @@ impl Balancer {
             || PathBreakers::default().expectation(),
             PathBreakers::expectation,
         )
+    }
+
+    /// Credits the resource's retry budget for a new session.
+    pub fn deposit_retry_budget(&mut self, resource: &Name, now: Instant) {
+        // A name that has never been routed may not exist, and must not take up memory.
+        if self.paths.contains_key(resource) {
+            self.retry_budget(resource, now).deposit();
+        }
+    }
+
+    /// Spends one of the resource's retries. Returns `false` if its budget is exhausted.
+    pub fn try_withdraw_retry_budget(&mut self, resource: &Name, now: Instant) -> bool {
+        self.retry_budget(resource, now).try_withdraw(now)
+    }
+
+    fn retry_budget(&mut self, resource: &Name, now: Instant) -> &mut RetryBudget {
+        self.retry_budgets
+            .entry(resource.clone())
+            .or_insert_with(|| RetryBudget::new(now))
     }
 
     /// Records the outcome of opening a session on `agent`.

@@ -1,4 +1,4 @@
-//! A retry budget, which keeps retries from doubling the load on a failing group.
+//! A retry budget, which keeps retries from doubling the load on a failing target.
 
 use std::time::Instant;
 
@@ -13,13 +13,13 @@ const MAX_BALANCE: f64 = INITIAL_BALANCE + 1_000.0 * RETRY_COST;
 
 /// Allows one retry for every five first attempts, and at least ten retries per second.
 #[derive(Debug)]
-pub struct RetryBudget {
+pub(super) struct RetryBudget {
     balance: f64,
     refilled_at: Instant,
 }
 
 impl RetryBudget {
-    pub fn new(now: Instant) -> Self {
+    pub(super) fn new(now: Instant) -> Self {
         Self {
             balance: INITIAL_BALANCE,
             refilled_at: now,
@@ -27,12 +27,12 @@ impl RetryBudget {
     }
 
     /// Credits the budget for a session's first attempt.
-    pub fn deposit(&mut self) {
+    pub(super) fn deposit(&mut self) {
         self.balance = (self.balance + 1.0).min(MAX_BALANCE);
     }
 
     /// Spends one retry. Returns `false` if the budget is exhausted.
-    pub fn try_withdraw(&mut self, now: Instant) -> bool {
+    pub(super) fn try_withdraw(&mut self, now: Instant) -> bool {
         let floor = now
             .saturating_duration_since(self.refilled_at)
             .as_secs_f64()

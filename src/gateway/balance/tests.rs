@@ -939,6 +939,39 @@ fn retry_budget_allows_20_percent_plus_ten_per_second() {
     );
 }
 
+/// Fails 1,000 sessions to `db`, each of which wants a retry. Returns how many get one.
+fn count_retries_of_failing_target(fixture: &mut Fixture) -> u32 {
+    let mut retries = 0;
+    for _ in 0..1_000 {
+        fixture.rank(Policy::P2c, &[candidate(1), candidate(2)], &[]);
+        let Fixture {
+            balancer, db, now, ..
+        } = fixture;
+        balancer.deposit_retry_budget(db, *now);
+        retries += u32::from(balancer.try_withdraw_retry_budget(db, *now));
+    }
+    retries
+}
+
+#[test]
+fn failing_target_gets_one_retry_for_five_sessions() {
+    let mut fixture = Fixture::with_members(2);
+    assert_eq!(count_retries_of_failing_target(&mut fixture), 100 + 200);
+}
+
+#[test]
+fn failing_target_does_not_spend_the_retries_of_another_resource() {
+    let mut fixture = Fixture::with_members(2);
+    count_retries_of_failing_target(&mut fixture);
+
+    let other = "erp".parse().unwrap();
+    assert!(
+        fixture
+            .balancer
+            .try_withdraw_retry_budget(&other, fixture.now)
+    );
+}
+
 fn any_candidate(number: u64) -> impl Strategy<Value = Candidate> {
     let tunnels = prop_oneof![
         4 => Just(TunnelAvailability::Serving),

@@ -19,7 +19,7 @@ use tonic::transport::Channel;
 use tracing::{debug, warn};
 use warren_api::{convert::Snapshot, v1::control_client::ControlClient};
 use warren_balance::{
-    Balancer, OpenOutcome, OutlierEvidence, PathOutcome, Response, RetryBudget, RoutedSession,
+    Balancer, OpenOutcome, OutlierEvidence, PathOutcome, Response, RoutedSession,
     routing_inputs::RoutingInputs,
 };
 use warren_core::{
@@ -79,7 +79,6 @@ pub(super) struct GroupEntryState {
     pub(super) balancer: Balancer,
     pub(super) usage: GroupUsage,
     pub(super) outcomes: GroupOutcomes,
-    retry_budget: RetryBudget,
     /// The agents that are connected to peer gateways. They count while `peer_reports` is recent.
     pub(super) remote_agents: BTreeMap<AgentId, RemoteAgent>,
     /// See [`super::PeerGroupReports::unreachable_agents`].
@@ -115,7 +114,6 @@ impl GroupEntry {
             pacing: InboundPacing::default(),
             balancer: Balancer::default(),
             usage: GroupUsage::new(registry.peer_reports.clone(), now),
-            retry_budget: RetryBudget::new(now),
             outcomes: GroupOutcomes::new(now),
             unreachable_agents: Vec::new(),
             remote_agents: BTreeMap::new(),
@@ -420,12 +418,14 @@ impl GroupEntry {
         with(&mut self.health.lock())
     }
 
-    pub fn deposit_retry_budget(&self) {
-        self.state.lock().retry_budget.deposit();
+    pub fn deposit_retry_budget(&self, resource: &Name, now: Instant) {
+        let balancer = &mut self.state.lock().balancer;
+        balancer.deposit_retry_budget(resource, now);
     }
 
-    pub fn try_withdraw_retry_budget(&self, now: Instant) -> bool {
-        self.state.lock().retry_budget.try_withdraw(now)
+    pub fn try_withdraw_retry_budget(&self, resource: &Name, now: Instant) -> bool {
+        let balancer = &mut self.state.lock().balancer;
+        balancer.try_withdraw_retry_budget(resource, now)
     }
 
     pub(super) fn tunnels(&self) -> Vec<Arc<AgentTunnel>> {

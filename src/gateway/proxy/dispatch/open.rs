@@ -88,7 +88,7 @@ pub(super) async fn open_with_retries(
         None
     };
     // Retries are paid for by new sessions, so a failing target gets a bounded share more.
-    group.deposit_retry_budget();
+    group.deposit_retry_budget(&key.resource, Instant::now());
     let arrived = tokio::time::Instant::now();
     let mut opener = SessionOpener {
         dispatcher,
@@ -348,7 +348,9 @@ impl SessionOpener<'_> {
     }
 
     fn withdraw_retry(&self) -> bool {
-        self.group.try_withdraw_retry_budget(Instant::now())
+        let resource = &self.access.request.key.resource;
+        self.group
+            .try_withdraw_retry_budget(resource, Instant::now())
     }
 
     /// Records a failed attempt, and returns the caller's error if it was the last.
