@@ -238,6 +238,16 @@ impl PostgresClient {
         }
     }
 
+    /// Sends a `CancelRequest` on a new connection, and returns that connection.
+    fn send_cancel(&self, address: SocketAddr) -> TcpStream {
+        let header = [16_u32, 80_877_102].map(u32::to_be_bytes).concat();
+        let mut stream = TcpStream::connect(address).unwrap();
+        stream
+            .write_all(&[&header[..], &self.cancel_key].concat())
+            .unwrap();
+        stream
+    }
+
     fn send_query(&mut self, sql: &str) {
         let length = u32::try_from(sql.len() + 5).unwrap().to_be_bytes();
         self.stream
@@ -246,10 +256,8 @@ impl PostgresClient {
     }
 }
 
-#[test]
-#[ignore = "needs PostgreSQL"]
-fn late_cancel_does_not_affect_later_statement() {
-    let fixture = PostgresFixture::new(&[PASSWORD]);
+/// Runs `warren connect`, and returns its local address, at which clients need no password.
+fn start_connect(fixture: &PostgresFixture) -> (Process, SocketAddr) {
     let ca = fixture.site.ca_path();
     let args = [
         "connect",
@@ -273,6 +281,54 @@ fn late_cancel_does_not_affect_later_statement() {
         .unwrap()
         .parse()
         .unwrap();
+    (connect, address)
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn one_address_cancels_many_queries_at_once() {
+    let fixture = PostgresFixture::new(&[PASSWORD]);
+    let (_connect, address) = start_connect(&fixture);
+    let mut clients: Vec<_> = (0..30).map(|_| PostgresClient::connect(address)).collect();
+    for client in &mut clients {
+        client.send_query("SELECT pg_sleep(60)");
+    }
+    let sleeping = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
+    eventually("all queries run", TIMEOUT, || {
+        (fixture.query(sleeping) == "30").then_some(())
+    });
+
+    let _requests: Vec<_> = clients
+        .iter()
+        .map(|client| client.send_cancel(address))
+        .collect();
+    for client in &mut clients {
+        let error = client.read_until_ready().unwrap();
+        assert!(error.contains("canceling statement"), "{error}");
+    }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn replayed_cancel_request_is_rate_limited() {
+    let fixture = PostgresFixture::new(&[PASSWORD]);
+    let (_connect, address) = start_connect(&fixture);
+    let client = PostgresClient::connect(address);
+
+    let requests: Vec<_> = (0..80).map(|_| client.send_cancel(address)).collect();
+    for mut request in requests {
+        caller::wait_for_close(&mut request, TIMEOUT).unwrap();
+    }
+
+    let sessions = fixture.site.sessions("shop").len();
+    assert!((10..80).contains(&sessions), "{sessions} sessions");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn late_cancel_does_not_affect_later_statement() {
+    let fixture = PostgresFixture::new(&[PASSWORD]);
+    let (_connect, address) = start_connect(&fixture);
     let mut client = PostgresClient::connect(address);
     client.send_query("SELECT pg_sleep(60)");
     fixture.wait_for_sleep_query();

@@ -4,13 +4,9 @@
 //! Each protocol's [`Frontend`] performs the handshake. This module enforces the limits on
 //! unauthenticated connections and provides what a frontend needs from the gateway.
 
-use std::{
-    collections::BTreeMap,
-    error::Error,
-    net::{IpAddr, SocketAddr},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, error::Error, net::SocketAddr, sync::Arc};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use rustls::{ServerConfig, server::ClientHello};
 use tokio::{io::AsyncWriteExt, time::timeout};
@@ -38,8 +34,7 @@ use authorized_caller::LoginCaller;
 use frontend_context::ConnectionContext;
 use greeting_cache::GreetingCache;
 
-/// Maximum number of query cancellations with a valid key per second from one address. Bursts may
-/// be twice that.
+/// Maximum number of query cancellations per second for one session. Bursts may be twice that.
 const CANCELS_PER_SECOND: u32 = 5;
 
 /// Runs the frontends of all login protocols.
@@ -50,7 +45,7 @@ pub(super) struct LoginServer {
     protocols: BTreeMap<LoginProtocol, ProtocolHandler>,
     tls12: Arc<ServerConfig>,
     greetings: GreetingCache,
-    cancel_limiter: Mutex<RateLimit<IpAddr>>,
+    cancel_limiter: Mutex<RateLimit<Bytes>>,
 }
 
 /// What is known about a connection's destination before its handshake.
@@ -251,6 +246,6 @@ fn report_handshake_error<T>(
 
 /// Prefixes a cancel key with the protocol's name, so that keys of different protocols cannot
 /// collide.
-fn scoped_cancel_key(protocol: LoginProtocol, key: &[u8]) -> bytes::Bytes {
+fn scoped_cancel_key(protocol: LoginProtocol, key: &[u8]) -> Bytes {
     [protocol.as_str().as_bytes(), b"/", key].concat().into()
 }

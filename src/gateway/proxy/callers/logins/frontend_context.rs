@@ -17,10 +17,7 @@ use warren_access::{
     AccessRequest, CallerPermissions, Credential, EntryPoint, PortLease, Principal,
     token_owner::AuthError,
 };
-use warren_core::{
-    config::{LoginProtocol, Protocol, resource_in_user},
-    limits::preauth_admission::client_source_address,
-};
+use warren_core::config::{LoginProtocol, Protocol, resource_in_user};
 use warren_fleet::{metrics::count_rejected_request, resource_key::ResourceKey};
 use warren_net::tls::TlsStream;
 use warren_protocols::{
@@ -275,12 +272,9 @@ impl FrontendContext for ConnectionContext {
             debug!(%remote_addr, "ignored a query cancellation request with an unknown key");
             return;
         };
-        // Clients send the key without TLS, so it can be replayed.
-        let is_admitted = self
-            .server
-            .cancel_limiter
-            .lock()
-            .admit(client_source_address(remote_addr.ip()), Instant::now());
+        // Clients send the key without TLS, so it can be replayed. The limit is for each key,
+        // because one address may have the sessions of all customers.
+        let is_admitted = self.server.cancel_limiter.lock().admit(key, Instant::now());
         if !is_admitted {
             count_rejected_request("cancel_rate_limited");
             return;
