@@ -68,7 +68,8 @@ use webhooks::{
     event_is_recorded_once_and_only_by_the_lease_holder,
     events_reach_only_their_customers_webhooks,
     gateway_events_reach_only_receivers_and_the_global_scope,
-    receiver_with_a_backlog_does_not_crowd_out_others,
+    receiver_with_a_backlog_does_not_crowd_out_others, refused_event_does_not_hold_up_later_ones,
+    repaired_endpoint_gets_its_backlog_in_order,
 };
 
 const NOW: u64 = 1_800_000_000;
@@ -202,6 +203,8 @@ on_each_store![
     gateway_events_reach_only_receivers_and_the_global_scope,
     receiver_with_a_backlog_does_not_crowd_out_others,
     deliveries_are_ordered_per_group_and_pruned,
+    refused_event_does_not_hold_up_later_ones,
+    repaired_endpoint_gets_its_backlog_in_order,
     idempotency_key_is_claimed_once_per_day,
     leases_leave_nothing_behind_and_displace_nothing,
     busy_tenant_evicts_only_its_own_lease_entries,

@@ -306,6 +306,74 @@ pub(super) async fn deliveries_are_ordered_per_group_and_pruned(fixture: TestSto
     assert!(store.deliveries().count_pending().await.unwrap().is_empty());
 }
 
+/// Makes the attempts that are due at `now_ms`, and those that follow from them. `respond` returns
+/// the endpoint's status for an event's type. Returns the types in the order of their attempts.
+async fn attempt_due(store: &Store, now_ms: u64, respond: impl Fn(&str) -> u32) -> Vec<String> {
+    let deliveries = store.deliveries();
+    let mut kinds = Vec::new();
+    while let Some(due) = deliveries.list_due(now_ms, 9, 9).await.unwrap().pop() {
+        let delivery = deliveries.get(&due.destination, due.event).await.unwrap();
+        let kind = delivery.unwrap().event.kind;
+        let status = respond(&kind);
+        kinds.push(kind);
+
+        let (state, next_attempt_ms) = match status {
+            200 => (DeliveryState::Delivered, None),
+            _ => (DeliveryState::Pending, Some(now_ms + 1)),
+        };
+        let attempt = AttemptRecord {
+            destination: due.destination,
+            event: due.event,
+            state,
+            ended_ms: now_ms,
+            next_attempt_ms,
+            status,
+            error: String::new(),
+            remaining: Vec::new(),
+        };
+        assert!(
+            deliveries
+                .record_attempts(GATEWAY, &[attempt])
+                .await
+                .unwrap()
+        );
+    }
+    kinds
+}
+
+pub(super) async fn refused_event_does_not_hold_up_later_ones(fixture: TestStore) {
+    let store = &fixture.store;
+    let group = create_site(store, 1, None).await;
+    create_webhook(store, 1, None, &[]).await;
+    assert!(record(store, group, 0, &["new1", "new2", "down", "up"]).await);
+    let respond = |kind: &str| if kind.starts_with("new") { 400 } else { 200 };
+
+    assert_eq!(
+        attempt_due(store, NOW_MS, respond).await,
+        ["new1", "new2", "down", "up"]
+    );
+    assert_eq!(
+        attempt_due(store, NOW_MS + 1, respond).await,
+        ["new1", "new2"]
+    );
+}
+
+pub(super) async fn repaired_endpoint_gets_its_backlog_in_order(fixture: TestStore) {
+    let store = &fixture.store;
+    let group = create_site(store, 1, None).await;
+    create_webhook(store, 1, None, &[]).await;
+    assert!(record(store, group, 0, &["a", "b", "c"]).await);
+
+    assert_eq!(attempt_due(store, NOW_MS, |_| 503).await, ["a"]);
+    // An endpoint with the wrong signing secret refuses everything.
+    attempt_due(store, NOW_MS + 1, |_| 400).await;
+    assert_eq!(due(store, NOW_MS + 2).await, ["a"]);
+    assert_eq!(
+        attempt_due(store, NOW_MS + 2, |_| 200).await,
+        ["a", "b", "c"]
+    );
+}
+
 pub(super) async fn gateway_events_reach_only_receivers_and_the_global_scope(fixture: TestStore) {
     let store = &fixture.store;
     let deliveries = store.deliveries();

@@ -2,6 +2,10 @@
 //!
 //! Of the pending deliveries of one group to one destination, only the oldest is scheduled. That
 //! keeps a group's events in order, without one group holding up another.
+//!
+//! An endpoint may refuse one event forever, and accept all others. Each such refusal therefore
+//! schedules the next event too. If that is refused as well, it goes back to waiting, so an
+//! endpoint that has refused everything gets the events in order once it is repaired.
 
 use std::collections::BTreeMap;
 
@@ -17,6 +21,9 @@ use crate::{
 /// No backoff is this long. An attempt that is further ahead was scheduled before the clock was set
 /// back.
 const MAX_WAIT_MS: u64 = 3_600_000;
+
+/// The HTTP statuses that refuse a request's content (RFC 9110, section 15.5), as an SQL list.
+const REFUSALS: &str = "(400, 413, 422)";
 
 const SELECT: &str = "SELECT e.id, e.type, e.subject, e.source, e.created_ms, e.data, d.state, d.attempts, \
     d.next_attempt_ms, d.retry_until_ms, d.last_attempt_ms, d.last_status, d.last_error, d.remaining \
@@ -134,9 +141,14 @@ impl DeliveryRepository<'_> {
             return Ok(false);
         };
         for attempt in attempts {
-            let update = "UPDATE deliveries SET state = $3, attempts = attempts + 1, next_attempt_ms = $4, \
+            let update = format!(
+                "UPDATE deliveries SET state = $3, attempts = attempts + 1, \
+                next_attempt_ms = CASE WHEN $6 IN {REFUSALS} AND EXISTS (SELECT 1 FROM deliveries older \
+                    WHERE older.destination = $1 AND older.group_id = deliveries.group_id \
+                    AND older.state = 'pending' AND older.event < $2) THEN NULL ELSE $4 END, \
                 last_attempt_ms = $5, last_status = $6, last_error = $7, remaining = $8 \
-                WHERE destination = $1 AND event = $2 RETURNING group_id";
+                WHERE destination = $1 AND event = $2 RETURNING group_id"
+            );
             let group = sql(op, update)
                 .bind(&attempt.destination)
                 .bind(attempt.event)
@@ -149,7 +161,14 @@ impl DeliveryRepository<'_> {
                 .fetch_optional(&mut tx, |row| row.text("group_id"))
                 .await?;
             if let Some(group) = group {
-                schedule_oldest(&mut tx, &attempt.destination, &group, attempt.ended_ms).await?;
+                schedule_next(
+                    &mut tx,
+                    &attempt.destination,
+                    &group,
+                    attempt.event,
+                    attempt.ended_ms,
+                )
+                .await?;
             }
         }
         tx.commit().await.map(|()| true)
@@ -220,12 +239,28 @@ pub(crate) async fn schedule_oldest(
     group: &str,
     now_ms: u64,
 ) -> Result<()> {
-    let text = "UPDATE deliveries SET next_attempt_ms = $3 WHERE destination = $1 AND next_attempt_ms IS NULL \
-        AND event = (SELECT min(event) FROM deliveries WHERE destination = $1 AND group_id = $2 AND state = 'pending')";
+    schedule_next(tx, destination, group, EventId::default(), now_ms).await
+}
+
+/// Like [`schedule_oldest`], but skips the refused deliveries up to `attempted`, which have had
+/// their turn.
+async fn schedule_next(
+    tx: &mut Transaction,
+    destination: &Destination,
+    group: &str,
+    attempted: EventId,
+    now_ms: u64,
+) -> Result<()> {
+    let text = format!(
+        "UPDATE deliveries SET next_attempt_ms = $3 WHERE destination = $1 AND next_attempt_ms IS NULL \
+        AND event = (SELECT min(event) FROM deliveries WHERE destination = $1 AND group_id = $2 AND state = 'pending' \
+            AND (event > $4 OR last_status NOT IN {REFUSALS}))"
+    );
     sql("schedule a delivery", text)
         .bind(destination)
         .bind(group)
         .bind(now_ms)
+        .bind(attempted)
         .execute(tx)
         .await
         .map(drop)
