@@ -170,10 +170,11 @@ impl TunnelSlot {
         let wait = match refused {
             true => {
                 let max = match reason {
-                    DisconnectReason::Fenced => timeouts.max_delay_while_fenced,
+                    // A revocation is permanent.
+                    DisconnectReason::Revoked => Duration::MAX,
                     // The dial looks for a new password. It does not resend a rejected one.
                     DisconnectReason::ProxyRefused => Backoff::REJECTED.min,
-                    _ => Duration::MAX,
+                    _ => timeouts.max_delay_while_rejected,
                 };
                 self.permanent_backoff.next_delay_capped(max, random)
             }

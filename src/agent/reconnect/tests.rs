@@ -147,7 +147,7 @@ fn permanent_failures_are_retried_slowly_forever() {
     fixture.disconnect(0, 11, DisconnectReason::Unauthorized, 0);
     assert_eq!(fixture.dial_delay(0), Backoff::REJECTED.min);
     fixture.advance_to_timeout();
-    fixture.disconnect(0, 12, DisconnectReason::Protocol, u64::MAX);
+    fixture.disconnect(0, 12, DisconnectReason::Revoked, u64::MAX);
     assert_eq!(fixture.dial_delay(0).as_secs(), 299);
     fixture.uplink.on_credential_changed(fixture.now);
     assert_eq!(fixture.advance_to_timeout(), [dial(0, 0, 13)]);
@@ -156,13 +156,20 @@ fn permanent_failures_are_retried_slowly_forever() {
 }
 
 #[test]
-fn agent_whose_identity_is_in_use_keeps_dialing_every_20_seconds() {
-    let mut fixture = Fixture::new(1, 1);
-    for epoch in 1..=10 {
-        fixture.advance_to_timeout();
-        fixture.disconnect(0, epoch, DisconnectReason::Fenced, u64::MAX);
+fn rejection_that_can_end_is_retried_every_20_seconds() {
+    for reason in [
+        DisconnectReason::Fenced,
+        DisconnectReason::Unauthorized,
+        DisconnectReason::Protocol,
+        DisconnectReason::VersionMismatch,
+    ] {
+        let mut fixture = Fixture::new(1, 1);
+        for epoch in 1..=10 {
+            fixture.advance_to_timeout();
+            fixture.disconnect(0, epoch, reason, u64::MAX);
+        }
+        assert_eq!(fixture.dial_delay(0).as_secs(), 19, "{reason:?}");
     }
-    assert_eq!(fixture.dial_delay(0).as_secs(), 19);
 }
 
 #[test]

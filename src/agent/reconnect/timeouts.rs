@@ -20,8 +20,9 @@ timeouts! {
         resume_window = Duration::from_secs(30),
         /// Maximum dial delay while sessions are waiting to resume.
         max_delay_while_resuming = Duration::from_secs(4),
-        /// Maximum dial delay while another process has the agent's identity. This agent does not
-        /// vote meanwhile, and learns only by dialing that the other process has stopped.
-        max_delay_while_fenced = Duration::from_secs(20),
+        /// Maximum dial delay after a rejection that can end, as when a gateway's clock or version is
+        /// wrong, or another process has the agent's identity. The agent learns of that only by
+        /// dialing.
+        max_delay_while_rejected = Duration::from_secs(20),
     }
 }
