@@ -470,16 +470,19 @@ fn disk_that_fills_at_any_step_of_an_update_leaves_a_working_agent() {
     caller::open_echo(echo).unwrap();
 
     // The Raft log keeps some room, because a group without quorum is not offered a release.
+    let gate = publish_behind_gate(&site, &vendor);
     let ballast = disk.path().join("ballast");
     fs::write(&ballast, vec![0; 48 << 20]).unwrap();
     site.run_json(&["updates", "set", NEXT, "--group", GROUP]);
-    wait_for_failure(&site, "refused", "of free space");
+    wait_for_failure(&site, "interrupted", "of free space");
     caller::open_echo(echo).unwrap();
     fs::remove_file(ballast).unwrap();
+    eventually("the update continues by itself", TIMEOUT, || {
+        let log = site.agents[0].process.log();
+        log.contains("starting its trial").then_some(())
+    });
 
     // The release has been saved, but its trial cannot be.
-    let gate = publish_behind_gate(&site, &vendor);
-    start_trial(&site);
     disk.fill();
     fs::write(gate, "").unwrap();
     // The agent frees a block now and then. If the trial gets it first, the release stays.

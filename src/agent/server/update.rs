@@ -99,6 +99,19 @@ enum UpdateError {
     Io(#[from] io::Error),
 }
 
+impl UpdateError {
+    /// Returns how the attempt ends. Only an interrupted one is repeated.
+    const fn state(&self) -> UpdateState {
+        match self {
+            Self::DamagedPart => UpdateState::Interrupted,
+            // The site repairs these without telling the vendor. They are checked before the
+            // transfer, so another attempt costs nothing.
+            Self::InvalidConfig | Self::DiskFull(_) => UpdateState::Interrupted,
+            _ => UpdateState::Refused,
+        }
+    }
+}
+
 /// A gateway's request.
 #[derive(Debug)]
 struct Offer {
@@ -489,11 +502,8 @@ impl UpdateTask {
     }
 
     async fn fail(&mut self, version: &Version, error: &UpdateError) {
-        let state = match error {
-            UpdateError::DamagedPart => UpdateState::Interrupted,
-            _ => UpdateState::Refused,
-        };
-        self.finish(version, state, error_chain(error)).await;
+        self.finish(version, error.state(), error_chain(error))
+            .await;
     }
 
     async fn finish(&mut self, version: &Version, state: UpdateState, reason: String) {
@@ -550,4 +560,23 @@ fn exit_unless_dropped_within(limit: Duration) -> impl Sized {
         }
     });
     guard
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn untrusted_release_is_not_tried_again() {
+        for error in [UpdateError::NotNewer, SignatureError::Mismatch.into()] {
+            assert_eq!(error.state(), UpdateState::Refused, "{error}");
+        }
+    }
+
+    #[test]
+    fn release_is_tried_again_after_a_problem_at_the_site() {
+        for error in [UpdateError::InvalidConfig, UpdateError::DiskFull(0)] {
+            assert_eq!(error.state(), UpdateState::Interrupted, "{error}");
+        }
+    }
 }
