@@ -83,6 +83,7 @@ impl VaultClient {
         reference: &VaultSecretRef,
         freshness: Freshness,
     ) -> Result<SecretValue, SourceError> {
+        let started = Instant::now();
         let entry = self.entry_for(reference)?;
         let refresh = freshness == Freshness::Refreshed;
         let trigger = RefreshTrigger::Login { refresh };
@@ -100,7 +101,7 @@ impl VaultClient {
                     .is_ok(),
             };
         }
-        entry.cache.lock().secret_value(reference)
+        entry.cache.lock().secret_value(reference, started)
     }
 
     /// Checks that `source`, which may be of any kind, is readable. It neither returns the value
@@ -128,6 +129,7 @@ impl VaultClient {
             .and_then(Value::as_str)
             .is_some_and(|engine| ["kv", "generic"].contains(&engine))
         {
+            let started = Instant::now();
             let guard = entry.request_lock.clone().lock_owned().await;
             self.clone()
                 .refresh_entry(
@@ -136,7 +138,10 @@ impl VaultClient {
                     guard,
                 )
                 .await;
-            return entry.cache.lock().check_readable_listing_fields(reference);
+            return entry
+                .cache
+                .lock()
+                .check_readable_listing_fields(reference, started);
         }
         let request = VaultRequest::post(
             "sys/capabilities-self",

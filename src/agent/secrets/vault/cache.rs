@@ -7,6 +7,7 @@ use std::{
 };
 
 use serde_json::Value;
+use warren_core::message_formatting::display_duration;
 use zeroize::Zeroizing;
 
 use super::{
@@ -162,17 +163,15 @@ impl PathCache {
         self.cached.as_ref()?.lease.clone()
     }
 
-    /// Returns the referenced field of the cached secret.
+    /// Returns the referenced field of the cached secret, for a lookup that began at `started`.
     pub(super) fn secret_value(
         &self,
         reference: &VaultSecretRef,
+        started: Instant,
     ) -> Result<SecretValue, SourceError> {
-        let not_cached = || {
-            self.last_error
-                .clone()
-                .map_or(SourceError::Timeout, SourceError::VaultRequest)
+        let Some(CachedSecret { fields, lease }) = &self.cached else {
+            return Err(self.describe_failure(started));
         };
-        let CachedSecret { fields, lease } = self.cached.as_ref().ok_or_else(not_cached)?;
         let field = field_name(reference);
         let value = fields
             .get(field)
@@ -186,13 +185,31 @@ impl PathCache {
         })
     }
 
+    /// Returns why nothing is cached, for a lookup that began at `started`.
+    fn describe_failure(&self, started: Instant) -> SourceError {
+        let (Some(error), Some(failed_at)) = (&self.last_error, self.failed_at) else {
+            return SourceError::Timeout;
+        };
+        if failed_at >= started {
+            return SourceError::VaultRequest(error.clone());
+        }
+
+        // Vault may have been repaired since, so this must not read like its current answer.
+        SourceError::VaultRequest(format!(
+            "{error} (from a request {} ago; the agent waits {} between attempts)",
+            display_duration(started - failed_at),
+            display_duration(self.timeouts.retry_delay),
+        ))
+    }
+
     /// Checks that the secret is readable. The error may list the secret's field names, which are
     /// part of its content, so it must not be logged or sent to the gateway.
     pub(super) fn check_readable_listing_fields(
         &self,
         reference: &VaultSecretRef,
+        started: Instant,
     ) -> Result<(), SourceError> {
-        self.secret_value(reference)
+        self.secret_value(reference, started)
             .map(drop)
             .map_err(|error| match &self.cached {
                 Some(CachedSecret { fields, .. })
@@ -263,7 +280,7 @@ mod tests {
             .parse::<VaultSecretRef>()
             .map_err(|error| error.to_string())?;
         let secret = cache
-            .secret_value(&reference)
+            .secret_value(&reference, Instant::now())
             .map_err(|error| error.to_string())?;
         Ok((
             String::from_utf8_lossy(&secret).into_owned(),
@@ -298,7 +315,7 @@ mod tests {
                 "field `pass` not found"
             );
             let message = cache
-                .check_readable_listing_fields(&"kv/a#pass".parse().unwrap())
+                .check_readable_listing_fields(&"kv/a#pass".parse().unwrap(), now)
                 .unwrap_err()
                 .to_string();
             assert_eq!(
@@ -379,8 +396,28 @@ mod tests {
             DueAction::Replace
         );
         assert_eq!(read_secret(&cache, "kv/a#password").unwrap().0, "a");
-        let mut never = PathCache::default();
-        never.record_failure("sealed".into(), begin);
-        assert_eq!(read_secret(&never, "kv/a#password").unwrap_err(), "sealed");
+    }
+
+    /// Returns the error of a lookup that begins this long after the start of a failed request.
+    fn error_of_lookup_after(delay: Duration) -> String {
+        let begin = Instant::now();
+        let mut cache = PathCache::default();
+        cache.record_failure("sealed".into(), begin + Duration::from_secs(1));
+
+        let result = cache.secret_value(&"kv/a".parse().unwrap(), begin + delay);
+        result.map(drop).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn error_of_the_lookups_own_request_is_unchanged() {
+        assert_eq!(error_of_lookup_after(Duration::ZERO), "sealed");
+    }
+
+    #[test]
+    fn remembered_error_has_its_age() {
+        assert_eq!(
+            error_of_lookup_after(Duration::from_secs(8)),
+            "sealed (from a request 7s ago; the agent waits 10s between attempts)"
+        );
     }
 }
