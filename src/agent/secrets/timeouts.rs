@@ -34,7 +34,7 @@ timeouts! {
         min_refresh_interval = Duration::from_secs(1),
         /// Minimum interval between replacements of dynamic credentials when a target rejects them.
         /// The interval doubles with each consecutive replacement, up to about an hour.
-        min_dynamic_refresh_interval = Duration::from_secs(60),
+        min_dynamic_refresh_interval = Duration::from_secs(15),
         /// Delay before a failed read, login or renewal is retried.
         retry_delay = Duration::from_secs(10),
     }

@@ -87,7 +87,7 @@ impl PathCache {
             }
             (Some(_), RefreshTrigger::Login { refresh: true }) => after(
                 self.timeouts.min_dynamic_refresh_interval
-                    * 2_u32.pow(self.forced_refreshes.min(6)),
+                    * 2_u32.pow(self.forced_refreshes.min(8)),
             ),
             (
                 Some(CachedSecret {
@@ -372,13 +372,25 @@ mod tests {
             }
             is_due
         });
-        assert_eq!(users.count(), 5, "users created in one hour");
+        assert_eq!(users.count(), 7, "users created in one hour");
         assert_eq!(dynamic_cache.due_action(LOGIN, at(9_999)), DueAction::Wait);
         assert_eq!(
             dynamic_cache.due_action(RefreshTrigger::Maintenance { token: Some(2) }, at(3_600)),
             DueAction::Replace,
             "a new token needs a new lease"
         );
+    }
+
+    #[test]
+    fn new_dynamic_user_that_the_database_has_lost_is_replaced_after_15_seconds() {
+        let begin = Instant::now();
+        let cache = cache_with(
+            json!({ "lease_id": "x", "data": { "username": "v" } }),
+            begin,
+        );
+
+        let later = begin + Duration::from_secs(15);
+        assert_eq!(cache.due_action(REFRESH_LOGIN, later), DueAction::Replace);
     }
 
     #[test]
