@@ -15,6 +15,7 @@ use crate::transport::Transport;
 mod background_dns_lookup;
 mod error;
 mod happy_eyeballs;
+mod last_good_answers;
 mod middlebox_response;
 mod proxy;
 pub mod proxy_env;

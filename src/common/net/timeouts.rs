@@ -7,12 +7,11 @@ use warren_core::timeouts;
 timeouts! {
     /// Serving earlier answers while DNS is slow or fails.
     pub(crate) struct DnsTimeouts {
-        /// How long a caller waits for a lookup if there is an earlier answer.
-        slow_lookup_threshold = Duration::from_millis(800),
-        /// After a slow or failed lookup, callers get the last good answer at once for this long.
-        trouble_period = Duration::from_secs(60),
-        /// Meanwhile, lookups run in the background and are at least this far apart.
-        retry_interval = Duration::from_secs(10),
+        /// After this much of a lookup, its callers get the last good answer. It leaves time to
+        /// connect within the shortest deadlines, such as a peer's one second.
+        slow_lookup_threshold = Duration::from_millis(500),
+        /// How long a failed lookup is reported if no other follows it.
+        failure_ttl = Duration::from_secs(60),
         /// A lookup that takes this long counts as failing until it returns.
         stalled_lookup_threshold = Duration::from_secs(15),
         /// How long a stale answer may be served (RFC 8767, section 5).

@@ -2,84 +2,70 @@
 //!
 //! The system resolver waits 5 s for its first name server before it tries the second. A caller
 //! with a shorter timeout would restart the lookup each time and never succeed. A lookup therefore
-//! continues after its caller gives up, later callers join it, and meanwhile they get the last
-//! good answer. So do the callers of a lookup that fails for lack of a name server (RFC 8767).
+//! continues after its caller gives up, and later callers join it. They get the last good answer
+//! only if that lookup is slow, or fails for lack of a name server (RFC 8767).
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeMap, HashMap},
     fmt, io,
     net::{IpAddr, ToSocketAddrs},
     pin::pin,
     sync::Arc,
-    time::Duration,
 };
 
+use futures_util::{FutureExt, future::BoxFuture};
 use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, watch},
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 use warren_core::condition::ConditionKind;
 
+use super::last_good_answers::LastGoodAnswers;
 use crate::{conditions::ProcessConditions, timeouts::DnsTimeouts};
-
-/// Beyond this many hosts, the oldest answer is forgotten.
-const MAX_HOSTS: usize = 4_096;
 
 /// A cloneable form of `io::Result<Vec<IpAddr>>`.
 type LookupResult = Result<Vec<IpAddr>, (io::ErrorKind, String)>;
-type LookupFn = dyn Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync;
+type LookupFn = dyn Fn(String) -> BoxFuture<'static, io::Result<Vec<IpAddr>>> + Send + Sync;
 
 /// Resolves host names. Concurrency is limited because each lookup blocks a thread. Cheap to clone.
 #[derive(Clone)]
 pub struct Resolver {
     lookup_fn: Arc<LookupFn>,
-    hosts: Arc<Mutex<HashMap<String, HostState>>>,
+    in_flight: Arc<Mutex<HashMap<String, Lookup>>>,
+    answers: Arc<Mutex<LastGoodAnswers>>,
+    /// When each host whose last good answer is in use last had a lookup fail.
+    failing: Arc<Mutex<BTreeMap<String, Instant>>>,
     permits: Arc<Semaphore>,
     conditions: Option<ProcessConditions>,
     timeouts: DnsTimeouts,
 }
 
-/// The lookup in flight and the last good answer for one host. It is removed when the host has
-/// neither.
-#[derive(Debug, Default)]
-struct HostState {
-    in_flight: Option<watch::Receiver<Option<LookupResult>>>,
-    last_good: Option<(Vec<IpAddr>, Instant)>,
-    /// When a lookup was last found to be slow or failing.
-    troubled_at: Option<Instant>,
-    has_failed: bool,
-}
-
-impl HostState {
-    fn last_good(&self, max_stale_age: Duration) -> Option<Vec<IpAddr>> {
-        let (addresses, at) = self.last_good.as_ref()?;
-        (at.elapsed() < max_stale_age).then(|| addresses.clone())
-    }
-
-    fn was_troubled_within(&self, period: Duration) -> bool {
-        self.troubled_at.is_some_and(|at| at.elapsed() < period)
-    }
+/// A lookup that is queued or running.
+#[derive(Debug, Clone)]
+struct Lookup {
+    started: Instant,
+    result: watch::Receiver<Option<LookupResult>>,
 }
 
 impl Resolver {
     /// Creates a resolver that runs at most `max_concurrency` lookups at once.
     pub fn new(max_concurrency: usize) -> Self {
-        Self::with_lookup_fn(max_concurrency, |host| {
-            Ok((host, 0)
-                .to_socket_addrs()?
-                .map(|address| address.ip())
-                .collect())
-        })
+        Self::with_lookup_fn(max_concurrency, |host| system_lookup(host).boxed())
     }
 
     fn with_lookup_fn(
         max_concurrency: usize,
-        lookup_fn: impl Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync + 'static,
+        lookup_fn: impl Fn(String) -> BoxFuture<'static, io::Result<Vec<IpAddr>>>
+        + Send
+        + Sync
+        + 'static,
     ) -> Self {
         Self {
             lookup_fn: Arc::new(lookup_fn),
-            hosts: Arc::default(),
+            in_flight: Arc::default(),
+            answers: Arc::default(),
+            failing: Arc::default(),
             permits: Arc::new(Semaphore::new(max_concurrency)),
             conditions: None,
             timeouts: DnsTimeouts::DEFAULT,
@@ -103,39 +89,20 @@ impl Resolver {
         if let Ok(literal) = host.parse() {
             return Ok(vec![literal]);
         }
-        let (mut in_flight, last_good) = {
-            let mut hosts = self.hosts.lock();
-            let state = hosts.entry(host.to_owned()).or_default();
-            let last_good = state.last_good(self.timeouts.max_stale_age);
-            if state.was_troubled_within(self.timeouts.retry_interval)
-                && let Some(addresses) = last_good
-            {
-                return Ok(addresses);
-            }
-            // The lookup task is gone if its runtime has shut down.
-            state
-                .in_flight
-                .take_if(|in_flight| in_flight.has_changed().is_err());
-            let in_flight = state
-                .in_flight
-                .get_or_insert_with(|| self.spawn_lookup(host.to_owned()))
-                .clone();
-            if state.was_troubled_within(self.timeouts.trouble_period)
-                && let Some(addresses) = last_good
-            {
-                return Ok(addresses);
-            }
-            (in_flight, last_good)
-        };
-        if let Some(addresses) = last_good
-            && timeout(self.timeouts.slow_lookup_threshold, in_flight.changed())
-                .await
-                .is_err()
-        {
+
+        let mut lookup = self.join_or_start_lookup(host);
+
+        // The time counts from the start of the lookup, so nobody waits for one that is already
+        // known to be slow.
+        let slow_at = lookup.started + self.timeouts.slow_lookup_threshold;
+        let is_slow = timeout_at(slow_at, lookup.result.changed()).await.is_err();
+        if is_slow && let Some(addresses) = self.last_good(host) {
             return Ok(addresses);
         }
+
         let stopped = |_| io::Error::other("the DNS lookup was canceled");
-        let result = in_flight
+        let result = lookup
+            .result
             .wait_for(Option::is_some)
             .await
             .map_err(stopped)?
@@ -145,42 +112,51 @@ impl Resolver {
             .map_err(|(kind, message)| io::Error::new(kind, message))
     }
 
-    fn spawn_lookup(&self, host: String) -> watch::Receiver<Option<LookupResult>> {
-        let (sender, in_flight) = watch::channel(None);
-        let this = self.clone();
-        tokio::spawn(async move {
-            let started = Instant::now();
-            let mut lookup = pin!(this.run_lookup(host.clone()));
-            let result = loop {
-                match timeout(this.timeouts.stalled_lookup_threshold, &mut lookup).await {
-                    Ok(result) => break result,
-                    Err(_) => this.record_stall(&host),
-                }
-            };
-            let is_error = result.is_err();
-            let (result, was_failing) = this.record_result(&host, result, started.elapsed());
-            let is_stale = is_error && result.is_ok();
-            if is_stale || was_failing {
-                this.update_condition();
-            }
-            sender.send_replace(Some(result));
-            if is_stale {
-                // The host may never be looked up again.
-                sleep(this.timeouts.trouble_period).await;
-                this.update_condition();
-            }
-        });
-        in_flight
+    fn last_good(&self, host: &str) -> Option<Vec<IpAddr>> {
+        self.answers
+            .lock()
+            .get(host, self.timeouts.max_stale_age, Instant::now())
     }
 
-    async fn run_lookup(&self, host: String) -> LookupResult {
-        let permit = self.permits.clone().acquire_owned().await;
-        let lookup_fn = self.lookup_fn.clone();
-        let task = tokio::task::spawn_blocking(move || {
-            let _permit = permit;
-            lookup_fn(&host)
-        });
-        let result = task.await.map_err(io::Error::other).flatten();
+    fn join_or_start_lookup(&self, host: &str) -> Lookup {
+        let mut in_flight = self.in_flight.lock();
+
+        // The lookup's task is gone if its runtime has shut down.
+        if let Some(lookup) = in_flight.get(host)
+            && lookup.result.has_changed().is_ok()
+        {
+            return lookup.clone();
+        }
+
+        let (sender, result) = watch::channel(None);
+        let lookup = Lookup {
+            started: Instant::now(),
+            result,
+        };
+        in_flight.insert(host.to_owned(), lookup.clone());
+        tokio::spawn(self.clone().drive_lookup(host.to_owned(), sender));
+        lookup
+    }
+
+    async fn drive_lookup(self, host: String, callers: watch::Sender<Option<LookupResult>>) {
+        let mut lookup = pin!(self.run_lookup(&host));
+        let result = loop {
+            match timeout(self.timeouts.stalled_lookup_threshold, &mut lookup).await {
+                Ok(result) => break result,
+                Err(_) if self.last_good(&host).is_some() => self.mark_failing(&host, "timed out"),
+                Err(_) => {}
+            }
+        };
+
+        let result = self.record_result(&host, result);
+        self.in_flight.lock().remove(&host);
+        callers.send_replace(Some(result));
+    }
+
+    async fn run_lookup(&self, host: &str) -> LookupResult {
+        let _permit = self.permits.acquire().await;
+
+        let result = (self.lookup_fn)(host.to_owned()).await;
         let addresses = result.map_err(|error| (error.kind(), error.to_string()))?;
         if addresses.is_empty() {
             no_addresses_error()
@@ -189,70 +165,74 @@ impl Resolver {
         }
     }
 
-    fn record_stall(&self, host: &str) {
-        if let Some(state) = self.hosts.lock().get_mut(host) {
-            state.has_failed = state.last_good(self.timeouts.max_stale_age).is_some();
-            state.troubled_at = Some(Instant::now());
+    /// Returns the result for the callers.
+    fn record_result(&self, host: &str, result: LookupResult) -> LookupResult {
+        if let Err((_, error)) = &result
+            && is_temporary(error)
+            && let Some(addresses) = self.last_good(host)
+        {
+            self.mark_failing(host, error);
+            return Ok(addresses);
         }
-        self.update_condition();
+
+        match &result {
+            Ok(addresses) => self.answers.lock().insert(host, addresses, Instant::now()),
+            // A deleted name must not come back during a later outage.
+            Err(_) => self.answers.lock().remove(host),
+        }
+
+        let was_failing = self.failing.lock().remove(host).is_some();
+        if was_failing {
+            self.update_condition();
+        }
+        result
     }
 
-    /// Returns the result for the callers, and whether the host's previous lookup had failed.
-    fn record_result(
-        &self,
-        host: &str,
-        result: LookupResult,
-        elapsed: Duration,
-    ) -> (LookupResult, bool) {
-        let mut hosts = self.hosts.lock();
-        let before = hosts.remove(host).unwrap_or_default();
-        let now = Instant::now();
-        let has_failed = result.is_err();
-        let last_good = match (result, before.last_good) {
-            (Ok(addresses), _) => (addresses, now),
-            (Err((_, error)), Some(last))
-                if is_temporary(&error) && now < last.1 + self.timeouts.max_stale_age =>
-            {
-                if !before.has_failed {
-                    tracing::warn!(host, error, "DNS lookup failed, using the last good answer");
-                }
-                last
-            }
-            (failed, _) => return (failed, before.has_failed),
-        };
-        if hosts.len() >= MAX_HOSTS {
-            let answered_at = |state: &HostState| state.last_good.as_ref().map(|(_, at)| *at);
-            let oldest = hosts
-                .values()
-                .filter(|state| state.in_flight.is_none())
-                .filter_map(answered_at)
-                .min();
-            hosts.retain(|_, state| state.in_flight.is_some() || answered_at(state) != oldest);
+    fn mark_failing(&self, host: &str, error: &str) {
+        let previous = self.failing.lock().insert(host.to_owned(), Instant::now());
+        if previous.is_some() {
+            return;
         }
-        let addresses = last_good.0.clone();
-        let state = HostState {
-            in_flight: None,
-            last_good: Some(last_good),
-            troubled_at: (has_failed || elapsed > self.timeouts.slow_lookup_threshold)
-                .then_some(now),
-            has_failed,
-        };
-        hosts.insert(host.to_owned(), state);
-        (Ok(addresses), before.has_failed)
+
+        tracing::warn!(host, error, "DNS lookup failed, using the last good answer");
+        self.update_condition();
+        tokio::spawn(self.clone().expire_failure(host.to_owned()));
+    }
+
+    /// Ends the condition for a host that is not looked up again, such as a deleted target.
+    async fn expire_failure(self, host: String) {
+        loop {
+            let Some(failed_at) = self.failing.lock().get(&host).copied() else {
+                return;
+            };
+            let remaining = self
+                .timeouts
+                .failure_ttl
+                .saturating_sub(failed_at.elapsed());
+            if remaining.is_zero() {
+                break;
+            }
+            sleep(remaining).await;
+        }
+
+        self.failing.lock().remove(&host);
+        self.update_condition();
     }
 
     fn update_condition(&self) {
         if let Some(conditions) = &self.conditions {
-            let hosts = self.hosts.lock();
-            let failing = hosts.iter().filter(|(_, state)| {
-                state.has_failed && state.was_troubled_within(self.timeouts.trouble_period)
-            });
-            conditions.set(
-                ConditionKind::DnsFailing,
-                failing.map(|(host, _)| host.as_str()).min(),
-            );
+            let failing = self.failing.lock();
+            let first = failing.keys().next().map(String::as_str);
+            conditions.set(ConditionKind::DnsFailing, first);
         }
     }
+}
+
+/// Resolves `host` on a blocking thread, without a limit, a timeout or a stale answer.
+async fn system_lookup(host: String) -> io::Result<Vec<IpAddr>> {
+    let lookup = tokio::task::spawn_blocking(move || (host.as_str(), 0).to_socket_addrs());
+    let found = lookup.await.map_err(io::Error::other)??;
+    Ok(found.map(|address| address.ip()).collect())
 }
 
 /// Returns whether the error is `EAI_AGAIN` of glibc, musl or Windows, as opposed to "no such name".
@@ -274,102 +254,112 @@ fn no_addresses_error() -> LookupResult {
 impl fmt::Debug for Resolver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Resolver")
-            .field("hosts", &self.hosts)
+            .field("in_flight", &self.in_flight)
             .finish_non_exhaustive()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{
-        atomic::{AtomicU8, Ordering::Relaxed},
-        mpsc::channel,
-    };
-
-    use futures_util::FutureExt;
+    use std::time::Duration;
 
     use super::*;
 
     const TIMEOUTS: DnsTimeouts = DnsTimeouts::DEFAULT;
+    const FAST: Duration = Duration::from_millis(20);
+    const SLOW: Duration = Duration::from_secs(10);
+    const OUTAGE: &str = "Temporary failure in name resolution";
+    const OLD: [IpAddr; 1] = [IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1))];
+    const NEW: [IpAddr; 1] = [IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 2))];
 
-    /// A resolver that takes `delay` and returns `10.0.0.N` for its Nth lookup.
-    fn resolver(delay: Duration) -> (Resolver, Arc<AtomicU8>) {
-        let lookups = Arc::new(AtomicU8::new(0));
-        let count = lookups.clone();
-        let resolver = Resolver::with_lookup_fn(4, move |_| {
-            let number = count.fetch_add(1, Relaxed);
-            // Used as a sleep: nothing is ever sent.
-            let _ = channel::<()>().1.recv_timeout(delay);
-            Ok(vec![[10, 0, 0, number].into()])
-        });
-        (resolver, lookups)
+    type Reply = Result<[IpAddr; 1], &'static str>;
+
+    /// A resolver whose name server gives every name the same reply.
+    struct Fixture {
+        resolver: Resolver,
+        reply: Arc<Mutex<(Duration, Reply)>>,
+        conditions: ProcessConditions,
     }
 
-    #[tokio::test]
-    async fn slow_result_is_cached_for_later_callers() {
-        let (resolver, lookups) =
-            resolver(TIMEOUTS.slow_lookup_threshold + Duration::from_millis(100));
-        for _ in 0..3 {
-            assert!(resolver.resolve("db").now_or_never().is_none());
+    impl Fixture {
+        fn new() -> Self {
+            let reply = Arc::new(Mutex::new((FAST, Reply::Ok(OLD))));
+            let shared = reply.clone();
+            let mut resolver = Resolver::with_lookup_fn(8, move |_| {
+                let (delay, reply) = *shared.lock();
+                let reply = reply.map(Vec::from).map_err(io::Error::other);
+                sleep(delay).map(|()| reply).boxed()
+            });
+            let conditions = ProcessConditions::default();
+            resolver.report_to(conditions.clone());
+            Self {
+                resolver,
+                reply,
+                conditions,
+            }
         }
-        resolver.resolve("db").await.unwrap();
-        let cached = resolver
-            .resolve("db")
-            .now_or_never()
-            .expect("cached")
-            .unwrap();
-        assert_eq!(
-            (cached, lookups.load(Relaxed)),
-            (vec![[10, 0, 0, 0].into()], 1)
-        );
+
+        async fn resolve(&self, delay: Duration, reply: Reply) -> io::Result<Vec<IpAddr>> {
+            *self.reply.lock() = (delay, reply);
+            self.resolver.resolve("db.corp").await
+        }
+
+        fn is_failing(&self) -> bool {
+            self.conditions
+                .current()
+                .contains(ConditionKind::DnsFailing)
+        }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn fast_result_is_not_cached() {
-        let (resolver, _) = resolver(Duration::ZERO);
-        for number in 0..3 {
-            assert_eq!(
-                resolver.resolve("db").await.unwrap(),
-                [IpAddr::from([10, 0, 0, number])]
-            );
+    async fn fresh_answer_is_used_right_after_a_failed_or_slow_lookup() {
+        for (delay, reply) in [(FAST, Ok(OLD)), (FAST, Err(OUTAGE)), (SLOW, Ok(OLD))] {
+            let dns = Fixture::new();
+            dns.resolve(FAST, Ok(OLD)).await.unwrap();
+            assert_eq!(dns.resolve(delay, reply).await.unwrap(), OLD);
+            sleep(delay).await;
+
+            assert_eq!(dns.resolve(FAST, Ok(NEW)).await.unwrap(), NEW);
+            assert!(!dns.is_failing());
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_lookup_is_joined_and_its_result_serves_later_callers() {
+        let dns = Fixture::new();
+        assert_eq!(dns.resolve(SLOW, Ok(OLD)).await.unwrap(), OLD);
+        assert_eq!(dns.resolve(SLOW, Ok(NEW)).await.unwrap(), OLD);
+
+        // This caller neither starts a second lookup nor waits for the slow one.
+        let joined = timeout(FAST / 2, dns.resolve(Duration::ZERO, Ok(NEW))).await;
+        assert_eq!(joined.unwrap().unwrap(), OLD);
+
+        sleep(SLOW).await;
+        assert_eq!(dns.resolve(SLOW, Err(OUTAGE)).await.unwrap(), NEW);
     }
 
     #[tokio::test(start_paused = true)]
     async fn last_good_answer_outlasts_an_outage_for_a_day_but_not_a_deleted_name() {
-        let error = Arc::new(Mutex::new(None::<&str>));
-        let shared = error.clone();
-        let mut resolver = Resolver::with_lookup_fn(1, move |_| match *shared.lock() {
-            Some(text) => Err(io::Error::other(text)),
-            None => Ok(vec![[10, 0, 0, 1].into()]),
-        });
-        let conditions = ProcessConditions::default();
-        resolver.report_to(conditions.clone());
-        let is_raised = || conditions.current().contains(ConditionKind::DnsFailing);
-        let outage = Some("Temporary failure in name resolution");
-        for (pause, next_error, is_resolved) in [
-            (TIMEOUTS.trouble_period, None, true),
-            (TIMEOUTS.trouble_period, outage, true),
-            (TIMEOUTS.max_stale_age, outage, false),
-            (TIMEOUTS.trouble_period, None, true),
-            (
-                TIMEOUTS.trouble_period,
-                Some("Name or service not known"),
-                false,
-            ),
-            (TIMEOUTS.trouble_period, outage, false),
+        let dns = Fixture::new();
+        let pause = TIMEOUTS.failure_ttl + FAST;
+        for (pause, reply, is_resolved) in [
+            (pause, Ok(OLD), true),
+            (pause, Err(OUTAGE), true),
+            (TIMEOUTS.max_stale_age, Err(OUTAGE), false),
+            (pause, Ok(OLD), true),
+            (pause, Err("Name or service not known"), false),
+            (pause, Err(OUTAGE), false),
         ] {
             sleep(pause).await;
-            assert!(!is_raised());
-            *error.lock() = next_error;
-            assert_eq!(resolver.resolve("db").await.is_ok(), is_resolved);
-            assert_eq!(is_raised(), is_resolved && next_error.is_some());
+            assert!(!dns.is_failing());
+            assert_eq!(dns.resolve(FAST, reply).await.is_ok(), is_resolved);
+            assert_eq!(dns.is_failing(), is_resolved && reply.is_err());
         }
     }
 
     #[tokio::test]
     async fn literal_skips_lookup_and_empty_result_fails() {
-        let resolver = Resolver::with_lookup_fn(1, |_| Ok(Vec::new()));
+        let resolver = Resolver::with_lookup_fn(1, |_| async { Ok(Vec::new()) }.boxed());
         assert_eq!(
             resolver.resolve("::1").await.unwrap(),
             [IpAddr::from([0, 0, 0, 0, 0, 0, 0, 1])]
@@ -382,16 +372,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stalled_lookup_raises_the_condition_until_it_returns() {
-        let (mut resolver, _) = resolver(Duration::ZERO);
-        let conditions = ProcessConditions::default();
-        resolver.report_to(conditions.clone());
-        let first = resolver.resolve("db").await.unwrap();
-        let stalled = resolver.permits.acquire_many(4).await.unwrap();
-        assert_eq!(resolver.resolve("db").await.unwrap(), first);
-        sleep(2 * TIMEOUTS.trouble_period).await;
-        assert!(conditions.current().contains(ConditionKind::DnsFailing));
-        drop(stalled);
-        sleep(TIMEOUTS.retry_interval).await;
-        assert!(!conditions.current().contains(ConditionKind::DnsFailing));
+        let dns = Fixture::new();
+        let stall = 2 * TIMEOUTS.failure_ttl;
+        dns.resolve(FAST, Ok(OLD)).await.unwrap();
+        assert_eq!(dns.resolve(stall + SLOW, Ok(NEW)).await.unwrap(), OLD);
+
+        sleep(stall).await;
+        assert!(dns.is_failing());
+
+        sleep(SLOW).await;
+        assert!(!dns.is_failing());
     }
 }
