@@ -1,12 +1,6 @@
 //! The site's current egress policy, with the resolved addresses of the hostnames that it denies.
 
-use std::{
-    collections::HashMap,
-    io,
-    net::{IpAddr, ToSocketAddrs},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::HashMap, io, net::IpAddr, sync::Arc, time::Duration};
 
 use tokio::{
     sync::watch,
@@ -16,12 +10,10 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 use warren_agent_config::ReloadableConfig;
 use warren_core::net::destination::{DeniedNameCache, ResolvedNames};
-use warren_net::offload;
+use warren_net::dial::system_lookup;
 
 use super::resolve::canonical_destination;
 
-/// Maximum number of concurrent lookups of denied hostnames.
-const MAX_CONCURRENT_LOOKUPS: usize = 8;
 /// Timeout for one DNS lookup.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -39,7 +31,11 @@ pub struct EgressPolicy {
 impl EgressPolicy {
     pub fn new(config: watch::Receiver<Arc<ReloadableConfig>>) -> Self {
         let (names_tx, names) = watch::channel(Arc::default());
-        let task = tokio::spawn(resolve_denied_names(config.clone(), names_tx));
+        let task = tokio::spawn(resolve_denied_names(
+            config.clone(),
+            names_tx,
+            system_lookup,
+        ));
         Self {
             config,
             names,
@@ -73,10 +69,13 @@ impl EgressPolicy {
     }
 }
 
-async fn resolve_denied_names(
+async fn resolve_denied_names<F>(
     mut config: watch::Receiver<Arc<ReloadableConfig>>,
     names_tx: watch::Sender<Arc<ResolvedNames>>,
-) {
+    resolve: impl Fn(String) -> F,
+) where
+    F: Future<Output = io::Result<Vec<IpAddr>>> + Send + 'static,
+{
     // A retry waits for the lookup that timed out. A new one would never reach the second name
     // server, which the system resolver tries only after 5 s.
     let mut unfinished: HashMap<String, Lookup> = HashMap::new();
@@ -93,21 +92,19 @@ async fn resolve_denied_names(
             }
             is_changed
         });
-        while lookups.len() < MAX_CONCURRENT_LOOKUPS
-            && let Some(name) = cache.take_due_name(now)
-        {
+
+        // No name waits for another, whose zone may be silent. `MAX_DENIED_NAMES` is the limit.
+        while let Some(name) = cache.take_due_name(now) {
             let mut lookup = unfinished
                 .remove(&name)
-                .unwrap_or_else(|| spawn_lookup(name.clone()));
+                .unwrap_or_else(|| tokio::spawn(resolve(name.clone())));
             lookups.spawn(async move {
                 let result = timeout(LOOKUP_TIMEOUT, &mut lookup).await;
                 (name, result.map_err(|_| lookup))
             });
         }
-        // At the concurrency limit, wait for a lookup to finish instead.
-        let due = cache
-            .next_due()
-            .filter(|_| lookups.len() < MAX_CONCURRENT_LOOKUPS);
+
+        let due = cache.next_due();
         tokio::select! {
             Ok(()) = config.changed() => unfinished.clear(),
             Some(Ok((name, result))) = lookups.join_next() => {
@@ -127,15 +124,6 @@ async fn resolve_denied_names(
     }
 }
 
-fn spawn_lookup(name: String) -> Lookup {
-    tokio::spawn(async move {
-        let found = offload!((name.as_str(), 0).to_socket_addrs()).await?;
-        Ok(found
-            .map(|address| canonical_destination(address.ip()))
-            .collect())
-    })
-}
-
 fn cache_denied_host_lookup(
     cache: &mut DeniedNameCache,
     name: &str,
@@ -143,7 +131,10 @@ fn cache_denied_host_lookup(
 ) {
     let now = std::time::Instant::now();
     let error = match result {
-        Ok(addresses) => return cache.record_addresses(name, addresses, now),
+        Ok(addresses) => {
+            let addresses = addresses.into_iter().map(canonical_destination);
+            return cache.record_addresses(name, addresses, now);
+        }
         Err(error) => error,
     };
     match cache.record_failure(name, now) {
@@ -154,5 +145,34 @@ fn cache_denied_host_lookup(
             tracing::warn!(host = name, %error, addresses = retained, "failed to resolve a host in `egress.deny`; its last known addresses remain blocked");
         }
         None => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use tokio::sync::mpsc;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_zone_does_not_delay_other_denied_names() {
+        let mut config = ReloadableConfig::default();
+        let silent = (0..100).map(|number| format!("host-{number}.branch.corp"));
+        let names = silent.chain(["vault.corp".to_owned()]);
+        config.egress.deny = names.map(|name| name.parse().unwrap()).collect();
+        let config = watch::Sender::new(Arc::new(config));
+
+        let (started_tx, mut started) = mpsc::unbounded_channel();
+        let resolve = move |name: String| {
+            started_tx.send(name).unwrap();
+            pending()
+        };
+        let names = watch::Sender::default();
+        tokio::spawn(resolve_denied_names(config.subscribe(), names, resolve));
+
+        let looked_up = async { while started.recv().await.unwrap() != "vault.corp" {} };
+        timeout(LOOKUP_TIMEOUT / 2, looked_up).await.unwrap();
     }
 }

@@ -70,8 +70,8 @@ pub(crate) use open_connections::{BusyTargets, OpenConnections};
 pub(crate) use resolved_targets::{ResolvedTargets, TargetAddresses};
 pub(crate) use target_states::{FailingTargets, TargetFailure, TargetStates};
 
-/// Maximum number of concurrent DNS lookups for targets.
-const MAX_CONCURRENT_LOOKUPS: usize = 64;
+/// Maximum number of concurrent DNS lookups for targets. One domain can take half of them.
+const MAX_CONCURRENT_LOOKUPS: usize = 128;
 
 /// The outcome of a session's connection attempt, used as a passive health check.
 #[derive(Debug)]

@@ -22,7 +22,7 @@ pub mod proxy_env;
 #[cfg(test)]
 mod tests;
 
-pub use background_dns_lookup::Resolver;
+pub use background_dns_lookup::{Resolver, system_lookup};
 pub use error::DialError;
 pub use happy_eyeballs::{connect_first, connect_first_with};
 pub use middlebox_response::MiddleboxResponse;

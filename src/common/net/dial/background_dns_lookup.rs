@@ -16,13 +16,17 @@ use std::{
 use futures_util::{FutureExt, future::BoxFuture};
 use parking_lot::Mutex;
 use tokio::{
-    sync::{Semaphore, watch},
+    sync::{Notify, watch},
     time::{Instant, sleep, timeout, timeout_at},
 };
 use warren_core::condition::ConditionKind;
 
 use super::last_good_answers::LastGoodAnswers;
-use crate::{conditions::ProcessConditions, timeouts::DnsTimeouts};
+use crate::{
+    conditions::ProcessConditions,
+    keyed_limiter::{KeyedLimiter, Permit},
+    timeouts::DnsTimeouts,
+};
 
 /// A cloneable form of `io::Result<Vec<IpAddr>>`.
 type LookupResult = Result<Vec<IpAddr>, (io::ErrorKind, String)>;
@@ -36,7 +40,9 @@ pub struct Resolver {
     answers: Arc<Mutex<LastGoodAnswers>>,
     /// When each host whose last good answer is in use last had a lookup fail.
     failing: Arc<Mutex<BTreeMap<String, Instant>>>,
-    permits: Arc<Semaphore>,
+    /// By parent domain, which is the best guess at the name server that a lookup waits for.
+    permits: KeyedLimiter<String>,
+    permit_released: Arc<Notify>,
     conditions: Option<ProcessConditions>,
     timeouts: DnsTimeouts,
 }
@@ -49,7 +55,8 @@ struct Lookup {
 }
 
 impl Resolver {
-    /// Creates a resolver that runs at most `max_concurrency` lookups at once.
+    /// Creates a resolver that runs at most `max_concurrency` lookups at once. One domain can
+    /// take only half of what the others leave, so a silent zone does not delay them.
     pub fn new(max_concurrency: usize) -> Self {
         Self::with_lookup_fn(max_concurrency, |host| system_lookup(host).boxed())
     }
@@ -66,7 +73,8 @@ impl Resolver {
             in_flight: Arc::default(),
             answers: Arc::default(),
             failing: Arc::default(),
-            permits: Arc::new(Semaphore::new(max_concurrency)),
+            permits: KeyedLimiter::fair_share(max_concurrency, 1),
+            permit_released: Arc::default(),
             conditions: None,
             timeouts: DnsTimeouts::DEFAULT,
         }
@@ -154,14 +162,28 @@ impl Resolver {
     }
 
     async fn run_lookup(&self, host: &str) -> LookupResult {
-        let _permit = self.permits.acquire().await;
-
+        let permit = self.acquire_permit(host).await;
         let result = (self.lookup_fn)(host.to_owned()).await;
+        drop(permit);
+        self.permit_released.notify_waiters();
+
         let addresses = result.map_err(|error| (error.kind(), error.to_string()))?;
         if addresses.is_empty() {
             no_addresses_error()
         } else {
             Ok(addresses)
+        }
+    }
+
+    async fn acquire_permit(&self, host: &str) -> Permit<String> {
+        let domain = host.split_once('.').map_or("", |(_, parent)| parent);
+        loop {
+            // This comes first, so that a release right after the attempt is not missed.
+            let released = self.permit_released.notified();
+            if let Ok(permit) = self.permits.try_acquire(domain.to_owned()) {
+                return permit;
+            }
+            released.await;
         }
     }
 
@@ -229,7 +251,11 @@ impl Resolver {
 }
 
 /// Resolves `host` on a blocking thread, without a limit, a timeout or a stale answer.
-async fn system_lookup(host: String) -> io::Result<Vec<IpAddr>> {
+///
+/// # Errors
+///
+/// Fails if the lookup fails.
+pub async fn system_lookup(host: String) -> io::Result<Vec<IpAddr>> {
     let lookup = tokio::task::spawn_blocking(move || (host.as_str(), 0).to_socket_addrs());
     let found = lookup.await.map_err(io::Error::other)??;
     Ok(found.map(|address| address.ip()).collect())
@@ -355,6 +381,33 @@ mod tests {
             assert_eq!(dns.resolve(FAST, reply).await.is_ok(), is_resolved);
             assert_eq!(dns.is_failing(), is_resolved && reply.is_err());
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_zones_do_not_delay_a_changed_address_in_another() {
+        let dns = Fixture::new();
+        dns.resolve(FAST, Ok(OLD)).await.unwrap();
+
+        *dns.reply.lock() = (SLOW, Err(OUTAGE));
+        for number in 0..200 {
+            let host = format!("host-{number}.branch-{}.corp", number % 3);
+            assert!(dns.resolver.resolve(&host).now_or_never().is_none());
+        }
+        sleep(FAST).await;
+
+        assert_eq!(dns.resolve(FAST, Ok(NEW)).await.unwrap(), NEW);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn names_beyond_the_share_of_a_busy_zone_wait_and_resolve() {
+        let dns = Fixture::new();
+        let hosts: Vec<_> = (0..200)
+            .map(|number| format!("host-{number}.corp"))
+            .collect();
+        let lookups = hosts.iter().map(|host| dns.resolver.resolve(host));
+
+        let results = timeout(SLOW, futures_util::future::join_all(lookups)).await;
+        assert!(results.unwrap().iter().all(Result::is_ok));
     }
 
     #[tokio::test]
