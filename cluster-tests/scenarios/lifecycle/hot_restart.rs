@@ -18,8 +18,13 @@ use std::{
 
 use rustix::process::Signal;
 use warren_testkit::{
-    GROUP, LaunchEnv, Postgres, Process, Site, caller, eventually, faults::relay::CloseMode, http,
-    load::SessionLoad, servers::http_app, target, warren_binary,
+    GROUP, LaunchEnv, Postgres, Process, Site, caller, eventually,
+    faults::{netns, relay::CloseMode},
+    http,
+    load::SessionLoad,
+    requirements::{Requirement, require},
+    servers::http_app,
+    target, warren_binary,
 };
 
 use crate::{access::connect::ConnectJob, availability::multi_gateway::GatewayCluster};
@@ -461,6 +466,35 @@ fn kill_while_raft_changes_hands_leaves_one_owner() {
     }
     assert_eq!(site.status()["resources"].as_array().unwrap().len(), 2);
     assert_no_identity_event(&site);
+}
+
+#[test]
+#[ignore = "needs root and iproute2"]
+fn new_agent_keeps_targets_and_denied_names_during_a_dns_outage() {
+    require(&[Requirement::Namespaces]);
+    netns::run_isolated(|| {
+        let mut site = Site::builder().start();
+        let hosts = site.path("hosts");
+        let config = site.path("agent.yaml");
+        fs::write(&hosts, "127.0.0.2 db.corp\n127.0.0.3 vault.corp\n").unwrap();
+        fs::write(&config, "egress: {allow: ['*'], deny: [vault.corp]}").unwrap();
+        let args = ["--config", config.to_str().unwrap()];
+        site.add_agent_in(&LaunchEnv::with_hosts_file(&hosts), "agent", &args);
+        site.wait_for_members(1);
+
+        target::echo_at(([127, 0, 0, 2], 5432).into());
+        let vault = target::echo_at(([127, 0, 0, 3], 8200).into());
+        let db = site.create_resource("db", "db.corp:5432");
+        caller::open_echo(db).unwrap();
+
+        // No name server is reachable from this namespace.
+        fs::write(&hosts, "").unwrap();
+        upgrade(&site.agents[0].process);
+        wait_for_one_process(&site.agents[0].process);
+
+        caller::open_echo(db).unwrap();
+        assert!(caller::open_echo(site.create_resource("vault", vault)).is_err());
+    });
 }
 
 #[test]

@@ -35,6 +35,7 @@ use warren_core::{
     config::{ApplicationCheck, HealthCheckMode, Resource, ResourceKind},
     group::{state::Revision, view::GroupView},
     id::Name,
+    net::destination::ResolvedNames,
     trace::{TraceId, Tracer},
 };
 use warren_net::{
@@ -170,6 +171,11 @@ impl SessionHandler {
     /// Lists up to `max` open target sessions, and the most recently ended ones.
     pub(crate) fn list_open_and_recent_sessions(&self, max: usize) -> SessionLists {
         self.0.tracker.list(max)
+    }
+
+    /// Returns the addresses of the host names that the egress policy denies.
+    pub(crate) fn denied_names(&self) -> ResolvedNames {
+        ResolvedNames::clone(&self.0.targets.watch_denied_names().borrow())
     }
 
     /// Returns the number of the latest session, as the status page and the audit log show it.

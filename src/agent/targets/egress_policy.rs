@@ -30,7 +30,12 @@ pub struct EgressPolicy {
 
 impl EgressPolicy {
     pub fn new(config: watch::Receiver<Arc<ReloadableConfig>>) -> Self {
-        let (names_tx, names) = watch::channel(Arc::default());
+        Self::inherit(config, ResolvedNames::default())
+    }
+
+    /// Like [`Self::new`], and blocks the `known` addresses of a name until it resolves again.
+    pub fn inherit(config: watch::Receiver<Arc<ReloadableConfig>>, known: ResolvedNames) -> Self {
+        let (names_tx, names) = watch::channel(Arc::new(known));
         let task = tokio::spawn(resolve_denied_names(
             config.clone(),
             names_tx,
@@ -79,7 +84,8 @@ async fn resolve_denied_names<F>(
     // A retry waits for the lookup that timed out. A new one would never reach the second name
     // server, which the system resolver tries only after 5 s.
     let mut unfinished: HashMap<String, Lookup> = HashMap::new();
-    let mut cache = DeniedNameCache::default();
+    let known = ResolvedNames::clone(&names_tx.borrow());
+    let mut cache = DeniedNameCache::inherit(known, std::time::Instant::now());
     let mut lookups = JoinSet::new();
     loop {
         let now = std::time::Instant::now();

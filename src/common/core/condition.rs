@@ -187,7 +187,7 @@ condition_kinds! {
         ReportRejected: Warning "report_rejected", "the gateway has rejected this agent's status report",
             "raise the customer's quota if one is named; otherwise upgrade the agent, or check whether it was modified";
         DnsFailing: Warning "dns_failing", "DNS lookups fail, so their last good answers are used",
-            "repair the site's name servers; the answers are lost after a day, or if the agent restarts";
+            "repair the site's name servers; the answers are lost after a day, or in a restart other than a hot restart";
         ClockSkew: Warning "clock_skew", "clock differs from the gateway's",
             "synchronize the clocks of the agent and the gateway with NTP";
         CertificateExpiring: Warning "certificate_expiring", "certificate renewal is overdue",

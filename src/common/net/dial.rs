@@ -22,9 +22,10 @@ pub mod proxy_env;
 #[cfg(test)]
 mod tests;
 
-pub use background_dns_lookup::{Resolver, system_lookup};
+pub use background_dns_lookup::{Resolver, export_dns_answers, inherit_dns_answers, system_lookup};
 pub use error::DialError;
 pub use happy_eyeballs::{connect_first, connect_first_with};
+pub use last_good_answers::ExportedAnswer;
 pub use middlebox_response::MiddleboxResponse;
 pub use proxy::{Proxy, ProxyError, ProxyFailure, ProxyUrlError, ViaProxy};
 

@@ -11,7 +11,9 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
-use warren_core::group::instance::AgentInstance;
+use warren_core::{group::instance::AgentInstance, net::destination::ResolvedNames};
+
+use crate::dial::ExportedAnswer;
 
 /// Maximum number of predecessors. One more hot restart drains the oldest.
 pub const MAX_PREDECESSORS: usize = 8;
@@ -43,7 +45,7 @@ pub struct Generation {
 }
 
 /// What a process tells its successor when it releases the state that only one process may use.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ReleasedState {
     /// The successor numbers its sessions from here on, so that the two never use the same number.
@@ -54,6 +56,10 @@ pub struct ReleasedState {
     pub is_member: bool,
     /// Agent: whether it has failed to bind its peer port.
     pub lacks_peer_port: bool,
+    /// Agent: the last good DNS answers, without which a DNS outage would stop the successor.
+    pub dns_answers: Vec<ExportedAnswer>,
+    /// Agent: the addresses of the names in `egress.deny`, which must stay blocked in such an outage.
+    pub denied_names: ResolvedNames,
     /// Gateway: the loopback port on which it will accept tunnels while it lingers.
     pub port: u16,
 }

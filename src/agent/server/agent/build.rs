@@ -30,6 +30,7 @@ use warren_group::{Group, OpenLogError, Options};
 use warren_identity::{TlsError, TrustStore};
 use warren_net::{
     conditions::ProcessConditions,
+    dial::inherit_dns_answers,
     handover::{Generation, ReleasedState},
     listener::Listener,
     text_file,
@@ -124,6 +125,10 @@ pub(super) async fn build(
     conditions: ProcessConditions,
     takeover: Option<(Generation, ReleasedState)>,
 ) -> Result<Agent, StartError> {
+    let (inherited_generation, released) = takeover.unzip();
+    let released = released.unwrap_or_default();
+    inherit_dns_answers(&released.dns_answers);
+
     let data_dir = DataDir::open(&config.data_dir)?;
     if let Some(previous_id) = data_dir.delete_identity_if_left_group()? {
         tracing::info!(
@@ -150,7 +155,7 @@ pub(super) async fn build(
     record_info_metrics(&info, &config.name);
 
     let (live, _) = watch::channel(Arc::new(config.reloadable.clone()));
-    let egress = EgressPolicy::new(live.subscribe());
+    let egress = EgressPolicy::inherit(live.subscribe(), released.denied_names);
     let (relay, relayed_streams) = config
         .peer_relay
         .then(|| RelayEndpoint::new(live.subscribe()))
@@ -158,8 +163,11 @@ pub(super) async fn build(
     let peer_paths = PeerPaths::new(relay.clone());
     let dialer = TlsPeerDialer::new(&identity, egress.clone(), &info.peer_address)?
         .with_paths(peer_paths.clone());
-    let (update_progress, updates) =
-        UpdateProgress::load(&config.data_dir, config.update_obstacle, takeover.is_some());
+    let (update_progress, updates) = UpdateProgress::load(
+        &config.data_dir,
+        config.update_obstacle,
+        inherited_generation.is_some(),
+    );
     let group = open_group(&config, &info, dialer, update_progress.is_on_trial.clone()).await?;
     let audit_log =
         AuditLog::open(&config.data_dir, &config.audit_log).map_err(StartError::AuditLog)?;
@@ -256,15 +264,15 @@ pub(super) async fn build(
         )
     };
     let client_cert = || Some(identity.certificate.clone());
-    let instance = match takeover {
-        Some((generation, released)) => {
+    let instance = match inherited_generation {
+        Some(generation) => {
             sessions.set_on_hold(true);
             sessions.number_sessions_from(released.first_session_number);
             data_dir.inherited_instance(generation.boot_id)
         }
         None => data_dir.next_instance(SystemTime::now(), rand::random()),
     };
-    let number = takeover.map_or(0, |(generation, _)| generation.number);
+    let number = inherited_generation.map_or(0, |generation| generation.number);
     let generation = Generation {
         boot_id: instance.boot_id,
         number,
@@ -398,7 +406,7 @@ pub(super) async fn build(
     };
     let handover = AgentHandover {
         generation,
-        phase: watch::Sender::new(if takeover.is_some() {
+        phase: watch::Sender::new(if inherited_generation.is_some() {
             Phase::Starting
         } else {
             Phase::Owner

@@ -22,6 +22,7 @@ use warren_core::condition::{ConditionKind, ConditionSet};
 use warren_group::{Group, ReleasedLog, current_view};
 use warren_net::{
     conditions::ProcessConditions,
+    dial::export_dns_answers,
     handover::{Generation, ReleasedState},
 };
 
@@ -88,6 +89,8 @@ impl AgentHandover {
             tunnels: self.uplink.borrow().verified,
             is_member: self.is_member(&conditions),
             lacks_peer_port: conditions.contains(ConditionKind::PeerPortUnavailable),
+            dns_answers: export_dns_answers(),
+            denied_names: self.sessions.denied_names(),
             ..ReleasedState::after_session(self.sessions.last_session_number())
         };
         self.identity.clone().try_save_certificate().await;
@@ -120,7 +123,7 @@ impl AgentHandover {
     /// Returns the agent's conditions as text if it cannot.
     pub async fn wait_until_ready_to_replace(
         &self,
-        predecessor: ReleasedState,
+        predecessor: &ReleasedState,
     ) -> Result<(), String> {
         let mut conditions = self.conditions.subscribe();
         let can_serve = |now: &ConditionSet| {

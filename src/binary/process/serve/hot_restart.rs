@@ -162,7 +162,7 @@ impl HotRestart {
             return Ok(None);
         };
         takeover.wait_for_release().await?;
-        Ok(Some((takeover.generation, takeover.released)))
+        Ok(Some((takeover.generation, takeover.released.clone())))
     }
 
     /// In a successor, waits until `server` is ready and the predecessor has handed over.
@@ -285,7 +285,7 @@ impl Server {
         }
     }
 
-    async fn wait_until_ready_to_replace(&self, predecessor: ReleasedState) -> Result<(), String> {
+    async fn wait_until_ready_to_replace(&self, predecessor: &ReleasedState) -> Result<(), String> {
         match self {
             Self::Agent(agent) => agent.wait_until_ready_to_replace(predecessor).await,
             // It has opened its store and its ports, and agents connect only after the commit.
@@ -293,7 +293,7 @@ impl Server {
         }
     }
 
-    fn take_over(&self, predecessor: ReleasedState) {
+    fn take_over(&self, predecessor: &ReleasedState) {
         match self {
             Self::Agent(agent) => agent.take_over(),
             Self::Gateway(gateway) => gateway.take_over(predecessor),

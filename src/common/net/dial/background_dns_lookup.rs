@@ -10,7 +10,7 @@ use std::{
     fmt, io,
     net::{IpAddr, ToSocketAddrs},
     pin::pin,
-    sync::Arc,
+    sync::{Arc, LazyLock},
 };
 
 use futures_util::{FutureExt, future::BoxFuture};
@@ -21,12 +21,15 @@ use tokio::{
 };
 use warren_core::condition::ConditionKind;
 
-use super::last_good_answers::LastGoodAnswers;
+use super::last_good_answers::{ExportedAnswer, LastGoodAnswers};
 use crate::{
     conditions::ProcessConditions,
     keyed_limiter::{KeyedLimiter, Permit},
     timeouts::DnsTimeouts,
 };
+
+/// All resolvers of a process share their answers, so that a hot restart passes on every one.
+static ANSWERS: LazyLock<Arc<Mutex<LastGoodAnswers>>> = LazyLock::new(Arc::default);
 
 /// A cloneable form of `io::Result<Vec<IpAddr>>`.
 type LookupResult = Result<Vec<IpAddr>, (io::ErrorKind, String)>;
@@ -58,7 +61,10 @@ impl Resolver {
     /// Creates a resolver that runs at most `max_concurrency` lookups at once. One domain can
     /// take only half of what the others leave, so a silent zone does not delay them.
     pub fn new(max_concurrency: usize) -> Self {
-        Self::with_lookup_fn(max_concurrency, |host| system_lookup(host).boxed())
+        Self {
+            answers: ANSWERS.clone(),
+            ..Self::with_lookup_fn(max_concurrency, |host| system_lookup(host).boxed())
+        }
     }
 
     fn with_lookup_fn(
@@ -248,6 +254,16 @@ impl Resolver {
             conditions.set(ConditionKind::DnsFailing, first);
         }
     }
+}
+
+/// Returns this process's last good answers, for its successor in a hot restart.
+pub fn export_dns_answers() -> Vec<ExportedAnswer> {
+    ANSWERS.lock().export(Instant::now())
+}
+
+/// Takes over a predecessor's last good answers. Call this before the first lookup.
+pub fn inherit_dns_answers(answers: &[ExportedAnswer]) {
+    ANSWERS.lock().inherit(answers, Instant::now());
 }
 
 /// Resolves `host` on a blocking thread, without a limit, a timeout or a stale answer.

@@ -106,7 +106,7 @@ impl GatewayHandover {
 
     /// Continues from where the predecessor left off. Call this before
     /// [`Gateway::run`](super::Gateway::run).
-    pub fn take_over(&self, predecessor: ReleasedState) {
+    pub fn take_over(&self, predecessor: &ReleasedState) {
         self.0
             .components
             .sessions

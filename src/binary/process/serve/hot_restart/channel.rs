@@ -32,7 +32,8 @@ use super::PredecessorInfo;
 
 /// Maximum number of file descriptors in one message. Linux allows 253.
 pub(super) const MAX_DESCRIPTORS: usize = 128;
-const MAX_MESSAGE_BYTES: usize = 1 << 20;
+/// The largest message has an agent's DNS answers, which take at most 10 MB.
+const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum ToSuccessor {

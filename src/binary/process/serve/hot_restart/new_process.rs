@@ -174,7 +174,7 @@ impl Takeover {
         }
         let committed = self.receive_step();
         let reporting = async {
-            match server.wait_until_ready_to_replace(self.released).await {
+            match server.wait_until_ready_to_replace(&self.released).await {
                 Ok(()) => self.send(FromSuccessor::Ready).await,
                 Err(conditions) => return anyhow!(conditions),
             }
@@ -188,7 +188,7 @@ impl Takeover {
             error = reporting => bail!(error),
         }
         // Other threads accept connections at once, and their sessions need the inherited state.
-        server.take_over(self.released);
+        server.take_over(&self.released);
         listener::set_sharing(Sharing::Exclusive);
         // An unclaimed socket still listens, so its callers would hang instead of being refused.
         tokio::spawn(async {

@@ -10,6 +10,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use serde::{Deserialize, Serialize};
+
 use super::{EgressRules, embedded_ipv4};
 
 /// Maximum number of host names on a deny list. Each one is resolved periodically.
@@ -22,7 +24,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The known addresses of each denied name. A name that has never resolved has none.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResolvedNames(BTreeMap<String, BTreeSet<IpAddr>>);
 
 impl ResolvedNames {
@@ -52,6 +54,20 @@ struct CachedLookup {
 }
 
 impl DeniedNameCache {
+    /// Starts with the addresses that an earlier process knew, and schedules a lookup of each name.
+    pub fn inherit(names: ResolvedNames, now: Instant) -> Self {
+        let mut cache = Self::default();
+        for (name, addresses) in names.0 {
+            let entry = CachedLookup {
+                due: Some(now),
+                addresses: Some(addresses),
+                is_failing: false,
+            };
+            cache.0.insert(name, entry);
+        }
+        cache
+    }
+
     /// Schedules an immediate lookup for each newly denied name, and drops the names that are no
     /// longer denied.
     pub fn sync_with_rules(&mut self, rules: &EgressRules, now: Instant) {
