@@ -54,12 +54,13 @@ ca:
   secret: ""
   key: ca.pem
 
-# Volume for each agent's identity and Raft log. An agent that loses its volume enrolls again with a new ID.
+# Volume for each agent's identity, Raft log and audit log, which takes up to 1 GiB by default.
+# An agent that loses its volume enrolls again with a new ID.
 persistence:
   # Set to false to use an emptyDir instead. Every new pod then enrolls again, so a registration token must be --ephemeral.
   enabled: true
   # A StatefulSet cannot change this later. To grow the volumes, edit each PersistentVolumeClaim instead.
-  size: 1Gi
+  size: 2Gi
   # Defaults to the cluster's default StorageClass. Prefer local disks, because every config change is synced to disk.
   storageClass: ""
   # PersistentVolumeClaim retention policy on scale-down and on uninstall: Retain or Delete.

@@ -29,7 +29,9 @@ use warren_core::{
     net::destination::{DestinationPattern, EgressRules, Target},
     settings::{
         config_reader::{ConfigError, KeyOverrides, keys_of},
-        config_schema::{self, AnyDuration, DAY, DurationRange, HOUR, IntegerRange, SECOND},
+        config_schema::{
+            self, AnyDuration, ByteSize, DAY, DurationRange, HOUR, IntegerRange, SECOND,
+        },
         log_format::LogConfig,
         threads::{ThreadCount, ThreadCountSchema},
     },
@@ -272,6 +274,10 @@ pub struct AuditLogConfig {
     #[default(Duration::from_hours(24))]
     #[serde(with = "DurationRange::<SECOND, { 365 * DAY }>")]
     pub min_age: Duration,
+    /// Disk space for the audit log, at least `64MiB`. It sets
+    /// [how many entries a day](site-audit-log.md#retention) the log can take.
+    #[default(ByteSize(1 << 30))]
+    pub max_size: ByteSize,
     /// Refuse the sessions, requests and health checks that the audit log cannot record.
     pub required: bool,
 }

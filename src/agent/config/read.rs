@@ -86,6 +86,9 @@ fn validate_agent(config: &mut AgentConfig, root: &SectionReader<'_>) {
     }
     root.check("ca", check_ca_file);
     root.check("extra_ca", check_ca_file);
+    if config.audit_log.max_size.0 < 64 << 20 {
+        root.report("audit_log.max_size", "must be at least 64MiB");
+    }
     root.check("name", check_agent_name);
     if !root.has("name") {
         config.name = default_agent_name();

@@ -2,8 +2,8 @@
 //! turn off.
 //!
 //! Whatever the agent has only been told by a gateway is under `gateway_claims`. Each [`AuditFile`]
-//! rotates by itself, and never deletes a young entry. What does not fit is only counted.
-//! `docs/reference/site-audit-log.md` lists the entries.
+//! rotates by itself, and never deletes a young entry. What its [`budget`] has no room for is only
+//! counted. `docs/reference/site-audit-log.md` lists the entries.
 
 use std::{
     hash::RandomState,
@@ -19,7 +19,7 @@ use serde::Serialize;
 use warren_agent_config::AuditLogConfig;
 use warren_core::limits::keyed_rate_limit::RateLimit;
 use warren_net::line_appender::{
-    AppenderOptions, Gap, LineAppender, LineResult, LogRotation, is_younger_than, rotated_path,
+    AppenderOptions, Gap, LineAppender, LineResult, LogRotation, rotated_path,
 };
 
 use crate::metrics::AUDIT_LOG_LINES_TOTAL;
@@ -30,17 +30,15 @@ pub mod entry;
 pub mod session_summary;
 
 pub use config_changes::record_config_changes;
-pub use entry::{AuditEntry, AuditedSession, SessionTarget, session_source};
+pub use entry::{AuditEntry, AuditSource, AuditedSession, SessionTarget};
 
-use budget::{EntryBudget, LogSpace};
+use budget::{EntryBudget, ExistingFile};
 
 /// How many lines may wait for the disk, for each file.
 const QUEUE_CAPACITY: usize = 32_768;
 /// An entry that repeats is written this many times, and then once per interval with a count.
 const REPEAT_BURST: u32 = 20;
 const REPEAT_INTERVAL: Duration = Duration::from_mins(15);
-/// The files are measured again after this much has been written.
-const MEASURE_INTERVAL_BYTES: usize = 64 << 10;
 
 /// One of the log's files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,18 +62,15 @@ pub struct AuditLog {
 
 #[derive(Debug)]
 struct OpenFile {
-    /// `None` makes the writer measure the files, which age even if nothing is written.
-    appender: LineAppender<Option<AuditLine>>,
+    appender: LineAppender<AuditLine>,
     budget: Arc<Mutex<EntryBudget>>,
 }
 
 /// Applies a file's budget, on the thread that writes the file.
 struct BudgetedWriter {
     file: AuditFile,
-    path: PathBuf,
-    config: AuditLogConfig,
+    is_required: bool,
     budget: Arc<Mutex<EntryBudget>>,
-    unmeasured_bytes: usize,
 }
 
 #[derive(Debug, Serialize)]
@@ -115,11 +110,26 @@ impl AuditFile {
         }
     }
 
-    const fn max_bytes(self) -> u32 {
+    /// Returns the size of each copy. The copies of all three files add up to `log_bytes`.
+    const fn max_bytes(self, log_bytes: u64) -> u64 {
         match self {
-            Self::Sessions => 16 << 20,
-            Self::Secrets | Self::Changes => 4 << 20,
+            Self::Sessions => log_bytes / 16,
+            Self::Secrets | Self::Changes => log_bytes / 64,
         }
+    }
+
+    #[allow(clippy::disallowed_methods, reason = "blocking API")]
+    fn measure_copies(self, data_dir: &Path) -> Vec<ExistingFile> {
+        let mut copies = Vec::new();
+        for file in self.paths(data_dir).iter().flat_map(|path| path.metadata()) {
+            let modified = file.modified().unwrap_or(SystemTime::UNIX_EPOCH);
+            copies.push(ExistingFile {
+                bytes: file.len(),
+                // A time far in the future is from a wrong clock, and counts as old.
+                age: modified.elapsed().unwrap_or_else(|ahead| ahead.duration()),
+            });
+        }
+        copies
     }
 }
 
@@ -127,8 +137,9 @@ impl AuditLog {
     /// Opens the files. A full or read-only disk is no error, and leads to a gap instead.
     pub fn open(data_dir: &Path, config: &AuditLogConfig) -> io::Result<Self> {
         let start = |file: AuditFile| {
+            let max_bytes = file.max_bytes(config.max_size.0);
             let rotation = LogRotation::BySize {
-                max_bytes: file.max_bytes().into(),
+                max_bytes,
                 min_age: config.min_age,
                 keep: file.rotated_copies(),
             };
@@ -138,23 +149,20 @@ impl AuditLog {
                 count,
                 format_gap,
             };
-            let path = file.path(data_dir);
-            let budget = Arc::new(Mutex::new(EntryBudget::new(
-                file.max_bytes(),
-                config.min_age,
-            )));
-            let mut writer = BudgetedWriter {
+
+            // One copy does not count, because each rotation deletes a whole one.
+            let capacity = max_bytes * u64::from(file.rotated_copies());
+            let existing = file.measure_copies(data_dir);
+            let budget = EntryBudget::new(capacity, config.min_age, &existing, Instant::now());
+            let budget = Arc::new(Mutex::new(budget));
+
+            let writer = BudgetedWriter {
                 file,
-                path: path.clone(),
-                config: config.clone(),
+                is_required: config.required,
                 budget: budget.clone(),
-                unmeasured_bytes: 0,
             };
-            writer.measure();
-            let appender = LineAppender::start(&path, options, move |line, text| match line {
-                Some(line) => writer.format(line, text),
-                None => writer.measure(),
-            })?;
+            let format = move |line: &AuditLine, text: &mut Vec<u8>| writer.format(line, text);
+            let appender = LineAppender::start(&file.path(data_dir), options, format)?;
             Ok(OpenFile { appender, budget })
         };
         Ok(Self {
@@ -179,15 +187,16 @@ impl AuditLog {
     }
 
     /// Returns whether the site refuses access by `source`, because it could not be recorded.
-    pub fn refuses(&self, source: &str) -> bool {
+    pub fn refuses(&self, source: AuditSource<'_>) -> bool {
         if !self.is_required {
             return false;
         }
-        let is_unusable = |file: &OpenFile| {
-            file.appender.gap().is_some() || file.budget.lock().space == LogSpace::Full
-        };
+
+        let now = Instant::now();
+        let is_unusable =
+            |file: &OpenFile| file.appender.gap().is_some() || file.budget.lock().is_full(now);
         let sessions = &self.files[AuditFile::Sessions as usize].budget;
-        self.files.iter().any(is_unusable) || !sessions.lock().has_room_for(source, Instant::now())
+        self.files.iter().any(is_unusable) || !sessions.lock().has_room_for(source, now)
     }
 
     /// Waits until all earlier entries and the markers for gaps are on disk, or have failed. A marker
@@ -200,7 +209,6 @@ impl AuditLog {
             if is_due && let Some(gap) = file.budget.lock().take_gap(now) {
                 file.append(gap, 0);
             }
-            file.appender.append(Box::new(None));
             file.appender.flush().await;
         }
     }
@@ -209,13 +217,9 @@ impl AuditLog {
     pub fn describe_gap(&self) -> Option<String> {
         let gaps = self.files.iter().filter_map(|file| file.appender.gap());
         let Some(oldest) = gaps.min_by_key(|gap| gap.first) else {
-            let is_exceeded = |file: &OpenFile| file.budget.lock().is_exceeded(Instant::now());
-            let detail = "the log is over its budget, so some entries are only counted";
-            return self
-                .files
-                .iter()
-                .any(is_exceeded)
-                .then(|| detail.to_owned());
+            let now = Instant::now();
+            let mut files = self.files.iter();
+            return files.find_map(|file| file.budget.lock().describe_excess(now));
         };
         let since = warren_core::message_formatting::display_timestamp(oldest.first);
         Some(format!(
@@ -227,57 +231,39 @@ impl AuditLog {
 
 impl OpenFile {
     fn append(&self, entry: AuditEntry, repeats: u64) {
-        self.appender.append(Box::new(Some(AuditLine {
+        self.appender.append(Box::new(AuditLine {
             time: SystemTime::now(),
             entry,
             repeats: (repeats > 0).then_some(repeats),
-        })));
+        }));
     }
 }
 
 impl BudgetedWriter {
     /// Appends `line` to `text` if there is room for it, and counts it otherwise.
-    fn format(&mut self, line: &AuditLine, text: &mut Vec<u8>) {
-        if self.unmeasured_bytes >= MEASURE_INTERVAL_BYTES {
-            self.measure();
-        }
+    fn format(&self, line: &AuditLine, text: &mut Vec<u8>) {
         let start = text.len();
         format_line(line, text);
-        let bytes = text.len() - start;
-        self.unmeasured_bytes += bytes;
         let Some(source) = line.entry.source() else {
             return;
         };
+
+        let now = Instant::now();
         let mut budget = self.budget.lock();
-        let fits = budget.charge(source, bytes, Instant::now());
         // Such entries are limited by refusing access instead.
-        let is_mandatory = self.config.required
+        let is_mandatory = self.is_required
             && match self.file {
                 AuditFile::Sessions => line.entry.is_access(),
-                AuditFile::Secrets | AuditFile::Changes => budget.space != LogSpace::Full,
+                AuditFile::Secrets | AuditFile::Changes => !budget.is_full(now),
             };
-        if !fits && !is_mandatory {
+
+        if budget.has_room_for(source, now) || is_mandatory {
+            budget.charge(source, (text.len() - start) as u64);
+        } else {
             text.truncate(start);
             budget.record_omitted(source, line.time);
             count(LineResult::Dropped, 1);
         }
-    }
-
-    /// Goes by the files alone, so that a restart does not renew the budget.
-    #[allow(clippy::disallowed_methods, reason = "blocking API")]
-    fn measure(&mut self) {
-        let copies = self.file.rotated_copies();
-        let is_young = |age| is_younger_than(&rotated_path(&self.path, age), self.config.min_age);
-        let size = self.path.metadata().map_or(0, |file| file.len());
-        let space = if size >= self.file.max_bytes().into() && is_young(copies) {
-            LogSpace::Full
-        } else if is_young(copies.div_ceil(2)) {
-            LogSpace::Scarce
-        } else {
-            LogSpace::Ample
-        };
-        self.budget.lock().space = space;
-        self.unmeasured_bytes = 0;
     }
 }
 
@@ -322,9 +308,28 @@ fn serialize_time<S: serde::Serializer>(
 
 #[cfg(test)]
 mod tests {
-    use std::fs::{self, File};
+    use std::fs;
+
+    use warren_core::{config::ResourceKind, settings::config_schema::ByteSize};
+    use warren_tunnel::OpenRequest;
 
     use super::{entry::AuthorClaims, *};
+
+    fn open_small_log(dir: &Path, required: bool) -> AuditLog {
+        let config = AuditLogConfig {
+            required,
+            max_size: ByteSize(4 << 20),
+            min_age: Duration::from_hours(365 * 24),
+        };
+        AuditLog::open(dir, &config).unwrap()
+    }
+
+    fn read(file: AuditFile, dir: &Path) -> String {
+        file.paths(dir)
+            .iter()
+            .flat_map(fs::read_to_string)
+            .collect()
+    }
 
     fn change(author: &str, text: &str) -> AuditEntry {
         AuditEntry::ConfigChanged {
@@ -341,54 +346,66 @@ mod tests {
     #[tokio::test]
     async fn flood_displaces_nothing_and_is_counted() {
         let dir = tempfile::tempdir().unwrap();
-        let paths = AuditFile::Changes.paths(dir.path());
-        let read = || -> String { paths.iter().flat_map(fs::read_to_string).collect() };
-        let log = AuditLog::open(dir.path(), &AuditLogConfig::default()).unwrap();
-        let large = "x".repeat(400_000);
+        let log = open_small_log(dir.path(), false);
+
         log.record(change("ann", "before"));
-        for authors in [1, 60] {
-            for number in 0..60 {
-                log.record(change(&format!("mallory-{}", number % authors), &large));
-                log.flush(false).await;
-            }
-            log.record(change("ann", &format!("after {authors}")));
+        for _ in 0..1_000 {
+            log.record(change("mallory", &"x".repeat(1_000)));
         }
+        log.record(change("ann", "after"));
         log.record(AuditEntry::PauseRequested);
         log.flush(true).await;
-        let text = read();
+
+        let text = read(AuditFile::Changes, dir.path());
         for expected in [
             "before",
-            "after 1",
+            "after",
             "pause_requested",
-            r#""sources":{"mallory-0":1}"#,
+            r#""sources":{"author mallory":"#,
         ] {
             assert!(text.contains(expected), "{expected}");
         }
-        assert!(text.len() < 36 << 20 && !text.contains("after 60"));
-        assert!(log.describe_gap().is_some());
-
-        let oldest = File::options().write(true).open(&paths[0]).unwrap();
-        oldest.set_modified(SystemTime::UNIX_EPOCH).unwrap();
-        log.flush(false).await;
-        log.record(change("ann", "later"));
-        log.flush(false).await;
-        assert!(read().contains("later"));
+        assert!(text.len() < 256 << 10);
+        assert!(log.describe_gap().unwrap().contains("author mallory"));
     }
 
-    #[test]
-    fn full_log_refuses_access_only_if_it_is_required() {
+    #[tokio::test]
+    async fn required_log_refuses_only_the_flooded_resource_whatever_its_callers_are_named() {
         let dir = tempfile::tempdir().unwrap();
-        let refuses = |required| {
-            let config = AuditLogConfig {
-                required,
-                ..AuditLogConfig::default()
+        let log = open_small_log(dir.path(), true);
+        let kind = ResourceKind::Tcp("app:80".parse().unwrap());
+
+        let mut served = 0;
+        while !log.refuses(AuditSource::Resource("app")) {
+            let request = OpenRequest {
+                caller_name: format!("lease-{served}"),
+                ..OpenRequest::resource("app")
             };
-            AuditLog::open(dir.path(), &config).unwrap().refuses("etl")
-        };
-        assert!(!refuses(true));
-        for path in AuditFile::Changes.paths(dir.path()) {
-            File::create(path).unwrap().set_len(16 << 20).unwrap();
+            let target = SessionTarget::new(&request, "app".parse().unwrap(), &kind, None);
+            let session = AuditedSession::open(&log, target);
+            (0..100).for_each(|_| session.record_request("GET", &"x".repeat(1_000)));
+            served += 100;
+            log.flush(false).await;
         }
-        assert_eq!([refuses(false), refuses(true)], [false, true]);
+
+        let text = read(AuditFile::Sessions, dir.path());
+        assert_eq!(text.matches("http_request").count(), served);
+        for log in [log, open_small_log(dir.path(), true)] {
+            assert!(!log.refuses(AuditSource::Resource("other")));
+            assert!(!log.refuses(AuditSource::Host("app")));
+        }
+    }
+
+    #[tokio::test]
+    async fn full_log_refuses_access_only_if_it_is_required() {
+        for required in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let log = open_small_log(dir.path(), required);
+            assert!(!log.refuses(AuditSource::Resource("db")));
+
+            log.record(change("mallory", &"x".repeat(1 << 20)));
+            log.flush(false).await;
+            assert_eq!(log.refuses(AuditSource::Resource("db")), required);
+        }
     }
 }

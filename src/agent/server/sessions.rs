@@ -21,7 +21,7 @@ use tokio::{
 };
 use warren_agent_config::ReloadableConfig;
 use warren_agent_records::{
-    audit_log::{AuditLog, session_source, session_summary::SessionSummary},
+    audit_log::{AuditLog, AuditSource, session_summary::SessionSummary},
     metrics,
 };
 use warren_agent_targets::{
@@ -447,7 +447,7 @@ impl SessionHandler {
         let resource = &self.0.targets.selected_resource(&name)?;
         self.0
             .targets
-            .check_auditable(session_source(&request.caller_name, &request.name))?;
+            .check_auditable(AuditSource::Resource(name.as_str()))?;
         let name = &name;
         if let Some(resume_timeout) = resource.resume_timeout {
             incoming
@@ -680,13 +680,14 @@ impl SessionHandler {
         let key = request.name.clone();
         let original = request.resource.clone();
         let target = one.target().cloned();
-        let source = session_source(&request.open.caller_name, name).to_owned();
         let is_current = Box::new(move || {
             targets
                 .with_selected_resource(&key, |resource| *resource == original)
                 .unwrap_or(false)
                 && targets.states.current(&key, &original) == target.as_ref()
-                && targets.check_auditable(&source).is_ok()
+                && targets
+                    .check_auditable(AuditSource::Resource(key.as_str()))
+                    .is_ok()
         });
         let mut exchange = applications
             .open_http_session(name, upstream, preface, time_limit, is_current)

@@ -24,7 +24,7 @@ use tokio::{
 };
 use warren_agent_config::ReloadableConfig;
 use warren_agent_records::{
-    audit_log::{AuditEntry, AuditLog, entry::DialPurpose},
+    audit_log::{AuditEntry, AuditLog, AuditSource, entry::DialPurpose},
     metrics,
 };
 use warren_core::{
@@ -163,7 +163,7 @@ impl TargetDialer {
     }
 
     /// Fails if the site requires an audit entry, and the log has no room for one from `source`.
-    pub fn check_auditable(&self, source: &str) -> Result<(), DialFailure> {
+    pub fn check_auditable(&self, source: AuditSource<'_>) -> Result<(), DialFailure> {
         match &self.audit_log {
             Some(log) if log.refuses(source) => Err(DialFailure::Unaudited),
             _ => Ok(()),
@@ -370,7 +370,7 @@ impl TargetDialer {
             ::metrics::counter!(metrics::EGRESS_DENIED_TOTAL, "policy" => policy).increment(1);
         }
         let allowed = allowed?;
-        self.check_auditable(target.host())?;
+        self.check_auditable(AuditSource::Host(target.host()))?;
         self.audit(AuditEntry::ConnectionAttempted {
             target: target.clone(),
             purpose: self.purpose,

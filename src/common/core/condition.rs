@@ -175,7 +175,7 @@ condition_kinds! {
         DiskUnwritable: Warning "disk_unwritable", "cannot write to its data directory",
             "free disk space or make the data directory writable";
         AuditLogIncomplete: Warning "audit_log_incomplete", "cannot write every entry to the site's audit log",
-            "free disk space, stop the caller that floods the log, or lower `audit_log.min_age`; a `gap` entry says what is missing";
+            "free disk space, slow down the source that is named, or raise `audit_log.max_size`; a `gap` entry says what is missing";
         LoginsSuspended: Warning "logins_suspended", "has suspended logins to a server, to avoid a lockout",
             "correct the credential, or fix the server and then restart the agent";
         ConfigFileRejected: Warning "config_file_rejected", "its config file is invalid, so the previous settings apply",

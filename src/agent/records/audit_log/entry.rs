@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fmt,
     hash::{BuildHasher, Hash},
     net::IpAddr,
     sync::Arc,
@@ -127,6 +128,17 @@ pub enum AuditEntry {
     },
 }
 
+/// Whose share of the log an entry uses. It is never a caller, because each lease has a new name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AuditSource<'a> {
+    Resource(&'a str),
+    /// The host of a target or a token endpoint.
+    Host(&'a str),
+    Secret(&'a str),
+    Author(&'a str),
+    Gateway,
+}
+
 /// Where a session leads, and for whom.
 #[derive(Debug, Serialize)]
 pub struct SessionTarget {
@@ -174,27 +186,22 @@ pub struct AuditedSession {
 
 impl AuditEntry {
     /// Returns whose share of the log this entry uses, or `None` if only the site can cause it.
-    pub(super) fn source(&self) -> Option<&str> {
+    pub(super) fn source(&self) -> Option<AuditSource<'_>> {
         match self {
             Self::SessionOpened(session)
             | Self::SessionClosed { session, .. }
-            | Self::HttpRequest { session, .. } => Some(session_source(
-                &session.gateway_claims.caller,
-                session.resource.as_str(),
-            )),
-            Self::SessionRefused {
-                resource,
-                gateway_claims,
-                ..
-            } => Some(session_source(&gateway_claims.caller, resource)),
+            | Self::HttpRequest { session, .. } => {
+                Some(AuditSource::Resource(session.resource.as_str()))
+            }
+            Self::SessionRefused { resource, .. } => Some(AuditSource::Resource(resource)),
             Self::SecretUsed { secret, .. } | Self::SecretRefused { secret, .. } => {
-                Some(secret.as_str())
+                Some(AuditSource::Secret(secret.as_str()))
             }
             Self::ConfigChanged {
                 gateway_claims: Some(claims),
                 ..
-            } => Some(&claims.author),
-            Self::ConnectionAttempted { target, .. } => Some(target.host()),
+            } => Some(AuditSource::Author(&claims.author)),
+            Self::ConnectionAttempted { target, .. } => Some(AuditSource::Host(target.host())),
             Self::AgentStarted { .. }
             | Self::AgentStopped
             | Self::ConfigFileReloaded { .. }
@@ -202,7 +209,7 @@ impl AuditEntry {
             | Self::PauseRequested
             | Self::ResumeRequested
             | Self::Gap { .. } => None,
-            _ => Some("(gateway)"),
+            _ => Some(AuditSource::Gateway),
         }
     }
 
@@ -258,9 +265,16 @@ impl AuditEntry {
     }
 }
 
-/// Callers without a token have one share of the log for each resource.
-pub const fn session_source<'a>(caller: &'a str, resource: &'a str) -> &'a str {
-    if caller.is_empty() { resource } else { caller }
+impl fmt::Display for AuditSource<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Resource(name) => write!(f, "resource {name}"),
+            Self::Host(name) => write!(f, "host {name}"),
+            Self::Secret(name) => write!(f, "secret {name}"),
+            Self::Author(name) => write!(f, "author {name}"),
+            Self::Gateway => f.write_str("the gateway"),
+        }
+    }
 }
 
 impl From<SecretEvent<'_>> for AuditEntry {
