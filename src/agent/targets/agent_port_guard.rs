@@ -8,6 +8,7 @@ use std::{
     net::{IpAddr, SocketAddr, UdpSocket},
 };
 
+use tokio::time::Instant;
 use warren_core::net::destination::{Target, reaches_listener};
 
 use super::{DialFailure, TargetDialer};
@@ -19,6 +20,7 @@ impl TargetDialer {
         &self,
         target: &Target,
         addresses: &[IpAddr],
+        deadline: Instant,
     ) -> Result<(), DialFailure> {
         let port = target.port();
         let view = self.view.borrow().clone();
@@ -32,7 +34,11 @@ impl TargetDialer {
         for peer in peers {
             // If the name does not resolve, the peer is unreachable for this agent's Raft traffic
             // as well.
-            let resolved = self.resolver.resolve(peer.host()).await.unwrap_or_default();
+            let resolved = self
+                .resolver
+                .resolve(peer.host(), deadline)
+                .await
+                .unwrap_or_default();
             peer_listeners.extend(resolved.into_iter().map(|ip| SocketAddr::new(ip, port)));
         }
         for &address in addresses {

@@ -311,11 +311,8 @@ impl TargetDialer {
         target: &Target,
         time_limit: Duration,
     ) -> Result<(), DialFailure> {
-        let resolved = timeout_at(
-            Instant::now() + time_limit + self.timeouts.dns_grace_period,
-            self.resolve_allowed(target),
-        )
-        .await;
+        let deadline = Instant::now() + time_limit + self.timeouts.dns_grace_period;
+        let resolved = timeout_at(deadline, self.resolve_allowed(target, deadline)).await;
         resolved
             .map_err(|_| DialFailure::Timeout {
                 target: target.clone(),
@@ -327,11 +324,8 @@ impl TargetDialer {
     /// Returns whether [`Self::dial`] could connect to `address` now: `target` still resolves to
     /// it, and all rules allow it.
     pub(crate) async fn resolves_to(&self, target: &Target, address: IpAddr) -> bool {
-        let resolved = timeout_at(
-            Instant::now() + self.timeouts.dns_grace_period,
-            self.resolve_allowed(target),
-        )
-        .await;
+        let deadline = Instant::now() + self.timeouts.dns_grace_period;
+        let resolved = timeout_at(deadline, self.resolve_allowed(target, deadline)).await;
         matches!(resolved, Ok(Ok(allowed)) if allowed.iter().any(|found| found.ip() == address))
     }
 
@@ -349,7 +343,7 @@ impl TargetDialer {
                 source,
             }
         };
-        let allowed = timeout_at(deadline, self.resolve_allowed(target))
+        let allowed = timeout_at(deadline, self.resolve_allowed(target, deadline))
             .await
             .map_err(dns_timed_out)
             .flatten();
@@ -397,7 +391,11 @@ impl TargetDialer {
     }
 
     /// Resolves `target`, without revealing whether a name that the site has not allowed exists.
-    async fn resolve(&self, target: &Target) -> Result<Vec<IpAddr>, DialFailure> {
+    async fn resolve(
+        &self,
+        target: &Target,
+        deadline: Instant,
+    ) -> Result<Vec<IpAddr>, DialFailure> {
         let host = target.host();
         let denied = |reason| DialFailure::Denied {
             target: target.clone(),
@@ -408,22 +406,29 @@ impl TargetDialer {
         if is_allowed == Some(false) && host.parse::<IpAddr>().is_err() {
             return Err(denied("its name and port are not allowed".to_owned()));
         }
-        self.resolver.resolve(host).await.map_err(|source| {
-            // A name that has had an allowed address is no secret.
-            if is_allowed.is_none() && self.resolved.is_unresolved(target) {
-                return denied(format!("failed to resolve `{host}`: {source}"));
-            }
-            DialFailure::Dns {
-                host: host.to_owned(),
-                source,
-            }
-        })
+        self.resolver
+            .resolve(host, deadline)
+            .await
+            .map_err(|source| {
+                // A name that has had an allowed address is no secret.
+                if is_allowed.is_none() && self.resolved.is_unresolved(target) {
+                    return denied(format!("failed to resolve `{host}`: {source}"));
+                }
+                DialFailure::Dns {
+                    host: host.to_owned(),
+                    source,
+                }
+            })
     }
 
     /// Resolves `target` to the addresses that all rules allow.
-    async fn resolve_allowed(&self, target: &Target) -> Result<Vec<SocketAddr>, DialFailure> {
+    async fn resolve_allowed(
+        &self,
+        target: &Target,
+        deadline: Instant,
+    ) -> Result<Vec<SocketAddr>, DialFailure> {
         self.check_open()?;
-        let mut addresses = self.resolve(target).await?;
+        let mut addresses = self.resolve(target, deadline).await?;
         addresses.truncate(MAX_ADDRESSES);
         let (config, names) = self.egress.config_with_resolved_denied_names().await;
         let view = self.view.borrow().clone();
@@ -434,7 +439,8 @@ impl TargetDialer {
             &config.egress,
             &names,
         )?;
-        self.reject_agent_listeners(target, &addresses).await?;
+        self.reject_agent_listeners(target, &addresses, deadline)
+            .await?;
         self.resolved.record(target, &addresses);
         Ok(addresses
             .into_iter()

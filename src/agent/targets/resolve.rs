@@ -7,6 +7,8 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
+use tokio::time::Instant;
+
 /// A DNS resolver for targets and peers. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct CanonicalResolver(pub(super) warren_net::dial::Resolver);
@@ -17,9 +19,9 @@ impl CanonicalResolver {
     }
 
     /// Resolves a hostname or IP address to one or more distinct canonical addresses, in the
-    /// system's order.
-    pub async fn resolve(&self, host: &str) -> io::Result<Vec<IpAddr>> {
-        let mut addresses = self.0.resolve(host).await?;
+    /// system's order. See [`warren_net::dial::Resolver::resolve`] for `deadline`.
+    pub async fn resolve(&self, host: &str, deadline: Instant) -> io::Result<Vec<IpAddr>> {
+        let mut addresses = self.0.resolve(host, deadline).await?;
         let mut seen = BTreeSet::new();
         addresses
             .iter_mut()

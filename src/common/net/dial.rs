@@ -8,7 +8,10 @@ use std::{
     time::Duration,
 };
 
-use tokio::{net::TcpStream, time::timeout};
+use tokio::{
+    net::TcpStream,
+    time::{Instant, timeout},
+};
 
 use crate::transport::Transport;
 
@@ -69,13 +72,14 @@ impl Connector for Direct {
     }
 }
 
-/// Resolves the host name of a gateway or proxy with the process-wide [`Resolver`]. Has no timeout.
+/// Resolves the host name of a gateway or proxy with the process-wide [`Resolver`]. The caller
+/// must enforce `timeout`.
 ///
 /// # Errors
 ///
 /// Fails if the lookup fails or returns no address.
-pub async fn resolve_host(host: &str) -> io::Result<Vec<IpAddr>> {
-    RESOLVER.resolve(host).await
+pub async fn resolve_host(host: &str, timeout: Duration) -> io::Result<Vec<IpAddr>> {
+    RESOLVER.resolve(host, Instant::now() + timeout).await
 }
 
 async fn resolve_with_timeout(host: &str, port: u16) -> Result<Vec<SocketAddr>, DialError> {
@@ -83,7 +87,7 @@ async fn resolve_with_timeout(host: &str, port: u16) -> Result<Vec<SocketAddr>, 
         step: "DNS lookup",
         after: DNS_TIMEOUT,
     };
-    let resolved = timeout(DNS_TIMEOUT, resolve_host(host))
+    let resolved = timeout(DNS_TIMEOUT, resolve_host(host, DNS_TIMEOUT))
         .await
         .map_err(timed_out)?;
     let resolved = resolved.map_err(|source| DialError::Dns {

@@ -7,9 +7,8 @@ use warren_core::timeouts;
 timeouts! {
     /// Serving earlier answers while DNS is slow or fails.
     pub(crate) struct DnsTimeouts {
-        /// After this much of a lookup, its callers get the last good answer. It leaves time to
-        /// connect within the shortest deadlines, such as a peer's one second.
-        slow_lookup_threshold = Duration::from_millis(500),
+        /// After this much of a lookup, its callers get the last good answer (RFC 8767, section 5).
+        slow_lookup_threshold = Duration::from_millis(1_800),
         /// How long a failed lookup is reported if no other follows it.
         failure_ttl = Duration::from_secs(60),
         /// A lookup that takes this long counts as failing until it returns.

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use warren_agent_config::{AgentConfig, GatewayUrl, ProxySettings};
 use warren_agent_targets::{CanonicalResolver, EgressPolicy};
 use warren_core::net::destination::Target;
@@ -73,7 +73,8 @@ impl GatewayConnector {
     /// others.
     async fn connect_directly(&self, target: &Target) -> io::Result<Transport> {
         let is_allowed = self.egress.config().egress.allows_by_name(target);
-        let addresses = match self.resolver.resolve(target.host()).await {
+        let deadline = Instant::now() + CONNECT_TIMEOUT;
+        let addresses = match self.resolver.resolve(target.host(), deadline).await {
             // Gateways see the error, which would distinguish a missing name from a denied one.
             Err(_) if is_allowed != Some(true) => Vec::new(),
             resolved => resolved?,

@@ -79,7 +79,8 @@ impl AddressDetector {
 
     async fn detect_ip(&self) -> Option<IpAddr> {
         for gateway in &self.gateways {
-            let Ok(first_hops) = resolve_host(self.proxy.first_hop(gateway).0).await else {
+            let (host, _) = self.proxy.first_hop(gateway);
+            let Ok(first_hops) = resolve_host(host, DETECT_TIMEOUT).await else {
                 continue;
             };
             let sources: Vec<_> = first_hops.into_iter().filter_map(source_ip_to).collect();

@@ -208,11 +208,16 @@ impl TlsPeerDialerInner {
         let (config, names) = self.egress.config_with_resolved_denied_names().await;
         let rules = config.egress.for_peers(&config.allowed_peers, self.port);
         let host = target.host();
+        let deadline = tokio::time::Instant::now() + self.timeouts.connect;
         let addresses = match rules.allows_by_name(target) {
-            Some(true) => self.resolver.resolve(host).await?,
+            Some(true) => self.resolver.resolve(host, deadline).await?,
             Some(false) if host.parse::<IpAddr>().is_err() => Vec::new(),
             // A DNS error would distinguish a missing name from a denied one.
-            _ => self.resolver.resolve(host).await.unwrap_or_default(),
+            _ => self
+                .resolver
+                .resolve(host, deadline)
+                .await
+                .unwrap_or_default(),
         };
         Ok(addresses
             .into_iter()

@@ -93,13 +93,14 @@ impl Resolver {
 
     /// Resolves a host name or IP address to at least one address, in the system's order.
     ///
-    /// Has no timeout. A new name takes 5 s or more while a name server is down. Dropping the future
-    /// does not cancel the lookup.
+    /// `deadline` is when the caller gives up, which it must enforce itself. A slow lookup yields to
+    /// the last good answer halfway there at the latest, which leaves time to connect. A new name
+    /// takes 5 s or more while a name server is down. Dropping the future does not cancel the lookup.
     ///
     /// # Errors
     ///
     /// Fails if the name has no address, or if the lookup fails and none has succeeded for a day.
-    pub async fn resolve(&self, host: &str) -> io::Result<Vec<IpAddr>> {
+    pub async fn resolve(&self, host: &str, deadline: Instant) -> io::Result<Vec<IpAddr>> {
         if let Ok(literal) = host.parse() {
             return Ok(vec![literal]);
         }
@@ -109,8 +110,12 @@ impl Resolver {
         // The time counts from the start of the lookup, so nobody waits for one that is already
         // known to be slow.
         let slow_at = lookup.started + self.timeouts.slow_lookup_threshold;
-        let is_slow = timeout_at(slow_at, lookup.result.changed()).await.is_err();
-        if is_slow && let Some(addresses) = self.last_good(host) {
+        let now = Instant::now();
+        let halfway = now + deadline.saturating_duration_since(now) / 2;
+        let waited = timeout_at(slow_at.min(halfway), lookup.result.changed()).await;
+        if waited.is_err()
+            && let Some(addresses) = self.last_good(host)
+        {
             return Ok(addresses);
         }
 
@@ -343,7 +348,9 @@ mod tests {
 
         async fn resolve(&self, delay: Duration, reply: Reply) -> io::Result<Vec<IpAddr>> {
             *self.reply.lock() = (delay, reply);
-            self.resolver.resolve("db.corp").await
+            self.resolver
+                .resolve("db.corp", Instant::now() + SLOW)
+                .await
         }
 
         fn is_failing(&self) -> bool {
@@ -361,9 +368,21 @@ mod tests {
             assert_eq!(dns.resolve(delay, reply).await.unwrap(), OLD);
             sleep(delay).await;
 
-            assert_eq!(dns.resolve(FAST, Ok(NEW)).await.unwrap(), NEW);
+            let sluggish = Duration::from_secs(1);
+            assert_eq!(dns.resolve(sluggish, Ok(NEW)).await.unwrap(), NEW);
             assert!(!dns.is_failing());
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn caller_with_a_short_deadline_gets_the_last_good_answer_in_time() {
+        let dns = Fixture::new();
+        dns.resolve(FAST, Ok(OLD)).await.unwrap();
+
+        *dns.reply.lock() = (SLOW, Err(OUTAGE));
+        let deadline = Instant::now() + TIMEOUTS.slow_lookup_threshold / 2;
+        let resolved = timeout_at(deadline, dns.resolver.resolve("db.corp", deadline)).await;
+        assert_eq!(resolved.unwrap().unwrap(), OLD);
     }
 
     #[tokio::test(start_paused = true)]
@@ -407,7 +426,12 @@ mod tests {
         *dns.reply.lock() = (SLOW, Err(OUTAGE));
         for number in 0..200 {
             let host = format!("host-{number}.branch-{}.corp", number % 3);
-            assert!(dns.resolver.resolve(&host).now_or_never().is_none());
+            assert!(
+                dns.resolver
+                    .resolve(&host, Instant::now() + SLOW)
+                    .now_or_never()
+                    .is_none()
+            );
         }
         sleep(FAST).await;
 
@@ -420,7 +444,9 @@ mod tests {
         let hosts: Vec<_> = (0..200)
             .map(|number| format!("host-{number}.corp"))
             .collect();
-        let lookups = hosts.iter().map(|host| dns.resolver.resolve(host));
+        let lookups = hosts
+            .iter()
+            .map(|host| dns.resolver.resolve(host, Instant::now() + SLOW));
 
         let results = timeout(SLOW, futures_util::future::join_all(lookups)).await;
         assert!(results.unwrap().iter().all(Result::is_ok));
@@ -430,11 +456,18 @@ mod tests {
     async fn literal_skips_lookup_and_empty_result_fails() {
         let resolver = Resolver::with_lookup_fn(1, |_| async { Ok(Vec::new()) }.boxed());
         assert_eq!(
-            resolver.resolve("::1").await.unwrap(),
+            resolver
+                .resolve("::1", Instant::now() + SLOW)
+                .await
+                .unwrap(),
             [IpAddr::from([0, 0, 0, 0, 0, 0, 0, 1])]
         );
         assert_eq!(
-            resolver.resolve("db").await.unwrap_err().kind(),
+            resolver
+                .resolve("db", Instant::now() + SLOW)
+                .await
+                .unwrap_err()
+                .kind(),
             io::ErrorKind::NotFound
         );
     }
