@@ -1,6 +1,7 @@
 //! The site's secrets and their policies.
 
 mod account_limits;
+mod login_outages;
 mod password_rotation;
 mod sealing;
 mod secret_policy;

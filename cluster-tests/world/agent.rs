@@ -158,7 +158,6 @@ impl SimAgent {
             resource: Some(name.clone()),
             status: probe.tracker.status(),
             detail: "refused".to_owned(),
-            password: None,
         };
         self.probes.iter().filter(differs).map(change).collect()
     }

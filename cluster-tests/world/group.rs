@@ -232,7 +232,6 @@ impl Simulation {
                     resource: None,
                     status,
                     detail: String::new(),
-                    password: None,
                 });
             }
         }

@@ -36,9 +36,7 @@ pub const CACHED_GREETING: &[u8] = b"cached-greeting";
 /// 3. **Proxy.** The agent sends the server's response to the client and then copies bytes.
 ///
 /// If the server rejects the password, the agent retries with a newer value of the secret, or with
-/// the last one that worked. A rejected password is suspended, or not sent again at all if the
-/// server [locks accounts](Self::servers_lock_accounts), unless the server's password is seen to
-/// change.
+/// the last one that worked. Repeated rejections suspend the account's logins.
 #[async_trait]
 pub trait Backend: Debug + Send + Sync {
     /// Returns whether sessions refuse writes if [`BackendContext::is_read_only`] says so.
@@ -50,11 +48,10 @@ pub trait Backend: Debug + Send + Sync {
     /// method, the login fails early.
     fn safest_auth_method(&self) -> AuthMethod;
 
-    /// Returns whether servers commonly lock an account after a few wrong passwords, however far
-    /// apart. If so, the agent tries a password on one connection at a time, and never resends a
-    /// rejected one. Other logins wait from [`BackendContext::account`] until this one ends, so the
-    /// backend should call that last. One agent tries a new password on one target, and the group
-    /// shares the result.
+    /// Returns whether servers commonly lock an account after a few wrong passwords, and replicate
+    /// that count. If so, the agent sends the password on one connection at a time, and counts the
+    /// failures at all targets together. Other logins wait from [`BackendContext::account`] until
+    /// this one ends, so the backend should call that last.
     fn servers_lock_accounts(&self) -> bool {
         false
     }
@@ -134,7 +131,7 @@ pub trait BackendContext: Send + Sync {
     async fn tls(&self) -> Result<TlsSettings, LoginError>;
 
     /// Records the database that the caller has named, if servers can authenticate each one
-    /// differently. A rejected password is then blocked only for that database. Call this before
+    /// differently. A rejected password is then suspended only for that database. Call this before
     /// [`Self::account`].
     fn record_requested_database(&mut self, database: &[u8]);
 

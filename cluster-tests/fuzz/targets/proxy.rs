@@ -121,7 +121,7 @@ async fn connect(url: &str, bytes: &[u8], write_size: usize) -> Result<Vec<u8>, 
     let listener = TcpListener::from_std(listener).expect("register the listener");
     let url = format!("{url}{}", listener.local_addr().expect("a local address"));
     // After an earlier input has rejected the password, the agent would not connect.
-    warren_net::login_budget::reset();
+    warren_net::logins::reset();
     let connector = ViaProxy::new(url.parse().expect("a valid proxy URL"), Vec::new());
     let agent = async {
         let mut socket = connector

@@ -106,8 +106,18 @@ impl Slapd {
         String::from_utf8_lossy(&fs::read(self.dir.path().join("log")).unwrap()).into_owned()
     }
 
-    fn failed_binds(&self) -> usize {
+    pub(crate) fn failed_binds(&self) -> usize {
         self.log().matches("RESULT tag=97 err=49").count()
+    }
+
+    pub(crate) fn change_password(&self, old: &str, new: &str) {
+        let output = Command::new("ldappasswd")
+            .env("LDAPTLS_REQCERT", "never")
+            .args(["-x", "-H", &format!("ldaps://{}", self.ldaps)])
+            .args(["-D", SITE_DN, "-w", old, "-s", new])
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
     }
 
     /// Searches the log's hex dumps, whose lines end with up to 16 bytes in hex and then as text.
@@ -429,7 +439,7 @@ fn new_binds_succeed_while_an_agent_is_killed() {
 
 #[test]
 #[ignore = "needs OpenLDAP"]
-fn rejected_site_password_is_sent_once_until_it_changes() {
+fn rejected_site_password_is_sent_twice_until_it_changes() {
     let fixture = Fixture::start(1, "outdated");
     let url = format!("ldaps://{}", fixture.address);
     let ca = fixture.site.ca_path();
@@ -461,10 +471,10 @@ fn rejected_site_password_is_sent_once_until_it_changes() {
     );
     // The directory logs a result after sending it.
     eventually("the bind is logged", TIMEOUT, || {
-        (fixture.slapd.failed_binds() > 0).then_some(())
+        (fixture.slapd.failed_binds() > 1).then_some(())
     });
     assert_holds("health checks do not retry", Duration::from_secs(7), || {
-        fixture.slapd.failed_binds() == 1
+        fixture.slapd.failed_binds() == 2
     });
 
     fs::write(fixture.site.path("password"), PASSWORD).unwrap();
@@ -476,30 +486,20 @@ fn rejected_site_password_is_sent_once_until_it_changes() {
             .then_some(())
     };
     eventually("the new password is used", TIMEOUT, succeeds);
-    assert_eq!(fixture.slapd.failed_binds(), 1);
+    assert_eq!(fixture.slapd.failed_binds(), 2);
 
     // Each step of a rotation that starts with the secret costs one failed bind, and no caller
     // notices.
     fs::write(fixture.site.path("password"), "the-next-one").unwrap();
     (0..2).for_each(|_| assert_all_users(&fixture.search_with(&fixture.token)));
-    let mut ldappasswd = Command::new("ldappasswd");
-    ldappasswd.env("LDAPTLS_REQCERT", "never").args([
-        "-x",
-        "-H",
-        &format!("ldaps://{}", fixture.slapd.ldaps),
-    ]);
-    let output = ldappasswd
-        .args(["-D", SITE_DN, "-w", PASSWORD, "-s", "the-next-one"])
-        .output()
-        .unwrap();
-    assert!(output.status.success(), "{output:?}");
+    fixture.slapd.change_password(PASSWORD, "the-next-one");
     (0..2).for_each(|_| assert_all_users(&fixture.search_with(&fixture.token)));
-    assert_eq!(fixture.slapd.failed_binds(), 3);
+    assert_eq!(fixture.slapd.failed_binds(), 4);
 }
 
 #[test]
 #[ignore = "needs OpenLDAP"]
-fn mistyped_password_is_tried_once_for_all_agents_and_targets() {
+fn mistyped_password_has_one_count_for_all_agents_and_targets() {
     let slapd = Slapd::start();
     let mut site = Site::builder().start();
     let key = site.site_key();
@@ -523,22 +523,23 @@ fn mistyped_password_is_tried_once_for_all_agents_and_targets() {
                 (resource["pending_agents"] == 0 && resource["healthy_agents"] == healthy_agents)
                     .then_some(())
             });
-            // Each agent checks once more, with the latest value.
-            site.run(&["resources", "test", name]);
         }
     };
     set_password("typo");
     create_resource(&site, "dir", slapd.start_tls, "");
     create_resource(&site, "ldaps", slapd.ldaps, ",implicit_tls=on");
     wait_until_checked(0);
-    assert_eq!(slapd.failed_binds(), 1);
+    assert_eq!(slapd.failed_binds(), 2);
 
     set_password(PASSWORD);
     wait_until_checked(3);
-    // The agents keep using the previous value.
+    // Each agent tries the new value once, and resets the directory's count with the previous one.
     set_password("another-typo");
+    for name in ["dir", "ldaps"] {
+        site.run(&["resources", "test", name]).assert_success();
+    }
     wait_until_checked(3);
-    assert_eq!(slapd.failed_binds(), 2);
+    assert_eq!(slapd.failed_binds(), 2 + 3);
 }
 
 #[test]

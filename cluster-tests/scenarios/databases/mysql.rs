@@ -9,7 +9,9 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process};
-use warren_testkit::{MariaDb, Site, eventually, is_mysql, mysql_client, mysql_shell_command};
+use warren_testkit::{
+    MariaDb, Site, assert_holds, eventually, is_mysql, mysql_client, mysql_shell_command,
+};
 
 use crate::databases::postgres::HEALTH_CHECK;
 
@@ -124,6 +126,11 @@ fn stdout_or_stderr(output: &Output) -> Result<String, String> {
     } else {
         Err(text(&output.stderr))
     }
+}
+
+pub(crate) fn count_aborted_connects(database: &MariaDb) -> usize {
+    let row = database.sql("SHOW GLOBAL STATUS LIKE 'Aborted_connects'");
+    row.split_once('\t').unwrap().1.parse().unwrap()
 }
 
 #[test]
@@ -253,20 +260,15 @@ fn mariadb_logins_avoid_agent_with_wrong_password() {
         .then_some(())
     });
     (0..6).for_each(|_| assert_eq!(fixture.query(&fixture.token, &[], "SELECT 1").unwrap(), "1"));
-    // A connection that an agent abandons would count toward `max_connect_errors`.
-    fixture.site.run(&["resources", "test", "shop"]);
-    assert_eq!(
-        fixture
-            .database
-            .sql("SHOW GLOBAL STATUS LIKE 'Aborted_connects'"),
-        "Aborted_connects\t1"
-    );
+    // The other agent's successes do not give this one more attempts, and a suspended agent opens
+    // no connection that would count toward `max_connect_errors`.
+    assert!(count_aborted_connects(&fixture.database) <= 6);
 }
 
 #[test]
 #[ignore = "needs MariaDB"]
-fn failed_handshakes_are_not_repeated_until_a_restart() {
-    let fixture = MysqlFixture::new(&["next"]);
+fn failed_handshakes_are_repeated_only_when_an_operator_asks() {
+    let fixture = MysqlFixture::new(&[PASSWORD]);
     let MysqlFixture { site, database, .. } = &fixture;
     let target = format!("127.0.0.1:{}", database.port());
     let stale_pin = format!("user=app,password=secret:shop,tls=pin:{}", "ab".repeat(32));
@@ -279,22 +281,24 @@ fn failed_handshakes_are_not_repeated_until_a_restart() {
             .contains("logins_suspended")
             .then_some(())
     });
-    let aborted = || database.sql("SHOW GLOBAL STATUS LIKE 'Aborted_connects'");
     // The HTTP check needs a second connection to recognize the server.
-    eventually("the server has counted five", TIMEOUT, || {
-        (aborted() == "Aborted_connects\t5").then_some(())
-    });
-    for name in ["shop", "pinned", "plain", "web"].repeat(3) {
-        site.agents[0].process.signal(Signal::HUP);
-        site.run(&["resources", "test", name]);
-    }
-    assert_eq!(aborted(), "Aborted_connects\t5");
+    let wait_for_aborted = |count| {
+        eventually("the server has counted them", TIMEOUT, || {
+            (count_aborted_connects(database) == count).then_some(())
+        })
+    };
+    wait_for_aborted(4);
 
-    database.sql("ALTER USER app@'%' IDENTIFIED BY 'next'");
+    site.agents[0].process.send_sighup();
     site.agents[0].process.upgrade().unwrap();
-    eventually("the password is tried again", TIMEOUT, || {
-        fixture.query(&fixture.token, &[], "SELECT 1").ok()
+    assert_holds("health checks wait", Duration::from_secs(3), || {
+        count_aborted_connects(database) == 4
     });
+    assert_eq!(site.resource("plain")["healthy_agents"], 1);
+
+    site.run(&["resources", "test", "pinned"]);
+    wait_for_aborted(5);
+    assert_eq!(fixture.query(&fixture.token, &[], "SELECT 1").unwrap(), "1");
 }
 
 #[test]

@@ -314,7 +314,7 @@ fn login_failure_is_reported_to_callers_without_locking_account() {
         .log()
         .matches("password authentication failed")
         .count();
-    assert_eq!(tries, 1, "a rejected password is not retried");
+    assert_eq!(tries, 2, "a password that has never worked gets two");
     fs::write(fixture.site.path("secret-0"), PASSWORD).unwrap();
     eventually("another password is tried at once", TIMEOUT, || {
         stdout_or_stderr(

@@ -215,7 +215,7 @@ fn proxy_password_file_is_reread_without_restart() {
     let mut proxy = Proxy::start(ProxyKind::Squid);
     let file = site.path("agent.yaml");
     let password = site.path("password");
-    fs::write(&password, PASSWORD).unwrap();
+    fs::write(&password, WRONG_PASSWORD).unwrap();
     let text = format!(
         "proxy: {{url: '{}', password_file: '{}'}}\n",
         proxy.url_with_login(USER),
@@ -224,11 +224,16 @@ fn proxy_password_file_is_reread_without_restart() {
     fs::write(&file, text).unwrap();
     let args = ["--gateway", &site.url(), "--config", file.to_str().unwrap()];
     let mut agent = launch_agent(&site, "a", &args, &[]);
+    wait_for_log(&agent, "logins are suspended until");
+    fs::write(&password, PASSWORD).unwrap();
     // The agent removes its ready file while it has no tunnel.
     let metrics = agent.process.address("metrics");
 
     fs::write(&password, WRONG_PASSWORD).unwrap();
     proxy.restart();
+    wait_for_log(&agent, "new secret rejected, using its previous value");
+
+    proxy.restart_squid_rejecting(true);
     // While the proxy restarts, the agent is not ready for another reason.
     eventually("it is not ready, and says why", TIMEOUT, || {
         let (status, body) = http::get(metrics, "/readyz").ok()?;
@@ -241,12 +246,6 @@ fn proxy_password_file_is_reread_without_restart() {
         "proxy_refused",
     );
     assert!(counted >= 1.0, "refusals are counted");
-    wait_for_log(&agent, "attempts are suspended");
-
-    fs::write(&password, PASSWORD).unwrap();
-    eventually("it is ready again", Duration::from_secs(60), || {
-        (http::get(metrics, "/readyz").ok()?.0 == 200).then_some(())
-    });
 }
 
 #[test]

@@ -314,13 +314,6 @@ fn main_message_has_the_cause_hop_resource_and_session_id() {
         let target = format!("127.0.0.1:{port}");
         fixture.check_resource(
             client,
-            "password",
-            &target,
-            login,
-            &[&target, "rejected the login for user `app`"],
-        );
-        fixture.check_resource(
-            client,
             "secret",
             &target,
             "user=app,password=secret:none",
@@ -331,13 +324,20 @@ fn main_message_has_the_cause_hop_resource_and_session_id() {
             "TLS handshake with the target failed: the server certificate",
             "`tls=ca:SECRET`",
         ];
-        // The password's rejection, which the agent remembers, must not hide this error.
         fixture.check_resource(
             client,
             "tls",
             &target,
             "user=app,password=secret:pw,tls=ca:ca",
             &expected,
+        );
+        // This comes last, because it suspends the account for every resource.
+        fixture.check_resource(
+            client,
+            "password",
+            &target,
+            login,
+            &[&target, "rejected the login for user `app`"],
         );
     }
     let plain = http_app::mirror().to_string();

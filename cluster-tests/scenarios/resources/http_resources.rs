@@ -297,11 +297,9 @@ fn agent_fetches_caches_and_refreshes_oauth_token() {
         (issued_token("/") > first).then_some(())
     });
 
-    // With another scope, the agent has no previous value to fall back to.
+    // After a restart, the agent has no previous value to fall back to.
     fs::write(&secret, "wrong").unwrap();
-    let other = oauth.replace("scope=orders", "scope=stock");
-    site.run(&["resources", "update", "erp", "--http", &other])
-        .assert_success();
+    site.agents[0].process.upgrade().unwrap();
     let (refused, _) = eventually("the token endpoint rejects the secret", TIMEOUT, || {
         get("/locked");
         Some(get("/")).filter(|response| response.contains("invalid_client"))

@@ -84,7 +84,8 @@ fn wrong_password_behind_pgbouncer_is_reported_and_not_repeated() {
     };
     assert_eq!(
         (probe[0]["result"].as_str(), failed_logins()),
-        (Some("login_failed"), 1),
+        // A password that has never worked gets two attempts, and the test makes another.
+        (Some("login_failed"), 3),
         "{errors:?}"
     );
     assert!(
@@ -110,7 +111,7 @@ fn wrong_password_behind_pgbouncer_is_reported_and_not_repeated() {
             "the previous password still works"
         )
     });
-    assert_eq!(failed_logins(), 2);
+    assert_eq!(failed_logins(), 4);
 }
 
 #[test]
@@ -141,7 +142,9 @@ fn database_with_its_own_authentication_does_not_lock_out_other_callers() {
         ));
         stdout_or_stderr(&psql.output().unwrap())
     };
-    for _ in 0..2 {
+    // The others' successes do not give that database more than its three attempts.
+    assert_eq!(query("postgres").unwrap(), "1");
+    for _ in 0..4 {
         let error = query("hr").unwrap_err();
         assert!(
             error.contains("rejected the login for user `app`"),
@@ -154,7 +157,7 @@ fn database_with_its_own_authentication_does_not_lock_out_other_callers() {
     }
     assert_eq!(
         database.log().matches("LDAP authentication failed").count(),
-        1,
+        3,
         "{}",
         database.log()
     );
@@ -245,7 +248,7 @@ fn sql_server_password_rotates_in_either_order_from_every_source() {
         });
         let results: Vec<_> = server.logins().iter().map(|login| login.accepted).collect();
         assert!(
-            results.windows(2).all(|pair| pair != [false, false]),
+            !results.windows(4).any(|run| run == [false; 4]),
             "{source}: no lockout: {results:?}"
         );
     }
@@ -264,13 +267,13 @@ fn sql_server_password_rotates_in_either_order_from_every_source() {
 
 /// An application that echoes request bodies, and an OAuth token endpoint at `/token`.
 #[derive(Default)]
-struct GuardedApplication {
+pub(super) struct GuardedApplication {
     password: Mutex<&'static str>,
     rejections: AtomicUsize,
 }
 
 impl GuardedApplication {
-    fn start() -> (Arc<Self>, SocketAddr) {
+    pub(super) fn start() -> (Arc<Self>, SocketAddr) {
         let application = Arc::new(Self::default());
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         application.set_password("first");
@@ -285,7 +288,11 @@ impl GuardedApplication {
         (application, address)
     }
 
-    fn set_password(&self, password: &'static str) {
+    pub(super) fn rejections(&self) -> usize {
+        self.rejections.load(SeqCst)
+    }
+
+    pub(super) fn set_password(&self, password: &'static str) {
         *self.password.lock().unwrap() = password;
     }
 
@@ -316,6 +323,8 @@ impl GuardedApplication {
                 ("200 OK".to_owned(), "")
             } else if credential.is_empty() && request_line.contains("/soap") {
                 ("401 No\r\nWWW-Authenticate: NTLM".to_owned(), "log in")
+            } else if credential.is_empty() {
+                ("401 No\r\nWWW-Authenticate: Basic".to_owned(), "")
             } else if credential.starts_with("NTLM TlRMTVNTUAAB") {
                 (
                     format!(
@@ -324,7 +333,10 @@ impl GuardedApplication {
                     ),
                     "",
                 )
-            } else if !self.accepts(credential, &challenge) || request_line.contains("/forbidden") {
+            } else if !self.accepts(credential, &challenge)
+                || request_line.contains("/forbidden")
+                || body == "forbidden"
+            {
                 self.rejections.fetch_add(1, SeqCst);
                 (
                     "401 No\r\nWWW-Authenticate: Basic realm=\"erp\"".to_owned(),
@@ -442,12 +454,12 @@ fn http_credentials_rotate_in_either_order() {
         }
 
         application.set_password("third");
-        let before = application.rejections.load(SeqCst);
+        let before = application.rejections();
         (0..6).for_each(|_| drop(post()));
-        let rejections = application.rejections.load(SeqCst) - before;
+        let rejections = application.rejections() - before;
         fs::write(site.path(name), "third").unwrap();
         expect_success("the secret has followed");
-        if name != "bearer" && rejections > 2 {
+        if name != "bearer" && rejections > 4 {
             problems.push(format!(
                 "{name}: {rejections} failed logins could lock the account"
             ));
@@ -461,12 +473,12 @@ fn http_credentials_rotate_in_either_order() {
         target,
         &["--http", "user=app,password=secret:typo,ntlm=on"],
     );
-    let before = application.rejections.load(SeqCst);
+    let before = application.rejections();
     curl(
         &site,
         &["-H", &authorization, &format!("https://{address}/[1-9]")],
     );
-    assert_eq!(application.rejections.load(SeqCst) - before, 2);
+    assert_eq!(application.rejections() - before, 2);
 
     let address = site.create_resource_with("own", target, &["--http", "on"]);
     let url = format!("http://{address}/");

@@ -31,6 +31,7 @@ pub const HOST_BEHIND_SQUID: &str = "service.warren.test";
 /// Hashes of [`PASSWORD`], for squid's helper and for a system account.
 const PASSWORD_APR1: &str = "$apr1$warren00$j8qJdRYVNFkJrfeyANRYO/";
 const PASSWORD_SHA512: &str = "$6$warren00$XKt7nvRrQCI6UMpgvizc04kDXvjcO.7hlXKXwiq9x93AZw/utMc7uKOMsZxhRz3kIER7VD1QTVC8SHPoJ35eA/";
+const REJECTING_MARKER: &str = "rejecting";
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -123,6 +124,19 @@ impl Proxy {
         self.child = started.0;
     }
 
+    /// Restarts Squid so that it rejects the right password, as when its directory is away, or
+    /// accepts it again.
+    pub fn restart_squid_rejecting(&mut self, is_rejecting: bool) {
+        let marker = self.dir.path().join(REJECTING_MARKER);
+        let changed = if is_rejecting {
+            fs::write(marker, "")
+        } else {
+            fs::remove_file(marker)
+        };
+        changed.expect("the proxy's directory can be written");
+        self.restart();
+    }
+
     /// The whole log. Dante and tinyproxy log each connection when it begins.
     pub fn log(&self) -> String {
         read_logs(self.dir.path())
@@ -177,7 +191,12 @@ fn launch(kind: ProxyKind, address: SocketAddr, dir: &Path) -> Option<Child> {
 
 fn squid_command(address: SocketAddr, dir: &Path) -> Command {
     let path_of = |name: &str| dir.join(name).display().to_string();
-    write_file(dir, "users", &format!("{USER}:{PASSWORD_APR1}\n"));
+    let user = if dir.join(REJECTING_MARKER).exists() {
+        "nobody"
+    } else {
+        USER
+    };
+    write_file(dir, "users", &format!("{user}:{PASSWORD_APR1}\n"));
     let config = format!(
         "http_port {address}\n\
          auth_param basic program {} {}\n\

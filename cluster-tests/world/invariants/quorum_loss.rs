@@ -136,7 +136,6 @@ mod tests {
                     resource: None,
                     status: HealthState::Suspect,
                     detail: String::new(),
-                    password: None,
                 };
                 world
                     .propose(

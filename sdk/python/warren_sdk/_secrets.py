@@ -24,6 +24,8 @@ Policy = TypedDict(
         "server_ca": NotRequired[str],
         "server_pin": NotRequired[list[str]],
         "allow_weak_auth": NotRequired[bool],
+        "max_failed_logins": NotRequired[int],
+        "no_lockout": NotRequired[bool],
     },
 )
 """Where and how agents may use a secret, such as `{"for": ["db.corp:5432"], "use": ["database"]}`."""

@@ -18,6 +18,8 @@ export interface Policy {
   server_ca?: string;
   server_pin?: string[];
   allow_weak_auth?: boolean;
+  max_failed_logins?: number;
+  no_lockout?: boolean;
 }
 
 /** The key with which a group's agents decrypt secrets. It must never reach the gateway. */

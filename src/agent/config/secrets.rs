@@ -60,6 +60,12 @@ pub struct SecretSection {
     /// Allow PostgreSQL's MD5 authentication, and SCRAM with fewer than 4,096 iterations.
     #[serde(default)]
     allow_weak_auth: bool,
+    /// Most consecutive failed logins before agents pause for 31 minutes. Default: `7`.
+    #[schemars(range(min = 1, max = 7))]
+    max_failed_logins: Option<u8>,
+    /// Never suspend logins, because the account has no lockout.
+    #[serde(default)]
+    no_lockout: bool,
     /// User names that a resource may log in with. Default: Any.
     #[serde(default)]
     users: Vec<String>,
@@ -114,6 +120,8 @@ impl SecretSection {
             server_ca: self.read_server_ca(section),
             server_pins: server_pin,
             allow_weak_auth: self.allow_weak_auth,
+            max_failed_logins: self.max_failed_logins,
+            no_lockout: self.no_lockout,
             limits: AccountLimits {
                 users,
                 methods,

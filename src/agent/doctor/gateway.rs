@@ -7,10 +7,12 @@ use std::{
 
 use rustls_pki_types::CertificateDer;
 use tokio::net::lookup_host;
+use warren_agent::request_proxy_retry;
 use warren_agent_config::{AgentConfig, GatewayUrl};
 use warren_identity::{Validity, peer_identity::issuer_name};
 use warren_net::{
     dial::{Connector, Direct},
+    offload,
     tls::TlsStream,
     transport::Transport,
 };
@@ -140,6 +142,19 @@ impl GatewayChecker<'_, '_> {
             .await?;
         let check = evaluate::proxy_connect_check(self.gateway, result.as_ref().map(drop));
         self.record(check.with_duration(elapsed));
+
+        // The agent may have suspended a password that has now been seen to work.
+        if result.is_ok() && proxy.is_some_and(|proxy| proxy.user().is_some()) {
+            let data_dir = config.data_dir.clone();
+            if let Err(error) = offload!(request_proxy_retry(&data_dir)).await {
+                self.record(CheckKind::ProxyConnect.warning(
+                    format!(
+                        "failed to tell the agent that the proxy accepts its password: {error}"
+                    ),
+                    "if the agent has suspended its logins, run this command as root",
+                ));
+            }
+        }
         result.ok()
     }
 

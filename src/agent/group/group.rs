@@ -39,7 +39,12 @@ use crate::{
     service::message_limits::SizeLimitedPeerService,
     store::{self, LogLocation, config_file},
     supervisor::Supervisor,
-    tasks::{bandwidth_exchange, leader_transfer, ping, view_publisher::ViewPublisher},
+    tasks::{
+        bandwidth_exchange, leader_transfer,
+        login_exchange::{self, LoginResponder},
+        ping,
+        view_publisher::ViewPublisher,
+    },
     timeouts::{HandleTimeouts, SupervisorTimeouts},
     trust::peer_trust::TrustUpdate,
 };
@@ -411,6 +416,27 @@ impl Group {
     /// Subscribes to what the other members report with [`Self::report_bandwidth_demand`].
     pub fn watch_bandwidth_demands(&self) -> watch::Receiver<PeerDemands> {
         self.context.peer_demands.subscribe()
+    }
+
+    /// Sends `report` to the [`LoginResponder`] of each other member. Returns the responses that
+    /// arrive within `time_limit`.
+    pub fn exchange_logins(
+        &self,
+        report: Vec<u8>,
+        time_limit: Duration,
+    ) -> BoxFuture<'_, Vec<(AgentId, Vec<u8>)>> {
+        Box::pin(async move {
+            match self.member() {
+                Ok(member) => login_exchange::exchange(&member, report, time_limit).await,
+                Err(_) => Vec::new(),
+            }
+        })
+    }
+
+    /// Sets the function that answers other members' [`Self::exchange_logins`]. Only the first call
+    /// has an effect.
+    pub fn answer_logins_with(&self, responder: LoginResponder) {
+        self.context.login_responder.get_or_init(|| responder);
     }
 
     /// Returns the gRPC service to mount on the agent's peer listener.

@@ -44,4 +44,5 @@ pub use group::{Group, ReleasedLog, current_view};
 pub use options::{Options, PeerCaller, PeerDialer, ProfileError, RaftProfile};
 pub use peer::table::PeerDemands;
 pub use service::message_limits::SizeLimitedPeerService;
+pub use tasks::login_exchange::LoginResponder;
 pub use trust::peer_trust::TrustUpdate;

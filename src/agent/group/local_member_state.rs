@@ -24,6 +24,7 @@ use warren_core::{
 };
 
 use crate::{
+    LoginResponder,
     error::ProposeError,
     options::{Options, RaftTiming, Tuning},
     peer::{
@@ -58,6 +59,7 @@ pub(crate) struct MemberContext {
     /// The config to serve from. It is only ever replaced by one that includes it.
     pub(crate) config: watch::Sender<Arc<SignedConfig>>,
     pub(crate) peer_demands: watch::Sender<PeerDemands>,
+    pub(crate) login_responder: OnceLock<LoginResponder>,
     pub(crate) trust: Arc<PeerTrust>,
     /// Set before a planned shutdown. Peers do not transfer leadership to this member, and it
     /// campaigns only if no other voter does.

@@ -42,6 +42,7 @@ use crate::{
     store::{decode_state, sha256},
     tasks::{
         bandwidth_exchange,
+        login_exchange::MAX_REPORT_BYTES,
         ping::{check_leader_log, ping_peer},
     },
     timeouts::PeerServiceTimeouts,
@@ -717,6 +718,32 @@ impl Peer for PeerService {
         }
         bandwidth_exchange::record(&self.member, caller, &request.get_ref().demands);
         Ok(Response::new(v1::ReportBandwidthResponse {}))
+    }
+
+    async fn exchange_logins(
+        &self,
+        request: Request<v1::ExchangeLoginsRequest>,
+    ) -> Result<Response<v1::ExchangeLoginsResponse>, Status> {
+        // A member whose Raft has stopped still logs in to targets.
+        let caller = self.authenticate(&request, request.get_ref().envelope.as_ref())?;
+        if !self.member.membership().nodes.contains_key(&caller) {
+            self.require_member(caller)?;
+        }
+
+        let Some(respond) = self.member.context.login_responder.get() else {
+            return Err(Status::unavailable("the agent is starting"));
+        };
+        let report = &request.get_ref().report;
+        if report.len() > MAX_REPORT_BYTES {
+            return Err(Status::invalid_argument("the login report is too large"));
+        }
+
+        let Some(report) = respond(caller, report) else {
+            return Err(Status::invalid_argument("the login report is malformed"));
+        };
+        Ok(Response::new(v1::ExchangeLoginsResponse {
+            report: report.into(),
+        }))
     }
 
     async fn ping(

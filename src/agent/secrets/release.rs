@@ -20,7 +20,10 @@ use warren_core::{
     },
 };
 use warren_identity::SitePublicKey;
-use warren_net::tls::{CertVerification, ClientCertificate, ClientCertificateError, TlsPeer};
+use warren_net::{
+    logins::{Lockout, ValueChange, short_digest},
+    tls::{CertVerification, ClientCertificate, ClientCertificateError, TlsPeer},
+};
 use warren_protocols::site_account::SecretNotAllowed;
 use zeroize::Zeroizing;
 
@@ -263,15 +266,41 @@ impl Secret {
         }
     }
 
-    /// Returns whether `previous`, an earlier value of this secret, may be used instead during a
-    /// rotation.
+    /// Returns how this differs from an `earlier` value of the same secret.
     ///
-    /// Only the value may differ. Otherwise the old value would outlive a stricter policy, a
-    /// replaced site key or its removal from the agent's config file.
-    pub fn may_fall_back_to(&self, previous: &Self) -> bool {
-        let [key, previous_key] =
-            [self, previous].map(|secret| secret.sealed.as_ref().map(|(_, key)| key));
-        self.name == previous.name && self.policy == previous.policy && key == previous_key
+    /// That one may be used in its place only if nothing but the value differs. Otherwise it would
+    /// outlive a stricter policy, a replaced site key or its removal from the agent's config file.
+    pub fn compare(&self, earlier: &Self) -> ValueChange {
+        if self == earlier {
+            return ValueChange::None;
+        }
+
+        let [key, earlier_key] =
+            [self, earlier].map(|secret| secret.sealed.as_ref().map(|(_, key)| key));
+        if self.name != earlier.name || self.policy != earlier.policy || key != earlier_key {
+            ValueChange::Unrelated
+        } else if self.value == earlier.value {
+            ValueChange::SetAgain
+        } else {
+            ValueChange::Rotated
+        }
+    }
+
+    /// Returns what the policy says that the server does about failed logins.
+    pub fn lockout(&self) -> Lockout {
+        self.policy.lockout()
+    }
+
+    /// Returns 16 bits that tell most values of a local secret apart across a restart. A secret in
+    /// the group has [`Self::stored_at_ms`] for that, so its digest is 0.
+    pub fn digest(&self) -> u16 {
+        if self.sealed.is_some() {
+            return 0;
+        }
+
+        let policy = self.policy.to_string();
+        let user = self.user().unwrap_or_default();
+        short_digest(&[policy.as_bytes(), user.as_bytes(), &self.value.bytes])
     }
 
     /// Returns whether, for `method`, [`Self::release`] verifies the server against a CA or
@@ -510,14 +539,12 @@ mod tests {
     fn fallback_requires_the_same_policy_and_origin() {
         let new = Secret::for_test("new");
         let old = Secret::for_test("old");
-        assert!(new.may_fall_back_to(&old));
-        assert!(
-            !Secret {
-                policy: Arc::default(),
-                ..new.clone()
-            }
-            .may_fall_back_to(&old)
-        );
+        assert_eq!(new.compare(&old), ValueChange::Rotated);
+        let other_policy = Secret {
+            policy: Arc::default(),
+            ..new.clone()
+        };
+        assert_eq!(other_policy.compare(&old), ValueChange::Unrelated);
         let seal = |secret: &Secret| {
             let key =
                 warren_identity::SiteKey::from_text(&warren_identity::SiteKey::generate()).unwrap();
@@ -531,9 +558,10 @@ mod tests {
                 ..secret.clone()
             }
         };
-        assert!(!seal(&new).may_fall_back_to(&old));
-        assert!(
-            !seal(&new).may_fall_back_to(&seal(&old)),
+        assert_eq!(seal(&new).compare(&old), ValueChange::Unrelated);
+        assert_eq!(
+            seal(&new).compare(&seal(&old)),
+            ValueChange::Unrelated,
             "the site key was replaced"
         );
     }

@@ -7,7 +7,10 @@ use tokio::{
     sync::{mpsc, watch},
     time::{sleep, timeout},
 };
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::{
+    sync::CancellationToken,
+    task::{AbortOnDropHandle, TaskTracker},
+};
 use warren_agent_config::{AgentConfig, ReloadableConfig};
 use warren_agent_records::audit_log::{
     AuditEntry, AuditLog, entry::LockSet, record_config_changes,
@@ -26,7 +29,6 @@ use warren_net::{
     descriptors,
     drain::serve_until_replaceable,
     handover::{Generation, MAX_LINGER_TIME, MIN_LINGER_TIME, ReleasedState},
-    login_budget,
 };
 use warren_secrets::{SealedCounters, VaultClient};
 
@@ -52,6 +54,7 @@ use status::{AgentInfo, StatusReader};
 mod build;
 mod conditions;
 mod handover;
+pub(crate) mod login_state;
 pub(crate) mod status;
 
 pub use build::{StartError, load_extra_ca, read_ca_file};
@@ -91,6 +94,8 @@ struct BackgroundTasks {
     renewal: RenewalTask,
     vault_client: VaultClient,
     sealed_counters: SealedCounters,
+    /// Already running, since before enrollment.
+    login_state: AbortOnDropHandle<()>,
     pause: PauseTask,
     locks: watch::Receiver<LockSet>,
     update: UpdateTask,
@@ -242,7 +247,6 @@ impl Agent {
                 .after_taking_over(stop.clone(), task)
                 .boxed()
         };
-        login_budget::share_with_group(group.watch_view());
         for task in [
             run_until(&serving, sessions.clone().enforce_rules()),
             run_until(&serving, handover.clone().follow_ca_revocations()),
@@ -282,10 +286,7 @@ impl Agent {
                 descriptors::report_exhaustion(conditions.clone(), ConditionKind::OutOfDescriptors),
             ),
             run_until(&owning, background.condition_task.run()),
-            run_until(
-                &owning,
-                login_budget::report_suspensions(conditions.clone()),
-            ),
+            run_until(&owning, background.login_state.map(drop)),
             as_owner(&owning, run_until(&owning, background.renewal.run())),
             background
                 .uplink

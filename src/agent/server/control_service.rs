@@ -445,7 +445,8 @@ impl Control for ControlService {
         self.context
             .record_request("check_resource", Some(name.clone()));
         let start = Instant::now();
-        let (result, detail) = match self.context.prober.test_by_name(&name).await {
+        let test_id = request.get_ref().test_id;
+        let (result, detail) = match self.context.prober.test_by_name(&name, test_id).await {
             Ok(failures) if failures.is_empty() => (OpenResult::Ok, String::new()),
             Ok(failures) => {
                 let messages: Vec<_> = failures.iter().map(ToString::to_string).collect();

@@ -15,6 +15,8 @@
 //! | `agent.revocations` | Signed proofs of the group's revocations | When a gateway sends new ones |
 //! | `audit.sessions.jsonl`, `audit.secrets.jsonl`, `audit.changes.jsonl` | The site's audit log | Appended to, with mode 0640 |
 //! | `agent.locks` | The locks that gateways last reported | When they change |
+//! | `agent.logins` | What servers have answered to each account's logins | After a failure or a trial |
+//! | `agent.logins-retry` | Nothing | By `warren doctor`, when the proxy accepts its password |
 //! | `agent.pause` | The pauses that the agent knows | When one begins or ends |
 //! | `agent.pause-requested`, `agent.resume-requested` | Nothing | By `warren agent pause` and `resume` |
 //! | `secrets.counters` | The highest counter of each sealed secret | When a newer value arrives |

@@ -39,6 +39,7 @@ mod timeouts;
 mod update;
 pub mod uplink;
 
+pub use agent::login_state::request_proxy_retry;
 pub use agent::status::{AgentInfo, LocalConfigStatus, LocalGroupStatus, StatusReader};
 pub use agent::{Agent, AgentHandover, StartError};
 pub use control_service::log_buffer::LogBuffer;

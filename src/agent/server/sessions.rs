@@ -674,7 +674,7 @@ impl SessionHandler {
         let applications = &self.0.applications;
         let name = request.name.as_str();
         let upstream = applications
-            .upstream_for_resource(request.name, &one.kind, preface.is_http2)
+            .upstream_for_resource(request.name, one, preface.is_http2)
             .ok_or_else(|| DialFailure::UnknownResource(name.to_owned()))?;
         let targets = self.0.targets.clone();
         let key = request.name.clone();

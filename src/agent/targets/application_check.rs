@@ -3,18 +3,21 @@
 //! The gateway chooses the check, so a check connects as a session does, under the same egress and
 //! secret policies, and sends only what a caller of the resource could send.
 
-use std::{mem::discriminant, time::Duration};
+use std::time::Duration;
 
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     time::{Instant, timeout},
 };
 use warren_core::config::{ApplicationCheck, LoginTarget, Resource, ResourceKind, SendExpectCheck};
-use warren_net::login_budget::{AttemptFailure, LoginBudget};
+use warren_net::logins::{
+    Account, FailureKind, HandshakeSettings, Login, LoginAttempt, Outcome, Pacing,
+};
 use warren_protocols::backend_for;
 
 use crate::{
     CheckFailure, ProxySource, TargetDialer,
+    accounts::check_handshakes,
     applications::{ApplicationClient, check_plain_http},
     logins::{LoginCaller, LoginClient, LoginFailure},
 };
@@ -22,12 +25,11 @@ use crate::{
 /// How much of a response is searched for the expected bytes.
 const MAX_RESPONSE_LEN: usize = 16 << 10;
 
-/// A check has reached a MySQL server, which counts it toward `max_connect_errors`.
-#[derive(Debug, thiserror::Error)]
-#[error("MySQL blocks a host whose health checks do not log in, so use a `mysql` resource")]
-struct MysqlGreeting {
-    is_expected: bool,
-}
+/// Why checks are suspended after one has reached a MySQL server, which counts it toward
+/// `max_connect_errors`.
+const MYSQL_FOUND: &str = "a health check reached MySQL, which blocks a host whose checks do not log in; use a `mysql` resource";
+/// The same, if the greeting was what the check expects.
+const MYSQL_EXPECTED: &str = "a health check passed at MySQL, which blocks a host whose checks do not log in; use a `mysql` resource";
 
 /// The clients through which a check reaches its target.
 #[derive(Debug, Clone, Copy)]
@@ -61,23 +63,22 @@ impl ApplicationChecker<'_> {
                 check_plain_http(socket, target, check, time_limit).await
             }
             (ResourceKind::Tcp(target), ApplicationCheck::SendExpect(check)) => {
-                let budget = LoginBudget::of(target, check);
-                if let Err(suspended) = budget.check() {
+                let handshakes = check_handshakes(target, resource);
+                if let Err(suspended) = handshakes.check(Login::default()).await {
                     // The last response stands, for as long as the port is open.
                     self.targets.probe(target, time_limit).await?;
-                    return match suspended.cause.downcast_ref() {
-                        Some(MysqlGreeting { is_expected: true }) => Ok(()),
-                        _ => Err(LoginFailure::Check {
-                            target: target.clone(),
-                            source: CheckFailure::UnexpectedResponse,
-                        }),
-                    };
+                    if suspended.message == MYSQL_EXPECTED {
+                        return Ok(());
+                    }
+                    return Err(LoginFailure::suspended(target)(suspended));
                 }
+
+                let attempt = begin_check(&handshakes);
                 let socket = self
                     .targets
                     .dial_for_caller(target, proxy_source.as_ref(), time_limit)
                     .await?;
-                let result = timeout(time_limit, send_and_expect(socket, check, &budget)).await;
+                let result = timeout(time_limit, send_and_expect(socket, check, &attempt)).await;
                 let result = result.unwrap_or(Err(CheckFailure::Timeout(time_limit)));
                 result.map_err(|source| LoginFailure::Check {
                     target: target.clone(),
@@ -111,14 +112,20 @@ pub(crate) async fn unless_mysql(
         Some(target) if !resource.login_target().is_some_and(speaks_mysql) => target,
         _ => return check.await,
     };
-    let budget = LoginBudget::of(
-        target,
-        (
-            discriminant(&resource.kind),
-            resource.application_check.as_ref().map(discriminant),
-        ),
-    );
-    budget.check().map_err(LoginFailure::suspended(target))?;
+    // That check sees the greeting itself.
+    if matches!(
+        resource.application_check,
+        Some(ApplicationCheck::SendExpect(_))
+    ) {
+        return check.await;
+    }
+
+    let handshakes = check_handshakes(target, resource);
+    let admitted = handshakes.check(Login::default()).await;
+    admitted.map_err(LoginFailure::suspended(target))?;
+    let is_known_as_other_server = handshakes.is_working(Login::default());
+    let attempt = begin_check(&handshakes);
+
     let started = Instant::now();
     let result = check.await;
     // A server that looks up its client's name greets late, as the check has just shown.
@@ -133,17 +140,28 @@ pub(crate) async fn unless_mysql(
     );
     // The check's parser has consumed the response, so one more connection asks what it was.
     if is_garbled
-        && !budget.is_working()
+        && !is_known_as_other_server
         && let Ok(socket) = targets.dial_for_caller(target, None, time_limit).await
     {
         if is_mysql_server(socket, time_limit).await {
-            let cause = MysqlGreeting { is_expected: false };
-            budget.record_failure(AttemptFailure::Incompatible, cause);
+            attempt.record(Outcome::Failed(
+                FailureKind::Incompatible,
+                MYSQL_FOUND.to_owned(),
+            ));
         } else {
-            budget.record_success();
+            attempt.record(Outcome::Accepted);
         }
     }
     result
+}
+
+/// Checks of one target have no reason to take turns.
+fn begin_check(handshakes: &Account) -> LoginAttempt<HandshakeSettings> {
+    handshakes.begin_at_once(
+        Login::default(),
+        &HandshakeSettings::default(),
+        Pacing::Repeatable,
+    )
 }
 
 /// Returns whether the server begins with a MySQL greeting, or with a MySQL error such as "Too many
@@ -162,7 +180,7 @@ const fn is_mysql_greeting(bytes: &[u8]) -> bool {
 async fn send_and_expect(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     check: &SendExpectCheck,
-    budget: &LoginBudget,
+    attempt: &LoginAttempt<HandshakeSettings>,
 ) -> Result<(), CheckFailure> {
     if let Some(send) = &check.send {
         stream.write_all(send.as_bytes()).await?;
@@ -179,7 +197,15 @@ async fn send_and_expect(
         length += count;
         let is_expected = check.expect.is_in(&response[start..length]);
         if is_mysql_greeting(&response[..length]) {
-            budget.record_failure(AttemptFailure::Incompatible, MysqlGreeting { is_expected });
+            let message = if is_expected {
+                MYSQL_EXPECTED
+            } else {
+                MYSQL_FOUND
+            };
+            attempt.record(Outcome::Failed(
+                FailureKind::Incompatible,
+                message.to_owned(),
+            ));
         }
         if is_expected {
             return Ok(());
@@ -201,8 +227,9 @@ mod tests {
             expect: "PONG".parse().unwrap(),
         };
         let mut sent = Vec::new();
-        let budget = LoginBudget::of(&"cache:1", &check);
-        let result = send_and_expect(join(response, &mut sent), &check, &budget).await;
+        let handshakes = crate::accounts::handshakes(&"cache:1".parse().unwrap(), String::new());
+        let result =
+            send_and_expect(join(response, &mut sent), &check, &begin_check(&handshakes)).await;
         assert_eq!(sent, b"PING");
         result.is_ok()
     }

@@ -6,16 +6,18 @@
 use std::{fmt, net::IpAddr, time::Duration};
 
 use futures_util::future::BoxFuture;
-use hyper::{Request, header, http::request};
 use parking_lot::Mutex;
-use tokio::{net::TcpStream, time::timeout};
+use tokio::time::timeout;
 use warren_core::{
-    config::{HostHeader, HttpCheck, HttpConfig, HttpTls, ResourceKind},
+    config::{ApplicationCheck, HttpCheck, HttpConfig, HttpTls, Resource, ResourceKind},
     id::Name,
     net::destination::Target,
     secret_policy::{PolicyRefusal, Recipient},
 };
-use warren_net::tls::{self, CertVerification, SocketStream, TargetTlsError, TlsFailure};
+use warren_net::{
+    logins::{Account, Login, Route},
+    tls::{self, CertVerification, SocketStream, TargetTlsError},
+};
 use warren_protocols::{
     http::{ConnectionReuse, HttpPreface},
     site_account::LoginError,
@@ -23,29 +25,32 @@ use warren_protocols::{
 };
 use warren_secrets::{Secret, SecretStore};
 
-use super::{CheckFailure, DialFailure, TargetDialer, logins::LoginFailure};
-use crate::local_services::{LocalService, LocalServiceError, LocalServices};
+use super::{DialFailure, TargetDialer, logins::LoginFailure};
+use crate::{
+    accounts::{SiteCredential, http_account},
+    local_services::{LocalService, LocalServiceError, LocalServices},
+};
 use connection::{TcpPeer, TlsInfo, UpstreamConnection, full_body};
 use credentials::ResourceSecrets;
 use oauth::AccessTokenCache;
 use passive_close::TimeWaitBudget;
 use pool::{ConnectionKey, ConnectionPool};
 use response_counters::ResponseCounters;
-use rotation::CredentialRotations;
 use session_proxy::ProxyState;
 
 mod connection;
 mod credentials;
+mod health_check;
 mod ntlm;
 mod oauth;
 mod passive_close;
 mod pool;
 mod response_counters;
-mod rotation;
 mod session_proxy;
 
 pub use session_proxy::HttpSessionProxy;
 
+pub(crate) use health_check::check_plain_http;
 pub(crate) use session_proxy::IsCurrent;
 
 /// Opens connections to applications. Cheap to clone.
@@ -57,7 +62,6 @@ pub struct ApplicationClient {
     pool: ConnectionPool,
     time_wait: TimeWaitBudget,
     tokens: AccessTokenCache,
-    rotations: CredentialRotations,
 }
 
 /// The settings of an HTTP resource, with its connection pool key.
@@ -65,6 +69,42 @@ pub struct ApplicationClient {
 pub struct Application {
     http: HttpConfig,
     key: ConnectionKey,
+    /// The account of the site's credential, if the resource has one.
+    account: Option<Account>,
+    route: Route,
+    /// The resource's health check, which may be one that logs in.
+    check: Option<HttpCheck>,
+}
+
+/// The account that a request logs in to, and the value that its secret has.
+#[derive(Debug)]
+struct SiteLogin<'a> {
+    account: &'a Account,
+    route: Route,
+    credential: SiteCredential,
+}
+
+impl SiteLogin<'_> {
+    const fn as_request(&self) -> Login {
+        Login {
+            route: self.route,
+            is_request: true,
+        }
+    }
+
+    const fn as_check(&self) -> Login {
+        Login {
+            route: self.route,
+            is_request: false,
+        }
+    }
+}
+
+impl Application {
+    /// Returns whether the health check should test the password before another request does.
+    fn awaits_check(&self, login: &SiteLogin<'_>) -> bool {
+        self.check.is_some() && login.account.awaits_check(login.route)
+    }
 }
 
 /// The application, folder or command set that serves the requests to an HTTP-based resource.
@@ -106,13 +146,11 @@ impl ApplicationClient {
             pool,
             time_wait: TimeWaitBudget::default(),
             tokens,
-            rotations: CredentialRotations::default(),
         }
     }
 
-    /// Forgets the earlier values of every secret for which `exists` returns false.
-    pub(crate) fn retain_secrets(&self, exists: impl Fn(&Name) -> bool + Copy) {
-        self.rotations.retain_secrets(exists);
+    /// Forgets the access tokens of every secret for which `exists` returns false.
+    pub(crate) fn retain_secrets(&self, exists: impl Fn(&Name) -> bool) {
         self.tokens.retain_secrets(exists);
     }
 
@@ -127,7 +165,11 @@ impl ApplicationClient {
         is_current: IsCurrent,
     ) -> Result<HttpSessionProxy, LoginFailure> {
         let secrets = match upstream.application() {
-            Some(application) => self.read_secrets(application).await?,
+            Some(application) => {
+                let secrets = self.read_secrets(application).await?;
+                self.check_not_suspended(application, &secrets).await?;
+                secrets
+            }
             None => ResourceSecrets::default(),
         };
         let pooled = match upstream.application() {
@@ -227,13 +269,18 @@ impl ApplicationClient {
     pub fn upstream_for_resource(
         &self,
         resource: &Name,
-        kind: &ResourceKind,
+        settings: &Resource,
         is_http2: bool,
     ) -> Option<Upstream> {
-        match kind {
-            ResourceKind::Http(target, http) => Some(Upstream::Application(Box::new(
-                self.build_application(resource.as_str(), target, http, is_http2),
-            ))),
+        match &settings.kind {
+            ResourceKind::Http(target, http) => {
+                let mut application =
+                    self.build_application(resource.as_str(), target, http, is_http2);
+                if let Some(ApplicationCheck::Http(check)) = &settings.application_check {
+                    application.check = Some(check.clone());
+                }
+                Some(Upstream::Application(Box::new(application)))
+            }
             ResourceKind::Folder(name) => Some(Upstream::Local(LocalService::Folder {
                 name: name.clone(),
                 resource: resource.clone(),
@@ -263,6 +310,9 @@ impl ApplicationClient {
         };
         Application {
             http: http.clone(),
+            account: http.credentials.as_ref().map(|it| http_account(target, it)),
+            route: Route::named(&key.authority),
+            check: None,
             key,
         }
     }
@@ -409,107 +459,4 @@ fn login_failure(target: &Target, reason: &str) -> LoginFailure {
         target: target.to_string(),
         source: LoginError::Other(reason.to_owned()),
     }
-}
-
-const USER_AGENT: &str = "warren-health-check";
-
-/// HTTP health checks.
-///
-/// A check never carries the site's credentials, so it cannot lock an account. It reads only the
-/// response's head, and follows no redirect.
-impl ApplicationClient {
-    /// Runs `check` against an HTTP resource, if the policies of its secrets would allow a caller's
-    /// request.
-    pub(crate) async fn check_http(
-        &self,
-        target: &Target,
-        http: &HttpConfig,
-        check: &HttpCheck,
-        time_limit: Duration,
-    ) -> Result<(), LoginFailure> {
-        let application = self.build_application("", target, http, false);
-        let authority = &application.key.authority;
-        let head = build_request(target, authority, check)?;
-        let secrets = self.read_secrets(&application).await?;
-        secrets.check_request(target, &head, false)?;
-        let stream = self
-            .connect_application(&application, &secrets, time_limit)
-            .await?;
-        // The credential is not sent, but releasing it checks the host and may be what verifies the
-        // server.
-        let peer = stream.tls_peer();
-        self.release_request_credential(
-            &application,
-            &secrets,
-            peer.as_ref(),
-            Some(authority),
-            time_limit,
-        )
-        .await?;
-        send_request(stream, target, head, check, time_limit).await
-    }
-}
-
-/// Runs `check` without TLS on `socket`, a new connection to the target of a TCP resource.
-pub(crate) async fn check_plain_http(
-    socket: TcpStream,
-    target: &Target,
-    check: &HttpCheck,
-    time_limit: Duration,
-) -> Result<(), LoginFailure> {
-    let http = HttpConfig {
-        tls: Some(HttpTls::Off),
-        host: HostHeader::Target,
-        client_certificate: None,
-        credentials: None,
-    };
-    let head = build_request(target, &http.authority_for(target), check)?;
-    send_request(TargetStream::Plain(socket), target, head, check, time_limit).await
-}
-
-fn build_request(
-    target: &Target,
-    authority: &str,
-    check: &HttpCheck,
-) -> Result<request::Parts, LoginFailure> {
-    let request = Request::get(check.path.as_str())
-        .header(header::HOST, authority)
-        .header(header::USER_AGENT, USER_AGENT)
-        .header(header::CONNECTION, "close")
-        .body(())
-        .map_err(|error| login_failure(target, &error.to_string()))?;
-    Ok(request.into_parts().0)
-}
-
-async fn send_request(
-    stream: TargetStream,
-    target: &Target,
-    head: request::Parts,
-    check: &HttpCheck,
-    time_limit: Duration,
-) -> Result<(), LoginFailure> {
-    let exchange = async {
-        let mut connection = UpstreamConnection::handshake(stream, false, None).await?;
-        let response = connection
-            .send(Request::from_parts(head, full_body("")))
-            .await?;
-        Ok::<_, hyper::Error>(response.status().as_u16())
-    };
-    let source = match timeout(time_limit, exchange).await {
-        Ok(Ok(status)) if check.status.contains(status) => return Ok(()),
-        Ok(Ok(status)) => CheckFailure::Status {
-            status,
-            expected: check.status,
-        },
-        Ok(Err(error)) => match TlsFailure::find(&error) {
-            // A TLS 1.3 client learns only now that the server has rejected its certificate.
-            Some(failure) => return Err(login_failure(target, &failure.to_string())),
-            None => CheckFailure::InvalidHttp,
-        },
-        Err(_) => CheckFailure::Timeout(time_limit),
-    };
-    Err(LoginFailure::Check {
-        target: target.clone(),
-        source,
-    })
 }

@@ -192,7 +192,7 @@ const fn rules_out_other_targets(failure: &LoginFailure) -> bool {
     matches!(
         failure,
         LoginFailure::Rejected { .. }
-            | LoginFailure::Withheld { .. }
+            | LoginFailure::Suspended { .. }
             | LoginFailure::InvalidPreface(_)
     )
 }

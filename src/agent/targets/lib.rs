@@ -39,6 +39,7 @@ use warren_net::{
 
 use crate::timeouts::DialTimeouts;
 
+mod accounts;
 mod agent_port_guard;
 pub mod application_check;
 pub mod applications;

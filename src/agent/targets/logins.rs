@@ -5,40 +5,34 @@
 
 use std::{
     io,
-    sync::Arc,
-    time::{Duration, Instant},
+    time::{Duration, SystemTime},
 };
 
-use parking_lot::Mutex;
 use thiserror::Error;
-use tokio::{
-    net::TcpStream,
-    time::{timeout, timeout_at},
-};
+use tokio::{net::TcpStream, time::timeout};
 use warren_core::{
-    condition::ConditionKind, config::LoginTarget, group::state::PasswordResult, id::Name,
-    message_formatting, net::destination::Target, status::target_health::CheckResult,
+    condition::ConditionKind, config::LoginTarget, id::Name, message_formatting,
+    net::destination::Target, status::target_health::CheckResult,
 };
-use warren_net::{login_budget::LoginSuspended, tls::ClientCertificateError};
+use warren_net::{
+    logins::{FailureKind, LoginSuspended},
+    tls::ClientCertificateError,
+};
 use warren_protocols::{
     backend::{LoginOutcome, abort_login},
     backend_for,
     site_account::{ErrorCause, LoginError, SecretNotAllowed, ServerError},
     stream::ProxyStream,
 };
-use warren_secrets::{Secret, SecretError, SecretStore};
+use warren_secrets::{SecretError, SecretStore};
 use warren_tunnel::{OpenResult, SessionStream};
 
 use crate::{CheckFailure, DialFailure, ProxySource, TargetDialer};
 
 mod greeting_cache;
-mod password_history;
-mod password_trial;
 mod policy_enforcement;
 
 use greeting_cache::GreetingCache;
-use password_history::{AccountResult, PasswordHistory};
-use password_trial::{SharedAccount, TrialAdvice};
 pub(crate) use policy_enforcement::LoginContext;
 
 /// Performs logins and login health checks. Cheap to clone.
@@ -46,7 +40,6 @@ pub(crate) use policy_enforcement::LoginContext;
 pub struct LoginClient {
     pub targets: TargetDialer,
     pub secrets: SecretStore,
-    passwords: Arc<Mutex<PasswordHistory>>,
     pub greetings: GreetingCache,
 }
 
@@ -82,18 +75,18 @@ pub enum LoginFailure {
         user: String,
         error: Box<ServerError>,
     },
-    #[error(
-        "the password for user `{user}` was rejected {place}, so it was not sent to {target}; set the secret again"
-    )]
-    Withheld {
-        target: String,
-        user: String,
-        place: String,
-    },
     #[error("failed to log in to {target}: {source}")]
     Login { target: String, source: LoginError },
-    #[error("failed to log in to {target}: {source}")]
+    /// The password was not sent, because of earlier rejections.
+    #[error("did not log in to {target}: {source}")]
     Suspended {
+        target: Target,
+        source: LoginSuspended,
+    },
+    /// No connection was opened, because of earlier handshakes that the server holds against this
+    /// host.
+    #[error("did not connect to {target}: {source}")]
+    HandshakesSuspended {
         target: Target,
         source: LoginSuspended,
     },
@@ -123,14 +116,28 @@ pub enum LoginFailure {
 }
 
 impl LoginFailure {
-    /// Returns the conversion for an attempt at `target` that its budget has refused.
-    pub(crate) fn suspended(target: &Target) -> impl FnOnce(LoginSuspended) -> Self {
-        |source| match source.cause.downcast_ref::<SecretNotAllowed>() {
-            Some(refusal) => refusal.clone().into(),
-            None => Self::Suspended {
-                target: target.clone(),
-                source,
-            },
+    /// Returns the conversion for an attempt at `target` that was not made.
+    pub(crate) fn suspended(target: &Target) -> impl Fn(LoginSuspended) -> Self + Copy {
+        move |source| {
+            let target = target.clone();
+            match source.kind {
+                FailureKind::Login | FailureKind::Request => Self::Suspended { target, source },
+                FailureKind::Incompatible | FailureKind::NotAllowed | FailureKind::Abandoned => {
+                    Self::HandshakesSuspended { target, source }
+                }
+            }
+        }
+    }
+
+    /// Returns how long it is until a suspension allows the next attempt.
+    pub(crate) fn retry_delay(&self) -> Option<Duration> {
+        match self {
+            Self::AllTargets { cause, .. } => cause.retry_delay(),
+            Self::Suspended { source, .. } | Self::HandshakesSuspended { source, .. } => {
+                let remaining = source.until.duration_since(SystemTime::now());
+                Some(remaining.unwrap_or_default())
+            }
+            _ => None,
         }
     }
 
@@ -139,10 +146,13 @@ impl LoginFailure {
         match self {
             Self::Dial(failure) => failure.open_result(),
             Self::AllTargets { cause, .. } => cause.open_result(),
+            Self::HandshakesSuspended { source, .. } if source.kind == FailureKind::NotAllowed => {
+                OpenResult::SecretNotAllowed
+            }
             Self::Secret(_)
             | Self::Rejected { .. }
-            | Self::Withheld { .. }
             | Self::Suspended { .. }
+            | Self::HandshakesSuspended { .. }
             | Self::Login { .. }
             | Self::Certificate { .. } => OpenResult::LoginFailed,
             Self::NotAllowed(_) => OpenResult::SecretNotAllowed,
@@ -172,9 +182,12 @@ impl LoginFailure {
                 ..
             } => ConditionKind::TargetNotWritable,
             Self::Check { .. } => ConditionKind::HealthCheckFailed,
+            Self::HandshakesSuspended { source, .. } if source.kind == FailureKind::NotAllowed => {
+                ConditionKind::SecretNotAllowed
+            }
             Self::Rejected { .. }
-            | Self::Withheld { .. }
             | Self::Suspended { .. }
+            | Self::HandshakesSuspended { .. }
             | Self::Login { .. }
             | Self::InvalidPreface(_) => ConditionKind::LoginFailed,
         }
@@ -188,7 +201,7 @@ impl LoginFailure {
             // A retry would fail in the same way.
             Self::Secret(_)
             | Self::Rejected { .. }
-            | Self::Withheld { .. }
+            | Self::Suspended { .. }
             | Self::NotAllowed(_)
             | Self::Certificate { .. }
             | Self::NotAvailable(_)
@@ -203,14 +216,8 @@ impl LoginClient {
         Self {
             targets,
             secrets,
-            passwords: Arc::default(),
             greetings: GreetingCache::default(),
         }
-    }
-
-    /// Forgets the earlier values of every secret for which `exists` returns false.
-    pub(crate) fn retain_secrets(&self, exists: impl Fn(&Name) -> bool) {
-        self.passwords.lock().retain_secrets(exists);
     }
 
     /// Starts a login. Call this before connecting, which may be enough to get this host blocked.
@@ -223,69 +230,6 @@ impl LoginClient {
         let mut context = Box::new(LoginContext::new(self, resource, caller, time_limit));
         context.admit_connection().await?;
         Ok(context)
-    }
-
-    /// Waits while it is another agent's turn to try a new password (see [`password_trial`]).
-    pub(crate) async fn wait_for_password_trial(&self, server: &LoginTarget) {
-        let Some(password) = self.load_lockable_password(server).await else {
-            return;
-        };
-        let mut views = self.targets.watch_view();
-        while let TrialAdvice::Wait { until } = self.advise_on_password(server, &password) {
-            if !matches!(timeout_at(until.into(), views.changed()).await, Ok(Ok(()))) {
-                return;
-            }
-        }
-    }
-
-    /// Returns what the other agents should know about the current password, if this agent has sent
-    /// it.
-    pub(crate) async fn password_result(&self, server: &LoginTarget) -> Option<PasswordResult> {
-        let password = self.load_lockable_password(server).await?;
-        let stored_at_ms = password.stored_at_ms()?;
-        let view = self.targets.watch_view().borrow().clone();
-        let targets = SharedAccount::find(&view, server).targets();
-        let result = self.passwords.lock().account_result(
-            server.login.user.as_str(),
-            &targets,
-            &password,
-        )?;
-        Some(PasswordResult {
-            stored_at_ms,
-            is_accepted: result == AccountResult::Accepted,
-        })
-    }
-
-    /// Returns the password if the server locks accounts. The login itself reports an unavailable
-    /// secret.
-    async fn load_lockable_password(&self, server: &LoginTarget) -> Option<Secret> {
-        if !backend_for(server.protocol).servers_lock_accounts() {
-            return None;
-        }
-        self.secrets.get(&server.login.password).await.ok()
-    }
-
-    /// Decides whether to send `password`, by what the account's other targets and the other agents
-    /// have seen.
-    fn advise_on_password(&self, server: &LoginTarget, password: &Secret) -> TrialAdvice {
-        let view = self.targets.watch_view().borrow().clone();
-        let account = SharedAccount::find(&view, server);
-        let user = server.login.user.as_str();
-        let now = Instant::now();
-        let mut history = self.passwords.lock();
-        let own_result = history.account_result(user, &account.targets(), password);
-        let trial = history.trial(user, password, now);
-        match (own_result, password.stored_at_ms()) {
-            _ if trial.is_previous_rejected => TrialAdvice::Try,
-            (_, Some(stored_at_ms)) if account.is_accepted_on_any_agent(stored_at_ms) => {
-                TrialAdvice::Try
-            }
-            (Some(AccountResult::Rejected { target }), _) => TrialAdvice::Withhold {
-                place: format!("by {target}"),
-            },
-            (Some(AccountResult::Accepted), _) | (None, None) => TrialAdvice::Try,
-            (None, Some(stored_at_ms)) => account.advise(stored_at_ms, trial.first_seen, now),
-        }
     }
 
     /// Logs in on `socket` as requested by the gateway's `preface`.

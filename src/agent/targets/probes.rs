@@ -6,7 +6,11 @@
 //! between its own results and the replicated ones, so a proposal that is lost, superseded or
 //! cleared by a config change is simply sent again.
 
-use std::{collections::BTreeMap, sync::Arc, time::Instant};
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use tokio::{
     sync::{mpsc, watch},
@@ -23,7 +27,7 @@ use warren_core::{
     condition::ConditionKind,
     config::{HealthCheckMode, ResourceKind},
     group::{
-        state::{GroupCommand, HealthState, PasswordResult, RequestId},
+        state::{GroupCommand, HealthState, RequestId},
         view::GroupView,
     },
     id::Name,
@@ -32,6 +36,7 @@ use warren_core::{
     status::{target_health::CheckResult, target_usage::Occupancy},
 };
 use warren_group::Group;
+use warren_net::logins;
 
 use crate::{
     BusyTargets, DialOutcome, TargetDialer,
@@ -90,7 +95,8 @@ struct CompletedProbe {
     evidence: CheckResult,
     detail: String,
     cause: Option<ConditionKind>,
-    password: Option<PasswordResult>,
+    /// How long it is until suspended logins may be tried again.
+    retry_delay: Option<Duration>,
 }
 
 impl HealthChecker {
@@ -237,7 +243,7 @@ impl HealthChecker {
         let exists = |name: &Name| {
             view.state.secrets.contains_key(name) || config.secrets.local.contains_key(name)
         };
-        self.prober.logins.retain_secrets(exists);
+        logins::forget_deleted_secrets(exists);
         self.prober.applications.retain_secrets(exists);
     }
 
@@ -345,6 +351,7 @@ impl HealthChecker {
             self.in_flight.spawn(async move {
                 let result = prober.probe_by_name(&name).await;
                 let cause = result.as_ref().err().map(LoginFailure::condition);
+                let retry_delay = result.as_ref().err().and_then(LoginFailure::retry_delay);
                 let (evidence, detail) = match result {
                     Ok(_) => (CheckResult::Pass, String::new()),
                     Err(failure) => (
@@ -352,14 +359,13 @@ impl HealthChecker {
                         truncate_message(failure.to_string()),
                     ),
                 };
-                let password = prober.password_result(&kind).await;
                 CompletedProbe {
                     name,
                     kind,
                     evidence,
                     detail,
                     cause,
-                    password,
+                    retry_delay,
                 }
             });
         }
@@ -381,9 +387,8 @@ impl HealthChecker {
             evidence,
             detail,
             cause,
-            password,
+            retry_delay,
         } = probe;
-        self.scheduler.record_password(&name, &kind, password);
         let interval = self.config.borrow().health_check.interval;
         let now = Instant::now();
         let changed = self.scheduler.record_probe(
@@ -395,6 +400,10 @@ impl HealthChecker {
             now,
             rand::random(),
         );
+        // Otherwise every pause would last up to one interval longer.
+        if let Some(delay) = retry_delay {
+            self.scheduler.make_due_by(&name, now + delay);
+        }
         tracing::trace!(resource = %name, success = evidence == CheckResult::Pass, "health check finished");
         self.log_health_and_update_gauge(&name, changed, &detail);
         self.publish_results(cause.map(|cause| (name, cause)));

@@ -187,7 +187,6 @@ pub fn health_from_proto(health: Option<&v1::Health>) -> Result<HealthRecord, Co
         status: health_status_from_proto(health.status)?,
         since_ms: time::to_millis(health.since_time),
         detail: health.message.clone(),
-        password: None,
     })
 }
 

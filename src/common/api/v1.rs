@@ -69,6 +69,12 @@ pub struct SecretPolicy {
     /// Whether LDAP operations that change the directory are refused.
     #[prost(bool, tag = "12")]
     pub read_only: bool,
+    /// The most consecutive failed logins before agents pause for 31 minutes, if it is lower than the default of 7.
+    #[prost(uint32, optional, tag = "13")]
+    pub max_failed_logins: ::core::option::Option<u32>,
+    /// Whether the account has no lockout, so that agents never suspend its logins.
+    #[prost(bool, tag = "14")]
+    pub no_lockout: bool,
 }
 /// An agent's entry in its group's replicated state.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -841,6 +847,9 @@ pub struct ProbeRequest {
     /// Resource name.
     #[prost(string, tag = "1")]
     pub resource: ::prost::alloc::string::String,
+    /// A random number that is the same for all agents in one test. While logins are suspended, only one of them fails a login.
+    #[prost(uint64, tag = "2")]
+    pub test_id: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProbeResponse {
@@ -2062,6 +2071,20 @@ pub struct BandwidthDemand {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportBandwidthResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExchangeLoginsRequest {
+    #[prost(message, optional, tag = "1")]
+    pub envelope: ::core::option::Option<Envelope>,
+    /// The sender's JSON-encoded record of the account. It has nothing that is derived from a secret's value.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub report: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExchangeLoginsResponse {
+    /// The recipient's record of the same account.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub report: ::prost::bytes::Bytes,
+}
 /// Generated client implementations.
 pub mod peer_client {
     #![allow(
@@ -2334,6 +2357,31 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("warren.v1.Peer", "ReportBandwidth"));
             self.inner.unary(req, path, codec).await
         }
+        /// Exchanges what a server has answered to one account's logins. Only members can call this method.
+        pub async fn exchange_logins(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ExchangeLoginsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ExchangeLoginsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Peer/ExchangeLogins",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Peer", "ExchangeLogins"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -2395,6 +2443,14 @@ pub mod peer_server {
             request: tonic::Request<super::ReportBandwidthRequest>,
         ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ReportBandwidthResponse>,
+            tonic::Status,
+        >> + Send;
+        /// Exchanges what a server has answered to one account's logins. Only members can call this method.
+        fn exchange_logins(
+            &self,
+            request: tonic::Request<super::ExchangeLoginsRequest>,
+        ) -> impl Future<Output = std::result::Result<
+            tonic::Response<super::ExchangeLoginsResponse>,
             tonic::Status,
         >> + Send;
     }
@@ -2852,6 +2908,51 @@ pub mod peer_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReportBandwidthSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Peer/ExchangeLogins" => {
+                    #[allow(non_camel_case_types)]
+                    struct ExchangeLoginsSvc<T: Peer>(pub Arc<T>);
+                    impl<
+                        T: Peer,
+                    > tonic::server::UnaryService<super::ExchangeLoginsRequest>
+                    for ExchangeLoginsSvc<T> {
+                        type Response = super::ExchangeLoginsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ExchangeLoginsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::exchange_logins(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ExchangeLoginsSvc(inner);
                         let codec = crate::codec::BoundedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -4422,7 +4523,8 @@ pub struct HealthCheck {
     /// The time between checks, in whole seconds from 1 second to 1 day. Defaults to the interval in each agent's config file.
     #[prost(message, optional, tag = "2")]
     pub interval: ::core::option::Option<::prost_types::Duration>,
-    /// The path to request with `GET`, such as `/healthz`. For types `http` and `tcp`. The request carries no credentials.
+    /// The path to request with `GET`, such as `/healthz`. For types `http` and `tcp`. If the response is a 401 that `status`
+    /// does not allow, an `http` resource repeats the request with the site's credentials.
     #[prost(string, optional, tag = "3")]
     pub path: ::core::option::Option<::prost::alloc::string::String>,
     /// The status that the response to `path` must have, such as `200` or `200-299`. Defaults to `200-399`.

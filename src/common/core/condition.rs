@@ -176,8 +176,8 @@ condition_kinds! {
             "free disk space or make the data directory writable";
         AuditLogIncomplete: Warning "audit_log_incomplete", "cannot write every entry to the site's audit log",
             "free disk space, slow down the source that is named, or raise `audit_log.max_size`; a `gap` entry says what is missing";
-        LoginsSuspended: Warning "logins_suspended", "has suspended logins to a server, to avoid a lockout",
-            "correct the credential, or fix the server and then restart the agent";
+        LoginsSuspended: Warning "logins_suspended", "is holding back a credential that has failed",
+            "wait for the next attempt, or correct the credential; after repairing a server, test its resource; after repairing the proxy, run the doctor on the agent's host";
         ConfigFileRejected: Warning "config_file_rejected", "its config file is invalid, so the previous settings apply",
             "correct the file, as the agent's log explains, and reload the agent", "warren doctor";
         RaftStopped: Warning "raft_stopped", "Raft has stopped",

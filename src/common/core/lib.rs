@@ -8,6 +8,7 @@
 pub mod bandwidth;
 pub mod condition;
 pub mod config;
+pub mod credential;
 pub mod group;
 pub mod id;
 pub mod limits;

@@ -1,7 +1,6 @@
 //! Rate limits, quotas, admission control and backoff, and a map for limiters that exist per key.
 
 pub mod backoff;
-pub mod failure_budget;
 pub mod keyed_rate_limit;
 pub mod preauth_admission;
 pub mod quota;

@@ -12,6 +12,7 @@ use thiserror::Error;
 
 use crate::{
     config::TokenUrl,
+    credential::{Lockout, MAX_FAILED_LOGINS},
     message_formatting::join,
     net::destination::{DestinationPattern, Target},
 };
@@ -66,6 +67,12 @@ pub struct SecretPolicy {
     /// Allows [`AuthMethod::Weak`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_weak_auth: bool,
+    /// The most consecutive failed logins before a long pause, from 1 to [`MAX_FAILED_LOGINS`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_failed_logins: Option<u8>,
+    /// The account has no lockout, so logins are never suspended.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_lockout: bool,
     /// What may be done with the account.
     #[serde(default, skip_serializing_if = "AccountLimits::is_unlimited")]
     pub limits: AccountLimits,
@@ -113,6 +120,10 @@ pub enum PolicyError {
         "invalid path: expected a prefix such as /api/orders, without a query, wildcard or `..`"
     )]
     Path,
+    #[error("the maximum number of failed logins must be from 1 to {MAX_FAILED_LOGINS}")]
+    MaxFailedLogins,
+    #[error("an account without a lockout cannot have a maximum number of failed logins")]
+    LimitWithoutLockout,
 }
 
 impl SecretPolicy {
@@ -192,11 +203,30 @@ impl SecretPolicy {
                 self.server_ca.as_deref().is_some_and(is_bad_ca),
                 PolicyError::ServerCa,
             ),
+            (
+                !matches!(self.max_failed_logins, None | Some(1..=MAX_FAILED_LOGINS)),
+                PolicyError::MaxFailedLogins,
+            ),
+            (
+                self.no_lockout && self.max_failed_logins.is_some(),
+                PolicyError::LimitWithoutLockout,
+            ),
         ];
         rules
             .into_iter()
             .find(|(is_broken, _)| *is_broken)
             .map_or_else(|| self.limits.validate(), |(_, error)| Err(error))
+    }
+
+    /// Returns what the site says that its server does about failed logins with this password.
+    pub fn lockout(&self) -> Lockout {
+        if self.no_lockout {
+            return Lockout::None;
+        }
+
+        Lockout::Account {
+            max_failures: self.max_failed_logins.unwrap_or(MAX_FAILED_LOGINS),
+        }
     }
 
     /// Whether `target` is one of the policy's servers.
@@ -262,6 +292,12 @@ impl fmt::Display for SecretPolicy {
         }
         if self.allow_weak_auth {
             f.write_str(" allow_weak_auth")?;
+        }
+        if let Some(count) = self.max_failed_logins {
+            write!(f, " max_failed_logins={count}")?;
+        }
+        if self.no_lockout {
+            f.write_str(" no_lockout")?;
         }
         let AccountLimits {
             users,

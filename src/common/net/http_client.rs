@@ -6,8 +6,8 @@
 //! Errors name the server's host and port, but never the URL's path or query, which may be secret.
 //! The caller sets the deadline.
 //!
-//! If a proxy rejects the credentials, further requests to that server are suspended (see
-//! [`crate::login_budget`]).
+//! If a proxy keeps rejecting the credentials, requests to that server are suspended (see
+//! [`crate::logins`]).
 
 use std::{
     error::Error,
@@ -24,7 +24,7 @@ use warren_core::message_formatting::error_chain;
 
 use crate::{
     dial::{Proxy, ProxyError, ProxyFailure, ProxyUrlError, ViaProxy, proxy_env},
-    login_budget::{AttemptFailure, LoginBudget},
+    logins::{Account, AccountKind, AccountName, FailureKind, LocalPassword, Login, Outcome},
     tls::{self, CertVerification, TlsFailure},
 };
 
@@ -131,7 +131,7 @@ mod tests {
         let error = get("https://vault.example/v1", ProxySelection::Configured(&via))
             .await
             .unwrap_err();
-        let expected = format!("authentication with proxy http://{address} failed; ");
+        let expected = format!("authentication with proxy http://{address} failed ");
         assert!(
             error.to_string().starts_with(&expected) && !error.to_string().contains("41@"),
             "{error}"
@@ -145,12 +145,12 @@ mod tests {
     #[tokio::test]
     async fn only_rejected_proxy_credentials_pause_requests() {
         // Each case has the proxy's replies, whether they are a rejection, and the connections for
-        // three requests.
+        // three requests. A password that has never worked gets two attempts.
         let cases: [(&str, &[&[u8]], bool, usize); 5] = [
-            ("http", &[b"HTTP/1.1 407 Denied\r\n\r\n"], true, 1),
-            ("http", &[b"HTTP/1.1 401 Denied\r\n\r\n"], true, 2),
-            ("socks5", &[&[5, 2], &[1, 1]], true, 1),
-            ("socks5", &[&[5, 2], &[]], true, 2),
+            ("http", &[b"HTTP/1.1 407 Denied\r\n\r\n"], true, 2),
+            ("http", &[b"HTTP/1.1 401 Denied\r\n\r\n"], true, 4),
+            ("socks5", &[&[5, 2], &[1, 1]], true, 2),
+            ("socks5", &[&[5, 2], &[]], true, 4),
             ("http", &[b"HTTP/1.1 502 Bad Gateway\r\n\r\n"], false, 6),
         ];
         for (case, (scheme, replies, is_rejection, expected)) in cases.into_iter().enumerate() {
@@ -174,7 +174,10 @@ mod tests {
                         .await
                         .unwrap_err();
                     assert_eq!(
-                        matches!(error, HttpError::ProxyAuth { .. }),
+                        matches!(
+                            error,
+                            HttpError::ProxyAuth { .. } | HttpError::ProxyCredentials { .. }
+                        ),
                         is_rejection,
                         "case {case}: {error}"
                     );
@@ -260,7 +263,7 @@ pub enum HttpError {
         proxy: String,
         failure: ProxyFailure,
     },
-    #[error("authentication with proxy {proxy} failed; requests to {server} are suspended")]
+    #[error("authentication with proxy {proxy} failed for a request to {server}")]
     ProxyAuth { server: String, proxy: String },
     #[error("failed to connect to {server}: {cause}")]
     Connect { server: String, cause: String },
@@ -363,34 +366,55 @@ async fn send_with_backoff(
             |ProxyError { proxy, failure, .. }| HttpError::ProxyCredentials { proxy, failure },
         )?;
     // A proxy may reject an account for only some servers, and customers choose those of webhooks.
-    let budget = LoginBudget::of(proxy.address(), (&server, &proxy_url));
-    let client =
-        client.proxy(reqwest::Proxy::all(proxy_url).map_err(|_| HttpError::InvalidRequest)?);
-    if let Ok(_turn) = budget.begin().await {
-        let result = execute(client, request, server.clone(), Some(&proxy)).await;
-        let is_rejected = match &result {
-            // reqwest reports other rejections, such as Tinyproxy's 401, like an unreachable
-            // server. Only a handshake of our own can tell the two apart.
-            Err(HttpError::ConnectViaProxy { cause, .. }) => {
-                PROXY_REJECTION_MESSAGES
-                    .iter()
-                    .any(|message| cause.contains(*message))
-                    || proxy.rejects_credentials(&host, port).await
-            }
-            _ => false,
-        };
-        if !is_rejected {
-            if result.is_ok() {
-                budget.record_success();
-            }
-            return result;
+    // Each server therefore has a count of its own.
+    let account = Account::named(AccountName {
+        kind: AccountKind::Proxy,
+        server: format!("{} for {server}", proxy.address()),
+        user: proxy.user().unwrap_or_default().to_owned(),
+        secret: None,
+    });
+    let latest = LocalPassword(proxy_url.into());
+    account.observe(latest.clone());
+    let attempt = match account.begin(Login::default(), &latest).await {
+        Ok(attempt) => attempt,
+        Err(suspended) => {
+            return Err(HttpError::ProxyCredentials {
+                proxy: proxy.to_string(),
+                failure: ProxyFailure::Suspended(suspended),
+            });
         }
-        budget.record_failure(AttemptFailure::Rejected, "the proxy rejected the login");
+    };
+
+    let via_proxy = reqwest::Proxy::all(attempt.credential().0.as_str());
+    let client = client.proxy(via_proxy.map_err(|_| HttpError::InvalidRequest)?);
+    let result = execute(client, request, server.clone(), Some(&proxy)).await;
+    let is_rejected = match &result {
+        // reqwest reports other rejections, such as Tinyproxy's 401, like an unreachable server.
+        // Only a handshake of our own can tell the two apart.
+        Err(HttpError::ConnectViaProxy { cause, .. }) => {
+            PROXY_REJECTION_MESSAGES
+                .iter()
+                .any(|message| cause.contains(*message))
+                || proxy.rejects_credentials(&host, port).await
+        }
+        _ => false,
+    };
+
+    if is_rejected {
+        let message = "the proxy rejected the username or password".to_owned();
+        // Without a username, there is no account to lock.
+        if proxy.user().is_some() {
+            attempt.record(Outcome::Failed(FailureKind::Login, message));
+        }
+        return Err(HttpError::ProxyAuth {
+            server,
+            proxy: proxy.to_string(),
+        });
     }
-    Err(HttpError::ProxyAuth {
-        server,
-        proxy: proxy.to_string(),
-    })
+    if result.is_ok() {
+        attempt.record(Outcome::Accepted);
+    }
+    result
 }
 
 async fn execute(

@@ -19,7 +19,7 @@ pub mod line_appender;
 pub mod listen;
 pub mod listener;
 pub mod log_sampling;
-pub mod login_budget;
+pub mod logins;
 pub mod path_owner;
 pub mod poll_on_wake;
 pub mod preauth_pool;

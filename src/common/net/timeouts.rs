@@ -25,9 +25,13 @@ timeouts! {
         /// changed.
         success_ttl = Duration::from_secs(1),
         /// The longest wait for a turn, so that an attempt that hangs does not stop the others.
-        turn = Duration::from_secs(3),
-        /// The same, if the latest attempt has succeeded.
+        turn = Duration::from_secs(2),
+        /// The same, for a login with a password that is likely to fail.
+        suspect_turn = Duration::from_secs(10),
+        /// The same, if the credential is likely to work.
         working_turn = Duration::from_millis(500),
+        /// How long an attempt waits for the reports of other agents.
+        exchange = Duration::from_millis(500),
         /// How long a refused attempt is reported. A credential that has been replaced causes no
         /// more.
         refusal_ttl = Duration::from_secs(60),

@@ -236,6 +236,7 @@ impl Gateway {
     pub(super) async fn probe(&self, resource: &str) -> String {
         let request = v1::ProbeRequest {
             resource: resource.to_owned(),
+            test_id: 0,
         };
         format!(
             "{:?}",

@@ -167,7 +167,6 @@ fn health_changes(
             resource: None,
             status,
             detail: detail.to_owned(),
-            password: None,
         };
         (record.health.status != status).then(change)
     });

@@ -113,7 +113,6 @@ mod tests {
                 resource,
                 status: HealthState::Down,
                 detail: "x".repeat(detail),
-                password: None,
             };
             GroupCommand::Health {
                 changes: vec![change],

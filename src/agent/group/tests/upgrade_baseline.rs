@@ -190,7 +190,6 @@ fn proposals() -> Vec<Proposal> {
         resource: Some(name()),
         status: HealthState::Down,
         detail: "refused".into(),
-        password: None,
     };
     let mut pauses = warren_core::group::pause::PauseLedger::default();
     pauses.pause("agent-1", "nonce".into(), "key".into());

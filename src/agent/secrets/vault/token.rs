@@ -4,7 +4,9 @@ use std::{sync::Arc, time::Instant};
 
 use serde_json::{Value, json};
 use thiserror::Error;
-use warren_net::login_budget::{AttemptFailure, LoginBudget, LoginSuspended};
+use warren_net::logins::{
+    Account, AccountKind, AccountName, FailureKind, LocalPassword, LoginSuspended, Outcome, Route,
+};
 use zeroize::Zeroizing;
 
 use super::{
@@ -218,32 +220,28 @@ impl VaultToken {
 
 async fn log_in(config: &VaultConfig, generation: u64) -> Result<VaultToken, VaultLoginError> {
     let credential = read_credential(config).await?;
-    let credential = credential.as_ref().map(|text| text.as_str());
-    let body = match config.auth_method {
-        VaultAuthMethod::AppRole => json!({ "role_id": config.role, "secret_id": credential }),
-        VaultAuthMethod::Kubernetes | VaultAuthMethod::Token => {
-            json!({ "role": config.role, "jwt": credential })
-        }
-    };
     let mount = config
         .auth_mount
         .clone()
         .unwrap_or_else(|| config.auth_method.to_string());
     let path = format!("auth/{mount}/login");
-    let budget = LoginBudget::of(
-        &config.address.to_string(),
-        (&path, &config.role, credential),
-    );
-    let _turn = budget.begin().await?;
-    let response = send_request(config, None, &VaultRequest::post(&path, body)).await;
+
     // Vault locks only AppRole users. It denies a Kubernetes login whenever the API server is down.
-    if config.auth_method == VaultAuthMethod::AppRole
-        && let Err(error @ (VaultError::BadRequest(_) | VaultError::Forbidden)) = &response
-    {
-        budget.record_failure(AttemptFailure::Rejected, error.clone());
-    }
-    let auth = response?.auth.ok_or(VaultLoginError::NoTokenInResponse)?;
-    budget.record_success();
+    let response = match (config.auth_method, credential) {
+        (VaultAuthMethod::AppRole, Some(secret_id)) => {
+            log_in_with_secret_id(config, &path, LocalPassword(secret_id)).await?
+        }
+        (VaultAuthMethod::AppRole, None) => {
+            let body = json!({ "role_id": config.role });
+            send_request(config, None, &VaultRequest::post(&path, body)).await?
+        }
+        (VaultAuthMethod::Kubernetes | VaultAuthMethod::Token, jwt) => {
+            let body = json!({ "role": config.role, "jwt": jwt.as_deref() });
+            send_request(config, None, &VaultRequest::post(&path, body)).await?
+        }
+    };
+
+    let auth = response.auth.ok_or(VaultLoginError::NoTokenInResponse)?;
     let ttl = LeaseTtl::new(auth.lease_duration, auth.renewable, Instant::now());
     Ok(VaultToken {
         value: Arc::new(Zeroizing::new(auth.client_token)),
@@ -252,6 +250,33 @@ async fn log_in(config: &VaultConfig, generation: u64) -> Result<VaultToken, Vau
         is_confirmed: true,
         ttl,
     })
+}
+
+async fn log_in_with_secret_id(
+    config: &VaultConfig,
+    path: &str,
+    secret_id: LocalPassword,
+) -> Result<VaultResponse, VaultLoginError> {
+    let account = Account::named(AccountName {
+        kind: AccountKind::Vault,
+        server: config.address.to_string(),
+        user: json!([path, config.role]).to_string(),
+        secret: None,
+    });
+
+    let send = |secret_id: LocalPassword| async move {
+        let body = json!({ "role_id": config.role, "secret_id": secret_id.0.as_str() });
+        let response = send_request(config, None, &VaultRequest::post(path, body)).await;
+        let outcome = match &response {
+            Ok(_) => Some(Outcome::Accepted),
+            Err(error @ (VaultError::BadRequest(_) | VaultError::Forbidden)) => {
+                Some(Outcome::Failed(FailureKind::Login, error.to_string()))
+            }
+            Err(_) => None,
+        };
+        (response, outcome)
+    };
+    Ok(account.log_in(secret_id, Route::DEFAULT, send).await??)
 }
 
 /// Asks Vault for the TTL of an externally provided token. If the token's policy forbids that

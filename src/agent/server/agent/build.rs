@@ -38,7 +38,7 @@ use warren_net::{
 use warren_secrets::{SealedCounters, SealedSecrets, SecretStore};
 use warren_tunnel::{Budget, Bundles, Config as TunnelConfig, MAX_BULK_CONNECTIONS, TunnelRole};
 
-use super::{Agent, AgentHandover, BackgroundTasks, Phase, conditions::ConditionTask};
+use super::{Agent, AgentHandover, BackgroundTasks, Phase, conditions::ConditionTask, login_state};
 use crate::{
     agent::status::{AgentInfo, StatusReader},
     control_service::{ControlContext, MAX_ON_DEMAND_PROBES, log_buffer::LogBuffer},
@@ -142,6 +142,7 @@ pub(super) async fn build(
     let extra_ca = load_extra_ca(&config)?;
     // Bind before enrolling, so that a fatal port conflict does not use up the token.
     let (socket, peer_bound) = bind_peer_listener(&config, &data_dir, &conditions)?.unzip();
+    let login_state = login_state::start(&config.data_dir, conditions.clone()).await;
     let identity =
         Arc::new(load_or_enroll(&config, &data_dir, extra_ca.as_ref(), &conditions).await?);
     let (peer_address, address_detector) =
@@ -169,6 +170,7 @@ pub(super) async fn build(
         inherited_generation.is_some(),
     );
     let group = open_group(&config, &info, dialer, update_progress.is_on_trial.clone()).await?;
+    login_state::share_with(&group);
     let audit_log =
         AuditLog::open(&config.data_dir, &config.audit_log).map_err(StartError::AuditLog)?;
     let initial_config = group.watch_view().borrow().state.signed_config.clone();
@@ -443,6 +445,7 @@ pub(super) async fn build(
         renewal,
         vault_client,
         sealed_counters,
+        login_state,
         pause,
         update,
         initial_config,

@@ -145,7 +145,10 @@ async fn passing_test_counts_as_a_health_check() {
     wait_for_health(&mut views, member.id, HealthState::Suspect).await;
     let _listener = TcpListener::bind(address).await.unwrap();
     for _ in 0..warren_core::status::target_health::HEALTHY_THRESHOLD {
-        prober.test_by_name(&"db".parse().unwrap()).await.unwrap();
+        prober
+            .test_by_name(&"db".parse().unwrap(), 0)
+            .await
+            .unwrap();
     }
     wait_for_health(&mut views, member.id, HealthState::Up).await;
     stop.cancel();

@@ -1,22 +1,18 @@
 //! Checks the secret policies of an HTTP resource and produces each request's credentials.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request;
 use tokio::time::timeout;
-use warren_agent_records::metrics;
 use warren_core::{
     config::{HostHeader, HttpCredentials, HttpTls, OAuthConfig},
     net::destination::Target,
     secret_policy::{AuthMethod, Recipient, RequestLine, SecretUse, is_form_type},
 };
 use warren_net::{
-    login_budget::{AttemptFailure, LoginBudget},
+    logins::{FailureKind, Login, Outcome, Route},
     tls::{CertVerification, TlsPeer},
 };
 use warren_protocols::{http::is_reserved_header, site_account::SecretNotAllowed};
@@ -24,7 +20,10 @@ use warren_secrets::{Secret, SecretChannel, SecretPurpose};
 use zeroize::Zeroizing;
 
 use super::{Application, ApplicationClient, UpstreamConnection, login_failure, ntlm, oauth};
-use crate::logins::LoginFailure;
+use crate::{
+    accounts::{SiteCredential, oauth_account},
+    logins::LoginFailure,
+};
 
 /// The current values and policies of the secrets that a resource names.
 #[derive(Debug, Clone, Default)]
@@ -50,6 +49,14 @@ pub(super) enum RequestCredential {
 }
 
 impl ResourceSecrets {
+    /// Returns these secrets with the value of the credential that an attempt has chosen.
+    pub(super) fn with_credential(&self, credential: &SiteCredential) -> Self {
+        Self {
+            tls: self.tls.clone(),
+            credential: Some(credential.secret().clone()),
+        }
+    }
+
     /// Checks a request to `target` against the limits of each secret that authenticates it.
     pub(super) fn check_request(
         &self,
@@ -92,7 +99,7 @@ impl ApplicationClient {
         &self,
         application: &Application,
     ) -> Result<ResourceSecrets, LoginFailure> {
-        let Application { http, key } = application;
+        let Application { http, key, .. } = application;
         let hosts = application.virtual_hosts(None);
         let is_tls = key.tls != HttpTls::Off;
         let mut secrets = ResourceSecrets::default();
@@ -118,12 +125,43 @@ impl ApplicationClient {
                 _ => None,
             };
             secret.check_login(&key.target, user, false)?;
-            self.rotations.update(&key.target, &secret, |rotation| {
-                rotation.observe(&secret, Instant::now())
-            });
+            if let Some(account) = &application.account {
+                account.observe(SiteCredential::for_http(credentials, secret.clone()));
+            }
             secrets.credential = Some(secret);
         }
         Ok(secrets)
+    }
+
+    /// Fails if a request would be refused. Before a session is accepted, that lets the gateway try
+    /// another agent.
+    pub(super) async fn check_not_suspended(
+        &self,
+        application: &Application,
+        secrets: &ResourceSecrets,
+    ) -> Result<(), LoginFailure> {
+        let Some(login) = application.login(secrets) else {
+            return Ok(());
+        };
+        if !login.account.is_suspended(login.as_request()) {
+            return Ok(());
+        }
+
+        self.reload_credential(application).await;
+        match login.account.check(login.as_request()).await {
+            Err(_) if application.awaits_check(&login) => Ok(()),
+            result => result.map_err(LoginFailure::suspended(&application.key.target)),
+        }
+    }
+
+    /// Reads the credential again, bypassing its cache. If that fails, the known value stays.
+    pub(super) async fn reload_credential(&self, application: &Application) {
+        if let Some(credentials) = &application.http.credentials
+            && let Some(account) = &application.account
+            && let Ok(latest) = self.secrets.refresh(credentials.secret()).await
+        {
+            account.observe(SiteCredential::for_http(credentials, latest));
+        }
     }
 
     /// Returns the credential to add to a request, if the secrets' policies allow sending it to
@@ -136,7 +174,7 @@ impl ApplicationClient {
         authority: Option<&str>,
         time_limit: Duration,
     ) -> Result<Option<RequestCredential>, LoginFailure> {
-        let Application { http, key } = application;
+        let Application { http, key, .. } = application;
         let hosts = application.virtual_hosts(authority);
         let channel = SecretChannel::for_connection(peer, key.host());
         if let Some(certificate) = &secrets.tls.certificate {
@@ -228,37 +266,9 @@ impl ApplicationClient {
             if let Some(cached) = cached.as_ref().filter(|cached| cached.is_valid_for(secret)) {
                 return cached.result.clone().map_err(token_failure);
             }
-            let budget = LoginBudget::of(target, (account, secret.fingerprint()));
-            budget.check().map_err(LoginFailure::suspended(target))?;
-            let previous = cached.as_ref().and_then(|cached| cached.accepted.clone());
-            let fetch = |value| {
-                Box::pin(self.fetch_access_token(application, secrets, account, value, time_limit))
-            };
-            let mut fresh = fetch(secret.clone()).await?;
-            if fresh.result.is_err() {
-                // The secret is being rotated. Either its cached value or the server may be behind.
-                let latest = self.secrets.refresh(secret.name()).await?;
-                if latest != *secret {
-                    fresh = fetch(latest).await?;
-                }
-            }
-            if fresh.result.is_err()
-                && let Some(previous) = previous
-                    .filter(|previous| previous != secret && secret.may_fall_back_to(previous))
-            {
-                fresh = fetch(previous).await?;
-                if fresh.result.is_ok() {
-                    tracing::warn!(secret = %secret.name(), %target, "new secret rejected, using its previous value");
-                    metrics::count_previous_secret_use(secret.name());
-                }
-            }
-            match &fresh.result {
-                Ok(_) => budget.record_success(),
-                Err(error @ oauth::OAuthTokenError::InvalidClient(_)) => {
-                    budget.record_failure(AttemptFailure::Rejected, error.clone());
-                }
-                Err(_) => {}
-            }
+
+            let fetching = self.log_in_as_client(application, secrets, account, secret, time_limit);
+            let mut fresh = Box::pin(fetching).await?;
             fresh.secret = secret.clone();
             cached.insert(fresh).result.clone().map_err(token_failure)
         };
@@ -267,6 +277,53 @@ impl ApplicationClient {
             after: time_limit,
         };
         timeout(time_limit, fetching).await.map_err(timed_out)?
+    }
+
+    /// Requests a token with the client secret, or else with its other value. A rejection is
+    /// returned inside `Ok`.
+    async fn log_in_as_client(
+        &self,
+        application: &Application,
+        secrets: &ResourceSecrets,
+        client: &OAuthConfig,
+        secret: &Secret,
+        time_limit: Duration,
+    ) -> Result<oauth::CachedToken, LoginFailure> {
+        let target = &client.token_url.target;
+        let account = oauth_account(client);
+        // An endpoint can allow a client one scope and refuse it another.
+        let login = Login {
+            route: Route::named(client.scope.as_ref().map_or("", |scope| scope.as_str())),
+            is_request: false,
+        };
+        if account.is_suspended(login) {
+            self.reload_credential(application).await;
+        }
+
+        let observed = SiteCredential::Password(secret.clone());
+        let attempt = account.begin(login, &observed).await;
+        let mut attempt = attempt.map_err(LoginFailure::suspended(target))?;
+        loop {
+            let value = attempt.credential().secret().clone();
+            let fetched = self
+                .fetch_access_token(application, secrets, client, value, time_limit)
+                .await?;
+            attempt.record(match &fetched.result {
+                Ok(_) => Outcome::Accepted,
+                Err(oauth::OAuthTokenError::InvalidClient(message)) => {
+                    Outcome::Failed(FailureKind::Login, message.clone())
+                }
+                Err(_) => Outcome::Denied,
+            });
+            if fetched.result.is_ok() {
+                return Ok(fetched);
+            }
+
+            self.reload_credential(application).await;
+            if !attempt.fall_back() {
+                return Ok(fetched);
+            }
+        }
     }
 
     /// Sends `secret` to the token endpoint. A rejection is returned inside `Ok`.

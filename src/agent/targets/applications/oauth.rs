@@ -30,10 +30,8 @@ const MAX_RESPONSE_LEN: usize = 64 << 10;
 const DEFAULT_TTL: Duration = Duration::from_secs(300);
 /// Minimum time that a token is cached, even if the application rejects it.
 const MIN_TTL: Duration = Duration::from_secs(5);
-/// How long a client error is cached, unless it is charged to the login budget.
+/// How long a client error is cached, unless it counts as a failed login.
 const REJECTION_TTL: Duration = Duration::from_secs(30);
-/// How long an account's last accepted client secret is remembered after its token has expired.
-const SECRET_RETENTION: Duration = Duration::from_secs(86_400);
 /// The error codes of RFC 6749, section 5.2. Any other text from the server may quote the client
 /// secret.
 const ERROR_CODES: [&str; 6] = [
@@ -62,9 +60,6 @@ pub(super) struct CachedToken {
     /// The value that the client secret had when the token was requested. If its value or policy
     /// changes, the cached result is not used.
     pub(super) secret: Secret,
-    /// The value for which the endpoint issued the token. It differs from `secret` during a
-    /// rotation.
-    pub(super) accepted: Option<Secret>,
     fetched_at: Instant,
     expires_at: Instant,
 }
@@ -105,13 +100,13 @@ impl AccessTokenCache {
         slots.retain(|_, slot| {
             Arc::strong_count(slot) > 1
                 || slot.try_lock().map_or(true, |cached| {
-                    cached.as_ref().is_some_and(CachedToken::is_retained)
+                    cached.as_ref().is_some_and(CachedToken::is_unexpired)
                 })
         });
         slots.entry(cache_key(account)).or_default().clone()
     }
 
-    /// Forgets the tokens and values of every client secret for which `exists` returns false.
+    /// Forgets the tokens of every client secret for which `exists` returns false.
     pub(super) fn retain_secrets(&self, exists: impl Fn(&Name) -> bool) {
         self.0.lock().retain(|(name, _), _| exists(name));
     }
@@ -146,18 +141,13 @@ fn cache_key(account: &OAuthConfig) -> TokenKey {
 }
 
 impl CachedToken {
-    fn is_retained(&self) -> bool {
-        let retention = if self.accepted.is_some() {
-            SECRET_RETENTION
-        } else {
-            Duration::ZERO
-        };
-        self.expires_at.elapsed() <= retention
+    fn is_unexpired(&self) -> bool {
+        Instant::now() < self.expires_at
     }
 
     /// Returns whether this result is unexpired and was obtained with `secret`.
     pub(super) fn is_valid_for(&self, secret: &Secret) -> bool {
-        Instant::now() < self.expires_at && self.secret == *secret
+        self.is_unexpired() && self.secret == *secret
     }
 }
 
@@ -202,11 +192,9 @@ pub(super) async fn fetch_token(
     let (result, ttl) = parse_token_response(response, secret).await?;
     let fetched_at = Instant::now();
     let expires_at = fetched_at.checked_add(ttl).unwrap_or(fetched_at);
-    let accepted = result.is_ok().then(|| secret.clone());
     Ok(CachedToken {
         result,
         secret: secret.clone(),
-        accepted,
         fetched_at,
         expires_at,
     })

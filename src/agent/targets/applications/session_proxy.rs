@@ -42,7 +42,7 @@ use super::{
 };
 use crate::logins::LoginFailure;
 
-mod rotation_retry;
+mod site_login;
 
 /// How long to wait, after a session ends, for its connection to become idle so that it can return
 /// to the pool.
@@ -269,7 +269,7 @@ impl HttpSessionProxy {
             secrets.check_request(&app.key.target, &head, has_body)
         });
         let result = match allowed {
-            Ok(()) => self.send_with_rotation(head, body, &secrets).await,
+            Ok(()) => self.send_for_caller(head, body, &secrets).await,
             Err(refusal) => Err(refusal.into()),
         };
         let mut must_close = self.state.lock().must_close;
@@ -369,6 +369,8 @@ impl HttpSessionProxy {
         if tls.secrets != secrets.tls || authorizing.await.is_err() {
             return Err(StaleSession);
         }
+        let admitted = self.applications.check_not_suspended(current, &secrets);
+        admitted.await.map_err(|_| StaleSession)?;
         Ok(secrets)
     }
 
@@ -481,7 +483,7 @@ impl HttpSessionProxy {
     /// Returns how requests are addressed to the application if the resource uses any secrets, and
     /// `None` otherwise.
     fn credentialed_route(&self) -> Option<UpstreamRoute<'_>> {
-        let Application { http, key } = self.upstream.application()?;
+        let Application { http, key, .. } = self.upstream.application()?;
         http.secret_names().next().map(|_| UpstreamRoute {
             authority: &key.authority,
             preserve_host: http.host == HostHeader::Preserve,
@@ -519,7 +521,7 @@ impl HttpSessionProxy {
             {
                 response
                     .extensions_mut()
-                    .insert(rotation_retry::SentAnonymously);
+                    .insert(site_login::SentAnonymously);
                 return Ok(response);
             }
             drop(response);

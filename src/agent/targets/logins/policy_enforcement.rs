@@ -2,22 +2,25 @@
 //! protection.
 
 use std::{
-    hash::{DefaultHasher, Hash, Hasher},
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
-    time::{Duration, Instant},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
 };
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use tokio::{net::TcpStream, sync::OwnedMutexGuard, time::timeout};
-use warren_agent_records::metrics;
+use tokio::net::TcpStream;
 use warren_core::{
     config::{LoginTarget, TargetTls},
     net::destination::Target,
     secret_policy::{AuthMethod, Recipient, SecretUse},
 };
 use warren_net::{
-    login_budget::{AttemptFailure, LoginBudget, LoginTurn},
+    logins::{
+        Credential, FailureKind, HandshakeSettings, Login, LoginAttempt, Outcome, Pacing, Route,
+    },
     tls::{CertVerification, TargetTlsError, TlsFailure, TlsPeer},
 };
 use warren_protocols::{
@@ -27,16 +30,11 @@ use warren_protocols::{
 };
 use warren_secrets::{Secret, SecretChannel, SecretPurpose};
 
-use super::{
-    LoginCaller, LoginClient, LoginFailure,
-    password_history::{AccountKey, LoginScope, PasswordChoice, PasswordStatus},
-    password_trial::TrialAdvice,
+use super::{LoginCaller, LoginClient, LoginFailure};
+use crate::{
+    CheckFailure,
+    accounts::{SiteCredential, login_account, login_handshakes},
 };
-use crate::CheckFailure;
-
-/// Maximum number of rejected passwords after which a login continues: a new one, and then the
-/// previous one.
-const MAX_RETRIES: u32 = 2;
 
 /// The state of one login.
 #[derive(Debug)]
@@ -47,16 +45,15 @@ pub struct LoginContext {
     /// login to another target.
     current: LoginTarget,
     caller: LoginCaller,
-    scope: LoginScope,
+    /// The database that the caller has named. It is empty for the resource's default.
+    database: Vec<u8>,
     dial_timeout: Duration,
-    /// The password of the current attempt, once the backend has requested it.
-    password: Option<PasswordChoice>,
-    retries: u32,
-    /// Held from [`BackendContext::account`] until the result is recorded, if a rejection is likely
-    /// or costly.
-    attempt_permits: Vec<OwnedMutexGuard<()>>,
-    /// The budget for handshakes that end without a verdict on the password.
-    handshake: Option<(LoginBudget, LoginTurn)>,
+    /// The attempt with the password, from when the backend requests it until its result is known.
+    attempt: Option<LoginAttempt<SiteCredential>>,
+    /// The value that the latest attempt has used.
+    password: Option<Secret>,
+    /// The same attempt, for a server that also counts handshakes that end without a result.
+    handshake: Option<LoginAttempt<HandshakeSettings>>,
     /// Whether the server would now count a disconnect as a failure.
     is_committed: AtomicBool,
 }
@@ -75,23 +72,15 @@ impl LoginContext {
         caller: LoginCaller,
         dial_timeout: Duration,
     ) -> Self {
-        // A rejection must not hide another resource's TLS error. Where servers lock accounts, it
-        // applies to every resource, and backends negotiate TLS first.
-        let tls = (!backend_for(resource.protocol).servers_lock_accounts())
-            .then(|| resource.login.tls.clone());
         Self {
             logins: logins.clone(),
             configured: resource.clone(),
             current: resource.clone(),
             caller,
-            scope: LoginScope {
-                tls,
-                database: None,
-            },
+            database: Vec::new(),
             dial_timeout,
+            attempt: None,
             password: None,
-            retries: 0,
-            attempt_permits: Vec::new(),
             handshake: None,
             is_committed: AtomicBool::new(false),
         }
@@ -103,66 +92,100 @@ impl LoginContext {
 
     /// Fails if the password is unavailable or its policy rules out any login.
     pub(super) async fn precheck_password(&self) -> Result<Secret, LoginFailure> {
-        let secret = self.load_password(false).await?;
+        let secret = self.load_password().await?;
         Ok(TargetPassword::new(secret, &self.current)?.secret)
     }
 
     /// Where servers block hosts, fails unless a connection could lead to a login.
     pub(super) async fn admit_connection(&mut self) -> Result<(), LoginFailure> {
         if backend_for(self.configured.protocol).servers_block_hosts() {
-            let password = self.precheck_password().await?;
-            self.begin_handshake(&password).await?;
-            self.choose_password(false).await?;
+            self.precheck_password().await?;
+            self.begin_attempt().await?;
         }
         Ok(())
     }
 
-    /// Waits for this login's turn, unless it has done so before.
-    async fn begin_handshake(&mut self, password: &Secret) -> Result<(), LoginFailure> {
-        if self.handshake.is_some() {
-            return Ok(());
+    /// Waits for this login's turn, and returns the password to send.
+    async fn begin_attempt(&mut self) -> Result<Secret, LoginFailure> {
+        let latest = SiteCredential::Password(self.load_password().await?);
+        let backend = backend_for(self.configured.protocol);
+        if backend.servers_block_hosts() || backend.servers_lock_accounts() {
+            self.handshake = Some(self.begin_handshake(&latest).await?);
         }
+
+        let account = login_account(&self.configured);
+        account.observe(latest.clone());
+        let login = Login {
+            route: self.route(),
+            is_request: false,
+        };
+        // The secret's source may have a newer value than its cache.
+        if account.is_suspended(login) {
+            self.reload_password().await;
+        }
+
+        let pacing = if self.server_locks_accounts() {
+            Pacing::OneAtATime
+        } else {
+            Pacing::Repeatable
+        };
+        let attempt = account.begin_with(login, &latest, pacing).await;
+        let attempt = attempt.map_err(LoginFailure::suspended(&self.configured.target))?;
+
+        // A directory that is slow to reject a password counts it all the same.
+        if self.server_locks_accounts() && attempt.is_trial() {
+            self.is_committed.store(true, Relaxed);
+        }
+
+        let password = attempt.credential().secret().clone();
+        self.attempt = Some(attempt);
+        self.password = Some(password.clone());
+        Ok(password)
+    }
+
+    async fn begin_handshake(
+        &self,
+        password: &SiteCredential,
+    ) -> Result<LoginAttempt<HandshakeSettings>, LoginFailure> {
+        let mut secrets: Vec<Arc<dyn Credential>> = vec![Arc::new(password.clone())];
+        if let TargetTls::Ca(name) = &self.configured.login.tls {
+            let ca = self.logins.secrets.get(name).await?;
+            secrets.push(Arc::new(SiteCredential::Token(ca)));
+        }
+        let settings = HandshakeSettings { secrets };
+
+        let handshakes = login_handshakes(&self.configured);
+        handshakes.observe(settings.clone());
+        let attempt = handshakes.begin(Login::default(), &settings).await;
+        attempt.map_err(LoginFailure::suspended(&self.configured.target))
+    }
+
+    /// Describes what can make the server treat this login differently from the account's others.
+    fn route(&self) -> Route {
         let LoginTarget { target, login, .. } = &self.configured;
-        let password = password.fingerprint();
-        let ca = match &login.tls {
-            TargetTls::Ca(name) => Some(self.logins.secrets.get(name).await?.fingerprint()),
-            _ => None,
-        };
-        let budget = LoginBudget::of(target, (login.user.as_str(), password, &login.tls, ca));
-        let turn = budget
-            .begin()
-            .await
-            .map_err(LoginFailure::suspended(target))?;
-        self.handshake = Some((budget, turn));
-        Ok(())
+        let default_database = login.database.as_ref().map(|name| name.as_str());
+        let settings = format!("{target} {:?} {default_database:?} ", login.tls);
+        Route::named([settings.as_bytes(), &self.database].concat())
     }
 
-    /// Charges a handshake that has ended in `error`, if the server counts it.
-    fn charge_handshake(&self, budget: &LoginBudget, error: &LoginError) {
-        if !self.is_committed.load(Relaxed) {
-            return;
+    /// Returns what a login that has ended in `error` means to a server that counts handshakes.
+    fn classify_handshake(&self, error: &LoginError) -> Option<Outcome> {
+        match error {
+            LoginError::NotWritable => return Some(Outcome::Accepted),
+            LoginError::Server(_) => return Some(Outcome::Inconclusive),
+            _ => {}
         }
-        match (classify_handshake_error(error), error) {
-            (None, _) => return,
-            // A caller can break its own handshake, which must not suspend the others.
-            (Some(AttemptFailure::Abandoned), _) if !self.caller.name.is_empty() => return,
-            (Some(failure), LoginError::NotAllowed(refusal)) => {
-                // The password was not sent, so only the host can be blamed.
-                if self.server_locks_accounts() {
-                    return;
-                }
-                budget.record_failure(failure, refusal.clone())
-            }
-            (Some(failure), _) => budget.record_failure(failure, error.to_string()),
-        };
-    }
+        if !self.is_committed.load(Relaxed) {
+            return None;
+        }
 
-    fn password_budget(&self, password: &Secret) -> LoginBudget {
-        let user = self.configured.login.user.as_str();
-        LoginBudget::of(
-            &self.configured.target,
-            (user, password.fingerprint(), &self.scope),
-        )
+        match classify_handshake_error(error)? {
+            // A caller can break its own handshake, which must not suspend the others.
+            FailureKind::Abandoned if !self.caller.name.is_empty() => None,
+            // The password was not sent, so only the host can be blamed.
+            FailureKind::NotAllowed if self.server_locks_accounts() => None,
+            kind => Some(Outcome::Failed(kind, error.to_string())),
+        }
     }
 
     fn server_locks_accounts(&self) -> bool {
@@ -176,37 +199,42 @@ impl LoginContext {
         &mut self,
         result: Result<LoginOutcome, LoginError>,
     ) -> Result<Result<LoginOutcome, ServerError>, LoginFailure> {
-        let _permits = std::mem::take(&mut self.attempt_permits);
         if let Ok(outcome @ LoginOutcome::Pending(_)) = result {
             return Ok(Ok(outcome));
         }
-        let handshake = self.handshake.take();
-        match (&handshake, &result) {
-            (Some((budget, _)), Ok(_) | Err(LoginError::NotWritable)) => budget.record_success(),
-            (Some((budget, _)), Err(error)) => self.charge_handshake(budget, error),
-            (None, _) => {}
-        }
-        let error = match result {
-            Ok(outcome) => {
-                self.record_accepted();
-                return Ok(Ok(outcome));
+
+        if let Some(handshake) = self.handshake.take() {
+            let outcome = match &result {
+                Ok(_) => Some(Outcome::Accepted),
+                Err(error) => self.classify_handshake(error),
+            };
+            if let Some(outcome) = outcome {
+                handshake.record(outcome);
             }
+        }
+        if let Some(attempt) = self.attempt.take() {
+            match &result {
+                Ok(_) | Err(LoginError::NotWritable) => attempt.record(Outcome::Accepted),
+                Err(LoginError::Server(error)) => attempt.record(self.classify_answer(error)),
+                Err(_) => {}
+            }
+        }
+
+        let error = match result {
+            Ok(outcome) => return Ok(Ok(outcome)),
             Err(error) => error,
         };
         let target = self.current.target.to_string();
         Err(match error {
             LoginError::Server(error) if error.cause == ErrorCause::Password => {
-                self.record_rejected(error)
+                self.login_rejected_failure(error)
             }
             LoginError::Server(error) => return Ok(Err(error)),
             LoginError::NotAllowed(refusal) => refusal.into(),
-            LoginError::NotWritable => {
-                self.record_accepted();
-                LoginFailure::Check {
-                    target: self.current.target.clone(),
-                    source: CheckFailure::NotWritable,
-                }
-            }
+            LoginError::NotWritable => LoginFailure::Check {
+                target: self.current.target.clone(),
+                source: CheckFailure::NotWritable,
+            },
             LoginError::InvalidPreface(reason) => LoginFailure::InvalidPreface(reason),
             LoginError::Timeout(after) => LoginFailure::Timeout { target, after },
             LoginError::Context(error) => match error.downcast::<LoginFailure>() {
@@ -222,49 +250,21 @@ impl LoginContext {
 
     /// Returns the failure for a server that has rejected the site's account.
     pub(super) fn login_rejected_failure(&self, error: ServerError) -> LoginFailure {
-        self.rejection_of(self.password.as_ref().map(|choice| &choice.password), error)
-    }
-
-    fn rejection_of(&self, password: Option<&Secret>, error: ServerError) -> LoginFailure {
-        let target = self.configured.target.to_string();
         LoginFailure::Rejected {
-            target,
-            user: self.user(password),
+            target: self.configured.target.to_string(),
+            user: self.user(self.password.as_ref()),
             error: Box::new(error),
         }
     }
 
-    fn record_accepted(&self) {
-        let Some(PasswordChoice { password, status }) = self.password.clone() else {
-            return;
-        };
-        if status == PasswordStatus::Previous {
-            metrics::count_previous_secret_use(password.name());
+    /// Returns what the server's error says about the password.
+    fn classify_answer(&self, error: &ServerError) -> Outcome {
+        if error.cause != ErrorCause::Password {
+            return Outcome::Inconclusive;
         }
-        self.password_budget(&password).record_success();
-        self.logins
-            .passwords
-            .lock()
-            .record_accepted(self.account_key(), password);
-    }
 
-    fn record_rejected(&self, error: ServerError) -> LoginFailure {
-        if let Some(PasswordChoice { password, .. }) = self.password.clone() {
-            // A directory may lock the account after a few failures, however far apart they are.
-            let retry_at = (!self.server_locks_accounts()).then(|| {
-                let budget = self.password_budget(&password);
-                let suspension = budget.record_failure(AttemptFailure::Rejected, error.to_string());
-                Instant::now() + suspension
-            });
-            self.logins.passwords.lock().record_rejected(
-                self.account_key(),
-                self.scope.clone(),
-                password,
-                error.clone(),
-                retry_at,
-            );
-        }
-        self.login_rejected_failure(error)
+        let rejection = self.login_rejected_failure(error.clone());
+        Outcome::Failed(FailureKind::Login, rejection.to_string())
     }
 
     /// Records a rejected password. If there is another one to try, connects to the configured
@@ -273,20 +273,22 @@ impl LoginContext {
         &mut self,
         error: ServerError,
     ) -> Result<TcpStream, LoginFailure> {
-        let failure = self.record_rejected(error);
-        self.password = None;
-        self.attempt_permits.clear();
-        self.retries += 1;
-        if self.retries > MAX_RETRIES {
-            return Err(failure);
+        let Some(mut attempt) = self.attempt.take() else {
+            return Err(self.login_rejected_failure(error));
+        };
+        attempt.record(self.classify_answer(&error));
+        if let Some(handshake) = &self.handshake {
+            handshake.record(Outcome::Inconclusive);
         }
-        let PasswordChoice { password, status } = self.choose_password(true).await?;
+
+        self.reload_password().await;
+        if !attempt.fall_back() {
+            return Err(self.login_rejected_failure(error));
+        }
+
+        self.password = Some(attempt.credential().secret().clone());
+        self.attempt = Some(attempt);
         self.current.target = self.configured.target.clone();
-        if status == PasswordStatus::Previous {
-            let secret = password.name();
-            let target = &self.current.target;
-            tracing::warn!(%secret, %target, "new secret rejected, using its previous value");
-        }
         self.dial(&self.current.target).await
     }
 
@@ -299,114 +301,17 @@ impl LoginContext {
             .await?)
     }
 
-    /// Chooses the password for the next attempt. Bypasses the secret's cache if it leaves nothing
-    /// to try.
-    async fn choose_password(
-        &self,
-        mut bypass_cache: bool,
-    ) -> Result<PasswordChoice, LoginFailure> {
-        loop {
-            let current = self.load_password(bypass_cache).await?;
-            match self.choose_current_or_previous(&current) {
-                Err(_) if !bypass_cache => bypass_cache = true,
-                result => return result,
-            }
-        }
-    }
-
-    fn choose_current_or_previous(&self, current: &Secret) -> Result<PasswordChoice, LoginFailure> {
-        let account = self.account_key();
-        let choice =
-            self.logins
-                .passwords
-                .lock()
-                .choose(&account, &self.scope, current, Instant::now());
-        let choice = choice.map_err(|error| self.rejection_of(Some(current), error))?;
-        if choice.status != PasswordStatus::Unconfirmed || !self.server_locks_accounts() {
-            return Ok(choice);
-        }
-        let previous = self
-            .logins
-            .passwords
-            .lock()
-            .previous(&account, current)
-            .cloned();
-        match (
-            self.logins.advise_on_password(&self.configured, current),
-            previous,
-        ) {
-            // A caller does not wait for another agent's turn. Health checks have done so before
-            // they connect.
-            (TrialAdvice::Try, _) | (TrialAdvice::Wait { .. }, None) => Ok(choice),
-            (_, Some(password)) => Ok(PasswordChoice {
-                password,
-                status: PasswordStatus::Previous,
-            }),
-            (TrialAdvice::Withhold { place }, None) => Err(LoginFailure::Withheld {
-                target: account.target,
-                user: self.user(Some(current)),
-                place,
-            }),
-        }
-    }
-
-    /// Chooses the password, after waiting for the account's other attempts if they could change
-    /// the choice.
-    async fn begin_attempt(&mut self) -> Result<PasswordChoice, LoginFailure> {
-        let current = self.load_password(false).await?;
-        self.begin_handshake(&current).await?;
-        // A recent success is no exemption from a lockout: the server's password can change at any
-        // time.
-        let locks_accounts = self.server_locks_accounts();
-        let is_exclusive =
-            |choice: &PasswordChoice| locks_accounts || choice.status != PasswordStatus::Accepted;
-        let choice = match self.choose_current_or_previous(&current) {
-            Ok(choice) => choice,
-            Err(_) => self.choose_password(true).await?,
-        };
-        if !is_exclusive(&choice) {
-            return Ok(choice);
-        }
-        let account = self.account_key();
-        let mut permits = vec![self.lock_attempts(&account).await?];
-        let mut choice = self.choose_password(false).await?;
-        if locks_accounts && choice.status == PasswordStatus::Unconfirmed {
-            permits.push(
-                self.lock_attempts(&AccountKey::for_all_targets(&account.user))
-                    .await?,
-            );
-            choice = self.choose_password(false).await?;
-        }
-        if is_exclusive(&choice) {
-            self.attempt_permits = permits;
-        }
-        // A directory that is slow to reject a password counts it all the same.
-        if locks_accounts && choice.status == PasswordStatus::Unconfirmed {
-            self.is_committed.store(true, Relaxed);
-        }
-        Ok(choice)
-    }
-
-    async fn lock_attempts(
-        &self,
-        account: &AccountKey,
-    ) -> Result<OwnedMutexGuard<()>, LoginFailure> {
-        let lock = self.logins.passwords.lock().attempt_lock(account);
-        let timed_out = |_| LoginFailure::Timeout {
-            target: self.current.target.to_string(),
-            after: self.dial_timeout,
-        };
-        timeout(self.dial_timeout, lock.lock_owned())
-            .await
-            .map_err(timed_out)
-    }
-
-    async fn load_password(&self, bypass_cache: bool) -> Result<Secret, LoginFailure> {
+    async fn load_password(&self) -> Result<Secret, LoginFailure> {
         let name = &self.configured.login.password;
-        Ok(match bypass_cache {
-            true => self.logins.secrets.refresh(name).await?,
-            false => self.logins.secrets.get(name).await?,
-        })
+        Ok(self.logins.secrets.get(name).await?)
+    }
+
+    /// Reads the password again, bypassing its cache. If that fails, the known value stays.
+    async fn reload_password(&self) {
+        let name = &self.configured.login.password;
+        if let Ok(latest) = self.logins.secrets.refresh(name).await {
+            login_account(&self.configured).observe(SiteCredential::Password(latest));
+        }
     }
 
     /// Returns the username to log in with: the one that came with the password, such as a dynamic
@@ -415,14 +320,6 @@ impl LoginContext {
         let user = password.and_then(Secret::user);
         user.unwrap_or(self.configured.login.user.as_str())
             .to_owned()
-    }
-
-    fn account_key(&self) -> AccountKey {
-        let user = self.configured.login.user.as_str().to_owned();
-        AccountKey {
-            target: self.configured.target.to_string(),
-            user,
-        }
     }
 }
 
@@ -467,20 +364,17 @@ impl BackendContext for LoginContext {
             .database
             .as_ref()
             .map_or("", |database| database.as_str());
-        if !database.is_empty() && database != default.as_bytes() {
-            let mut hasher = DefaultHasher::new();
-            database.hash(&mut hasher);
-            self.scope.database = Some(hasher.finish());
+        if database != default.as_bytes() {
+            self.database = database.to_vec();
         }
     }
 
     async fn account(&mut self) -> Result<SiteAccount, LoginError> {
         // An attempt keeps its password across a redirect.
-        let choice = match self.password.clone() {
-            Some(choice) => choice,
+        let secret = match self.password.clone() {
+            Some(secret) => secret,
             None => self.begin_attempt().await?,
         };
-        let secret = self.password.insert(choice).password.clone();
         Ok(SiteAccount {
             user: self.user(Some(&secret)),
             password: Box::new(TargetPassword::new(secret, &self.current)?),
@@ -504,7 +398,7 @@ impl BackendContext for LoginContext {
     fn is_read_only(&self) -> bool {
         self.password
             .as_ref()
-            .is_none_or(|choice| choice.password.limits().read_only)
+            .is_none_or(|password| password.limits().read_only)
     }
 
     fn requires_writable(&self) -> bool {
@@ -520,19 +414,20 @@ impl BackendContext for LoginContext {
 }
 
 /// Returns `None` if the server has answered the login, or the error is the agent's own.
-const fn classify_handshake_error(error: &LoginError) -> Option<AttemptFailure> {
+const fn classify_handshake_error(error: &LoginError) -> Option<FailureKind> {
     match error {
         LoginError::Server(_) | LoginError::Context(_) | LoginError::Other(_) => None,
         LoginError::Tls(error) | LoginError::OptionalTls(error) => match error {
             TargetTlsError::Handshake(
                 TlsFailure::Closed | TlsFailure::NotTls | TlsFailure::Other(_),
-            ) => Some(AttemptFailure::Abandoned),
-            _ => Some(AttemptFailure::Incompatible),
+            ) => Some(FailureKind::Abandoned),
+            _ => Some(FailureKind::Incompatible),
         },
-        LoginError::TlsUnsupported
-        | LoginError::NotAllowed(_)
-        | LoginError::UnsupportedMethod(_) => Some(AttemptFailure::Incompatible),
-        _ => Some(AttemptFailure::Abandoned),
+        LoginError::TlsUnsupported | LoginError::UnsupportedMethod(_) => {
+            Some(FailureKind::Incompatible)
+        }
+        LoginError::NotAllowed(_) => Some(FailureKind::NotAllowed),
+        _ => Some(FailureKind::Abandoned),
     }
 }
 

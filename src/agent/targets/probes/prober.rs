@@ -13,7 +13,7 @@ use tokio::{
 use warren_agent_config::ReloadableConfig;
 use warren_core::{
     config::{HealthCheckMode, Resource, ResourceKind},
-    group::state::{HealthState, PasswordResult},
+    group::state::HealthState,
     id::Name,
     net::destination::Target,
     status::{target_health::CheckResult, target_usage::FailedCheckMeaning},
@@ -22,6 +22,7 @@ use warren_core::{
 use super::{CompletedProbe, scheduler::HealthResults};
 use crate::{
     DialFailure, ProxySource, TargetDialer,
+    accounts::request_attempts,
     application_check::{ApplicationChecker, unless_mysql},
     applications::ApplicationClient,
     failover::TargetFailover,
@@ -51,11 +52,25 @@ pub struct Prober {
 impl Prober {
     /// Like [`Self::probe_by_name`], at an operator's request. A pass counts as a periodic check,
     /// so that a port does not stay closed after a test has said that its target works.
-    pub async fn test_by_name(&self, name: &Name) -> Result<Vec<LoginFailure>, LoginFailure> {
-        let Resource { kind, probe, .. } = self.targets.selected_resource(name)?;
+    ///
+    /// It makes a real attempt even while logins are suspended. All agents get the same `test_id`.
+    pub async fn test_by_name(
+        &self,
+        name: &Name,
+        test_id: u64,
+    ) -> Result<Vec<LoginFailure>, LoginFailure> {
+        let resource = self.targets.selected_resource(name)?;
+        let was_suspended = request_attempts(&resource, test_id);
         let failures = Box::pin(self.probe_by_name(name)).await?;
+
+        // An HTTP resource's usual check may not log in.
+        if was_suspended && let ResourceKind::Http(target, http) = &resource.kind {
+            let time_limit = self.config.borrow().health_check.timeout;
+            Box::pin(self.applications.test_password(target, http, time_limit)).await?;
+        }
+
+        let Resource { kind, probe, .. } = resource;
         if probe != HealthCheckMode::Off {
-            let password = self.password_result(&kind).await;
             // If the queue is full, the next periodic check has the same effect.
             let _ = self.passed_tests.try_send(CompletedProbe {
                 name: name.clone(),
@@ -63,18 +78,10 @@ impl Prober {
                 evidence: CheckResult::Pass,
                 detail: String::new(),
                 cause: None,
-                password,
+                retry_delay: None,
             });
         }
         Ok(failures)
-    }
-
-    /// Returns what this agent has learned about the resource's password.
-    pub(super) async fn password_result(&self, kind: &ResourceKind) -> Option<PasswordResult> {
-        match kind {
-            ResourceKind::Login(server) => self.logins.password_result(server).await,
-            _ => None,
-        }
     }
 
     /// Checks each of the resource's targets. If any passes, returns the failures of the others.
@@ -83,9 +90,6 @@ impl Prober {
         name: &Name,
     ) -> Result<Vec<LoginFailure>, LoginFailure> {
         let resource = &self.targets.selected_resource(name)?;
-        if let Some(server) = resource.login_target() {
-            self.logins.wait_for_password_trial(server).await;
-        }
         let time_limit = self.config.borrow().health_check.timeout;
         let failover = TargetFailover {
             states: &self.targets.states,

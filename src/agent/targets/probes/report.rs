@@ -49,7 +49,6 @@ impl HealthReport {
                     status: *status,
                     since_ms,
                     detail: detail.clone(),
-                    password: None,
                 },
             )
         };

@@ -9,11 +9,9 @@ use std::{
 use tokio::sync::watch;
 use warren_agent_records::audit_log::entry::LockSet;
 use warren_core::{
-    config::{
-        ApplicationCheck, HealthCheckMode, Resource, ResourceKind, feature_level::FeatureLevel,
-    },
+    config::{ApplicationCheck, HealthCheckMode, Resource, ResourceKind},
     group::{
-        state::{HealthChange, HealthState, PasswordResult, Revision},
+        state::{HealthChange, HealthState, Revision},
         view::GroupView,
     },
     id::Name,
@@ -39,9 +37,6 @@ pub(crate) type HealthByResource = BTreeMap<Name, (HealthState, String)>;
 #[derive(Debug, Default)]
 pub struct HealthResults {
     pub health: HealthByResource,
-    /// What this agent has learned about the passwords of the resources whose servers lock
-    /// accounts.
-    passwords: BTreeMap<Name, PasswordResult>,
     pub progress: ProbeProgress,
 }
 
@@ -166,7 +161,6 @@ impl ProbeScheduler {
             };
             self.results.send_modify(|results| {
                 results.health.retain(|name, _| is_evaluated(name));
-                results.passwords.retain(|name, _| is_evaluated(name));
             });
         }
         self.revision = view.state.revision;
@@ -376,25 +370,13 @@ impl ProbeScheduler {
         changed
     }
 
-    /// Records what a probe has shown about the password. A result for the resource's previous
-    /// config is ignored.
-    pub(super) fn record_password(
-        &self,
-        name: &Name,
-        kind: &ResourceKind,
-        password: Option<PasswordResult>,
-    ) {
-        if self
-            .resources
-            .get(name)
-            .is_none_or(|state| state.kind != *kind)
+    /// Brings the resource's next probe forward to `deadline`, unless it is due earlier.
+    pub(super) fn make_due_by(&mut self, name: &Name, deadline: Instant) {
+        if let Some(state) = self.resources.get_mut(name)
+            && let Some(due) = &mut state.due
         {
-            return;
+            *due = deadline.min(*due);
         }
-        self.results.send_if_modified(|results| match password {
-            Some(password) => results.passwords.insert(name.clone(), password) != Some(password),
-            None => results.passwords.remove(name).is_some(),
-        });
     }
 
     /// Returns the published health, or else the health that the resource started with.
@@ -446,13 +428,7 @@ pub(super) fn unreported_health_changes(
     }
     let mut changes = Vec::new();
     for (name, (status, detail)) in &results.health {
-        let password = results
-            .passwords
-            .get(name)
-            .copied()
-            .filter(|_| state.level >= FeatureLevel::APPLICATION_CHECKS);
-        let is_replicated = state.resource_status(view.me, name) == *status
-            && state.password_result(view.me, name) == password;
+        let is_replicated = state.resource_status(view.me, name) == *status;
         if state.selects(view.me, name) && !is_replicated {
             let resource = Some(name.clone());
             let detail = detail.clone();
@@ -461,7 +437,6 @@ pub(super) fn unreported_health_changes(
                 resource,
                 status: *status,
                 detail,
-                password,
             });
         }
     }
@@ -620,29 +595,6 @@ mod tests {
     }
 
     #[test]
-    fn password_result_is_reported_once_every_member_can_read_it() {
-        let mut scheduler = ProbeScheduler::default();
-        let mut group = GroupFixture::new();
-        let now = Instant::now();
-        group.put("db:1");
-        scheduler.apply_config(&group.view(), now);
-        run_due_probe(&mut scheduler, CheckResult::Pass, now);
-        let password = Some(PasswordResult {
-            stored_at_ms: 1,
-            is_accepted: true,
-        });
-        scheduler.record_password(&db(), &ResourceKind::Tcp("db:1".parse().unwrap()), password);
-        assert_eq!(unreported_health(&scheduler, &group), []);
-        group.apply(GroupCommand::Level {
-            level: FeatureLevel::APPLICATION_CHECKS,
-        });
-        let changes = unreported_health_changes(&scheduler.subscribe().borrow(), &group.view());
-        group.apply(GroupCommand::Health { changes });
-        assert_eq!(group.state.password_result(me(), &db()), password);
-        assert_eq!(unreported_health(&scheduler, &group), []);
-    }
-
-    #[test]
     fn changed_target_resets_health() {
         let mut scheduler = ProbeScheduler::default();
         let mut group = GroupFixture::new();
@@ -688,7 +640,6 @@ mod tests {
             resource: Some(db()),
             status: HealthState::Down,
             detail: String::new(),
-            password: None,
         };
         group.apply(GroupCommand::Health {
             changes: vec![down],

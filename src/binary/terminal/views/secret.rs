@@ -56,6 +56,12 @@ impl View for v1::Secret {
         page.field("users", policy.users.join("; "));
         page.field("methods", policy.methods.join("; "));
         page.field("paths", policy.paths.join("; "));
+        if let Some(count) = policy.max_failed_logins {
+            page.field("failed logins", format!("at most {count} in a row"));
+        }
+        if policy.no_lockout {
+            page.field("failed logins", "unlimited");
+        }
         if policy.read_only {
             page.field("writes", "refused");
         }
@@ -91,6 +97,8 @@ fn non_default_options(policy: &v1::SecretPolicy) -> Vec<String> {
         ("server-ca", policy.server_ca_count > 0),
         ("server-pin", !policy.server_pins.is_empty()),
         ("allow-weak-auth", policy.allow_weak_auth),
+        ("max-failed-logins", policy.max_failed_logins.is_some()),
+        ("no-lockout", policy.no_lockout),
         ("users", !policy.users.is_empty()),
         ("methods", !policy.methods.is_empty()),
         ("paths", !policy.paths.is_empty()),

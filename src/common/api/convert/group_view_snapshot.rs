@@ -434,7 +434,6 @@ mod tests {
                     resource: Some(name),
                     status: HealthState::Down,
                     detail: "refused".into(),
-                    password: None,
                 }],
             },
         ];

@@ -24,5 +24,7 @@ pub fn secret_policy_to_proto(policy: &SecretPolicy) -> v1::SecretPolicy {
         methods: policy.limits.methods.clone(),
         paths: policy.limits.paths.clone(),
         read_only: policy.limits.read_only,
+        max_failed_logins: policy.max_failed_logins.map(u32::from),
+        no_lockout: policy.no_lockout,
     }
 }

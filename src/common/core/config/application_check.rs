@@ -25,6 +25,16 @@ pub struct HttpCheck {
     pub status: StatusRange,
 }
 
+impl HttpCheck {
+    /// Returns the check of `/` with the default statuses.
+    pub fn root() -> Self {
+        Self {
+            path: CheckPath("/".to_owned()),
+            status: StatusRange::default(),
+        }
+    }
+}
+
 /// Bytes to send on a new connection, and bytes that the response must contain.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct SendExpectCheck {

@@ -166,20 +166,6 @@ pub struct HealthRecord {
     /// A short human-readable explanation.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub detail: String,
-    /// Only for a resource whose server locks accounts.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub password: Option<PasswordResult>,
-}
-
-/// What a resource's servers have answered to a password that the member sent itself. It identifies
-/// the password by its version in the group's config, and has nothing that is derived from the
-/// value.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct PasswordResult {
-    /// The secret's [`StoredSecret::at_ms`].
-    pub stored_at_ms: u64,
-    pub is_accepted: bool,
 }
 
 impl Serialize for GroupState {
@@ -244,11 +230,6 @@ impl GroupState {
             .get(&member)
             .and_then(|resources| resources.get(resource));
         health.map_or(HealthState::Up, |health| health.status)
-    }
-
-    /// What `member` has reported about the password of `resource`.
-    pub fn password_result(&self, member: AgentId, resource: &Name) -> Option<PasswordResult> {
-        self.resource_health.get(&member)?.get(resource)?.password
     }
 }
 

@@ -48,10 +48,9 @@ pub struct Timing {
     pub ca_reload_interval: Duration,
     /// How often an agent looks for a new CA at the configured URLs that it does not use.
     pub configured_url_check_interval: Duration,
-    /// How long a rejected credential is suspended if its budget allows an early retry.
-    pub login_recheck_delay: Duration,
-    /// How long any other rejected credential is suspended at first.
-    pub login_suspension: Duration,
+    /// The first pause after a credential's initial attempts have failed. Later pauses are
+    /// multiples of it.
+    pub login_pause: Duration,
     /// The shortest `certificate_lifetime` that a gateway accepts.
     pub min_certificate_lifetime: Duration,
     /// How long an agent must be healthy after an update before it keeps the new version. It rolls
@@ -77,8 +76,7 @@ impl Timing {
         condition_delay: Duration::from_secs(30),
         ca_reload_interval: Duration::from_secs(5),
         configured_url_check_interval: Duration::from_secs(300),
-        login_recheck_delay: Duration::from_mins(3),
-        login_suspension: Duration::from_hours(1),
+        login_pause: Duration::from_secs(15),
         min_certificate_lifetime: Duration::from_secs(60),
         update_trial: Duration::from_secs(30),
     };
@@ -101,8 +99,7 @@ impl Timing {
         condition_delay: Duration::from_secs(12),
         ca_reload_interval: Duration::from_secs(1),
         configured_url_check_interval: Duration::from_secs(3),
-        login_recheck_delay: Duration::from_secs(60),
-        login_suspension: Duration::from_secs(120),
+        login_pause: Duration::from_secs(3),
         min_certificate_lifetime: Duration::from_secs(20),
         update_trial: Duration::from_secs(2),
     };

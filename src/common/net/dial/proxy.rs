@@ -19,7 +19,7 @@ use warren_core::net::destination::{DestinationPattern, Target, bracket_ipv6};
 
 use super::{ConnectFuture, Connector, DialError, Direct};
 use crate::{
-    login_budget::{AttemptFailure, LoginBudget},
+    logins::{Account, AccountKind, AccountName, FailureKind, LocalPassword, Outcome, Route},
     tls::{TlsFailure, TlsStream, middlebox_client_config},
     transport::Transport,
 };
@@ -74,7 +74,6 @@ enum PasswordSource {
 
 /// A proxy's username and password. It does not implement `Debug`, so that the password cannot be
 /// logged.
-#[derive(Hash)]
 struct ProxyCredentials {
     user: String,
     password: String,
@@ -118,7 +117,7 @@ impl Connector for ViaProxy {
         };
         Box::pin(async move {
             proxy
-                .connect_within_budget(host, port)
+                .connect_unless_suspended(host, port)
                 .await
                 .map_err(|error| error.with_proxy(proxy).into())
         })
@@ -129,6 +128,10 @@ impl Proxy {
     /// Host and port of the proxy itself.
     pub fn address(&self) -> &Target {
         &self.address
+    }
+
+    pub fn user(&self) -> Option<&str> {
+        self.user.as_deref()
     }
 
     /// The URL as written in a config file, with the username but without the password.
@@ -189,34 +192,39 @@ impl Proxy {
     }
 
     /// Like [`Self::connect`], unless the credentials are suspended.
-    async fn connect_within_budget(
+    async fn connect_unless_suspended(
         &self,
         host: &str,
         port: u16,
     ) -> Result<Transport, AttemptError> {
-        let Some(credentials) = self.load_credentials().await? else {
+        let Some(ProxyCredentials { user, password }) = self.load_credentials().await? else {
             return self.connect_as(None, host, port).await;
         };
-        let account = LoginBudget::of(&self.address, &credentials);
-        let route = LoginBudget::of(&self.address, (&credentials, host, port));
-        let _turn = account.wait_for_turn().await;
-        let admitted = account.check().and_then(|()| route.check());
-        admitted.map_err(|error| ProxyFailure::Suspended(error.to_string()))?;
-        let result = self.connect_as(Some(&credentials), host, port).await;
-        match result.as_ref().map_err(|error| &error.failure) {
-            Ok(_) => {
-                account.record_success();
-                route.record_success();
-            }
-            Err(failure @ ProxyFailure::BadCredentials { .. }) => {
-                // Squid also answers 407 if the account may not reach this one destination.
-                let is_new_route = account.is_working() && !route.is_working();
-                let budget = if is_new_route { route } else { account };
-                budget.record_failure(AttemptFailure::RejectedByProxy, failure.clone());
-            }
-            Err(_) => {}
-        }
-        result
+
+        let account = Account::named(AccountName {
+            kind: AccountKind::Proxy,
+            server: self.address.to_string(),
+            user: user.clone(),
+            secret: None,
+        });
+        // Squid also answers 407 if the account may not reach this one destination.
+        let route = Route::named(format_authority(host, port));
+
+        let user = &user;
+        let send = |password: LocalPassword| async move {
+            let credentials = ProxyCredentials {
+                user: user.clone(),
+                password: password.0.to_string(),
+            };
+            let result = self.connect_as(Some(&credentials), host, port).await;
+            let outcome = match &result {
+                Ok(_) => Some(Outcome::Accepted),
+                Err(error) => login_outcome(&error.failure),
+            };
+            (result, outcome)
+        };
+        let logged_in = account.log_in(LocalPassword(password.into()), route, send);
+        logged_in.await.map_err(ProxyFailure::Suspended)?
     }
 
     async fn connect(&self, host: &str, port: u16) -> Result<Transport, AttemptError> {
@@ -293,6 +301,20 @@ impl Proxy {
             None => String::new(),
         };
         Ok(Some(ProxyCredentials { user, password }))
+    }
+}
+
+/// Returns what a failed connection says about the proxy's password.
+fn login_outcome(failure: &ProxyFailure) -> Option<Outcome> {
+    match failure {
+        ProxyFailure::BadCredentials { .. } => Some(Outcome::Failed(
+            FailureKind::Login,
+            format!("the proxy {failure}"),
+        )),
+        ProxyFailure::Forbidden { .. } | ProxyFailure::UpstreamUnreachable { .. } => {
+            Some(Outcome::Inconclusive)
+        }
+        _ => None,
     }
 }
 

@@ -85,9 +85,11 @@ pub async fn probe_resource(
         wait_for_control_clients(registry, group, started + AGENT_REQUEST_TIMEOUT).await;
     let table = registry.routing_table(group);
     controls.retain(|(member, _)| table.selects(*member, resource));
+    let test_id = rand::random();
     let probes = controls.into_iter().map(async |(member, mut client)| {
         let request = v1::ProbeRequest {
             resource: resource.to_string(),
+            test_id,
         };
         let (result, detail) =
             match timeout_at(started + AGENT_REQUEST_TIMEOUT, client.probe(request)).await {

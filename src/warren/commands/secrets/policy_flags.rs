@@ -45,6 +45,12 @@ pub(super) struct PolicyFlags {
     /// Allow PostgreSQL MD5 authentication, and SCRAM with fewer than 4,096 iterations
     #[arg(long)]
     allow_weak_auth: bool,
+    /// Most consecutive failed logins before agents pause for 31 minutes, from 1 to 7 [default: 7]
+    #[arg(long, value_name = "COUNT")]
+    max_failed_logins: Option<u8>,
+    /// Never suspend logins, because the account has no lockout
+    #[arg(long, conflicts_with = "max_failed_logins")]
+    no_lockout: bool,
     /// User name that resources may log in with (repeatable) [default: any]
     #[arg(long = "user", value_name = "NAME")]
     users: Vec<String>,
@@ -72,6 +78,8 @@ impl PolicyFlags {
             server_ca: self.server_ca.as_deref().map(read_server_ca).transpose()?,
             server_pins: self.server_pins.clone(),
             allow_weak_auth: self.allow_weak_auth,
+            max_failed_logins: self.max_failed_logins,
+            no_lockout: self.no_lockout,
             limits: AccountLimits {
                 users: self.users.clone(),
                 methods: self

@@ -28,7 +28,8 @@ const CONFIG_DIR: &str = "/etc/warren";
 /// Timeout for `systemctl`, which can hang on an unhealthy machine.
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Diagnoses an agent's host and its connection to the gateway. Changes nothing.
+/// Diagnoses an agent's host and its connection to the gateway. Changes nothing, except that a
+/// successful login to the proxy makes the agent retry a suspended password.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -180,13 +180,11 @@ impl GroupState {
             resource,
             status,
             detail,
-            password,
         } = change;
         let health = HealthRecord {
             status: *status,
             since_ms: at_ms,
             detail: detail.clone(),
-            password: *password,
         };
         let is_selected = resource
             .as_ref()
@@ -199,12 +197,7 @@ impl GroupState {
             None => member.health.detail.clone_from(detail),
             Some(name) if is_selected => {
                 let records = self.resource_health.entry(*id).or_default();
-                // A new password result is no change of status.
-                let unchanged = records
-                    .get(name)
-                    .filter(|old| old.status == *status && old.password != *password);
-                let since_ms = unchanged.map_or(at_ms, |old| old.since_ms);
-                records.insert(name.clone(), HealthRecord { since_ms, ..health });
+                records.insert(name.clone(), health);
             }
             Some(_) => {}
         }
@@ -342,7 +335,6 @@ mod tests {
             resource: Some(name()),
             status: HealthState::Down,
             detail: String::new(),
-            password: None,
         };
         let mut state = GroupState::default();
         apply(&mut state, 1, join(member)).unwrap();

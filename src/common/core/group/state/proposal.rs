@@ -5,7 +5,7 @@ use std::{fmt, str::FromStr};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::{FolderIdentity, HealthState, PasswordResult, Revision};
+use super::{FolderIdentity, HealthState, Revision};
 use crate::{
     config::{AgentAttributes, feature_level::FeatureLevel},
     group::{
@@ -83,8 +83,6 @@ pub struct HealthChange {
     pub resource: Option<Name>,
     pub status: HealthState,
     pub detail: String,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub password: Option<PasswordResult>,
 }
 
 /// The result of a proposal.

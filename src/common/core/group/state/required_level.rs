@@ -14,9 +14,6 @@ impl GroupCommand {
                 .map(|entry| entry.setting.required_level())
                 .max()
                 .unwrap_or_default(),
-            Self::Health { changes } if changes.iter().any(|change| change.password.is_some()) => {
-                FeatureLevel::APPLICATION_CHECKS
-            }
             Self::ClaimFolder { .. } => FeatureLevel::FOLDER_CLAIMS,
             Self::Join { .. }
             | Self::Declare { .. }

@@ -3,7 +3,7 @@
 use std::{error::Error, io, path::PathBuf, time::Duration};
 
 use super::{DialError, Proxy};
-use crate::tls::TlsFailure;
+use crate::{logins::LoginSuspended, tls::TlsFailure};
 
 /// A failed connection attempt through a proxy.
 #[derive(Debug, thiserror::Error)]
@@ -28,8 +28,8 @@ pub enum ProxyFailure {
     #[error("rejected the username or password ({detail})")]
     BadCredentials { detail: String },
     /// The credentials were not sent, because the proxy has rejected them before.
-    #[error("{0}")]
-    Suspended(String),
+    #[error("was not contacted: {0}")]
+    Suspended(LoginSuspended),
     #[error("requires authentication ({detail}); add a username and password to the proxy URL")]
     NoCredentials { detail: String },
     /// The HTTP proxy does not offer Basic authentication.

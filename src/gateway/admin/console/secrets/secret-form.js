@@ -74,7 +74,8 @@ function policyFields({ servers = [], uses = ['database', 'authorization'], ...p
   });
   const hasTlsSettings = Boolean(policy.min_tls || policy.server_ca_count || policy.server_pins?.length
     || policy.virtual_hosts?.length || policy.allow_weak_auth);
-  const hasLimits = Boolean(policy.users?.length || policy.methods?.length || policy.paths?.length || policy.read_only);
+  const hasLimits = Boolean(policy.users?.length || policy.methods?.length || policy.paths?.length || policy.read_only
+    || policy.max_failed_logins || policy.no_lockout);
   return [
     field('servers', t`Allowed servers`, t`Only these can receive it. For example, db.corp:5432, *.corp:443`,
       { value: servers.join(', '), required: true }),
@@ -100,6 +101,10 @@ function limitFields(policy) {
     field('paths', t`Allowed HTTP paths`, t`Each includes the paths below it.`, { value: policy.paths?.join(', ') }),
     field('read_only', t`Read-only LDAP`, t`Agents refuse operations that change the directory.`,
       { type: 'checkbox', checked: policy.read_only }),
+    field('max_failed_logins', t`Maximum failed logins`, t`From 1 to 7 in a row, before agents pause for 31 minutes. By default, 7.`,
+      { value: policy.max_failed_logins?.toString() }),
+    field('no_lockout', t`The account has no lockout`, t`Agents never suspend its logins.`,
+      { type: 'checkbox', checked: policy.no_lockout }),
   ];
 }
 
@@ -165,6 +170,8 @@ function readPolicy(values, current) {
     server_ca: values.server_ca.trim() ? values.server_ca : undefined,
     server_pin: splitList(values.server_pins),
     allow_weak_auth: values.allow_weak_auth,
+    max_failed_logins: values.max_failed_logins ? Number(values.max_failed_logins) : undefined,
+    no_lockout: values.no_lockout,
     limits: {
       users: splitList(values.users),
       methods: splitList(values.methods.toUpperCase()),
