@@ -16,8 +16,7 @@ timeouts! {
         token_poll_interval = Duration::from_millis(200),
         /// Delay before a new token is offered again on a tunnel that did not switch to it.
         renewal_retry_delay = Duration::from_secs(5),
-        /// Delay before a rejected token or proxy password is tried again, in case the rejection
-        /// was temporary.
+        /// Delay before a rejected token is tried again, in case the rejection was temporary.
         rejected_retry_delay = Duration::from_secs(30),
         /// How often a tunnel that was opened to resume sessions is checked for being idle.
         idle_check_interval = Duration::from_secs(5),

@@ -219,8 +219,5 @@ timeouts! {
         /// If a tunnel that breaks has received a session this recently, another may have been on
         /// its way.
         recent_session_window = Duration::from_secs(60),
-        /// Pause in resuming sessions after a proxy has rejected the agent, so that retries do not
-        /// lock its account.
-        proxy_rejected_delay = Duration::from_secs(10),
     }
 }

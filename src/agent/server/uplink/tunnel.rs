@@ -180,9 +180,6 @@ impl TunnelTask {
                     error = cause,
                     "failed to reach the gateway that holds waiting sessions"
                 );
-                if error.is_proxy_rejection() {
-                    tokio::time::sleep(self.timeouts.proxy_rejected_delay).await;
-                }
             }
         }
     }

@@ -4,10 +4,9 @@
 use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use parking_lot::Mutex;
 use tokio::{
     sync::watch,
-    time::{Instant, sleep, sleep_until},
+    time::{Instant, sleep},
 };
 use tracing::{debug, warn};
 use warren_core::{limits::backoff::Backoff, message_formatting::error_chain};
@@ -19,9 +18,6 @@ use crate::{dial::DialedStream, frame::Hello, machine::BulkCounts, metrics};
 const BACKOFF: Backoff = Backoff::from_millis(0, 200, 30_000);
 /// A connection that closes sooner counts as a failed attempt.
 const MIN_UPTIME: Duration = Duration::from_secs(5);
-/// How long nothing is dialed after the proxy has rejected this client, so that its account is not
-/// locked.
-const PROXY_REJECTION_PAUSE: Duration = Duration::from_secs(300);
 /// The number of consecutive failures at which a warning is logged.
 const FAILURES_BEFORE_WARNING: u32 = 5;
 
@@ -43,7 +39,6 @@ struct BulkDialer<'a, F> {
     hello: Hello,
     peer: Hello,
     dial: F,
-    paused_until: Mutex<Instant>,
 }
 
 impl Bundles {
@@ -77,14 +72,12 @@ impl Bundles {
                 .insert(watch::Sender::new(current))
                 .subscribe()
         };
-        let paused_until = Mutex::new(Instant::now());
         let dialer = BulkDialer {
             bundles: self,
             shared,
             hello,
             peer,
             dial,
-            paused_until,
         };
         let mut slots = FuturesUnordered::new();
         loop {
@@ -120,7 +113,7 @@ where
     D: Future<Output = Result<DialedStream, DialError>>,
 {
     /// Keeps one connection open while more than `index` are wanted. The first slot tries alone, so
-    /// that a proxy that rejects this client sees one failed login.
+    /// that a path that refuses connections sees one at a time.
     async fn run_slot(&self, index: usize, mut counts: watch::Receiver<BulkCounts>) {
         let mut backoff = BACKOFF;
         let mut failures = 0;
@@ -128,22 +121,8 @@ where
             index < counts.wanted && counts.open < counts.wanted && (index == 0 || counts.open > 0)
         };
         while counts.wait_for(is_wanted).await.is_ok() {
-            let paused_until = *self.paused_until.lock();
-            if paused_until > Instant::now() {
-                sleep_until(paused_until).await;
-                continue;
-            }
             match self.dial_and_run().await {
                 Ok(()) => (backoff, failures) = (BACKOFF, 0),
-                Err(BulkDialError::Dial(error)) if error.is_proxy_rejection() => {
-                    metrics::record_bulk_failure();
-                    *self.paused_until.lock() = Instant::now() + PROXY_REJECTION_PAUSE;
-                    let error = error_chain(&error);
-                    warn!(
-                        error,
-                        "the proxy rejected a bulk connection; large transfers may be slow"
-                    );
-                }
                 Err(error) => {
                     metrics::record_bulk_failure();
                     failures += 1;
@@ -206,15 +185,11 @@ fn spawn_connection(
 
 #[cfg(test)]
 mod tests {
-    use std::cell::{Cell, RefCell};
+    use std::cell::Cell;
 
     use bytes::Bytes;
     use futures_util::future::join_all;
-    use tokio::{
-        io::{AsyncReadExt, AsyncWriteExt, duplex},
-        time::timeout,
-    };
-    use warren_net::dial::{Connector, ViaProxy};
+    use tokio::{io::duplex, time::timeout};
 
     use super::*;
     use crate::{
@@ -222,28 +197,8 @@ mod tests {
         memory_budget::Budget,
     };
 
-    /// Returns the error of a proxy that answers with 407.
-    async fn proxy_rejection() -> DialError {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("http://user:wrong@{}", listener.local_addr().unwrap());
-        let proxy = ViaProxy::new(url.parse().unwrap(), Vec::new());
-        let reject = async {
-            let (mut socket, _) = listener.accept().await.unwrap();
-            socket
-                .write_all(b"HTTP/1.1 407 No\r\nProxy-Authenticate: Basic\r\n\r\n")
-                .await
-                .unwrap();
-            let _ = socket.read_to_end(&mut Vec::new()).await;
-        };
-        tokio::join!(proxy.connect("gateway.example", 443), reject)
-            .0
-            .err()
-            .unwrap()
-    }
-
     #[tokio::test]
-    async fn rejecting_proxy_sees_one_login_per_pause() {
-        let rejection = RefCell::new(Some(proxy_rejection().await));
+    async fn failed_dial_is_repeated_soon_by_one_slot() {
         let attempts = Cell::new(0);
         tokio::time::pause();
         let hello = Hello::new(1, 1, 0);
@@ -259,26 +214,20 @@ mod tests {
         );
         let dial = || {
             attempts.set(attempts.get() + 1);
-            let error = rejection
-                .take()
-                .unwrap_or(DialError::Url { url: String::new() });
-            async { Err::<DialedStream, _>(error) }
+            async { Err::<DialedStream, _>(DialError::Url { url: String::new() }) }
         };
         let bundles = &Bundles::new(role, Config::default(), budget);
-        let paused_until = Mutex::new(Instant::now());
         let dialer = BulkDialer {
             bundles,
             shared: &tunnel.shared,
             hello,
             peer: hello,
             dial,
-            paused_until,
         };
         let counts = watch::Sender::new(BulkCounts { wanted: 8, open: 0 });
         let mut slots = join_all((0..8).map(|index| dialer.run_slot(index, counts.subscribe())));
-        let _ = timeout(PROXY_REJECTION_PAUSE - Duration::from_secs(1), &mut slots).await;
-        assert_eq!(attempts.get(), 1);
-        let _ = timeout(Duration::from_secs(2), &mut slots).await;
-        assert!(attempts.get() > 1);
+        let _ = timeout(Duration::from_secs(300), &mut slots).await;
+        // Eight slots would make about 200 attempts.
+        assert!((10..100).contains(&attempts.get()), "{}", attempts.get());
     }
 }

@@ -465,9 +465,6 @@ impl ClientTunnelDialer {
     async fn run_tunnel_until_idle(&mut self, gateway: &Hello) {
         match Box::pin(self.dial(GatewaySelector::sender_of(gateway))).await {
             Ok(tunnel) => self.keep_until_idle(&tunnel).await,
-            Err(failure) if is_proxy_rejection(&failure) => {
-                sleep(self.timeouts.rejected_retry_delay).await
-            }
             Err(failure) if matches!(dial_error(&failure), Some(DialError::Rejected { reason, .. }) if reason == GATEWAY_DOWN) =>
             {
                 self.bundles
@@ -508,10 +505,7 @@ impl ClientTunnelDialer {
                 Err(failure) => failure,
             };
             if failure.exit_code() == Exit::Unreachable {
-                delay = match is_proxy_rejection(&failure) {
-                    true => self.timeouts.rejected_retry_delay,
-                    false => backoff.next_delay(rand::random()),
-                };
+                delay = backoff.next_delay(rand::random());
                 report_once(
                     &mut reported,
                     format!("{:#}; retrying", anyhow::Error::new(failure)),
@@ -628,10 +622,6 @@ impl ClientTunnelDialer {
 
 fn dial_error(failure: &CliError) -> Option<&DialError> {
     failure.source()?.downcast_ref()
-}
-
-fn is_proxy_rejection(failure: &CliError) -> bool {
-    dial_error(failure).is_some_and(DialError::is_proxy_rejection)
 }
 
 /// Sends the control request `name` with `body`, and parses the JSON response.
