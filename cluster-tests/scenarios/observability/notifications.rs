@@ -139,6 +139,15 @@ fn agent_crash_and_recovery_are_each_notified_once_by_webhook_and_email() {
     eventually("the resolution email arrives", TIMEOUT, || {
         mailbox.emails().get(1).cloned()
     });
+    // A gateway that is killed before it has recorded a delivery repeats it.
+    eventually("the deliveries are recorded", TIMEOUT, || {
+        let listed = site.run_list(&["notifications", "list"]);
+        let channels = listed.as_array()?.iter();
+        let mut counted = channels.filter(|one| one["name"] == "ops" || one["name"] == "mail");
+        counted
+            .all(|one| one["pending_deliveries"] == 0)
+            .then_some(())
+    });
 
     // Neither a gateway restart nor a graceful agent shutdown causes a notification.
     site.wait_for_members(3);
