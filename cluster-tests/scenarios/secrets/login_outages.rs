@@ -248,13 +248,13 @@ fn start_postgres() -> Postgres {
     database
 }
 
-#[test]
+#[test(heavy)]
 #[ignore = "needs PostgreSQL"]
 fn postgres_outage_is_short_and_its_account_is_safe() {
     assert_outage_is_short_and_account_is_safe(&start_postgres());
 }
 
-#[test]
+#[test(heavy)]
 #[ignore = "needs MariaDB"]
 fn mariadb_outage_is_short_and_its_account_is_safe() {
     let database = MariaDb::start();
@@ -262,7 +262,7 @@ fn mariadb_outage_is_short_and_its_account_is_safe() {
     assert_outage_is_short_and_account_is_safe(&database);
 }
 
-#[test]
+#[test(heavy)]
 #[ignore = "needs OpenLDAP"]
 fn directory_outage_is_short_and_its_account_is_safe() {
     let slapd = Slapd::start();
@@ -297,7 +297,7 @@ fn policy_lowers_the_count_or_turns_it_off() {
     assert_eq!(fail_ten_logins(), 11);
 }
 
-#[test]
+#[test(heavy)]
 #[ignore = "needs Squid"]
 fn site_comes_back_after_its_proxy_has_rejected_the_password() {
     let mut squid = Proxy::start(ProxyKind::Squid);
