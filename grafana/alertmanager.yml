@@ -19,8 +19,8 @@ receivers:
 inhibit_rules:
   # Without a gateway, the other alerts are out of date.
   - source_matchers: [alertname="WarrenNoGatewayReady"]
-    target_matchers: [alertname=~"Warren(Gateway|Group).+"]
-  # A group's page already lists its warnings.
-  - source_matchers: [alertname="WarrenGroupCritical"]
-    target_matchers: [alertname=~"WarrenGroup.+", severity="warning"]
+    target_matchers: [alertname=~"Warren(Store|Gateway|Site|Resource).+"]
+  # So are the other alerts of a site that is down.
+  - source_matchers: [alertname="WarrenSiteDown"]
+    target_matchers: [alertname=~"Warren(Resource.+|Site(Degraded|AtRisk|NeedsAttention))"]
     equal: [group]

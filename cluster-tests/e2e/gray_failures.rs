@@ -16,7 +16,7 @@ use warren_testkit::{
     faults::netns::{self, Host, Lan},
     load::Latencies,
     requirements::{Requirement, require},
-    status_oracle::{StatusOracle, Witness},
+    status_oracle::{CallResult, StatusOracle, Witness},
     thread_group::run_parallel,
     wait::{sleep_until, uptime},
 };
@@ -167,11 +167,16 @@ impl Fault {
         let path = if self == Self::Uplink { "/large" } else { "/" };
         call_at_rate(rate, end, |_| {
             let started = uptime();
-            let response = get(None, entry, path, REQUEST_TIMEOUT)
-                .ok()
-                .filter(|response| response.status == 200);
-            witness.record_call(entry, started, response.is_some());
-            response?.body.trim_end().parse().ok()
+            let response = get(None, entry, path, REQUEST_TIMEOUT);
+            let result = match &response {
+                Ok(response) => CallResult::from_http_status(response.status),
+                Err(error) => CallResult::from_error(error),
+            };
+            witness.record_call(entry, started, result);
+            if result != CallResult::Served {
+                return None;
+            }
+            response.ok()?.body.trim_end().parse().ok()
         })
     }
 

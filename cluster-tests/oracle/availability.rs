@@ -56,7 +56,7 @@ pub(super) fn check_lost_sessions(evidence: &Evidence) -> InvariantResult {
         .filter(|session| {
             matches!(
                 session.outcome,
-                Err(SessionError::Lost(_) | SessionError::Truncated(_))
+                Err(SessionError::Lost(_) | SessionError::TimedOut | SessionError::Truncated(_))
             )
         })
         .collect();

@@ -6,6 +6,7 @@
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
+    io,
     net::SocketAddr,
     sync::{Arc, Mutex, Weak},
     thread,
@@ -52,6 +53,34 @@ pub struct StatusFindings {
     pub violations: Vec<String>,
 }
 
+/// What a caller got.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CallResult {
+    Served,
+    /// Refused, reset or closed without a response, or HTTP status 502 to 504. Status must show
+    /// these.
+    Failed,
+    /// Anything else, such as a timeout or the application's own error. Status need not show these.
+    Unclear,
+}
+
+impl CallResult {
+    pub fn from_error(error: &io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => Self::Unclear,
+            _ => Self::Failed,
+        }
+    }
+
+    pub const fn from_http_status(status: u16) -> Self {
+        match status {
+            ..400 => Self::Served,
+            502..=504 => Self::Failed,
+            _ => Self::Unclear,
+        }
+    }
+}
+
 /// By port. Times are uptimes.
 #[derive(Debug, Default)]
 struct StatusEvidence {
@@ -64,7 +93,7 @@ struct StatusEvidence {
 struct Call {
     started: Duration,
     ended: Duration,
-    is_ok: bool,
+    result: CallResult,
 }
 
 #[derive(Debug)]
@@ -175,12 +204,12 @@ impl Witness {
     }
 
     /// Records that a session has just had its first response, or has failed.
-    pub fn record_call(&self, address: SocketAddr, started: Duration, is_ok: bool) {
+    pub fn record_call(&self, address: SocketAddr, started: Duration, result: CallResult) {
         if let Some(evidence) = self.0.upgrade() {
             let call = Call {
                 started,
                 ended: uptime(),
-                is_ok,
+                result,
             };
             lock(&evidence)
                 .calls
@@ -260,8 +289,9 @@ fn have_most_failed(calls: &[Call], at: Duration) -> bool {
     (0..4).all(|back| {
         let period = at.saturating_sub(step * (back + 1))..at.saturating_sub(step * back);
         let ended = calls.iter().filter(|call| period.contains(&call.ended));
-        let (succeeded, failed): (Vec<&Call>, _) = ended.partition(|call| call.is_ok);
-        failed.len() > if back < 3 { succeeded.len() } else { 0 }
+        let (failed, others): (Vec<&Call>, _) =
+            ended.partition(|call| call.result == CallResult::Failed);
+        failed.len() > if back < 3 { others.len() } else { 0 }
     })
 }
 
@@ -273,7 +303,9 @@ fn have_all_succeeded(calls: &[Call], at: Duration, is_canary: bool) -> bool {
             .iter()
             .filter(move |call| call.ended + margin >= at && call.started <= at + margin)
     };
-    let is_bad = |call: &&Call| !call.is_ok || call.ended - call.started >= MAX_PROMPT_OPEN;
+    let is_bad = |call: &&Call| {
+        call.result != CallResult::Served || call.ended - call.started >= MAX_PROMPT_OPEN
+    };
     let is_brief = is_canary && within(MAX_LAG).filter(is_bad).count() < 3;
     let near = || within(if is_brief { POLL_INTERVAL } else { MAX_LAG });
     !near().any(|call| is_bad(&call))
@@ -291,7 +323,11 @@ mod tests {
         let calls = (0..80).map(Duration::from_secs).map(|at| Call {
             started: at,
             ended: at,
-            is_ok: at.as_secs() < 40,
+            result: if at.as_secs() < 40 {
+                CallResult::Served
+            } else {
+                CallResult::Failed
+            },
         });
         let oracle = StatusOracle::start();
         lock(&oracle.0).calls.insert(1, calls.collect());

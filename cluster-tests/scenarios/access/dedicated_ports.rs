@@ -721,7 +721,10 @@ fn reused_port_never_leads_to_another_customer() {
             let created: CreateCallerResponse = match api.call("Callers/Create", request, TIMEOUT) {
                 Ok(created) => created,
                 Err(RpcError::Status { reason, .. })
-                    if reason == "no_port_available" || reason == "revision_conflict" =>
+                    if matches!(
+                        &*reason,
+                        "no_port_available" | "quota_exceeded" | "revision_conflict"
+                    ) =>
                 {
                     return is_done.load(Relaxed).then_some(());
                 }

@@ -247,9 +247,11 @@ fn slack_message_names_the_unreachable_resource() {
     site.add_agent("agent-1", &[]);
     site.wait_for_members(1);
     site.create_resource("typo", target::refusing());
+    // It has never worked, so it is no emergency.
     let outage = wait_for_webhook(&hook, 1, TIMEOUT).body;
     assert!(
-        outage.contains("Critical: site is down") && outage.contains("typo: target is unreachable"),
+        outage.contains("Warning: site is degraded")
+            && outage.contains("typo: target is unreachable"),
         "{outage}"
     );
 

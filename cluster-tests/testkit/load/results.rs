@@ -23,8 +23,10 @@ pub struct CallerSession {
 /// Why a session failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SessionError {
-    /// It ended with an error or timed out.
+    /// It ended with an error.
     Lost(String),
+    /// The caller gave up waiting.
+    TimedOut,
     /// It ended without an error, but before all bytes had arrived.
     Truncated(String),
     /// Unexpected data arrived.
@@ -71,6 +73,7 @@ impl From<io::Error> for SessionError {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::UnexpectedEof => Self::Truncated(error.to_string()),
+            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => Self::TimedOut,
             _ => Self::Lost(error.to_string()),
         }
     }

@@ -13,7 +13,7 @@ use std::{
 use super::{BytePattern, CallerSession, IO_TIMEOUT, LoadResults, SeededRng, SessionError};
 use crate::{
     caller, eventually,
-    status_oracle::Witness,
+    status_oracle::{CallResult, Witness},
     thread_group::{StopFlag, ThreadGroup},
     uninterrupted,
     wait::{Pacer, uptime},
@@ -102,10 +102,15 @@ impl SessionLoad {
         let load = Self::start_with(profile, move |session, seed, stop| {
             let opened = Conversation::open(&addresses, profile.lifetime, seed, session);
             shared.opens.fetch_add(1, SeqCst);
-            witness.record_call(addresses[0], session.started, opened.is_ok());
+            let result = match &opened {
+                Ok(_) => CallResult::Served,
+                Err(SessionError::TimedOut) => CallResult::Unclear,
+                Err(_) => CallResult::Failed,
+            };
+            witness.record_call(addresses[0], session.started, result);
             opened?
                 .run(profile, session, &shared, stop)
-                .inspect_err(|_| witness.record_call(addresses[0], uptime(), false))
+                .inspect_err(|_| witness.record_call(addresses[0], uptime(), CallResult::Unclear))
         });
         Self { progress, ..load }
     }

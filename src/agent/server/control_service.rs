@@ -445,8 +445,12 @@ impl Control for ControlService {
         self.context
             .record_request("check_resource", Some(name.clone()));
         let start = Instant::now();
-        let test_id = request.get_ref().test_id;
-        let (result, detail) = match self.context.prober.test_by_name(&name, test_id).await {
+        let test = request.get_ref();
+        let testing = self
+            .context
+            .prober
+            .test_by_name(&name, test.test_id, test.requires_response);
+        let (result, detail) = match testing.await {
             Ok(failures) if failures.is_empty() => (OpenResult::Ok, String::new()),
             Ok(failures) => {
                 let messages: Vec<_> = failures.iter().map(ToString::to_string).collect();

@@ -850,6 +850,9 @@ pub struct ProbeRequest {
     /// A random number that is the same for all agents in one test. While logins are suspended, only one of them fails a login.
     #[prost(uint64, tag = "2")]
     pub test_id: u64,
+    /// Sessions open, but get no usable response. An HTTP resource then passes only if it answers a request.
+    #[prost(bool, tag = "3")]
+    pub requires_response: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProbeResponse {
@@ -5902,6 +5905,9 @@ pub struct ProbeResult {
     /// How long the attempt took. Omitted if the agent is not connected.
     #[prost(message, optional, tag = "5")]
     pub duration: ::core::option::Option<::prost_types::Duration>,
+    /// The likely fix for the error. Empty on success, or if there is no advice.
+    #[prost(string, tag = "6")]
+    pub advice: ::prost::alloc::string::String,
 }
 /// A registration token, without its secret value.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6301,6 +6307,12 @@ pub struct Session {
     /// names an agent.
     #[prost(double, tag = "18")]
     pub compression_ratio: f64,
+    /// The status of the response to an HTTP request. 0 if there was none, or the resource is not served over HTTP.
+    #[prost(uint32, tag = "19")]
+    pub http_status: u32,
+    /// The likely fix for the outcome. Empty if there is nothing to fix, or no advice.
+    #[prost(string, tag = "20")]
+    pub advice: ::prost::alloc::string::String,
 }
 /// One attempt to open a session through an agent.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -6369,7 +6381,7 @@ pub struct ListSessionsRequest {
     /// Return only sessions from this caller (name or source address).
     #[prost(string, tag = "7")]
     pub caller: ::prost::alloc::string::String,
-    /// Return only failed or interrupted sessions. Implies `include_closed`.
+    /// Return only failed or interrupted sessions, and HTTP requests that got 401, 403, 407, 429 or 5xx. Implies `include_closed`.
     #[prost(bool, tag = "8")]
     pub failed: bool,
     /// Return only sessions that started at or after this time.
@@ -6602,6 +6614,9 @@ pub struct RecentFailure {
     /// The caller's name or the registration token's ID in the last failure. Empty if unknown.
     #[prost(string, tag = "10")]
     pub actor: ::prost::alloc::string::String,
+    /// The likely fix. Empty if there is no advice.
+    #[prost(string, tag = "11")]
+    pub advice: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetOverviewRequest {

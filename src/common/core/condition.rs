@@ -232,14 +232,12 @@ condition_kinds! {
             "create a registration token and start an agent with it", "warren tokens create --group {group}";
         AllAgentsDrained: Info + Stops "all_agents_drained", "every agent is drained or disabled",
             "enable at least one agent", "warren agents list --group {group}";
-        AllAgentsBeingReplaced: Critical + Stops "all_agents_being_replaced", "every ephemeral agent is being replaced",
-            "wait for the gateway to remove the old agents and restore the config, which takes up to a minute";
         LogHoldersOffline: Critical + Stops "log_holders_offline",
             "new agents cannot join, because every agent that has the group's config is offline",
             "start one of the offline agents; if they are gone for good, revoke each of them, and the gateway \
              restores the config on the new agents", "warren agents revoke ID";
         NoAgentsServing: Critical + Stops "no_agents_serving", "no agent is serving sessions",
-            "repair at least one agent, starting with the conditions that it shows",
+            "ask the site to start its agents, and to check their connection to the gateway",
             "warren agents list --group {group}";
         GroupLocked: Info "group_locked", "locked by an operator: all sessions are refused",
             "unlock the group or its customer when access should resume", "warren lock list";
@@ -259,7 +257,7 @@ condition_kinds! {
             "start or install the missing agents, or lower the group's expected number of agents",
             "warren agents list --group {group}";
         ConfigPending: Info "config_pending", "committed config changes have not reached the group yet",
-            "start the group's agents; the changes take effect as soon as the group has quorum";
+            "start the group's agents; if they are running, check their disks and the latency between them, and use the `wan` Raft profile on a slow link";
     }
     Resource {
         ResourceLocked: Info "resource_locked", "locked by an operator: all sessions are refused",
@@ -296,11 +294,11 @@ condition_kinds! {
             "check the application's log, and the resource's health check settings",
             "warren resources test {resource} --group {group}";
         TargetDown: Critical + Stops "target_down", "target is unreachable",
-            "start the target, or check its address and the firewall between it and the agents",
+            "start the target, or check the spelling of its address, and any firewall between it and the agents",
             "warren resources test {resource} --group {group}";
-        SessionsFailing: Critical "sessions_failing", "sessions fail for a reason that health checks do not show",
-            "check the failed sessions, the target's log, and any firewall or proxy before the target",
-            "warren sessions list --group {group} --resource {resource}";
+        SessionsFailing: Critical "sessions_failing", "sessions fail",
+            "check the target's log, the application behind it if it is a proxy, and any firewall before it",
+            "warren sessions list --all --group {group} --resource {resource}";
         SomeTargetsDown: Warning "some_targets_down", "a target is down, and sessions use the others",
             "repair the target, or remove it from the resource",
             "warren resources test {resource} --group {group}";
@@ -321,18 +319,19 @@ condition_kinds! {
             "restart that gateway, or start a new one in its place", "warren gateways list";
         PeerGatewayUnreachable: Warning "peer_gateway_unreachable", "cannot reach another gateway that is running",
             "repair the network between the gateways, and check their `internal_url`", "warren gateways list";
-        ResourcePortsUnavailable: Warning "resource_ports_unavailable", "some resource ports are not listening",
-            "stop the processes that hold the ports, or move the resources to other ports; the gateway keeps \
-             retrying";
-        StoreUnreachable: Warning "store_unreachable", "store is unreachable",
+        StoreUnreachable: Critical "store_unreachable", "store is unreachable",
             "restore the connection to the database; sessions continue, but admin changes, enrollment and new \
              leases fail, and dedicated ports close after several minutes";
         StoreStalled: Critical "store_stalled", "store does not complete commits",
             "check the database's synchronous standbys and its disk; sessions continue, but admin changes, \
              enrollment and new leases fail";
-        StoreReadOnly: Warning "store_read_only", "store is read-only",
-            "free disk space or make the database writable; sessions continue, but admin changes and \
-             enrollment fail";
+        StoreReadOnly: Critical "store_read_only", "store is read-only",
+            "free disk space or make the database writable; sessions continue, but admin changes, \
+             enrollment and new leases fail";
+        LeasesFailing: Critical "leases_failing", "nearly all requests for a lease fail",
+            "fix the reported cause; if the dedicated ports are used up, widen `ingress.dedicated_ports`";
+        EventsDelayed: Critical "events_delayed", "events are not recorded, so no webhook or notification is sent",
+            "look for the error in the gateway's log, and for locks and slow statements in the database";
         StoreRolledBack: Warning "store_rolled_back", "store had lost or missed recent changes",
             "if it was restored from a backup, repeat the admin changes that were made after the backup";
         ApplyFailed: Warning "apply_failed", "cannot apply its declarative setup file",
@@ -350,6 +349,8 @@ condition_kinds! {
         GatewayCertificateExpiring: Critical "gateway_certificate_expiring", "a certificate is about to expire",
             "replace or renew the public certificate, or rotate the CA; for the gateway certificate, check the \
              gateway's log for renewal errors";
+        TokensExpiring: Warning "tokens_expiring", "tokens that are in use expire soon",
+            "rotate each token, and give the new one to whatever uses it";
         RolloutStopped: Warning "rollout_stopped", "has stopped updating agents to a version",
             "find out why the update failed, then set that version again or another one",
             "warren updates status";

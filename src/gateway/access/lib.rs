@@ -90,11 +90,6 @@ impl Access {
             .unwrap_or_default()
     }
 
-    /// Returns the number by which session outcomes tell this caller from others.
-    pub fn caller_id(&self) -> u64 {
-        warren_fleet::registry::identify_caller(&self.caller_name(), self.request.from)
-    }
-
     /// Returns the tenant that the resource belongs to.
     pub fn tenant(&self) -> Tenant {
         Tenant::of_group(self.request.key.group, self.policy.borrow().customer)

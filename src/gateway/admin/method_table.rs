@@ -77,7 +77,9 @@ pub(crate) static METHODS: [MethodSpec; 84] = [
         .routed_by(RoutingTarget::Agent)
         .removing_access(),
     operator_method("Resources/Create").routed_by(RoutingTarget::Group),
-    viewer_method("Resources/List").routed_by(RoutingTarget::Group),
+    viewer_method("Resources/List")
+        .routed_by(RoutingTarget::Group)
+        .with_fanout(),
     viewer_method("Resources/Get").routed_by(RoutingTarget::Group),
     operator_method("Resources/Update")
         .routed_by(RoutingTarget::Group)

@@ -38,10 +38,13 @@ impl EventContext {
             .iter()
             .filter(|one| one.kind.severity() > Severity::Info && filter(one.kind))
         {
-            if one.kind == ConditionKind::PeerGatewayOffline {
-                // Each gateway in the list is an outage of its own.
-                for peer in one.detail.split(", ") {
-                    keyed.insert(peer.to_owned(), describe(&Condition::new(one.kind, peer)));
+            if matches!(
+                one.kind,
+                ConditionKind::PeerGatewayOffline | ConditionKind::TokensExpiring
+            ) {
+                // Each gateway or token in the list is a problem of its own.
+                for item in one.detail.split(", ") {
+                    keyed.insert(item.to_owned(), describe(&Condition::new(one.kind, item)));
                 }
             } else {
                 keyed.insert(one.kind.code().to_owned(), describe(one));
@@ -55,7 +58,8 @@ impl EventContext {
         match kind {
             ConditionKind::StoreUnreachable
             | ConditionKind::StoreStalled
-            | ConditionKind::StoreReadOnly => true,
+            | ConditionKind::StoreReadOnly
+            | ConditionKind::EventsDelayed => true,
             ConditionKind::GatewayDiskUnwritable => !self.store.is_shared(),
             _ => false,
         }

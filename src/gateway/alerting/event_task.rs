@@ -17,6 +17,7 @@ use crate::{
     lifecycle::{EVENT_TYPES, EventData},
     metrics,
     observer::Observer,
+    progress::Progress,
     recorder, retention, store_outage,
 };
 
@@ -37,10 +38,12 @@ pub async fn run_events(context: EventContext, stop: CancellationToken) {
     for receiver in context.receivers.subscribed_to(&EventData::default()) {
         outage_reporters.spawn(store_outage::report(context.clone(), receiver));
     }
+    let progress = Progress::default();
     let work = async {
         tokio::join!(
             Box::pin(observer.run()),
-            Box::pin(run_while_leased(&context, &observer)),
+            Box::pin(run_while_leased(&context, &observer, &progress)),
+            progress.watch(&context),
         )
     };
     stop.run_until_cancelled(work).await;
@@ -55,17 +58,24 @@ pub async fn run_events(context: EventContext, stop: CancellationToken) {
     }
 }
 
-async fn run_while_leased(context: &Arc<EventContext>, observer: &Observer) {
+async fn run_while_leased(context: &Arc<EventContext>, observer: &Observer, progress: &Progress) {
+    let mut held_at = Instant::now();
     loop {
         metrics::set_pending_deliveries(0);
-        if acquire_lease(context, observer).await == Some(true) {
+        let acquired = acquire_lease(context, observer).await;
+        // A gateway that is stuck as well would have lost the lease again by now.
+        if acquired == Some(false) && held_at.elapsed() > context.timeouts.lease_ttl * 3 {
+            progress.hand_over();
+        }
+        if acquired == Some(true) {
+            progress.take_over();
             if context.store.is_shared() {
                 info!("event lease acquired; this gateway now sends lifecycle events");
             }
             let recorded = Notify::new();
             tokio::select! {
                 () = renew_lease_until_lost(context, observer) => {}
-                () = Box::pin(recorder::run(context, observer, &recorded)) => {}
+                () = Box::pin(recorder::run(context, observer, &recorded, progress)) => {}
                 () = Box::pin(deliverer::run(context, &recorded)) => {}
                 () = Box::pin(retention::run(context)) => {}
             }
@@ -73,6 +83,7 @@ async fn run_while_leased(context: &Arc<EventContext>, observer: &Observer) {
                 .receivers
                 .names()
                 .for_each(metrics::clear_pending_notifications);
+            held_at = Instant::now();
             info!("event lease lost; this gateway no longer sends lifecycle events");
         }
         sleep(context.timeouts.tick_interval).await;

@@ -24,6 +24,7 @@ pub mod lifecycle;
 pub mod metrics;
 mod observer;
 mod outcome;
+mod progress;
 mod receivers;
 mod recorder;
 mod render;

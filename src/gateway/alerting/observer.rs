@@ -11,10 +11,7 @@ use tokio::{
     task::yield_now,
     time::{MissedTickBehavior, interval},
 };
-use warren_core::{
-    condition::ConditionKind,
-    id::{GatewayId, GroupId},
-};
+use warren_core::id::{GatewayId, GroupId};
 use warren_fleet::registry::describe_local_agents;
 use warren_store::clock::now_ms;
 
@@ -58,12 +55,14 @@ impl Observer {
         }
     }
 
-    /// Exchanges reports with the peer gateways every second. Never returns.
+    /// Exchanges reports with the peer gateways every second, and saves the history of resources.
+    /// Never returns.
     pub(crate) async fn run(&self) {
         let mut exchange = self.context.store.is_shared().then(|| Exchange::new(self));
         let mut ticks = interval(self.context.timeouts.tick_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut has_failed = false;
+        let mut has_failed_to_save = false;
         loop {
             ticks.tick().await;
             let is_complete = match &mut exchange {
@@ -78,6 +77,13 @@ impl Observer {
                 &mut has_failed,
                 result,
                 "store unavailable, lifecycle events paused",
+            );
+
+            let health = self.context.registry.health();
+            warn_once(
+                &mut has_failed_to_save,
+                health.save_history(&self.context.store).await,
+                "failed to save the history of resources, retrying",
             );
         }
     }
@@ -132,10 +138,9 @@ impl Observer {
     }
 
     fn describe_gateway(&self) -> PublishedGateway {
-        // An unavailable port is reported as an outage of its resource.
-        let conditions = self.context.own_conditions(|kind| {
-            kind != ConditionKind::ResourcePortsUnavailable && !self.context.is_store_outage(kind)
-        });
+        let conditions = self
+            .context
+            .own_conditions(|kind| !self.context.is_store_outage(kind));
         PublishedGateway {
             started_ms: self.started_ms,
             has_receivers: !self.context.receivers.is_empty(),

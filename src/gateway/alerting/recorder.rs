@@ -23,6 +23,7 @@ use crate::{
     },
     metrics,
     observer::{Observer, yield_periodically},
+    progress::Progress,
     warn_once,
 };
 
@@ -35,6 +36,7 @@ const GROUPS_PER_TRANSACTION: usize = 16;
 /// The trackers of all groups. They run ahead of the store, so they are reloaded after any failure.
 struct Recorder<'a> {
     context: &'a EventContext,
+    progress: &'a Progress,
     groups: BTreeMap<GroupId, VersionedTracker>,
     gateway_conditions: VersionedTracker,
     changed: ChangedGroups,
@@ -53,7 +55,12 @@ struct VersionedTracker {
 }
 
 /// Records events until it is dropped. Notifies `recorded` after each transaction.
-pub(crate) async fn run(context: &EventContext, observer: &Observer, recorded: &Notify) {
+pub(crate) async fn run(
+    context: &EventContext,
+    observer: &Observer,
+    recorded: &Notify,
+    progress: &Progress,
+) {
     let mut recorder = None;
     let mut has_failed = false;
     let mut rounds = observer.subscribe();
@@ -61,9 +68,12 @@ pub(crate) async fn run(context: &EventContext, observer: &Observer, recorded: &
         let result = async {
             let mut current = match recorder.take() {
                 Some(current) => current,
-                None => Recorder::load(context).await?,
+                None => Recorder::load(context, progress).await?,
             };
             recorder = current.record(observer, recorded).await?.then_some(current);
+            if recorder.is_some() {
+                progress.complete_round();
+            }
             Ok(())
         };
         warn_once(
@@ -75,7 +85,7 @@ pub(crate) async fn run(context: &EventContext, observer: &Observer, recorded: &
 }
 
 impl<'a> Recorder<'a> {
-    async fn load(context: &'a EventContext) -> Result<Self> {
+    async fn load(context: &'a EventContext, progress: &'a Progress) -> Result<Self> {
         let mut groups = BTreeMap::new();
         let mut gateway_conditions = VersionedTracker::default();
         for (group, saved) in context.store.lifecycle_events().load_states().await? {
@@ -96,6 +106,7 @@ impl<'a> Recorder<'a> {
             .subscribe(&[Table::Groups, Table::ResourceMetadata]);
         Ok(Self {
             context,
+            progress,
             groups,
             gateway_conditions,
             changed: context.registry.subscribe(),
@@ -169,11 +180,14 @@ impl<'a> Recorder<'a> {
     async fn save(&self, changes: &[LifecycleChange], recorded: &Notify) -> Result<bool> {
         let context = self.context;
         let events = context.store.lifecycle_events();
+        self.progress.begin_save();
         let saving = events.record(context.gateway, context.sender.source(), changes, now_ms());
         if !saving.await? {
             debug!("lifecycle state changed in the store, reloading");
             return Ok(false);
         }
+        self.progress.complete_save();
+
         for NewEvent { kind, subject, .. } in changes.iter().flat_map(|change| &change.events) {
             debug!(kind, subject, "lifecycle event recorded");
             metrics::count_lifecycle_event(kind, 1);
@@ -222,15 +236,7 @@ impl<'a> Recorder<'a> {
         groups: Keys<GroupId>,
     ) -> Result<BTreeMap<GroupId, Vec<Transition>>> {
         let repository = self.context.store.resource_metadata();
-        let mut metadata = BTreeMap::new();
-        match groups {
-            Keys::All => metadata = repository.list().await?,
-            Keys::Only(ids) => {
-                for id in ids {
-                    metadata.insert(id, repository.list_in_group(id).await?);
-                }
-            }
-        }
+        let metadata = repository.list_changed(&groups).await?;
         let mut changed = BTreeMap::new();
         for (id, current) in metadata {
             let group = self.groups.get_mut(&id);

@@ -109,6 +109,9 @@ pub struct GatewayConfig {
     /// does not grow with the number of groups.
     #[default(true)]
     pub metrics_group_labels: bool,
+    /// Labels of customers, groups and resources that metrics carry, so that you can [route
+    /// alerts](../guides/monitoring.md#route-alerts) by them.
+    pub metrics_labels: Vec<String>,
     /// JSON file that the gateway writes once it is ready.
     #[schemars(extend("format" = "path"))]
     pub ready_file: Option<PathBuf>,
@@ -571,6 +574,11 @@ impl GatewayConfig {
         } else if self.caller_key.is_some() {
             root.report("caller_key", "requires caller_cert");
         }
+        for label in &self.metrics_labels {
+            if let Err(message) = check_metrics_label(label) {
+                root.report("metrics_labels", format!("`{label}` {message}"));
+            }
+        }
         // The minimum is not a constant, because tests shorten it.
         let lifetimes = Timing::current().min_certificate_lifetime..=MAX_CERTIFICATE_LIFETIME;
         if !lifetimes.contains(&self.certificate_lifetime) {
@@ -671,6 +679,24 @@ fn default_store(data_dir: &Path) -> StoreLocation {
 
 fn default_operator_key(data_dir: &Path) -> OperatorKeySource {
     OperatorKeySource::File(data_dir.join("operator.key"))
+}
+
+/// Checks that a label's key can also be the name of a Prometheus label.
+fn check_metrics_label(key: &str) -> Result<(), &'static str> {
+    const RESERVED: &str = "agent alertname alerts alertstate class condition container customer endpoint group \
+        instance job namespace node outcome pod reason resource service severity site state target";
+
+    let is_name = key.starts_with(|first: char| first.is_ascii_alphabetic())
+        && key
+            .chars()
+            .all(|one| one.is_ascii_alphanumeric() || one == '_');
+    if !is_name {
+        return Err("must start with a letter, and have only letters, digits and underscores");
+    }
+    if RESERVED.split(' ').any(|reserved| reserved == key) {
+        return Err("is used by Warren's metrics or by Prometheus; choose another label");
+    }
+    Ok(())
 }
 
 #[cfg(test)]

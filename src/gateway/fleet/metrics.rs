@@ -39,6 +39,22 @@ pub const GROUP_QUORUM: &str = "warren_gateway_group_quorum";
 pub const RESOURCES: &str = "warren_gateway_resources";
 /// Each resource's state, and the reason for it.
 pub const RESOURCE_STATE: &str = "warren_gateway_resource_state";
+/// Each active resource's sessions, by whether they opened.
+pub const RESOURCE_SESSIONS_TOTAL: &str = "warren_gateway_resource_sessions_total";
+/// Each active resource's first responses, by class.
+pub const RESOURCE_RESPONSES_TOTAL: &str = "warren_gateway_resource_responses_total";
+/// Each active resource's rejected callers, by reason.
+pub const RESOURCE_REJECTED_TOTAL: &str = "warren_gateway_resource_rejected_total";
+/// The current conditions of this gateway, with their details.
+pub const GATEWAY_CONDITION: &str = "warren_gateway_condition";
+/// What each current condition means, and what to do about it.
+pub const CONDITION_INFO: &str = "warren_gateway_condition_info";
+/// The URL of the console.
+pub const CONSOLE_INFO: &str = "warren_gateway_console_info";
+/// Expiration time of each token that is due for rotation.
+pub const TOKEN_EXPIRY: &str = "warren_gateway_token_expiry_timestamp_seconds";
+/// Requests for a lease, by result.
+pub const LEASE_REQUESTS_TOTAL: &str = "warren_gateway_lease_requests_total";
 /// Sessions that are open or being opened.
 pub const SESSIONS: &str = "warren_gateway_sessions";
 /// Sessions that peer gateways have forwarded to this one.
@@ -159,26 +175,26 @@ pub const CATALOG: &[MetricInfo] = &[
     metric(
         AGENT_CONDITION,
         Gauge,
-        &["group", "agent", "id", "condition", "severity"],
+        &["group", "agent", "id", "condition", "severity", "detail"],
         "A condition of an agent as seen by this gateway. The value is 1, and the series exists only while the condition applies.",
     ),
     metric(
         GROUP_CONDITION,
         Gauge,
-        &["group", "condition", "severity"],
+        &["group", "condition", "severity", "detail"],
         "A condition of a group as seen by this gateway. The value is 1, and the series exists only while the condition applies.",
     ),
     metric(
         RESOURCE_CONDITION,
         Gauge,
-        &["group", "resource", "condition", "severity"],
+        &["group", "resource", "condition", "severity", "detail"],
         "A condition of a resource as seen by this gateway. The value is 1, and the series exists only while the condition applies.",
     ),
     metric(
         GROUP_STATE,
         Gauge,
-        &["group", "state", "severity", "reason"],
-        "The group's state, its severity and the reason for it. The value is 1. If a group's agents are all connected to other gateways, only those gateways report the group's health.",
+        &["customer", "group", "state", "severity", "reason", "site"],
+        "The group's state, its severity and the reason for it. The value is 1. `site` is the state without the group's resources, if that is a warning or critical. Also has the labels in `metrics_labels`. If a group's agents are all connected to other gateways, only those gateways report the group's health.",
     ),
     metric(
         GROUP_QUORUM,
@@ -195,8 +211,58 @@ pub const CATALOG: &[MetricInfo] = &[
     metric(
         RESOURCE_STATE,
         Gauge,
-        &["group", "resource", "state", "severity", "reason"],
-        "The resource's state, its severity and the reason for it. The value is 1. While the group is idle, only a warning or critical state that differs from the group's is reported.",
+        &[
+            "customer", "group", "resource", "state", "severity", "reason", "target", "alerts",
+        ],
+        "The resource's state, its severity and the reason for it. The value is 1. While the group is idle, a resource is reported only if it has a problem of its own, or has not been checked. `alerts` is `none` if it has opted out of alerts. Also has the labels in `metrics_labels`.",
+    ),
+    metric(
+        RESOURCE_SESSIONS_TOTAL,
+        Counter,
+        &["customer", "group", "resource", "outcome", "alerts"],
+        "Number of sessions and HTTP requests of an active resource, by outcome: opened, failed (could not be opened) or abandoned (the caller waited for a second or more, and left before it opened). Also has the labels in `metrics_labels`.",
+    ),
+    metric(
+        RESOURCE_RESPONSES_TOTAL,
+        Counter,
+        &["group", "resource", "class"],
+        "Number of opened sessions and HTTP requests of an active resource, by their first response: success (a status below 400, or any other data), client_error, refused (401, 403, 407 or 429), server_error, unavailable (502 to 504, or a refusal in a greeting), reset (reset or closed unanswered) or unused (nobody was waiting for one). The remaining ones have had no response.",
+    ),
+    metric(
+        RESOURCE_REJECTED_TOTAL,
+        Counter,
+        &["group", "resource", "reason"],
+        "Number of callers of an active resource that the gateway has rejected, by reason, such as token_expired.",
+    ),
+    metric(
+        GATEWAY_CONDITION,
+        Gauge,
+        &["condition", "severity", "detail"],
+        "A condition of this gateway. The value is 1, and the series exists only while the condition applies.",
+    ),
+    metric(
+        CONDITION_INFO,
+        Gauge,
+        &["condition", "summary", "advice", "command"],
+        "What a condition means and what to do about it, for the text of alerts. The value is 1, and the series exists while the condition applies to anything.",
+    ),
+    metric(
+        CONSOLE_INFO,
+        Gauge,
+        &["url"],
+        "The URL of the console, for links in alerts. The value is 1.",
+    ),
+    metric(
+        TOKEN_EXPIRY,
+        Gauge,
+        &["kind", "name", "in_use"],
+        "When a long-lived token that is due for rotation expires, in Unix seconds, by kind (caller, user or registration). `in_use` is true if this gateway knows that something depends on it.",
+    ),
+    metric(
+        LEASE_REQUESTS_TOTAL,
+        Counter,
+        &["result"],
+        "Number of requests for a lease, by result: ok, refused (the request is at fault) or failed (the gateway or its store is).",
     ),
     metric(
         SESSIONS,
@@ -357,6 +423,11 @@ pub fn count_forwarded_tunnel(result: &'static str) {
 /// Counts a rejected connection, tunnel or request.
 pub fn count_rejected_request(reason: &str) {
     counter!(REJECTED_TOTAL, "reason" => reason.to_owned()).increment(1);
+}
+
+/// Counts a request for a lease. `result` is `ok`, `refused` or `failed`.
+pub fn count_lease_request(result: &'static str) {
+    counter!(LEASE_REQUESTS_TOTAL, "result" => result).increment(1);
 }
 
 /// Counts a request that a tenant's quota has refused.

@@ -32,14 +32,17 @@ use warren_core::{
     config::{Protocol, Resource},
     id::{AgentId, GroupId, Name, Tenant},
     net::tcp_stats::TunnelTcpStats,
+    status::SessionEvent,
 };
 use warren_identity::{KeyRing, PeerIdentity};
 use warren_net::handover::Generation;
+use warren_store::clock::now_s;
 use warren_tunnel::{Bundles, CloseReason, Hello, Liveness, ResetReason, TunnelHandle};
 
 use crate::{resource_key::ResourceKey, timeouts::ControlSessionTimeouts};
 
 mod agent_usage;
+mod alert_labels;
 mod changes;
 mod directory;
 mod group;
@@ -63,6 +66,7 @@ mod tests;
 mod tunnel;
 
 pub use agent_usage::{AgentUsage, CountedSession};
+pub use alert_labels::{AlertLabels, ChosenLabels};
 pub use changes::ChangedGroups;
 pub use directory::GroupDirectory;
 pub(crate) use group::AgentLiveness;
@@ -74,7 +78,7 @@ pub use health::{
 use health_registry::GatewayHealthFacts;
 pub use health_registry::{ConditionSubject, ConditionsBySubject, HealthRegistry, PortErrors};
 pub use locks::GroupLocks;
-pub use outcomes::{ResourceOutcomes, identify_caller};
+pub use outcomes::{ResourceCounters, ResourceOutcomes};
 pub use quotas::QuotaTable;
 pub use remote_agents::{PeerGroupReports, RemoteAgent, TargetReport, describe_local_agents};
 pub(crate) use report_budget::{ReportBudget, ReservedBytes};
@@ -104,6 +108,7 @@ struct RegistryInner {
     health: GatewayHealthFacts,
     locks: locks::LockTable,
     quotas: QuotaTable,
+    alert_labels: AlertLabels,
     report_budgets: Mutex<BTreeMap<Tenant, Arc<report_budget::TenantReportBudget>>>,
     /// Incremented whenever any group changes.
     changed: watch::Sender<u64>,
@@ -153,6 +158,10 @@ impl Registry {
 
     pub fn quotas(&self) -> &QuotaTable {
         &self.inner.quotas
+    }
+
+    pub fn alert_labels(&self) -> &AlertLabels {
+        &self.inner.alert_labels
     }
 
     /// Makes metrics describe all groups together. Call this before the first session.
@@ -580,10 +589,19 @@ impl Registry {
         let Some(entry) = self.get_group(group) else {
             return ResourceOutcomes::new();
         };
-        let mut own = entry.state.lock().outcomes.summarize(false);
+        let mut own = entry.state.lock().outcomes.summarize(false, now_s());
+        let table = entry.view();
         entry.with_health_tracker(|tracker| {
-            own.retain(|name, _| tracker.facts.is_in_question(name))
+            own.retain(|name, _| tracker.facts.is_in_question(name, table.as_deref()))
         });
         own
+    }
+
+    /// Records what has happened to a session of a caller of this gateway. Does nothing for an
+    /// unknown resource.
+    pub fn record_session_event(&self, group: GroupId, resource: &Name, event: SessionEvent<'_>) {
+        if let Some(entry) = self.get_group(group) {
+            entry.record_session_event(resource, event);
+        }
     }
 }

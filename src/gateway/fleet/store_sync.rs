@@ -1,10 +1,10 @@
-//! Gives the registry the store's locks, quotas, groups and agents.
+//! Gives the registry the store's locks, quotas, groups and agents, and what it has about resources.
 
 use std::{collections::BTreeSet, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use tracing::info;
-use warren_core::id::GroupId;
+use warren_core::id::{CustomerId, GroupId};
 use warren_store::{Changes, Follower, Keys, Result, Store, Table};
 use warren_tunnel::CloseReason;
 
@@ -16,19 +16,46 @@ impl Follower for Registry {
             if changes.affects(Table::Locks) {
                 set_locks(self, store.locks().list_in_effect(None).await?);
             }
-            let customers = changes.keys(Table::Customers);
-            self.quotas().reload(store, &customers).await?;
+            sync_customers(self, store, &changes.keys(Table::Customers)).await?;
             let groups = changes.keys(Table::Groups);
             sync_groups(self, store, &groups).await?;
             sync_agents(self, store, &groups.union(changes.keys(Table::Agents)));
-            Ok(())
+            sync_resources(self, store, changes).await
         })
     }
 }
 
+async fn sync_customers(registry: &Registry, store: &Store, ids: &Keys<CustomerId>) -> Result<()> {
+    let stored = store.customers().list_with_settings(ids).await?;
+    registry.quotas().replace_customers(ids, &stored);
+    registry.alert_labels().replace_customers(ids, &stored);
+    Ok(())
+}
+
+async fn sync_resources(registry: &Registry, store: &Store, changes: &Changes) -> Result<()> {
+    let groups = changes.keys(Table::ResourceMetadata);
+    let metadata = store.resource_metadata().list_changed(&groups).await?;
+    registry
+        .alert_labels()
+        .replace_resources(&groups, &metadata);
+    for group in known_groups(registry, &groups) {
+        registry.mark_group(group);
+    }
+
+    let groups = changes.keys(Table::ResourceHistory);
+    let mut history = store.resource_history().list_changed(&groups).await?;
+    for group in known_groups(registry, &groups) {
+        let stored = history.remove(&group).unwrap_or_default();
+        registry.health().set_stored_history(group, stored);
+    }
+    Ok(())
+}
+
 async fn sync_groups(registry: &Registry, store: &Store, groups: &Keys<GroupId>) -> Result<()> {
     let mut deleted = known_groups(registry, groups);
-    for group in store.groups().list_changed(groups).await? {
+    let stored = store.groups().list_changed(groups).await?;
+    registry.alert_labels().replace_groups(groups, &stored);
+    for group in stored {
         deleted.remove(&group.id);
         registry.directory().set_group_record(&group);
     }

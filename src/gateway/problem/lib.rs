@@ -29,6 +29,10 @@ const MAX_MESSAGE_BYTES: usize = 4_096;
 
 /// Reason code for a group that has no agent connected to this gateway.
 pub const NO_AGENT_AVAILABLE: &str = "no_agent_available";
+/// Reason code for a range of ports that is used up.
+pub const NO_PORT_AVAILABLE: &str = "no_port_available";
+/// Reason code for a customer that has reached one of its quotas.
+pub const QUOTA_EXCEEDED: &str = "quota_exceeded";
 /// Metadata key that marks an error after which the change may still be applied.
 pub const MAYBE_APPLIED_KEY: &str = "warren-maybe-applied";
 /// Metadata key for the path of an invalid request field.
@@ -235,7 +239,7 @@ impl From<QuotaExceeded> for Problem {
             limit = error.limit,
             "request refused by a quota"
         );
-        Self::new(Code::ResourceExhausted, "quota_exceeded", error.to_string())
+        Self::new(Code::ResourceExhausted, QUOTA_EXCEEDED, error.to_string())
     }
 }
 
@@ -268,9 +272,8 @@ impl From<LeaseError> for Problem {
     fn from(error: LeaseError) -> Self {
         let (code, reason) = match error {
             LeaseError::Store(error) => return error.into(),
-            LeaseError::Exhausted { .. } | LeaseError::QuotaExceeded { .. } => {
-                (Code::ResourceExhausted, "no_port_available")
-            }
+            LeaseError::Exhausted { .. } => (Code::ResourceExhausted, NO_PORT_AVAILABLE),
+            LeaseError::QuotaExceeded { .. } => (Code::ResourceExhausted, QUOTA_EXCEEDED),
             LeaseError::Contended | LeaseError::CallerChanged => {
                 (Code::Aborted, "revision_conflict")
             }

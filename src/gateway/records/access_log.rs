@@ -42,6 +42,8 @@ pub struct AccessLogEntry {
     bytes_to_target: u64,
     bytes_to_caller: u64,
     outcome: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    http_status: Option<u16>,
     message: String,
 }
 
@@ -95,6 +97,7 @@ impl AccessLog {
             bytes_to_target: record.bytes_up,
             bytes_to_caller: record.bytes_down,
             outcome: record.outcome.as_str(),
+            http_status: record.http_status,
             message: record.detail.clone(),
         }))
     }
@@ -114,6 +117,7 @@ impl AccessLog {
                 bytes_to_target = line.bytes_to_target,
                 bytes_to_caller = line.bytes_to_caller,
                 outcome = line.outcome,
+                http_status = line.http_status,
                 "session ended"
             ),
             Self::File(file) => file.append(line),

@@ -125,6 +125,7 @@ mod tests {
             bytes_up: 1,
             bytes_down: u64::MAX,
             outcome,
+            http_status: None,
             detail: "in\ntwo lines".into(),
             attempts: vec![SessionAttempt {
                 candidates: vec![

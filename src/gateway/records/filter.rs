@@ -24,7 +24,8 @@ pub struct SessionFilter {
     pub caller: Option<CallerFilter>,
     /// Only sessions with a target that their resource no longer has in this registry.
     pub outdated_in: Option<Registry>,
-    /// Only sessions that failed to open or were reset, other than by their caller.
+    /// Only sessions that failed to open or were reset, other than by their caller, and HTTP requests
+    /// that the application refused or answered with 5xx.
     pub failed: bool,
     /// Only sessions that started at or after this time.
     pub since: Option<SystemTime>,
@@ -69,7 +70,7 @@ impl SessionFilter {
                 .as_ref()
                 .is_none_or(|caller| caller.matches(record))
             && self.since.is_none_or(|since| record.opened >= since)
-            && (!self.failed || record.outcome.is_failure())
+            && (!self.failed || record.is_failure())
             && self.until.is_none_or(|until| record.opened < until)
             && self
                 .outcome

@@ -50,7 +50,7 @@ impl SessionHistory {
         tenant: Tenant,
         record: Box<SessionRecord>,
     ) -> Option<Box<SessionRecord>> {
-        match record.outcome.is_failure() {
+        match record.is_failure() {
             true if record.outcome.is_rejection() => {
                 self.rejected.add(tenant, record, MAX_REJECTED)
             }

@@ -8,12 +8,12 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     path::Path,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU16, Ordering::Relaxed},
     },
     time::{SystemTime, UNIX_EPOCH},
 };
@@ -21,6 +21,7 @@ use std::{
 use parking_lot::{Mutex, RwLock};
 use warren_core::{
     id::{GatewayId, GroupId},
+    status::SessionEvent,
     trace::SpanId,
 };
 use warren_fleet::{
@@ -39,6 +40,7 @@ use traffic::{
 };
 
 mod access_log;
+mod advice;
 mod failed_sessions_file;
 mod filter;
 pub mod group_metrics;
@@ -54,8 +56,8 @@ mod text_search;
 pub mod traffic;
 
 pub use access_log::AccessLog;
+pub use advice::advice_for_outcome;
 pub use filter::{CallerFilter, SessionFilter, SessionListPosition};
-pub use live_record::{MIN_CALLER_WAIT, MIN_IDLE_TIMEOUT};
 pub use outcome::{SessionFailure, SessionOutcome, UnknownOutcome};
 pub use record::{SessionAttempt, SessionRecord, SessionUsage};
 pub use record_updater::SessionRecorder;
@@ -350,6 +352,7 @@ impl SessionLog {
             origin_id: None,
             is_internal: false,
             drop_is_disconnect: false.into(),
+            http_status: AtomicU16::new(0),
         }
     }
 }
@@ -379,19 +382,32 @@ impl OpenSessions {
 /// Open sessions are read periodically, and each session once more when it ends, so copying data
 /// does no extra work.
 impl SessionLog {
-    /// Adds what has happened since the last call to the byte metrics and to the traffic history.
+    /// Adds what has happened since the last call to the byte metrics and to the traffic history,
+    /// and reports the resources whose open sessions still get data.
     pub fn sample_traffic(&self, now_s: u64, group_exists: impl Fn(GroupId) -> bool) {
         let mut from = Some(0);
+        let mut responding = BTreeSet::new();
         // Work in batches, so that the lock is not held for long.
         while let Some(first) = from.take() {
             let log = &mut *self.state.lock();
             for (id, active) in log.open.range_mut(first..).take(BATCH_SIZE) {
+                let (_, received) = active.bytes_in_metrics;
                 if let Some(edge) = active.count_progress(&mut log.sample) {
                     edge.sessions += 1;
+                }
+                // The first bytes have been judged already, and may have been a refusal.
+                if received > 0 && active.bytes_in_metrics.1 > received {
+                    responding.insert((active.group, active.record.resource.clone()));
                 }
                 from = Some(id + 1);
             }
         }
+
+        let registry = self.state.lock().registry.clone();
+        for (group, resource) in responding {
+            registry.record_session_event(group, &resource, SessionEvent::Continued);
+        }
+
         let sample = std::mem::take(&mut self.state.lock().sample);
         sample.add_to_usage(&mut self.unsaved_usage.lock(), now_s);
         self.traffic.write().record(sample, now_s, |group| {

@@ -2,19 +2,21 @@
 
 use std::{num::NonZeroU64, sync::Arc, time::Duration};
 
-use warren_core::{id::GroupId, status::CallerOutcome, trace::SpanId};
+use warren_core::{
+    id::GroupId,
+    status::{ResponseClass, SessionEvent},
+    trace::SpanId,
+};
 use warren_fleet::registry::session_meters::SessionMeters;
-use warren_tunnel::{OpenResult, ResetReason, SessionMeter};
+use warren_tunnel::{OpenResult, SessionMeter};
 
 use super::{
     SessionAttempt, SessionFailure, SessionOutcome, SessionRecord, SessionUsage,
-    spans::TracedSession,
+    rejected::rejection_event, spans::TracedSession,
 };
 
-/// A caller that leaves sooner has not waited for a response.
-pub const MIN_CALLER_WAIT: Duration = Duration::from_millis(500);
-/// A target that closes an older connection may just have found it idle.
-pub const MIN_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A client that leaves sooner, such as a port check, has not waited for its session.
+const MIN_CALLER_WAIT: Duration = Duration::from_secs(1);
 
 /// A session that is open or being opened.
 #[derive(Debug)]
@@ -60,57 +62,31 @@ impl ActiveSession {
         }
     }
 
-    /// Returns what the end of this session says about its resource. The target's first response is
-    /// judged when it arrives.
-    pub(super) fn caller_outcome(&self) -> Option<CallerOutcome> {
-        use {OpenResult as Open, SessionFailure as Failure};
+    /// Returns why the session never reached its target, as an event of its resource. `error` is
+    /// the message. Whoever sees the session open, and its first response, reports those.
+    pub(super) fn failure_event<'a>(&self, error: &'a str) -> Option<SessionEvent<'a>> {
+        use SessionFailure::{
+            AgentRejected, CallerDenied, CallerDisconnected, Rejected, SessionLimit, Stopping,
+            UnknownResource,
+        };
+
         let record = &self.record;
-        let code = record.outcome.as_str();
-        let duration = record
-            .closed?
-            .duration_since(record.opened)
-            .unwrap_or_default();
-        match record.outcome {
-            // Anyone can cause the first three.
-            SessionOutcome::NotOpened(
-                Failure::CallerDenied
-                | Failure::Rejected(_)
-                | Failure::UnknownResource
-                | Failure::Stopping,
-            ) => None,
-            SessionOutcome::NotOpened(Failure::CallerDisconnected) => {
-                (duration >= MIN_CALLER_WAIT).then_some(CallerOutcome::Failed("no_response"))
+        let SessionOutcome::NotOpened(failure) = record.outcome else {
+            return None;
+        };
+        match failure {
+            UnknownResource | Stopping => None,
+            // The sessions that fill a limit work, so it is not down.
+            CallerDenied | Rejected(_) | SessionLimit | AgentRejected(OpenResult::MaxSessions) => {
+                rejection_event(failure.as_str())
             }
-            SessionOutcome::NotOpened(
-                Failure::SessionLimit
-                | Failure::AgentRejected(
-                    Open::LoginFailed
-                    | Open::Denied
-                    | Open::SecretNotAllowed
-                    | Open::MaxSessions
-                    | Open::Internal,
-                ),
-            ) => Some(CallerOutcome::Failed(code)),
-            SessionOutcome::NotOpened(_) => Some(CallerOutcome::Unserved(code)),
-            SessionOutcome::Reset(ResetReason::TargetReset) => {
-                let is_cut_short = record.bytes_down > 0
-                    && duration < MIN_IDLE_TIMEOUT
-                    && !self.meter.as_ref()?.is_finished();
-                is_cut_short.then_some(CallerOutcome::Reset)
+            CallerDisconnected => {
+                let waited = record.closed?.duration_since(record.opened).ok()?;
+                (waited >= MIN_CALLER_WAIT).then_some(SessionEvent::Abandoned)
             }
-            SessionOutcome::Reset(
-                ResetReason::CallerDisconnected
-                | ResetReason::CallerStalled
-                | ResetReason::Draining
-                | ResetReason::Revoked
-                | ResetReason::Disabled
-                | ResetReason::Terminated
-                | ResetReason::Retired,
-            )
-            | SessionOutcome::Open
-            | SessionOutcome::Closed
-            | SessionOutcome::Retired => None,
-            SessionOutcome::Reset(_) => Some(CallerOutcome::Unserved(code)),
+            // The agent has accepted the session, and its login has failed afterward.
+            _ if self.meter.is_some() => Some(SessionEvent::Responded(ResponseClass::Reset, error)),
+            _ => Some(SessionEvent::OpenFailed(error)),
         }
     }
 

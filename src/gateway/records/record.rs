@@ -9,7 +9,10 @@ use std::{
 
 use serde::{Deserialize, Deserializer, Serialize};
 use warren_balance::{CandidateRecord, SelectionRule};
-use warren_core::id::{AgentId, GroupId, Name};
+use warren_core::{
+    id::{AgentId, GroupId, Name},
+    status::ResponseClass,
+};
 use warren_fleet::{registry::CarriedSession, resource_key::ResourceKey};
 
 use super::SessionOutcome;
@@ -44,6 +47,9 @@ pub struct SessionRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compressed_bytes: Option<NonZeroU64>,
     pub outcome: SessionOutcome,
+    /// The status of the response to an HTTP request, once the session has ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub http_status: Option<u16>,
     /// A human-readable explanation of the outcome.
     pub detail: String,
     /// The attempts in order. The last one determined the outcome.
@@ -75,6 +81,12 @@ impl SessionRecord {
         Some((self.bytes_up + self.bytes_down) as f64 / compressed as f64)
     }
 
+    /// Returns whether the session has failed, or the application has not served its request.
+    pub(super) fn is_failure(&self) -> bool {
+        let class = self.http_status.map(ResponseClass::from_http_status);
+        self.outcome.is_failure() || class.is_some_and(|class| !class.is_served())
+    }
+
     /// Returns what the registry needs to reset or retire the session.
     pub fn to_carried(&self) -> CarriedSession {
         let last = self.attempts.last();
@@ -103,6 +115,7 @@ impl SessionRecord {
             bytes_down: 0,
             compressed_bytes: None,
             outcome: SessionOutcome::Open,
+            http_status: None,
             detail: String::new(),
             attempts: Vec::new(),
             trace,

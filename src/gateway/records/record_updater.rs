@@ -3,7 +3,7 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU16, Ordering::Relaxed},
     },
     time::{Instant, SystemTime},
 };
@@ -13,7 +13,6 @@ use warren_core::{
     id::{AgentId, GatewayId},
     trace::TraceId,
 };
-use warren_fleet::registry::identify_caller;
 use warren_net::{log_sampling::failed_session_sampler, sampled};
 use warren_tunnel::SessionMeter;
 
@@ -37,6 +36,8 @@ pub struct SessionRecorder {
     pub(super) is_internal: bool,
     /// Whether dropping the recorder records a caller disconnect, rather than a gateway shutdown.
     pub(super) drop_is_disconnect: AtomicBool,
+    /// 0 without a response. It is here so that setting it takes no lock.
+    pub(super) http_status: AtomicU16,
 }
 
 impl SessionRecorder {
@@ -64,6 +65,10 @@ impl SessionRecorder {
     /// whatever the outcome.
     pub fn set_request_summary(&self, request: String) {
         self.update(|active| active.record.detail = request);
+    }
+
+    pub fn set_http_status(&self, status: u16) {
+        self.http_status.store(status, Relaxed);
     }
 
     pub fn treat_drop_as_disconnect(&self) {
@@ -199,6 +204,8 @@ impl SessionRecorder {
         };
         (active.record.bytes_up, active.record.bytes_down) = active.bytes_transferred();
         active.record.compressed_bytes = active.compressed_bytes();
+        // The request's path must not reach metrics.
+        let error = outcome.is_failure().then(|| detail.clone());
         let request = &active.record.detail;
         let detail = if detail.starts_with(request) {
             detail
@@ -207,6 +214,10 @@ impl SessionRecorder {
         };
         active.record.closed = closed;
         active.record.outcome = outcome;
+        active.record.http_status = match self.http_status.load(Relaxed) {
+            0 => None,
+            status => Some(status),
+        };
         active.record.detail = detail;
         active.record.is_counted_by_peer = active.is_counted_by_peer();
         let is_rejection = outcome.is_rejection();
@@ -233,28 +244,20 @@ impl SessionRecorder {
             let caller = record.caller_name.clone().filter(|name| !name.is_empty());
             (record.resource.clone(), caller, record.detail.clone())
         });
-        let judged = active.caller_outcome().filter(|_| active.is_local());
-        let judged = judged.and_then(|outcome| {
-            let record = &active.record;
-            let caller = identify_caller(
-                record.caller_name.as_deref().unwrap_or_default(),
-                record.caller,
-            );
-            Some((
-                log.registry.get_group(record.group)?,
-                record.resource.clone(),
-                caller,
-                outcome,
-            ))
-        });
+        let event = active.failure_event(error.as_deref().unwrap_or_default());
+        let event =
+            event.map(|event| (log.registry.clone(), active.record.resource.clone(), event));
         let oldest = if is_listed {
             log.add_ended(active.record)
         } else {
             None
         };
         drop(log);
-        if let Some((group, resource, caller, outcome)) = judged {
-            group.record_outcome(&resource, caller, outcome);
+        // The gateway that forwarded a session may try it elsewhere, and reports its end itself.
+        if let Some((registry, resource, event)) = event
+            && active.meters.is_some()
+        {
+            registry.record_session_event(active.group, &resource, event);
         }
         if let Some((resource, caller, detail)) = failure {
             sampled!(

@@ -11,6 +11,7 @@ use std::{
 use warren_core::{
     id::{GroupId, Name},
     limits::{keyed_rate_limit::RateLimit, preauth_admission::client_source_address},
+    status::SessionEvent,
 };
 use warren_fleet::resource_key::ResourceKey;
 
@@ -61,6 +62,15 @@ impl RejectionLimits {
     }
 }
 
+/// Returns the event for a caller that was rejected for `reason`, unless the state of the resource
+/// or the gateway already says that callers are refused.
+pub(super) fn rejection_event(reason: &'static str) -> Option<SessionEvent<'static>> {
+    match reason {
+        "locked" | "port_closed" | "store_unavailable" => None,
+        _ => Some(SessionEvent::Rejected(reason)),
+    }
+}
+
 impl SessionLog {
     /// Records a rejected connection. The resource's customer can read `detail`, so it must not
     /// name anything of another customer. Returns the record's ID, even if the record is
@@ -94,6 +104,11 @@ impl SessionLog {
         let Some(key) = resource_key.cloned().or_else(unknown) else {
             return String::new();
         };
+        if let Some(event) = rejection_event(reason) {
+            let registry = self.state.lock().registry.clone();
+            registry.record_session_event(key.group, &key.resource, event);
+        }
+
         let mut record = Box::new(SessionRecord::new(0, key, from, rand::random()));
         record.closed = Some(record.opened);
         record.outcome = SessionOutcome::NotOpened(SessionFailure::Rejected(reason));

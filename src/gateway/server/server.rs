@@ -83,6 +83,7 @@ mod isolation;
 mod public_certificate;
 #[cfg(test)]
 mod tests;
+mod token_expiry;
 mod usage;
 
 use crate::timeouts::GatewayTimeouts;
@@ -242,6 +243,7 @@ impl Gateway {
         if !config.metrics_group_labels {
             registry.drop_group_labels();
         }
+        registry.alert_labels().choose(&config.metrics_labels);
         let state = GatewayState::open(&config, now).await?;
         let listener = bind::bind(config.listen).map_err(GatewayStartError::Listen)?;
         let listen = listener.local_addr().map_err(GatewayStartError::Address)?;
@@ -351,10 +353,13 @@ impl Gateway {
     /// Returns the source of the metrics that describe groups, which are not in the process's
     /// recorder.
     pub fn group_metrics(&self) -> GroupMetrics {
-        GroupMetrics {
-            registry: self.components.registry.clone(),
-            sessions: self.components.sessions.clone(),
-        }
+        let GatewayComponents {
+            registry,
+            sessions,
+            record,
+            ..
+        } = &self.components;
+        GroupMetrics::new(registry.clone(), sessions.clone(), &record.url)
     }
 
     /// Returns the handle for hot restarts.
@@ -428,6 +433,7 @@ impl Gateway {
             .run()
             .boxed(),
             degraded::watch_conditions(components.clone()).boxed(),
+            token_expiry::watch(components.clone()).boxed(),
             descriptors::report_exhaustion(
                 registry.health().gateway_conditions().clone(),
                 ConditionKind::GatewayOutOfDescriptors,

@@ -52,7 +52,7 @@ pub struct StoreExport {
 }
 
 /// The exported tables. Each comes after those that it refers to.
-pub(crate) const TABLES: [&str; 22] = [
+pub(crate) const TABLES: [&str; 23] = [
     "settings",
     "customers",
     "groups",
@@ -64,6 +64,7 @@ pub(crate) const TABLES: [&str; 22] = [
     "config_entries",
     "config_history",
     "resource_metadata",
+    "resource_history",
     "locks",
     "users",
     "console_sessions",

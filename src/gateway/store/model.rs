@@ -11,6 +11,7 @@ use warren_core::{
 mod audit_entry;
 mod caller;
 mod dedicated_port;
+pub(crate) mod expiring_token;
 mod idempotency;
 mod lifecycle_event;
 mod lock;
@@ -24,6 +25,7 @@ mod webhook;
 pub use audit_entry::{AuditFilter, AuditRecord};
 pub use caller::{CallerRecord, ResourceGrant};
 pub use dedicated_port::{DedicatedPort, PortActivity, PortHolder, PortRecord, PortSaveOutcome};
+pub use expiring_token::{ExpiringToken, TokenKind};
 pub use idempotency::{IdempotencyState, IdempotentRequest};
 pub use lifecycle_event::{
     EventFilter, EventId, EventIdError, EventRecord, EventSubject, GroupSubjects, LifecycleChange,

@@ -24,6 +24,7 @@ pub mod locks;
 mod metadata;
 mod owners;
 pub mod registration_tokens;
+mod resource_history;
 pub mod resource_metadata;
 mod restores;
 pub mod revocations;
@@ -86,6 +87,8 @@ repositories! {
     tokens: TokenRepository,
     /// The display name, external ID and labels of each resource.
     resource_metadata: ResourceMetadataRepository,
+    /// Which resources have worked, and whose sessions keep failing.
+    resource_history: ResourceHistoryRepository,
     /// Which setup file owns each declared object.
     owners: OwnerRepository,
     /// Users of the admin API.

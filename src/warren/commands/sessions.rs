@@ -22,7 +22,8 @@ pub(crate) enum SessionsCommand {
     List {
         #[command(flatten)]
         filter: FilterArgs,
-        /// Show only failed or interrupted sessions (implies --all)
+        /// Show only failed or interrupted sessions, and HTTP requests that got 401, 403, 407, 429
+        /// or 5xx (implies --all)
         #[arg(long)]
         failed: bool,
         /// Show only sessions opened since this time, such as 10m (10 minutes ago) or

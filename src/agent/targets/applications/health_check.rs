@@ -106,6 +106,30 @@ impl ApplicationClient {
         }
     }
 
+    /// Requests the application's root without logging in, at an operator's request. Fails if there
+    /// is no response, or one that says that the application is unavailable.
+    pub(crate) async fn test_response(
+        &self,
+        target: &Target,
+        http: &HttpConfig,
+        time_limit: Duration,
+    ) -> Result<(), LoginFailure> {
+        let application = self.build_application("", target, http, false);
+        let secrets = self.read_secrets(&application).await?;
+        let check = HttpCheck::root();
+        match self
+            .send_anonymously(&application, &secrets, &check, time_limit)
+            .await
+        {
+            Ok(status) if matches!(status.as_u16(), 502..=504) => {
+                expect_status(target, status, &check)
+            }
+            // The secret's policy need not allow this path.
+            Ok(_) | Err(LoginFailure::NotAllowed(_)) => Ok(()),
+            Err(failure) => Err(failure),
+        }
+    }
+
     /// Returns whether the password is known to work afterward. Fails if it is rejected.
     async fn log_in_if_in_doubt(
         &self,

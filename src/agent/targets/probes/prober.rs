@@ -54,10 +54,12 @@ impl Prober {
     /// so that a port does not stay closed after a test has said that its target works.
     ///
     /// It makes a real attempt even while logins are suspended. All agents get the same `test_id`.
+    /// With `requires_response`, an HTTP resource must also answer a request.
     pub async fn test_by_name(
         &self,
         name: &Name,
         test_id: u64,
+        requires_response: bool,
     ) -> Result<Vec<LoginFailure>, LoginFailure> {
         let resource = self.targets.selected_resource(name)?;
         let was_suspended = request_attempts(&resource, test_id);
@@ -67,6 +69,16 @@ impl Prober {
         if was_suspended && let ResourceKind::Http(target, http) = &resource.kind {
             let time_limit = self.config.borrow().health_check.timeout;
             Box::pin(self.applications.test_password(target, http, time_limit)).await?;
+        }
+
+        // Nor does it send a request. With failing targets, the first one may not be in use.
+        if requires_response
+            && resource.application_check.is_none()
+            && failures.is_empty()
+            && let ResourceKind::Http(target, http) = &resource.kind
+        {
+            let time_limit = self.config.borrow().health_check.timeout;
+            Box::pin(self.applications.test_response(target, http, time_limit)).await?;
         }
 
         let Resource { kind, probe, .. } = resource;

@@ -26,7 +26,7 @@ impl TableRow for v1::Session {
             short_time(self.start_time),
             format_bytes(self.bytes_to_target),
             format_bytes(self.bytes_to_caller),
-            self.outcome,
+            describe_outcome(self),
             self.attempts.len()
         ]
     }
@@ -55,8 +55,9 @@ impl View for v1::Session {
                 format!("{:.1}", self.compression_ratio),
             );
         }
-        page.field("outcome", &self.outcome);
+        page.field("outcome", describe_outcome(self));
         page.field("detail", &self.message);
+        page.field("fix", &self.advice);
         page.field("trace ID", &self.trace_id);
         page.field("gateway", or(&self.gateway, "unknown"));
         let rows = self
@@ -73,6 +74,13 @@ fn describe_resource(session: &v1::Session) -> String {
     match session.resource.as_str() {
         "" => "unknown".to_owned(),
         resource => format!("{}/{resource}", session.group),
+    }
+}
+
+fn describe_outcome(session: &v1::Session) -> String {
+    match session.http_status {
+        0 => session.outcome.clone(),
+        status => format!("{} (HTTP {status})", session.outcome),
     }
 }
 

@@ -44,6 +44,9 @@ pub struct Timing {
     /// How long a condition must last, or be absent, to get an event of its own. Longer than
     /// `settle_delay`, so that a state change can name it first.
     pub condition_delay: Duration,
+    /// How long an operation must keep failing before that is an outage, which only a success ends.
+    /// The restart of a server takes less.
+    pub lasting_failure: Duration,
     /// Maximum delay before a change to the CA takes effect.
     pub ca_reload_interval: Duration,
     /// How often an agent looks for a new CA at the configured URLs that it does not use.
@@ -74,6 +77,7 @@ impl Timing {
         reconnect_grace: Duration::from_secs(60),
         settle_delay: Duration::from_secs(15),
         condition_delay: Duration::from_secs(30),
+        lasting_failure: Duration::from_secs(60),
         ca_reload_interval: Duration::from_secs(5),
         configured_url_check_interval: Duration::from_secs(300),
         login_pause: Duration::from_secs(15),
@@ -97,6 +101,7 @@ impl Timing {
         reconnect_grace: Duration::from_secs(15),
         settle_delay: Duration::from_secs(5),
         condition_delay: Duration::from_secs(12),
+        lasting_failure: Duration::from_secs(15),
         ca_reload_interval: Duration::from_secs(1),
         configured_url_check_interval: Duration::from_secs(3),
         login_pause: Duration::from_secs(3),

@@ -8,15 +8,19 @@ use crate::condition::{Condition, ConditionKind, ConditionSet, Severity};
 pub fn assess_deployment(gateways: &[Option<ConditionSet>]) -> StateReason {
     let responding = || gateways.iter().flatten();
     let total = count(gateways.iter());
-    // An offline peer is counted itself.
+    // An offline peer is counted itself, and a token is its owner's problem.
     let is_own_problem = |one: &Condition| {
-        one.kind.severity() > Severity::Info && one.kind != ConditionKind::PeerGatewayOffline
+        use ConditionKind::{PeerGatewayOffline, TokensExpiring};
+        one.kind.severity() > Severity::Info
+            && !matches!(one.kind, PeerGatewayOffline | TokensExpiring)
     };
     let impaired = total - count(responding().filter(|own| !own.iter().any(is_own_problem)));
-    let is_critical = responding().any(|own| own.severity() == Some(Severity::Critical));
+    // A gateway that is not ready has no callers to fail.
+    let is_critical =
+        responding().any(|own| own.is_ready() && own.severity() == Some(Severity::Critical));
     decide_state([
         (!responding().any(ConditionSet::is_ready)).then_some(StateReason::NoGatewayReady),
-        is_critical.then_some(StateReason::OutageImminent),
+        is_critical.then_some(StateReason::ServiceFailing),
         (impaired > 0).then_some(StateReason::GatewaysImpaired {
             impaired,
             gateways: total,
@@ -29,9 +33,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn deployment_is_critical_only_without_a_ready_gateway() {
+    fn deployment_is_critical_only_if_callers_are_affected() {
         let healthy = || Some(ConditionSet::default());
         let with = |kind| Some(ConditionSet::from_iter([Condition::new(kind, "")]));
+        let without_store = with(ConditionKind::StoreUnreachable);
+        let mut draining = without_store.clone().unwrap();
+        draining.raise(ConditionKind::StoreIsolated, "");
         let one_dead = assess_deployment(&[with(ConditionKind::PeerGatewayOffline), None]);
         assert_eq!(one_dead.to_string(), "problems at 1 of 2 gateways");
         for (gateways, severity) in [
@@ -39,7 +46,13 @@ mod tests {
                 [healthy(), with(ConditionKind::NotAccepting)],
                 Severity::Info,
             ),
+            (
+                [healthy(), with(ConditionKind::TokensExpiring)],
+                Severity::Info,
+            ),
             ([healthy(), None], Severity::Warning),
+            ([healthy(), Some(draining)], Severity::Warning),
+            ([without_store.clone(), without_store], Severity::Critical),
             (
                 [healthy(), with(ConditionKind::Isolated)],
                 Severity::Warning,

@@ -14,6 +14,8 @@ pub const MAX_EXPECTED_AGENTS: u32 = 1_000;
 pub struct GroupObservations {
     /// Every member and every agent that has enrolled.
     pub members: Vec<(MemberObservations, MemberStatus)>,
+    /// One of the group's resources has worked, now or earlier.
+    pub has_worked: bool,
     /// Agents may be serving through another gateway, whose report this one cannot use.
     pub is_view_partial: bool,
     /// Whether the group reports that it has quorum.
@@ -37,7 +39,7 @@ impl GroupObservations {
             // An enrolled agent may have been serving, in a group whose members the store lacks.
             let is_joining = self.members.iter().any(|(member, _)| member.tunnels > 0);
             match count(self.members.iter()) {
-                members @ 1.. if !is_joining => StateReason::NoAgentsServing { members },
+                members @ 1.. if !is_joining => self.without_agents(members),
                 _ => StateReason::NoAgentsJoined,
             }
         } else if self.joined().any(|(_, status)| status.is_serving()) {
@@ -52,9 +54,16 @@ impl GroupObservations {
         } else if self.is_view_partial {
             StateReason::AgentsElsewhere
         } else {
-            StateReason::NoAgentsServing { members }
+            self.without_agents(members)
         };
         Some(reason)
+    }
+
+    const fn without_agents(&self, members: u32) -> StateReason {
+        match self.has_worked {
+            true => StateReason::NoAgentsServing { members },
+            false => StateReason::NoAgentsServingYet { members },
+        }
     }
 
     /// Returns whether having only one serving agent is a finding.
@@ -99,7 +108,9 @@ pub fn group_conditions(observed: &GroupObservations) -> ConditionSet {
     let kind = match outage {
         Some(StateReason::NoAgentsJoined) => ConditionKind::NoAgents,
         Some(StateReason::Disabled) => ConditionKind::AllAgentsDrained,
-        Some(StateReason::NoAgentsServing { .. }) => ConditionKind::NoAgentsServing,
+        Some(StateReason::NoAgentsServing { .. } | StateReason::NoAgentsServingYet { .. }) => {
+            ConditionKind::NoAgentsServing
+        }
         None if !observed.quorum => ConditionKind::NoQuorum,
         _ => return conditions,
     };
@@ -109,16 +120,48 @@ pub fn group_conditions(observed: &GroupObservations) -> ConditionSet {
     conditions
 }
 
-/// Decides the state of a group from its agents and the states of its `resources`.
+/// Decides the state of a group from that of its `site`, and those of its `resources`.
 pub fn assess_group(
-    observed: &GroupObservations,
-    resources: impl Iterator<Item = StateReason> + Clone,
+    site: StateReason,
+    resources: impl Iterator<Item = StateReason>,
 ) -> StateReason {
-    let mut in_service = resources.filter(|resource| !resource.state().is_intended());
-    let count_with = |severity| count(in_service.clone().filter(|one| one.severity() == severity));
-    let failing = count_with(Severity::Critical);
-    let at_risk = count_with(Severity::Warning);
-    let are_all_down = failing > 0 && in_service.all(|one| one.state() == ServiceState::Down);
+    let (mut failing, mut degraded, mut at_risk) = (0, 0, 0);
+    let mut are_all_down = true;
+    for resource in resources {
+        let state = resource.state();
+        if state.is_intended() {
+            continue;
+        }
+
+        are_all_down &= state == ServiceState::Down;
+        match resource.severity() {
+            Severity::Critical => failing += 1,
+            Severity::Warning if state == ServiceState::AtRisk => at_risk += 1,
+            Severity::Warning => degraded += 1,
+            Severity::Info => {}
+        }
+    }
+    if failing + degraded + at_risk == 0 {
+        return site;
+    }
+
+    decide_state([
+        Some(site),
+        (failing > 0 && are_all_down).then_some(StateReason::AllResourcesDown),
+        (failing > 0).then_some(StateReason::ResourcesFailing { resources: failing }),
+        (degraded > 0).then_some(StateReason::ResourcesDegraded {
+            resources: degraded,
+        }),
+        (at_risk > 0).then_some(StateReason::ResourcesAtRisk { resources: at_risk }),
+    ])
+}
+
+/// Decides the state of a group's agents together. No resource affects it, so a broken one cannot
+/// hide that the site has failed too.
+pub fn assess_site(observed: &GroupObservations) -> StateReason {
+    if let Some(outage) = observed.outage() {
+        return outage;
+    }
 
     let members = count(observed.joined());
     let serving = count(observed.joined().filter(|(_, status)| status.is_serving()));
@@ -132,17 +175,15 @@ pub fn assess_group(
     let is_quorum_at_risk =
         voters > 0 && (reachable, voters) != (2, 2) && reachable <= voters / 2 + 1;
     let is_rolled_back = observed.raised.contains(ConditionKind::ConfigRolledBack);
+    let is_pending = observed.raised.contains(ConditionKind::ConfigPending);
     decide_state([
-        observed.outage(),
-        are_all_down.then_some(StateReason::AllResourcesDown),
-        (failing > 0).then_some(StateReason::ResourcesFailing { resources: failing }),
         (!observed.quorum).then_some(StateReason::NoQuorum),
         is_rolled_back.then_some(StateReason::ConfigRolledBack),
+        is_pending.then_some(StateReason::ConfigPending),
         (needs_failover && serving == 1).then_some(StateReason::OneAgentServing { members }),
         (needs_failover && is_quorum_at_risk)
             .then_some(StateReason::QuorumAtRisk { reachable, voters }),
         (online < expected).then_some(StateReason::FewerAgentsThanExpected { online, expected }),
-        (at_risk > 0).then_some(StateReason::ResourcesAtRisk { resources: at_risk }),
         (members == 1 && expected == 0).then_some(StateReason::SingleAgent),
         (serving < members).then_some(StateReason::SomeAgentsServing { serving, members }),
     ])
@@ -166,7 +207,7 @@ mod tests {
             .map(|observed| (observed.clone(), assess_member(observed).status));
         GroupObservations {
             members: assessed.collect(),
-
+            has_worked: true,
             quorum: true,
             ..Default::default()
         }
@@ -174,15 +215,42 @@ mod tests {
 
     #[test]
     fn group_follows_its_resources_unless_they_are_closed_on_purpose() {
-        use StateReason::{Locked, Ok, SessionsFailing, SomeTargetsDown};
+        use StateReason::{Locked, NeverWorked, Ok, SessionsFailing, SomeTargetsDown};
         let pair = group(&[serving_member(), serving_member()]);
         for (resources, reason) in [
             ([Ok, Locked], "ok"),
             ([Ok, SomeTargetsDown], "resources_at_risk"),
+            ([NeverWorked, NeverWorked], "resources_degraded"),
             ([Ok, SessionsFailing], "resources_failing"),
             ([Locked, SessionsFailing], "all_resources_down"),
         ] {
-            assert_eq!(assess_group(&pair, resources.into_iter()).as_str(), reason);
+            assert_eq!(
+                assess_group(assess_site(&pair), resources.into_iter()).as_str(),
+                reason
+            );
+        }
+    }
+
+    #[test]
+    fn site_that_has_never_worked_is_not_critical() {
+        for (has_worked, severity) in [(false, Severity::Warning), (true, Severity::Critical)] {
+            let observed = GroupObservations {
+                has_worked,
+                ..group(&[disconnected_member()])
+            };
+            assert_eq!(assess_site(&observed).severity(), severity);
+        }
+    }
+
+    #[test]
+    fn pending_config_degrades_only_a_site_that_is_serving() {
+        for (member, reason) in [
+            (serving_member(), "config_pending"),
+            (disconnected_member(), "no_agents_serving"),
+        ] {
+            let mut observed = group(&[member]);
+            observed.raised.raise(ConditionKind::ConfigPending, "");
+            assert_eq!(assess_site(&observed).as_str(), reason);
         }
     }
 
@@ -191,7 +259,7 @@ mod tests {
         let mut member = serving_member();
         member.reported.raise(ConditionKind::Paused, "");
         let observed = group(&[member, disconnected_member()]);
-        assert_eq!(assess_group(&observed, [].into_iter()), StateReason::Paused);
+        assert_eq!(assess_site(&observed), StateReason::Paused);
         assert!(group_conditions(&observed).is_empty());
     }
 
@@ -282,7 +350,7 @@ mod tests {
             ),
         ];
         for (observed, status, reason) in table {
-            let assessed = assess_group(&observed, [].into_iter());
+            let assessed = assess_site(&observed);
             assert_eq!(
                 (assessed.state(), assessed.to_string().as_str()),
                 (status, reason)
@@ -342,7 +410,7 @@ mod tests {
                 expected_agents,
                 ..group(&members)
             };
-            let assessed = assess_group(&observed, [].into_iter());
+            let assessed = assess_site(&observed);
             let is_raised =
                 group_conditions(&observed).contains(ConditionKind::FewerAgentsThanExpected);
             assert_eq!(

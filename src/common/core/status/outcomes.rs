@@ -1,288 +1,210 @@
-//! What the callers of one resource have recently experienced.
+//! Whether one kind of operation has recently passed or failed, such as opening a resource's
+//! sessions.
 //!
-//! Each gateway keeps an [`OutcomeWindow`] of its own callers' sessions. Their summaries are merged
-//! before they are judged, so all gateways come to the same result. Times are seconds on a monotonic
-//! clock, and a summary holds only ages, so the gateways' clocks need not agree.
+//! There are two rules, one for each amount of traffic:
+//!
+//! - **Many operations:** nearly all of those in the last 15 seconds have failed.
+//! - **Few operations:** several in a row have failed, over a longer time than a restart takes.
+//!
+//! Each gateway records its own operations, and merges those of its peers before it judges them.
+//! Times are Unix seconds by the store's clock.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::StateReason;
+use crate::{group::timing::Timing, message_formatting::truncate};
 
-/// How long every session counts.
-const WINDOW_S: u64 = 12;
-/// With little traffic, a failure counts until this many seconds with sessions have followed it.
-const SPARSE_SLOTS: usize = 8;
-/// Sessions that are further apart say nothing about each other.
-const MAX_AGE_S: u64 = 300;
-/// Failures have ended after a pause of twice their longest one so far, and of at least this.
-const MIN_RECOVERY_S: u64 = 5;
-/// Failures must fall in this many different seconds. A crash fails many sessions, but only once.
-const MIN_FAILING_SECONDS: u32 = 3;
-/// How many of the latest callers are remembered, with and without failures.
-const MAX_CALLERS: usize = 4;
+/// How long an operation counts toward the share of failures.
+const WINDOW_S: u64 = 15;
+/// In how many different seconds of the window failures must fall. A crash fails many operations,
+/// but only once.
+const MIN_SECONDS_FOR_MOST: usize = 3;
+const MIN_SECONDS_FOR_NEARLY_ALL: usize = 5;
+/// How many failures in a row can be an outage.
+const MIN_STREAK_LENGTH: u32 = 3;
+/// Maximum length of an error message, in bytes.
+const MAX_ERROR_LEN: usize = 300;
 
-/// What a session says about its resource. The text is a code such as `target_reset`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CallerOutcome {
-    /// The target responded. `has_sent` is whether the caller had sent anything by then.
-    Answered { has_sent: bool },
-    /// The caller waited in vain. That is a failure if the target has responded in such a case.
-    Unanswered { has_sent: bool },
-    /// The target responded after the caller had given up, so its silence is a failure.
-    Late,
-    /// The caller has closed its side before the response, and may or may not be listening.
-    Unclear,
-    /// The session failed, whatever the caller had sent.
-    Unserved(&'static str),
-    /// The session failed, possibly because of the caller's request.
-    Failed(&'static str),
-    /// A session that was [`Self::Answered`] has been reset. Some servers close connections that
-    /// way, so the caller may not have noticed.
-    Reset,
+/// How many operations fail.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FailureLevel {
+    /// Half at most, or too few to tell.
+    Few,
+    /// More than half.
+    Most,
+    /// At least nine in ten.
+    NearlyAll,
+}
+
+/// The recent results of one kind of operation. Its size is bounded.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Outcomes {
+    /// The seconds of the window that had operations.
+    recent: BTreeMap<u64, Counts>,
+    streak: Option<Streak>,
+    last_pass_s: Option<u64>,
+    last_failure_s: Option<u64>,
+    last_error: String,
+    /// Failures up to this time no longer count.
+    forgotten_s: Option<u64>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-struct OutcomeCounts {
-    sessions: u32,
-    /// Includes `unserved`.
+struct Counts {
+    passed: u32,
     failed: u32,
-    unserved: u32,
-    unanswered: u32,
-    reset: u32,
 }
 
-/// The recent sessions of one resource at one gateway. Its size is bounded.
-#[derive(Debug, Default)]
-pub struct OutcomeWindow {
-    /// The seconds that had sessions, oldest first.
-    slots: VecDeque<(u64, OutcomeCounts)>,
-    /// When each caller last had a success, and a failure.
-    served: BTreeMap<u64, u64>,
-    failing: BTreeMap<u64, u64>,
-    failing_since_s: u64,
-    last_error: &'static str,
-    has_answered: bool,
-    speaks_first: bool,
+/// The failures since the last pass.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct Streak {
+    since_s: u64,
+    length: u32,
 }
 
-/// The recent sessions of one resource at one or more gateways.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct OutcomeSummary {
-    counts: OutcomeCounts,
-    /// The number of seconds with failures, or 0 if they have ended.
-    failing_seconds: u32,
-    failing_for_s: u64,
-    /// The age of each caller's last success, and failure.
-    served: BTreeMap<u64, u64>,
-    failing: BTreeMap<u64, u64>,
-    last_error: String,
-}
-
-impl OutcomeCounts {
-    const fn has_failures(self) -> bool {
-        self.failed > 0 || self.unanswered > 0 || self.reset > 0
-    }
-
-    fn add(&mut self, other: Self) {
-        self.sessions = self.sessions.saturating_add(other.sessions);
+impl Counts {
+    const fn add(&mut self, other: Self) {
+        self.passed = self.passed.saturating_add(other.passed);
         self.failed = self.failed.saturating_add(other.failed);
-        self.unserved = self.unserved.saturating_add(other.unserved);
-        self.unanswered = self.unanswered.saturating_add(other.unanswered);
-        self.reset = self.reset.saturating_add(other.reset);
     }
 }
 
-impl OutcomeWindow {
-    /// Records a session. `caller` is a hash that is the same at every gateway.
-    pub fn record(&mut self, caller: u64, outcome: CallerOutcome, now_s: u64) {
-        let mut counts = OutcomeCounts {
-            sessions: (outcome != CallerOutcome::Reset).into(),
-            ..OutcomeCounts::default()
-        };
-        match outcome {
-            CallerOutcome::Answered { has_sent } => {
-                self.has_answered = true;
-                self.speaks_first = !has_sent;
-            }
-            // A pool has opened the connection, and not used it.
-            CallerOutcome::Unanswered { has_sent: false } if !self.speaks_first => return,
-            CallerOutcome::Late => {
-                self.has_answered = true;
-                return;
-            }
-            CallerOutcome::Unclear => counts.unanswered = 1,
-            CallerOutcome::Unanswered { .. } if !self.has_answered => counts.unanswered = 1,
-            CallerOutcome::Unanswered { .. } => {
-                return self.record(caller, CallerOutcome::Failed("no_response"), now_s);
-            }
-            CallerOutcome::Unserved(error) | CallerOutcome::Failed(error) => {
-                counts.failed = 1;
-                counts.unserved = matches!(outcome, CallerOutcome::Unserved(_)).into();
-                self.last_error = error;
-            }
-            CallerOutcome::Reset => counts.reset = 1,
-        }
+impl Outcomes {
+    pub fn record_pass(&mut self, now_s: u64) {
         self.expire(now_s);
-        if !counts.has_failures() {
-            remember_caller(&mut self.served, caller, now_s);
-        } else {
-            if self.failing.is_empty() {
-                self.failing_since_s = now_s;
-            }
-            remember_caller(&mut self.failing, caller, now_s);
-        }
-        match self.slots.back_mut() {
-            Some((second, slot)) if *second == now_s => slot.add(counts),
-            _ => self.slots.push_back((now_s, counts)),
-        }
+        self.recent.entry(now_s).or_default().passed += 1;
+        self.last_pass_s = Some(now_s);
+        self.streak = None;
     }
 
-    /// Returns `None` if there has been no session for five minutes.
-    pub fn summarize(&mut self, now_s: u64) -> Option<OutcomeSummary> {
+    pub fn record_failure(&mut self, error: &str, now_s: u64) {
         self.expire(now_s);
-        let to_ages = |callers: &BTreeMap<u64, u64>| -> BTreeMap<u64, u64> {
-            let ages = callers.iter().map(|(caller, at_s)| (*caller, now_s - at_s));
-            ages.filter(|(_, age_s)| *age_s <= MAX_AGE_S).collect()
-        };
-        let mut summary = OutcomeSummary {
-            served: to_ages(&self.served),
-            failing: to_ages(&self.failing),
-            last_error: self.last_error.to_owned(),
-            ..OutcomeSummary::default()
-        };
-        let mut failed_at_s = None;
-        let mut recovery_s = MIN_RECOVERY_S;
-        for &(second, counts) in &self.slots {
-            summary.counts.add(counts);
-            if counts.has_failures() {
-                let pause_s = second - failed_at_s.replace(second).unwrap_or(second);
-                recovery_s = recovery_s.max(2 * pause_s);
-                summary.failing_seconds += 1;
-                summary.failing_for_s = now_s - self.failing_since_s;
-            }
-        }
-        if failed_at_s.is_some_and(|at_s| now_s - at_s > recovery_s) {
-            // These failures must not add to those that a peer has now.
-            summary.counts = OutcomeCounts {
-                sessions: summary.counts.sessions - summary.counts.failed,
-                ..OutcomeCounts::default()
-            };
-            summary.failing_seconds = 0;
-        }
-        (!summary.served.is_empty() || !summary.failing.is_empty()).then_some(summary)
+        self.recent.entry(now_s).or_default().failed += 1;
+        self.last_failure_s = Some(now_s);
+        self.last_error = truncate(error, MAX_ERROR_LEN).into_owned();
+
+        let streak = self.streak.get_or_insert(Streak {
+            since_s: now_s,
+            length: 0,
+        });
+        streak.length = streak.length.saturating_add(1);
     }
 
-    fn expire(&mut self, now_s: u64) {
-        let is_idle = self
-            .slots
-            .back()
-            .is_some_and(|(second, _)| now_s - second > MAX_AGE_S);
-        while let Some(&(second, counts)) = self.slots.front()
-            && now_s - second >= WINDOW_S
-            && (is_idle || !counts.has_failures() || self.slots.len() > SPARSE_SLOTS)
-        {
-            self.slots.pop_front();
-            self.failing.retain(|_, at_s| *at_s > second);
+    /// Drops the seconds that have left the window, or that lie ahead because the clock was set
+    /// back.
+    pub fn expire(&mut self, now_s: u64) {
+        self.recent
+            .retain(|second, _| second.abs_diff(now_s) < WINDOW_S);
+
+        for time_s in [&mut self.last_pass_s, &mut self.forgotten_s] {
+            time_s.take_if(|time_s| *time_s > now_s + WINDOW_S);
         }
     }
-}
 
-fn remember_caller(callers: &mut BTreeMap<u64, u64>, caller: u64, now_s: u64) {
-    callers.insert(caller, now_s);
-    if callers.len() > MAX_CALLERS
-        && let Some((&oldest, _)) = callers.iter().min_by_key(|(_, at_s)| **at_s)
-    {
-        callers.remove(&oldest);
+    /// Stops counting the failures up to `time_s`, because they have another explanation or have
+    /// been repaired.
+    pub fn forget_failures_until(&mut self, time_s: u64) {
+        self.forgotten_s = self.forgotten_s.max(Some(time_s));
+        self.streak.take_if(|streak| streak.since_s <= time_s);
+        for (_, counts) in self.recent.range_mut(..=time_s) {
+            counts.failed = 0;
+        }
     }
-}
 
-impl OutcomeSummary {
-    /// Adds another gateway's sessions.
+    /// Ends the failures that another gateway has seen a pass after, or has forgotten.
+    pub fn learn_from(&mut self, other: &Self) {
+        if let Some(passed_s) = other.last_pass_s {
+            self.streak.take_if(|streak| streak.since_s < passed_s);
+        }
+        if let Some(forgotten_s) = other.forgotten_s {
+            self.forget_failures_until(forgotten_s);
+        }
+    }
+
+    /// Adds another gateway's operations.
     pub fn merge(&mut self, other: &Self) {
-        self.counts.add(other.counts);
-        self.failing_seconds = self.failing_seconds.saturating_add(other.failing_seconds);
-        self.failing_for_s = self.failing_for_s.max(other.failing_for_s);
-        if other.has_ongoing_failures() {
-            self.last_error.clone_from(&other.last_error);
+        let mut other = other.clone();
+        other.learn_from(self);
+        self.learn_from(&other);
+
+        for (second, counts) in other.recent {
+            self.recent.entry(second).or_default().add(counts);
         }
-        for (own, theirs) in [
-            (&mut self.served, &other.served),
-            (&mut self.failing, &other.failing),
-        ] {
-            for (&caller, &age_s) in theirs {
-                let known_s = own.entry(caller).or_insert(age_s);
-                *known_s = age_s.min(*known_s);
-            }
+        self.streak = match (self.streak, other.streak) {
+            (Some(own), Some(theirs)) => Some(Streak {
+                since_s: own.since_s.min(theirs.since_s),
+                length: own.length.saturating_add(theirs.length),
+            }),
+            (own, theirs) => own.or(theirs),
+        };
+        self.last_pass_s = self.last_pass_s.max(other.last_pass_s);
+        if other.last_failure_s > self.last_failure_s {
+            self.last_failure_s = other.last_failure_s;
+            self.last_error = other.last_error;
         }
     }
 
-    /// Returns whether any failure is recent enough to count.
-    pub const fn has_ongoing_failures(&self) -> bool {
-        self.failing_seconds > 0
+    pub const fn last_pass_s(&self) -> Option<u64> {
+        self.last_pass_s
     }
 
-    /// Returns whether the latest session succeeded, and did so within the last `period_s` seconds.
-    pub fn has_succeeded_within(&self, period_s: u64) -> bool {
-        let limit_s = self.failing.values().copied().fold(period_s, u64::min);
-        self.served.values().any(|age_s| *age_s < limit_s)
+    pub const fn last_failure_s(&self) -> Option<u64> {
+        self.last_failure_s
     }
 
-    /// Returns what the sessions hold against the resource, unless none has failed within the last
-    /// `period_s` seconds.
-    pub fn judge(&self, period_s: u64) -> Option<StateReason> {
-        let last_age_s = *self.failing.values().min()?;
-        // Several gateways can each count the same second.
-        let span_s = self.failing_for_s.saturating_sub(last_age_s) + 1;
-        if span_s.min(self.failing_seconds.into()) < u64::from(MIN_FAILING_SECONDS)
-            || last_age_s >= period_s
+    pub fn last_error(&self) -> &str {
+        &self.last_error
+    }
+
+    /// Returns whether any failure still counts.
+    pub fn has_failures(&self) -> bool {
+        self.streak.is_some() || self.failing_seconds() > 0
+    }
+
+    /// Returns the number of seconds in the window that had failures.
+    pub fn failing_seconds(&self) -> usize {
+        let seconds = self.recent.values();
+        seconds.filter(|counts| counts.failed > 0).count()
+    }
+
+    /// Returns when the failures began, if nothing has passed since and they have gone on for too
+    /// long to be a restart. Only a pass ends that, however long it takes.
+    pub fn failing_since_s(&self) -> Option<u64> {
+        let streak = self.streak?;
+        let duration_s = self.last_failure_s?.saturating_sub(streak.since_s);
+        if streak.length < MIN_STREAK_LENGTH
+            || duration_s < Timing::current().lasting_failure.as_secs()
         {
             return None;
         }
-        let mut counts = self.counts;
-        if self.are_callers_at_fault() {
-            counts.failed = counts.unserved;
-            counts.reset = 0;
+        Some(streak.since_s)
+    }
+
+    /// Judges the operations as of the last [`Self::expire`].
+    pub fn failure_level(&self) -> FailureLevel {
+        if self.failing_since_s().is_some() {
+            return FailureLevel::NearlyAll;
         }
-        let half = counts.sessions / 2;
-        // Only a recent success shows that the target still works for the other callers.
-        let is_in_doubt = self.counts.failed > half
-            && self
-                .served
-                .values()
-                .all(|age_s| *age_s >= WINDOW_S.min(self.failing_for_s));
-        let reasons = [
-            (counts.failed > half).then_some(StateReason::SessionsFailing),
-            (counts.failed > half / 2 && counts.failed >= MIN_FAILING_SECONDS)
-                .then_some(StateReason::SomeSessionsFailing),
-            (counts.reset > half).then_some(StateReason::SessionsReset),
-            is_in_doubt.then_some(StateReason::SomeCallersFailing),
-            (counts.unanswered > half).then_some(StateReason::SessionsUnanswered),
-        ];
-        reasons.into_iter().flatten().min()
+
+        let Counts { passed, failed } = self.total();
+        let seconds = self.failing_seconds();
+        if seconds >= MIN_SECONDS_FOR_NEARLY_ALL && failed / 9 >= passed {
+            FailureLevel::NearlyAll
+        } else if seconds >= MIN_SECONDS_FOR_MOST && failed > passed {
+            FailureLevel::Most
+        } else {
+            FailureLevel::Few
+        }
     }
 
-    /// Returns the evidence, such as `9 of 10 recent sessions failed (last error: reset)`.
-    pub fn describe_failures(&self) -> String {
-        let OutcomeCounts {
-            sessions, failed, ..
-        } = self.counts;
-        let error = &self.last_error;
-        format!("{failed} of {sessions} recent sessions failed (last error: {error})")
-    }
-
-    /// Returns whether a few callers have all the failures, while as many others are served.
-    fn are_callers_at_fault(&self) -> bool {
-        // If a caller that used to work fails, the target may have changed. Only a later success
-        // rules that out.
-        let has_regressed = self.failing.keys().any(|one| self.served.contains_key(one));
-        let controls = self.served.iter().filter(|(caller, age_s)| {
-            (!has_regressed || **age_s < self.failing_for_s) && !self.failing.contains_key(*caller)
-        });
-        self.failing.len() < MAX_CALLERS && self.failing.len() <= controls.count()
+    fn total(&self) -> Counts {
+        let mut total = Counts::default();
+        for counts in self.recent.values() {
+            total.add(*counts);
+        }
+        total
     }
 }
 

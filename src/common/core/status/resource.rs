@@ -1,22 +1,26 @@
 //! The state of a resource.
 
-use super::{OutcomeSummary, StateReason, decide_state};
+use super::{
+    FailureLevel, ResourceHistory, ServiceState, SessionOutcomes, StateReason, decide_state,
+};
 
 /// How long a successful session stands for a resource without a passing health check, in seconds.
 const SUCCESS_TTL_S: u64 = 60;
-/// How much older a peer gateway's session can be than its report says, in seconds.
-const REPORT_DELAY_S: u64 = 3;
 
 /// What a gateway knows about a resource, apart from its sessions.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ResourceObservations {
     /// Why the whole group serves nothing, if it does not.
     pub group_outage: Option<StateReason>,
+    /// A hash of the resource's targets, which is the same at every gateway.
+    pub target_digest: u64,
     pub is_locked: bool,
     pub is_in_conflict: bool,
     /// The port is not listening on some gateway.
     pub has_port_error: bool,
     pub has_health_checks: bool,
+    /// An agent has reported a passed health check to this gateway itself.
+    pub has_passed_check: bool,
     /// One of several targets is down.
     pub has_down_target: bool,
     /// See [`super::GroupObservations::is_view_partial`].
@@ -56,20 +60,34 @@ impl ResourceObservations {
 }
 
 /// Decides the state of a resource. Sessions outrank health checks, unless they are older:
-/// [`ResourceObservations::expected_outage`] last changed `unchanged_for_s` seconds ago.
+/// [`ResourceObservations::expected_outage`] last changed at `expected_since_s`. Times are Unix
+/// seconds.
 pub fn assess_resource(
     observed: &ResourceObservations,
-    sessions: &OutcomeSummary,
-    unchanged_for_s: u64,
+    sessions: &SessionOutcomes,
+    history: Option<&ResourceHistory>,
+    expected_since_s: u64,
+    now_s: u64,
 ) -> StateReason {
-    let period_s = unchanged_for_s.saturating_sub(REPORT_DELAY_S);
-    let has_succeeded = sessions.has_succeeded_within(period_s.min(SUCCESS_TTL_S));
+    let last_success_s = sessions.last_success_s();
+    let oldest_relevant_s = expected_since_s.max(now_s.saturating_sub(SUCCESS_TTL_S));
+    let has_succeeded =
+        last_success_s > Some(oldest_relevant_s) && last_success_s >= sessions.last_failure_s();
     let outage = match observed.expected_outage() {
         Some(StateReason::HealthChecksFailing) if has_succeeded => {
             Some(StateReason::OnlyHealthChecksFailing)
         }
         outage => outage,
     };
+
+    let has_recorded_outage = history.is_some_and(|history| history.outage.is_some());
+    let failures = match sessions.failure_level() {
+        _ if has_recorded_outage => Some(StateReason::SessionsFailing),
+        FailureLevel::NearlyAll => Some(StateReason::SessionsFailing),
+        FailureLevel::Most => Some(StateReason::SomeSessionsFailing),
+        FailureLevel::Few => None,
+    };
+
     let unknown = match observed.has_health_checks {
         true => StateReason::NotChecked,
         false => StateReason::HealthChecksOff,
@@ -78,47 +96,55 @@ pub fn assess_resource(
     let members = observed.selected;
     let has_lost_failover =
         observed.needs_failover && members > 1 && observed.usable <= 1 && outage.is_none();
-    decide_state([
+    let reason = decide_state([
         outage,
-        sessions.judge(period_s),
+        failures,
         has_lost_failover.then_some(StateReason::OneAgentServing { members }),
         observed
             .has_down_target
             .then_some(StateReason::SomeTargetsDown),
         (observed.lacks_peer_reports && !has_succeeded).then_some(StateReason::SessionsElsewhere),
         (observed.passing == 0 && !has_succeeded).then_some(unknown),
-    ])
+    ]);
+
+    // Somebody is still setting it up, and nobody depends on it yet.
+    let is_own_outage =
+        reason.state() == ServiceState::Down && observed.group_outage != Some(reason);
+    if is_own_outage && history.is_none() {
+        return StateReason::NeverWorked;
+    }
+    reason
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::{CallerOutcome, OutcomeWindow};
+    use crate::status::{
+        ResponseClass, SessionEvent,
+        testing::{healthy_resource, sessions_with},
+    };
 
-    fn sessions(outcome: CallerOutcome) -> OutcomeSummary {
-        let mut window = OutcomeWindow::default();
-        (0..5).for_each(|second| window.record(1, outcome, second));
-        window.summarize(5).unwrap()
+    const NOW_S: u64 = 100;
+
+    fn responses(status: u16) -> SessionOutcomes {
+        let event = SessionEvent::Responded(ResponseClass::from_http_status(status), "");
+        sessions_with(event, NOW_S - 10..NOW_S - 2)
+    }
+
+    fn failing_checks() -> ResourceObservations {
+        ResourceObservations {
+            passing: 0,
+            failing: 2,
+            usable: 0,
+            ..healthy_resource()
+        }
     }
 
     #[test]
     fn intent_outranks_sessions_which_outrank_older_health_checks() {
-        let up = ResourceObservations {
-            has_health_checks: true,
-            needs_failover: true,
-            selected: 2,
-            enabled: 2,
-            serving: 2,
-            passing: 2,
-            usable: 2,
-            ..Default::default()
-        };
+        let up = healthy_resource();
         let overdue = ResourceObservations { passing: 0, ..up };
-        let down = ResourceObservations {
-            failing: 2,
-            usable: 0,
-            ..overdue
-        };
+        let down = failing_checks();
         let ejected = ResourceObservations { usable: 1, ..up };
         let locked = ResourceObservations {
             is_locked: true,
@@ -129,25 +155,39 @@ mod tests {
             is_view_partial: true,
             ..overdue
         };
-        let none = &OutcomeSummary::default();
-        let good = &sessions(CallerOutcome::Answered { has_sent: true });
-        let bad = &sessions(CallerOutcome::Failed("reset"));
-        for (observed, sessions, unchanged_for_s, reason) in [
-            (up, none, 60, "ok"),
-            (up, bad, 60, "sessions_failing"),
-            (up, bad, 1, "ok"),
-            (down, none, 60, "health_checks_failing"),
-            (down, good, 60, "only_health_checks_failing"),
-            (down, good, 1, "health_checks_failing"),
-            (overdue, none, 60, "not_checked"),
-            (overdue, good, 60, "ok"),
-            (ejected, good, 60, "one_agent_serving"),
-            (locked, bad, 60, "locked"),
-            (elsewhere, none, 60, "agents_elsewhere"),
-            (elsewhere, bad, 60, "sessions_failing"),
+        let none = &SessionOutcomes::default();
+        let [good, errors, bad] = &[200, 500, 503].map(responses);
+        let worked = ResourceHistory::default();
+        for (observed, sessions, since_s, reason) in [
+            (up, none, 0, "ok"),
+            (up, errors, 0, "ok"),
+            (up, bad, 0, "sessions_failing"),
+            (down, none, 0, "health_checks_failing"),
+            (down, errors, 0, "health_checks_failing"),
+            (down, good, 0, "only_health_checks_failing"),
+            (down, good, NOW_S - 1, "health_checks_failing"),
+            (overdue, none, 0, "not_checked"),
+            (overdue, good, 0, "ok"),
+            (ejected, good, 0, "one_agent_serving"),
+            (locked, bad, 0, "locked"),
+            (elsewhere, none, 0, "agents_elsewhere"),
+            (elsewhere, bad, 0, "sessions_failing"),
         ] {
-            let assessed = assess_resource(&observed, sessions, unchanged_for_s);
+            let assessed = assess_resource(&observed, sessions, Some(&worked), since_s, NOW_S);
             assert_eq!(assessed.as_str(), reason, "{observed:?}");
         }
+    }
+
+    #[test]
+    fn resource_that_has_never_worked_has_no_outage_of_its_own() {
+        let assess = |observed| assess_resource(&observed, &responses(503), None, 0, NOW_S);
+        assert_eq!(assess(failing_checks()), StateReason::NeverWorked);
+
+        let site_down = StateReason::NoAgentsServing { members: 2 };
+        let offline = ResourceObservations {
+            group_outage: Some(site_down),
+            ..failing_checks()
+        };
+        assert_eq!(assess(offline), site_down);
     }
 }

@@ -30,7 +30,7 @@ pub enum ServiceState {
     AtRisk,
     /// Some sessions fail, or changes are blocked.
     Degraded,
-    /// Most or all sessions fail.
+    /// Nearly all sessions fail.
     Down,
 }
 
@@ -97,16 +97,21 @@ state_reasons! {
     NoGatewayReady: Down Critical "no_gateway_ready", "no gateway is ready";
     NoAgentsServing { members }: Down Critical "no_agents_serving",
         "0 of {} available", pluralize(members, "agent", "agents");
+    // The same, at a site that is still being set up.
+    NoAgentsServingYet { members }: Down Warning "no_agents_serving",
+        "0 of {} available", pluralize(members, "agent", "agents");
     ConfigConflict: Down Critical "config_conflict", "closed after a restore: check its settings and save them again";
     NoSelectedAgent: Down Critical "no_selected_agent", "none of the selected agents is serving";
     PortUnavailable: Down Critical "port_unavailable", "port is not listening";
     HealthChecksFailing: Down Critical "health_checks_failing", "health checks fail on every agent";
-    SessionsFailing: Down Critical "sessions_failing", "most sessions are failing";
+    SessionsFailing: Down Critical "sessions_failing", "nearly all sessions fail";
     AllResourcesDown: Down Critical "all_resources_down", "no resource is available";
-    SomeSessionsFailing: Degraded Critical "some_sessions_failing", "many sessions are failing";
     ResourcesFailing { resources }: Degraded Critical "resources_failing",
         "{} failing", count_resources(resources);
-    OutageImminent: AtRisk Critical "outage_imminent", "a gateway is about to fail its callers";
+    ServiceFailing: Degraded Critical "service_failing", "a part of the service fails, or is about to";
+
+    // Callers would fail, but there are none yet.
+    NeverWorked: Down Warning "never_worked", "has never worked";
 
     // What follows would be a guess without the agents' reports.
     AgentsElsewhere: Unknown Info "agents_elsewhere",
@@ -114,7 +119,10 @@ state_reasons! {
 
     NoQuorum: Degraded Warning "no_quorum", "no quorum: sessions continue, but config changes are rejected";
     ConfigRolledBack: Degraded Warning "config_rolled_back", "config went back in time";
-    SessionsReset: Degraded Warning "sessions_reset", "most sessions are reset after the target has responded";
+    ConfigPending: Degraded Warning "config_pending", "sessions continue, but config changes do not take effect";
+    SomeSessionsFailing: Degraded Warning "some_sessions_failing", "most sessions fail";
+    ResourcesDegraded { resources }: Degraded Warning "resources_degraded",
+        "{} degraded or not set up", count_resources(resources);
     GatewaysImpaired { impaired, gateways }: Degraded Warning "gateways_impaired",
         "problems at {impaired} of {}", pluralize(gateways, "gateway", "gateways");
     OneAgentServing { members }: AtRisk Warning "one_agent_serving", "only 1 of {members} agents available";
@@ -129,10 +137,6 @@ state_reasons! {
 
     // No redundancy was lost, so there is nothing to repair.
     SingleAgent: AtRisk Info "single_agent", "only one agent, so there is no failover";
-    SomeCallersFailing: Unknown Info "some_callers_failing",
-        "a few callers fail, and those that were served have not called since";
-    SessionsUnanswered: Unknown Info "sessions_unanswered",
-        "callers close before any response, which is normal only for some protocols";
     SessionsElsewhere: Unknown Info "sessions_elsewhere",
         "its callers may use another gateway, whose report is unavailable";
     HealthChecksOff: Unknown Info "health_checks_off", "health checks are off, and no session has succeeded recently";

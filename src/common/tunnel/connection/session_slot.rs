@@ -2,21 +2,17 @@
 
 use std::{
     sync::{
-        Arc, OnceLock, Weak,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        Arc, Weak,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     task::Waker,
     time::Instant,
 };
 
-use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::{FirstRead, SessionError, bundle_state::now};
 use crate::frame::OpenResult;
-
-/// The size of what a client may send as it gives up, such as a TLS alert, in bytes.
-const MAX_FAREWELL_LEN: usize = 32;
 
 /// Live byte counts of a session.
 #[derive(Debug, Default)]
@@ -24,9 +20,7 @@ pub struct SessionMeter {
     sent: AtomicU64,
     pub(super) received: AtomicU64,
     pub(super) compressed: AtomicU64,
-    /// When the application last sent a part of its first request.
-    requested_at: Mutex<Option<Instant>>,
-    pub(super) finished_at: OnceLock<Instant>,
+    pub(super) is_finished: AtomicBool,
 }
 
 impl SessionMeter {
@@ -48,25 +42,11 @@ impl SessionMeter {
 
     /// Whether the application has closed its sending direction.
     pub fn is_finished(&self) -> bool {
-        self.finished_at().is_some()
-    }
-
-    /// When the application closed its sending direction.
-    pub fn finished_at(&self) -> Option<Instant> {
-        self.finished_at.get().copied()
-    }
-
-    /// When the application last sent data before it had received any. A few trailing bytes do not
-    /// count.
-    pub fn requested_at(&self) -> Option<Instant> {
-        *self.requested_at.lock()
+        self.is_finished.load(Relaxed)
     }
 
     pub(super) fn count_sent(&self, count: usize) {
-        let is_first = self.sent.fetch_add(count as u64, Relaxed) == 0;
-        if self.received() == 0 && (is_first || count > MAX_FAREWELL_LEN) {
-            *self.requested_at.lock() = Some(now());
-        }
+        self.sent.fetch_add(count as u64, Relaxed);
     }
 }
 

@@ -450,7 +450,7 @@ impl SessionStream {
 
     /// Closes the sending direction once the queued bytes are sent.
     pub fn finish(&self) {
-        self.meter.finished_at.get_or_init(now);
+        self.meter.is_finished.store(true, Relaxed);
         self.shared
             .with_session(self.session, |state| state.bundle.finish(self.session));
     }

@@ -13,8 +13,10 @@ use warren_api::v1::{
 use warren_core::{
     config::{LoginProtocol, ResourceType},
     limits::quota::Quota,
+    status::SessionEvent,
 };
-use warren_problem::{Problem, RpcResult};
+use warren_fleet::metrics::count_lease_request;
+use warren_problem::{NO_PORT_AVAILABLE, Problem, QUOTA_EXCEEDED, RpcResult};
 use warren_store::{DedicatedPort, ResourceGrant};
 
 use super::{
@@ -41,7 +43,7 @@ impl Leases for AdminServices {
         if name.is_empty() {
             *name = format!("lease-{:016x}", rand::random::<u64>());
         }
-        self.run_change(request, create_lease, |params| params.name.clone())
+        self.run_change(request, create_and_report, |params| params.name.clone())
             .await
     }
 
@@ -54,7 +56,49 @@ impl Leases for AdminServices {
     }
 }
 
-async fn create_lease(api: ScopedApi, params: CreateLeaseRequest) -> Result<CallerToken, Problem> {
+/// Creates a lease, and reports the result for the gateway's status.
+async fn create_and_report(
+    api: ScopedApi,
+    params: CreateLeaseRequest,
+) -> Result<CallerToken, Problem> {
+    let has_port = params.dedicated_port;
+    let result = create_lease(&api, params).await;
+
+    let health = api.context.registry.health();
+    match &result {
+        Ok(_) => {
+            count_lease_request("ok");
+            health.record_lease_result(has_port, Ok(()));
+        }
+        Err(problem) if is_gateway_at_fault(problem) => {
+            count_lease_request("failed");
+            health.record_lease_result(has_port, Err(&problem.message));
+        }
+        // One customer's mistake or quota must not page for the whole service.
+        Err(_) => count_lease_request("refused"),
+    }
+    result
+}
+
+fn is_gateway_at_fault(problem: &Problem) -> bool {
+    use Code::{DeadlineExceeded, Internal, Unavailable};
+    matches!(problem.code, Unavailable | DeadlineExceeded | Internal)
+        || problem.reason == NO_PORT_AVAILABLE
+}
+
+/// Counts a lease that a quota has refused as a rejected caller of its resource.
+fn report_exceeded_quota(api: &ScopedApi, grant: &ResourceGrant, problem: &Problem) {
+    if problem.reason == QUOTA_EXCEEDED
+        && let Some(resource) = &grant.resource
+    {
+        let event = SessionEvent::Rejected(QUOTA_EXCEEDED);
+        api.context
+            .registry
+            .record_session_event(grant.group, resource, event);
+    }
+}
+
+async fn create_lease(api: &ScopedApi, params: CreateLeaseRequest) -> Result<CallerToken, Problem> {
     let name = parse_caller_name(&params.name)?;
     // For other callers, no TTL means that the token never expires.
     if validate::duration_seconds("ttl", params.ttl, MAX_LEASE_LIFETIME)?.unwrap_or(0) == 0 {
@@ -65,22 +109,27 @@ async fn create_lease(api: ScopedApi, params: CreateLeaseRequest) -> Result<Call
         return Err(Problem::invalid_field("resource", message));
     }
     let resources = slice::from_ref(&params.resource);
-    let mut groups = find_groups_granted_by_id(&api, resources).await?;
-    let scope = find_caller_scope(&api, &params.customer, &groups).await?;
-    let grant = parse_grant(&api, "resource", &params.resource, &scope, &mut groups).await?;
-    let needs_verifier = may_be_postgres(&api, &grant);
-    let (mut lease, token) = new_caller(&api, name, scope, vec![grant], params.ttl)?;
+    let mut groups = find_groups_granted_by_id(api, resources).await?;
+    let scope = find_caller_scope(api, &params.customer, &groups).await?;
+    let grant = parse_grant(api, "resource", &params.resource, &scope, &mut groups).await?;
+    let needs_verifier = may_be_postgres(api, &grant);
+    let (mut lease, token) = new_caller(api, name, scope, vec![grant.clone()], params.ttl)?;
     lease.is_lease = true;
     lease.dedicated_port = parse_port_sources(params.dedicated_port, &params.allowed_networks)?;
-    api.check_quota(Quota::Callers, 1).await?;
+    let report = |problem: &Problem| report_exceeded_quota(api, &grant, problem);
+    api.check_quota(Quota::Callers, 1)
+        .await
+        .inspect_err(report)?;
     // PBKDF2 would be the largest cost of any other lease.
     if needs_verifier {
         lease.scram_verifier = Some(derive_scram_verifier(&token).await?);
     }
     let respond =
-        |ports: &[DedicatedPort]| build_token_response(&api, &lease, &groups, ports, token.clone());
+        |ports: &[DedicatedPort]| build_token_response(api, &lease, &groups, ports, token.clone());
     let stage = |ports: &[DedicatedPort]| stage_response(&respond(ports), ChangeKind::Lease);
-    let ports = save_new_caller(&api, &lease, resources, &stage).await?;
+    let ports = save_new_caller(api, &lease, resources, &stage)
+        .await
+        .inspect_err(report)?;
     Ok(respond(&ports))
 }
 

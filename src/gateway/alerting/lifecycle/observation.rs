@@ -170,21 +170,31 @@ fn collect_conditions(
     names: &BTreeMap<AgentId, Name>,
 ) -> KeyedConditions {
     let mut all = KeyedConditions::new();
-    let mut add = |subject: &str, name: &str, conditions: &ConditionSet| {
+    // A condition is no more urgent than its subject's state, which may be an unfinished setup.
+    let mut add = |subject: &str, name: &str, conditions: &ConditionSet, limit: Severity| {
         for condition in conditions.iter() {
             if condition.kind.severity() > Severity::Info && all.len() < MAX_CONDITIONS {
-                let key = condition_key(subject, condition.kind);
-                all.insert(key, EventCondition::new(subject, name, condition));
+                let mut described = EventCondition::new(subject, name, condition);
+                described.severity = described.severity.min(limit);
+                all.insert(condition_key(subject, condition.kind), described);
             }
         }
     };
-    add(&group.group.to_string(), &group.label, &health.conditions);
+    add(
+        &group.group.to_string(),
+        &group.label,
+        &health.conditions,
+        health.site.severity().max(Severity::Warning),
+    );
     for (name, status) in &health.resources {
-        add(name.as_str(), name.as_str(), &status.conditions);
+        let limit = status.reason.severity().max(Severity::Warning);
+        if !status.is_opted_out {
+            add(name.as_str(), name.as_str(), &status.conditions, limit);
+        }
     }
     for (id, agent) in &health.members {
         let name = names.get(id).map_or("", Name::as_str);
-        add(&id.to_string(), name, &agent.conditions);
+        add(&id.to_string(), name, &agent.conditions, Severity::Critical);
     }
     all
 }

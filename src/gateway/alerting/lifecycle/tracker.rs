@@ -347,7 +347,9 @@ impl Debouncer {
         timeouts: DebounceTimeouts,
     ) -> bool {
         use Severity::{Critical, Info, Warning};
-        if from.state == to.state && from.severity == to.severity {
+        // A group whose resources are all down can still lose its agents, which someone else repairs.
+        let is_same_party = *subject != Subject::Group || is_site_down(from) == is_site_down(to);
+        if from.state == to.state && from.severity == to.severity && is_same_party {
             return false;
         }
         let delay = match (from.severity, to.severity) {
@@ -366,7 +368,11 @@ impl Debouncer {
 }
 
 fn is_up(status: &ObservedStatus) -> bool {
-    status.severity != Severity::Critical && !status.state.is_intended()
+    status.state != ServiceState::Down && !status.state.is_intended()
+}
+
+fn is_site_down(status: &ObservedStatus) -> bool {
+    status.reason == StateReason::NoAgentsServing { members: 0 }.as_str()
 }
 
 fn connection(id: AgentId, was_disconnected: bool) -> Transition {

@@ -1,4 +1,7 @@
-use warren_core::group::timing::{Timing, millis};
+use warren_core::{
+    condition::ConditionKind,
+    group::timing::{Timing, millis},
+};
 use warren_fleet::testing::{
     add_offline_group, connect_agent, echo_handler, group_at, test_group_id,
 };

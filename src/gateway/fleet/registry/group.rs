@@ -24,8 +24,9 @@ use warren_balance::{
 };
 use warren_core::{
     id::{AgentId, CustomerId, GroupId, Name},
-    status::CallerOutcome,
+    status::SessionEvent,
 };
+use warren_store::clock::now_s;
 use warren_tunnel::{CloseReason, Liveness};
 
 use super::{
@@ -35,7 +36,7 @@ use super::{
     changes::GroupMarks,
     health::HealthTracker,
     inbound_pacing::InboundPacing,
-    outcomes::GroupOutcomes,
+    outcomes::{GroupOutcomes, ResourceCounters},
     remote_agents::PeerReportClock,
     routing_table::LocalReports,
     tunnel::{MAX_LINGERING_TUNNELS_PER_AGENT, MAX_TUNNELS_PER_AGENT},
@@ -114,7 +115,7 @@ impl GroupEntry {
             pacing: InboundPacing::default(),
             balancer: Balancer::default(),
             usage: GroupUsage::new(registry.peer_reports.clone(), now),
-            outcomes: GroupOutcomes::new(now),
+            outcomes: GroupOutcomes::default(),
             unreachable_agents: Vec::new(),
             remote_agents: BTreeMap::new(),
             peer_reports: registry.peer_reports.clone(),
@@ -153,7 +154,7 @@ impl GroupEntry {
         }
     }
 
-    pub(super) fn customer(&self) -> Option<CustomerId> {
+    pub fn customer(&self) -> Option<CustomerId> {
         self.policy.borrow().customer
     }
 
@@ -768,15 +769,26 @@ impl GroupEntry {
 }
 
 impl GroupEntry {
-    /// Records what a caller has experienced. `caller` comes from `identify_caller`.
-    pub fn record_outcome(&self, resource: &Name, caller: u64, outcome: CallerOutcome) {
+    /// See `Registry::record_session_event`.
+    pub fn record_session_event(&self, resource: &Name, event: SessionEvent<'_>) {
         let state = &mut *self.state.lock();
-        let Some(known) = state.table.resources.get(resource) else {
-            return;
-        };
-        let entry = state.outcomes.own.entry(resource.clone());
-        let (_, window) = entry.or_insert_with(|| (known.revision, Box::default()));
-        window.record(caller, outcome, state.outcomes.created.elapsed().as_secs());
-        self.mark_changed();
+        state
+            .outcomes
+            .record(&state.table, resource, event, now_s());
+
+        // Anyone can cause a rejection, and the session that has opened marks its group itself.
+        if !matches!(event, SessionEvent::Rejected(_) | SessionEvent::Opened) {
+            self.mark_changed();
+        }
+    }
+
+    /// Returns whether this gateway has recently seen the resource's target serve a request.
+    pub fn has_succeeded(&self, resource: &Name) -> bool {
+        self.state.lock().outcomes.has_succeeded(resource)
+    }
+
+    /// Returns the counters of the resources that were active at the group's last evaluation.
+    pub fn resource_counters(&self) -> Vec<(Name, ResourceCounters)> {
+        self.state.lock().outcomes.counters()
     }
 }

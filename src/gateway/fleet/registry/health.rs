@@ -8,6 +8,7 @@ use std::{
 use warren_api::convert;
 use warren_core::{
     condition::{ConditionKind, ConditionSet},
+    config::HealthCheckMode,
     group::{
         state::{HealthState, Revision},
         view::MembershipRole,
@@ -16,8 +17,8 @@ use warren_core::{
     release::{Version, rollout::Attempt},
     status::{
         CertificateState, ChangeTracker, GroupObservations, MemberAssessment, MemberObservations,
-        MemberStatus, PeerReachability, ServiceState, StateReason, assess_group, assess_member,
-        group_conditions,
+        MemberStatus, PeerReachability, ServiceState, SessionOutcomes, StateReason, assess_group,
+        assess_member, assess_site, group_conditions,
     },
 };
 use warren_store::AgentRecord;
@@ -28,9 +29,11 @@ use super::{
 };
 
 mod failing_targets;
+mod history;
 mod resources;
 mod versions;
 
+use history::GroupHistory;
 pub use resources::ResourceStatus;
 use resources::{Expectation, ResourceEvaluator};
 
@@ -99,6 +102,9 @@ pub struct GroupFacts {
     pub outcomes: ResourceOutcomes,
     /// The last evaluation's expectation for each resource in `outcomes`.
     pub expectations: BTreeMap<Name, Expectation>,
+    pub history: GroupHistory,
+    /// The resources that have opted out of alerts, which do not affect the group's state.
+    pub opted_out: BTreeSet<Name>,
     /// The version that an operator has set for the group.
     pub wanted_version: Option<Box<Version>>,
     /// The update that has stopped the group's other updates.
@@ -159,15 +165,22 @@ impl GroupFacts {
             .min()
     }
 
-    /// Returns whether a resource's state depends on its sessions, because some of them or its
-    /// health checks fail.
-    pub(super) fn is_in_question(&self, resource: &Name) -> bool {
-        let outage = self.expectations.get(resource).and_then(|last| last.outage);
-        outage == Some(StateReason::HealthChecksFailing)
-            || self
-                .outcomes
-                .get(resource)
-                .is_some_and(|all| all.has_ongoing_failures())
+    /// Returns whether a resource's state depends on the sessions at all gateways, because some of
+    /// them fail, or its health checks fail or are off.
+    pub(super) fn is_in_question(&self, resource: &Name, view: Option<&RoutingTable>) -> bool {
+        let sessions = self.outcomes.get(resource);
+        if sessions.is_some_and(SessionOutcomes::has_failures) {
+            return true;
+        }
+
+        view.is_some_and(|view| {
+            let known = view.resources.get(resource);
+            let is_unchecked =
+                known.is_some_and(|known| known.resource.probe == HealthCheckMode::Off);
+            let mut members = view.members.keys();
+            is_unchecked
+                || members.any(|id| view.resource_status(*id, resource) == HealthState::Down)
+        })
     }
 
     fn raised_for(&self, subject: &ConditionSubject) -> ConditionSet {
@@ -195,7 +208,6 @@ impl GroupFacts {
             && connected.any(|(id, _)| self.is_ephemeral(*id))
         {
             raised.clear(ConditionKind::LogHoldersOffline);
-            raised.raise(ConditionKind::AllAgentsBeingReplaced, "");
         }
         raised
     }
@@ -235,6 +247,8 @@ impl GroupFacts {
 #[derive(Debug, Clone)]
 pub struct HealthEvaluation {
     pub group: StateReason,
+    /// The state of the group without its resources.
+    pub site: StateReason,
     /// The conditions of the group as a whole.
     pub conditions: ConditionSet,
     /// The status of every agent that is a Raft member, connected or enrolled.
@@ -312,6 +326,7 @@ pub fn evaluate_group(observed: &GroupObservation, facts: &GroupFacts) -> Health
             .values()
             .map(|(member, health)| (member.clone(), health.status))
             .collect(),
+        has_worked: !facts.history.is_empty(),
         is_view_partial: facts.is_view_partial,
         quorum: view.is_some_and(|view| view.quorum),
         raised: facts.raised_for_group(view, seen),
@@ -325,12 +340,15 @@ pub fn evaluate_group(observed: &GroupObservation, facts: &GroupFacts) -> Health
         serving: &serving,
     });
     let resources = evaluator.map(|all| all.evaluate_all()).unwrap_or_default();
-    let group = assess_group(&inputs, resources.values().map(|status| status.reason));
+    let site = assess_site(&inputs);
+    let alerting = resources.values().filter(|status| !status.is_opted_out);
+    let group = assess_group(site, alerting.map(|status| status.reason));
     let online = health
         .values()
         .filter(|(member, health)| member.tunnels > 0 && health.status != MemberStatus::NoResponse);
     HealthEvaluation {
         group,
+        site,
         online_agents: count_u32(online),
         marked_state: GroupStateSample {
             agents: health
@@ -573,6 +591,8 @@ impl HealthTracker {
             ConditionSubject::Resource(name) => evaluation.resources.contains_key(name),
             ConditionSubject::Group => true,
         });
+        let history = &mut self.facts.history;
+        history.retain_resources(|name| evaluation.resources.contains_key(name));
         let used = self.facts.outcomes.keys();
         self.facts.expectations = used
             .filter_map(|name| Some((name.clone(), evaluation.resources.get(name)?.expectation)))
@@ -790,12 +810,11 @@ mod tests {
                     .resource_health
                     .insert((test_agent_id(*number), name("db")), reported);
             }
-            evaluate_group(
-                &observed_group(&view, [(true, None); 3]),
-                &Default::default(),
-            )
-            .group
-            .as_str()
+            let mut facts = GroupFacts::default();
+            facts.history.set(name("db"), Default::default());
+            evaluate_group(&observed_group(&view, [(true, None); 3]), &facts)
+                .group
+                .as_str()
         };
         assert_eq!(of(&[1]), "ok");
         assert_eq!(of(&[1, 2]), "resources_at_risk");
@@ -818,10 +837,11 @@ mod tests {
             .self_report
             .resource_conditions
             .insert("db".into(), "egress_denied".into());
-        let facts = GroupFacts {
+        let mut facts = GroupFacts {
             port_errors: [(name("web"), "in use".into())].into(),
             ..Default::default()
         };
+        facts.history.set(name("db"), Default::default());
         let evaluation = evaluate_group(&observed_group(&view, [(true, None); 3]), &facts);
         let worst = |resource| {
             evaluation.resources[&name(resource)]
@@ -956,10 +976,7 @@ mod tests {
             ]
             .map(|set| set.worst().unwrap().kind.code())
         };
-        assert_eq!(
-            worst(true, true),
-            ["all_agents_being_replaced", "being_replaced"]
-        );
+        assert_eq!(worst(true, true), ["no_agents_serving", "being_replaced"]);
         assert_eq!(
             [worst(true, false), worst(false, true)],
             [["log_holders_offline", "replaced"]; 2]

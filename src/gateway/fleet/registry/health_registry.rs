@@ -4,7 +4,7 @@
 //! They are kept in memory on each gateway, so every gateway must raise them for itself.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc,
         atomic::{
@@ -15,24 +15,23 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tracing::{info, warn};
 use warren_core::{
     condition::{ConditionKind, ConditionSet},
     id::{AgentId, GroupId, Name},
     release::rollout::Rollout,
+    status::{FailureLevel, Outcomes, ResourceHistory, SessionOutcomes, StateReason},
 };
 use warren_net::conditions::ProcessConditions;
-use warren_store::{AgentRecord, GroupRecord};
+use warren_store::{AgentRecord, ExpiringToken, GroupRecord, Store, StoreError, clock::now_s};
 
 use super::{
-    GroupEntry, GroupHealthReport, GroupObservation, HealthSummary, Registry,
+    GroupEntry, GroupFacts, GroupHealthReport, GroupObservation, HealthEvaluation, HealthSummary,
+    Registry,
     agent_usage::{has_local_usage, total_usage},
     evaluate_group,
 };
-
-/// Maximum number of ports that the gateway's own condition names.
-const MAX_NAMED_PORTS: usize = 5;
 
 /// The part of a group that a condition is about.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,6 +64,11 @@ pub(super) struct GatewayHealthFacts {
     /// The lifetime of agent certificates, in seconds.
     certificate_lifetime_s: AtomicU64,
     rollout: RwLock<Arc<Rollout>>,
+    /// The groups with a resource whose history has yet to be saved.
+    unsaved_history: Mutex<BTreeSet<GroupId>>,
+    /// The leases without and with a dedicated port. Those with one can fail on their own.
+    leases: Mutex<[Outcomes; 2]>,
+    expiring_tokens: RwLock<Vec<ExpiringToken>>,
 }
 
 impl<'a> HealthRegistry<'a> {
@@ -201,8 +205,9 @@ impl<'a> HealthRegistry<'a> {
             facts.remote_agents = state.agents_at_peers(now);
             facts.is_view_partial = state.is_view_partial(now);
             facts.lacks_peer_reports = !has_peer_reports && state.is_reported_by_peers();
-            facts.outcomes = state.outcomes.summarize(has_peer_reports);
+            facts.outcomes = state.outcomes.summarize(has_peer_reports, now_ms / 1_000);
             drop(state);
+            facts.opted_out = self.registry.alert_labels().opted_out(group.id);
             facts.locked_by = policy
                 .locks
                 .covering(group.id, policy.customer)
@@ -222,14 +227,130 @@ impl<'a> HealthRegistry<'a> {
                     .mark_group_at(group.id, at_s.saturating_mul(1_000));
             }
             let evaluation = evaluate_group(&observed, facts);
+            self.apply_conclusions(group, facts, &evaluation);
             let report = tracker.record(evaluation, now_ms);
-            // Outcomes expire without any other change.
-            let facts = &tracker.facts;
-            if facts.outcomes.keys().any(|name| facts.is_in_question(name)) {
+            // Failures expire without any other change.
+            let mut outcomes = tracker.facts.outcomes.values();
+            if outcomes.any(SessionOutcomes::has_recent_failures) {
+                group.mark_changed();
+            }
+            // So does a success that outweighs failing health checks.
+            let mut resources = report.evaluation.resources.values();
+            if resources.any(|status| status.reason == StateReason::OnlyHealthChecksFailing) {
                 group.mark_changed();
             }
             (observed, report)
         })
+    }
+
+    /// Keeps what an evaluation has concluded about the group's resources.
+    fn apply_conclusions(
+        self,
+        group: &GroupEntry,
+        facts: &mut GroupFacts,
+        evaluation: &HealthEvaluation,
+    ) {
+        for (name, status) in &evaluation.resources {
+            if let Some(time_s) = status.forgotten_s {
+                let state = &mut *group.state.lock();
+                state
+                    .outcomes
+                    .forget_failures_until(&state.table, name, time_s, facts.now_s);
+            }
+            if let Some(history) = &status.new_history {
+                facts.history.set(name.clone(), history.clone());
+                self.facts().unsaved_history.lock().insert(group.id);
+            }
+        }
+    }
+
+    /// Records that an operator's test of a resource has passed. Its sessions' failures so far no
+    /// longer count, so an outage can end without waiting for the next caller.
+    pub fn record_passed_test(self, group: GroupId, resource: &Name) {
+        let Some(entry) = self.registry.get_group(group) else {
+            return;
+        };
+
+        entry.with_health_tracker(|tracker| {
+            let history = &mut tracker.facts.history;
+            let known = history.get(resource).cloned().unwrap_or_default();
+            history.set(resource.clone(), known.cleared(now_s()));
+        });
+        self.facts().unsaved_history.lock().insert(group);
+        entry.mark_changed();
+    }
+
+    pub(crate) fn set_stored_history(
+        self,
+        group: GroupId,
+        stored: BTreeMap<Name, ResourceHistory>,
+    ) {
+        let Some(entry) = self.registry.get_group(group) else {
+            return;
+        };
+        if entry.with_health_tracker(|tracker| tracker.facts.history.replace_stored(stored)) {
+            entry.mark_changed();
+        }
+    }
+
+    /// Saves the history of the resources for which it has changed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store is unavailable. The next call saves the same records again.
+    pub async fn save_history(self, store: &Store) -> Result<(), StoreError> {
+        let groups = std::mem::take(&mut *self.facts().unsaved_history.lock());
+        let mut records = Vec::new();
+        for entry in groups.iter().filter_map(|id| self.registry.get_group(*id)) {
+            let unsaved =
+                entry.with_health_tracker(|tracker| tracker.facts.history.unsaved().clone());
+            for (name, history) in unsaved {
+                records.push((entry.id, name, history));
+            }
+        }
+
+        let result = store.resource_history().save(&records).await;
+        if result.is_err() {
+            self.facts().unsaved_history.lock().extend(groups);
+        }
+        result
+    }
+
+    /// Records that a lease was created, or the error for which the gateway could not create it.
+    pub fn record_lease_result(self, has_port: bool, result: Result<(), &str>) {
+        let leases = &mut self.facts().leases.lock()[usize::from(has_port)];
+        match result {
+            Ok(()) => leases.record_pass(now_s()),
+            Err(error) => leases.record_failure(error, now_s()),
+        }
+    }
+
+    /// Raises or clears `leases_failing`. Failures during an outage of the store end with that
+    /// outage, which has a condition of its own.
+    pub fn update_lease_condition(self, is_store_available: bool) {
+        let mut leases = self.facts().leases.lock();
+        for kind in leases.iter_mut() {
+            kind.expire(now_s());
+            if !is_store_available {
+                kind.forget_failures_until(now_s());
+            }
+        }
+
+        let failing = leases
+            .iter()
+            .find(|kind| kind.failure_level() == FailureLevel::NearlyAll);
+        let detail = failing.map(Outcomes::last_error);
+        self.gateway_conditions()
+            .set(ConditionKind::LeasesFailing, detail);
+    }
+
+    /// Returns the tokens that are due for rotation, as of their last check.
+    pub fn expiring_tokens(self) -> Vec<ExpiringToken> {
+        self.facts().expiring_tokens.read().clone()
+    }
+
+    pub fn set_expiring_tokens(self, tokens: Vec<ExpiringToken>) {
+        *self.facts().expiring_tokens.write() = tokens;
     }
 
     /// Returns the resource ports that are not listening on this gateway.
@@ -239,17 +360,6 @@ impl<'a> HealthRegistry<'a> {
 
     /// Replaces the resource ports that are not listening on this gateway.
     pub fn set_port_errors(self, errors: PortErrors) {
-        let described = errors.iter().flat_map(|(group, errors)| {
-            let label = self.registry.directory().group_label(*group);
-            errors
-                .iter()
-                .map(move |(resource, error)| format!("{label}/{resource} ({error})"))
-        });
-        let described: Vec<_> = described.take(MAX_NAMED_PORTS).collect();
-        let detail = (!described.is_empty()).then(|| described.join(", "));
-        self.facts()
-            .conditions
-            .set(ConditionKind::ResourcePortsUnavailable, detail.as_deref());
         self.replace_port_errors(&self.facts().port_errors, &errors);
     }
 

@@ -7,7 +7,7 @@ use warren_core::{
     id::{CustomerId, Tenant},
     limits::quota::{Quota, Quotas},
 };
-use warren_store::{Keys, Store, StoreError};
+use warren_store::{CustomerRecord, Keys};
 
 /// Returned by [`Registry::quotas`](super::Registry::quotas).
 #[derive(Debug, Default)]
@@ -27,25 +27,19 @@ impl QuotaTable {
         *self.defaults.write() = defaults;
     }
 
-    /// Reads the limits that `customers` have of their own.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the store cannot be read, in which case the known limits stay in effect.
-    pub(crate) async fn reload(
+    /// Replaces the limits that `customers` have of their own.
+    pub(crate) fn replace_customers(
         &self,
-        store: &Store,
         customers: &Keys<CustomerId>,
-    ) -> Result<(), StoreError> {
-        let stored = store.customers().list_with_quotas(customers).await?;
+        stored: &[CustomerRecord],
+    ) {
         let mut by_customer = self.by_customer.write();
         customers.remove_from(&mut by_customer);
-        by_customer.extend(
-            stored
-                .into_iter()
-                .map(|customer| (customer.id, customer.quotas)),
-        );
-        Ok(())
+        for customer in stored {
+            if customer.quotas != Quotas::default() {
+                by_customer.insert(customer.id, customer.quotas.clone());
+            }
+        }
     }
 
     pub fn defaults(&self) -> Quotas {

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use crate::metrics::BUCKETS_SECONDS;
 
 /// How long a group's counters are exported after its last session.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// What a session needs to update its group's metrics.
 #[derive(Debug)]

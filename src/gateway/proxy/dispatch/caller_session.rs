@@ -9,12 +9,19 @@ use tokio::io::copy_bidirectional;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::debug;
 use warren_access::{Access, Denial};
-use warren_core::trace::TraceId;
-use warren_fleet::{registry::ChosenAgent, resource_key::ResourceKey};
+use warren_core::{
+    status::{ResponseClass, SessionEvent},
+    trace::TraceId,
+};
+use warren_fleet::{
+    registry::{ChosenAgent, Registry},
+    resource_key::ResourceKey,
+};
 use warren_protocols::{
     activity::ActivityTracker,
     backend,
     idle_gate::{GatedSession, GatedStream, IdleGate},
+    mysql,
     rejection::{FailureContext, FailureHop, MAX_MESSAGE_LEN},
     stream::{ByteStream, ProxyStream},
 };
@@ -72,6 +79,8 @@ pub(crate) struct CallerSession {
     pub(super) cancel_key: Option<CancelKeyGuard>,
     /// Set if the session can be closed between transactions.
     retirement: Option<Retirement>,
+    /// Where to report the result of a login that is still in progress.
+    pending_login: Option<Registry>,
     _permit: SessionPermit,
     /// Makes gateway shutdown wait for this session.
     _task: TaskTrackerToken,
@@ -190,6 +199,8 @@ impl Dispatcher {
     ) -> Result<CallerSession, OpenFailure> {
         let task = self.tasks.token();
         let opening = self.opening.token();
+        let is_login_pending =
+            matches!(&purpose, SessionPurpose::Login(preface) if logs_in_after_greeting(preface));
         let (recorder, opened) = self.open_and_record(source, &access, purpose).await;
         drop(opening);
         match opened {
@@ -199,6 +210,7 @@ impl Dispatcher {
                 recorder,
                 cancel_key: None,
                 retirement: None,
+                pending_login: is_login_pending.then(|| self.registry.clone()),
                 _permit: permit,
                 _task: task,
             }),
@@ -367,6 +379,7 @@ impl CallerSession {
     /// Proxies between the caller's stream and the session until both directions finish or the
     /// caller loses access. `early` holds bytes that were already read from the stream.
     pub(crate) async fn splice(self, stream: ProxyStream, early: Bytes) {
+        self.report_login(ResponseClass::Success);
         let gate = self.gate();
         let session = self.opened.session;
         if !early.is_empty() {
@@ -389,6 +402,7 @@ impl CallerSession {
 
     /// Like [`Self::splice`], for a caller that has its own tunnel.
     pub(crate) async fn relay(self, caller: SessionStream) {
+        self.report_login(ResponseClass::Success);
         let gate = self.gate();
         let session = self.opened.session;
         let ended = tokio::select! {
@@ -406,6 +420,7 @@ impl CallerSession {
 
     /// Like [`Self::splice`], for any kind of stream.
     pub(crate) async fn copy(self, caller: &mut (dyn ByteStream + '_)) {
+        self.report_login(ResponseClass::Success);
         let mut caller = GatedStream::new(caller, self.gate());
         let mut session = self.opened.session;
         let copied = tokio::select! {
@@ -431,6 +446,14 @@ impl CallerSession {
         self.recorder.end(outcome, detail);
     }
 
+    fn report_login(&self, class: ResponseClass) {
+        if let Some(registry) = &self.pending_login {
+            let key = &self.access.request.key;
+            let event = SessionEvent::Responded(class, "");
+            registry.record_session_event(key.group, &key.resource, event);
+        }
+    }
+
     fn gate(&self) -> Option<IdleGate> {
         self.retirement
             .as_ref()
@@ -444,6 +467,7 @@ impl CallerSession {
 
     /// Closes a session that has no more data to exchange.
     pub(crate) fn finish(self) {
+        self.report_login(ResponseClass::Unused);
         self.opened.session.finish();
         self.recorder.end(SessionOutcome::Closed, String::new());
     }
@@ -465,6 +489,12 @@ impl RequestSession {
     pub(crate) fn share_permit(&self) -> impl Send + use<> {
         self.permit.clone()
     }
+}
+
+/// Returns whether the agent logs in only after it has sent the server's greeting. The session's
+/// first bytes then do not show that the resource works.
+pub(super) fn logs_in_after_greeting(preface: &[u8]) -> bool {
+    preface == mysql::CONNECT_PREFACE
 }
 
 fn revoked_outcome(denial: Denial) -> (SessionOutcome, String) {

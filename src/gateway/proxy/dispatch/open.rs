@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Instant};
 use tracing::debug;
 use warren_access::Access;
 use warren_balance::{OpenOutcome, PathFault, PathOutcome, Response};
+use warren_core::status::SessionEvent;
 use warren_core::{
     id::{AgentId, GatewayId, Tenant},
     net::early_data::is_replayable,
@@ -21,6 +22,7 @@ use warren_tunnel::{OpenRequest, OpenResult, SessionStream};
 use super::{
     DispatchError, Dispatcher, OpenedSession, ResponseObserver, SessionOpenOptions, SessionSlot,
     attempt::{AttemptError, AttemptTunnel, try_open},
+    caller_session::logs_in_after_greeting,
     early_data::{EarlyData, EarlyDataSource},
     forward_to_peer::{ForwardOutcome, ForwardedSession, SessionForwarder, new_forwarder},
     greeting::wait_for_refusal,
@@ -458,12 +460,18 @@ impl SessionOpener<'_> {
             _resource: None,
             observer: None,
         };
+        // A peer that has chosen the agent reports the session itself.
+        let is_reported = self.options.is_observed && self.options.only_agent.is_none();
+        if is_reported {
+            let resource = &self.access.request.key.resource;
+            self.group
+                .record_session_event(resource, SessionEvent::Opened);
+        }
         match self.caller {
             EarlyDataSource::Request(_) => slot.observer = Some(Box::new(observer)),
             _ if self.options.is_observed => {
-                // A peer that has chosen the agent observes the response itself.
-                let is_own = self.options.only_agent.is_none();
-                observer.spawn_for_stream(&stream, is_own.then(|| self.access.caller_id()));
+                let is_response = !logs_in_after_greeting(self.options.preface);
+                observer.spawn_for_stream(&stream, is_reported && is_response);
             }
             _ => {}
         }

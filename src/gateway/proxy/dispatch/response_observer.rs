@@ -6,18 +6,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use warren_balance::{PathFault, Response, ResponseExpectation, RoutedSession};
-use warren_core::status::CallerOutcome;
+use warren_core::status::{ResponseClass, SessionEvent};
 use warren_fleet::registry::GroupEntry;
-use warren_records::{MIN_CALLER_WAIT, MIN_IDLE_TIMEOUT};
 use warren_tunnel::{FirstRead, ResetReason, SessionMeter, SessionStream};
 
 /// How many deadlines may pass while the caller is idle or still sending. After that, the session
 /// says nothing about its agent.
 const MAX_SENDING_ROUNDS: usize = 4;
-/// How long the task that watches a byte stream waits for its first byte.
-const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(60);
+/// A target that closes a connection after this long may only have found it idle.
+const MIN_IDLE_TIME: Duration = Duration::from_secs(1);
 
 /// Observes the response to one session or HTTP request.
 pub(crate) struct ResponseObserver {
@@ -27,6 +26,17 @@ pub(crate) struct ResponseObserver {
     /// When the attempt began.
     pub(super) started: Instant,
     pub(super) meter: Arc<SessionMeter>,
+}
+
+/// A byte stream at the time of its first read.
+#[derive(Debug, Clone, Copy)]
+struct StreamState {
+    age: Duration,
+    has_sent: bool,
+    /// The caller has closed its side.
+    has_finished: bool,
+    /// The target has responded to other sessions.
+    is_response_usual: bool,
 }
 
 impl ResponseObserver {
@@ -58,96 +68,34 @@ impl ResponseObserver {
         result
     }
 
-    /// Spawns a task that observes the first bytes of a stream that is about to be proxied. `caller`
-    /// is `None` if a peer gateway records the session's outcome.
-    pub(super) fn spawn_for_stream(self, stream: &SessionStream, caller: Option<u64>) {
+    /// Spawns a task that observes the first bytes of a stream that is about to be proxied. It also
+    /// reports them for the resource's state if `is_reported`.
+    pub(super) fn spawn_for_stream(self, stream: &SessionStream, is_reported: bool) {
         let first_read = stream.watch_first_read();
+        let opened = Instant::now();
         tokio::spawn(async move {
-            let observed = self.observe(first_read, |read, after| {
-                self.classify(read.as_ref().ok()?, after)
-            });
-            let mut observed = pin!(observed);
-            let record = |outcome| {
-                if let Some((caller, outcome)) = caller.zip(outcome) {
-                    self.group
-                        .record_outcome(&self.session.resource, caller, outcome);
-                }
+            let read = self
+                .observe(first_read, |read, after| {
+                    self.classify(read.as_ref().ok()?, after)
+                })
+                .await;
+            if !is_reported {
+                return;
+            }
+
+            let resource = &self.session.resource;
+            let stream = StreamState {
+                age: opened.elapsed(),
+                has_sent: self.meter.sent() > 0,
+                has_finished: self.meter.is_finished(),
+                is_response_usual: self.group.has_succeeded(resource),
             };
-            let read = tokio::select! {
-                read = &mut observed => {
-                    record(self.caller_outcome(read.as_ref().ok()));
-                    Ok(read)
-                }
-                () = self.wait_until_abandoned() => {
-                    record(self.caller_outcome(None));
-                    timeout(FIRST_READ_TIMEOUT, observed).await
-                }
-            };
-            if matches!(read, Ok(Ok(FirstRead::Data(_)))) && self.has_given_up() {
-                record(Some(CallerOutcome::Late));
+            // Nothing reports a read if the stream was dropped for its caller.
+            let read = read.unwrap_or(FirstRead::Reset(ResetReason::CallerDisconnected));
+            if let Some(event) = stream.interpret(&read) {
+                self.group.record_session_event(resource, event);
             }
         });
-    }
-
-    /// Resolves once the caller has closed its side, or has sent nothing for [`FIRST_READ_TIMEOUT`]. A
-    /// target that hangs never ends the session.
-    async fn wait_until_abandoned(&self) {
-        let mut silence = Duration::ZERO;
-        while silence < FIRST_READ_TIMEOUT {
-            let sent = self.meter.sent();
-            sleep(MIN_IDLE_TIMEOUT).await;
-            if self.meter.is_finished() {
-                return sleep(MIN_CALLER_WAIT).await;
-            }
-            silence = if self.meter.sent() == sent {
-                silence + MIN_IDLE_TIMEOUT
-            } else {
-                Duration::ZERO
-            };
-        }
-    }
-
-    /// Returns when the caller closed its side, if it had waited first. TCP does not tell a close from
-    /// a half-close, but a caller that still listens closes its side along with its request.
-    fn left_at(&self) -> Option<Instant> {
-        let requested_at = self.meter.requested_at().unwrap_or(self.started);
-        self.meter
-            .finished_at()
-            .filter(|at| *at >= requested_at + MIN_CALLER_WAIT)
-    }
-
-    /// A response right after the close may be one to the end of the input.
-    fn has_given_up(&self) -> bool {
-        self.left_at()
-            .is_some_and(|at| at.elapsed() >= MIN_CALLER_WAIT)
-    }
-
-    /// Returns what the first read, or the lack of one, says about the resource.
-    fn caller_outcome(&self, read: Option<&FirstRead>) -> Option<CallerOutcome> {
-        let waited = self.started.elapsed();
-        let has_sent = self.meter.sent() > 0;
-        let is_waiting = has_sent || waited < MIN_IDLE_TIMEOUT && !self.meter.is_finished();
-        let response = read.and_then(|read| self.classify(read, waited));
-        match (response, read) {
-            (Some(Response::Answered { .. }), _) => Some(match self.left_at() {
-                None => CallerOutcome::Answered { has_sent },
-                Some(_) if self.has_given_up() => CallerOutcome::Unanswered { has_sent },
-                Some(_) => CallerOutcome::Unclear,
-            }),
-            (_, None) if self.meter.is_finished() && self.left_at().is_none() => {
-                has_sent.then_some(CallerOutcome::Unclear)
-            }
-            (Some(Response::Failed(fault)), _) if is_waiting => {
-                Some(CallerOutcome::Failed(fault.into_str()))
-            }
-            // The session's record accounts for this.
-            (None, Some(FirstRead::Reset(reason)))
-                if *reason != ResetReason::CallerDisconnected =>
-            {
-                None
-            }
-            _ => (waited >= MIN_CALLER_WAIT).then_some(CallerOutcome::Unanswered { has_sent }),
-        }
     }
 
     /// Returns `None` if the read says nothing about the target.
@@ -183,5 +131,144 @@ impl ResponseObserver {
             }
         }
         false
+    }
+}
+
+impl StreamState {
+    /// Returns what the first read says about the resource. `None` leaves the session unanswered.
+    fn interpret(self, read: &FirstRead) -> Option<SessionEvent<'static>> {
+        use ResetReason::{Internal, Overflow, PeerRestarted, TargetReset, TunnelLost};
+        const UNUSED: SessionEvent<'_> = SessionEvent::Responded(ResponseClass::Unused, "");
+
+        let error = match read {
+            FirstRead::Data(bytes) => return Some(interpret_first_bytes(bytes)),
+            // The target has only followed the caller.
+            FirstRead::Eof if self.has_finished && self.has_sent => {
+                return (!self.is_response_usual).then_some(SessionEvent::Delivered);
+            }
+            FirstRead::Eof => "the target closed the connection without a response",
+            FirstRead::Reset(TargetReset) => "the target reset the connection without a response",
+            FirstRead::Reset(TunnelLost | PeerRestarted | Overflow | Internal) => {
+                "the session to the agent was lost before the target responded"
+            }
+            FirstRead::Reset(ResetReason::CallerDisconnected) if self.has_sent => return None,
+            FirstRead::Reset(_) => return Some(UNUSED),
+        };
+        let failure = SessionEvent::Responded(ResponseClass::Reset, error);
+
+        // A port check has left, or a pool has not needed its connection.
+        if !self.has_sent {
+            let is_unused = self.has_finished || self.age >= MIN_IDLE_TIME;
+            return Some(if is_unused { UNUSED } else { failure });
+        }
+
+        // In a one-way protocol, the caller expects no response.
+        let is_waiting = self.is_response_usual && !self.has_finished;
+        (is_waiting || self.age < MIN_IDLE_TIME).then_some(failure)
+    }
+}
+
+fn interpret_first_bytes(bytes: &[u8]) -> SessionEvent<'static> {
+    if Response::from_first_bytes(bytes, Duration::ZERO) == Response::Failed(PathFault::Refused) {
+        let error =
+            "the target turned the connection away, as it does when it is full or shutting down";
+        return SessionEvent::Responded(ResponseClass::Unavailable, error);
+    }
+
+    match parse_http_status(bytes).map(ResponseClass::from_http_status) {
+        Some(class @ ResponseClass::Unavailable) => SessionEvent::Responded(
+            class,
+            "the target responded with HTTP status 502, 503 or 504",
+        ),
+        Some(class) => SessionEvent::Responded(class, ""),
+        None => SessionEvent::Responded(ResponseClass::Success, ""),
+    }
+}
+
+/// Reads the start of a status line (RFC 9112, section 4).
+fn parse_http_status(bytes: &[u8]) -> Option<u16> {
+    let digits = bytes.strip_prefix(b"HTTP/1.")?.get(2..5)?;
+    str::from_utf8(digits).ok()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_close_in_place_of_a_response_is_a_failure() {
+        let request = StreamState {
+            age: Duration::ZERO,
+            has_sent: true,
+            has_finished: false,
+            is_response_usual: true,
+        };
+        let after = |seconds, state| StreamState {
+            age: Duration::from_secs(seconds),
+            ..state
+        };
+        let left = |state| StreamState {
+            has_finished: true,
+            ..state
+        };
+        let silent = StreamState {
+            has_sent: false,
+            ..request
+        };
+        let one_way = StreamState {
+            is_response_usual: false,
+            ..request
+        };
+        let data = |bytes: &'static [u8]| FirstRead::Data(bytes.into());
+        let eof = || FirstRead::Eof;
+        let reset = || FirstRead::Reset(ResetReason::TargetReset);
+        for (case, state, read, expected) in [
+            (
+                "a late answer",
+                after(70, left(request)),
+                data(b"+OK"),
+                "success",
+            ),
+            (
+                "a SOAP fault",
+                request,
+                data(b"HTTP/1.1 500 X"),
+                "server_error",
+            ),
+            (
+                "a dead backend",
+                request,
+                data(b"HTTP/1.1 502 X"),
+                "unavailable",
+            ),
+            ("a refusal", silent, data(b"421 busy"), "unavailable"),
+            ("a reset", request, reset(), "reset"),
+            (
+                "a reset after a half-close",
+                left(request),
+                reset(),
+                "reset",
+            ),
+            ("a proxy gives up", after(20, request), eof(), "reset"),
+            ("an abandoned poll", after(25, left(request)), eof(), "none"),
+            (
+                "the same, and a reset",
+                after(25, left(request)),
+                reset(),
+                "none",
+            ),
+            ("a close in place of a greeting", silent, eof(), "reset"),
+            ("a port check", left(silent), reset(), "unused"),
+            ("an idle pool", after(2, silent), eof(), "unused"),
+            ("a log line", left(one_way), eof(), "delivered"),
+            ("an idle log shipper", after(2, one_way), eof(), "none"),
+        ] {
+            let found = match state.interpret(&read) {
+                Some(SessionEvent::Responded(class, _)) => class.into_str(),
+                Some(_) => "delivered",
+                None => "none",
+            };
+            assert_eq!(found, expected, "{case}");
+        }
     }
 }

@@ -10,6 +10,7 @@ use std::{
 };
 
 use warren_access::{Access, AccessRequest};
+use warren_core::status::SessionEvent;
 use warren_core::{group::state::Revision, id::AgentId};
 use warren_fleet::registry::{AgentTunnel, ChosenAgent, RouteRequest, RouteResult};
 use warren_net::handover::Generation;
@@ -136,6 +137,7 @@ impl Dispatcher {
         recorder.record_reused(attempt, reusable.meter.clone());
         meters.record_open_duration(started.elapsed());
         let group = self.registry.get_or_create_group(key.group);
+        group.record_session_event(&key.resource, SessionEvent::Opened);
         let observer = ResponseObserver {
             group,
             session,

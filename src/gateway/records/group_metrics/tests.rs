@@ -1,5 +1,6 @@
 use std::time::Duration;
 
+use warren_core::status::SessionEvent;
 use warren_fleet::{
     registry::{EnrolledAgent, PeerGroupReports, RemoteAgent},
     testing::{
@@ -11,10 +12,11 @@ use warren_fleet::{
 use super::*;
 
 fn new_metrics() -> GroupMetrics {
-    GroupMetrics {
-        registry: Registry::default(),
-        sessions: SessionLog::default(),
-    }
+    GroupMetrics::new(
+        Registry::default(),
+        SessionLog::default(),
+        "https://warren.example",
+    )
 }
 
 fn samples(metrics: &GroupMetrics) -> Vec<String> {
@@ -36,12 +38,17 @@ async fn idle_group_has_at_most_ten_series() {
     registry
         .get_or_create_group(test_group_id())
         .set_expected_agents(1);
-    let offline = samples(&metrics);
+    let of_groups = || {
+        let mut all = samples(&metrics);
+        all.retain(|line| line.contains("group="));
+        all
+    };
+    let offline = of_groups();
     assert!(offline.len() <= 10, "{offline:#?}");
 
     let agent = connect_agent(registry, 1, echo_handler).await;
     group_at(1, &[1], &["db"]).report(registry, &agent.tunnel);
-    let connected = samples(&metrics);
+    let connected = of_groups();
     assert!(connected.len() <= 10, "{connected:#?}");
     let group = test_group_id();
     assert_has(&connected, &format!("{TUNNELS}{{group=\"{group}\"}} 1"));
@@ -97,7 +104,7 @@ fn group_at_a_peer_gateway_is_never_reported_as_down() {
             .into_iter()
             .find(|line| line.starts_with(GROUP_STATE))
     };
-    assert!(state().unwrap().contains("critical"));
+    assert!(state().unwrap().contains("down"));
 
     let agents = [(test_agent_id(1), RemoteAgent::default())].into();
     registry.set_peer_reports(
@@ -166,7 +173,7 @@ async fn learners_add_no_series_to_an_idle_group() {
     for number in members {
         let agent = connect_agent(registry, number, echo_handler).await;
         let mut group = group_at(number, &members, &["db"]);
-        for member in std::sync::Arc::make_mut(&mut group.snapshot.members)
+        for member in Arc::make_mut(&mut group.snapshot.members)
             .values_mut()
             .skip(5)
         {
@@ -205,4 +212,38 @@ async fn resource_is_unknown_without_the_reports_of_its_other_gateways() {
     assert_eq!(reason(), StateReason::SessionsElsewhere);
     registry.confirm_peer_reports();
     assert_eq!(reason(), StateReason::Ok);
+}
+
+#[tokio::test]
+async fn only_an_existing_resource_with_callers_has_counters() {
+    let metrics = new_metrics();
+    let registry = &metrics.registry;
+    let group = test_group_id();
+    add_offline_group(registry, group);
+    let agent = connect_agent(registry, 1, echo_handler).await;
+    group_at(1, &[1], &["db", "idle"]).report(registry, &agent.tunnel);
+    for resource in ["db", "guessed"] {
+        registry.record_session_event(
+            group,
+            &name(resource),
+            SessionEvent::Rejected("token_expired"),
+        );
+    }
+
+    let mut all = samples(&metrics);
+    all.retain(|line| line.contains("resource="));
+    assert!(all.iter().all(|line| line.contains("\"db\"")), "{all:#?}");
+    let labels = format!("group=\"{group}\",resource=\"db\",reason=\"token_expired\"");
+    assert_has(&all, &format!("{RESOURCE_REJECTED_TOTAL}{{{labels}}} 1"));
+}
+
+#[test]
+fn label_value_cannot_add_labels_or_lines() {
+    let mut text = String::new();
+    write_labels(
+        &mut text,
+        &[("detail", &escape("a\\\",b=\"\n")), ("empty", "")],
+        true,
+    );
+    assert_eq!(text, r#"{detail="a\\\",b=\"\n"}"#);
 }

@@ -46,6 +46,7 @@ fn traced_session(outcome: SessionOutcome, attempts: Vec<SessionAttempt>) -> Tra
         bytes_up: 5,
         bytes_down: 7,
         outcome,
+        http_status: None,
         detail: String::new(),
         attempts,
         trace: TRACE.0,

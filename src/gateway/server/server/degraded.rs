@@ -1,4 +1,4 @@
-//! Raises and clears the conditions of the gateway's store, clock and data directory.
+//! Raises and clears the conditions of the gateway's store, leases, clock and data directory.
 
 use std::time::Duration;
 
@@ -22,6 +22,12 @@ pub(super) async fn watch_conditions(components: GatewayComponents) {
 pub(super) async fn update_conditions(components: &GatewayComponents) {
     let store = &components.state.store;
     let health = store.health();
+    let is_available = health == StoreHealth::Available;
+    components
+        .registry
+        .health()
+        .update_lease_condition(is_available);
+
     let stalled = (health == StoreHealth::Stalled).then_some("a test write timed out");
     let (read_only, unreachable) = match health {
         StoreHealth::Available | StoreHealth::Stalled => (None, None),

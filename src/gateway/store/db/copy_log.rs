@@ -33,6 +33,7 @@ pub(crate) const COPIED_TABLES: &[Table] = &[
     Table::GroupStates,
     Table::ConfigEntries,
     Table::ResourceMetadata,
+    Table::ResourceHistory,
     Table::Locks,
     Table::Users,
     Table::ConsoleSessions,
@@ -215,9 +216,11 @@ impl LogLine {
 pub(crate) const fn key_column(table: Table) -> &'static str {
     match table {
         Table::Settings => "key",
-        Table::Agents | Table::GroupStates | Table::ConfigEntries | Table::ResourceMetadata => {
-            "group_id"
-        }
+        Table::Agents
+        | Table::GroupStates
+        | Table::ConfigEntries
+        | Table::ResourceMetadata
+        | Table::ResourceHistory => "group_id",
         Table::ConsoleSessions => "user_id",
         Table::Ports => "port",
         Table::RevokedCredentials => "number",

@@ -29,6 +29,8 @@ pub enum Table {
     GroupStates,
     /// By group.
     ResourceMetadata,
+    /// By group.
+    ResourceHistory,
     Locks,
     Callers,
     /// By port number.

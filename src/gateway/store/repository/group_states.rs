@@ -13,7 +13,10 @@ use warren_core::{
     id::{GroupId, Name},
 };
 
-use super::{GroupStateRepository, dedicated_ports, listeners, resource_metadata, revocations};
+use super::{
+    GroupStateRepository, dedicated_ports, listeners, resource_history, resource_metadata,
+    revocations,
+};
 use crate::{
     AuditRecord, Keys, Result, StoreError,
     db::{DbRow, Owner, Statement, Transaction, WriteLock, not_found, sql},
@@ -174,10 +177,11 @@ impl GroupStateRepository<'_> {
                 .map(|()| CommitOutcome::AddressesTaken(taken));
         }
         write_entries(&mut tx, group, base, next).await?;
-        // A later resource of the same name must inherit neither the metadata nor the ports.
+        // A later resource of the same name must inherit no metadata, history or ports.
         for setting in next.changed_settings(base) {
             if let Setting::Resource(name, None) = &setting {
                 resource_metadata::delete(&mut tx, group, name).await?;
+                resource_history::delete(&mut tx, group, name).await?;
             }
         }
         let mut has_released_ports = false;

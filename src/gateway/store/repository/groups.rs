@@ -202,10 +202,10 @@ impl GroupRepository<'_> {
         .execute(&mut tx)
         .await?;
         super::group_states::delete(&mut tx, id).await?;
-        sql(op, "DELETE FROM resource_metadata WHERE group_id = $1")
-            .bind(id)
-            .execute(&mut tx)
-            .await?;
+        for table in ["resource_metadata", "resource_history"] {
+            let delete = format!("DELETE FROM {table} WHERE group_id = $1");
+            sql(op, delete).bind(id).execute(&mut tx).await?;
+        }
         users::delete_in_scope(&mut tx, &id.to_string()).await?;
         callers::delete_in_scope(&mut tx, &id.to_string()).await?;
         lifecycle_events::ensure_state(&mut tx, id).await?;

@@ -4,15 +4,39 @@ use warren_core::id::{GroupId, TokenId};
 
 use super::{TokenRepository, metadata::metadata_from_row, revocations, users};
 use crate::{
-    Credential, Result, Revocation, TokenRecord,
+    Credential, ExpiringToken, Result, Revocation, TokenKind, TokenRecord,
     audit_writer::amend_entry,
     clock::now_ms,
     db::{DbRow, Owner, SqlExecutor, Transaction, WriteLock, not_found, sql},
+    model::expiring_token::{MAX_NOTICE_S, is_due_for_rotation},
 };
 
 const REVOKE: &str = "revoke a token";
 
 impl TokenRepository<'_> {
+    /// Lists the tokens that are due for rotation while ephemeral agents depend on them. Such an
+    /// agent enrolls again each time that it starts.
+    pub async fn list_expiring(self, now_s: u64) -> Result<Vec<ExpiringToken>> {
+        let text = "SELECT t.id, t.created_s, t.expires_s FROM tokens t JOIN groups g ON g.id = t.group_id \
+            WHERE t.ephemeral = 1 AND t.revoked_s IS NULL AND t.generation = g.generation AND t.expires_s <= $1 \
+            AND EXISTS (SELECT 1 FROM agents a WHERE a.token = t.id AND a.revoked_s IS NULL)";
+        let query = sql("list expiring registration tokens", text).bind(now_s + MAX_NOTICE_S);
+
+        let mut expiring = Vec::new();
+        for row in query.fetch_rows(self.db).await? {
+            let expires_s = row.number("expires_s")?;
+            if is_due_for_rotation(row.number("created_s")?, expires_s, now_s) {
+                expiring.push(ExpiringToken {
+                    kind: TokenKind::Registration,
+                    name: row.text("id")?,
+                    expires_s,
+                    is_in_use: true,
+                });
+            }
+        }
+        Ok(expiring)
+    }
+
     /// Records a new token.
     ///
     /// # Errors

@@ -9,22 +9,26 @@ use warren_core::{
 
 use super::{ResourceMetadataRepository, metadata::metadata_from_row};
 use crate::{
-    Result, StoreError, Updated,
+    Keys, Result, StoreError, Updated,
     audit_writer::amend_entry,
     db::{DbRow, Owner, Transaction, WriteLock, sql},
 };
 
 impl ResourceMetadataRepository<'_> {
-    /// Returns the metadata of every resource that has any, by group and resource.
-    pub async fn list(self) -> Result<BTreeMap<GroupId, BTreeMap<Name, Metadata>>> {
+    /// Returns the metadata of every resource in `groups` that has any, by group and resource.
+    pub async fn list_changed(
+        self,
+        groups: &Keys<GroupId>,
+    ) -> Result<BTreeMap<GroupId, BTreeMap<Name, Metadata>>> {
+        let query = sql(
+            "list resource metadata",
+            "SELECT * FROM resource_metadata WHERE TRUE",
+        );
+        let read = |row: &DbRow| Ok((row.parse("group_id")?, entry_from_row(row)?));
+
         let mut all = BTreeMap::<GroupId, BTreeMap<_, _>>::new();
-        for row in sql("list resource metadata", "SELECT * FROM resource_metadata")
-            .fetch_rows(self.db)
-            .await?
-        {
-            all.entry(row.parse("group_id")?)
-                .or_default()
-                .extend([entry_from_row(&row)?]);
+        for (group, entry) in query.fetch_valid(self.db, "group_id", groups, read).await? {
+            all.entry(group).or_default().extend([entry]);
         }
         Ok(all)
     }

@@ -107,7 +107,11 @@ async fn read_everything(store: &Store) -> impl PartialEq + Debug {
     let owners = (
         store.select_customers(&Scope::All).all().await.unwrap(),
         store.select_groups(&Scope::All).all().await.unwrap(),
-        store.resource_metadata().list().await.unwrap(),
+        store
+            .resource_metadata()
+            .list_changed(&Keys::All)
+            .await
+            .unwrap(),
     );
     let mut enrolled = store.agents().list_changed(&Keys::All).await.unwrap();
     enrolled.sort_by_key(|agent| agent.id);

@@ -167,7 +167,10 @@ pub(super) async fn resource_metadata_is_per_group(test: TestStore) {
         .await
         .unwrap();
     store.groups().delete(two, NOW).await.unwrap();
-    assert_eq!(rows.list().await.unwrap(), BTreeMap::new());
+    assert_eq!(
+        rows.list_changed(&Keys::All).await.unwrap(),
+        BTreeMap::new()
+    );
 }
 
 pub(super) async fn key_has_one_owner_at_a_time(test: TestStore) {

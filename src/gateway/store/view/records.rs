@@ -5,13 +5,16 @@ use std::{
     sync::Arc,
 };
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use warren_core::id::{AgentId, CallerId, GatewayId, GroupId, Name, UserId};
 
 use crate::{
-    AgentRecord, CallerRecord, Changes, Credential, Keys, Result, RevocationJournal, Store, Table,
-    UserRecord, clock::now_s,
+    AgentRecord, CallerRecord, Changes, Credential, ExpiringToken, Keys, Result, RevocationJournal,
+    Store, Table, TokenKind, UserRecord, clock::now_s, model::expiring_token::is_due_for_rotation,
 };
+
+/// How long an expired token counts as in use after a client has presented it, in seconds.
+const EXPIRED_USE_S: u64 = 3_600;
 
 /// SHA-256 of a token.
 type TokenHash = [u8; 32];
@@ -35,6 +38,8 @@ pub struct Records {
     user_tokens: BTreeMap<UserId, Vec<TokenHash>>,
     agents: BTreeMap<GroupId, Vec<Arc<AgentRecord>>>,
     gateways: BTreeSet<GatewayId>,
+    /// When each token that is due for rotation was last looked up, in Unix seconds.
+    last_used_s: Mutex<BTreeMap<TokenHash, u64>>,
 }
 
 impl TokenOwner {
@@ -44,6 +49,18 @@ impl TokenOwner {
             Self::Caller(caller) => caller.expires_s.unwrap_or(u64::MAX),
             Self::User(user) => user.matching_token_expiry(|own| own == hash).unwrap_or(0),
         }
+    }
+
+    fn is_due_for_rotation(&self, hash: &TokenHash, now_s: u64) -> bool {
+        let created_s = match self {
+            Self::Caller(caller) => caller.created_s,
+            // An SSO user signs in again, and a previous token has already been replaced.
+            Self::User(user) if user.sso_name.is_some() || user.token.hash != *hash => {
+                return false;
+            }
+            Self::User(user) => user.token.created_s,
+        };
+        is_due_for_rotation(created_s, self.expires_s(hash), now_s)
     }
 }
 
@@ -59,7 +76,49 @@ impl Records {
     /// its owner, so that an error can say why it no longer works.
     pub fn token_owner(&self, hash: &TokenHash) -> Option<TokenOwner> {
         let owner = self.tokens.get(hash)?;
-        (owner.expires_s(hash) <= now_s() || !self.is_revoked(hash)).then(|| owner.clone())
+        let now_s = now_s();
+        if owner.is_due_for_rotation(hash, now_s) {
+            self.last_used_s.lock().insert(*hash, now_s);
+        }
+
+        (owner.expires_s(hash) <= now_s || !self.is_revoked(hash)).then(|| owner.clone())
+    }
+
+    /// Lists the tokens of callers and users that are due for rotation. An expired one is listed
+    /// only while clients present it.
+    pub fn expiring_tokens(&self, now_s: u64) -> Vec<ExpiringToken> {
+        let mut last_used_s = self.last_used_s.lock();
+        last_used_s.retain(|hash, _| self.tokens.contains_key(hash));
+
+        let mut expiring = Vec::new();
+        for (hash, owner) in &self.tokens {
+            if !owner.is_due_for_rotation(hash, now_s) {
+                continue;
+            }
+
+            let expires_s = owner.expires_s(hash);
+            let used_s = last_used_s.get(hash);
+            if expires_s <= now_s && used_s.is_none_or(|used_s| used_s + EXPIRED_USE_S < now_s) {
+                continue;
+            }
+
+            let (kind, name, has_port) = match owner {
+                TokenOwner::Caller(caller) => (
+                    TokenKind::Caller,
+                    caller.label(),
+                    caller.dedicated_port.is_some(),
+                ),
+                TokenOwner::User(user) => (TokenKind::User, user.label(), false),
+            };
+            expiring.push(ExpiringToken {
+                kind,
+                name,
+                expires_s,
+                // The clients of a dedicated port need not present the token, but expire with it.
+                is_in_use: used_s.is_some() || has_port,
+            });
+        }
+        expiring
     }
 
     pub(super) fn is_revoked(&self, hash: &TokenHash) -> bool {

@@ -3,10 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use warren_api::v1::{ListResourcesRequest, ListResourcesResponse};
+use warren_api::v1::{ListResourcesRequest, ListResourcesResponse, Resource};
 use warren_core::{
     id::Name,
     metadata::{Metadata, MetadataFilter},
+    status::StateReason,
 };
 use warren_problem::Problem;
 use warren_store::Scope;
@@ -57,11 +58,59 @@ pub(super) async fn list_resources(
             metadata.get(group.id, name),
         ))
     });
+    let mut resources: Vec<_> = resources.collect();
+    // For a single group, the forwarding middleware has already tried the peer gateways.
+    if request.group.is_empty() {
+        let remote = overviews
+            .values()
+            .filter(|overview| api.is_served_by_peer(overview.group.id));
+        let remote = remote.map(|overview| overview.group.label()).collect();
+        ask_peers_for_health(api, &request, &remote, &mut resources).await;
+    }
+
     Ok(ListResourcesResponse {
-        resources: resources.collect(),
+        resources,
         next_page_token: page.next_page_token,
         total_size: page.total_size,
     })
+}
+
+/// Replaces the resources of `groups`, which have no tunnel here, with the entries of a peer gateway
+/// that has one. Each peer lists the same page.
+async fn ask_peers_for_health(
+    api: &ScopedApi,
+    request: &ListResourcesRequest,
+    groups: &BTreeSet<String>,
+    resources: &mut [Resource],
+) {
+    let Some(fanout) = &api.fanout else {
+        return;
+    };
+
+    let mut remote: BTreeMap<_, _> = resources
+        .iter_mut()
+        .filter(|resource| groups.contains(&resource.group))
+        .map(|resource| ((resource.group.clone(), resource.name.clone()), resource))
+        .collect();
+    if remote.is_empty() {
+        return;
+    }
+
+    let merge = |_, peer: ListResourcesResponse| {
+        for theirs in peer.resources {
+            if theirs.reason == StateReason::AgentsElsewhere.as_str() {
+                continue;
+            }
+            // A third gateway knows of failed sessions too, but not of the agents' health.
+            let own = remote.get_mut(&(theirs.group.clone(), theirs.name.clone()));
+            if let Some(own) = own
+                && theirs.healthy_agents >= own.healthy_agents
+            {
+                **own = theirs;
+            }
+        }
+    };
+    api.query_available_peers(fanout, request, merge).await;
 }
 
 /// Returns the resources within `owner` that match `filter`, in no particular order.

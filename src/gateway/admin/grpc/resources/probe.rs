@@ -4,8 +4,11 @@ use std::{collections::BTreeMap, time::Duration};
 
 use warren_api::v1::{ProbeResult, TestResourceRequest, TestResourceResponse};
 use warren_control::runtime::probe_resource;
-use warren_core::{id::Name, message_formatting::truncate};
+use warren_core::{condition::ConditionKind, id::Name, message_formatting::truncate};
 use warren_problem::Problem;
+use warren_records::advice_for_outcome;
+use warren_store::clock::now_ms;
+use warren_tunnel::OpenResult;
 
 use crate::api::{ScopedApi, group_agent_status::routing_table};
 
@@ -25,10 +28,31 @@ pub(crate) async fn test_resource(
     if !view.resources.contains_key(&name) {
         return Err(Problem::not_found("resource", name.as_str()));
     }
-    let mut probes: BTreeMap<_, _> = probe_resource(&api.context.registry, group.id, &name)
-        .await
-        .into_iter()
-        .collect();
+
+    // A connection alone does not show that failing requests work again.
+    let health = api
+        .context
+        .registry
+        .health()
+        .evaluate_health(group.id, now_ms());
+    let status = health.evaluation.resources.get(&name);
+    let requires_response =
+        status.is_some_and(|status| status.conditions.contains(ConditionKind::SessionsFailing));
+    let mut probes: BTreeMap<_, _> =
+        probe_resource(&api.context.registry, group.id, &name, requires_response)
+            .await
+            .into_iter()
+            .collect();
+    let has_passed = probes
+        .iter()
+        .any(|(id, probe)| probe.result == OpenResult::Ok.as_str() && view.selects(*id, &name));
+    if has_passed {
+        api.context
+            .registry
+            .health()
+            .record_passed_test(group.id, &name);
+    }
+
     let results = view
         .members
         .iter()
@@ -44,6 +68,7 @@ pub(crate) async fn test_resource(
                     result: NO_TUNNEL.to_owned(),
                     message,
                     duration: None,
+                    advice: advice_for_outcome(NO_TUNNEL).to_owned(),
                 };
             };
             // The agent's result is untrusted, so accept only a short identifier.
@@ -65,6 +90,7 @@ pub(crate) async fn test_resource(
             ProbeResult {
                 agent_id,
                 agent_name,
+                advice: advice_for_outcome(&result).to_owned(),
                 result,
                 message,
                 duration,

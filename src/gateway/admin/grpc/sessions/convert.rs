@@ -12,7 +12,7 @@ use warren_core::{
     id::{AgentId, GatewayId, GroupId},
     trace::TraceId,
 };
-use warren_records::{NO_GROUP, SessionRecord};
+use warren_records::{NO_GROUP, SessionRecord, advice_for_outcome};
 
 use crate::api::GatewayHandles;
 
@@ -43,6 +43,8 @@ impl GatewayHandles {
             bytes_to_target: record.bytes_up,
             bytes_to_caller: record.bytes_down,
             outcome: record.outcome.as_str().to_owned(),
+            http_status: record.http_status.unwrap_or_default().into(),
+            advice: advice_for_outcome(record.outcome.as_str()).to_owned(),
             message: record.detail,
             attempts: record
                 .attempts

@@ -166,7 +166,14 @@ pub(super) fn failure(
         FailureSource::Caller => v1::FailureSource::Caller,
         FailureSource::Enrollment => v1::FailureSource::Enrollment,
     };
+    let advice = match failure.source {
+        FailureSource::Enrollment => "create a new install command, and run it on the agent's host",
+        FailureSource::Session | FailureSource::Caller => {
+            warren_records::advice_for_outcome(&failure.reason)
+        }
+    };
     v1::RecentFailure {
+        advice: advice.to_owned(),
         source: source.into(),
         group: group
             .map(|group| group.label.to_string())

@@ -231,7 +231,7 @@ fn deleted_group_ends_with_its_agents_and_resources() {
 fn outage_with_a_gradual_start_and_end_is_notified_once() {
     let warning = with_status(StateReason::NoQuorum);
     let critical = with_condition(
-        StateReason::SomeSessionsFailing,
+        StateReason::ResourcesFailing { resources: 1 },
         ConditionKind::SessionsFailing,
     );
     assert_eq!(
@@ -242,11 +242,11 @@ fn outage_with_a_gradual_start_and_end_is_notified_once() {
             (&critical, 80),
             (&warning, 10)
         ]),
-        ["15 critical some_sessions_failing", "215 info ok"]
+        ["15 critical resources_failing", "215 info ok"]
     );
     assert_eq!(
         notifications(&[(&warning, 100), (&critical, 100)])[1],
-        "105 critical some_sessions_failing",
+        "105 critical resources_failing",
         "only the severity changes"
     );
     assert_eq!(
@@ -300,4 +300,15 @@ fn resource_without_health_checks_comes_up_once() {
         ["1 resource.up >unknown"]
     );
     assert_eq!(observe(&mut restored(), &unchecked, 0..99, 0), [""; 0]);
+}
+
+#[test]
+fn losing_the_site_notifies_although_its_resources_were_down_already() {
+    let broken = with_status(StateReason::AllResourcesDown);
+    let sent = notifications(&[(&broken, 100), (&offline(), 100)]);
+    let reasons: Vec<_> = sent
+        .iter()
+        .filter_map(|line| line.rsplit(' ').next())
+        .collect();
+    assert_eq!(reasons, ["all_resources_down", "no_agents_serving", "ok"]);
 }

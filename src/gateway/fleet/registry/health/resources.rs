@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use warren_api::v1::FailingTarget;
+use warren_balance::caller_key;
 use warren_core::{
     condition::{ConditionKind, ConditionSet},
     config::{HealthCheckMode, Resource, ResourceKind},
@@ -12,7 +13,8 @@ use warren_core::{
     },
     id::{AgentId, Name},
     status::{
-        GroupObservations, OutcomeSummary, ResourceObservations, StateReason, assess_resource,
+        GroupObservations, ResourceHistory, ResourceObservations, ServiceState, SessionOutcomes,
+        StateReason, assess_resource,
     },
 };
 
@@ -29,13 +31,19 @@ pub struct ResourceStatus {
     pub conditions: ConditionSet,
     /// Which targets fail from which agent, if the resource has several.
     pub failing_targets: Vec<FailingTarget>,
+    /// The resource raises no alert, and does not affect its group's state.
+    pub is_opted_out: bool,
     pub(super) expectation: Expectation,
+    /// The resource's new record, if the evaluation has changed it.
+    pub(in crate::registry) new_history: Option<ResourceHistory>,
+    /// The time up to which the evaluation has forgotten failures, if it has forgotten any.
+    pub(in crate::registry) forgotten_s: Option<u64>,
 }
 
 /// Whether a resource's sessions are expected to fail, and since when, in Unix seconds.
 #[derive(Debug, Clone, Copy)]
 pub struct Expectation {
-    pub(super) outage: Option<StateReason>,
+    outage: Option<StateReason>,
     since_s: u64,
 }
 
@@ -80,6 +88,7 @@ impl ResourceEvaluator<'_> {
         let key = SettingKey::Resource(name.clone());
         let mut observed = ResourceObservations {
             group_outage: self.group.outage(),
+            target_digest: digest_targets(&known.targets),
             is_locked: facts.locked_resources.contains(name),
             is_in_conflict: self.view.config.is_in_conflict(&key),
             has_port_error: port_error.is_some(),
@@ -97,9 +106,16 @@ impl ResourceEvaluator<'_> {
             None if outage.is_none() => 0,
             _ => facts.now_s,
         };
-        let none = OutcomeSummary::default();
-        let sessions = facts.outcomes.get(name).unwrap_or(&none);
-        let reason = assess_resource(&observed, sessions, facts.now_s - since_s);
+
+        let mut sessions = facts.outcomes.get(name).cloned().unwrap_or_default();
+        let known_history = facts.history.get(name);
+        let forgotten_s = explained_until_s(outage, known_history, &sessions);
+        if let Some(time_s) = forgotten_s {
+            sessions.forget_failures_until(time_s);
+        }
+        let new_history = ResourceHistory::update(known_history, &observed, &sessions, facts.now_s);
+        let history = new_history.as_ref().or(known_history);
+        let reason = assess_resource(&observed, &sessions, history, since_s, facts.now_s);
 
         let mut conditions = facts.raised_for(&ConditionSubject::Resource(name.clone()));
         let selected = || super::selected_agents(self.view, name, self.serving);
@@ -118,7 +134,11 @@ impl ResourceEvaluator<'_> {
             port_error.map(String::as_str),
         );
         conditions.set(ConditionKind::FoldersDiffer, wrong_folders.as_deref());
-        match reason {
+        let cause = match reason {
+            StateReason::NeverWorked => outage.unwrap_or(StateReason::SessionsFailing),
+            _ => reason,
+        };
+        match cause {
             StateReason::NoSelectedAgent => {
                 let detail = describe_selection(self.view, name, &known.resource);
                 conditions.raise(ConditionKind::NoSelectedAgent, &detail);
@@ -132,10 +152,12 @@ impl ResourceEvaluator<'_> {
                 }
             }
             StateReason::SessionsFailing | StateReason::SomeSessionsFailing => {
-                conditions.raise(
-                    ConditionKind::SessionsFailing,
-                    &sessions.describe_failures(),
-                );
+                let error = match history.and_then(|history| history.outage.as_deref()) {
+                    // This gateway has restarted since the last failure.
+                    Some(outage) if !sessions.has_failures() => &outage.error,
+                    _ => sessions.step(sessions.worst_step()).last_error(),
+                };
+                conditions.raise(ConditionKind::SessionsFailing, error);
             }
             _ => _ = conditions.set(ConditionKind::SomeTargetsDown, down_targets.as_deref()),
         }
@@ -143,7 +165,10 @@ impl ResourceEvaluator<'_> {
             reason,
             conditions,
             failing_targets,
+            is_opted_out: facts.opted_out.contains(name),
             expectation: Expectation { outage, since_s },
+            new_history,
+            forgotten_s,
         }
     }
 
@@ -168,8 +193,12 @@ impl ResourceEvaluator<'_> {
             observed.failing += u32::from(is_failing);
             observed.usable += u32::from(!is_failing && !is_ejected);
             // A resource without a health record counts as up, so also require a completed check.
-            observed.passing +=
-                u32::from(health == Some(HealthState::Up) && self.has_checked(id, revision));
+            if health == Some(HealthState::Up) && self.has_checked(id, revision) {
+                observed.passing += 1;
+                // A peer gateway's report may omit a failing check, so it proves nothing.
+                let seen = self.seen.get(id);
+                observed.has_passed_check |= seen.is_some_and(|seen| !seen.tunnels.is_empty());
+            }
         }
     }
 
@@ -188,6 +217,30 @@ impl ResourceEvaluator<'_> {
         };
         probed.is_some_and(|probed| probed.is_none_or(|probed| probed >= revision))
     }
+}
+
+fn digest_targets(targets: &[String]) -> u64 {
+    let hashes = targets.iter().map(|target| caller_key(target.as_bytes()));
+    hashes.fold(0, u64::wrapping_add)
+}
+
+/// Returns the time up to which failed sessions must not count against a resource, if it has any.
+fn explained_until_s(
+    expected_outage: Option<StateReason>,
+    history: Option<&ResourceHistory>,
+    sessions: &SessionOutcomes,
+) -> Option<u64> {
+    if !sessions.has_failures() {
+        return None;
+    }
+
+    // They end with their cause, even if no caller comes back to show it.
+    if expected_outage.is_some_and(|outage| outage.state() != ServiceState::Unknown) {
+        return sessions.last_failure_s();
+    }
+
+    let history = history?;
+    history.outage.is_none().then_some(history.changed_s)
 }
 
 /// Returns the condition that agent `id` reports for a resource.

@@ -22,7 +22,10 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::debug;
 use warren_access::{Access, Denial};
 use warren_balance::PathFault;
-use warren_core::{message_formatting::truncate, status::CallerOutcome};
+use warren_core::{
+    message_formatting::truncate,
+    status::{ResponseClass, SessionEvent},
+};
 use warren_fleet::{client::error_response::failure_response, registry::ChosenAgent};
 use warren_net::{log_sampling::failed_session_sampler, sampled};
 use warren_protocols::{
@@ -80,6 +83,8 @@ enum UpstreamError {
     Lost {
         context: Box<FailureContext>,
         detail: String,
+        /// The caller's own request has broken off.
+        is_caller_fault: bool,
     },
     /// The client would repeat the request forever.
     RedirectLoop {
@@ -155,12 +160,6 @@ impl HttpConnection {
             None => request.map(Body::new).into_parts(),
         };
         let result = self.send_with_retries(head, body, &access, preface).await;
-        let key = &access.request.key;
-        if let Some(outcome) = caller_outcome(&result, policy)
-            && let Some(group) = self.services().dispatcher.registry.get_group(key.group)
-        {
-            group.record_outcome(&key.resource, access.caller_id(), outcome);
-        }
         // The caller may or may not send a body that was never asked for, so no request can follow
         // it.
         let close = continued.filter(|continued| !continued.is_cancelled());
@@ -171,6 +170,15 @@ impl HttpConnection {
         } = match result {
             Ok(upstream) => upstream,
             Err(error) => {
+                // The record of a session that did not open reports that itself.
+                if let UpstreamError::Lost {
+                    detail,
+                    is_caller_fault: false,
+                    ..
+                } = &error
+                {
+                    self.report_response(ResponseClass::Reset, detail);
+                }
                 let mut response = error.into_response(&summary, policy);
                 response.headers_mut().extend(close);
                 return response;
@@ -187,9 +195,16 @@ impl HttpConnection {
             );
             let context =
                 Box::new(self.failure_context(FailureHop::Gateway, "redirect_loop", &guard));
+            self.report_response(ResponseClass::Unavailable, &detail);
+            guard
+                .recorder
+                .set_http_status(StatusCode::BAD_GATEWAY.as_u16());
             guard.end(SessionOutcome::Closed, format!("{summary} 502: {detail}"));
             return UpstreamError::RedirectLoop { context, detail }.into_response(&summary, policy);
         }
+        let (class, error) = classify_response(&response, policy);
+        self.report_response(class, &error);
+        guard.recorder.set_http_status(response.status().as_u16());
         summary.extend([" ", response.status().as_str()]);
         let application =
             (response.status() == StatusCode::SWITCHING_PROTOCOLS).then(|| on(&mut response));
@@ -253,6 +268,14 @@ impl HttpConnection {
         Response::from_parts(head, body)
     }
 
+    /// Reports a request's result after all retries, for the state of its resource.
+    fn report_response(&self, class: ResponseClass, error: &str) {
+        let key = &self.resource_key;
+        let event = SessionEvent::Responded(class, error);
+        let registry = &self.services().dispatcher.registry;
+        registry.record_session_event(key.group, &key.resource, event);
+    }
+
     fn failure_context(
         &self,
         hop: FailureHop,
@@ -309,7 +332,9 @@ impl HttpConnection {
                 outcome if progress == RequestProgress::Answered && !head.method.is_safe() => {
                     return outcome;
                 }
-                Err(UpstreamError::Lost { context, detail }) if retries_left > 0 => {
+                Err(UpstreamError::Lost {
+                    context, detail, ..
+                }) if retries_left > 0 => {
                     debug!(session = %context.session, detail, "retrying request");
                     retries_left -= 1;
                 }
@@ -426,6 +451,7 @@ impl HttpConnection {
         } = started.map_err(|error| UpstreamError::Lost {
             context: Box::new(FailureContext::gateway("no_response")),
             detail: describe_error(&error),
+            is_caller_fault: error.is_user(),
         })?;
         let opened = self
             .services()
@@ -492,7 +518,11 @@ impl HttpConnection {
             SessionOutcome::Reset(ResetReason::TargetReset),
             detail.clone(),
         );
-        UpstreamError::Lost { context, detail }
+        UpstreamError::Lost {
+            context,
+            detail,
+            is_caller_fault: error.is_user(),
+        }
     }
 
     /// Records that the caller lost access before the response arrived.
@@ -601,28 +631,32 @@ async fn observe_response<T>(
     }
 }
 
-/// Returns what a request's result after all retries says about its resource.
-fn caller_outcome(
-    result: &Result<UpstreamResponse, UpstreamError>,
+/// Returns what a response says about its resource, and the error if it is a failure.
+fn classify_response(
+    response: &Response<UpstreamBody>,
     policy: &RequestPolicy,
-) -> Option<CallerOutcome> {
-    let status = match result {
-        Ok(upstream) => upstream.response.status().as_u16(),
-        // The session's record accounts for this.
-        Err(UpstreamError::Refused(_)) => return None,
-        Err(_) => return Some(CallerOutcome::Failed("no_response")),
+) -> (ResponseClass, String) {
+    let status = response.status();
+    let class = match status {
+        // A command that times out is slow, and a folder that says 503 is busy. Neither is down.
+        StatusCode::GATEWAY_TIMEOUT if policy.has_commands => ResponseClass::ServerError,
+        StatusCode::SERVICE_UNAVAILABLE if policy.is_folder => ResponseClass::ServerError,
+        // No caller can repair this.
+        StatusCode::UNAUTHORIZED if policy.has_credentials => {
+            let error = format!("the target rejected the agent's login with {status}");
+            return (ResponseClass::Unavailable, error);
+        }
+        _ => ResponseClass::from_http_status(status.as_u16()),
     };
-    let is_failure = match status {
-        // The command has run, and this is its result.
-        500 => !policy.has_commands,
-        // The request has an unsupported method or version (RFC 9110, section 15.6).
-        501 | 505 => false,
-        _ => status > 500,
-    };
-    Some(match is_failure {
-        true => CallerOutcome::Failed(PathFault::ServerError.into_str()),
-        false => CallerOutcome::Answered { has_sent: true },
-    })
+    if class != ResponseClass::Unavailable {
+        return (class, String::new());
+    }
+
+    let of_agent = response.headers().get(ERROR_HEADER);
+    match of_agent.and_then(|error| error.to_str().ok()) {
+        Some(error) => (class, error.to_owned()),
+        None => (class, format!("the target responded with {status}")),
+    }
 }
 
 fn classify_result(
@@ -756,9 +790,10 @@ impl UpstreamError {
                 context,
                 detail,
             }) => (failure.http_status(), context, detail),
-            Self::Lost { context, detail } | Self::RedirectLoop { context, detail } => {
-                (StatusCode::BAD_GATEWAY, context, detail)
+            Self::Lost {
+                context, detail, ..
             }
+            | Self::RedirectLoop { context, detail } => (StatusCode::BAD_GATEWAY, context, detail),
         };
         let cause = match policy.is_folder || policy.has_commands {
             true => format!("{summary} failed: {detail}"),

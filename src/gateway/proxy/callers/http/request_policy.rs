@@ -28,6 +28,8 @@ pub(super) struct RequestPolicy {
     /// Whether the resource is a folder, in which case it also accepts S3 requests.
     pub(super) is_folder: bool,
     pub(super) has_commands: bool,
+    /// Whether agents add credentials to each request.
+    pub(super) has_credentials: bool,
 }
 
 /// Everything that a policy depends on, and that can change while a connection lasts.
@@ -104,6 +106,8 @@ fn build_policy(
     let is_trusted_host = rewriter.is_trusted_host(&[&name, &full_name, target_host]);
     let is_folder = matches!(resource.kind, ResourceKind::Folder(_));
     let has_commands = matches!(resource.kind, ResourceKind::Commands(_));
+    let has_credentials =
+        matches!(&resource.kind, ResourceKind::Http(_, http) if http.credentials.is_some());
     let is_privileged = resource.uses_site_privileges();
     let requires_token = if connection.lease.is_some() {
         is_privileged
@@ -120,5 +124,6 @@ fn build_policy(
         is_trusted_host,
         is_folder,
         has_commands,
+        has_credentials,
     })
 }

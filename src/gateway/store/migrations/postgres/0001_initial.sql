@@ -176,6 +176,17 @@ CREATE TABLE resource_metadata (
 );
 CREATE UNIQUE INDEX resource_metadata_by_external_id ON resource_metadata (group_id, external_id) WHERE external_id <> '';
 
+-- The resources that have worked. There is no foreign key, so that a restored store cannot fail other groups' rows.
+CREATE TABLE resource_history (
+    group_id TEXT NOT NULL,
+    resource TEXT NOT NULL,
+    -- When an outage was last recorded or cleared, or 0.
+    changed_s BIGINT NOT NULL,
+    -- Why its sessions keep failing, as JSON. Empty if they do not.
+    outage TEXT NOT NULL,
+    PRIMARY KEY (group_id, resource)
+);
+
 CREATE TABLE group_states (
     group_id TEXT NOT NULL PRIMARY KEY REFERENCES groups (id),
     -- The signed head of the group's config. Empty before the first change.
@@ -534,6 +545,7 @@ BEGIN
         ('group_states', 'group_id', 'INSERT OR UPDATE OR DELETE'),
         ('config_entries', 'group_id', 'INSERT OR UPDATE OR DELETE'),
         ('resource_metadata', 'group_id', 'INSERT OR UPDATE OR DELETE'),
+        ('resource_history', 'group_id', 'INSERT OR UPDATE OR DELETE'),
         ('locks', 'id', 'INSERT OR UPDATE OR DELETE'),
         ('users', 'id', 'INSERT OR UPDATE OR DELETE'),
         ('console_sessions', 'user_id', 'INSERT OR UPDATE OR DELETE'),

@@ -176,6 +176,17 @@ CREATE TABLE resource_metadata (
 ) STRICT;
 CREATE UNIQUE INDEX resource_metadata_by_external_id ON resource_metadata (group_id, external_id) WHERE external_id <> '';
 
+-- The resources that have worked. There is no foreign key, so that a restored store cannot fail other groups' rows.
+CREATE TABLE resource_history (
+    group_id TEXT NOT NULL,
+    resource TEXT NOT NULL,
+    -- When an outage was last recorded or cleared, or 0.
+    changed_s INTEGER NOT NULL,
+    -- Why its sessions keep failing, as JSON. Empty if they do not.
+    outage TEXT NOT NULL,
+    PRIMARY KEY (group_id, resource)
+) STRICT;
+
 CREATE TABLE group_states (
     group_id TEXT NOT NULL PRIMARY KEY REFERENCES groups (id),
     -- The signed head of the group's config. Empty before the first change.
@@ -410,6 +421,9 @@ CREATE TRIGGER group_states_deleted AFTER DELETE ON group_states BEGIN INSERT IN
 CREATE TRIGGER resource_metadata_inserted AFTER INSERT ON resource_metadata BEGIN INSERT INTO changes (source, key) VALUES ('resource_metadata', NEW.group_id); END;
 CREATE TRIGGER resource_metadata_updated AFTER UPDATE ON resource_metadata BEGIN INSERT INTO changes (source, key) VALUES ('resource_metadata', NEW.group_id); END;
 CREATE TRIGGER resource_metadata_deleted AFTER DELETE ON resource_metadata BEGIN INSERT INTO changes (source, key) VALUES ('resource_metadata', OLD.group_id); END;
+CREATE TRIGGER resource_history_inserted AFTER INSERT ON resource_history BEGIN INSERT INTO changes (source, key) VALUES ('resource_history', NEW.group_id); END;
+CREATE TRIGGER resource_history_updated AFTER UPDATE ON resource_history BEGIN INSERT INTO changes (source, key) VALUES ('resource_history', NEW.group_id); END;
+CREATE TRIGGER resource_history_deleted AFTER DELETE ON resource_history BEGIN INSERT INTO changes (source, key) VALUES ('resource_history', OLD.group_id); END;
 CREATE TRIGGER locks_inserted AFTER INSERT ON locks BEGIN INSERT INTO changes (source, key) VALUES ('locks', NEW.id); END;
 CREATE TRIGGER locks_updated AFTER UPDATE ON locks BEGIN INSERT INTO changes (source, key) VALUES ('locks', NEW.id); END;
 CREATE TRIGGER locks_deleted AFTER DELETE ON locks BEGIN INSERT INTO changes (source, key) VALUES ('locks', OLD.id); END;

@@ -59,7 +59,8 @@ pub(super) fn find(pages: &[String]) -> Vec<String> {
     failing.into_iter().map(describe).collect()
 }
 
-/// Returns a label's value. Names of groups, resources and conditions contain no commas or quotes.
+/// Returns a label's value. Names of groups, resources and conditions contain no commas or quotes,
+/// and the quotes in other values are escaped.
 fn label<'a>(labels: &'a str, key: &str) -> Option<&'a str> {
     labels.split(',').find_map(|pair| {
         pair.strip_prefix(key)?
