@@ -108,14 +108,13 @@ type SettingsByType = Partial<Record<keyof Pick<Api.Resource, Exclude<Api.Resour
 type HealthReport = { status?: string; detail?: string; label?: string };
 type ChartSeries = { name: string; color: string; values: number[]; current: number };
 
-/** An entry of the "Needs attention" panel. See groups/diagnosis.js. */
+/** An entry of the "Needs attention" panel. See groups/problems.js. */
 interface Problem {
   kind: string;
   title: string;
   detail?: string | false;
   fix?: string;
   links?: string[][];
-  resources?: string[];
   count?: number;
   time?: string;
 }

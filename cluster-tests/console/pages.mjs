@@ -78,7 +78,7 @@ assert.ok(bytes > 20_000 && bytes <= FIRST_VIEW_BYTES, `the first view has ${byt
 // The overview leads to the cause. Both agents report the error, and it appears once.
 await page.getByText('2/2 online').waitFor();
 await problem(/^site: /).getByRole('link').click();
-await problem('gone: target is unreachable').getByText('Check that the service is running').waitFor();
+await problem('gone: target is unreachable').getByText('Start the target').waitFor();
 assert.equal(await problem(`${refusing} refused the connection`).count(), 1);
 assert.equal(await page.title(), 'site · Warren');
 
@@ -179,7 +179,7 @@ await page.getByRole('row').filter({ hasText: 'agent-2' }).getByText('Offline', 
 assert.ok(await focused.evaluate((node) => node === document.activeElement), 'keyboard focus was lost');
 await link('Overview').click();
 await problem('1 of 2 agents offline').getByRole('link').click();
-await problem('Agent agent-2 is offline').waitFor();
+await problem('agent-2: no tunnel').waitFor();
 await page.locator('.edge.down[data-agent="agent-2"]').first().waitFor({ state: 'attached' });
 await page.getByText('agent-2 went offline').last().waitFor();
 

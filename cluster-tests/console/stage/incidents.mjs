@@ -8,7 +8,7 @@ export const INCIDENTS = {
   'dead-agent': {
     group: 'acme/ohio-plant',
     stage: (deployment) => deployment.agents.get('ohio-2').kill('SIGKILL'),
-    cause: /ohio-2 is offline/is,
+    cause: /ohio-2: no tunnel/is,
   },
   'wrong-password': {
     group: 'globex/headquarters',
@@ -44,6 +44,6 @@ export const INCIDENTS = {
       await sleep(Date.parse(info.expire_time) - Date.now() + 1000);
       deployment.startAgent('lab-1', token);
     },
-    cause: /registration token.*expired/is,
+    cause: /Enrollment.*expired/is,
   },
 };

@@ -1,12 +1,11 @@
 // The home page: current traffic, what needs attention, the groups and recent events, from one API call.
 
-import { failureProblem, isOngoing } from './groups/diagnosis.js';
 import { el, severityKind } from './dom.js';
 import { eventsCard } from './groups/events.js';
 import { createGroupButton, groupName, groupTable, noGroups } from './groups/group-table.js';
 import { card, pageHeader } from './ui/layout.js';
 import { liveView } from './live.js';
-import { problemsCard, unreachableNote } from './groups/problems.js';
+import { failureProblem, problemsCard, unreachableNote } from './groups/problems.js';
 import { currentRange, rangeButtons, rateStats, stat } from './ui/rates.js';
 import { href } from './router.js';
 import { t } from './i18n.js';
@@ -74,7 +73,7 @@ function findProblems({ groups, failures }) {
     const detail = details.join('; ');
     add(group.id, groupName(group), { kind, isDown, isOutage, title: title ?? t`agent offline`, detail });
   }
-  for (const failure of failures.filter(isOngoing)) {
+  for (const failure of failures) {
     const { kind, title, count, time, links } = failureProblem(failure);
     const known = problems.get(failure.group_id);
     // A failure adds detail to a group's state, but not to another failure.

@@ -2,7 +2,6 @@
 
 import { agentActions, approveAgent, needsApproval } from './agent-actions.js';
 import { encodePath, get, patch } from '../api.js';
-import { conditionProblem } from '../groups/diagnosis.js';
 import { formDialog } from '../ui/dialog.js';
 import { actionButton, el, formatBytes, formatMillis, relativeTime, sentenceCase, stateBadge, table } from '../dom.js';
 import { readGroup } from '../groups/group-data.js';
@@ -11,7 +10,7 @@ import { liveView } from '../live.js';
 import { menu } from '../ui/menu.js';
 import { metadataChanges, metadataFacts, metadataFields } from '../ui/metadata.js';
 import { pathBadge, peerPath } from '../groups/peer-links.js';
-import { problemsCard } from '../groups/problems.js';
+import { conditionProblem, problemsCard } from '../groups/problems.js';
 import { formatThroughput, sumRates, throughput } from '../ui/rates.js';
 import { resourceHealth } from '../resources/resource-health.js';
 import { href } from '../router.js';

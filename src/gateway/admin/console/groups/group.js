@@ -1,7 +1,6 @@
 // The page of one group: its header and tabs, and the overview tab.
 
 import { encodePath, get } from '../api.js';
-import { diagnose } from './diagnosis.js';
 import { actionButton, el, serviceBadge } from '../dom.js';
 import { eventsCard } from './events.js';
 import { readGroup } from './group-data.js';
@@ -9,7 +8,7 @@ import { groupName } from './group-table.js';
 import { card, emptyState, linkButton, pageHeader, tabLinks } from '../ui/layout.js';
 import { liveView } from '../live.js';
 import { peerLinks } from './peer-links.js';
-import { problemsCard, unreachableNote } from './problems.js';
+import { failuresCard, problemsCard, statusProblems, unreachableNote } from './problems.js';
 import { href } from '../router.js';
 import { topologyCard } from './topology.js';
 import { trafficCharts } from './traffic.js';
@@ -19,6 +18,7 @@ import { t } from '../i18n.js';
 /** @typedef {[label: string, content: (group: Api.Group) => Child | Promise<Child>]} GroupTab */
 
 const MAX_PROBLEMS = 10;
+const MAX_FAILURES = 3;
 const MAX_EVENTS = 8;
 
 // By path: the label, and a function from the group to the tab's content.
@@ -75,12 +75,13 @@ function overviewTab({ id }) {
   /** @type {View} */
   const view = liveView((read) => readGroup(read, id), (data) => {
     const { status, topology, traffic } = data;
-    const problems = diagnose(status, traffic.failures);
+    const problems = statusProblems(status);
     const omitted = problems.length - MAX_PROBLEMS;
     return [
       unreachableNote(traffic.unreachable),
       problemsCard(problems.slice(0, MAX_PROBLEMS), omitted > 0 &&
         el('p', {}, el('a', { href: href('groups', id, 'resources') }, t`${omitted} more problems`))),
+      failuresCard(traffic.failures.slice(0, MAX_FAILURES)),
       status.members.length ? el('div', { class: 'parts', 'data-key': 'activity' },
         topologyCard(status, topology, peerLinks(status, topology)),
         trafficCharts(data, view.refresh),

@@ -3,7 +3,7 @@
 import { encodePath, post, remove } from '../api.js';
 import { closeButton, confirmDialog, openDialog } from '../ui/dialog.js';
 import { actionButton, el, formatMillis, table } from '../dom.js';
-import { likelyFix } from '../groups/fixes.js';
+import { adviceText } from '../groups/problems.js';
 import { callout, richText, toast } from '../ui/layout.js';
 import { href } from '../router.js';
 import { outcomeBadge } from '../tables.js';
@@ -50,7 +50,7 @@ function testResults(results) {
   const failures = results.filter(({ result }) => result !== 'ok');
   const passed = results.length - failures.length;
   // Agents usually fail in the same way, so each distinct error appears once.
-  const errors = new Map(failures.map(({ result, message }) => [message || result, likelyFix(result, message)]));
+  const errors = new Map(failures.map(({ result, message, advice }) => [message || result, adviceText(advice)]));
   return [
     callout((!failures.length && 'good') || (passed ? 'warn' : 'bad'),
       el('strong', {}, t`Agents that connected: ${passed} of ${results.length}`),

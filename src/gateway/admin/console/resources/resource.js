@@ -1,7 +1,6 @@
 // The page of one resource.
 
 import { encodePath, get } from '../api.js';
-import { diagnose } from '../groups/diagnosis.js';
 import { el } from '../dom.js';
 import { readGroup } from '../groups/group-data.js';
 import { accessLabel, connectButton, targetOf, typeLabel } from '../groups/group-resources.js';
@@ -10,7 +9,7 @@ import { card, emptyState, facts, pageHeader } from '../ui/layout.js';
 import { liveView } from '../live.js';
 import { menu } from '../ui/menu.js';
 import { metadataFacts } from '../ui/metadata.js';
-import { problemsCard } from '../groups/problems.js';
+import { failuresCard, problemsCard, statusProblems } from '../groups/problems.js';
 import { rateStats, sumRates } from '../ui/rates.js';
 import { resourceActions } from './resource-actions.js';
 import { reachabilityBadge } from './resource-health.js';
@@ -59,11 +58,12 @@ function content(resource, { status, topology, traffic }) {
   const own = { ...status, resources: [resource] };
   const edges = topology.edges.filter((edge) => edge.resource === resource.name);
   const here = href('groups', status.group_id, 'resources', resource.name);
-  const problems = diagnose(own, traffic.failures.filter((failure) => failure.resource === resource.name))
+  const problems = statusProblems(own)
     .map((problem) => ({ ...problem, links: problem.links?.filter(([, link]) => link !== here) }));
   const warnings = resource.warnings.map((detail) => ({ kind: 'info', title: t`Check the settings`, detail }));
   return [
     problemsCard([...problems, ...warnings]),
+    failuresCard(traffic.failures.filter((failure) => failure.resource === resource.name)),
     el('div', { class: 'parts', 'data-key': 'details' },
       el('dl', { class: 'stats' }, rateStats(sumRates(edges))),
       card(t`Details`, details(resource, status.group_id)),

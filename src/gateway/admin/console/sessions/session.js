@@ -3,7 +3,7 @@
 import { encodePath, get } from '../api.js';
 import { copyableText } from '../ui/dialog.js';
 import { actionButton, el, formatBytes } from '../dom.js';
-import { likelyFix } from '../groups/fixes.js';
+import { adviceText } from '../groups/problems.js';
 import { callout, card, emptyState, facts, linkButton, pageHeader, richText } from '../ui/layout.js';
 import { liveView } from '../live.js';
 import { href } from '../router.js';
@@ -54,7 +54,7 @@ function sections(session, target, refresh) {
   ];
   return [
     pageHeader(t`Session ${session.id}`, { crumbs: crumbs(), status: outcomeBadge(outcome), actions }),
-    diagnosis(session),
+    explanation(session),
     card(t`Path`, sessionPath(session, target)),
     card(t`Timeline`, sessionTimeline(session)),
     card(t`Details`, details(session)),
@@ -62,8 +62,8 @@ function sections(session, target, refresh) {
 }
 
 /** @param {Api.Session} session */
-function diagnosis({ outcome, message }) {
-  const fix = isFailure(outcome) && likelyFix(outcome, message);
+function explanation({ outcome, message, advice }) {
+  const fix = adviceText(advice);
   return (message || fix) && callout(isFailure(outcome) ? 'bad' : 'info',
     message && el('p', {}, el('strong', {}, richText(message))),
     fix && el('p', {}, t`Likely fix:`, ' ', richText(fix)));
@@ -79,6 +79,7 @@ const details = (session) => [
     [t`Started`, absoluteTime(session.start_time)],
     [t`Ended`, absoluteTime(session.end_time)],
     [t`Duration`, sessionDuration(session)],
+    [t`HTTP status`, session.http_status > 0 && String(session.http_status)],
     [t`Group`, session.group && el('a', { href: href('groups', session.group) }, session.group)],
     [t`Sent`, formatBytes(session.bytes_to_target)],
     [t`Received`, formatBytes(session.bytes_to_caller)],
