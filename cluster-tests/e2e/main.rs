@@ -1,15 +1,13 @@
 //! End-to-end tests and benchmarks with real servers and clients.
 //!
 //! They cover PostgreSQL under pgbench while agents are killed, nginx under wrk, SFTP, idle memory,
-//! leases, failover times, network faults under load, `warren connect`, and the dashboards and
-//! alerts.
+//! leases, failover times, network faults under load, and `warren connect`.
 //!
 //! Requires Debian's postgresql, nginx, wrk and openssh-server. `black_hole` and `connect_vs_port`
-//! also need root, iproute2 and nftables. `grafana` needs root, iproute2, nftables, postgresql,
-//! prometheus and prometheus-alertmanager.
+//! also need root, iproute2 and nftables.
 //!
 //! `cargo run --release -p warren-cluster-tests -F tools --bin e2e -- postgres nginx sftp idle
-//! leases authorization config_latency resume black_hole slow_reader connect_vs_port grafana`
+//! leases authorization config_latency resume black_hole slow_reader connect_vs_port`
 //!
 //! `e2e fleet` measures the API and the console's pages with a thousand groups.
 //!
@@ -36,7 +34,6 @@ mod connect_vs_port;
 mod faults;
 mod fleet;
 mod gateway_scaling;
-mod grafana;
 mod gray_failures;
 mod herd;
 mod idle;
@@ -49,7 +46,7 @@ mod sftp;
 mod slow_reader;
 mod thundering_herd;
 
-const TESTS: [(&str, fn()); 16] = [
+const TESTS: [(&str, fn()); 15] = [
     ("leases", leases::run_benchmark),
     ("lease_closing", leases::closing::run_benchmark),
     ("noisy_neighbor", noisy_neighbor::run_benchmark),
@@ -60,7 +57,6 @@ const TESTS: [(&str, fn()); 16] = [
     ("black_hole", black_hole::run_test),
     ("slow_reader", slow_reader::run_benchmark),
     ("config_latency", config_latency::run_benchmark),
-    ("grafana", grafana::run_test),
     ("nginx", nginx::run_benchmark),
     ("sftp", sftp::run_test),
     ("idle", idle::run_benchmark),
