@@ -1,4 +1,4 @@
-// One dashboard as a page: its panels at their places, drawn from the frames that `e2e grafana` kept.
+// One dashboard as a page: its panels at their places, drawn from the frames that `test-alerts` saved.
 import { createTheme, dateTime, type TimeRange } from '@grafana/data';
 import { GlobalStyles, PanelChrome, PortalContainer } from '@grafana/ui';
 import { ThemeContext } from '@grafana/data';
