@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use tonic::{Request, Status};
 use warren_alerting::{Receivers, sender::WebhookSender};
 use warren_control::runtime::Control;
 use warren_core::{
@@ -9,14 +10,21 @@ use warren_core::{
     id::GatewayId,
     limits::quota::{Quota, QuotaExceeded},
 };
-use warren_fleet::{peering::PeerGateways, registry::Registry};
+use warren_fleet::{client::info::ClientInfo, peering::PeerGateways, registry::Registry};
 use warren_gateway_config::{config::GatewayConfig, setup::Ca};
 use warren_identity::KeyRing;
 use warren_ports::Ingress;
-use warren_problem::Problem;
+use warren_problem::{Problem, missing_address_error};
 use warren_store::{UserRecord, audit_writer::AuditRecorder};
 
-use crate::{context::AdminContext, timeouts::MethodTimeouts};
+use crate::{
+    audit::user_entry,
+    auth::Actor,
+    context::AdminContext,
+    keyed_change::{ChangeKind, KeyedChange},
+    limits::request_account::RequestAccount,
+    timeouts::MethodTimeouts,
+};
 use fanout::FanoutContext;
 use scoped_store::ScopedStore;
 
@@ -45,6 +53,10 @@ pub(crate) struct ScopedApi {
     pub(crate) warning: Arc<OnceLock<String>>,
     /// Set if the request may query peer gateways.
     pub(crate) fanout: Option<FanoutContext>,
+    /// What the request's CPU time is charged to.
+    pub(crate) account: RequestAccount,
+    /// Set if the request has an idempotency key.
+    pub(crate) keyed: Option<KeyedChange>,
 }
 
 /// The gateway components that handlers may use directly. The store and the session log are missing
@@ -65,6 +77,7 @@ pub(crate) struct GatewayHandles {
 }
 
 impl ScopedApi {
+    /// Returns the API for work that no client has requested, or that changes nothing.
     pub(crate) fn new(context: &AdminContext, user: &UserRecord) -> Self {
         let AdminContext {
             registry,
@@ -98,6 +111,59 @@ impl ScopedApi {
             audit: AuditRecorder::default(),
             warning: Arc::default(),
             fanout: None,
+            account: RequestAccount::default(),
+            keyed: None,
+        }
+    }
+
+    /// Returns the API for a request that the auth middleware has passed.
+    pub(crate) fn for_request<T>(
+        context: &AdminContext,
+        request: &Request<T>,
+    ) -> Result<Self, Status> {
+        let Actor(user) = Actor::from_request(request)?;
+        let extensions = request.extensions();
+        let client = extensions
+            .get::<ClientInfo>()
+            .ok_or_else(missing_address_error)?;
+        let keyed = KeyedChange::from_request(request, user.id);
+
+        let api = Self::new(context, &user);
+        let store = api.store.map(|store| match &keyed {
+            Some(keyed) => store.for_client(client.address).claiming(&keyed.claim),
+            None => store.for_client(client.address),
+        });
+        Ok(Self {
+            store,
+            fanout: extensions.get().cloned(),
+            account: RequestAccount::of(extensions),
+            keyed,
+            ..api
+        })
+    }
+
+    /// Returns the API for one action of the request, which has its own audit entry and quota
+    /// checks. Run the action with `ApiState::run_audited`.
+    pub(crate) fn for_action(&self, action: &str, subject: &str) -> Self {
+        let audit = AuditRecorder::new(user_entry(&self.user, action, subject, "ok"));
+        let store = self.store.map(|store| match self.user.scope.tenant() {
+            Some(tenant) => store.recorded_by(&audit).charged_to(tenant),
+            None => store.recorded_by(&audit),
+        });
+
+        Self {
+            store,
+            audit,
+            warning: Arc::default(),
+            ..self.clone()
+        }
+    }
+
+    /// Makes the request's next commit save `message` as its response, if it has an idempotency key.
+    /// Every response with a new secret needs this, because nobody can read the secret later.
+    pub(crate) fn stage_response(&self, message: &impl prost::Message, kind: ChangeKind) {
+        if let Some(keyed) = &self.keyed {
+            keyed.stage_response(message, kind);
         }
     }
 }

@@ -1,22 +1,28 @@
 //! Writes audit log entries for API requests and sign-ins.
 
+use std::net::SocketAddr;
+
 use futures_util::future::BoxFuture;
 use warren_core::message_formatting::truncate;
 use warren_problem::Problem;
 use warren_store::{
-    AuditRecord, UserRecord,
+    AuditRecord, Store, UserRecord,
     audit_writer::{
-        self, ANONYMOUS_ACTOR, AuditDropReason, AuditRecorder, MAX_FIELD_BYTES,
-        count_dropped_entries,
+        self, ANONYMOUS_ACTOR, AuditDropReason, MAX_FIELD_BYTES, count_dropped_entries,
     },
 };
 
-use crate::api_state::ApiState;
+use crate::{api::ScopedApi, api_state::ApiState};
 
 /// The change line that marks a request whose outcome is unknown.
 const MAYBE_APPLIED_LINE: &str = "? may have been applied";
 
-fn user_entry(user: &UserRecord, action: &str, subject: &str, outcome: &str) -> AuditRecord {
+pub(crate) fn user_entry(
+    user: &UserRecord,
+    action: &str,
+    subject: &str,
+    outcome: &str,
+) -> AuditRecord {
     let (customer, group) = audit_writer::scope_ids(Some(&user.scope));
     AuditRecord {
         actor_id: user.id.to_string(),
@@ -27,18 +33,21 @@ fn user_entry(user: &UserRecord, action: &str, subject: &str, outcome: &str) -> 
 }
 
 impl ApiState {
-    /// Runs an action of `user`, whose changes commit together with their entry. A failure, or a
-    /// success that changes nothing in the store, gets its entry afterward.
+    /// Runs an action, whose changes through `api` commit together with their entry. A failure, or a
+    /// success that changes nothing in the store, gets its entry afterward. `api` is from
+    /// [`ScopedApi::for_action`] with the same `action` and `subject`.
     pub(super) async fn run_audited(
         &self,
-        user: &UserRecord,
-        recorder: &AuditRecorder,
+        api: &ScopedApi,
         action: &str,
         subject: &str,
         change: BoxFuture<'_, Result<(), Problem>>,
     ) -> Result<(), Problem> {
-        let entry = user_entry(user, action, subject, "ok");
-        let mut result = recorder.run(entry, change).await;
+        let user = &api.user;
+        let recorder = &api.audit;
+        let from = api.store.client_address();
+
+        let mut result = change.await;
         if let Err(problem) = &mut result {
             // A read-only database has certainly not committed anything.
             let is_in_doubt =
@@ -47,7 +56,7 @@ impl ApiState {
                 *problem = problem.clone().after_possible_change();
             }
             if !problem.maybe_applied {
-                self.audit_failure(user, action, subject, &problem.message)
+                self.audit_failure(from, user, action, subject, &problem.message)
                     .await;
                 return result;
             }
@@ -59,20 +68,17 @@ impl ApiState {
                 entry.outcome = truncate(&problem.message, MAX_FIELD_BYTES).into_owned();
             }
             self.charge_audit_bytes(user, entry.size_bytes());
-            audit_writer::append(&self.context.store, entry).await;
+            self.append_entry(from, entry).await;
         }
         result
     }
 
-    /// Runs `start_session`, which commits together with the entry of `user`'s sign-in.
-    pub(super) async fn audit_sign_in<T>(
-        &self,
-        user: &UserRecord,
-        start_session: impl Future<Output = T>,
-    ) -> T {
+    /// Returns the handle with which to start a session, which commits together with the entry of
+    /// `user`'s sign-in.
+    pub(super) fn sign_in_store(&self, from: SocketAddr, user: &UserRecord) -> Store {
         let entry = user_entry(user, "users.sign-in", user.role.into_str(), "ok");
         self.charge_audit_bytes(user, entry.size_bytes());
-        audit_writer::audited(entry, start_session).await
+        self.context.store.for_client(from).audited(entry)
     }
 
     pub(super) fn charge_audit_bytes(&self, user: &UserRecord, bytes: usize) {
@@ -85,26 +91,24 @@ impl ApiState {
     /// scope, because the error may name anything in it.
     pub(super) async fn audit_failure(
         &self,
+        from: Option<SocketAddr>,
         user: &UserRecord,
         action: &str,
         subject: &str,
         error: &str,
     ) {
-        let from = audit_writer::client_address();
         if from.is_some_and(|from| !self.should_audit_failure(user.id, from.ip())) {
             return count_dropped_entries(AuditDropReason::RateLimited, 1);
         }
         let mut entry = user_entry(user, action, subject, error);
         entry.source = user.id.to_string();
-        audit_writer::append(&self.context.store, entry).await;
+        self.append_entry(from, entry).await;
     }
 
     /// Records a sign-in that identified no user, subject to a rate limit. Only users with global
     /// scope can see the entry.
-    pub(super) async fn audit_failed_sign_in(&self, method: &str, reason: &str) {
-        let Some(suppressed) = audit_writer::client_address()
-            .and_then(|from| self.rate_limit_sign_in_audit(from.ip()))
-        else {
+    pub(super) async fn audit_failed_sign_in(&self, from: SocketAddr, method: &str, reason: &str) {
+        let Some(suppressed) = self.rate_limit_sign_in_audit(from.ip()) else {
             return;
         };
         let outcome = match suppressed {
@@ -116,6 +120,11 @@ impl ApiState {
             source: ANONYMOUS_ACTOR.to_owned(),
             ..audit_writer::new_entry(ANONYMOUS_ACTOR, "users.sign-in", method, &outcome)
         };
+        self.append_entry(Some(from), entry).await;
+    }
+
+    async fn append_entry(&self, from: Option<SocketAddr>, mut entry: AuditRecord) {
+        entry.address = from.map(|from| from.to_string()).unwrap_or_default();
         audit_writer::append(&self.context.store, entry).await;
     }
 }

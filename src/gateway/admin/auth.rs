@@ -3,7 +3,10 @@
 pub(crate) mod oidc;
 pub(crate) mod token_sign_in;
 
-use std::{net::IpAddr, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
 
 use axum::{
     extract::{Request, State},
@@ -27,8 +30,8 @@ use warren_fleet::{
 use warren_identity::bearer_secret;
 use warren_problem::{Problem, missing_address_error};
 use warren_store::{
-    LockTarget, Scope, TokenOwner, UserRecord, UserRole, UserToken,
-    audit_writer::with_client_address, clock::now_s, has_read_local_copy, with_cached_reads,
+    LockTarget, Scope, TokenOwner, UserRecord, UserRole, UserToken, clock::now_s,
+    has_read_local_copy, with_cached_reads,
 };
 
 use crate::{
@@ -85,11 +88,7 @@ pub(super) async fn auth_middleware(
     let Some(client) = request.extensions().get::<ClientInfo>().cloned() else {
         return reject(missing_address_error());
     };
-    with_client_address(
-        client.address,
-        Box::pin(authorize_and_serve(state, client, request, next)),
-    )
-    .await
+    Box::pin(authorize_and_serve(state, client, request, next)).await
 }
 
 async fn authorize_and_serve(
@@ -115,7 +114,7 @@ async fn authorize_and_serve(
         None => {
             with_timeout(
                 state.context.timeouts.unauthenticated,
-                authorize(&state, &method, bearer.as_deref()),
+                authorize(&state, client.address, &method, bearer.as_deref()),
             )
             .await
         }
@@ -123,7 +122,8 @@ async fn authorize_and_serve(
     match authorized {
         Ok(user) => {
             client.auth_state.mark_authenticated(user.scope.tenant());
-            if let Err(problem) = admit(&state, &user, &method).await {
+            let account = RequestAccount::of(request.extensions());
+            if let Err(problem) = admit(&state, &account, &user, &method).await {
                 return error_response(problem);
             }
             request.extensions_mut().insert(Actor(user));
@@ -160,21 +160,21 @@ async fn serve_change(state: &ApiState, response: impl Future<Output = Response>
     response
 }
 
-/// Charges the current request to the user's tenant, unless that has been done. Call this before
+/// Charges a request to the user's tenant, unless that has been done. Call this before
 /// reading the body.
 pub(super) async fn admit(
     state: &ApiState,
+    account: &RequestAccount,
     user: &UserRecord,
     method: &str,
 ) -> Result<(), Problem> {
-    let account = RequestAccount::current().filter(|account| !account.has_permit());
-    let (Some(account), Some(tenant), Some(spec)) = (
-        account,
-        user.scope.tenant(),
-        method_table::find_spec(method),
-    ) else {
+    if account.has_permit() {
+        return Ok(());
+    }
+    let (Some(tenant), Some(spec)) = (user.scope.tenant(), method_table::find_spec(method)) else {
         return Ok(());
     };
+
     // Only the tenant's own admins have the reserve for removing access. Otherwise, a misused token
     // could exhaust it.
     let is_subordinate = matches!(&user.scope, Scope::Group(group) if group.customer.is_some());
@@ -253,9 +253,9 @@ pub(super) async fn authorize_request(
     );
     let authorized = with_timeout(
         state.context.timeouts.unauthenticated,
-        Box::pin(authorize(state, method, token)),
+        Box::pin(authorize(state, client.address, method, token)),
     );
-    let user = with_client_address(client.address, authorized).await;
+    let user = authorized.await;
     let user = user.inspect_err(|problem| count_rejected_request(&problem.reason))?;
     client.auth_state.mark_authenticated(user.scope.tenant());
     Ok((user, token.unwrap_or_default().to_owned()))
@@ -268,6 +268,7 @@ pub(super) fn method_name(uri: &Uri) -> &str {
 
 async fn authorize(
     state: &ApiState,
+    from: SocketAddr,
     method: &str,
     bearer: Option<&str>,
 ) -> Result<UserRecord, Problem> {
@@ -295,7 +296,7 @@ async fn authorize(
             .zip(Some(UserRecord::clone(&user))),
         Some(TokenOwner::Caller(_)) => {
             state
-                .audit_failed_sign_in("token", "caller token used with the admin API")
+                .audit_failed_sign_in(from, "token", "caller token used with the admin API")
                 .await;
             let message = "caller tokens cannot be used with the admin API; use an API token issued to a user";
             return Err(Problem::permission_denied(
@@ -306,7 +307,9 @@ async fn authorize(
         None => None,
     };
     let Some((expires_s, user)) = found else {
-        state.audit_failed_sign_in("token", "invalid token").await;
+        state
+            .audit_failed_sign_in(from, "token", "invalid token")
+            .await;
         return Err(Problem::new(
             Code::Unauthenticated,
             "invalid_token",
@@ -317,7 +320,7 @@ async fn authorize(
         let action = method_table::find_spec(method)
             .map_or_else(|| "unknown".to_owned(), MethodSpec::audit_action);
         state
-            .audit_failure(&user, &action, "", "token expired")
+            .audit_failure(Some(from), &user, &action, "", "token expired")
             .await;
         let message = format!("the token for user `{}` has expired", user.label());
         return Err(Problem::new(
@@ -340,7 +343,7 @@ async fn authorize(
     debug!(user = user.label(), method, "permission denied");
     let action = spec.audit_action();
     state
-        .audit_failure(&user, &action, "", "permission denied")
+        .audit_failure(Some(from), &user, &action, "", "permission denied")
         .await;
     Err(Problem::permission_denied("permission_denied", denial))
 }

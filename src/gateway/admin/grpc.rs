@@ -8,15 +8,9 @@ use tonic::{Request, Response, Status, service::Routes};
 use tracing::error;
 use warren_api::{WARNING_HEADER, v1};
 use warren_problem::{Problem, RpcResult};
-use warren_store::{
-    IdempotentRequest, UserRecord,
-    audit_writer::{AuditRecorder, client_address, with_client_address},
-    with_idempotency_key, with_tenant_account,
-};
 
 use crate::{
-    api::ScopedApi, api_state::ApiState, auth::Actor, framing::MAX_REQUEST_BYTES,
-    limits::request_account::key_to_claim, method_table::MethodSpec,
+    api::ScopedApi, api_state::ApiState, framing::MAX_REQUEST_BYTES, method_table::MethodSpec,
 };
 
 mod agents;
@@ -87,11 +81,7 @@ struct AdminServices {
 impl AdminServices {
     /// Returns the API as seen by the user that the auth middleware identified.
     fn scoped_api<T>(&self, request: &Request<T>) -> Result<ScopedApi, Status> {
-        let api = ScopedApi::new(&self.state.context, &Actor::from_request(request)?.0);
-        Ok(ScopedApi {
-            fanout: request.extensions().get().cloned(),
-            ..api
-        })
+        ScopedApi::for_request(&self.state.context, request)
     }
 
     /// Runs a mutating request and writes its audit entry. The change runs in its own task, so a
@@ -106,17 +96,17 @@ impl AdminServices {
         T: Send + 'static,
         F: Future<Output = Result<T, Problem>> + Send + 'static,
     {
-        let api = self.scoped_api(&request)?;
-        let user = api.user.clone();
-        let spec = *request.extensions().get().ok_or_else(internal_error)?;
-        let key = key_to_claim(request.metadata(), user.id);
-        let params = request.into_inner();
-        let recorder = api.audit.clone();
+        let spec: MethodSpec = *request.extensions().get().ok_or_else(internal_error)?;
+        let subject = subject(request.get_ref());
+        let api = self
+            .scoped_api(&request)?
+            .for_action(&spec.audit_action(), &subject);
         let warning = api.warning.clone();
-        let subject = subject(&params);
+
         let (sender, response) = oneshot::channel();
-        let change = apply(api, params).map_ok(move |response| drop(sender.send(response)));
-        self.spawn_and_audit(Box::pin(change), user, recorder, spec, subject, key)
+        let change = apply(api.clone(), request.into_inner())
+            .map_ok(move |response| drop(sender.send(response)));
+        self.spawn_and_audit(Box::pin(change), api, spec, subject)
             .await?;
         let mut response = Response::new(response.await.map_err(|_| internal_error())?);
         if let Some(value) = warning.get().and_then(|text| text.parse().ok()) {
@@ -130,30 +120,22 @@ impl AdminServices {
     async fn spawn_and_audit(
         &self,
         change: BoxFuture<'static, Result<(), Problem>>,
-        user: UserRecord,
-        recorder: AuditRecorder,
+        api: ScopedApi,
         spec: MethodSpec,
         subject: String,
-        key: Option<IdempotentRequest>,
     ) -> Result<(), Status> {
         let state = self.state.clone();
+        let account = api.account.clone();
         let task = async move {
             let action = spec.audit_action();
-            let change = Box::pin(with_tenant_account(user.scope.tenant(), change));
-            let audited = Box::pin(state.run_audited(&user, &recorder, &action, &subject, change));
-            match with_idempotency_key(key, audited).await {
-                (Err(problem), true) => Err(problem.after_possible_change()),
-                (result, _) => result,
+            let result = Box::pin(state.run_audited(&api, &action, &subject, change)).await;
+            if api.keyed.is_some_and(|keyed| keyed.claim.may_be_claimed()) {
+                return result.map_err(Problem::after_possible_change);
             }
+            result
         };
-        let task = match client_address() {
-            Some(from) => self
-                .state
-                .context
-                .threads
-                .spawn(with_client_address(from, task)),
-            None => self.state.context.threads.spawn(task),
-        };
+
+        let task = self.state.context.threads.spawn(account, task);
         match task.await {
             Ok(result) => Ok(result?),
             Err(error) => {

@@ -27,6 +27,7 @@ mod context;
 mod forward;
 mod framing;
 mod grpc;
+mod keyed_change;
 mod limits;
 mod method_table;
 mod peer_request;

@@ -48,7 +48,8 @@ use crate::{
         FRAME_HEADER_BYTES, MAX_REQUEST_BYTES, MAX_RESPONSE_BYTES, encode_frame,
         unreadable_body_error,
     },
-    limits::request_account::{CLAIM_HEADER, run_blocking},
+    keyed_change::CLAIM_HEADER,
+    limits::request_account::RequestAccount,
 };
 use empty_values::{find_empty_networks_error, reject_empty_selectors};
 pub(super) use operations::DESCRIPTORS;
@@ -148,6 +149,7 @@ async fn transcode(
     request: Request,
 ) -> Response {
     let (mut head, body) = request.into_parts();
+    let account = RequestAccount::of(&head.extensions);
     let is_conditional = head.headers.contains_key(IF_MATCH);
     let rest_request = RestRequest {
         path_params,
@@ -179,7 +181,7 @@ async fn transcode(
     let Ok(response) = result;
     let outcome = match request_error.get() {
         Some(problem) => Err(Status::from(problem.clone())),
-        None => to_json_response(&operation, response).await,
+        None => to_json_response(&operation, &account, response).await,
     };
     outcome.unwrap_or_else(|status| from_status(status, is_conditional))
 }
@@ -326,6 +328,7 @@ async fn read_json_body(body: Body) -> Result<Map<String, Value>, Problem> {
 /// Converts a gRPC response to a JSON response.
 async fn to_json_response(
     operation: &RestOperation,
+    account: &RequestAccount,
     response: Response,
 ) -> Result<Response, Status> {
     let (head, body) = response.into_parts();
@@ -350,7 +353,11 @@ async fn to_json_response(
     let body = body.to_bytes();
     let json = match body.len() {
         // Converting a long list would stall the other requests on this thread.
-        LARGE_RESPONSE_BYTES.. => run_blocking(move || frame_to_json(descriptor, &body)).await,
+        LARGE_RESPONSE_BYTES.. => {
+            account
+                .run_blocking(move || frame_to_json(descriptor, &body))
+                .await
+        }
         _ => Ok(frame_to_json(descriptor, &body)),
     };
     let (revision, json) = json.map_err(|error| Status::internal(error.to_string()))??;

@@ -16,8 +16,7 @@ use warren_fleet::tunnels::{identity_event::IdentityEvent, identity_tracker::Ide
 use warren_identity::{AgentCsr, PeerIdentity, UnverifiedCertificate, ca::serial_sequence};
 use warren_problem::Problem;
 use warren_store::{
-    AgentRecord, CustomerRecord, ForgottenAgent, GroupRecord, StoreError, audit_writer,
-    clock::now_s,
+    AgentRecord, CustomerRecord, ForgottenAgent, GroupRecord, Store, StoreError, clock::now_s,
 };
 
 use super::{
@@ -129,7 +128,11 @@ impl EnrollmentService {
     /// Records that an agent needs approval to renew, and returns the error that makes it retry.
     async fn request_approval(&self, agent: &AgentRecord) -> Result<Problem, StoreError> {
         let entry = agent_entry(agent, "agents.renew", "awaiting approval");
-        audit_writer::audited(entry, self.store.agents().request_renewal(agent.id)).await?;
+        self.store
+            .audited(entry)
+            .agents()
+            .request_renewal(agent.id)
+            .await?;
         let message = format!(
             "an admin must approve agent {} because its certificate is unknown, or expired longer ago than the grace period ({})",
             agent.id,
@@ -167,7 +170,7 @@ impl EnrollmentService {
             let event = IdentityEvent::GroupAdopted;
             let detail = "recreated the agent's group, which the store had forgotten; approve the agent, or delete \
                           the group if it was deleted after the backup";
-            let adopt = Box::pin(self.adopt_group(&record));
+            let adopt = |store| Box::pin(Self::adopt_group(store, &record));
             if let Err(problem) = self.tracker.record(event, subject, detail, adopt).await {
                 self.audit_rejection(
                     group,
@@ -190,29 +193,29 @@ impl EnrollmentService {
         };
         let event = IdentityEvent::AgentAdopted;
         let detail = "recreated the record of an agent that has a valid certificate";
-        let adopt = self.store.agents().adopt(&forgotten, now_s());
+        let adopt = |store: Store| async move { store.agents().adopt(&forgotten, now_s()).await };
         self.tracker.record(event, subject, detail, adopt).await?;
         let agent = self.store.agents().get(id).await?;
         agent.ok_or_else(|| unknown_agent_error(id))
     }
 
-    async fn adopt_group(&self, group: &GroupRecord) -> Result<(), Problem> {
+    async fn adopt_group(store: Store, group: &GroupRecord) -> Result<(), Problem> {
         // The entry may commit with the customer, before the store knows the group.
         let customer = group.customer.as_ref().map(|owner| owner.id);
-        audit_writer::amend_entry(|entry| entry.customer = customer);
+        store.amend_audit_entry(|entry| entry.customer = customer);
         let create = async {
             if let Some(owner) = &group.customer
-                && self.store.customers().get(owner.id).await?.is_none()
+                && store.customers().get(owner.id).await?.is_none()
             {
                 let customer = CustomerRecord::new(owner.id, owner.name.clone(), now_s());
-                self.store.customers().create(&customer).await?;
+                store.customers().create(&customer).await?;
             }
-            self.store.groups().create(group).await
+            store.groups().create(group).await
         };
         match create.await {
-            Ok(()) => self.store.view().refresh().await?,
+            Ok(()) => store.view().refresh().await?,
             // Another agent of the group was faster.
-            Err(_) if self.store.groups().get(group.id).await?.is_some() => {}
+            Err(_) if store.groups().get(group.id).await?.is_some() => {}
             Err(StoreError::AlreadyExists { what, name }) => {
                 let message = format!(
                     "cannot recreate the agent's group, because {what} `{name}` was deleted or a new one has its \

@@ -54,10 +54,9 @@ use warren_records::{
 };
 use warren_store::{
     AgentRecord, AuditRecord, EnrollRejection, EnrollmentResult, GroupRecord, NewAgent, Store,
-    StoreError,
-    audit_writer::{self, audited, group_entry},
+    audit_writer::{self, group_entry},
     clock::{now_ms, now_s},
-    with_cached_reads, with_tenant_account,
+    with_cached_reads,
 };
 use warren_tunnel::CloseReason;
 
@@ -86,8 +85,11 @@ const MAX_NAME_BYTES: usize = 253;
 const MAX_VERSION_BYTES: usize = 64;
 const MAX_ADDRESS_BYTES: usize = 270;
 
-/// Implements the `Enrollment` gRPC service.
-#[derive(Debug)]
+/// The actor, method and reason of a rejection.
+type RejectionKey = (String, &'static str, String);
+
+/// Implements the `Enrollment` gRPC service. Clones share their limits.
+#[derive(Debug, Clone)]
 pub struct EnrollmentService {
     store: Store,
     registry: Registry,
@@ -100,11 +102,10 @@ pub struct EnrollmentService {
     /// When this gateway started, in Unix seconds.
     started_s: u64,
     tracker: IdentityTracker,
-    service_accounts: ServiceAccountVerifier,
-    /// By actor, method and reason.
-    audit_dedup: Mutex<RateLimit<(String, &'static str, String)>>,
+    service_accounts: Arc<ServiceAccountVerifier>,
+    audit_dedup: Arc<Mutex<RateLimit<RejectionKey>>>,
     /// Limits requests per source address and credential (the ID of a token or an agent).
-    rate_limit: Mutex<RateLimit<(String, IpAddr)>>,
+    rate_limit: Arc<Mutex<RateLimit<(String, IpAddr)>>>,
 }
 
 impl EnrollmentService {
@@ -120,11 +121,11 @@ impl EnrollmentService {
             certificate_grace_period: context.config.certificate_grace_period,
             started_s: now_s(),
             tracker: IdentityTracker::new(context.registry.clone(), context.store.clone()),
-            service_accounts: ServiceAccountVerifier::new(context),
-            audit_dedup: Mutex::new(RateLimit::new(AUDIT_DEDUP_INTERVAL, 1)),
-            rate_limit: Mutex::new(RateLimit::per_second(
+            service_accounts: Arc::new(ServiceAccountVerifier::new(context)),
+            audit_dedup: Arc::new(Mutex::new(RateLimit::new(AUDIT_DEDUP_INTERVAL, 1))),
+            rate_limit: Arc::new(Mutex::new(RateLimit::per_second(
                 context.config.limits.enrollments_per_second,
-            )),
+            ))),
         }
     }
 
@@ -132,26 +133,30 @@ impl EnrollmentService {
         EnrollmentServer::new(self).max_decoding_message_size(MAX_REQUEST_BYTES)
     }
 
-    /// Runs a transaction that enrolls `agent`, unless the group's tenant has no room for another
-    /// agent. An agent that repeats its enrollment needs none.
-    async fn commit_enrollment<T>(
-        &self,
-        agent: &NewAgent,
-        actor: &str,
-        enroll: impl Future<Output = Result<T, StoreError>>,
-    ) -> Result<T, StoreError> {
-        let tenant = self.registry.directory().tenant(agent.group);
-        let limited = async {
-            for quota in [Quota::Agents, Quota::EnrollmentsPerDay] {
-                self.store
-                    .usage()
-                    .enforce(quota, self.registry.quotas().limit(tenant, quota));
-            }
-            // The transaction finds out which agent has the key.
-            let entry = group_entry(agent.group, actor, "agents.enroll", "", "ok");
-            audited(entry, enroll).await
+    /// Identifies a request's client. Also returns the service with which to serve it, whose audit
+    /// entries have the client's address.
+    fn begin_request<T>(&self, request: &Request<T>) -> Result<(Self, ClientInfo), Problem> {
+        let client = mark_received_and_identify(request)?;
+        let service = Self {
+            store: self.store.for_client(client.address),
+            tracker: self.tracker.for_client(client.address),
+            ..self.clone()
         };
-        with_tenant_account(Some(tenant), Box::pin(limited)).await
+        Ok((service, client))
+    }
+
+    /// Returns the handle with which to enroll `agent`. Its transaction fails if the group's tenant
+    /// has no room for another agent. An agent that repeats its enrollment needs none.
+    fn enrollment_store(&self, agent: &NewAgent, actor: &str) -> Store {
+        let tenant = self.registry.directory().tenant(agent.group);
+        let store = self.store.charged_to(tenant);
+        for quota in [Quota::Agents, Quota::EnrollmentsPerDay] {
+            let limit = self.registry.quotas().limit(tenant, quota);
+            store.usage().enforce(quota, limit);
+        }
+
+        // The transaction finds out which agent has the key.
+        store.audited(group_entry(agent.group, actor, "agents.enroll", "", "ok"))
     }
 
     async fn enroll_agent(
@@ -170,8 +175,8 @@ impl EnrollmentService {
         // Only holders of a correctly signed token get audit entries. Anyone else could flood the
         // log.
         let actor = format!("token {}", claims.id);
-        let enroll = self.store.agents().enroll(&new_agent, claims.id, now_s());
-        let enrolled = self.commit_enrollment(&new_agent, &actor, enroll).await?;
+        let store = self.enrollment_store(&new_agent, &actor);
+        let enrolled = Box::pin(store.agents().enroll(&new_agent, claims.id, now_s())).await?;
         let enrolled = match (enrolled, expired) {
             (Ok(enrolled), _) => enrolled,
             (Err(_), Some(expired)) => return Err(self.record_rejected_token(&claims, expired)),
@@ -225,10 +230,11 @@ impl EnrollmentService {
         let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
         let new_agent = describe_new_agent(params, &request, group)?;
         let actor = service_accounts::audit_actor(token);
-        let agents = self.store.agents();
+        let store = self.enrollment_store(&new_agent, &actor);
+        let agents = store.agents();
         let enroll =
             agents.enroll_service_account(&new_agent, &rule.account, rule.allow_relay, now_s());
-        match self.commit_enrollment(&new_agent, &actor, enroll).await? {
+        match Box::pin(enroll).await? {
             Ok(enrolled) => {
                 self.complete_enrollment(request, enrolled, &new_agent.name, from)
                     .await
@@ -256,7 +262,9 @@ impl EnrollmentService {
             .get(enrolled.agent)
             .await?
             .ok_or_else(|| revoked_error(enrolled.agent))?;
-        let (issued, bundle) = self.issue_certificate(request, &record).await?;
+        let (issued, bundle) = self
+            .issue_certificate(self.store.clone(), request, &record)
+            .await?;
         let agent = enrolled.agent;
         let group = enrolled.group;
         info!(%agent, group = group.label(), %name, remote_addr = %from, repeated = enrolled.already_enrolled, "agent enrolled");
@@ -330,14 +338,14 @@ impl EnrollmentService {
                     .with_predecessor(&identity.serial),
             )
         };
-        let issue = Box::pin(self.issue_certificate(request, &agent));
+        let issue = |store| Box::pin(self.issue_certificate(store, request, &agent));
         let (issued, bundle) = if is_late {
             let detail = "renewed an expired or unknown certificate, because the agent has its key";
             self.tracker
                 .record(IdentityEvent::RenewedLate, agent.subject(), detail, issue)
                 .await?
         } else {
-            issue.await?
+            issue(self.store.clone()).await?
         };
         debug!(agent = %agent.id, serial = issued.serial, "certificate renewed");
         Ok(RenewResponse {
@@ -381,7 +389,9 @@ impl EnrollmentService {
                 let mut entry = agent_entry(&agent, "groups.bootstrap", "ok");
                 entry.subject = format!("{} {}", agent.group, agent.id);
                 let group = self.control.group(agent.group);
-                audited(entry, group.plan_first_join(&agent)).await?
+                group
+                    .plan_first_join(&self.store.audited(entry), &agent)
+                    .await?
             }
         };
         let (epoch, log_holders) = match first_join {
@@ -439,7 +449,11 @@ impl EnrollmentService {
             return Err(cloned_error(agent.id));
         }
         let entry = agent_entry(&agent, "agents.leave", "ok");
-        audited(entry, self.store.agents().revoke(agent.id, now_s())).await?;
+        self.store
+            .audited(entry)
+            .agents()
+            .revoke(agent.id, now_s())
+            .await?;
         self.registry
             .disconnect_agent(agent.group, agent.id, CloseReason::Revoked);
         info!(agent = %agent.id, group = %agent.group, name = %agent.name, "agent left its group and was revoked");
@@ -544,9 +558,11 @@ impl EnrollmentService {
         }
     }
 
-    /// Issues a certificate and returns it with the PEM bundle of CA certificates.
+    /// Issues a certificate, records it with `store`, and returns it with the PEM bundle of CA
+    /// certificates.
     async fn issue_certificate(
         &self,
+        store: Store,
         request: AgentCsr,
         agent: &AgentRecord,
     ) -> Result<(IssuedCertificate, String), Problem> {
@@ -576,8 +592,7 @@ impl EnrollmentService {
         let mut issued = issue(&request)?;
         let expires_s = unix_seconds(issued.validity.not_after);
         let generation = authority.generation();
-        match self
-            .store
+        match store
             .agents()
             .record_issued_certificate(agent.id, &issued.serial, expires_s, generation)
             .await
@@ -612,54 +627,56 @@ impl Enrollment for EnrollmentService {
     }
 
     async fn enroll(&self, request: Request<EnrollRequest>) -> RpcResult<EnrollResponse> {
-        let client = mark_received_and_identify(&request)?;
-        let result = self
+        let (service, client) = self.begin_request(&request)?;
+        let result = service
             .enroll_agent(request.into_inner(), client.address)
             .await;
-        self.record_and_respond("enroll", &client, result).await
+        service.record_and_respond("enroll", &client, result).await
     }
 
     async fn renew(&self, request: Request<RenewRequest>) -> RpcResult<RenewResponse> {
-        let client = mark_received_and_identify(&request)?;
+        let (service, client) = self.begin_request(&request)?;
         let instance = agent_instance(&request);
         // A certificate grants nothing by itself, because every connection checks for revocation.
         let result = with_cached_reads(Box::pin(Self::renew(
-            self,
+            &service,
             request.into_inner(),
             &client,
             instance,
         )))
         .await;
-        self.record_and_respond("renew", &client, result).await
+        service.record_and_respond("renew", &client, result).await
     }
 
     async fn confirm(&self, request: Request<ConfirmRequest>) -> RpcResult<ConfirmResponse> {
-        let client = mark_received_and_identify(&request)?;
+        let (service, client) = self.begin_request(&request)?;
         // Authenticating the agent also records which certificate it presented.
         let instance = agent_instance(&request);
-        let result = match self.authenticate_agent(&client, instance).await {
+        let result = match service.authenticate_agent(&client, instance).await {
             Ok((_, _, IdentityAccess::Holder)) => Ok(ConfirmResponse {}),
             // A copy learns from this that it must not leave the group.
             Ok((agent, ..)) => Err(cloned_error(agent.id)),
             Err(problem) => Err(problem),
         };
-        self.record_and_respond("confirm", &client, result).await
+        service.record_and_respond("confirm", &client, result).await
     }
 
     async fn discover(&self, request: Request<DiscoverRequest>) -> RpcResult<DiscoverResponse> {
-        let client = mark_received_and_identify(&request)?;
+        let (service, client) = self.begin_request(&request)?;
         let instance = agent_instance(&request);
-        let result = self
+        let result = service
             .discover_peers(request.into_inner(), &client, instance)
             .await;
-        self.record_and_respond("discover", &client, result).await
+        service
+            .record_and_respond("discover", &client, result)
+            .await
     }
 
     async fn leave(&self, request: Request<LeaveRequest>) -> RpcResult<LeaveResponse> {
-        let client = mark_received_and_identify(&request)?;
+        let (service, client) = self.begin_request(&request)?;
         let instance = agent_instance(&request);
-        let result = Self::leave(self, &client, instance).await;
-        self.record_and_respond("leave", &client, result).await
+        let result = Self::leave(&service, &client, instance).await;
+        service.record_and_respond("leave", &client, result).await
     }
 }
 

@@ -292,7 +292,7 @@ impl ServiceAccountVerifier {
             },
         };
         warn!(actor, remote_addr = %from, reason = rejection.reason(), "ServiceAccount token rejected");
-        audit_writer::append(&self.store, entry).await;
+        audit_writer::append(&self.store.for_client(from), entry).await;
     }
 }
 

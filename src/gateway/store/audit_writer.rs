@@ -1,7 +1,5 @@
 //! Builds and writes audit log entries.
 
-use std::net::SocketAddr;
-
 use metrics::counter;
 use tracing::error;
 use warren_core::{
@@ -15,8 +13,7 @@ mod file;
 mod recorder;
 
 pub use file::{flush_file, open_file};
-pub(crate) use recorder::unaudited;
-pub use recorder::{AuditRecorder, amend_entry, audited};
+pub use recorder::AuditRecorder;
 
 /// The actor of a failed sign-in. No user can have this name.
 pub const ANONYMOUS_ACTOR: &str = "(anonymous)";
@@ -29,21 +26,6 @@ pub const MAX_FIELD_BYTES: usize = 1_024;
 /// Formats the change line that records a new config revision.
 pub fn revision_line(revision: u64) -> String {
     format!("+ revision {revision}")
-}
-
-tokio::task_local! {
-    /// The client address of the request that this task is handling.
-    static CLIENT_ADDRESS: SocketAddr;
-}
-
-/// Returns the client address of the current request, if there is one.
-pub fn client_address() -> Option<SocketAddr> {
-    CLIENT_ADDRESS.try_with(|address| *address).ok()
-}
-
-/// Runs `future` with `address` as the client address in its audit entries.
-pub async fn with_client_address<T>(address: SocketAddr, future: impl Future<Output = T>) -> T {
-    CLIENT_ADDRESS.scope(address, future).await
 }
 
 /// Creates an entry for an action in `group` that no user performed. `actor` is `token tok-…`,
@@ -63,17 +45,13 @@ pub fn group_entry(
     }
 }
 
-/// Creates an entry with the current time and client address. Each field is truncated to 1 KiB.
+/// Creates an entry with the current time. Each field is truncated to 1 KiB.
 pub fn new_entry(actor: &str, action: &str, subject: &str, outcome: &str) -> AuditRecord {
     let [actor, action, subject, outcome] =
         [actor, action, subject, outcome].map(|text| truncate(text, MAX_FIELD_BYTES).into_owned());
-    let address = CLIENT_ADDRESS
-        .try_with(ToString::to_string)
-        .unwrap_or_default();
     AuditRecord {
         at_ms: now_ms(),
         actor,
-        address,
         action,
         subject,
         outcome,
@@ -82,8 +60,11 @@ pub fn new_entry(actor: &str, action: &str, subject: &str, outcome: &str) -> Aud
 }
 
 /// Stores the entry of something that did not change the store, such as a rejected request. If that
-/// fails, logs the entry and counts it as dropped. For a change, use [`audited`].
-pub async fn append(store: &Store, entry: AuditRecord) {
+/// fails, logs the entry and counts it as dropped. For a change, use [`Store::audited`].
+pub async fn append(store: &Store, mut entry: AuditRecord) {
+    store.database.context.add_client_address(&mut entry);
+    // The entry is not part of the request's action, and no quota may refuse it.
+    let store = store.without_request();
     let Err(error) = Box::pin(store.audit_log().append(&entry)).await else {
         return;
     };

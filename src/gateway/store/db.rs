@@ -20,7 +20,7 @@ use tokio::{
 use warren_net::{block_in_place, line_appender::LineAppender};
 
 use crate::{
-    AuditRecord, Result, RevocationJournal, StoreError, StoreLocation, audit_writer::AuditRecorder,
+    AuditRecord, Result, RevocationJournal, StoreError, StoreLocation, request::RequestContext,
 };
 
 pub(crate) mod audit_entry;
@@ -53,6 +53,7 @@ use errors::{open_error, reword_tls_error};
 use fallback::OutageFallback;
 pub use fallback::{has_read_local_copy, with_cached_reads};
 pub(crate) use listen_notify::{ChangeListener, ListenerTimeouts};
+use quota_check::TenantAccount;
 pub(crate) use replica::Replica;
 pub(crate) use row::{DbRow, map_unique_violation, not_found};
 pub(crate) use statement::{SqlExecutor, SqlValue, Statement, sql};
@@ -87,6 +88,7 @@ pub(crate) struct Database {
     /// The deployment that the database must belong to.
     pub(crate) deployment: Arc<OnceLock<String>>,
     pub(crate) work: WorkCounter,
+    pub(crate) context: RequestContext,
 }
 
 #[derive(Debug, Clone)]
@@ -137,6 +139,7 @@ impl Database {
             written: Arc::default(),
             deployment: Arc::default(),
             work: WorkCounter::default(),
+            context: RequestContext::default(),
         }
     }
 
@@ -180,6 +183,14 @@ impl Database {
             fallback: Arc::default(),
             ..self.clone()
         }
+    }
+
+    /// Returns a handle for a write that is not part of the request's action, such as the store's
+    /// own bookkeeping.
+    pub(crate) fn unaudited(&self) -> Self {
+        let mut db = self.clone();
+        db.context.audit = None;
+        db
     }
 
     pub(crate) const fn journal(&self) -> &RevocationJournal {
@@ -293,7 +304,8 @@ impl Database {
         lock: WriteLock,
     ) -> BoxFuture<'_, Result<Transaction>> {
         Box::pin(async move {
-            let mut checks = quota_check::quota_checks();
+            let account = self.context.account.as_ref();
+            let mut checks = account.map(TenantAccount::checks).unwrap_or_default();
             let for_quota = checks
                 .first()
                 .map(|check| WriteLock::Exclusive(check.tenant.into()));
@@ -320,7 +332,7 @@ impl Database {
 
     /// Begins a write of one statement, which commits by itself unless it needs an audit entry.
     async fn begin_single(&self, operation: &'static str) -> Result<Transaction> {
-        if AuditRecorder::current().is_some() {
+        if self.context.audit.is_some() {
             return self.begin(operation, WriteLock::None).await;
         }
         let guard = self.acquire_for_write(operation).await?;

@@ -38,6 +38,7 @@ mod model;
 mod monitor;
 pub mod relocate;
 pub mod repository;
+mod request;
 pub mod retention;
 mod revocation_journal;
 #[cfg(any(test, feature = "testing"))]
@@ -47,8 +48,7 @@ mod view;
 
 pub use change_feed::{ChangeFeed, Changes, Subscription};
 pub use db::copy_log::StoreCacheConfig;
-pub use db::idempotency::{stage_idempotent_response, with_idempotency_key};
-pub use db::quota_check::with_tenant_account;
+pub use db::idempotency::IdempotencyClaim;
 pub use db::work_counter::{
     STORE_ERRORS_TOTAL, STORE_ROWS_TOTAL, STORE_STATEMENTS_TOTAL, StoreWork,
 };
@@ -68,7 +68,8 @@ pub use revocation_journal::RevocationJournal;
 use view::ViewState;
 pub use view::{Follower, Records, TokenOwner, View};
 
-/// A handle to the store. Clones share one connection pool.
+/// A handle to the store. Clones share one connection pool. A request works with a handle of its
+/// own, such as [`Self::audited`] returns.
 #[derive(Debug, Clone)]
 pub struct Store {
     database: Database,

@@ -66,22 +66,51 @@ pub(crate) async fn delete_expired_traffic(store: &Store, now_s: u64) -> Result<
     let before = |retention_s| now_s.saturating_sub(retention_s);
     let revocations_s = before(REVOCATION_RETENTION_S);
     store.revocations().journal().forget_expired(revocations_s);
-    let leases = || store.callers().delete_expired(0, before(LEASE_RETENTION_S));
-    purge("expired leases", Log, leases).await?;
+    let leases_s = before(LEASE_RETENTION_S);
+    purge(store, "expired leases", Log, |store| async move {
+        store.callers().delete_expired(0, leases_s).await
+    })
+    .await?;
+
     let callers_s = before(CALLER_RETENTION_S);
-    let callers = || store.callers().delete_expired(callers_s, callers_s);
-    purge("expired callers", LogAndAudit, callers).await?;
-    let revocations = || store.revocations().delete_expired(revocations_s);
-    purge("expired revocations", Log, revocations).await?;
-    let keys = || store.idempotency_keys().delete_expired(now_s * 1_000);
-    purge("expired idempotency keys", Log, keys).await?;
-    let sessions = || store.console_sessions().delete_expired(now_s);
-    purge("expired console sessions", Log, sessions).await?;
-    let usage = || store.daily_usage().delete_expired(now_s / SECONDS_PER_DAY);
-    purge("old usage records", LogAndAudit, usage).await?;
+    purge(store, "expired callers", LogAndAudit, |store| async move {
+        store.callers().delete_expired(callers_s, callers_s).await
+    })
+    .await?;
+
+    purge(store, "expired revocations", Log, |store| async move {
+        store.revocations().delete_expired(revocations_s).await
+    })
+    .await?;
+    purge(store, "expired idempotency keys", Log, |store| async move {
+        store.idempotency_keys().delete_expired(now_s * 1_000).await
+    })
+    .await?;
+    purge(store, "expired console sessions", Log, |store| async move {
+        store.console_sessions().delete_expired(now_s).await
+    })
+    .await?;
+    purge(
+        store,
+        "old usage records",
+        LogAndAudit,
+        |store| async move {
+            store
+                .daily_usage()
+                .delete_expired(now_s / SECONDS_PER_DAY)
+                .await
+        },
+    )
+    .await?;
+
     let entries_ms = before(LEASE_AUDIT_RETENTION_S) * 1_000;
-    let entries = || store.audit_log().delete_old_leases(entries_ms);
-    purge("old audit log entries of leases", Log, entries).await?;
+    purge(
+        store,
+        "old audit log entries of leases",
+        Log,
+        |store| async move { store.audit_log().delete_old_leases(entries_ms).await },
+    )
+    .await?;
     store
         .audit_log()
         .evict_leases(MAX_LEASE_AUDIT_ENTRIES)
@@ -91,18 +120,19 @@ pub(crate) async fn delete_expired_traffic(store: &Store, now_s: u64) -> Result<
 
 /// Runs `delete_batch` until a batch is not full. Logs the total, also after an error.
 pub(crate) async fn purge<F: Future<Output = Result<u64>>>(
+    store: &Store,
     records: &str,
     record: PurgeRecord,
-    delete_batch: impl Fn() -> F,
+    delete_batch: impl Fn(Store) -> F,
 ) -> Result<()> {
     let mut total = 0;
     let result = loop {
         let deleted = match record {
-            PurgeRecord::Log => delete_batch().await,
+            PurgeRecord::Log => delete_batch(store.clone()).await,
             PurgeRecord::LogAndAudit => {
                 let entry = new_entry("gateway", "retention.purge", records, "ok");
-                let recorder = AuditRecorder::counting_rows();
-                recorder.run(entry, delete_batch()).await
+                let recorder = AuditRecorder::counting_rows(entry);
+                delete_batch(store.recorded_by(&recorder)).await
             }
         };
         match deleted.inspect(|count| total += count) {

@@ -219,7 +219,7 @@ impl View<'_> {
                 return Ok(());
             }
             // In a task of its own, a client cannot cancel the statement by disconnecting.
-            let store = self.store.clone();
+            let store = self.store.without_request();
             let update = tokio::spawn(async move {
                 let _updating = updating;
                 store.changes().poll().await?;

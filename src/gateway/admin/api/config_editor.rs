@@ -82,7 +82,6 @@ impl<'a> ConfigEditor<'a> {
     }
 
     pub(crate) async fn run(self, changes: Changes<'_>) -> Result<EditOutcome, Problem> {
-        self.api.store.checked_for_group(self.group)?;
         match Box::pin(self.drive(changes)).await {
             Err(problem) => Err(refine_no_agent_error(self.api, self.group, problem).await),
             outcome => outcome,
@@ -90,6 +89,7 @@ impl<'a> ConfigEditor<'a> {
     }
 
     async fn drive(&self, changes: Changes<'_>) -> Result<EditOutcome, Problem> {
+        let store = self.api.store.checked_for_group(self.group)?;
         let handle = self.api.context.control.group(self.group.id);
         let mut editor = Editor::new(&handle, self.mode).await;
         loop {
@@ -108,7 +108,9 @@ impl<'a> ConfigEditor<'a> {
                 is_required: self.requires_ports,
             };
             let author = self.api.user.label();
-            editor.commit(&base, settings, ports, &author).await?;
+            editor
+                .commit(store, &base, settings, ports, &author)
+                .await?;
         }
     }
 

@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
     sync::Arc,
 };
 
@@ -67,6 +68,18 @@ impl ScopedStore {
             sessions: context.sessions.clone(),
             scope,
         }
+    }
+
+    /// Returns the same access through a handle that is derived from this one's.
+    pub(super) fn map(&self, derive: impl FnOnce(&Store) -> Store) -> Self {
+        Self {
+            store: derive(&self.store),
+            ..self.clone()
+        }
+    }
+
+    pub(crate) const fn client_address(&self) -> Option<SocketAddr> {
+        self.store.client_address()
     }
 
     /// The user's scope.

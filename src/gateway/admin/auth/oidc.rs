@@ -29,11 +29,7 @@ use warren_fleet::client::info::ClientInfo;
 use warren_gateway_config::config::{OidcConfig, PublicUrl, RoleRule};
 use warren_identity::bearer_secret;
 use warren_net::sampled;
-use warren_store::{
-    Scope, StoreError, UserToken,
-    audit_writer::{audited, new_entry, with_client_address},
-    clock::now_s,
-};
+use warren_store::{Scope, StoreError, UserToken, audit_writer::new_entry, clock::now_s};
 
 use crate::{api_state::ApiState, console};
 
@@ -158,19 +154,16 @@ async fn handle_callback(
         .as_ref()
         .map(|attempt| [(SET_COOKIE, attempt.clear_cookie_value())]);
     let page = attempt.as_ref().map_or("", SignInAttempt::page).to_owned();
-    let sign_in = Box::pin(sso.sign_in(&client, attempt, query));
-    let signed_in = with_client_address(client.address, sign_in).await;
+    let signed_in = Box::pin(sso.sign_in(&client, attempt, query)).await;
     let response = match signed_in {
         Ok(token) => render_sign_in_result(StatusCode::OK, "session", &token, &page),
         // Already audited under the user's name.
         Err(error @ SignInError::NoRole(_)) => sign_in_error_page(&client, &error, &page),
         Err(error) => {
             let reason = error.to_string();
-            with_client_address(
-                client.address,
-                sso.api_state.audit_failed_sign_in("sso", &reason),
-            )
-            .await;
+            sso.api_state
+                .audit_failed_sign_in(client.address, "sso", &reason)
+                .await;
             sign_in_error_page(&client, &error, &page)
         }
     };
@@ -229,9 +222,15 @@ impl SsoService {
                 placeholder_token(),
             );
             self.api_state
-                .audit_failure(&denied_user, "users.sign-in", "viewer", &error.to_string())
+                .audit_failure(
+                    Some(client.address),
+                    &denied_user,
+                    "users.sign-in",
+                    "viewer",
+                    &error.to_string(),
+                )
                 .await;
-            self.end_sessions(&identity).await?;
+            self.end_sessions(client, &identity).await?;
             return Err(error);
         };
         if !self.api_state.admit_sign_in(identity.id) {
@@ -243,7 +242,7 @@ impl SsoService {
         let hash = bearer_secret::hash_secret(&token);
         let scope = match self.resolve_scope(rule).await {
             Err(error @ SignInError::UnknownScope(_)) => {
-                self.end_sessions(&identity).await?;
+                self.end_sessions(client, &identity).await?;
                 return Err(error);
             }
             scope => scope?,
@@ -257,17 +256,25 @@ impl SsoService {
                 expires_s,
             },
         );
-        let sessions = self.api_state.context.store.console_sessions();
-        let start = Box::pin(sessions.start_with_sso(&user));
-        self.api_state.audit_sign_in(&user, start).await?;
+        let store = self.api_state.sign_in_store(client.address, &user);
+        Box::pin(store.console_sessions().start_with_sso(&user)).await?;
         Ok(token)
     }
 
     /// Ends the earlier sessions of a user to whom the provider's claims no longer give access.
-    async fn end_sessions(&self, identity: &SsoIdentity) -> Result<(), StoreError> {
-        let users = self.api_state.context.store.users();
+    async fn end_sessions(
+        &self,
+        client: &ClientInfo,
+        identity: &SsoIdentity,
+    ) -> Result<(), StoreError> {
+        let store = self.api_state.context.store.for_client(client.address);
         let entry = new_entry("gateway", "users.delete", &identity.name, "ok");
-        match audited(entry, users.delete(identity.id, now_s())).await {
+        match store
+            .audited(entry)
+            .users()
+            .delete(identity.id, now_s())
+            .await
+        {
             Err(StoreError::NotFound { .. }) => Ok(()),
             result => result,
         }

@@ -16,7 +16,7 @@ use warren_fleet::{client::info::ClientInfo, metrics::count_rejected_request};
 use warren_identity::bearer_secret;
 use warren_net::sampled;
 use warren_problem::Problem;
-use warren_store::{UserToken, audit_writer::with_client_address, clock::now_s};
+use warren_store::{UserToken, clock::now_s};
 
 use crate::{api_state::ApiState, auth};
 
@@ -60,9 +60,10 @@ async fn start_session(State(state): State<ApiState>, head: Parts) -> Result<Res
         created_s,
         expires_s,
     };
-    let sessions = state.context.store.console_sessions();
+    let store = state.sign_in_store(address, &user);
+    let sessions = store.console_sessions();
     let start = sessions.start_with_token(user.id, &parent_hash, &session);
-    if !with_client_address(address, Box::pin(state.audit_sign_in(&user, start))).await? {
+    if !Box::pin(start).await? {
         let message = "this token belongs to a console session; sign in with an API token";
         return Err(Problem::permission_denied("permission_denied", message));
     }

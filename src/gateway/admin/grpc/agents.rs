@@ -25,8 +25,7 @@ use warren_core::{
 use warren_fleet::registry::RoutingTable;
 use warren_problem::{Problem, RpcResult};
 use warren_store::{
-    AgentRecord, ForgottenAgent, GroupRecord, Scope, Updated,
-    audit_writer::{audited, group_entry},
+    AgentRecord, ForgottenAgent, GroupRecord, Scope, Updated, audit_writer::group_entry,
     clock::now_s,
 };
 use warren_tunnel::CloseReason;
@@ -293,9 +292,13 @@ async fn adopt_if_forgotten_member(api: &ScopedApi, text: &str) -> Result<(), Pr
             ephemeral: false,
             allow_relay: false,
         };
-        let agents = api.store.checked_for_group(&record)?.agents();
+        let store = api.store.checked_for_group(&record)?;
         let entry = group_entry(group, "gateway", "agents.adopt", text, "ok");
-        audited(entry, agents.adopt(&forgotten, now_s())).await?;
+        store
+            .audited(entry)
+            .agents()
+            .adopt(&forgotten, now_s())
+            .await?;
     }
     Ok(())
 }

@@ -36,7 +36,6 @@ use warren_ports::{PortBinder, PortRules, Reservation};
 use warren_problem::Problem;
 use warren_store::{
     CallerRecord, PortOwner, Scope, SetupOwner, StoreError, UserRecord, UserRole,
-    audit_writer::amend_entry,
     clock::{now_ms, now_s},
 };
 
@@ -77,10 +76,10 @@ pub(crate) struct Applied {
 /// Returns the changes that [`run`] would make, or all of the document's errors.
 pub(super) async fn dry_run(
     state: &ApiState,
-    user: &UserRecord,
+    api: &ScopedApi,
     request: &ApplyRequest,
 ) -> Result<ApplyResponse, Problem> {
-    match load_and_plan(state, user, "document", request)
+    match load_and_plan(state, api, "document", request)
         .await?
         .1
         .map(|(plan, _)| plan)
@@ -121,12 +120,12 @@ pub(super) async fn dry_run(
 /// to apply, which fails if a newer version was applied.
 pub(crate) async fn run(
     state: &ApiState,
-    user: &UserRecord,
+    api: &ScopedApi,
     origin: &str,
     request: &ApplyRequest,
     modified_ms: Option<u64>,
 ) -> Result<Applied, Problem> {
-    let (current, planned) = load_and_plan(state, user, origin, request).await?;
+    let (current, planned) = load_and_plan(state, api, origin, request).await?;
     let (
         SetupPlan {
             mut steps,
@@ -139,11 +138,11 @@ pub(crate) async fn run(
         mut held,
     ) = planned.map_err(|error| Problem::invalid(error).with_field("document"))?;
     // A gateway's file has global scope.
-    if let Some(owner) = owner.filter(|_| user.scope == Scope::All) {
+    if let Some(owner) = owner.filter(|_| api.user.scope == Scope::All) {
         record_version(state, &owner.name, &request.document, modified_ms).await?;
     }
     for claim in &ports {
-        free_port_of_another_group(state, user, &current, claim).await?;
+        free_port_of_another_group(state, api, &current, claim).await?;
     }
     let first_generated =
         steps.partition_point(|step| !matches!(step.operation, Operation::CreateCaller(_, None)));
@@ -153,7 +152,7 @@ pub(crate) async fn run(
             // The step binds them again.
             held.remove(&group.id);
         }
-        run_step(state, user, step).await?;
+        run_step(state, api, step).await?;
     }
     let online = current
         .groups
@@ -164,7 +163,7 @@ pub(crate) async fn run(
     wait_for_pending_changes(state, declared, online).await;
     let pending_groups = list_pending_groups(&state.context.registry, groups);
     let revoked_tokens = if revoked_tokens.is_empty() {
-        create_callers_or_none(state, user, generated).await?;
+        create_callers_or_none(state, api, generated).await?;
         None
     } else {
         steps.truncate(first_generated);
@@ -191,24 +190,25 @@ pub(crate) async fn run(
 /// worker thread.
 async fn load_and_plan(
     state: &ApiState,
-    user: &UserRecord,
+    api: &ScopedApi,
     origin: &str,
     request: &ApplyRequest,
 ) -> Result<(CurrentState, PlanResult), Problem> {
-    let api = ScopedApi::new(&state.context, user);
-
+    let user = &api.user;
     let origin = origin.to_owned();
     let request = request.clone();
     let read = move || (read_document(&origin, &request), origin, request);
-    let (read, origin, request) = state.documents.run(&user.scope, read).await?;
+    let (read, origin, request) = state.documents.run(&user.scope, &api.account, read).await?;
     let (document, problems) = match read {
         Ok(read) => read,
         Err(error) => return Ok((CurrentState::default(), Err(error))),
     };
     let owner = identify_owner(user, &document, &request, &problems);
-    let current = load_current_state(&api, &document, owner.as_ref()).await?;
+    let current = load_current_state(api, &document, owner.as_ref()).await?;
     let ports = state.context.ingress.port_binder().await?;
+    let planning = api.clone();
     let plan = move || {
+        let api = planning;
         let planner = Planner {
             current: &current,
             user: &api.user,
@@ -227,9 +227,9 @@ async fn load_and_plan(
             .map_err(|error| error.with_line_numbers(&request.document));
         (current, planned)
     };
-    let (current, mut planned) = state.documents.run(&user.scope, plan).await?;
+    let (current, mut planned) = state.documents.run(&user.scope, &api.account, plan).await?;
     if let Ok((plan, _)) = &mut planned {
-        warn_about_issued_credentials(&ScopedApi::new(&state.context, user), plan).await?;
+        warn_about_issued_credentials(api, plan).await?;
     }
     Ok((current, planned))
 }
@@ -297,8 +297,7 @@ fn identify_owner(
 }
 
 /// Carries out a step and writes its audit entry.
-async fn run_step(state: &ApiState, user: &UserRecord, step: &mut Step) -> Result<(), Problem> {
-    let api = ScopedApi::new(&state.context, user);
+async fn run_step(state: &ApiState, api: &ScopedApi, step: &mut Step) -> Result<(), Problem> {
     let action = method_table::find_spec(step.operation.method())
         .map(method_table::MethodSpec::audit_action)
         .unwrap_or_default();
@@ -314,10 +313,9 @@ async fn run_step(state: &ApiState, user: &UserRecord, step: &mut Step) -> Resul
             .map(|change| change.name.clone())
             .unwrap_or_default(),
     };
+    let api = api.for_action(&action, &subject);
     let change = Box::pin(carry_out(&api, step));
-    let result = state
-        .run_audited(user, &api.audit, &action, &subject, change)
-        .await;
+    let result = state.run_audited(&api, &action, &subject, change).await;
     result.map_err(|problem| {
         let message =
             format!("{subject}: {problem}; earlier changes were made, so apply the document again");
@@ -329,19 +327,19 @@ async fn run_step(state: &ApiState, user: &UserRecord, step: &mut Step) -> Resul
 /// learn their tokens, and the next run would leave them as they are.
 async fn create_callers_or_none(
     state: &ApiState,
-    user: &UserRecord,
+    api: &ScopedApi,
     steps: &mut [Step],
 ) -> Result<(), Problem> {
     let mut created = Vec::new();
     for step in steps {
-        if let Err(problem) = run_step(state, user, step).await {
+        if let Err(problem) = run_step(state, api, step).await {
             for caller in created {
                 let mut undo = Step {
                     operation: Operation::DeleteCaller(caller),
                     changes: Vec::new(),
                 };
                 // This failure has an audit entry, and the first one is the cause.
-                let _ = run_step(state, user, &mut undo).await;
+                let _ = run_step(state, api, &mut undo).await;
             }
             return Err(problem);
         }
@@ -356,7 +354,7 @@ async fn create_callers_or_none(
 /// another transaction. Its own group's step then gives it its declared address, or deletes it.
 async fn free_port_of_another_group(
     state: &ApiState,
-    user: &UserRecord,
+    api: &ScopedApi,
     current: &CurrentState,
     claim: &PortClaim,
 ) -> Result<(), Problem> {
@@ -407,15 +405,15 @@ async fn free_port_of_another_group(
             .into_iter()
             .collect())
     };
-    let api = ScopedApi::new(&state.context, user);
+    let subject = owner.record.label();
+    let api = api.for_action("config.write", &subject);
     let edit = Box::pin(async {
         api.audit.set_scope(&Scope::from(&owner.record));
         let editor = ConfigEditor::new(&api, &owner.record).deferred();
         editor.run(&changes).await.map(drop)
     });
-    let subject = owner.record.label();
     state
-        .run_audited(user, &api.audit, "config.write", &subject, edit)
+        .run_audited(&api, "config.write", &subject, edit)
         .await
 }
 
@@ -630,7 +628,8 @@ async fn carry_out(api: &ScopedApi, Step { operation, changes }: &mut Step) -> R
         }
         Operation::UpdateResourceMetadata(group, updates) => {
             for (name, update) in updates {
-                amend_entry(|entry| entry.subject = format!("{}/{name}", group.label()));
+                api.audit
+                    .amend(|entry| entry.subject = format!("{}/{name}", group.label()));
                 // The plan has checked that the current owner of the external ID is releasing it.
                 store
                     .resource_metadata()
@@ -664,7 +663,7 @@ async fn carry_out(api: &ScopedApi, Step { operation, changes }: &mut Step) -> R
                 .unwrap_or_else(bearer_secret::generate_secret);
             store
                 .callers()
-                .create(&with_token(caller, &token).await?)
+                .create(&with_token(api, caller, &token).await?)
                 .await?;
             if let (None, Some(change)) = (declared, changes.first_mut()) {
                 change.token = token;
@@ -677,7 +676,7 @@ async fn carry_out(api: &ScopedApi, Step { operation, changes }: &mut Step) -> R
             if let Some(token) = token {
                 store
                     .callers()
-                    .rotate_token(&with_token(caller, token).await?)
+                    .rotate_token(&with_token(api, caller, token).await?)
                     .await?;
             }
         }
@@ -721,8 +720,12 @@ async fn carry_out(api: &ScopedApi, Step { operation, changes }: &mut Step) -> R
     Ok(())
 }
 
-async fn with_token(caller: &CallerRecord, token: &str) -> Result<CallerRecord, Problem> {
-    let scram_verifier = Some(derive_scram_verifier(token).await?);
+async fn with_token(
+    api: &ScopedApi,
+    caller: &CallerRecord,
+    token: &str,
+) -> Result<CallerRecord, Problem> {
+    let scram_verifier = Some(derive_scram_verifier(api, token).await?);
     Ok(CallerRecord {
         token_hash: bearer_secret::hash_secret(token),
         scram_verifier,

@@ -33,7 +33,7 @@ use crate::{
         ScopedApi, group_agent_status::routing_table, owner_warning::warn_if_owned,
         pagination::PageRequest, revoke_issued_credentials::creator_name,
     },
-    limits::request_account::{ChangeKind, run_blocking, stage_response},
+    keyed_change::ChangeKind,
     validate,
 };
 
@@ -116,12 +116,12 @@ async fn create_caller(
     let (mut caller, token) = new_caller(&api, name, scope, allow, params.ttl)?;
     caller.dedicated_port = parse_port_sources(params.dedicated_port, &params.allowed_networks)?;
     api.check_quota(Quota::Callers, 1).await?;
-    caller.scram_verifier = Some(derive_scram_verifier(&token).await?);
+    caller.scram_verifier = Some(derive_scram_verifier(&api, &token).await?);
     let respond = |ports: &[DedicatedPort]| {
         build_token_response(&api, &caller, &groups, ports, token.clone())
     };
     let stage =
-        |ports: &[DedicatedPort]| stage_response(&respond(ports), ChangeKind::Administration);
+        |ports: &[DedicatedPort]| api.stage_response(&respond(ports), ChangeKind::Administration);
     let ports = save_new_caller(&api, &caller, &params.allow, &stage).await?;
     Ok(respond(&ports))
 }
@@ -255,7 +255,7 @@ async fn rotate_caller(
     caller.token_hash = bearer_secret::hash_secret(&token);
     caller.created_s = now_s;
     caller.is_token_declared = false;
-    caller.scram_verifier = Some(derive_scram_verifier(&token).await?);
+    caller.scram_verifier = Some(derive_scram_verifier(&api, &token).await?);
     let groups = granted_groups(&api, slice::from_ref(&caller)).await?;
     api.audit
         .record_new_value(describe_expiry(caller.expires_s));
@@ -263,7 +263,7 @@ async fn rotate_caller(
         build_token_response(&api, &caller, &groups, ports, token.clone())
     };
     let stage =
-        |ports: &[DedicatedPort]| stage_response(&respond(ports), ChangeKind::Administration);
+        |ports: &[DedicatedPort]| api.stage_response(&respond(ports), ChangeKind::Administration);
     let ports = save_caller(&api, Some(&previous), &caller, &stage).await?;
     Ok(respond(&ports))
 }
@@ -295,7 +295,7 @@ async fn save_caller(
     caller: &CallerRecord,
     before_save: &(dyn Fn(&[DedicatedPort]) + Sync),
 ) -> Result<Vec<DedicatedPort>, Problem> {
-    let callers = api.store.checked_for_scope(&caller.scope)?.callers();
+    let store = api.store.checked_for_scope(&caller.scope)?;
     if caller.dedicated_port.is_some() {
         if let Some(index) = caller
             .allow
@@ -309,10 +309,11 @@ async fn save_caller(
         return Ok(api
             .context
             .ingress
-            .lease_ports(previous, caller, before_save)
+            .lease_ports(store, previous, caller, before_save)
             .await?);
     }
     before_save(&[]);
+    let callers = store.callers();
     match previous {
         None => callers.create(caller).await?,
         Some(previous) if previous.token_hash == caller.token_hash => {
@@ -562,9 +563,12 @@ fn caller_to_proto(
 ///
 /// # Errors
 /// Fails if the gateway stops first.
-pub(super) async fn derive_scram_verifier(token: &str) -> Result<String, Problem> {
+pub(super) async fn derive_scram_verifier(api: &ScopedApi, token: &str) -> Result<String, Problem> {
     let token = token.to_owned();
-    let derived = run_blocking(move || ScramVerifier::from_token(&token).to_base64()).await;
+    let derived = api
+        .account
+        .run_blocking(move || ScramVerifier::from_token(&token).to_base64())
+        .await;
     derived.map_err(|_| Problem::unavailable("stopping", "gateway is shutting down"))
 }
 

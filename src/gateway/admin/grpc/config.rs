@@ -25,13 +25,10 @@ use super::{
     AdminServices, apply,
     sessions::batch::{count_left_behind, count_outdated},
 };
-use crate::{
-    api::{
-        ScopedApi,
-        config_editor::{ConfigEditor, read_config, settings_of_document},
-        group_agent_status::routing_table,
-    },
-    auth::Actor,
+use crate::api::{
+    ScopedApi,
+    config_editor::{ConfigEditor, read_config, settings_of_document},
+    group_agent_status::routing_table,
 };
 
 const DEFAULT_HISTORY_LIMIT: u32 = 20;
@@ -55,7 +52,7 @@ impl Config for AdminServices {
         let document = self
             .state
             .documents
-            .run(api.store.scope(), move || document.to_yaml())
+            .run(api.store.scope(), &api.account, move || document.to_yaml())
             .await?;
         Ok(Response::new(ConfigDocument {
             revision,
@@ -72,7 +69,7 @@ impl Config for AdminServices {
             // unreachable.
             let text = params.document;
             let parsed = workers
-                .run(api.store.scope(), move || {
+                .run(api.store.scope(), &api.account, move || {
                     GroupDocument::parse("config", &text)
                 })
                 .await?;
@@ -122,7 +119,9 @@ impl Config for AdminServices {
         let scope = api.store.scope();
         let text = params.document.clone();
         let error = match workers
-            .run(scope, move || GroupDocument::parse("config", &text))
+            .run(scope, &api.account, move || {
+                GroupDocument::parse("config", &text)
+            })
             .await?
         {
             Ok(document) => {
@@ -142,7 +141,9 @@ impl Config for AdminServices {
                     problems: problems.collect(),
                 };
                 workers
-                    .run(scope, move || error.with_line_numbers(&params.document))
+                    .run(scope, &api.account, move || {
+                        error.with_line_numbers(&params.document)
+                    })
                     .await?
             }
             Err(error) => error,
@@ -185,7 +186,7 @@ impl Config for AdminServices {
             let document = self
                 .state
                 .documents
-                .run(api.store.scope(), move || later.to_yaml())
+                .run(api.store.scope(), &api.account, move || later.to_yaml())
                 .await?;
             size += document.len() + diff.iter().map(String::len).sum::<usize>();
             if size > MAX_HISTORY_RESPONSE_BYTES && !entries.is_empty() {
@@ -212,13 +213,13 @@ impl Config for AdminServices {
     async fn apply(&self, request: Request<ApplyRequest>) -> RpcResult<ApplyResponse> {
         let state = self.state.clone();
         if request.get_ref().dry_run {
-            let Actor(user) = Actor::from_request(&request)?;
+            let api = self.scoped_api(&request)?;
             return Ok(Response::new(
-                apply::dry_run(&state, &user, request.get_ref()).await?,
+                apply::dry_run(&state, &api, request.get_ref()).await?,
             ));
         }
         let run = |api: ScopedApi, params: ApplyRequest| async move {
-            let applied = apply::run(&state, &api.user, "document", &params, None).await?;
+            let applied = apply::run(&state, &api, "document", &params, None).await?;
             let mut response = applied.revoked_tokens.map_or(Ok(applied.response), Err)?;
             let is_updated_resource = |change: &AppliedChange| {
                 change.kind() == ObjectKind::Resource && change.action() == ChangeAction::Update

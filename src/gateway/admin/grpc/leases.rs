@@ -27,11 +27,7 @@ use super::{
         save_new_caller,
     },
 };
-use crate::{
-    api::ScopedApi,
-    limits::request_account::{ChangeKind, stage_response},
-    validate,
-};
+use crate::{api::ScopedApi, keyed_change::ChangeKind, validate};
 
 /// A restore can bring back a released lease, whose revocation is kept only until it expires.
 const MAX_LEASE_LIFETIME: Duration = Duration::from_secs(86_400);
@@ -122,11 +118,11 @@ async fn create_lease(api: &ScopedApi, params: CreateLeaseRequest) -> Result<Cal
         .inspect_err(report)?;
     // PBKDF2 would be the largest cost of any other lease.
     if needs_verifier {
-        lease.scram_verifier = Some(derive_scram_verifier(&token).await?);
+        lease.scram_verifier = Some(derive_scram_verifier(api, &token).await?);
     }
     let respond =
         |ports: &[DedicatedPort]| build_token_response(api, &lease, &groups, ports, token.clone());
-    let stage = |ports: &[DedicatedPort]| stage_response(&respond(ports), ChangeKind::Lease);
+    let stage = |ports: &[DedicatedPort]| api.stage_response(&respond(ports), ChangeKind::Lease);
     let ports = save_new_caller(api, &lease, resources, &stage)
         .await
         .inspect_err(report)?;
@@ -147,7 +143,7 @@ async fn release_lease(
         Err(problem) if problem.code != Code::NotFound => return Err(problem),
         _ => return Err(Problem::not_found("lease", &params.lease)),
     };
-    stage_response(&ReleaseLeaseResponse {}, ChangeKind::Lease);
+    api.stage_response(&ReleaseLeaseResponse {}, ChangeKind::Lease);
     remove_caller(&api, &lease).await?;
     Ok(ReleaseLeaseResponse {})
 }

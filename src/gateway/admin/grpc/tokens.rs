@@ -29,7 +29,7 @@ use warren_store::{
 use super::AdminServices;
 use crate::{
     api::{ScopedApi, pagination::PageRequest, revoke_issued_credentials::creator_name},
-    limits::request_account::{ChangeKind, stage_response},
+    keyed_change::ChangeKind,
     validate,
 };
 
@@ -216,7 +216,7 @@ async fn create_token(
         token,
         install,
     };
-    stage_response(&response, ChangeKind::Administration);
+    api.stage_response(&response, ChangeKind::Administration);
     store.tokens().create(&record).await?;
     Ok(response)
 }

@@ -29,7 +29,7 @@ use crate::{
         },
     },
     auth,
-    limits::request_account::{ChangeKind, stage_response},
+    keyed_change::ChangeKind,
     validate,
 };
 
@@ -164,7 +164,7 @@ async fn create_user(
         user: Some(user_to_proto(&user, now_s())),
         token: secret,
     };
-    stage_response(&response, ChangeKind::Administration);
+    api.stage_response(&response, ChangeKind::Administration);
     api.store
         .checked_for_scope(&user.scope)?
         .users()
@@ -211,7 +211,7 @@ async fn renew_user(
         user: Some(user_to_proto(&user, now_s())),
         token: secret,
     };
-    stage_response(&response, ChangeKind::Administration);
+    api.stage_response(&response, ChangeKind::Administration);
     api.store
         .checked_for_scope(&user.scope)?
         .users()

@@ -36,7 +36,7 @@ use crate::{
         ScopedApi, owner_warning::warn_if_owned, pagination::PageRequest,
         revoke_issued_credentials::creator_name,
     },
-    limits::request_account::{ChangeKind, stage_response},
+    keyed_change::ChangeKind,
     validate,
 };
 
@@ -153,7 +153,7 @@ async fn create_webhook(
         webhook: Some(webhook_to_proto(&api, webhook.clone(), 0)),
         secret: secret.plaintext,
     };
-    stage_response(&response, ChangeKind::Administration);
+    api.stage_response(&response, ChangeKind::Administration);
     api.store
         .checked_for_scope(&webhook.scope())?
         .webhooks()
@@ -223,7 +223,7 @@ async fn rotate_webhook(
         webhook: Some(describe(&api, webhook).await?),
         secret: secret.plaintext,
     };
-    stage_response(&response, ChangeKind::Administration);
+    api.stage_response(&response, ChangeKind::Administration);
     store
         .webhooks()
         .rotate_secret(id, &secret.encrypted, expires_s)

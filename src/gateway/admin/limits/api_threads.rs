@@ -59,14 +59,14 @@ impl ApiThreads {
         .await
     }
 
-    /// Runs `work` on these threads, as part of the current request. Only the shutdown of the
+    /// Runs `work` on these threads, at the expense of `account`. Only the shutdown of the
     /// gateway's runtime cancels it.
     pub(crate) fn spawn<T: Send + 'static>(
         &self,
+        account: RequestAccount,
         work: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<T> {
         let threads = self.clone();
-        let account = RequestAccount::current().unwrap_or_default();
         tokio::spawn(async move { resume_panic(threads.run(account, work).await) })
     }
 }
@@ -83,14 +83,12 @@ impl Drop for Executor {
 /// Middleware that starts a request on the API's threads, with an account of its own.
 pub(crate) async fn middleware(
     State(threads): State<ApiThreads>,
-    request: Request,
+    mut request: Request,
     next: Next,
 ) -> Response {
-    resume_panic(
-        threads
-            .run(RequestAccount::default(), next.run(request))
-            .await,
-    )
+    let account = RequestAccount::default();
+    request.extensions_mut().insert(account.clone());
+    resume_panic(threads.run(account, next.run(request)).await)
 }
 
 /// A task that is being awaited has not been canceled, and its threads are alive, so it can only
@@ -116,7 +114,11 @@ mod tests {
             receiver.recv().unwrap()
         };
         assert_eq!(
-            ApiThreads::start().unwrap().spawn(work).await.unwrap(),
+            ApiThreads::start()
+                .unwrap()
+                .spawn(RequestAccount::default(), work)
+                .await
+                .unwrap(),
             gateway_thread
         );
     }

@@ -13,7 +13,7 @@ use warren_net::sampled;
 use warren_problem::Problem;
 use warren_store::Scope;
 
-use crate::{limits::request_account::run_blocking, timeouts::QueueTimeouts};
+use crate::{limits::request_account::RequestAccount, timeouts::QueueTimeouts};
 
 /// Maximum number of documents in progress. Each can take seconds of CPU time and 200 MiB.
 const WORKERS: usize = 2;
@@ -44,6 +44,7 @@ impl DocumentWorkers {
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         scope: &Scope,
+        account: &RequestAccount,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Problem> {
         let queue = self
@@ -70,7 +71,7 @@ impl DocumentWorkers {
             ));
         };
         // The thread keeps the permits, because it continues if the client disconnects.
-        let result = run_blocking(move || {
+        let result = account.run_blocking(move || {
             let _permits = permits;
             work()
         });
@@ -100,16 +101,17 @@ mod tests {
     #[tokio::test]
     async fn documents_of_one_customer_do_not_delay_another() {
         let workers = DocumentWorkers::new();
+        let account = RequestAccount::default();
         let (release, released) = mpsc::channel::<()>();
         let released = Arc::new(Mutex::new(released));
         let slow = customer(1);
         let other = customer(2);
         let blocked = (0..2 * WORKERS).map(|_| {
             let released = released.clone();
-            workers.run(&slow, move || released.lock().recv().is_err())
+            workers.run(&slow, &account, move || released.lock().recv().is_err())
         });
         let unblock = async {
-            assert_eq!(workers.run(&other, || 7).await, Ok(7));
+            assert_eq!(workers.run(&other, &account, || 7).await, Ok(7));
             drop(release);
         };
         let (results, ()) = tokio::join!(biased; futures_util::future::join_all(blocked), unblock);

@@ -26,7 +26,7 @@ use warren_net::text_file;
 use warren_problem::Problem;
 use warren_store::clock::now_ms;
 
-use crate::{api_state::ApiState, auth::Actor, context::AdminContext, grpc::apply};
+use crate::{api::ScopedApi, api_state::ApiState, auth::Actor, context::AdminContext, grpc::apply};
 
 #[derive(Debug, Error)]
 enum ApplyFileError {
@@ -162,7 +162,8 @@ async fn apply_request(
 ) -> Result<(), ApplyFileError> {
     let file = path.display().to_string();
     let Actor(user) = Actor::gateway();
-    let applied = Box::pin(apply::run(state, &user, &file, request, Some(modified_ms))).await?;
+    let api = ScopedApi::new(&state.context, &user);
+    let applied = Box::pin(apply::run(state, &api, &file, request, Some(modified_ms))).await?;
     let response = applied.response;
     for change in &response.changes {
         info!(

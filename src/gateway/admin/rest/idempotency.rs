@@ -31,8 +31,7 @@ use warren_fleet::peering::view_sync::refresh_views;
 use warren_identity::{OperatorKey, bearer_secret::hash_secret};
 use warren_problem::Problem;
 use warren_store::{
-    IdempotencyState, IdempotentRequest, StoreError, UserRecord, clock::now_ms,
-    stage_idempotent_response,
+    IdempotencyClaim, IdempotencyState, IdempotentRequest, StoreError, UserRecord, clock::now_ms,
 };
 
 use super::{RestOperation, frame_to_json};
@@ -40,7 +39,8 @@ use crate::{
     api_state::ApiState,
     auth,
     framing::{MAX_REQUEST_BYTES, unreadable_body_error},
-    limits::request_account::{ChangeKind, RequestAccount, ResponseStager},
+    keyed_change::{ChangeKind, ResponseStager},
+    limits::request_account::RequestAccount,
     method_table::{MethodSpec, find_spec},
 };
 
@@ -95,7 +95,7 @@ impl ResponseSealer {
 }
 
 impl ResponseStager for ResponseSealer {
-    fn stage(&self, frame: &[u8], kind: ChangeKind) {
+    fn stage(&self, claim: &IdempotencyClaim, frame: &[u8], kind: ChangeKind) {
         let response = SavedResponse::render(&self.operation, frame);
         // Even without a response, the key keeps the change from being repeated.
         let sealed = response.and_then(|response| self.seal(&response));
@@ -104,7 +104,7 @@ impl ResponseStager for ResponseSealer {
             ChangeKind::Administration => (None, sealed.as_ref().map_or(0, String::len)),
             ChangeKind::Lease => (Some(LEASE_KEY_RETENTION_MS), 0),
         };
-        let is_staged = stage_idempotent_response(sealed, retention_ms);
+        let is_staged = claim.stage_response(sealed, retention_ms);
         *self.staged_bytes.lock() = is_staged.then_some(bytes);
     }
 }
@@ -135,7 +135,8 @@ async fn run_or_replay(
 ) -> Result<Response, Problem> {
     let (mut head, body) = request.into_parts();
     let (user, token) = auth::authorize_request(&state, &head, &operation.name).await?;
-    auth::admit(&state, &user, &operation.name).await?;
+    let account = RequestAccount::of(&head.extensions);
+    auth::admit(&state, &account, &user, &operation.name).await?;
     let body = read_body(&state, body).await?;
     let keyed = IdempotentRequest {
         user: user.id,
@@ -152,16 +153,15 @@ async fn run_or_replay(
         head.extensions.insert(KeyToClaim::new(&keyed)?);
     }
     head.extensions.insert(auth::Actor(user.clone()));
-    let request = Request::from_parts(head, body.into());
     let threads = state.context.threads.clone();
     let sealer = Arc::new(ResponseSealer {
         operation,
         key: seal_key,
         staged_bytes: Mutex::default(),
     });
-    if let Some(account) = RequestAccount::current() {
-        account.stager.get_or_init(|| sealer.clone());
-    }
+    head.extensions
+        .insert::<Arc<dyn ResponseStager>>(sealer.clone());
+    let request = Request::from_parts(head, body.into());
     let attempt = KeyedAttempt {
         state,
         user,
@@ -170,7 +170,7 @@ async fn run_or_replay(
         claim,
     };
     // Use a separate task, so that the response is saved even if the client disconnects.
-    let task = threads.spawn(attempt.run(request, next));
+    let task = threads.spawn(account, attempt.run(request, next));
     task.await.map_err(internal_error)?
 }
 

@@ -77,7 +77,7 @@ impl FakeSite {
             .context
             .control
             .group(record.group)
-            .plan_first_join(&record)
+            .plan_first_join(&fixture.context.store, &record)
             .await
             .unwrap();
     }

@@ -112,7 +112,11 @@ pub async fn reset_admin_token(config: &GatewayConfig) -> Result<PathBuf, SetupE
 
 async fn replace_admin_token(store: &Store, hash: [u8; 32]) -> Result<(), StoreError> {
     let entry = audit_writer::new_entry(LOCAL_ADMIN_ACTOR, "users.reset-token", ADMIN_NAME, "ok");
-    audit_writer::audited(entry, store.users().upsert(&new_admin_record(hash))).await
+    store
+        .audited(entry)
+        .users()
+        .upsert(&new_admin_record(hash))
+        .await
 }
 
 /// Generates a token, writes it to `path` and returns its hash.

@@ -154,8 +154,11 @@ async fn run_rotation_command(
     };
     let entry = audit_writer::new_entry(LOCAL_ADMIN_ACTOR, action, audit_subject, "ok");
     let json = updated.to_json()?;
-    let swap = store.settings().compare_and_swap(CA_SETTING, &text, &json);
-    if !audit_writer::audited(entry, swap).await? {
+    let audited = store.audited(entry);
+    let swap = audited
+        .settings()
+        .compare_and_swap(CA_SETTING, &text, &json);
+    if !swap.await? {
         return Err(SetupError::ConcurrentUpdate);
     }
     RotationStatus::load(store, &updated).await

@@ -79,10 +79,11 @@ pub async fn rotate_keys(
     };
     let subject = format!("version {version}");
     let entry = audit_writer::new_entry(LOCAL_ADMIN_ACTOR, "keys.rotate", &subject, "ok");
-    let rotate = store
+    let audited = store.audited(entry);
+    let rotate = audited
         .settings()
         .rotate_keys(&settings, &reseal, revokes_tokens);
-    if !audit_writer::audited(entry, Box::pin(rotate)).await? {
+    if !Box::pin(rotate).await? {
         return Err(SetupError::ConcurrentUpdate);
     }
     let credentials = store.settings().list_credentials(now_s()).await?;

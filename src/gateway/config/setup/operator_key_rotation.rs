@@ -131,17 +131,18 @@ async fn update_secrets(
             change_key_ring(&key_ring)?,
         ),
     ];
-    let save = async {
-        for (name, before, after) in changed {
-            let swap = store.settings().compare_and_swap(name, &before, &after);
-            if !swap.await? {
-                return Err(SetupError::ConcurrentUpdate);
-            }
+    let store = store.audited(audit_writer::new_entry(
+        LOCAL_ADMIN_ACTOR,
+        action,
+        key,
+        "ok",
+    ));
+    for (name, before, after) in changed {
+        let swap = store.settings().compare_and_swap(name, &before, &after);
+        if !swap.await? {
+            return Err(SetupError::ConcurrentUpdate);
         }
-        Ok(())
-    };
-    let entry = audit_writer::new_entry(LOCAL_ADMIN_ACTOR, action, key, "ok");
-    audit_writer::audited(entry, save).await?;
+    }
     store.close().await;
     Ok(())
 }

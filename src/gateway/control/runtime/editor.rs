@@ -13,12 +13,7 @@ use warren_fleet::metrics::{count_config_failure, count_exceeded_quota, count_re
 use warren_net::sampled;
 use warren_ports::IngressError;
 pub use warren_ports::PortPolicy;
-use warren_store::{
-    StoreError,
-    audit_writer::{amend_entry, audited},
-    repository::group_states::CommitOutcome,
-    with_tenant_account,
-};
+use warren_store::{Store, StoreError, repository::group_states::CommitOutcome};
 
 use super::{GroupHandle, audit, group::commit_result};
 use crate::{
@@ -108,14 +103,15 @@ impl<'a> Editor<'a> {
         }
     }
 
-    /// Binds the ports that `settings` need, and commits them with the current action's audit
-    /// entry. Returns whether anything was committed.
+    /// Binds the ports that `settings` need, and commits them with `store`, which is the request's
+    /// handle. Returns whether anything was committed.
     ///
     /// # Errors
     ///
     /// Fails if a port is unavailable or the store cannot be written.
     pub async fn commit(
         &mut self,
+        store: &Store,
         base: &Arc<SignedConfig>,
         mut settings: Vec<Setting>,
         ports: PortPolicy,
@@ -134,9 +130,8 @@ impl<'a> Editor<'a> {
         let Some(write) = write else { return Ok(false) };
         let mut changes = audit::describe_revision(base, &write.next);
         changes.extend(address_line);
-        amend_entry(|entry| entry.changes = changes);
-        let outcome = handle
-            .store()
+        store.amend_audit_entry(|entry| entry.changes = changes);
+        let outcome = store
             .group_states()
             .commit(handle.id, base, &write.next, Vec::new())
             .await;
@@ -144,7 +139,7 @@ impl<'a> Editor<'a> {
             outcome.inspect_err(|_| handle.update(|controller, _| controller.on_store_changed()));
         let outcome = outcome.map_err(CommitError::Write)?;
         // After a conflict, the lines describe a change that was not made.
-        amend_entry(|entry| entry.changes.clear());
+        store.amend_audit_entry(|entry| entry.changes.clear());
         let result = commit_result(&outcome);
         handle.update(|controller, _| self.edit.on_saved(controller, &write, &result));
         if let CommitResult::AddressesTaken(names) = &result {
@@ -185,6 +180,8 @@ impl<'a> Editor<'a> {
 
 /// Makes the controller's automatic edit. Returns whether that has changed the config.
 pub(super) async fn make_automatic_edit(handle: &GroupHandle) -> bool {
+    let tenant = handle.services.registry.directory().tenant(handle.id);
+    let store = handle.store().charged_to(tenant);
     let edit = async {
         let mut editor = Editor::new(handle, EditMode::Deferred).await;
         let mut has_changed = false;
@@ -192,17 +189,23 @@ pub(super) async fn make_automatic_edit(handle: &GroupHandle) -> bool {
             let Some(edit) = handle.read(GroupController::automatic_edit) else {
                 return Ok(true);
             };
-            if edit.author != GATEWAY_AUTHOR && !admit_declaration(handle).await? {
+            if edit.author != GATEWAY_AUTHOR && !admit_declaration(handle, &store).await? {
                 return Ok(false);
             }
             let entry = audit::entry(handle.id, &edit.author, "config.write", "ok");
-            let commit = editor.commit(&base, edit.settings, PortPolicy::AUTOMATIC, &edit.author);
-            has_changed = audited(entry, commit).await?;
+            let store = store.audited(entry);
+            let commit = editor.commit(
+                &store,
+                &base,
+                edit.settings,
+                PortPolicy::AUTOMATIC,
+                &edit.author,
+            );
+            has_changed = commit.await?;
         }
         Ok::<_, CommitError>(has_changed)
     };
-    let tenant = handle.services.registry.directory().tenant(handle.id);
-    match with_tenant_account(Some(tenant), Box::pin(edit)).await {
+    match Box::pin(edit).await {
         Ok(has_changed) => return has_changed,
         Err(CommitError::Write(StoreError::QuotaExceeded(exceeded))) => {
             count_exceeded_quota(exceeded.quota);
@@ -218,12 +221,12 @@ pub(super) async fn make_automatic_edit(handle: &GroupHandle) -> bool {
 
 /// Returns whether the group's agents may change its config once more. The controller tries again
 /// later. The transaction of an admitted change still has to stay within the tenant's quota.
-async fn admit_declaration(handle: &GroupHandle) -> Result<bool, CommitError> {
+async fn admit_declaration(handle: &GroupHandle, store: &Store) -> Result<bool, CommitError> {
     let registry = &handle.services.registry;
     let tenant = registry.directory().tenant(handle.id);
     let quota = Quota::ConfigBytes;
     let limit = registry.quotas().limit(tenant, quota);
-    let usage = handle.store().usage();
+    let usage = store.usage();
     let used = usage.measure(tenant, quota).await;
     if used.map_err(CommitError::Read)? >= limit {
         return Err(CommitError::Write(QuotaExceeded { quota, limit }.into()));

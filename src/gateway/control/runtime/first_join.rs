@@ -14,7 +14,7 @@ use warren_core::{
     group::{epoch_grant::GrantReason, timing::Timing},
     id::AgentId,
 };
-use warren_store::{AgentRecord, Approval, Result, clock::now_s};
+use warren_store::{AgentRecord, Approval, Result, Store, clock::now_s};
 
 use super::GroupHandle;
 use crate::{Evidence, GroupController};
@@ -36,8 +36,8 @@ pub enum FirstJoin {
 }
 
 impl GroupHandle {
-    /// Decides what `agent`, which has no Raft log, should do.
-    pub async fn plan_first_join(&self, agent: &AgentRecord) -> Result<FirstJoin> {
+    /// Decides what `agent`, which has no Raft log, should do. `store` is the request's handle.
+    pub async fn plan_first_join(&self, store: &Store, agent: &AgentRecord) -> Result<FirstJoin> {
         for _ in 0..MAX_GRANT_ATTEMPTS {
             self.refresh().await?;
             let agents = self.store().agents().list_in_group(self.id).await?;
@@ -64,7 +64,7 @@ impl GroupHandle {
             // A seed that asks again gets a later epoch, because others may have joined the log
             // that it has lost.
             if let Some(grant) = self
-                .grant(agent.id, GrantReason::Bootstrap, &evidence)
+                .grant(store, agent.id, GrantReason::Bootstrap, &evidence)
                 .await?
             {
                 return Ok(FirstJoin::Bootstrap(grant.epoch));

@@ -44,7 +44,6 @@ use warren_fleet::{
 use warren_net::sampled;
 use warren_store::{
     Store, StoreError,
-    audit_writer::amend_entry,
     repository::group_states::{CommitOutcome, StoredGroup},
 };
 use warren_tunnel::Liveness;
@@ -162,14 +161,16 @@ impl GroupHandle {
         }
     }
 
-    /// Grants a new epoch to `seed`. Returns `None` if the group has had another grant or epoch
-    /// since `evidence` was gathered, or if another gateway has changed the site record.
+    /// Grants a new epoch to `seed`, with the request's handle to the store. Returns `None` if the
+    /// group has had another grant or epoch since `evidence` was gathered, or if another gateway has
+    /// changed the site record.
     ///
     /// # Errors
     ///
     /// Fails if the store cannot be written. The grant may have been recorded all the same.
     pub async fn grant(
         &self,
+        store: &Store,
         seed: AgentId,
         reason: GrantReason,
         evidence: &Evidence,
@@ -187,9 +188,9 @@ impl GroupHandle {
             .filter(|_| reason == GrantReason::Admin)
         {
             let line = format!("+ epoch {}, only voter {seed}", grant.epoch);
-            amend_entry(|entry| entry.changes.push(line));
+            store.amend_audit_entry(|entry| entry.changes.push(line));
         }
-        Ok(if self.save_site(&write).await? {
+        Ok(if self.save_site(store, &write).await? {
             write.grant.as_deref().copied()
         } else {
             None
@@ -344,7 +345,7 @@ impl GroupHandle {
         let (operation, result) = match task {
             Task::Load => ("load", self.refresh().await.map(drop)),
             Task::SaveConfig(write) => ("save", self.save_repair(&write, uptime).await),
-            Task::SaveSite(write) => ("save", self.save_site(&write).await.map(drop)),
+            Task::SaveSite(write) => ("save", self.save_site(self.store(), &write).await.map(drop)),
             Task::Fetch { agent, version } => {
                 let config = self.fetch(agent, version).await.inspect_err(|error| {
                     count_config_failure("fetch");
@@ -417,11 +418,10 @@ impl GroupHandle {
         Ok(config)
     }
 
-    async fn save_site(&self, write: &SiteWrite) -> Result<bool, StoreError> {
+    async fn save_site(&self, store: &Store, write: &SiteWrite) -> Result<bool, StoreError> {
         // Serialization fails only for map keys that are not strings.
         let site = serde_json::to_string(&write.site).unwrap_or_default();
-        let was_saved = self
-            .store()
+        let was_saved = store
             .group_states()
             .replace_site(self.id, write.version, &site, write.awaits_report)
             .await?;

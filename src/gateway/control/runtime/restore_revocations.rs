@@ -30,8 +30,9 @@ impl RevocationRepair {
         let detail = "revoking credentials again, because the store has forgotten their revocation";
         loop {
             let entry = audit_writer::new_entry("gateway", "revocations.reapply", "store", "ok");
+            let store = store.audited(entry);
             let reapply = store.revocations().reapply_missing(changes.read_at());
-            let count = audit_writer::audited(entry, reapply).await?.count;
+            let count = reapply.await?.count;
             if count == 0 {
                 return Ok(());
             }

@@ -30,11 +30,7 @@ use warren_fleet::{
     registry::{ChangedGroups, GroupObservation, Registry},
 };
 use warren_net::sampled;
-use warren_store::{
-    Store, StoreError, Table,
-    audit_writer::{audited, group_entry},
-    clock::now_ms,
-};
+use warren_store::{Store, StoreError, Table, audit_writer::group_entry, clock::now_ms};
 
 use super::{
     Releases,
@@ -242,7 +238,7 @@ impl RolloutTask {
         };
         let subject = format!("{agent} {version}");
         let entry = group_entry(group, "gateway", "agents.upgrade", &subject, &outcome);
-        let Some(rollout) = audited(entry, change_rollout(&self.store, finish)).await? else {
+        let Some(rollout) = change_rollout(&self.store.audited(entry), finish).await? else {
             return Ok(());
         };
         self.publish(rollout);

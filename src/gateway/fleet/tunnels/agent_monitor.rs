@@ -292,8 +292,13 @@ impl AgentMonitor {
         // The store was restored while this gateway was running.
         for agent in &agents {
             if !agent.is_revoked() && self.registry.is_revoked(agent.id) {
-                let agents = self.store.agents();
-                let revoke = agents.revoke_automatically(agent.id, false, now_s());
+                let id = agent.id;
+                let revoke = |store: Store| async move {
+                    store
+                        .agents()
+                        .revoke_automatically(id, false, now_s())
+                        .await
+                };
                 let event = IdentityEvent::RevocationRelearned;
                 let detail =
                     "revoked the agent again, because the store had forgotten its revocation";
@@ -466,8 +471,10 @@ impl AgentMonitor {
             }
         }
         for (agent, reason) in gone {
-            let agents = self.store.agents();
-            let revoke = agents.revoke_automatically(agent.id, true, now_s());
+            let id = agent.id;
+            let revoke = |store: Store| async move {
+                store.agents().revoke_automatically(id, true, now_s()).await
+            };
             let detail = format!("removed an ephemeral agent that {reason}");
             self.tracker
                 .record(IdentityEvent::Swept, agent.subject(), &detail, revoke)

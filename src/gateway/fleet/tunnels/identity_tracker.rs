@@ -4,7 +4,7 @@
 //! `classify` module compares them with the store's record. This module gathers the evidence, and
 //! saves and reports the result. It also records every other [`IdentityEvent`].
 
-use std::error::Error;
+use std::{error::Error, net::SocketAddr};
 
 use futures_util::future::join_all;
 use tokio::time::timeout;
@@ -52,6 +52,12 @@ impl IdentityTracker {
         }
     }
 
+    /// Returns a tracker whose audit entries have this client address.
+    #[must_use]
+    pub fn for_client(&self, address: SocketAddr) -> Self {
+        Self::new(self.registry.clone(), self.store.for_client(address))
+    }
+
     /// Records that a process presented `agent`'s identity, and returns what that process may do.
     /// Takes at most three seconds. A store failure is only logged, because a later request brings
     /// the same evidence.
@@ -85,14 +91,9 @@ impl IdentityTracker {
             let tracker = self.clone();
             let agent = agent.clone();
             let unrecorded = unrecorded.cloned();
-            let address = audit_writer::client_address();
             let saving = tokio::spawn(async move {
                 let save = Box::pin(tracker.save(&agent, &presented, unrecorded.as_ref()));
-                let saved = match address {
-                    Some(address) => audit_writer::with_client_address(address, save).await,
-                    None => save.await,
-                };
-                if let Err(error) = saved {
+                if let Err(error) = save.await {
                     debug!(agent = %agent.id, error = &error as &dyn Error, "failed to record the agent's process and certificate");
                 }
             });
@@ -134,17 +135,17 @@ impl IdentityTracker {
         self.try_save(&agent, &presented).await.map(drop)
     }
 
-    /// Makes the `change` that `event` stands for, with its audit entry. Logs and counts the event if
-    /// that has changed the store. `detail` says what was observed.
-    pub async fn record<T>(
+    /// Makes the `change` that `event` stands for, on a handle that writes its audit entry. Logs and
+    /// counts the event if that has changed the store. `detail` says what was observed.
+    pub async fn record<F: Future>(
         &self,
         event: IdentityEvent,
         agent: Subject<'_>,
         detail: &str,
-        change: impl Future<Output = T>,
-    ) -> T {
-        let recorder = audit_writer::AuditRecorder::default();
-        let output = recorder.run(event.to_entry(agent, detail), change).await;
+        change: impl FnOnce(Store) -> F,
+    ) -> F::Output {
+        let recorder = audit_writer::AuditRecorder::new(event.to_entry(agent, detail));
+        let output = change(self.store.recorded_by(&recorder)).await;
         if recorder.has_commit() {
             self.announce(event, agent, detail);
         }
@@ -218,9 +219,14 @@ impl IdentityTracker {
                 .not_after
                 .duration_since(std::time::UNIX_EPOCH);
             let expires_s = expires.unwrap_or_default().as_secs();
-            let adopt = agents.adopt_certificate(agent, &certificate.serial, expires_s);
+            let adopt = |store: Store| async move {
+                store
+                    .agents()
+                    .adopt_certificate(agent, &certificate.serial, expires_s)
+                    .await
+            };
             if is_unrecorded_serial(&certificate.serial) {
-                adopt.await?;
+                adopt(self.store.clone()).await?;
             } else {
                 let event = IdentityEvent::CertificateAdopted;
                 let detail = "adopted a valid certificate that is newer than the store's record";
@@ -246,7 +252,8 @@ impl IdentityTracker {
         if decision.record == *agent && decision.anomaly.is_none() {
             return Ok(true);
         }
-        let swap = self.store.agents().swap_identity(agent, &decision.record);
+        let record = &decision.record;
+        let swap = |store: Store| async move { store.agents().swap_identity(agent, record).await };
         let (event, detail) = match decision.anomaly {
             Some(IdentityAnomaly::Cloned) => {
                 (IdentityEvent::Cloned, cloned_identity_message(agent.id))
@@ -256,7 +263,7 @@ impl IdentityTracker {
                               after a restore from a backup, or a restart on a full disk";
                 (IdentityEvent::Restored, detail.to_owned())
             }
-            None => return swap.await,
+            None => return swap(self.store.clone()).await,
         };
         self.record(event, agent.subject(), &detail, swap).await
     }

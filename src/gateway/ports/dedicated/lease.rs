@@ -10,7 +10,7 @@ use warren_fleet::{
 use warren_net::sampled;
 use warren_store::{
     CallerRecord, DedicatedPort, PortHolder, PortOwner, PortRecord, PortSaveOutcome, QUARANTINE_S,
-    clock::now_s,
+    Store, clock::now_s,
 };
 
 use crate::{
@@ -27,7 +27,8 @@ const MAX_SKIPPED_PORTS: usize = 256;
 impl Ingress {
     /// Creates `caller`, or replaces `previous` with it, and gives it a port for each resource that
     /// it names. It keeps the ports that it has, unless its token has changed. Before each attempt
-    /// to save it, `before_save` gets the new ports, ordered by resource.
+    /// to save it, `before_save` gets the new ports, ordered by resource. `store` is the request's
+    /// handle.
     ///
     /// Returns all of its ports, which are bound here, and served once the view has them.
     ///
@@ -36,6 +37,7 @@ impl Ingress {
     /// Fails if too few ports are available, or if the store rejects the caller.
     pub async fn lease_ports(
         self: &Arc<Self>,
+        store: &Store,
         previous: Option<&CallerRecord>,
         caller: &CallerRecord,
         before_save: &(dyn Fn(&[DedicatedPort]) + Sync),
@@ -63,7 +65,7 @@ impl Ingress {
                 });
             }
         }
-        let claim = self.claim_ports(previous, caller, &missing, before_save);
+        let claim = self.claim_ports(store, previous, caller, &missing, before_save);
         let records = claim.await.inspect_err(|error| {
             if matches!(
                 error,
@@ -81,6 +83,7 @@ impl Ingress {
 
     async fn claim_ports(
         self: &Arc<Self>,
+        store: &Store,
         previous: Option<&CallerRecord>,
         caller: &CallerRecord,
         resources: &BTreeSet<ResourceKey>,
@@ -116,8 +119,7 @@ impl Ingress {
                 reserved => reserved?,
             };
             before_save(&ports);
-            match self
-                .store
+            match store
                 .dedicated_ports()
                 .save_caller(previous, caller, &ports, quarantine_s)
                 .await?

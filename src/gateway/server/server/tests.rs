@@ -199,7 +199,7 @@ impl TestGateway {
             .await
             .unwrap()
             .unwrap();
-        group.plan_first_join(&agent).await.unwrap();
+        group.plan_first_join(&state.store, &agent).await.unwrap();
         let mut report = group_at(1, &[1], &[]);
         let declaration = QuickStartDeclaration {
             resource: resource.parse().unwrap(),

@@ -1,8 +1,9 @@
 //! Commits each change together with its audit entry.
 //!
-//! Within [`AuditRecorder::run`], a transaction that changes a row also writes the entry, with the
-//! lines recorded so far. So record a change before making it. If an action takes several
-//! transactions, each later one with new lines writes another entry. Entries are never rewritten.
+//! On a handle from [`Store::recorded_by`](crate::Store::recorded_by), a transaction that changes a
+//! row also writes the entry, with the lines recorded so far. So record a change before making it.
+//! If an action takes several transactions, each later one with new lines writes another entry.
+//! Entries are never rewritten.
 
 use std::{fmt, sync::Arc};
 
@@ -10,10 +11,6 @@ use parking_lot::Mutex;
 
 use super::scope_ids;
 use crate::{AuditRecord, Scope, clock::now_ms};
-
-tokio::task_local! {
-    static RECORDER: Option<AuditRecorder>;
-}
 
 /// A shared handle to the audit entry of an action in progress.
 #[derive(Debug, Clone, Default)]
@@ -28,43 +25,24 @@ struct RecorderState {
     committed_bytes: usize,
 }
 
-/// Runs `change`, whose transaction also writes `entry`. Writes no entry if nothing changes.
-pub fn audited<F: Future>(entry: AuditRecord, change: F) -> impl Future<Output = F::Output> {
-    AuditRecorder::default().run(entry, change)
-}
-
-/// Runs a write that is not part of the current action, such as the store's own bookkeeping.
-pub(crate) fn unaudited<F: Future>(write: F) -> impl Future<Output = F::Output> {
-    RECORDER.scope(None, write)
-}
-
-/// Completes the current action's entry, if there is one, with what only its transaction knows.
-pub fn amend_entry(amend: impl FnOnce(&mut AuditRecord)) {
-    if let Some(recorder) = AuditRecorder::current() {
-        amend(&mut recorder.0.lock().entry);
-    }
-}
-
 impl AuditRecorder {
-    /// Returns a recorder whose entry's subject starts with the number of changed rows.
-    pub(crate) fn counting_rows() -> Self {
+    /// Starts recording the action that `entry` describes.
+    pub fn new(entry: AuditRecord) -> Self {
         let recorder = Self::default();
+        recorder.0.lock().entry = entry;
+        recorder
+    }
+
+    /// Like [`Self::new`], but the entry's subject starts with the number of changed rows.
+    pub(crate) fn counting_rows(entry: AuditRecord) -> Self {
+        let recorder = Self::new(entry);
         recorder.0.lock().counts_rows = true;
         recorder
     }
 
-    pub(crate) fn current() -> Option<Self> {
-        RECORDER.try_with(Option::clone).ok().flatten()
-    }
-
-    /// Runs `action`, which `entry` describes. This does not extend to tasks that it spawns.
-    pub fn run<F: Future>(
-        &self,
-        entry: AuditRecord,
-        action: F,
-    ) -> impl Future<Output = F::Output> + use<F> {
-        self.0.lock().entry = entry;
-        RECORDER.scope(Some(self.clone()), Box::pin(action))
+    /// Changes the entry that the next commit writes.
+    pub fn amend(&self, amend: impl FnOnce(&mut AuditRecord)) {
+        amend(&mut self.0.lock().entry);
     }
 
     /// Sets the customer or group that the change affects.

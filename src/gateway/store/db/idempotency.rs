@@ -1,6 +1,8 @@
 //! Idempotency keys and the responses that were saved for them.
 
-use std::cell::Cell;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::{
     IdempotentRequest, Result, StoreError,
@@ -10,45 +12,58 @@ use crate::{
 
 pub(crate) const RETENTION_MS: u64 = 24 * 3_600 * 1_000;
 
-tokio::task_local! {
-    /// The key of the current request, until a transaction has claimed it.
-    static UNCLAIMED: Cell<Option<IdempotentRequest>>;
-    /// The response to save with that key, and how long to keep both, in milliseconds.
-    static STAGED: Cell<Option<(Option<String>, u64)>>;
+/// A request's idempotency key, until a transaction has claimed it. Clones share it.
+#[derive(Debug, Clone)]
+pub struct IdempotencyClaim(Arc<Mutex<Option<UnclaimedKey>>>);
+
+#[derive(Debug, Clone)]
+struct UnclaimedKey {
+    request: IdempotentRequest,
+    response: Option<String>,
+    retention_ms: u64,
 }
 
-/// Runs a request whose first audited change also claims `key`, or else fails with
-/// [`StoreError::IdempotencyKeyInUse`]. Also returns whether the request may have claimed it.
-pub async fn with_idempotency_key<F: Future>(
-    key: Option<IdempotentRequest>,
-    request: F,
-) -> (F::Output, bool) {
-    let run = async { (request.await, UNCLAIMED.with(Cell::get) != key) };
-    let run = STAGED.scope(Cell::new(None), run);
-    UNCLAIMED.scope(Cell::new(key), run).await
-}
-
-/// Makes the transaction that claims the current request's key save `response` too, and keep the
-/// key for `retention_ms` instead of a day. Returns `false` if there is no key left to claim.
-pub fn stage_idempotent_response(response: Option<String>, retention_ms: Option<u64>) -> bool {
-    let retention_ms = retention_ms.unwrap_or(RETENTION_MS);
-    let has_key = matches!(UNCLAIMED.try_with(Cell::get), Ok(Some(_)));
-    if has_key {
-        STAGED.with(|staged| staged.set(Some((response, retention_ms))));
+impl IdempotencyClaim {
+    pub fn new(request: IdempotentRequest) -> Self {
+        let key = UnclaimedKey {
+            request,
+            response: None,
+            retention_ms: RETENTION_MS,
+        };
+        Self(Arc::new(Mutex::new(Some(key))))
     }
-    has_key
-}
 
-pub(crate) async fn claim_for_request(tx: &mut Transaction) -> Result<()> {
-    if let Ok(Some(request)) = UNCLAIMED.try_with(Cell::get) {
-        let (response, retention_ms) = STAGED.with(Cell::take).unwrap_or((None, RETENTION_MS));
-        let claim = claim_statement(&request, response, now_ms(), retention_ms);
+    /// Makes the transaction that claims the key save `response` too, and keep the key for
+    /// `retention_ms` instead of a day. Returns `false` if the key has been claimed already.
+    pub fn stage_response(&self, response: Option<String>, retention_ms: Option<u64>) -> bool {
+        let mut unclaimed = self.0.lock();
+        let Some(key) = &mut *unclaimed else {
+            return false;
+        };
+
+        key.response = response;
+        key.retention_ms = retention_ms.unwrap_or(RETENTION_MS);
+        true
+    }
+
+    /// Returns whether a transaction has claimed the key. Its commit may have failed all the same.
+    pub fn may_be_claimed(&self) -> bool {
+        self.0.lock().is_none()
+    }
+
+    pub(crate) async fn claim_in(&self, tx: &mut Transaction) -> Result<()> {
+        let Some(key) = self.0.lock().clone() else {
+            return Ok(());
+        };
+
+        let claim = claim_statement(&key.request, key.response, now_ms(), key.retention_ms);
         if claim.execute_with_deferred(tx).await? == 0 {
             return Err(StoreError::IdempotencyKeyInUse);
         }
-        UNCLAIMED.with(Cell::take);
+
+        *self.0.lock() = None;
+        Ok(())
     }
-    Ok(())
 }
 
 /// Affects no row if the key is in use.

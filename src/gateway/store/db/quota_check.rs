@@ -1,7 +1,8 @@
 //! Measures what a tenant has in the store, and keeps its requests within its quotas.
 
-use std::{cell::RefCell, collections::BTreeMap};
+use std::{collections::BTreeMap, sync::Arc};
 
+use parking_lot::Mutex;
 use warren_core::{
     id::Tenant,
     limits::quota::{Quota, QuotaExceeded},
@@ -17,16 +18,12 @@ use crate::{
 const GROUPS: &str = "SELECT id FROM groups WHERE coalesce(customer, '') = $1 AND deleted_s IS NULL \
                       UNION ALL SELECT id FROM groups WHERE id = $1";
 
-tokio::task_local! {
-    static ACCOUNT: Option<TenantAccount>;
-}
-
-/// The tenant that a request acts for.
-#[derive(Debug)]
+/// The tenant that a request acts for. Clones share their limits.
+#[derive(Debug, Clone)]
 pub(crate) struct TenantAccount {
-    tenant: Tenant,
+    pub(crate) tenant: Tenant,
     /// The limits that the request's transactions must keep.
-    pub(crate) limits: RefCell<BTreeMap<Quota, u64>>,
+    limits: Arc<Mutex<BTreeMap<Quota, u64>>>,
 }
 
 /// Keeps one transaction from taking a tenant beyond a quota. It must have the tenant's lock.
@@ -38,43 +35,29 @@ pub(crate) struct QuotaCheck {
     used_before: u64,
 }
 
-/// Runs a request of `tenant`. The revocations that it records count against that tenant's quota,
-/// and `UsageRepository::enforce` applies to it. Neither extends to tasks that it spawns.
-pub fn with_tenant_account<F: Future>(
-    tenant: Option<Tenant>,
-    future: F,
-) -> impl Future<Output = F::Output> {
-    let account = tenant.map(|tenant| TenantAccount {
-        tenant,
-        limits: RefCell::default(),
-    });
-    ACCOUNT.scope(account, future)
-}
+impl TenantAccount {
+    pub(crate) fn new(tenant: Tenant) -> Self {
+        Self {
+            tenant,
+            limits: Arc::default(),
+        }
+    }
 
-/// Returns the tenant of the current request.
-pub(crate) fn charged_tenant() -> Option<Tenant> {
-    with_account(|account| account.tenant)
-}
+    pub(crate) fn enforce(&self, quota: Quota, limit: u64) {
+        self.limits.lock().insert(quota, limit);
+    }
 
-/// Returns the checks that a transaction of the current request needs.
-pub(crate) fn quota_checks() -> Vec<QuotaCheck> {
-    let list = |TenantAccount { tenant, limits }: &TenantAccount| {
-        let check = |(&quota, &limit)| QuotaCheck {
-            tenant: *tenant,
+    /// Returns the checks that a transaction of the request needs.
+    pub(crate) fn checks(&self) -> Vec<QuotaCheck> {
+        let limits = self.limits.lock();
+        let checks = limits.iter().map(|(&quota, &limit)| QuotaCheck {
+            tenant: self.tenant,
             quota,
             limit,
             used_before: 0,
-        };
-        limits.borrow().iter().map(check).collect()
-    };
-    with_account(list).unwrap_or_default()
-}
-
-pub(crate) fn with_account<T>(action: impl FnOnce(&TenantAccount) -> T) -> Option<T> {
-    ACCOUNT
-        .try_with(|account| account.as_ref().map(action))
-        .ok()
-        .flatten()
+        });
+        checks.collect()
+    }
 }
 
 impl QuotaCheck {

@@ -4,10 +4,13 @@
 use futures_util::future::BoxFuture;
 
 use super::{
-    BULK_TIMEOUT, ConnectionGuard, Database, Statement, WriteLock, audit_entry, idempotency,
+    BULK_TIMEOUT, ConnectionGuard, Database, Statement, WriteLock, audit_entry,
     quota_check::QuotaCheck, sql,
 };
-use crate::{AuditRecord, Result, Revocation, RevocationJournal, audit_writer::AuditRecorder};
+use crate::{
+    AuditRecord, Result, Revocation, RevocationJournal, audit_writer::AuditRecorder,
+    request::RequestContext,
+};
 
 /// A transaction, which is rolled back unless [`Transaction::commit`] succeeds.
 #[derive(Debug)]
@@ -51,12 +54,15 @@ impl Transaction {
         }
     }
 
-    /// Commits, together with the current action's audit entry and idempotency key if any row has
+    /// Commits, together with the request's audit entry and idempotency key if any row has
     /// changed. Fails with [`crate::StoreError::QuotaExceeded`] or
     /// [`crate::StoreError::IdempotencyKeyInUse`] instead if the request must not make the change.
     pub(crate) fn commit(mut self) -> BoxFuture<'static, Result<()>> {
         Box::pin(async move {
-            let recorder = AuditRecorder::current().filter(|_| self.changed_rows > 0);
+            let recorder = match self.changed_rows {
+                0 => None,
+                _ => self.context().audit.clone(),
+            };
             let prepared = self.prepare_commit(recorder.as_ref()).await;
             let (mut tx, entries) = self.continue_if_ok(prepared).await?;
             let database = tx.database.clone();
@@ -90,10 +96,13 @@ impl Transaction {
         let mut entries = std::mem::take(&mut self.audit_entries);
         entries.extend(recorder.and_then(|recorder| recorder.entry_for_commit(self.changed_rows)));
         for entry in &mut entries {
+            self.context().add_client_address(entry);
             audit_entry::insert(self, entry).await?;
         }
-        if recorder.is_some() {
-            idempotency::claim_for_request(self).await?;
+        if recorder.is_some()
+            && let Some(claim) = self.context().idempotency.clone()
+        {
+            claim.claim_in(self).await?;
         }
         if let Some(last) = self.deferred.pop() {
             last.execute_with_deferred(self).await?;
@@ -116,6 +125,10 @@ impl Transaction {
 
     pub(crate) fn add_to_journal_on_commit(&mut self, revocation: Revocation) {
         self.revocations.push(revocation);
+    }
+
+    pub(crate) const fn context(&self) -> &RequestContext {
+        &self.database.context
     }
 
     pub(crate) const fn journal(&self) -> &RevocationJournal {

@@ -12,7 +12,6 @@ use super::{
 };
 use crate::{
     AgentHistory, AgentRecord, AgentState, Approval, Credential, Keys, Result, Revocation, Updated,
-    audit_writer::amend_entry,
     clock::now_ms,
     db::{DbRow, Owner, Transaction, WriteLock, not_found, sql},
 };
@@ -154,7 +153,8 @@ impl AgentRepository<'_> {
             format!("UPDATE agents SET {SET_METADATA} WHERE id = $4"),
         );
         query.bind_metadata(&new).bind(id).execute(&mut tx).await?;
-        amend_entry(|entry| entry.changes.extend(old.diff(&new)));
+        tx.context()
+            .amend_entry(|entry| entry.changes.extend(old.diff(&new)));
         tx.commit().await?;
         Ok(Updated { old, new })
     }

@@ -11,7 +11,6 @@ use super::{
 };
 use crate::{
     CustomerRecord, Keys, Result, StoreError, Updated,
-    audit_writer::amend_entry,
     db::{DbRow, Owner, SqlExecutor, Transaction, WriteLock, map_unique_violation, not_found, sql},
 };
 
@@ -97,7 +96,8 @@ impl CustomerRepository<'_> {
                 lines.extend(limit.map(|limit| format!("{sign} quota {quota} {limit}")));
             }
         }
-        amend_entry(|entry| entry.changes.extend(lines));
+        tx.context()
+            .amend_entry(|entry| entry.changes.extend(lines));
         tx.commit().await?;
         Ok(Updated { old, new })
     }

@@ -16,7 +16,6 @@ use super::{
 };
 use crate::{
     Credential, GroupRecord, Keys, Result, Revocation, Scope, StoreError, Updated,
-    audit_writer::amend_entry,
     clock::now_ms,
     db::{DbRow, Owner, SqlExecutor, Transaction, WriteLock, map_unique_violation, not_found, sql},
 };
@@ -114,7 +113,8 @@ impl GroupRepository<'_> {
             .bind(id)
             .execute(&mut tx)
             .await?;
-        amend_entry(|entry| entry.changes.extend(new.diff_from(Some(&old))));
+        tx.context()
+            .amend_entry(|entry| entry.changes.extend(new.diff_from(Some(&old))));
         tx.commit().await?;
         Ok(Updated { old, new })
     }

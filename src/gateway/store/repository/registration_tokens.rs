@@ -5,7 +5,6 @@ use warren_core::id::{GroupId, TokenId};
 use super::{TokenRepository, metadata::metadata_from_row, revocations, users};
 use crate::{
     Credential, ExpiringToken, Result, Revocation, TokenKind, TokenRecord,
-    audit_writer::amend_entry,
     clock::now_ms,
     db::{DbRow, Owner, SqlExecutor, Transaction, WriteLock, not_found, sql},
     model::expiring_token::{MAX_NOTICE_S, is_due_for_rotation},
@@ -116,7 +115,8 @@ impl TokenRepository<'_> {
             format!("- generation {}", generation - 1),
             format!("+ generation {generation}"),
         ];
-        amend_entry(|entry| entry.changes.extend(lines));
+        tx.context()
+            .amend_entry(|entry| entry.changes.extend(lines));
         tx.commit().await?;
         Ok(generation)
     }

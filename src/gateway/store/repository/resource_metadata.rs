@@ -10,7 +10,6 @@ use warren_core::{
 use super::{ResourceMetadataRepository, metadata::metadata_from_row};
 use crate::{
     Keys, Result, StoreError, Updated,
-    audit_writer::amend_entry,
     db::{DbRow, Owner, Transaction, WriteLock, sql},
 };
 
@@ -107,7 +106,8 @@ impl ResourceMetadataRepository<'_> {
                 .execute(&mut tx)
                 .await?;
         }
-        amend_entry(|entry| entry.changes.extend(old.diff(&new)));
+        tx.context()
+            .amend_entry(|entry| entry.changes.extend(old.diff(&new)));
         tx.commit().await?;
         Ok(Updated { old, new })
     }

@@ -16,9 +16,8 @@ use super::{
 };
 use crate::{
     Changes, Credential, Result, Revocation, RevocationJournal, StoreError, Table,
-    audit_writer::amend_entry,
     clock::now_s,
-    db::{DbRow, Owner, Statement, Transaction, WriteLock, quota_check, sql},
+    db::{DbRow, Owner, Statement, Transaction, WriteLock, sql},
     repository::DELETE_BATCH_SIZE,
 };
 
@@ -71,14 +70,15 @@ impl<'a> RevocationRepository<'a> {
             .await?;
         let mut reapplied = ReappliedRevocations::default();
         for revocation in &missing {
-            if insert_row(revocation).execute(&mut tx).await? > 0 {
+            if insert_row(&tx, revocation).execute(&mut tx).await? > 0 {
                 reapplied.count += 1;
                 reapplied
                     .changes
                     .extend(Box::pin(apply(&mut tx, revocation)).await?);
             }
         }
-        amend_entry(|entry| entry.changes.clone_from(&reapplied.changes));
+        tx.context()
+            .amend_entry(|entry| entry.changes.clone_from(&reapplied.changes));
         tx.commit().await?;
         self.journal().add_stored(missing);
         Ok(reapplied)
@@ -134,7 +134,7 @@ pub(super) async fn record(
     revocations: impl IntoIterator<Item = Revocation, IntoIter: Send>,
 ) -> Result<()> {
     for revocation in revocations {
-        insert_row(&revocation).execute(&mut *tx).await?;
+        insert_row(tx, &revocation).execute(&mut *tx).await?;
         tx.add_to_journal_on_commit(revocation);
     }
     Ok(())
@@ -168,16 +168,15 @@ pub(super) fn unusable_hash() -> [u8; 32] {
 }
 
 /// Inserts nothing if the row exists.
-pub(super) fn insert_row(revocation: &Revocation) -> Statement {
+pub(super) fn insert_row(tx: &Transaction, revocation: &Revocation) -> Statement {
     let text = "INSERT INTO revoked_credentials (credential, created_ms, effective_s, expires_s, tenant) \
                 VALUES ($1, $2, $3, $4, $5) ON CONFLICT (credential, created_ms, effective_s) DO NOTHING";
-    let tenant = quota_check::charged_tenant();
     sql("record a revocation", text)
         .bind(revocation.credential.to_string())
         .bind(revocation.created_ms)
         .bind(revocation.effective_s)
         .bind(revocation.expires_s)
-        .bind_optional(tenant)
+        .bind_optional(tx.context().tenant())
 }
 
 /// Carries out a revocation again. Describes the change, if there is one.

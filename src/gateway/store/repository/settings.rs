@@ -3,7 +3,6 @@
 use super::SettingRepository;
 use crate::{
     Result, StoreError,
-    audit_writer::unaudited,
     db::{
         WriteLock,
         deployment::{DEPLOYMENT_KEY, fetch},
@@ -24,7 +23,8 @@ impl SettingRepository<'_> {
     /// at the same time therefore all get the same one.
     pub async fn get_or_insert(self, key: &str, value: &str) -> Result<String> {
         let op = "save a setting";
-        let mut tx = self.db.begin(op, WriteLock::Named("settings")).await?;
+        let db = self.db.unaudited();
+        let mut tx = db.begin(op, WriteLock::Named("settings")).await?;
         sql(
             op,
             "INSERT INTO settings (key, value) VALUES ($1, $2) ON CONFLICT (key) DO NOTHING",
@@ -34,7 +34,7 @@ impl SettingRepository<'_> {
         .execute(&mut tx)
         .await?;
         let stored = fetch(&mut tx, key).await?;
-        unaudited(tx.commit()).await?;
+        tx.commit().await?;
         stored.ok_or_else(|| StoreError::corrupt("settings", format!("`{key}` is missing")))
     }
 
@@ -52,7 +52,7 @@ impl SettingRepository<'_> {
     /// Stores `value`, whatever the key's current value is.
     pub async fn set(self, key: &str, value: &str) -> Result<()> {
         let save = sql("save a setting", UPSERT).bind(key).bind(value);
-        unaudited(save.execute(self.db)).await.map(drop)
+        save.execute(&self.db.unaudited()).await.map(drop)
     }
 
     /// Replaces the value `before` with `after`. Returns `false` if the

@@ -3,10 +3,7 @@
 use warren_core::{id::Tenant, limits::quota::Quota};
 
 use super::UsageRepository;
-use crate::{
-    Result,
-    db::quota_check::{measure, with_account},
-};
+use crate::{Result, db::quota_check::measure};
 
 impl UsageRepository<'_> {
     /// Returns how much of a quota the tenant uses, or 0 if the quota is not about stored data.
@@ -14,10 +11,12 @@ impl UsageRepository<'_> {
         measure(self.db, tenant, quota).await
     }
 
-    /// Makes each later transaction of the current request fail with
+    /// Makes each later transaction of this handle fail with
     /// [`QuotaExceeded`](crate::StoreError::QuotaExceeded) if it takes its tenant beyond `limit`.
-    /// Has no effect outside `with_tenant_account`.
+    /// Has no effect unless the handle is from [`Store::charged_to`](crate::Store::charged_to).
     pub fn enforce(self, quota: Quota, limit: u64) {
-        with_account(|account| account.limits.borrow_mut().insert(quota, limit));
+        if let Some(account) = &self.db.context.account {
+            account.enforce(quota, limit);
+        }
     }
 }

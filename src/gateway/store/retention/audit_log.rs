@@ -45,8 +45,14 @@ pub async fn enforce_retention(store: Store, retention: Duration) {
 pub(crate) async fn purge_audit_log(store: &Store, retention: Duration) -> Result<()> {
     let now_s = read_retention_time(store).await?.trusted_s;
     let before_ms = now_s.saturating_sub(retention.as_secs()) * 1_000;
-    let entries = || store.audit_log().delete_expired(before_ms);
-    purge("old audit log entries", PurgeRecord::LogAndAudit, entries).await
+    let entries = |store: Store| async move { store.audit_log().delete_expired(before_ms).await };
+    purge(
+        store,
+        "old audit log entries",
+        PurgeRecord::LogAndAudit,
+        entries,
+    )
+    .await
 }
 
 /// Deletes expired entries, then evicts any above the limit. Returns the number evicted.

@@ -113,11 +113,9 @@ pub(super) async fn racing_writers_never_exceed_a_quota(fixture: TestStore) {
     let tenant = Tenant::Customer(customer.id);
     let created = race(&fixture, async |store, number| {
         let group = group_record(number.into(), &format!("site{number}"), Some(&customer));
-        let create = async {
-            store.usage().enforce(Quota::Groups, 5);
-            store.groups().create(&group).await
-        };
-        with_tenant_account(Some(tenant), create).await
+        let store = store.charged_to(tenant);
+        store.usage().enforce(Quota::Groups, 5);
+        store.groups().create(&group).await
     });
     let is_refused = |result: &&Result<()>| matches!(result, Err(StoreError::QuotaExceeded(_)));
     assert_eq!(

@@ -234,14 +234,10 @@ pub(super) async fn release_commits_with_its_key_or_not_at_all(fixture: TestStor
         let claims = [port(number.into(), &group, "db")];
         ports.save_caller(None, &lease, &claims, 0).await.unwrap();
         let entry = audit_writer::new_entry("admin", "leases.release", "run", "ok");
-        let release = audit_writer::audited(entry, async {
-            assert!(stage_idempotent_response(
-                Some(number.to_string()),
-                Some(60_000)
-            ));
-            ports.delete_caller(lease.id).await
-        });
-        let (result, _) = with_idempotency_key(Some(key), Box::pin(release)).await;
+        let claim = IdempotencyClaim::new(key);
+        assert!(claim.stage_response(Some(number.to_string()), Some(60_000)));
+        let request = store.claiming(&claim).audited(entry);
+        let result = request.dedicated_ports().delete_caller(lease.id).await;
         assert_eq!(result.is_ok(), is_released, "{result:?}");
         let held = ports.list_held_by(vec![lease.id]).await.unwrap();
         assert_eq!(held.is_empty(), is_released);

@@ -55,7 +55,11 @@ pub(super) async fn recover_group(
     }
     api.audit
         .record_old_value(format_args!("epoch {}", plan.epoch));
-    let Some(grant) = handle.grant(seed, GrantReason::Admin, &evidence).await? else {
+    let store = api.store.checked_for_group(&group)?;
+    let Some(grant) = handle
+        .grant(store, seed, GrantReason::Admin, &evidence)
+        .await?
+    else {
         let message = "the group changed while its recovery was being prepared; try again shortly";
         return Err(Problem::unavailable("recovering", message));
     };

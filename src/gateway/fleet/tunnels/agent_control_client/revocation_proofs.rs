@@ -80,11 +80,12 @@ async fn save_revocation(
         ephemeral: false,
         allow_relay: false,
     };
-    let revoke = async {
+    let agent = &agent;
+    let revoke = |store: Store| async move {
         // The store may have forgotten the agent too. Without a record, it would be adopted when it
         // connects.
         let agents = store.agents();
-        agents.adopt(&agent, now_s()).await?;
+        agents.adopt(agent, now_s()).await?;
         agents.revoke_automatically(id, false, now_s()).await
     };
     let tracker = IdentityTracker::new(registry.clone(), store.clone());

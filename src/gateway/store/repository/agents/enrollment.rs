@@ -6,7 +6,6 @@ use super::approval_from_row;
 use crate::{
     Approval, Credential, EnrollRejection, EnrollmentResult, GroupRecord, NewAgent, Result,
     StoreError, TokenState,
-    audit_writer::{amend_entry, client_address},
     db::{DbRow, Owner, Transaction, WriteLock, sql},
     repository::{AgentRepository, groups, registration_tokens},
 };
@@ -105,10 +104,11 @@ async fn finish(
     let Some(enrolled) = enrolled else {
         return tx.rollback().await;
     };
-    amend_entry(|entry| {
+    let context = tx.context();
+    context.amend_entry(|entry| {
         entry.subject = format!("{} {}", enrolled.agent, agent.name);
         if enrolled.awaits_approval {
-            let origin = client_address().map(|from| format!(" from {}", from.ip()));
+            let origin = context.client.map(|from| format!(" from {}", from.ip()));
             entry.subject.extend(origin);
             entry.outcome = "awaiting approval".to_owned();
         }

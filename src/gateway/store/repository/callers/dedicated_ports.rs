@@ -97,7 +97,8 @@ impl DedicatedPortRepository<'_> {
         let release_ports = release(&tx, "caller = $1").bind(id);
         tx.defer(release_ports);
         for revocation in Revocation::of_caller(&caller, None, now_ms()) {
-            tx.defer(revocations::insert_row(&revocation));
+            let record = revocations::insert_row(&tx, &revocation);
+            tx.defer(record);
             tx.add_to_journal_on_commit(revocation);
         }
         tx.commit().await
