@@ -3030,9 +3030,9 @@ pub struct GetReadinessResponse {
     pub can_take_over: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReportSuccessorCurrentRequest {}
+pub struct ReportStoreCurrentRequest {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReportSuccessorCurrentResponse {}
+pub struct ReportStoreCurrentResponse {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FindCancelTargetRequest {
     /// At most 1,024 bytes. A secret, which is never logged.
@@ -3193,13 +3193,13 @@ pub mod gateway_peer_client {
                 .insert(GrpcMethod::new("warren.v1.GatewayPeer", "GetReadiness"));
             self.inner.unary(req, path, codec).await
         }
-        /// Tells an old process that its successor can read the store. It has no tunnel of its own on which to call
-        /// `GetReadiness`.
-        pub async fn report_successor_current(
+        /// Tells a peer or an old process that the caller can read the store. It may have no tunnel of its own on which to
+        /// call `GetReadiness`.
+        pub async fn report_store_current(
             &mut self,
-            request: impl tonic::IntoRequest<super::ReportSuccessorCurrentRequest>,
+            request: impl tonic::IntoRequest<super::ReportStoreCurrentRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::ReportSuccessorCurrentResponse>,
+            tonic::Response<super::ReportStoreCurrentResponse>,
             tonic::Status,
         > {
             self.inner
@@ -3212,13 +3212,11 @@ pub mod gateway_peer_client {
                 })?;
             let codec = crate::codec::BoundedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/warren.v1.GatewayPeer/ReportSuccessorCurrent",
+                "/warren.v1.GatewayPeer/ReportStoreCurrent",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("warren.v1.GatewayPeer", "ReportSuccessorCurrent"),
-                );
+                .insert(GrpcMethod::new("warren.v1.GatewayPeer", "ReportStoreCurrent"));
             self.inner.unary(req, path, codec).await
         }
         /// Finds the open session that a cancel key belongs to, at the gateway or its old processes. If the key is that of a
@@ -3277,13 +3275,13 @@ pub mod gateway_peer_server {
             tonic::Response<super::GetReadinessResponse>,
             tonic::Status,
         >> + Send;
-        /// Tells an old process that its successor can read the store. It has no tunnel of its own on which to call
-        /// `GetReadiness`.
-        fn report_successor_current(
+        /// Tells a peer or an old process that the caller can read the store. It may have no tunnel of its own on which to
+        /// call `GetReadiness`.
+        fn report_store_current(
             &self,
-            request: tonic::Request<super::ReportSuccessorCurrentRequest>,
+            request: tonic::Request<super::ReportStoreCurrentRequest>,
         ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ReportSuccessorCurrentResponse>,
+            tonic::Response<super::ReportStoreCurrentResponse>,
             tonic::Status,
         >> + Send;
         /// Finds the open session that a cancel key belongs to, at the gateway or its old processes. If the key is that of a
@@ -3462,28 +3460,25 @@ pub mod gateway_peer_server {
                     };
                     Box::pin(fut)
                 }
-                "/warren.v1.GatewayPeer/ReportSuccessorCurrent" => {
+                "/warren.v1.GatewayPeer/ReportStoreCurrent" => {
                     #[allow(non_camel_case_types)]
-                    struct ReportSuccessorCurrentSvc<T: GatewayPeer>(pub Arc<T>);
+                    struct ReportStoreCurrentSvc<T: GatewayPeer>(pub Arc<T>);
                     impl<
                         T: GatewayPeer,
-                    > tonic::server::UnaryService<super::ReportSuccessorCurrentRequest>
-                    for ReportSuccessorCurrentSvc<T> {
-                        type Response = super::ReportSuccessorCurrentResponse;
+                    > tonic::server::UnaryService<super::ReportStoreCurrentRequest>
+                    for ReportStoreCurrentSvc<T> {
+                        type Response = super::ReportStoreCurrentResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::ReportSuccessorCurrentRequest>,
+                            request: tonic::Request<super::ReportStoreCurrentRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as GatewayPeer>::report_successor_current(
-                                        &inner,
-                                        request,
-                                    )
+                                <T as GatewayPeer>::report_store_current(&inner, request)
                                     .await
                             };
                             Box::pin(fut)
@@ -3495,7 +3490,7 @@ pub mod gateway_peer_server {
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
                     let fut = async move {
-                        let method = ReportSuccessorCurrentSvc(inner);
+                        let method = ReportStoreCurrentSvc(inner);
                         let codec = crate::codec::BoundedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

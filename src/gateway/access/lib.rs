@@ -15,8 +15,9 @@ use std::{pin::pin, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::sleep};
 use warren_core::id::{AgentId, Tenant};
-use warren_fleet::{peering::store_isolation::Isolation, registry::policy::GroupPolicy};
+use warren_fleet::registry::policy::GroupPolicy;
 use warren_net::poll_on_wake::poll_on_wake;
+use warren_store::{Isolation, StoreState};
 
 mod credential;
 mod decision;
@@ -49,7 +50,7 @@ pub struct Access {
     /// Whether the resource existed at first. If not, this gateway may only have been behind its
     /// peers.
     was_known: bool,
-    isolation: watch::Receiver<Isolation>,
+    store_state: watch::Receiver<StoreState>,
     /// The stage of an isolation from which access is denied.
     denied_from: Isolation,
 }
@@ -59,10 +60,10 @@ impl Access {
         request: AccessRequest,
         credential: Option<Arc<Credential>>,
         policy: watch::Receiver<Arc<GroupPolicy>>,
-        isolation: watch::Receiver<Isolation>,
+        store_state: watch::Receiver<StoreState>,
     ) -> Self {
-        let is_late =
-            *isolation.borrow() != Isolation::None && request.entry != EntryPoint::Internal;
+        let is_late = store_state.borrow().isolation() != Isolation::None
+            && request.entry != EntryPoint::Internal;
         let was_known = policy
             .borrow()
             .resources
@@ -73,7 +74,7 @@ impl Access {
             affinity: None,
             policy,
             was_known,
-            isolation,
+            store_state,
             denied_from: if is_late {
                 Isolation::Draining
             } else {
@@ -111,7 +112,7 @@ impl Access {
             Err(Denial::ResourceDeleted) if !self.was_known => {}
             decision => decision?,
         }
-        if *self.isolation.borrow() >= self.denied_from {
+        if self.store_state.borrow().isolation() >= self.denied_from {
             return Err(Denial::Isolated);
         }
         Ok(())
@@ -120,7 +121,7 @@ impl Access {
     /// Waits until the caller may no longer use the resource. Cancel safe.
     pub async fn denied(&self) -> Denial {
         let mut policy = self.policy.clone();
-        let mut isolation = self.isolation.clone();
+        let mut store_state = self.store_state.clone();
         let mut caller = self
             .credential
             .as_ref()
@@ -132,7 +133,7 @@ impl Access {
             }
             tokio::select! {
                 Ok(()) = policy.changed() => {}
-                Ok(()) = isolation.changed() => {}
+                Ok(()) = store_state.changed() => {}
                 Some(Ok(())) = async { Some(caller.as_mut()?.changed().await) } => {}
                 else => std::future::pending().await,
             }

@@ -50,8 +50,8 @@ impl PeerResponder {
         }
     }
 
-    /// Records that this process's successor can read the store.
-    pub fn record_current_successor(&self) {
-        self.peers.record_current_successor();
+    /// Records that a peer, or this process's successor, has just shown that it has the store.
+    pub fn record_peer_with_store(&self) {
+        self.peers.record_peer_with_store();
     }
 }

@@ -32,6 +32,7 @@ use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tonic::transport::Channel;
 use warren_core::id::{GatewayId, Tenant};
 use warren_net::keyed_limiter::KeyedLimiter;
+use warren_store::{Store, StoreState};
 use warren_tunnel::{Bundles, Config, Liveness, TunnelHandle, TunnelStatus};
 
 use crate::{handshake::SHUTDOWN_DETAIL, metrics, timeouts::PeeringTimeouts};
@@ -49,7 +50,6 @@ pub mod store_isolation;
 pub mod view_sync;
 
 pub use dialer::{PeerConnector, PeerGatewayDialer};
-pub use store_isolation::{IsolationRule, StoreReader};
 
 /// The peer gateways that this gateway has a tunnel to. Cheap to clone, and empty by default.
 #[derive(Debug, Clone, Default)]
@@ -88,10 +88,10 @@ struct PeerGatewaysInner {
     is_shutting_down: AtomicBool,
     /// Limits concurrent API requests that fan out to all peers.
     fanout: FanoutLimit,
-
-    isolation: watch::Sender<store_isolation::Isolation>,
-    /// Whether the successor has said so since the last check for isolation.
-    has_current_successor: AtomicBool,
+    /// Shared with the store.
+    store_state: watch::Sender<StoreState>,
+    /// Whether that has happened since the last decision on the store state.
+    has_peer_shown_store: AtomicBool,
     timeouts: PeeringTimeouts,
 }
 
@@ -150,6 +150,17 @@ impl Default for PeerLimits {
 }
 
 impl PeerGateways {
+    /// Returns the peers of the gateway that uses `store`. It has none yet.
+    pub fn new(store: &Store) -> Self {
+        let inner = PeerGatewaysInner {
+            store_state: store.state().clone(),
+            ..PeerGatewaysInner::default()
+        };
+        Self {
+            inner: Arc::new(inner),
+        }
+    }
+
     /// Returns the peers that accept new sessions.
     pub fn available(&self) -> Vec<PeerGateway> {
         self.live_peers_matching(|status| status.peer_drain.is_none())

@@ -105,17 +105,3 @@ timeouts! {
         isolation_check_interval = Duration::from_millis(500),
     }
 }
-
-timeouts! {
-    /// Deciding that only other gateways can read the store.
-    pub(crate) struct StoreIsolationTimeouts {
-        /// How long a peer must be ahead. Gateways notice the start and the end of an outage at
-        /// different times.
-        isolation_delay = Duration::from_secs(10),
-        /// Readiness fails sooner, so that load balancers send no caller that would be refused.
-        unready_delay = Duration::from_secs(5),
-        /// How long an isolated gateway has to apply the changes that it has missed. A single read
-        /// does not keep its view fresh for that long.
-        catch_up_time = Duration::from_secs(3),
-    }
-}

@@ -247,7 +247,7 @@ impl Dispatcher {
             .registry
             .get_or_create_group(request.key.group)
             .watch_policy();
-        Access::new(request, credential, policy, self.peers.watch_isolation())
+        Access::new(request, credential, policy, self.peers.watch_store_state())
     }
 
     /// Returns the access that a connection has because of its port alone.

@@ -25,7 +25,7 @@ use warren_fleet::{
     handshake::{self, SHUTDOWN_DETAIL},
     metrics::count_rejected_request,
     peer_responder::PeerResponder,
-    peering::{control_service::ControlService, forwarded_api},
+    peering::{control_service::ControlService, forwarded_api, store_isolation::HAS_STORE_HEADER},
     registry::Registry,
 };
 use warren_identity::GatewayIdentity;
@@ -121,12 +121,25 @@ impl PeerListener {
         identity: &GatewayIdentity,
         api: Router,
     ) -> Response<Body> {
-        self.accept_tunnel(request, identity, api).await.unwrap_or_else(|rejection| {
-            let (status, reason) = rejection.status_and_reason();
-            count_rejected_request(reason);
-            debug!(gateway = %identity.gateway, error = &rejection as &dyn Error, "rejected a tunnel from a peer gateway");
-            text_response(status, reason, &rejection.to_string())
-        })
+        // This counts even if the peer is refused, as one is that is newer than a stale view.
+        if request.headers().contains_key(HAS_STORE_HEADER) {
+            self.responder.record_peer_with_store();
+        }
+
+        let rejection = match self.accept_tunnel(request, identity, api).await {
+            Ok(response) => return response,
+            Err(rejection) => rejection,
+        };
+
+        // The peer takes a client error as a sign that this gateway has the store.
+        let (mut status, reason) = rejection.status_and_reason();
+        if !self.responder.readiness().has_store {
+            status = StatusCode::SERVICE_UNAVAILABLE;
+        }
+
+        count_rejected_request(reason);
+        debug!(gateway = %identity.gateway, error = &rejection as &dyn Error, "rejected a tunnel from a peer gateway");
+        text_response(status, reason, &rejection.to_string())
     }
 
     async fn accept_tunnel<B>(
@@ -283,7 +296,7 @@ impl PeerTunnelRejection {
             Self::OwnId | Self::Unknown(_) => (StatusCode::FORBIDDEN, "unknown_gateway"),
             Self::Expired(_) => (StatusCode::FORBIDDEN, "cert_expired"),
             Self::Store(_) => (StatusCode::SERVICE_UNAVAILABLE, "store_unavailable"),
-            Self::TunnelLimit => (StatusCode::SERVICE_UNAVAILABLE, "tunnel_limit"),
+            Self::TunnelLimit => (StatusCode::TOO_MANY_REQUESTS, "tunnel_limit"),
             Self::Upgrade(_) => (StatusCode::BAD_REQUEST, "invalid_upgrade"),
         }
     }

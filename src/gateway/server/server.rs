@@ -465,7 +465,7 @@ impl Gateway {
             components
                 .peers
                 .clone()
-                .drain_while_isolated(
+                .follow_store_state(
                     store.clone(),
                     registry.health().gateway_conditions().clone(),
                     config.drain_timeout,
@@ -642,7 +642,7 @@ impl GatewayComponents {
             max_sessions: config.limits.sessions,
             ..Default::default()
         };
-        let peers = PeerGateways::default();
+        let peers = PeerGateways::new(&state.store);
         if state.store.is_shared() {
             // Start discovery before the first caller connects, because no agent may be connected
             // here yet.

@@ -41,6 +41,7 @@ pub mod repository;
 mod request;
 pub mod retention;
 mod revocation_journal;
+mod state;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 mod timeouts;
@@ -65,6 +66,7 @@ pub use repository::selection::{Page, Selection};
 use retention::clock::RetentionClock;
 pub use retention::log_purge;
 pub use revocation_journal::RevocationJournal;
+pub use state::{Isolation, IsolationCause, StoreEvidence, StoreState};
 use view::ViewState;
 pub use view::{Follower, Records, TokenOwner, View};
 
@@ -77,6 +79,7 @@ pub struct Store {
     view: Arc<ViewState>,
     change_listener: ChangeListener,
     health: watch::Sender<StoreHealth>,
+    state: watch::Sender<StoreState>,
     has_successor: Arc<AtomicBool>,
     /// If a shared store was opened from its local copy, when that was last current. Unset also if
     /// the host's clock has been set back to before then.
@@ -133,6 +136,7 @@ impl Store {
             database,
             change_listener: ChangeListener::default(),
             health: watch::Sender::default(),
+            state: watch::Sender::default(),
             has_successor: Arc::default(),
             copy_read_at: Arc::default(),
             retention_clock: Arc::default(),
@@ -151,10 +155,9 @@ impl Store {
         &self.change_feed
     }
 
-    /// Sets whether the local copy is known to lack changes. Neither it nor a stale view then
-    /// answers any read.
-    pub fn set_copy_outdated(&self, is_outdated: bool) {
-        self.database.fallback.set_replica_outdated(is_outdated);
+    /// Returns the gateway's store state. Whoever talks to its peers keeps that up to date.
+    pub const fn state(&self) -> &watch::Sender<StoreState> {
+        &self.state
     }
 
     /// Returns what this process knows of the store without reading it.

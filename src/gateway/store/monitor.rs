@@ -188,6 +188,11 @@ impl Store {
         self.health.borrow().clone()
     }
 
+    pub(crate) fn has_usable_replica(&self) -> bool {
+        !self.state.borrow().has_missed_changes()
+            && self.database.fallback.usable_replica().is_some()
+    }
+
     pub fn watch_health(&self) -> watch::Receiver<StoreHealth> {
         self.health.subscribe()
     }
@@ -432,9 +437,12 @@ impl ReplicaRefresher {
         loop {
             self.store.database.journal().save().await;
             self.position.save(&self.store).await;
-            if self.store.database.fallback.is_replica_outdated()
-                && !self.store.has_successor.load(Relaxed)
-            {
+            let is_outdated = self.store.state.borrow().has_missed_changes();
+            self.store
+                .database
+                .fallback
+                .set_replica_outdated(is_outdated);
+            if is_outdated && !self.store.has_successor.load(Relaxed) {
                 self.remove_file().await;
             } else {
                 self.refresh().await;

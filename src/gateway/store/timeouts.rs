@@ -39,6 +39,22 @@ timeouts! {
 }
 
 timeouts! {
+    /// Deciding that only other gateways have the store.
+    pub(crate) struct StoreStateTimeouts {
+        /// How long a peer must be ahead. Gateways notice the start and the end of an outage at
+        /// different times.
+        isolation_delay = Duration::from_secs(10),
+        /// Readiness fails sooner, so that load balancers send no caller that would be refused.
+        unready_delay = Duration::from_secs(5),
+        /// After this long without a sign that a peer is ahead, both delays start over.
+        evidence_gap = Duration::from_secs(5),
+        /// How long an isolated gateway has to apply the changes that it has missed. A single read
+        /// does not keep its view fresh for that long.
+        catch_up_time = Duration::from_secs(3),
+    }
+}
+
+timeouts! {
     /// Following the changes of other gateways.
     pub(crate) struct ChangeFeedTimeouts {
         /// Interval between reads without a notification, which can be lost.

@@ -121,7 +121,7 @@ impl View<'_> {
     pub async fn find<T>(self, find: impl Fn(&Records) -> Option<T>) -> Result<Option<T>> {
         let called = Instant::now();
         self.wait_if_stale().await;
-        if (!self.is_stale() || self.store.database.fallback.usable_replica().is_some())
+        if (!self.is_stale() || self.store.has_usable_replica())
             && let Some(found) = self.read(&find)
         {
             return Ok(Some(found));

@@ -42,9 +42,9 @@ impl PeerGateway {
         self.await_response(call).await.is_some()
     }
 
-    pub(super) async fn report_successor_current(&self) {
+    pub(super) async fn report_store_current(&self) {
         let mut client = self.client();
-        let call = client.report_successor_current(v1::ReportSuccessorCurrentRequest {});
+        let call = client.report_store_current(v1::ReportStoreCurrentRequest {});
         self.await_response(call).await;
     }
 

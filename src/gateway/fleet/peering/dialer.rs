@@ -8,7 +8,7 @@ use std::{
     time::Instant,
 };
 
-use hyper::HeaderMap;
+use hyper::{HeaderMap, header::HeaderValue};
 use rustls::ClientConfig;
 use tokio::{
     sync::watch,
@@ -25,7 +25,7 @@ use warren_net::{
     handover::Generation,
     tls::TlsFailure,
 };
-use warren_store::{Store, StoreError, StoreHealth, Table, with_cached_reads};
+use warren_store::{Store, StoreError, StoreHealth, StoreState, Table, with_cached_reads};
 use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Hello, TunnelClosed, TunnelHandle, TunnelRole,
     dial::{DialedStream, dial_with_server_name},
@@ -34,7 +34,7 @@ use warren_tunnel::{
     websocket::WebSocketSide,
 };
 
-use super::{PeerGateways, lost_peers::LostPeers};
+use super::{PeerGateways, lost_peers::LostPeers, store_isolation::HAS_STORE_HEADER};
 use crate::timeouts::PeeringTimeouts;
 
 /// A peer without an `internal_url` is dialed through the load balancer, which may pick another
@@ -233,7 +233,17 @@ impl PeerGatewayDialer {
         let mut logged = false;
         while *is_listed.borrow_and_update() {
             let started = Instant::now();
-            match self.run_tunnel(gateway, &address).await {
+            let ended = self.run_tunnel(gateway, &address).await;
+            let refusal = ended
+                .as_ref()
+                .err()
+                .and_then(|error| refusal_status(&**error));
+            // A peer that lacks the store refuses with a server error, whatever its reason.
+            if matches!(refusal, Some(400..500)) {
+                self.peers.record_peer_with_store();
+            }
+
+            match ended {
                 Ok(None) => {
                     info!(%gateway, "peer gateway has handed over to a new process");
                     continue;
@@ -250,8 +260,15 @@ impl PeerGatewayDialer {
                     warn!(%gateway, address, error = error_chain(&*error), "failed to connect to a peer gateway, retrying; sessions cannot be forwarded to that gateway in the meantime");
                 }
             }
+
+            // Without a tunnel, these attempts are all that tells either side who has the store.
+            let mut delay = backoff.next_delay(rand::random());
+            if refusal.is_some() || self.peers.store_state() != StoreState::Current {
+                delay = delay.min(self.timeouts().isolation_check_interval);
+            }
+
             tokio::select! {
-                () = sleep(backoff.next_delay(rand::random())) => {}
+                () = sleep(delay) => {}
                 // An error means that the tunnel is no longer wanted.
                 changed = is_listed.changed() => match changed {
                     Ok(()) => backoff = Backoff::STANDARD,
@@ -320,7 +337,12 @@ impl PeerGatewayDialer {
         address: &str,
         selector: GatewaySelector,
     ) -> Result<TunnelHandle, Box<dyn Error + Send + Sync>> {
-        let dialed = dial_peer(gateway, address, &self.tls, selector.to_headers()).await?;
+        let mut headers = selector.to_headers();
+        if self.peers.store_state() == StoreState::Current {
+            headers.insert(HAS_STORE_HEADER, HeaderValue::from_static("1"));
+        }
+
+        let dialed = dial_peer(gateway, address, &self.tls, headers).await?;
         let negotiated = self
             .bundles
             .handshake(dialed.stream, dialed.read_buf, self.hello)
@@ -330,6 +352,14 @@ impl PeerGatewayDialer {
             .join(gateway.number(), negotiated.with_socket_features());
         self.drivers.spawn(driver.into_task());
         Ok(handle)
+    }
+}
+
+/// Returns the HTTP status with which an authenticated peer has refused a tunnel, if one has.
+fn refusal_status(error: &(dyn Error + 'static)) -> Option<u16> {
+    match error.downcast_ref() {
+        Some(DialError::Rejected { status, .. }) => Some(*status),
+        _ => None,
     }
 }
 

@@ -69,12 +69,12 @@ impl GatewayPeer for GatewayPeerService {
         Ok(Response::new(self.responder.readiness()))
     }
 
-    async fn report_successor_current(
+    async fn report_store_current(
         &self,
-        _: Request<v1::ReportSuccessorCurrentRequest>,
-    ) -> Result<Response<v1::ReportSuccessorCurrentResponse>, Status> {
-        self.responder.record_current_successor();
-        Ok(Response::new(v1::ReportSuccessorCurrentResponse {}))
+        _: Request<v1::ReportStoreCurrentRequest>,
+    ) -> Result<Response<v1::ReportStoreCurrentResponse>, Status> {
+        self.responder.record_peer_with_store();
+        Ok(Response::new(v1::ReportStoreCurrentResponse {}))
     }
 
     async fn find_cancel_target(

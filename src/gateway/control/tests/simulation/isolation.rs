@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use warren_fleet::peering::{IsolationRule, StoreReader};
+use warren_store::{Isolation, StoreEvidence, StoreState};
 
 use crate::{
     gateway::{Gateway, GatewayRef},
@@ -19,7 +19,7 @@ const MAX_LAG_MS: u64 = 15_000;
 pub(crate) struct StoreAccess {
     pub(crate) feed_read_ms: Option<u64>,
     pub(crate) is_isolated: bool,
-    rule: IsolationRule,
+    state: StoreState,
     /// Stands for time 0. Only differences matter.
     origin: Instant,
     /// Since when the gateway has been cut off from a store that a peer can read.
@@ -33,7 +33,7 @@ impl StoreAccess {
         Self {
             feed_read_ms: None,
             is_isolated: false,
-            rule: IsolationRule::default(),
+            state: StoreState::default(),
             origin: Instant::now(),
             behind_since_ms: None,
             disadvantaged_ms: None,
@@ -50,16 +50,18 @@ impl World {
                 .feed_read_ms
                 .is_some_and(|at_ms| self.now <= at_ms + MAX_FEED_AGE_MS)
         };
-        let reader = if is_fresh(&self.gateways[index]) {
-            StoreReader::ThisGateway
+        let evidence = if is_fresh(&self.gateways[index]) {
+            StoreEvidence::Fresh
         } else if self.gateways.iter().any(is_fresh) {
-            StoreReader::OnlyPeer
+            StoreEvidence::StaleBehindPeer
         } else {
-            StoreReader::Nobody
+            StoreEvidence::Stale
         };
         let access = &mut self.gateways[index].access;
         let now = access.origin + Duration::from_millis(self.now);
-        let is_isolated = access.rule.update(reader, now).is_some();
+        access.state = access.state.next(evidence, now, Duration::ZERO);
+        let state = access.state;
+        let is_isolated = state.isolation() != Isolation::None;
         let was_isolated = std::mem::replace(&mut access.is_isolated, is_isolated);
         let result = self.check_isolation(index, was_isolated);
         self.check(result);
@@ -77,7 +79,7 @@ impl World {
                 }
             }
             (true, false) => self.record("current again", format_args!("gateway {index}")),
-            (false, false) if reader == StoreReader::Nobody && self.store.is_down => {
+            (false, false) if state == StoreState::SharedOutage && self.store.is_down => {
                 self.record(
                     "serving in a shared outage",
                     format_args!("gateway {index}"),
