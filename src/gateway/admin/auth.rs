@@ -29,10 +29,7 @@ use warren_fleet::{
 };
 use warren_identity::bearer_secret;
 use warren_problem::{Problem, missing_address_error};
-use warren_store::{
-    LockTarget, Scope, TokenOwner, UserRecord, UserRole, UserToken, clock::now_s,
-    has_read_local_copy, with_cached_reads,
-};
+use warren_store::{LockTarget, Scope, TokenOwner, UserRecord, UserRole, UserToken, clock::now_s};
 
 use crate::{
     api_state::ApiState,
@@ -133,24 +130,12 @@ async fn authorize_and_serve(
             }
             let response = respond_with_timeout(state.context.timeouts.request, next.run(request));
             match spec.is_some_and(|spec| !spec.is_mutating) {
-                true => with_cached_reads(serve_read(&state, response)).await,
+                true => response.await,
                 false => serve_change(&state, response).await,
             }
         }
         Err(problem) => reject(problem),
     }
-}
-
-/// An object that the local copy of a shared store lacks may only be newer than the copy.
-async fn serve_read(state: &ApiState, response: impl Future<Output = Response>) -> Response {
-    let response = response.await;
-    let code = Status::from_header_map(response.headers()).map(|status| status.code());
-    if code == Some(Code::NotFound) && has_read_local_copy() && state.context.store.is_shared() {
-        let message =
-            "the gateway's database is unavailable, and its local copy does not have this object";
-        return reject(Problem::unavailable("store_unavailable", message));
-    }
-    response
 }
 
 /// Responds once the change is in effect here, and at each peer gateway that has the store.
@@ -335,7 +320,7 @@ async fn authorize(
     };
     let mut denial = spec.denial_reason(&user);
     if denial.is_none() && !spec.is_allowed_while_locked() {
-        denial = Box::pin(find_lock_denial(state, &user.scope)).await?;
+        denial = find_lock_denial(state, &user.scope);
     }
     let Some(denial) = denial else {
         return Ok(user);
@@ -349,21 +334,20 @@ async fn authorize(
 }
 
 /// Returns a denial if all of `scope` is under a lock that its own users cannot remove.
-async fn find_lock_denial(state: &ApiState, scope: &Scope) -> Result<Option<String>, Problem> {
-    let Some(tenant) = scope.tenant() else {
-        return Ok(None);
-    };
-    let locks = with_cached_reads(state.context.store.locks().list_in_effect(Some(tenant))).await?;
+fn find_lock_denial(state: &ApiState, scope: &Scope) -> Option<String> {
+    let tenant = scope.tenant()?;
+    let view = state.context.store.view();
+    let locks = view.read(|records| records.locks_in_effect(Some(tenant)));
     let mut imposed = locks.iter().filter(|lock| lock.level > scope.level());
     let covering = imposed.find(|lock| match (&lock.target, scope) {
         (LockTarget::Customer(_), _) => true,
         (LockTarget::Group(id), Scope::Group(own)) => *id == own.id,
         _ => false,
     });
-    Ok(covering.map(|lock| {
+    covering.map(|lock| {
         let kind = lock.target.kind();
         format!("permission denied: this {kind} is locked, so you can only read and remove access")
-    }))
+    })
 }
 
 /// Extracts the token from an `Authorization: Bearer` header value (RFC 6750, section 2.1).

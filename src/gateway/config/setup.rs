@@ -22,7 +22,7 @@ use warren_identity::{
     ca::GATEWAY_LIFETIME, owner_only_file, peer_identity::issuer_name, permissions,
 };
 use warren_net::kubernetes::KubernetesError;
-use warren_store::{Store, StoreError, relocate::has_moved, with_cached_reads};
+use warren_store::{Store, StoreError, relocate::has_moved};
 
 use crate::config::{Alias, GatewayConfig, OperatorKeySource, PublicUrl};
 
@@ -174,7 +174,7 @@ impl GatewayState {
         let path = config.data_dir.join(REVOCATION_JOURNAL_FILE);
         let opened = store.revocations().journal().open_file(&path).await;
         opened.map_err(io_error("read", &path))?;
-        with_cached_reads(Box::pin(Self::load(store, config, now))).await
+        Box::pin(Self::load(store, config, now)).await
     }
 
     async fn load(
@@ -182,16 +182,20 @@ impl GatewayState {
         config: &GatewayConfig,
         now: SystemTime,
     ) -> Result<Self, SetupError> {
-        if has_moved(&store).await? {
-            return Err(SetupError::StoreMoved);
+        match has_moved(&store).await {
+            Ok(true) => return Err(SetupError::StoreMoved),
+            // The store's monitor checks again when the database can be opened.
+            Ok(false) | Err(StoreError::Unavailable { .. }) => {}
+            Err(error) => return Err(error.into()),
         }
+
         let mut known = Box::pin(KnownDeployment::read(config)).await?;
-        if store.settings().get(KEY_RING_SETTING).await?.is_none() {
+        if store.read_setting(KEY_RING_SETTING).await?.is_none() {
             known.require_none()?;
         }
         let operator_key = load_operator_key(
             &config.operator_key,
-            store.settings().get(CA_SETTING).await?.is_some(),
+            store.read_setting(CA_SETTING).await?.is_some(),
         )?;
         let ca_path = config.data_dir.join("ca.pem");
         let token_path = config
@@ -200,10 +204,7 @@ impl GatewayState {
             .unwrap_or_else(|| config.data_dir.join(TOKEN_FILE));
         let key_ring = load_or_create_key_ring(&store, &operator_key).await?;
         known.confirm(&key_ring, &config.data_dir)?;
-        store
-            .settings()
-            .pin_deployment(&deployment_id(&key_ring))
-            .await?;
+        store.pin_deployment(&deployment_id(&key_ring)).await?;
         let ca = Ca::open(&store, operator_key, &ca_path, now).await?;
         let gateway_id =
             load_or_create_gateway_id(&store, &config.data_dir.join(GATEWAY_ID_KEY)).await?;
@@ -275,7 +276,7 @@ impl ServerCertificate {
 }
 
 async fn read_setting(store: &Store, key: &'static str) -> Result<String, SetupError> {
-    let text = store.settings().get(key).await?;
+    let text = store.read_setting(key).await?;
     text.ok_or(SetupError::CorruptSetting { key })
 }
 
@@ -283,7 +284,7 @@ async fn load_or_create_key_ring(
     store: &Store,
     operator_key: &OperatorKey,
 ) -> Result<KeyRing, SetupError> {
-    let stored = match store.settings().get(KEY_RING_SETTING).await? {
+    let stored = match store.read_setting(KEY_RING_SETTING).await? {
         Some(stored) => stored,
         None => {
             let generated = KeyRing::generate()?.export(operator_key)?;

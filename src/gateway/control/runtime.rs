@@ -49,9 +49,6 @@ pub use remove_revoked::{RevokedMemberRemover, remove_member};
 pub use restore_revocations::RevocationRepair;
 pub use rollout::{RolloutTask, change_rollout, load_rollout};
 
-/// Number of groups whose configs one statement reads at startup.
-const GROUPS_PER_READ: usize = 64;
-
 /// The control plane of one gateway. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Control {
@@ -139,32 +136,18 @@ impl Control {
         }
     }
 
-    /// Reads every group from the store and opens its ports. Call this before accepting
-    /// connections.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the store is unavailable. A group that cannot be read is skipped.
-    pub async fn load_all(&self) -> Result<(), StoreError> {
+    /// Starts the controller of every group in the store's view, and opens its ports. Call this
+    /// before accepting connections.
+    pub async fn load_all(&self) {
         self.detect_restore().await;
         let mut seen = self.seen.lock().await;
-        *seen = self
-            .services
-            .store
-            .group_states()
-            .list_changes(&Keys::All)
-            .await?;
-        let written = seen.iter().filter(|(_, change)| **change != 0);
-        let written: Vec<_> = written.map(|(group, _)| *group).collect();
-        for batch in written.chunks(GROUPS_PER_READ) {
-            for (group, stored) in self.services.store.group_states().load_many(batch).await? {
-                let handle = self.group(group);
-                if let Err(error) = stored.and_then(|stored| handle.on_loaded(stored)) {
-                    error!(%group, error = &error as &dyn Error, "failed to read the group's config");
-                }
+        let view = self.services.store.view();
+        for (group, stored) in view.read(|records| records.group_states().clone()) {
+            seen.insert(group, stored.change);
+            if let Err(error) = self.group(group).on_loaded(stored) {
+                error!(%group, error = &error as &dyn Error, "failed to read the group's config");
             }
         }
-        Ok(())
     }
 
     /// Gives this gateway every change that a peer gateway has committed before the call, in any

@@ -32,7 +32,7 @@ use warren_net::{
     keyed_limiter::{KeyedLimiter, Permit},
     sampled,
 };
-use warren_store::{StoreError, TokenState, clock::now_s, with_cached_reads};
+use warren_store::{StoreError, TokenState, clock::now_s};
 
 use super::context::EnrollmentContext;
 
@@ -92,7 +92,7 @@ async fn download(
     Path((key, name)): Path<(String, String)>,
 ) -> Result<Response, (StatusCode, &'static str)> {
     let tenant = match verify_key(&context.key_ring, &key) {
-        Some(token) => with_cached_reads(find_tenant(&context, token)).await,
+        Some(token) => find_tenant(&context, token).await,
         None => Ok(None),
     };
     let tenant = tenant.map_err(|error| {

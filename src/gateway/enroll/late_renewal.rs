@@ -57,7 +57,7 @@ impl EnrollmentService {
             let message = "the certificate signing request is not for the certificate's key";
             return Err(Problem::permission_denied("key_mismatch", message));
         }
-        let agent = match self.store.agents().get(claimed.agent).await? {
+        let agent = match self.store.read_agent(claimed.group, claimed.agent).await? {
             Some(agent) if is_genuine || agent.history.key_hash == certificate.key_hash => agent,
             // The record of a swept agent is deleted after its certificate has expired.
             None if is_genuine && is_expired_ephemeral(&certificate) => {

@@ -56,7 +56,6 @@ use warren_store::{
     AgentRecord, AuditRecord, EnrollRejection, EnrollmentResult, GroupRecord, NewAgent, Store,
     audit_writer::{self, group_entry},
     clock::{now_ms, now_s},
-    with_cached_reads,
 };
 use warren_tunnel::CloseReason;
 
@@ -478,8 +477,7 @@ impl EnrollmentService {
         self.check_rate_limit(identity.agent.to_string(), client.address)?;
         let agent = self
             .store
-            .agents()
-            .get(identity.agent)
+            .read_agent(identity.group, identity.agent)
             .await?
             .filter(|agent| agent.group == identity.group);
         let agent = agent.ok_or_else(|| unknown_agent_error(identity.agent))?;
@@ -568,8 +566,7 @@ impl EnrollmentService {
     ) -> Result<(IssuedCertificate, String), Problem> {
         let group = self
             .store
-            .groups()
-            .get(agent.group)
+            .read_group(agent.group)
             .await?
             .ok_or_else(|| revoked_error(agent.id))?;
         let attributes = CertificateAttributes::new(&group, agent).to_string();
@@ -638,12 +635,12 @@ impl Enrollment for EnrollmentService {
         let (service, client) = self.begin_request(&request)?;
         let instance = agent_instance(&request);
         // A certificate grants nothing by itself, because every connection checks for revocation.
-        let result = with_cached_reads(Box::pin(Self::renew(
+        let result = Box::pin(Self::renew(
             &service,
             request.into_inner(),
             &client,
             instance,
-        )))
+        ))
         .await;
         service.record_and_respond("renew", &client, result).await
     }

@@ -5,36 +5,36 @@ use std::{collections::BTreeSet, sync::Arc};
 use futures_util::future::BoxFuture;
 use tracing::info;
 use warren_core::id::{CustomerId, GroupId};
-use warren_store::{Changes, Follower, Keys, Result, Store, Table};
+use warren_store::{Changes, Follower, Keys, Result, Store, Table, View};
 use warren_tunnel::CloseReason;
 
 use crate::registry::{Registry, locks::set_locks};
 
 impl Follower for Registry {
     fn apply<'a>(&'a self, store: &'a Store, changes: &'a Changes) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            if changes.affects(Table::Locks) {
-                set_locks(self, store.locks().list_in_effect(None).await?);
-            }
-            sync_customers(self, store, &changes.keys(Table::Customers)).await?;
-            let groups = changes.keys(Table::Groups);
-            sync_groups(self, store, &groups).await?;
-            sync_agents(self, store, &groups.union(changes.keys(Table::Agents)));
-            sync_resources(self, store, changes).await
-        })
+        let view = store.view();
+        if changes.affects(Table::Locks) {
+            set_locks(self, view.read(|records| records.locks_in_effect(None)));
+        }
+        sync_customers(self, view, &changes.keys(Table::Customers));
+
+        let groups = changes.keys(Table::Groups);
+        sync_groups(self, view, &groups);
+        sync_agents(self, view, &groups.union(changes.keys(Table::Agents)));
+        sync_resources(self, view, changes);
+        Box::pin(std::future::ready(Ok(())))
     }
 }
 
-async fn sync_customers(registry: &Registry, store: &Store, ids: &Keys<CustomerId>) -> Result<()> {
-    let stored = store.customers().list_with_settings(ids).await?;
+fn sync_customers(registry: &Registry, view: View<'_>, ids: &Keys<CustomerId>) {
+    let stored = view.read(|records| records.customers_in(ids));
     registry.quotas().replace_customers(ids, &stored);
     registry.alert_labels().replace_customers(ids, &stored);
-    Ok(())
 }
 
-async fn sync_resources(registry: &Registry, store: &Store, changes: &Changes) -> Result<()> {
+fn sync_resources(registry: &Registry, view: View<'_>, changes: &Changes) {
     let groups = changes.keys(Table::ResourceMetadata);
-    let metadata = store.resource_metadata().list_changed(&groups).await?;
+    let metadata = view.read(|records| records.resource_metadata(&groups));
     registry
         .alert_labels()
         .replace_resources(&groups, &metadata);
@@ -43,17 +43,15 @@ async fn sync_resources(registry: &Registry, store: &Store, changes: &Changes) -
     }
 
     let groups = changes.keys(Table::ResourceHistory);
-    let mut history = store.resource_history().list_changed(&groups).await?;
     for group in known_groups(registry, &groups) {
-        let stored = history.remove(&group).unwrap_or_default();
+        let stored = view.read(|records| records.resource_history(group));
         registry.health().set_stored_history(group, stored);
     }
-    Ok(())
 }
 
-async fn sync_groups(registry: &Registry, store: &Store, groups: &Keys<GroupId>) -> Result<()> {
+fn sync_groups(registry: &Registry, view: View<'_>, groups: &Keys<GroupId>) {
     let mut deleted = known_groups(registry, groups);
-    let stored = store.groups().list_changed(groups).await?;
+    let stored = view.read(|records| records.groups_in(groups));
     registry.alert_labels().replace_groups(groups, &stored);
     for group in stored {
         deleted.remove(&group.id);
@@ -63,11 +61,9 @@ async fn sync_groups(registry: &Registry, store: &Store, groups: &Keys<GroupId>)
         info!(%group, "closing the tunnels of a deleted group");
         registry.remove_group(group, CloseReason::Revoked);
     }
-    Ok(())
 }
 
-fn sync_agents(registry: &Registry, store: &Store, groups: &Keys<GroupId>) {
-    let view = store.view();
+fn sync_agents(registry: &Registry, view: View<'_>, groups: &Keys<GroupId>) {
     for agent in view.read(|records| records.agents_in(groups)) {
         if agent.is_revoked() && !registry.is_revoked(agent.id) {
             let closed = registry.disconnect_agent(agent.group, agent.id, CloseReason::Revoked);

@@ -68,9 +68,7 @@ use warren_proxy::{
     peer_listener::PeerListener,
 };
 use warren_records::{AccessLog, SessionLog, SessionTracer, group_metrics::GroupMetrics};
-use warren_store::{
-    GatewayRecord, StoreError, StoreMonitor, audit_writer, retention, with_cached_reads,
-};
+use warren_store::{GatewayRecord, StoreError, StoreMonitor, audit_writer, retention};
 use warren_tunnel::Budget;
 
 mod acme;
@@ -307,9 +305,9 @@ impl Gateway {
             StoreMonitor::start(store.clone(), config.store.clone(), config.store_cache()).await?;
         degraded::update_conditions(&components).await;
         if !is_hot_restart {
-            with_cached_reads(components.check_id_is_unique()).await?;
+            components.check_id_is_unique().await?;
         }
-        with_cached_reads(Box::pin(components.control.load_all())).await?;
+        Box::pin(components.control.load_all()).await;
 
         let acme = AcmeTask::new(&components);
         acme.load_at_startup().await;
@@ -789,7 +787,11 @@ impl GatewayComponents {
     /// Fails if another live gateway has the same ID. Agents would treat the two as one gateway and
     /// lose sessions.
     async fn check_id_is_unique(&self) -> Result<(), GatewayStartError> {
-        let gateways = self.state.store.gateways().list().await?;
+        let store = &self.state.store;
+        let gateways = store.gateways().list().await;
+        let gateways = store
+            .view()
+            .or_cached(gateways, |records| Some(records.gateways()))?;
         let other = gateways.into_iter().find(|other| {
             other.id == self.record.id && other.is_alive() && other.url != self.record.url
         });

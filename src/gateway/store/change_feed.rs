@@ -24,7 +24,7 @@ use tokio::{
 use tracing::{debug, warn};
 
 use crate::{
-    CallerRecord, PortRecord, Result,
+    Result,
     db::{ChangeListener, Database, sql},
     model::table::{Keys, Table},
     timeouts::ChangeFeedTimeouts,
@@ -79,16 +79,6 @@ pub struct Changes {
     rows: ChangedRows,
     read_at: Option<Instant>,
     inbox: Arc<Inbox>,
-    pub(crate) prefetched: Option<PrefetchedRows>,
-}
-
-/// The rows of a batch that the view has read for its later steps.
-#[derive(Debug)]
-pub(crate) struct PrefetchedRows {
-    pub(crate) callers: Vec<CallerRecord>,
-    pub(crate) ports: Vec<PortRecord>,
-    /// Lines for the local copy.
-    pub(crate) copy: String,
 }
 
 impl ChangeFeed {
@@ -117,7 +107,7 @@ impl ChangeFeed {
     ///
     /// # Errors
     ///
-    /// Fails if the database cannot be read. Its local copy is never used.
+    /// Fails if the database cannot be read.
     pub fn poll(&self) -> BoxFuture<'_, Result<()>> {
         let called = Instant::now();
         Box::pin(async move {
@@ -247,7 +237,6 @@ impl Subscription {
             rows: std::mem::take(&mut *self.inbox.pending.lock()),
             read_at,
             inbox: self.inbox.clone(),
-            prefetched: None,
         }
     }
 }
@@ -278,9 +267,8 @@ impl Changes {
         self.read_at
     }
 
-    /// Returns the changed dedicated ports, if the view has read them already.
-    pub fn prefetched_ports(&self) -> Option<Vec<PortRecord>> {
-        self.prefetched.as_ref().map(|rows| rows.ports.clone())
+    pub(crate) fn is_empty(&self) -> bool {
+        self.rows.is_empty()
     }
 
     /// Marks the changes as applied.

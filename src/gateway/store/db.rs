@@ -14,22 +14,21 @@ use std::{
 use futures_util::future::BoxFuture;
 use sqlx::{SqlitePool, migrate::MigrateError, pool::PoolOptions};
 use tokio::{
-    sync::{Notify, OwnedSemaphorePermit},
+    sync::{Notify, OwnedSemaphorePermit, watch},
     time::timeout,
 };
 use warren_net::{block_in_place, line_appender::LineAppender};
 
 use crate::{
-    AuditRecord, Result, RevocationJournal, StoreError, StoreLocation, request::RequestContext,
+    AuditRecord, Result, RevocationJournal, StoreError, StoreHealth, StoreLocation,
+    request::RequestContext,
 };
 
 pub(crate) mod audit_entry;
 mod batched_fsync;
 mod connection;
-pub(crate) mod copy_log;
 pub(crate) mod deployment;
 mod errors;
-mod fallback;
 pub(crate) mod idempotency;
 pub(crate) mod json_row;
 mod listen_notify;
@@ -37,7 +36,6 @@ mod migrations;
 pub(crate) mod position_file;
 mod postgres;
 pub(crate) mod quota_check;
-mod replica;
 mod row;
 mod sqlite;
 mod statement;
@@ -50,11 +48,8 @@ use connection::AnyConnection;
 pub(crate) use connection::ConnectionGuard;
 pub(crate) use errors::{classify_error, is_unavailable};
 use errors::{open_error, reword_tls_error};
-use fallback::OutageFallback;
-pub use fallback::{has_read_local_copy, with_cached_reads};
 pub(crate) use listen_notify::{ChangeListener, ListenerTimeouts};
 use quota_check::TenantAccount;
-pub(crate) use replica::Replica;
 pub(crate) use row::{DbRow, map_unique_violation, not_found};
 pub(crate) use statement::{SqlExecutor, SqlValue, Statement, sql};
 pub(crate) use transaction::Transaction;
@@ -80,7 +75,9 @@ const POSTGRES_UNIX_TIME: &str = "CAST(extract(epoch FROM now()) AS BIGINT)";
 #[derive(Debug, Clone)]
 pub(crate) struct Database {
     pool: DatabasePool,
-    pub(crate) fallback: Arc<OutageFallback>,
+    /// What the last probe has found. Statements that cannot succeed fail at once, and do not wait
+    /// for a timeout.
+    pub(crate) health: watch::Sender<StoreHealth>,
     journal: RevocationJournal,
     pub(crate) audit_file: Arc<OnceLock<LineAppender<AuditRecord>>>,
     /// Notified after each write of this process.
@@ -133,7 +130,7 @@ impl Database {
     fn with_pool(pool: DatabasePool) -> Self {
         Self {
             pool,
-            fallback: Arc::default(),
+            health: watch::Sender::default(),
             journal: RevocationJournal::default(),
             audit_file: Arc::default(),
             written: Arc::default(),
@@ -178,9 +175,9 @@ impl Database {
     }
 
     /// Returns a handle to the same pool that always tries the database.
-    pub(crate) fn without_fallback(&self) -> Self {
+    pub(crate) fn ignoring_health(&self) -> Self {
         Self {
-            fallback: Arc::default(),
+            health: watch::Sender::default(),
             ..self.clone()
         }
     }
@@ -197,23 +194,14 @@ impl Database {
         &self.journal
     }
 
-    /// Runs a query outside a transaction. Within [`with_cached_reads`], the replica answers it if
-    /// the database is unavailable.
+    /// Runs a query outside a transaction.
     pub(crate) fn read<'a>(
         &'a self,
         statement: &'a Statement,
     ) -> BoxFuture<'a, Result<Vec<DbRow>>> {
         Box::pin(async move {
-            let result = match self.acquire(statement.operation()).await {
-                Ok(mut connection) => connection.fetch_rows(statement).await,
-                Err(error) => Err(error),
-            };
-            match result {
-                Err(error @ StoreError::Unavailable { .. }) => {
-                    self.fallback.read(statement).await.ok_or(error)
-                }
-                result => result,
-            }
+            let mut connection = self.acquire(statement.operation()).await?;
+            connection.fetch_rows(statement).await
         })
     }
 
@@ -255,10 +243,10 @@ impl Database {
     fn acquire_for_write(&self, operation: &'static str) -> BoxFuture<'_, Result<ConnectionGuard>> {
         Box::pin(async move {
             let permit = match &self.pool {
-                _ if self.fallback.is_stalled() => {
+                _ if *self.health.borrow() == StoreHealth::Stalled => {
                     Err(sqlx::Error::Io(io::Error::other("commits are stalled")))
                 }
-                DatabasePool::Postgres(pool) if !self.fallback.is_down() => {
+                DatabasePool::Postgres(pool) if !self.is_down() => {
                     pool.acquire_write_permit().await.map(Some)
                 }
                 _ => Ok(None),
@@ -274,7 +262,7 @@ impl Database {
         write_permit: Option<OwnedSemaphorePermit>,
     ) -> BoxFuture<'_, Result<ConnectionGuard>> {
         Box::pin(async move {
-            if self.fallback.is_down() {
+            if self.is_down() {
                 // SQLite is only ever down because its disk is unwritable, and the API says so.
                 let kind = match self.is_sqlite() {
                     true => io::ErrorKind::ReadOnlyFilesystem,
@@ -372,6 +360,29 @@ impl Database {
             DatabasePool::Sqlite(..) => SQLITE_UNIX_TIME,
             DatabasePool::Postgres(..) => POSTGRES_UNIX_TIME,
         }
+    }
+
+    /// Returns an SQL table with the rows that [`Statement::bind_rows`] has bound to `parameter`, so
+    /// that one statement can handle any number. `columns` are their names, each followed by its
+    /// type unless that is text: `["port BIGINT", "host"]`.
+    pub(crate) fn rows_sql(&self, parameter: &str, columns: &[&str]) -> String {
+        let mut selected = Vec::new();
+        for (index, column) in columns.iter().enumerate() {
+            let (name, kind) = column.split_once(' ').unwrap_or((column, "TEXT"));
+            selected.push(format!("CAST(value ->> {index} AS {kind}) AS {name}"));
+        }
+
+        let elements = match &self.pool {
+            DatabasePool::Sqlite(..) => format!("json_each({parameter})"),
+            DatabasePool::Postgres(..) => {
+                format!("jsonb_array_elements(CAST({parameter} AS jsonb))")
+            }
+        };
+        format!("(SELECT {} FROM {elements})", selected.join(", "))
+    }
+
+    pub(crate) fn is_down(&self) -> bool {
+        matches!(*self.health.borrow(), StoreHealth::Unreachable { .. })
     }
 
     pub(crate) const fn is_sqlite(&self) -> bool {

@@ -18,16 +18,15 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 use std::sync::{
-    Arc, OnceLock,
+    Arc,
     atomic::{AtomicBool, Ordering::Relaxed},
 };
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::{sync::watch, time::Instant};
+use tokio::sync::watch;
 
 pub mod audit_writer;
-mod cache_file;
 mod change_feed;
 pub mod clock;
 mod db;
@@ -48,13 +47,11 @@ mod timeouts;
 mod view;
 
 pub use change_feed::{ChangeFeed, Changes, Subscription};
-pub use db::copy_log::StoreCacheConfig;
 pub use db::idempotency::IdempotencyClaim;
 pub use db::work_counter::{
     STORE_ERRORS_TOTAL, STORE_ROWS_TOTAL, STORE_STATEMENTS_TOTAL, StoreWork,
 };
 use db::{ChangeListener, Database, ListenerTimeouts};
-pub use db::{has_read_local_copy, with_cached_reads};
 pub use error::{Result, StoreError};
 pub use import_export::{ExportFormatError, RowCounts, StoreExport};
 pub use location::{PostgresUrl, StoreLocation, StoreUrlError};
@@ -68,7 +65,7 @@ pub use retention::log_purge;
 pub use revocation_journal::RevocationJournal;
 pub use state::{Isolation, IsolationCause, StoreEvidence, StoreState};
 use view::ViewState;
-pub use view::{Follower, Records, TokenOwner, View};
+pub use view::{Follower, Records, StoreCacheConfig, TokenOwner, View};
 
 /// A handle to the store. Clones share one connection pool. A request works with a handle of its
 /// own, such as [`Self::audited`] returns.
@@ -78,12 +75,8 @@ pub struct Store {
     change_feed: ChangeFeed,
     view: Arc<ViewState>,
     change_listener: ChangeListener,
-    health: watch::Sender<StoreHealth>,
     state: watch::Sender<StoreState>,
     has_successor: Arc<AtomicBool>,
-    /// If a shared store was opened from its local copy, when that was last current. Unset also if
-    /// the host's clock has been set back to before then.
-    copy_read_at: Arc<OnceLock<Instant>>,
     retention_clock: Arc<Mutex<RetentionClock>>,
 }
 
@@ -135,10 +128,8 @@ impl Store {
             change_feed,
             database,
             change_listener: ChangeListener::default(),
-            health: watch::Sender::default(),
             state: watch::Sender::default(),
             has_successor: Arc::default(),
-            copy_read_at: Arc::default(),
             retention_clock: Arc::default(),
         }
     }
@@ -168,7 +159,7 @@ impl Store {
         }
     }
 
-    /// Leaves the revocation journal's file and the local copy's file to this process's successor.
+    /// Leaves the revocation journal's file and the outage file to this process's successor.
     pub async fn hand_over_files(&self) {
         self.has_successor.store(true, Relaxed);
         self.database.journal().close_file().await;

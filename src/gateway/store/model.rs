@@ -1,4 +1,7 @@
 //! The record types in the store. Times are Unix seconds unless their name ends in `_ms`.
+//!
+//! The next version of Warren may have to start from the outage file, which has the serializable
+//! ones. A new field of those needs a default.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -42,7 +45,7 @@ pub use webhook::{
 };
 
 /// A tenant, which owns groups.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CustomerRecord {
     pub id: CustomerId,
     pub name: Name,
@@ -72,7 +75,7 @@ pub struct Updated<T> {
 }
 
 /// A group of agents that serve one site.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupRecord {
     pub id: GroupId,
     pub name: Name,
@@ -145,7 +148,7 @@ impl GroupRecord {
 }
 
 /// An enrolled agent.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentRecord {
     pub id: AgentId,
     pub group: GroupId,
@@ -177,7 +180,7 @@ pub struct AgentRecord {
 }
 
 /// Whether an agent's identity is still valid.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AgentState {
     Enrolled,
     /// Revoked only because it is ephemeral and stayed offline. It may enroll again by itself.
@@ -190,7 +193,7 @@ pub enum AgentState {
 }
 
 /// Whether an admin has admitted an agent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Approval {
     NotRequired,
     Pending,
@@ -198,7 +201,7 @@ pub enum Approval {
 }
 
 /// What gateways have observed of an agent's processes and certificates. A boot ID of 0 means none.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentHistory {
     /// SHA-256 of the public key that the agent enrolled with.
     pub key_hash: Vec<u8>,
@@ -397,7 +400,7 @@ impl TokenRecord {
 }
 
 /// A gateway that uses this store, as described by its heartbeats.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GatewayRecord {
     pub id: GatewayId,
     /// The public URL for agents and users.

@@ -1,53 +1,33 @@
 //! Keeps a gateway working while its database is read-only, stalled or unreachable.
 //!
 //! ```text
-//! database     plain reads   reads in `with_cached_reads`   writes
-//! available    database      database                       database
-//! read-only    database      database                       fail
-//! stalled      database      database                       fail at once
-//! unreachable  fail at once  replica, until it expires      fail at once
+//! database     reads          writes         the view
+//! available    work           work           current
+//! read-only    work           fail           current
+//! stalled      work           fail at once   current
+//! unreachable  fail at once   fail at once   answers until it expires
 //! ```
-//! The replica of a PostgreSQL store follows the database, and is saved in a
-//! [file](crate::cache_file) for the next start. SQLite needs no such file: if it cannot open its
-//! database because the disk is full or read-only, the replica is read from the database file
-//! itself.
+//! The view of a PostgreSQL store is saved in the outage file for the next start. SQLite needs no
+//! such file: if it cannot open its database because the disk is full or read-only, the view is
+//! read from the database file itself.
 
-use std::{
-    error::Error,
-    fs, io,
-    path::PathBuf,
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
-};
+use std::{error::Error, fs};
 
 use futures_util::future::BoxFuture;
-use parking_lot::Mutex;
-use thiserror::Error;
 use tokio::{
     sync::watch,
-    task::{JoinError, spawn_blocking},
-    time::{Instant, error::Elapsed, sleep, timeout},
+    time::{Instant, sleep},
 };
-use tracing::{debug, warn};
+use tracing::warn;
 
 use crate::{
-    Changes, Follower, Result, Store, StoreError, StoreLocation,
-    cache_file::copy_rows,
-    clock::{host_time, now_s},
-    db::{
-        Database, Replica, WriteProbe,
-        copy_log::{CopyLog, StoreCacheConfig},
-        deployment::check_deployment,
-        position_file::PositionFile,
-        with_cached_reads,
-    },
-    relocate::has_moved,
+    Result, Store, StoreCacheConfig, StoreError, StoreLocation,
+    db::{Database, WriteProbe, deployment::check_deployment, position_file::PositionFile},
+    relocate::is_moved,
     retention::enforce_traffic_retention,
     timeouts::MonitorTimeouts,
+    view::ViewSaver,
 };
-
-/// More changes than this, as on a stalled disk, are replaced by a new copy.
-const MAX_UNLOGGED_BYTES: usize = 8 << 20;
 
 /// What the database can do, according to the last probe.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -55,38 +35,19 @@ pub enum StoreHealth {
     #[default]
     Available,
     /// It is read-only or its disk is full.
-    ReadOnly {
-        error: String,
-    },
+    ReadOnly { error: String },
     /// It answers reads, but commits wait, as they do for a lost synchronous standby.
     Stalled,
-    Unreachable {
-        error: String,
-    },
+    /// It cannot be read. A SQLite file cannot if its disk is full or read-only.
+    Unreachable { error: String },
 }
 
-#[derive(Debug, Error)]
-enum CopyError {
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    #[error("failed to read `{}`", path.display())]
-    Read { path: PathBuf, source: io::Error },
-    #[error(transparent)]
-    Write(Box<dyn Error + Send + Sync>),
-    #[error("the copy of the store is older than store_cache_max_age")]
-    Expired,
-    #[error("timed out reading the store")]
-    Timeout(#[from] Elapsed),
-    #[error("failed to save the copy of the store")]
-    Task(#[from] JoinError),
-}
-
-/// Probes the database, reads the change feed, keeps the replica current and deletes expired
+/// Probes the database, reads the change feed, saves the view and deletes expired
 /// records. Without it, a store never changes its health.
 #[derive(Debug)]
 pub struct StoreMonitor {
     prober: StoreProber,
-    refresher: ReplicaRefresher,
+    writer: FileWriter,
 }
 
 #[derive(Debug)]
@@ -99,54 +60,19 @@ struct StoreProber {
     timeouts: MonitorTimeouts,
 }
 
+/// Keeps the files current in which the gateway remembers the store.
 #[derive(Debug)]
-struct ReplicaRefresher {
+struct FileWriter {
     store: Store,
-    cache: StoreCacheConfig,
-    unlogged: Arc<Mutex<UnloggedRows>>,
     position: PositionFile,
-    log: Option<Arc<CopyLog>>,
-    /// When the file must be written even without changes.
-    next_save: Instant,
-    /// The file could not be written, and the log is in memory.
-    is_unsaved: bool,
-    /// The last refresh failed. Used to log that only once.
-    failed: bool,
+    /// `None` if the gateway has no outage file.
+    view: Option<ViewSaver>,
     timeouts: MonitorTimeouts,
 }
 
-/// What the view has read, and the log lacks. The view never waits for the disk.
-#[derive(Debug, Default)]
-struct UnloggedRows {
-    /// Lines of the log, or `None` if all rows must be read again.
-    rows: Option<String>,
-    read_at: Option<Instant>,
-}
-
-impl Follower for Arc<Mutex<UnloggedRows>> {
-    fn apply<'a>(&'a self, store: &'a Store, changes: &'a Changes) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            let added = match &changes.prefetched {
-                Some(rows) => rows.copy.clone(),
-                None => copy_rows(store, Some(changes)).await?,
-            };
-            let mut unlogged = self.lock();
-            match &mut unlogged.rows {
-                Some(rows) if !changes.is_reset() && rows.len() < MAX_UNLOGGED_BYTES => {
-                    *rows += &added
-                }
-                rows => *rows = None,
-            }
-            unlogged.read_at = changes.read_at();
-            Ok(())
-        })
-    }
-}
-
 impl Store {
-    /// Like [`Self::open`], but if the database is unavailable, starts from a local copy. The store
-    /// then answers only [cached reads](with_cached_reads) until a [`StoreMonitor`] finds the
-    /// database again.
+    /// Like [`Self::open`], but if the database is unavailable, starts from a local copy. Only the
+    /// [view](Self::view) then answers until a [`StoreMonitor`] finds the database again.
     ///
     /// # Errors
     ///
@@ -158,12 +84,19 @@ impl Store {
     ) -> BoxFuture<'a, Result<Self>> {
         Box::pin(async move {
             let store = Self::new(Database::new(location)?);
+            store.view().set_max_age(cache.max_age);
             match store.database.connect_and_migrate(location).await {
                 Ok(()) => {}
                 Err(
                     error @ (StoreError::Unavailable { .. } | StoreError::OpenUnavailable { .. }),
                 ) => {
-                    if let Err(cause) = store.load_replica(location, cache).await {
+                    let filled = match location {
+                        StoreLocation::Sqlite(path) => {
+                            store.view().fill_from_unwritable_sqlite(path).await
+                        }
+                        StoreLocation::Postgres(_) => store.view().fill_from_outage_file(cache),
+                    };
+                    if let Err(cause) = filled {
                         warn!(
                             error = &cause as &dyn Error,
                             "cannot start from a local copy of the store"
@@ -185,93 +118,27 @@ impl Store {
 
     /// Returns the result of the [`StoreMonitor`]'s last probe.
     pub fn health(&self) -> StoreHealth {
-        self.health.borrow().clone()
-    }
-
-    pub(crate) fn has_usable_replica(&self) -> bool {
-        !self.state.borrow().has_missed_changes()
-            && self.database.fallback.usable_replica().is_some()
+        self.database.health.borrow().clone()
     }
 
     pub fn watch_health(&self) -> watch::Receiver<StoreHealth> {
-        self.health.subscribe()
-    }
-
-    async fn load_replica(
-        &self,
-        location: &StoreLocation,
-        cache: &StoreCacheConfig,
-    ) -> Result<(), CopyError> {
-        match location {
-            StoreLocation::Sqlite(_) => Ok(self.load_replica_from_sqlite(location).await?),
-            StoreLocation::Postgres(_) => {
-                let (log, read_s) = CopyLog::open(cache).map_err(|source| CopyError::Read {
-                    path: cache.path.clone(),
-                    source,
-                })?;
-                let expires_s = read_s.saturating_add(cache.max_age.as_secs());
-                if cache.max_age.is_zero() || expires_s <= now_s() {
-                    return Err(CopyError::Expired);
-                }
-                let age = host_time().checked_sub(Duration::from_secs(read_s));
-                if let Some(read_at) = age.and_then(|age| Instant::now().checked_sub(age)) {
-                    self.copy_read_at.get_or_init(|| read_at);
-                }
-                self.database
-                    .fallback
-                    .set_replica(Some(Replica::new(Arc::new(log), expires_s)));
-                Ok(())
-            }
-        }
-    }
-
-    /// Copies a SQLite database that cannot be opened for writing. Nothing can change it in that
-    /// state, so the replica does not expire.
-    async fn load_replica_from_sqlite(&self, location: &StoreLocation) -> Result<()> {
-        let StoreLocation::Sqlite(path) = location else {
-            return Ok(());
-        };
-        // Closing a file releases all of this process's locks on it, so no other connection may be
-        // open.
-        if self.database.close_idle_connections().await > 0 {
-            return Ok(());
-        }
-        let file = Self::new(Database::for_unwritable_sqlite(path));
-        let rows = match file.database.is_migrated().await {
-            Ok(true) => copy_rows(&file, None).await,
-            Ok(false) => Err(StoreError::SchemaMismatch {
-                path: location.to_string(),
-            }),
-            Err(error) => Err(error),
-        };
-        file.close().await;
-        let log = Arc::new(CopyLog::new(rows?, now_s()));
-        self.database
-            .fallback
-            .set_replica(Some(Replica::new(log, u64::MAX)));
-        Ok(())
+        self.database.health.subscribe()
     }
 
     fn set_down(&self, error: &StoreError) {
-        self.database.fallback.set_down(true);
         let error = root_cause(error);
-        self.set_health(match self.is_shared() {
-            true => StoreHealth::Unreachable { error },
-            false => StoreHealth::ReadOnly { error },
-        });
+        self.set_health(StoreHealth::Unreachable { error });
     }
 
     fn set_health(&self, health: StoreHealth) {
         self.database
-            .fallback
-            .set_stalled(health == StoreHealth::Stalled);
-        self.health
+            .health
             .send_if_modified(|current| std::mem::replace(current, health.clone()) != health);
     }
 }
 
 impl StoreMonitor {
-    /// Probes the database, loads the view and saves a first copy, so that all are done before the
+    /// Probes the database, loads the view and saves it, so that all are done before the
     /// gateway is ready.
     ///
     /// # Errors
@@ -292,7 +159,8 @@ impl StoreMonitor {
             for reason in ["unavailable", "rejected"] {
                 metrics::counter!(crate::STORE_ERRORS_TOTAL, "reason" => reason).increment(0);
             }
-            let is_down = store.database.fallback.is_down();
+            store.view().set_max_age(cache.max_age);
+            let is_down = store.database.is_down();
 
             let mut prober = StoreProber {
                 store: store.clone(),
@@ -301,31 +169,28 @@ impl StoreMonitor {
                 next_write_probe: Instant::now(),
                 timeouts: MonitorTimeouts::DEFAULT,
             };
-            let mut refresher = ReplicaRefresher {
+            let has_file = store.is_shared() && !cache.max_age.is_zero();
+            let mut writer = FileWriter {
                 position: PositionFile::new(&store, &cache.path),
+                view: has_file.then(|| ViewSaver::new(store.clone(), cache.path)),
                 store,
-                cache,
-                unlogged: Arc::default(),
-                log: None,
-                next_save: Instant::now(),
-                is_unsaved: false,
-                failed: false,
                 timeouts: MonitorTimeouts::DEFAULT,
             };
+
             if !is_down {
-                if let Err(error) = refresher.position.detect_restore(&prober.store).await {
+                if let Err(error) = writer.position.detect_restore(&prober.store).await {
                     warn!(%error, "failed to check for a restore");
                 }
                 prober.probe().await;
                 // If this fails, subscribers get another reset with the first successful read.
                 drop(prober.store.changes().poll().await);
             }
-            if refresher.is_enabled() {
-                prober.store.view().add_follower(refresher.unlogged.clone());
-            }
+
             prober.store.view().load().await?;
-            refresher.refresh().await;
-            Ok(Self { prober, refresher })
+            if let Some(view) = &mut writer.view {
+                view.save().await;
+            }
+            Ok(Self { prober, writer })
         })
     }
 
@@ -336,7 +201,7 @@ impl StoreMonitor {
             let feed = store.changes();
             tokio::join!(
                 self.prober.run(),
-                self.refresher.run(),
+                self.writer.run(),
                 feed.follow(&store.change_listener),
                 feed.prune(),
                 store.view().follow_feed(),
@@ -355,29 +220,31 @@ impl StoreProber {
     }
 
     async fn probe(&mut self) {
-        let database = self.store.database.without_fallback();
+        let database = self.store.database.ignoring_health();
         if let Err(error) = self.probe_read_and_write(&database).await {
             self.store.set_down(&error);
             if self.store.is_shared() {
                 // After a failover, each would cost a timeout.
                 database.close_idle_connections().await;
             }
-            self.prepare_replica().await;
         }
     }
 
     /// Updates the health of a database that can be read, and fails otherwise.
     async fn probe_read_and_write(&mut self, database: &Database) -> Result<()> {
         self.probe_read(database).await?;
-        self.store.database.fallback.set_down(false);
-        if !self.store.is_shared() {
-            self.store.database.fallback.set_replica(None);
+        if self.store.database.is_down() {
+            self.next_write_probe = Instant::now();
+            // The feed must not wait for a test write, which may stall.
+            if self.store.is_shared() {
+                self.store.set_health(StoreHealth::Available);
+            }
         }
         if self.store.health() == StoreHealth::Available && Instant::now() < self.next_write_probe {
             return Ok(());
         }
         self.next_write_probe = Instant::now() + self.timeouts.write_probe_interval;
-        if has_moved(&self.store).await? {
+        if is_moved(database).await? {
             let error = "it has moved to another database; restart the gateway".to_owned();
             self.store.set_health(StoreHealth::ReadOnly { error });
             return Ok(());
@@ -419,120 +286,19 @@ impl StoreProber {
         }
         check_deployment(database).await
     }
-
-    /// Loads the replica, so that the first caller does not have to wait for that.
-    async fn prepare_replica(&self) {
-        if !self.store.database.fallback.has_replica()
-            && let Err(error) = self.store.load_replica_from_sqlite(&self.location).await
-        {
-            debug!(error = &error as &dyn Error, "failed to copy the store");
-        }
-        drop(with_cached_reads(self.store.settings().get("")).await);
-    }
 }
 
-impl ReplicaRefresher {
-    /// Saves what the view has read, in the revocation journal and the copy.
+impl FileWriter {
+    /// Saves what the view has read.
     async fn run(mut self) {
         loop {
             self.store.database.journal().save().await;
             self.position.save(&self.store).await;
-            let is_outdated = self.store.state.borrow().has_missed_changes();
-            self.store
-                .database
-                .fallback
-                .set_replica_outdated(is_outdated);
-            if is_outdated && !self.store.has_successor.load(Relaxed) {
-                self.remove_file().await;
-            } else {
-                self.refresh().await;
+            if let Some(view) = &mut self.view {
+                view.save().await;
             }
-
-            sleep(if self.failed {
-                self.timeouts.probe_interval
-            } else {
-                self.timeouts.refresh_pause
-            })
-            .await;
+            sleep(self.timeouts.save_pause).await;
         }
-    }
-
-    fn is_enabled(&self) -> bool {
-        self.store.is_shared() && !self.cache.max_age.is_zero()
-    }
-
-    async fn refresh(&mut self) {
-        let Some(read_at) = self.unlogged.lock().read_at.take() else {
-            return;
-        };
-        let result = self.copy_store(read_at.elapsed()).await;
-        if let Some(error) = result.as_ref().err().filter(|_| !self.failed) {
-            warn!(
-                error = error as &dyn Error,
-                "failed to update the local copy of the store, retrying"
-            );
-        }
-        // Without a log, the full copy has failed, and the file lacks what the view has read since.
-        if self.log.is_none() && !self.store.has_successor.load(Relaxed) {
-            self.remove_file().await;
-        }
-        self.failed = result.is_err() || self.is_unsaved;
-    }
-
-    /// Keeps a restart from serving access that has been removed. The file may already be gone.
-    async fn remove_file(&self) {
-        let path = self.cache.path.clone();
-        drop(warren_net::offload!(fs::remove_file(path)).await);
-    }
-
-    async fn copy_store(&mut self, age: Duration) -> Result<(), CopyError> {
-        // A process that starts during an outage has only the host's clock.
-        let read_s = host_time().saturating_sub(age).as_secs();
-        let rows = self.unlogged.lock().rows.replace(String::new());
-        // If the read below fails, the next round has no log and starts over.
-        self.log.take_if(|log| rows.is_none() || log.is_overgrown());
-        let current = self.log.clone();
-        let rows = match rows.filter(|_| current.is_some()) {
-            Some(rows) => rows,
-            None => timeout(self.timeouts.refresh, copy_rows(&self.store, None)).await??,
-        };
-        let has_rows = current.is_none() || !rows.is_empty();
-        let is_due = Instant::now() >= self.next_save;
-        let log = match current {
-            Some(log) if has_rows || is_due => {
-                log.add_batch(&rows, read_s);
-                log
-            }
-            Some(log) => log,
-            None => self
-                .log
-                .insert(Arc::new(CopyLog::new(rows, read_s)))
-                .clone(),
-        };
-        let expires_s = now_s().saturating_sub(age.as_secs()) + self.cache.max_age.as_secs();
-        self.store
-            .database
-            .fallback
-            .set_replica(Some(Replica::new(log.clone(), expires_s)));
-        if is_due || has_rows && !self.is_unsaved {
-            self.save(log).await?;
-        }
-        Ok(())
-    }
-
-    async fn save(&mut self, log: Arc<CopyLog>) -> Result<(), CopyError> {
-        if self.store.has_successor.load(Relaxed) {
-            return Ok(());
-        }
-        let cache = self.cache.clone();
-        let saved = spawn_blocking(move || log.save(&cache)).await?;
-        self.is_unsaved = saved.is_err();
-        self.next_save = Instant::now()
-            + match saved {
-                Ok(()) => self.timeouts.renewal_interval,
-                Err(_) => self.timeouts.save_retry_interval,
-            };
-        saved.map_err(CopyError::Write)
     }
 }
 

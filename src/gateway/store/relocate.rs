@@ -4,7 +4,7 @@ use std::path::Path;
 
 use crate::{
     Result, Store,
-    db::{WriteLock, position_file::PositionFile, sql},
+    db::{Database, WriteLock, position_file::PositionFile, sql},
     import_export::{TABLES, export_tables, import_store},
 };
 
@@ -45,10 +45,14 @@ pub async fn move_store(store: &Store, target: &Store, own_file: &Path) -> Resul
 
 /// Returns whether [`move_store`] has succeeded for this store.
 pub async fn has_moved(store: &Store) -> Result<bool> {
-    if store.is_shared() {
+    is_moved(&store.database).await
+}
+
+pub(crate) async fn is_moved(db: &Database) -> Result<bool> {
+    if !db.is_sqlite() {
         return Ok(false);
     }
     let text = "SELECT name FROM sqlite_schema WHERE name = 'moved_settings_INSERT'";
-    let trigger = sql(OPERATION, text).fetch_optional_row(&store.database);
+    let trigger = sql(OPERATION, text).fetch_optional_row(db);
     Ok(trigger.await?.is_some())
 }

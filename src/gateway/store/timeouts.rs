@@ -5,20 +5,18 @@ use std::time::Duration;
 use warren_core::timeouts;
 
 timeouts! {
-    /// Checking the database, and keeping the local copy for its outages.
+    /// Checking the database, and saving the view for its outages.
     pub(crate) struct MonitorTimeouts {
         /// Interval between test reads, and so the time until an outage is noticed.
         probe_interval = Duration::from_secs(1),
         /// Interval between test writes while the database accepts them.
         write_probe_interval = Duration::from_secs(4),
-        /// Interval at which a replica without changes, and its file, are marked as current.
+        /// Interval at which an outage file without changes is marked as current.
         renewal_interval = Duration::from_secs(5),
         /// Interval between attempts to write a file that could not be written.
         save_retry_interval = Duration::from_secs(30),
-        /// The pause after a refresh, so that the file is synced once for many changes.
-        refresh_pause = Duration::from_millis(100),
-        /// Timeout for copying the whole store.
-        refresh = Duration::from_secs(60),
+        /// The pause after saving, so that the file is synced once for many changes.
+        save_pause = Duration::from_millis(100),
     }
 }
 

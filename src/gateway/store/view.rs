@@ -2,13 +2,17 @@
 //!
 //! ```text
 //! change feed ─▶ revocation journal ─▶ repair ─▶ records ─▶ followers ─▶ `read_at` advances
+//!                                                   └─▶ outage file
 //! ```
-//! The view has the callers, users, agents and gateways itself. The registry, the ports and the
-//! outage file are its [`Follower`]s, so one time says how current all of them are. A process that
-//! starts during an outage runs the same steps on that file. A lookup that misses waits for the
-//! next read of the feed.
+//! The [`Records`] are the gateway's only copy of the store. The registry and the ports are its
+//! [`Follower`]s, so one time says how current all of them are. A process that starts during an
+//! outage fills the records from the outage file, and runs the same followers. A lookup that misses
+//! waits for the next read of the feed.
 
+mod outage_file;
 mod records;
+mod saver;
+mod update;
 
 use std::{
     fmt,
@@ -27,10 +31,14 @@ use warren_net::sampled;
 
 use crate::{
     ChangeFeed, Changes, Result, RevocationJournal, Store, StoreError, Subscription, Table,
-    cache_file::copy_rows, change_feed::PrefetchedRows, clock::now_s, timeouts::ViewTimeouts,
-    with_cached_reads,
+    clock::{host_time, now_s},
+    timeouts::ViewTimeouts,
 };
+pub use outage_file::StoreCacheConfig;
 pub use records::{Records, TokenOwner};
+use saver::Unsaved;
+pub(crate) use saver::ViewSaver;
+use update::Update;
 
 /// If more lookups than this fail per second, they share one read per `flood_pause`. None is
 /// refused, so wrong tokens can neither overload the store nor lock out a new one.
@@ -38,8 +46,8 @@ const MISSES_PER_SECOND: u32 = 20;
 
 /// State that is derived from the store, and must be as current as the view.
 pub trait Follower: fmt::Debug + Send + Sync {
-    /// Reads and applies the rows that have changed. Calls never overlap, and after an error the
-    /// same changes come again. Must not wait for the view.
+    /// Applies the [`Records`] that have changed. Calls never overlap, and after an error the same
+    /// changes come again. Must not wait for the view.
     fn apply<'a>(&'a self, store: &'a Store, changes: &'a Changes) -> BoxFuture<'a, Result<()>>;
 }
 
@@ -57,12 +65,34 @@ pub(crate) struct ViewState {
     repair: OnceLock<Box<dyn Follower>>,
     records: RwLock<Records>,
     followers: Mutex<Vec<Arc<dyn Follower>>>,
-    read_at: Mutex<Option<Instant>>,
+    /// `None` while the view is empty.
+    read_time: Mutex<Option<ReadTime>>,
+    /// For how long a stale view of a shared store is used. Unset means not at all.
+    max_age: OnceLock<Duration>,
+    unsaved: Mutex<Unsaved>,
     /// A connection has waited in vain since the last update, so later ones do not wait.
     is_stuck: AtomicBool,
     misses: Mutex<RateLimit<()>>,
     flood_ends_at: Mutex<Instant>,
     timeouts: ViewTimeouts,
+}
+
+/// A time before which all committed changes are in the view.
+#[derive(Debug, Clone, Copy)]
+struct ReadTime {
+    /// By the host's clock, which is all that a process has that starts during an outage.
+    unix_s: u64,
+    /// `None` if the view is from the outage file, and the host's clock has been set back since.
+    instant: Option<Instant>,
+}
+
+impl ReadTime {
+    fn of(instant: Instant) -> Self {
+        Self {
+            unix_s: host_time().saturating_sub(instant.elapsed()).as_secs(),
+            instant: Some(instant),
+        }
+    }
 }
 
 impl ViewState {
@@ -73,7 +103,9 @@ impl ViewState {
             repair: OnceLock::new(),
             records: RwLock::new(Records::new(journal)),
             followers: Mutex::default(),
-            read_at: Mutex::default(),
+            read_time: Mutex::default(),
+            max_age: OnceLock::new(),
+            unsaved: Mutex::default(),
             is_stuck: AtomicBool::new(false),
             misses: Mutex::new(RateLimit::per_second(MISSES_PER_SECOND)),
             flood_ends_at: Mutex::new(Instant::now()),
@@ -98,19 +130,57 @@ impl View<'_> {
         self.state.repair.get_or_init(|| Box::new(repair));
     }
 
-    /// Fills the view from the database, or during an outage from the local copy.
+    /// Sets for how long the view is used after the database was last read.
+    pub(crate) fn set_max_age(self, max_age: Duration) {
+        self.state.max_age.get_or_init(|| max_age);
+    }
+
+    /// Fills the view from the database, unless an outage has made [`Store::open_with_cache`] fill
+    /// it, and gives the followers everything.
     ///
     /// # Errors
     ///
-    /// Fails if neither can be read.
+    /// Fails if the view is empty and the database cannot be read.
     pub async fn load(self) -> Result<()> {
         let _updating = self.state.updating.lock().await;
-        with_cached_reads(self.apply_changes()).await
+        self.apply_changes().await
     }
 
     /// Reads the records as they are.
     pub fn read<T>(self, read: impl FnOnce(&Records) -> T) -> T {
         read(&self.state.records.read())
+    }
+
+    /// Replaces the error of a read that has found the database unavailable with what `find`
+    /// returns. The error stays if that is `None`, because the view may only be too old to have it.
+    ///
+    /// Use this to admit agents and to show state. It does nothing on a handle that makes a change.
+    pub fn or_cached<T>(
+        self,
+        read: Result<T>,
+        find: impl FnOnce(&Records) -> Option<T>,
+    ) -> Result<T> {
+        let may_use_view = self.store.database.context.audit.is_none() && self.is_usable();
+        match read {
+            Err(error @ StoreError::Unavailable { .. }) if may_use_view => {
+                self.read(find).ok_or(error)
+            }
+            read => read,
+        }
+    }
+
+    /// Returns whether the view may still answer although the store does not.
+    fn is_usable(self) -> bool {
+        let Some(read_time) = *self.state.read_time.lock() else {
+            return false;
+        };
+        if !self.is_stale() {
+            return true;
+        }
+
+        let max_age_s = self.state.max_age.get().map_or(0, Duration::as_secs);
+        let age_s = host_time().as_secs().saturating_sub(read_time.unix_s);
+        age_s < max_age_s && !self.store.state.borrow().has_missed_changes()
     }
 
     /// Finds a record. Returns `None` only if the store lacked it at some time during this call.
@@ -121,7 +191,7 @@ impl View<'_> {
     pub async fn find<T>(self, find: impl Fn(&Records) -> Option<T>) -> Result<Option<T>> {
         let called = Instant::now();
         self.wait_if_stale().await;
-        if (!self.is_stale() || self.store.has_usable_replica())
+        if self.is_usable()
             && let Some(found) = self.read(&find)
         {
             return Ok(Some(found));
@@ -195,8 +265,7 @@ impl View<'_> {
 
     /// Everything that was committed before this time has been applied.
     pub fn read_at(self) -> Option<Instant> {
-        let of_copy = self.store.copy_read_at.get().copied();
-        self.state.read_at.lock().or(of_copy)
+        self.state.read_time.lock().and_then(|time| time.instant)
     }
 
     /// Applies each read of the feed. Never returns.
@@ -234,53 +303,63 @@ impl View<'_> {
     fn apply_changes(&self) -> BoxFuture<'_, Result<()>> {
         let Self { store, state } = *self;
         Box::pin(async move {
-            let mut changes = state.changes.take();
-            // Without a read of the feed, the rows are from the local copy, which has no revocations.
-            if changes.read_at().is_some() {
-                changes.prefetched = Box::pin(read_revocations(store, &changes)).await?;
-                if let Some(repair) = state.repair.get() {
-                    repair.apply(store, &changes).await?;
+            let changes = state.changes.take();
+            let is_from_file = changes.read_at().is_none() && state.read_time.lock().is_some();
+            if !is_from_file {
+                let update = Box::pin(self.read_update(&changes)).await?;
+                state.records.write().apply(&update);
+                if !changes.is_empty() {
+                    state.unsaved.lock().add(update, changes.is_reset());
                 }
             }
-            Records::update(&state.records, store, &changes).await?;
+
             let followers = state.followers.lock().clone();
             for follower in followers {
                 follower.apply(store, &changes).await?;
             }
-            *state.read_at.lock() = changes.read_at();
+
+            if let Some(read_at) = changes.read_at() {
+                *state.read_time.lock() = Some(ReadTime::of(read_at));
+            }
             state.is_stuck.store(false, Relaxed);
             changes.finish();
             Ok(())
         })
     }
-}
 
-/// Reads the new revocations. Each lease waits for the view twice, so the other rows that leases
-/// change are read during the same round trip.
-async fn read_revocations(store: &Store, changes: &Changes) -> Result<Option<PrefetchedRows>> {
-    let revocations = store.revocations().read_changes(changes);
-    if !store.is_shared() || changes.is_reset() || !changes.affects(Table::Callers) {
-        return revocations.await.map(|()| None);
+    /// Reads the new revocations into the journal, and returns the other rows that have changed.
+    async fn read_update(self, changes: &Changes) -> Result<Update> {
+        let Self { store, state } = self;
+        let revocations = store.revocations().read_changes(changes);
+
+        // Each lease waits for the view twice, so both reads usually share a round trip.
+        let mut early = None;
+        if changes.is_reset() {
+            revocations.await?;
+        } else {
+            let (read, update) =
+                tokio::join!(revocations, Update::read(store, changes, &state.records));
+            read?;
+            early = Some(update?);
+        }
+
+        // If the store has lost a revocation, its rows must be read after the repair.
+        let journal = store.revocations().journal();
+        if !journal
+            .list_missing(changes.read_at(), now_s(), 1)
+            .is_empty()
+        {
+            early = None;
+            if let Some(repair) = state.repair.get() {
+                repair.apply(store, changes).await?;
+            }
+        }
+
+        match early {
+            Some(update) => Ok(update),
+            None => Box::pin(Update::read(store, changes, &state.records)).await,
+        }
     }
-    let ids = changes.keys(Table::Callers);
-    let numbers = changes.keys(Table::Ports);
-    // `try_join!` would close the connections of the reads that it cancels.
-    let (revocations, callers, ports, copy) = tokio::join!(
-        revocations,
-        store.callers().list_changed(&ids),
-        store.dedicated_ports().list_changed(&numbers),
-        copy_rows(store, Some(changes)),
-    );
-    revocations?;
-    let rows = PrefetchedRows {
-        callers: callers?,
-        ports: ports?,
-        copy: copy?,
-    };
-    // If the store has lost a revocation, its rows must be read after the repair.
-    let journal = store.revocations().journal();
-    let missing = journal.list_missing(changes.read_at(), now_s(), 1);
-    Ok(missing.is_empty().then_some(rows))
 }
 
 /// Counts a failed lookup when it is dropped.

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{ResourceObservations, SessionOutcomes, SessionStep, StateReason};
 
 /// The record of a resource that has worked. One that never has, has no record.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResourceHistory {
     /// When the last outage was recorded or cleared, in Unix seconds, or 0. Of two gateways'
     /// records, the later one counts.

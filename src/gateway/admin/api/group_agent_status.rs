@@ -53,7 +53,7 @@ pub(crate) async fn load_overviews(
 ) -> Result<Vec<GroupOverview>, Problem> {
     let ids: Vec<_> = groups.iter().map(|group| group.id).collect();
     let mut agents = BTreeMap::<_, Vec<_>>::new();
-    for agent in api.store.agents().find_by_groups(&ids).await? {
+    for agent in api.store.agents_of_groups(&ids).await? {
         agents.entry(agent.group).or_default().push(agent);
     }
     let mut all = Vec::with_capacity(groups.len());

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use warren_core::id::{AgentId, CustomerId, GroupId, Name, TokenId};
 use warren_problem::Problem;
 use warren_store::{
-    AgentRecord, CallerRecord, CustomerRecord, CustomerRef, GroupRecord, Scope, TokenRecord,
-    UserRecord, WebhookRecord, clock::format_timestamp,
+    AgentRecord, CallerRecord, CustomerRecord, CustomerRef, GroupRecord, Scope, StoreError,
+    TokenRecord, UserRecord, WebhookRecord, clock::format_timestamp,
 };
 
 use super::ScopedApi;
@@ -57,17 +57,46 @@ impl ScopedApi {
 
     /// Finds a group by ID, by `CUSTOMER/NAME`, or by a name that only one group has.
     pub(crate) async fn find_group(&self, text: &str) -> Result<GroupRecord, Problem> {
-        let id = text.parse().ok();
-        let group = match self.find_groups_by_id(id.as_slice()).await?.pop_first() {
-            Some((_, group)) => group,
-            None => {
+        let group = match self.read_group(text).await {
+            Ok(Some((group, change))) => {
+                self.refresh_group(&group, change).await?;
+                group
+            }
+            Ok(None) => {
                 let group = self.find_group_by_name(text).await?;
                 self.refresh_group(&group, None).await?;
                 group
             }
+            Err(error) => self.store.find_group_in_view(text, error)?,
         };
+
         self.audit.set_scope(&Scope::from(&group));
         Ok(group)
+    }
+
+    /// Reads the group with this ID, with its latest change, or the one with this full name.
+    async fn read_group(
+        &self,
+        text: &str,
+    ) -> Result<Option<(GroupRecord, Option<u64>)>, StoreError> {
+        let id = text.parse().ok();
+        if let Some((group, change)) = self
+            .store
+            .groups()
+            .find_with_changes(id.as_slice())
+            .await?
+            .pop()
+        {
+            return Ok(Some((group, Some(change))));
+        }
+
+        // A full name wins, so that no customer can make it ambiguous by naming a group.
+        let mut found = self
+            .store
+            .groups()
+            .find_by_labels(&[text.to_owned()])
+            .await?;
+        Ok(found.pop().map(|group| (group, None)))
     }
 
     /// Returns those of the groups that exist. Like [`Self::find_group`], it brings this gateway's
@@ -113,16 +142,6 @@ impl ScopedApi {
     async fn find_group_by_name(&self, text: &str) -> Result<GroupRecord, Problem> {
         if text.is_empty() {
             return Err(Problem::invalid_field("group", "required"));
-        }
-        // A full name wins, so that no customer can make it ambiguous by naming a group.
-        if let Some(group) = self
-            .store
-            .groups()
-            .find_by_labels(&[text.to_owned()])
-            .await?
-            .pop()
-        {
-            return Ok(group);
         }
         let name = text
             .parse()

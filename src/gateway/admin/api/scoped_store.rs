@@ -2,6 +2,9 @@
 //!
 //! Services cannot reach this data in any other way, so they cannot forget the scope check. Records
 //! outside the scope behave as if they did not exist.
+//!
+//! During an outage of the store, the reads that status needs are answered from the gateway's view.
+//! Selections then fail.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,8 +24,9 @@ use warren_problem::Problem;
 use warren_records::{SessionCounts, SessionFilter, SessionLog, SessionRecord};
 use warren_store::{
     AgentRecord, AuditFilter, AuditRecord, CallerRecord, CustomerRecord, EventFilter, EventRecord,
-    GatewayRecord, GroupRecord, LockRecord, LockTarget, Result, Scope, Selection, Store,
-    TokenRecord, UserRecord, WebhookRecord, retention::clock::read_retention_time,
+    GatewayRecord, GroupRecord, Keys, LockRecord, LockTarget, Records, Result, Scope, Selection,
+    Store, StoreError, TokenRecord, UserRecord, WebhookRecord,
+    retention::clock::read_retention_time,
 };
 
 use super::scoped_traffic::ScopedTraffic;
@@ -133,8 +137,35 @@ impl ScopedStore {
         &self,
         ids: &[GroupId],
     ) -> Result<BTreeMap<GroupId, GroupRecord>> {
-        let groups = self.groups().find_by_groups(ids).await?;
+        let read = self.groups().find_by_groups(ids).await;
+        let ids = Keys::Only(ids.iter().copied().collect());
+        let groups = self
+            .store
+            .view()
+            .or_cached(read, |records| Some(self.viewed_groups(records, &ids)))?;
         Ok(groups.into_iter().map(|group| (group.id, group)).collect())
+    }
+
+    fn viewed_groups(&self, records: &Records, ids: &Keys<GroupId>) -> Vec<GroupRecord> {
+        let mut groups = records.groups_in(ids);
+        groups.retain(|group| self.scope.contains_group(group));
+        groups
+    }
+
+    /// Finds a group by ID, by `CUSTOMER/NAME`, or by a name that only one group has, after the
+    /// store has failed to with `error`.
+    pub(crate) fn find_group_in_view(&self, text: &str, error: StoreError) -> Result<GroupRecord> {
+        self.store.view().or_cached(Err(error), |records| {
+            let mut groups = self.viewed_groups(records, &Keys::All);
+            let is_exact =
+                |group: &GroupRecord| group.label() == text || text.parse() == Ok(group.id);
+            if let Some(position) = groups.iter().position(is_exact) {
+                return Some(groups.swap_remove(position));
+            }
+
+            groups.retain(|group| group.name.as_str() == text);
+            <[_; 1]>::try_from(groups).ok().map(|[only]| only)
+        })
     }
 
     /// Lists the groups within `owner` that match `filter`, in no particular order. The list of all
@@ -149,14 +180,16 @@ impl ScopedStore {
             let all = self.registry.directory().stored_group_labels().into_iter();
             return Ok(all.map(|(id, label)| ListedGroup { id, label }).collect());
         }
-        let found = self
-            .groups()
-            .within(owner)
-            .matching(filter)
-            .labels()
-            .await?
-            .into_iter();
+
+        let read = self.groups().within(owner).matching(filter).labels().await;
+        let found = self.store.view().or_cached(read, |records| {
+            let groups = self.viewed_groups(records, &Keys::All).into_iter();
+            let groups = groups.filter(|group| owner.contains_group(group));
+            let labels = groups.map(|group| (group.id, group.label()));
+            (*filter == MetadataFilter::default()).then(|| labels.collect())
+        })?;
         Ok(found
+            .into_iter()
             .map(|(id, label)| ListedGroup {
                 id,
                 label: label.into(),
@@ -167,8 +200,7 @@ impl ScopedStore {
     pub(crate) async fn group(&self, id: GroupId) -> Result<Option<GroupRecord>> {
         Ok(self
             .store
-            .groups()
-            .get(id)
+            .read_group(id)
             .await?
             .filter(|group| self.scope.contains_group(group)))
     }
@@ -179,11 +211,28 @@ impl ScopedStore {
         groups: &[GroupRecord],
     ) -> Result<ResourceMetadata> {
         let ids: Vec<_> = groups.iter().map(|group| group.id).collect();
-        let mut all = BTreeMap::<_, BTreeMap<_, _>>::new();
-        for (group, name, metadata) in self.resources_with_metadata().find_by_groups(&ids).await? {
-            all.entry(group).or_default().insert(name, metadata);
-        }
+        let read = self
+            .resources_with_metadata()
+            .find_by_groups(&ids)
+            .await
+            .map(|rows| {
+                let mut all = BTreeMap::<_, BTreeMap<_, _>>::new();
+                for (group, name, metadata) in rows {
+                    all.entry(group).or_default().insert(name, metadata);
+                }
+                all
+            });
+
+        let all = self.store.view().or_cached(read, |records| {
+            Some(records.resource_metadata(&self.ids_in_scope(records, &ids)))
+        })?;
         Ok(ResourceMetadata::new(all))
+    }
+
+    fn ids_in_scope(&self, records: &Records, groups: &[GroupId]) -> Keys<GroupId> {
+        let groups = groups.iter().filter_map(|id| records.group(*id));
+        let visible = groups.filter(|group| self.scope.contains_group(group));
+        Keys::Only(visible.map(|group| group.id).collect())
     }
 
     pub(crate) fn resources_with_metadata(&self) -> Selection<'_, (GroupId, Name, Metadata)> {
@@ -196,8 +245,24 @@ impl ScopedStore {
 
     /// Lists a group's agents in order of enrollment, including revoked ones.
     pub(crate) async fn agents_in(&self, group: &GroupRecord) -> Result<Vec<AgentRecord>, Problem> {
-        let agents = self.checked_for_group(group)?.agents();
-        Ok(agents.list_in_group(group.id).await?)
+        Ok(self
+            .checked_for_group(group)?
+            .read_agents_of(group.id)
+            .await?)
+    }
+
+    /// Lists the agents of those `groups` that are in the scope, in no order.
+    pub(crate) async fn agents_of_groups(&self, groups: &[GroupId]) -> Result<Vec<AgentRecord>> {
+        let read = self.agents().find_by_groups(groups).await;
+        self.store.view().or_cached(read, |records| {
+            let agents = records.agents_in(&self.ids_in_scope(records, groups));
+            Some(
+                agents
+                    .iter()
+                    .map(|agent| AgentRecord::clone(agent))
+                    .collect(),
+            )
+        })
     }
 
     pub(crate) async fn agent(&self, id: AgentId) -> Result<Option<AgentRecord>> {
@@ -310,7 +375,10 @@ impl ScopedStore {
 
     /// Lists all gateways, which are visible in every scope.
     pub(crate) async fn gateways(&self) -> Result<Vec<GatewayRecord>> {
-        self.store.gateways().list().await
+        let read = self.store.gateways().list().await;
+        self.store
+            .view()
+            .or_cached(read, |records| Some(records.gateways()))
     }
 
     /// Returns this gateway's sessions that match `filter`, and the total number of open ones.
@@ -394,8 +462,10 @@ impl ScopedStore {
         match self.scope {
             Scope::All => Ok(None),
             Scope::Customer(_) | Scope::Group(_) => {
-                let groups = self.groups().labels().await?;
-                Ok(Some(groups.into_iter().map(|(id, _)| id).collect()))
+                let groups = self
+                    .list_groups(&self.scope, &MetadataFilter::default())
+                    .await?;
+                Ok(Some(groups.into_iter().map(|group| group.id).collect()))
             }
         }
     }

@@ -29,7 +29,7 @@ pub(super) async fn create_initial_admin(
     store: &Store,
     token_path: &Path,
 ) -> Result<(), SetupError> {
-    if !store.users().list().await?.is_empty() {
+    if !list_users(store).await?.is_empty() {
         return Ok(());
     }
     // Write the file first: a crash in between must not leave a user with an unknown token.
@@ -67,7 +67,7 @@ pub(super) async fn set_admin_token(store: &Store, path: &Path) -> Result<(), Se
     }
     let hash = bearer_secret::hash_secret(token);
     let has_token = |user: &UserRecord| user.matching_token_expiry(|own| *own == hash).is_some();
-    if store.users().list().await?.iter().any(has_token) {
+    if list_users(store).await?.iter().any(has_token) {
         return Ok(());
     }
     match replace_admin_token(store, hash).await {
@@ -108,6 +108,13 @@ pub async fn reset_admin_token(config: &GatewayConfig) -> Result<PathBuf, SetupE
     replace_admin_token(&store, write_new_token(&token_path)?).await?;
     store.close().await;
     Ok(token_path)
+}
+
+async fn list_users(store: &Store) -> Result<Vec<UserRecord>, StoreError> {
+    let read = store.users().list().await;
+    store
+        .view()
+        .or_cached(read, |records| Some(records.users()))
 }
 
 async fn replace_admin_token(store: &Store, hash: [u8; 32]) -> Result<(), StoreError> {

@@ -209,7 +209,7 @@ impl Ca {
         path: &Path,
         now: SystemTime,
     ) -> Result<Self, SetupError> {
-        let text = match store.settings().get(CA_SETTING).await? {
+        let text = match store.read_setting(CA_SETTING).await? {
             Some(text) => text,
             None => {
                 let generated =

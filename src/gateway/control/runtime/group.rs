@@ -123,9 +123,13 @@ impl GroupHandle {
     ///
     /// # Errors
     ///
-    /// Fails if the store is unavailable. Its local copy is never used.
+    /// Fails if the store is unavailable.
     pub async fn refresh(&self) -> Result<Arc<SignedConfig>, StoreError> {
-        let known = self.read(|controller| controller.config().clone());
+        // Starting from the view's config shares its memory, and often leaves nothing to parse.
+        let own = self.read(|controller| controller.config().clone());
+        let viewed = self.store().view().read(|records| records.config(self.id));
+        let known = if viewed.includes(&own) { viewed } else { own };
+
         let change = self.services.stale.lock().get(&self.id).copied();
         let loaded = self.on_loaded(self.store().group_states().load(self.id, &known).await?);
         if let Entry::Occupied(latest) = self.services.stale.lock().entry(self.id)

@@ -25,7 +25,7 @@ use warren_net::{
     handover::Generation,
     tls::TlsFailure,
 };
-use warren_store::{Store, StoreError, StoreHealth, StoreState, Table, with_cached_reads};
+use warren_store::{Records, Store, StoreError, StoreHealth, StoreState, Table};
 use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Hello, TunnelClosed, TunnelHandle, TunnelRole,
     dial::{DialedStream, dial_with_server_name},
@@ -156,12 +156,9 @@ impl PeerConnector {
         let own = self.dialer.hello.gateway_id;
         // No gateway can record a heartbeat while the store is degraded.
         let has_heartbeats = self.store.health() == StoreHealth::Available;
-        // The local copy has no heartbeats, so every gateway in it would look dead.
-        let list = self.store.gateways().list();
-        let mut all = if has_heartbeats {
-            list.await?
-        } else {
-            with_cached_reads(list).await?
+        let mut all = match has_heartbeats {
+            true => self.store.gateways().list().await?,
+            false => self.store.view().read(Records::gateways),
         };
         self.dialer
             .peers

@@ -24,7 +24,7 @@ use warren_core::{
     condition::ConditionKind, id::AgentId, limits::quota::QuotaExceeded,
     message_formatting::truncate,
 };
-use warren_store::{Store, clock::now_s, with_cached_reads};
+use warren_store::{Store, clock::now_s};
 use warren_tunnel::{OpenError, OpenRequest, SessionStream};
 
 use crate::{
@@ -168,7 +168,7 @@ async fn send_trust_updates(
         changes.mark_unchanged();
         let revocations = group.revocation_count();
         if revocations_read != Some(revocations) {
-            match with_cached_reads(store.agents().list_in_group(tunnel.group)).await {
+            match store.read_agents_of(tunnel.group).await {
                 Ok(found) => {
                     revocations_read = Some(revocations);
                     agents = found;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use tracing::warn;
 use warren_core::settings::config_reader::format_duration;
-use warren_store::{PortActivity, StoreError, clock::now_s, has_read_local_copy};
+use warren_store::{PortActivity, StoreError, StoreHealth, clock::now_s};
 
 use super::report_store_error;
 use crate::Ingress;
@@ -23,7 +23,7 @@ const MARKS_PER_QUARANTINE: u32 = 10;
 pub(super) struct LeaseSuspension {
     through_version: u64,
     until: Instant,
-    /// Decided from the local copy. The store may yet come back from a backup.
+    /// Decided from the outage file. The store may yet come back from a backup.
     is_provisional: bool,
 }
 
@@ -59,7 +59,7 @@ pub(super) async fn load_suspension(ingress: &Ingress) -> Result<(), StoreError>
         );
     }
     *ingress.dedicated.suspension.lock() = Some(LeaseSuspension {
-        is_provisional: has_read_local_copy(),
+        is_provisional: ingress.store.changes().read_at().is_none(),
         ..suspension
     });
     Ok(())
@@ -81,6 +81,7 @@ pub(super) async fn mark_activity_periodically(ingress: &Ingress) {
     loop {
         let is_used = !ingress.dedicated.state.lock().versions.is_empty();
         let is_marked = is_used
+            && ingress.store.health() == StoreHealth::Available
             && mark_activity(ingress)
                 .await
                 .inspect_err(report_store_error)
@@ -98,14 +99,16 @@ pub(super) async fn mark_activity_periodically(ingress: &Ingress) {
 /// store.
 async fn mark_activity(ingress: &Ingress) -> Result<Option<PortActivity>, StoreError> {
     let ports = ingress.store.dedicated_ports();
-    let activity = ports
-        .read_activity(ingress.dedicated.quarantine.as_secs())
-        .await?;
+    let quarantine_s = ingress.dedicated.quarantine.as_secs();
+    let activity = ports.read_activity(quarantine_s).await;
+    let view = ingress.store.view();
+    let activity = view.or_cached(activity, |records| {
+        Some(records.port_activity(quarantine_s))
+    })?;
+
     if let Some(activity) = activity {
         let saved = ports.save_activity(activity).await;
-        let required = ports
-            .require_quarantine(ingress.dedicated.quarantine.as_secs())
-            .await;
+        let required = ports.require_quarantine(quarantine_s).await;
         if let Err(error) = saved.and(required) {
             report_store_error(&error);
         }

@@ -36,14 +36,11 @@ impl Follower for PortFollower {
             };
             load_suspension(&ingress).await?;
             let ports = changes.keys(Table::Ports);
-            let records = match changes.prefetched_ports() {
-                Some(records) => records,
-                None => store.dedicated_ports().list_changed(&ports).await?,
-            };
+            let records = store.view().read(|records| records.dedicated_ports(&ports));
             let mut state = ingress.dedicated.state.lock();
             state.allocator.now_s = now_s();
             state.replace(&records, &ports);
-            // The ports in an old local copy may have gone to other resources.
+            // The ports in an old outage file may have gone to other resources.
             let max_age = ingress.dedicated.max_unverified_age();
             if changes.read_at().is_some() || !store.view().is_older_than(max_age) {
                 bind_leased_ports(

@@ -33,7 +33,7 @@ use warren_gateway_config::{
     setup::{CertificateProblem, check_certificate},
 };
 use warren_identity::{IdentityError, OperatorKey, SealError, SwappableKey, TlsError, Validity};
-use warren_store::{Store, StoreError, Table, clock::format_timestamp, with_cached_reads};
+use warren_store::{Store, StoreError, Table, clock::format_timestamp};
 
 use super::{GatewayComponents, PublicCertificate};
 use crate::timeouts::AcmeTimeouts;
@@ -123,11 +123,11 @@ impl AcmeTask {
         }
     }
 
-    /// Loads the stored certificate. During an outage, it comes from the local copy of the store.
+    /// Loads the stored certificate. During an outage, it comes from the view.
     pub(super) async fn load_at_startup(&self) {
         if self.config.enabled {
             // `run` tries again, and reports the error.
-            drop(with_cached_reads(Box::pin(self.load())).await);
+            drop(Box::pin(self.load()).await);
         }
     }
 
@@ -289,7 +289,7 @@ impl AcmeTask {
     /// Reads the shared state and puts it into effect. Returns it with its stored text.
     async fn load(&self) -> Result<(String, AcmeState), AcmeError> {
         let settings = self.store.settings();
-        let text = match settings.get(STATE_SETTING).await? {
+        let text = match self.store.read_setting(STATE_SETTING).await? {
             Some(text) => text,
             None => {
                 let empty = serde_json::to_string(&AcmeState::default())?;

@@ -32,6 +32,8 @@ pub(super) async fn update_conditions(components: &GatewayComponents) {
     let (read_only, unreachable) = match health {
         StoreHealth::Available | StoreHealth::Stalled => (None, None),
         StoreHealth::ReadOnly { error } => (Some(error), None),
+        // Even a reader needs to write next to a SQLite file.
+        StoreHealth::Unreachable { error } if !store.is_shared() => (Some(error), None),
         StoreHealth::Unreachable { error } => (None, Some(error)),
     };
     let is_behind = read_only.is_none()

@@ -1,4 +1,4 @@
-//! Rows as JSON, the form in which exports and the local copy hold them.
+//! Rows as JSON, the form in which exports hold them.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::{Map, Value as Json};

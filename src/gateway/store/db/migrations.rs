@@ -88,11 +88,6 @@ impl Database {
     }
 }
 
-/// Returns the statements that create all tables in an empty SQLite database.
-pub(super) fn sqlite_schema() -> String {
-    SQLITE.map(|(_, text)| text).join("\n")
-}
-
 fn build_migrator(steps: &[MigrationFile]) -> Migrator {
     Migrator::with_migrations(steps.iter().map(to_migration).collect())
 }

@@ -2,9 +2,10 @@
 
 use std::borrow::Cow;
 
+use serde::Serialize;
 use sqlx::{AssertSqlSafe, Encode, Type, query::Query};
 use warren_core::id::{
-    AgentId, CallerId, CustomerId, GatewayId, GroupId, Name, TokenId, UserId, WebhookId,
+    AgentId, CallerId, CustomerId, GatewayId, GroupId, LockId, Name, TokenId, UserId, WebhookId,
 };
 
 use super::{Database, DbRow, Transaction};
@@ -56,6 +57,15 @@ impl Statement {
     /// Binds the text form of `value`, or NULL.
     pub(crate) fn bind_optional(self, value: Option<impl ToString>) -> Self {
         self.bind(value.map(|value| value.to_string()))
+    }
+
+    /// Binds any number of rows as one parameter, which [`Database::rows_sql`] turns into a table.
+    /// Each row is a tuple of strings, numbers and options of those.
+    pub(crate) fn bind_rows(self, rows: impl IntoIterator<Item: Serialize>) -> Self {
+        // Serialization fails only for map keys that are not strings.
+        self.bind(Some(
+            serde_json::to_string(&Vec::from_iter(rows)).unwrap_or_default(),
+        ))
     }
 
     /// Appends `clause` to the text. Each `?` in it is `value`.
@@ -197,7 +207,7 @@ impl Statement {
     }
 
     /// Runs a query that has a `WHERE` clause, for the rows whose `column` is one of `keys`.
-    pub(crate) async fn fetch_changed<K: Clone + Into<SqlValue>, T>(
+    pub(crate) async fn fetch_changed<K: Ord + Clone + Into<SqlValue>, T>(
         mut self,
         db: &Database,
         column: &str,
@@ -213,7 +223,7 @@ impl Statement {
     }
 
     /// Like [`Self::fetch_changed`], but leaves out an invalid row, so that it affects no other.
-    pub(crate) async fn fetch_valid<K: Clone + Into<SqlValue>, T>(
+    pub(crate) async fn fetch_valid<K: Ord + Clone + Into<SqlValue>, T>(
         self,
         db: &Database,
         column: &str,
@@ -239,7 +249,7 @@ impl Statement {
         statement
     }
 
-    pub(crate) fn with_text_replaced(&self, from: &str, to: &str) -> Self {
+    fn with_text_replaced(&self, from: &str, to: &str) -> Self {
         Self {
             operation: self.operation,
             text: self.text.replace(from, to).into(),
@@ -314,6 +324,7 @@ impl_from! {
     CustomerId: |id| id.to_string().into();
     GatewayId: |id| id.to_string().into();
     GroupId: |id| id.to_string().into();
+    LockId: |id| id.to_string().into();
     TokenId: |id| id.to_string().into();
     UserId: |id| id.to_string().into();
     WebhookId: |id| id.to_string().into();

@@ -1,11 +1,12 @@
 //! Dedicated ports, each of which leads to one resource and belongs to one caller.
 
+use serde::{Deserialize, Serialize};
 use warren_core::id::{GroupId, Name, Tenant};
 
 use super::CallerRecord;
 
 /// A port, and the resource that it leads to.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DedicatedPort {
     pub port: u16,
     pub group: GroupId,
@@ -13,7 +14,7 @@ pub struct DedicatedPort {
 }
 
 /// The current or last use of a port.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortRecord {
     pub port: DedicatedPort,
     pub holder: PortHolder,
@@ -23,7 +24,7 @@ pub struct PortRecord {
 }
 
 /// Whether a caller has a port.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PortHolder {
     /// This caller has it. The caller may have expired.
     Caller(Box<CallerRecord>),

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde::{Deserialize, Serialize};
 use strum::{EnumString, IntoStaticStr};
 
 /// A table whose changes are in the feed. Unless noted, its key is the ID of the row.
@@ -25,7 +26,7 @@ pub enum Table {
     Groups,
     /// By group.
     Agents,
-    /// By group.
+    /// By group. Its config entries change only together with it.
     GroupStates,
     /// By group.
     ResourceMetadata,
@@ -42,15 +43,11 @@ pub enum Table {
     Users,
     /// By user.
     ConsoleSessions,
-    /// On PostgreSQL only, like the following one.
-    Tokens,
-    /// By group.
-    ConfigEntries,
 }
 
 /// The rows of one table that must be read again.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Keys<K> {
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Keys<K: Ord> {
     All,
     Only(BTreeSet<K>),
 }
@@ -70,6 +67,15 @@ impl<K: Ord + Clone> Keys<K> {
             Self::All => map.keys().cloned().collect(),
             Self::Only(keys) => keys.iter().filter(is_known).cloned().collect(),
         }
+    }
+
+    /// Returns the entries of `map` that have these keys.
+    pub fn select<'a, V>(
+        &self,
+        map: &'a BTreeMap<K, V>,
+    ) -> impl Iterator<Item = (&'a K, &'a V)> + use<'a, K, V> {
+        let keys = self.among(map).into_iter();
+        keys.filter_map(|key| map.get_key_value(&key))
     }
 
     /// Removes the entries that have these keys, and returns their values.

@@ -9,7 +9,7 @@ use warren_core::id::{Name, UserId};
 use super::scope::Scope;
 
 /// A user of the admin API.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserRecord {
     pub id: UserId,
     /// The user's name, which is unique within its scope.
@@ -46,7 +46,7 @@ impl From<&UserRecord> for Creator {
 }
 
 /// The stored form of a bearer token.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserToken {
     /// SHA-256 of the token, which itself is not stored.
     pub hash: [u8; 32],
@@ -56,7 +56,7 @@ pub struct UserToken {
 }
 
 /// A bearer token that has been replaced.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PreviousToken {
     pub hash: [u8; 32],
     pub expires_s: u64,

@@ -11,7 +11,8 @@ use super::{
     revocations,
 };
 use crate::{
-    AgentHistory, AgentRecord, AgentState, Approval, Credential, Keys, Result, Revocation, Updated,
+    AgentHistory, AgentRecord, AgentState, Approval, Credential, Keys, Result, Revocation, Store,
+    Updated,
     clock::now_ms,
     db::{DbRow, Owner, Transaction, WriteLock, not_found, sql},
 };
@@ -244,6 +245,24 @@ impl AgentRepository<'_> {
         }
         tx.commit().await?;
         Ok(!agent.is_revoked())
+    }
+}
+
+impl Store {
+    /// Like [`AgentRepository::get`], during an outage from the view, which needs the `group`.
+    pub async fn read_agent(&self, group: GroupId, id: AgentId) -> Result<Option<AgentRecord>> {
+        let read = self.agents().get(id).await;
+        self.view()
+            .or_cached(read, |records| records.agent(group, id).map(Some))
+    }
+
+    /// Like [`AgentRepository::list_in_group`], during an outage from the view.
+    pub async fn read_agents_of(&self, group: GroupId) -> Result<Vec<AgentRecord>> {
+        let read = self.agents().list_in_group(group).await;
+        self.view().or_cached(read, |records| {
+            let agents = records.agents_of(records.group(group)?.id).iter();
+            Some(agents.map(|agent| AgentRecord::clone(agent)).collect())
+        })
     }
 }
 

@@ -102,13 +102,13 @@ impl CustomerRepository<'_> {
         Ok(Updated { old, new })
     }
 
-    /// Lists those of `customers` that have quotas or labels of their own.
-    pub async fn list_with_settings(
+    /// Lists those of `customers` that exist.
+    pub(crate) async fn list_changed(
         self,
         customers: &Keys<CustomerId>,
     ) -> Result<Vec<CustomerRecord>> {
-        let select = "SELECT * FROM customers WHERE deleted_s IS NULL AND (quotas <> '{}' OR labels <> '{}')";
-        sql("list the settings of customers", select)
+        let select = "SELECT * FROM customers WHERE deleted_s IS NULL";
+        sql("read customers", select)
             .fetch_changed(self.db, "id", customers, customer_from_row)
             .await
     }

@@ -23,6 +23,8 @@ use crate::{
 };
 
 const LOAD: &str = "read a group's config";
+/// Number of groups whose configs one statement reads.
+const GROUPS_PER_READ: usize = 64;
 const COMMIT: &str = "commit a config change";
 /// The history keeps this many revisions, or fewer if they are larger than this together. The
 /// latest change can always be rolled back.
@@ -69,8 +71,7 @@ pub struct HistoryRecord {
 }
 
 impl GroupStateRepository<'_> {
-    /// Reads a group from the database, never from the local copy. Only what is later than `known`
-    /// is read.
+    /// Reads a group. Only what is later than `known` is read.
     ///
     /// # Errors
     ///
@@ -92,22 +93,64 @@ impl GroupStateRepository<'_> {
         }
     }
 
-    /// Reads several groups with one statement. Within
-    /// [`with_cached_reads`](crate::with_cached_reads), the local copy may answer. Omits the groups
-    /// that have never been written, and has an error for each that is corrupt.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
-    pub async fn load_many(
+    /// Like [`Self::load`], for those of `groups` that have ever been written. One that is corrupt
+    /// is logged and left out, so that it affects no other.
+    pub(crate) async fn list_changed(
         self,
-        groups: &[GroupId],
-    ) -> Result<Vec<(GroupId, Result<StoredGroup>)>> {
-        let select = "SELECT group_id, head AS text, site, site_version, change_id, awaits_report FROM group_states WHERE group_id IN (?) \
-             UNION ALL SELECT group_id, entry, '', -1, 0, 0 FROM config_entries WHERE group_id IN (?)";
+        groups: &Keys<GroupId>,
+        known: impl Fn(GroupId) -> Arc<SignedConfig>,
+    ) -> Result<Vec<(GroupId, StoredGroup)>> {
+        let ids: Vec<GroupId> = match groups {
+            Keys::Only(ids) => ids.iter().copied().collect(),
+            Keys::All => {
+                let select = sql(LOAD, "SELECT group_id FROM group_states");
+                select
+                    .fetch_all(self.db, |row| row.parse("group_id"))
+                    .await?
+            }
+        };
+
+        let mut found = Vec::new();
+        for batch in ids.chunks(GROUPS_PER_READ) {
+            let known: BTreeMap<_, _> = batch.iter().map(|id| (*id, known(*id))).collect();
+            for (group, rows) in self.fetch_later_rows(&known).await? {
+                let stored = match read_group(&rows, &known[&group]) {
+                    // The store may have gone back in time.
+                    Err(StoreError::Corrupt { .. }) => self.load(group, &Arc::default()).await,
+                    stored => stored,
+                };
+                match stored {
+                    Ok(stored) => found.push((group, stored)),
+                    Err(error @ StoreError::Corrupt { .. }) => {
+                        tracing::error!(%group, %error, "failed to read the group's config");
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// Like [`select_since`], for several groups.
+    async fn fetch_later_rows(
+        self,
+        known: &BTreeMap<GroupId, Arc<SignedConfig>>,
+    ) -> Result<BTreeMap<GroupId, Vec<DbRow>>> {
+        let wanted = self.db.rows_sql("$1", &["id", "revision BIGINT"]);
+        let select = format!(
+            "SELECT s.group_id, head AS text, site, site_version, change_id, awaits_report \
+             FROM {wanted} k JOIN group_states s ON s.group_id = k.id \
+             UNION ALL SELECT e.group_id, entry, '', -1, 0, 0 \
+             FROM {wanted} k JOIN config_entries e ON e.group_id = k.id AND e.revision > k.revision"
+        );
+        let revisions = known
+            .iter()
+            .map(|(id, config)| (id.to_string(), config.revision()));
+
         let mut by_group = BTreeMap::<GroupId, Vec<DbRow>>::new();
         for row in sql(LOAD, select)
-            .fetch_rows_by_keys(self.db, groups.to_vec())
+            .bind_rows(revisions)
+            .fetch_rows(self.db)
             .await?
         {
             by_group
@@ -115,8 +158,7 @@ impl GroupStateRepository<'_> {
                 .or_default()
                 .push(row);
         }
-        let read = |(group, rows): (_, Vec<_>)| (group, read_group(&rows, &Arc::default()));
-        Ok(by_group.into_iter().map(read).collect())
+        Ok(by_group)
     }
 
     /// Returns the [`StoredGroup::change`] of each of `groups` that exists.

@@ -15,7 +15,7 @@ use super::{
     registration_tokens, revocations, users,
 };
 use crate::{
-    Credential, GroupRecord, Keys, Result, Revocation, Scope, StoreError, Updated,
+    Credential, GroupRecord, Keys, Result, Revocation, Scope, Store, StoreError, Updated,
     clock::now_ms,
     db::{DbRow, Owner, SqlExecutor, Transaction, WriteLock, map_unique_violation, not_found, sql},
 };
@@ -212,6 +212,15 @@ impl GroupRepository<'_> {
         super::dedicated_ports::release_group(&mut tx, id).await?;
         tx.commit().await?;
         Ok(agents)
+    }
+}
+
+impl Store {
+    /// Like [`GroupRepository::get`], during an outage from the view.
+    pub async fn read_group(&self, id: GroupId) -> Result<Option<GroupRecord>> {
+        let read = self.groups().get(id).await;
+        self.view()
+            .or_cached(read, |records| records.group(id).cloned().map(Some))
     }
 }
 

@@ -4,7 +4,7 @@ use warren_core::id::{LockId, Tenant};
 
 use super::{LockRepository, revocations};
 use crate::{
-    Credential, LockRecord, Result, Revocation, StoreError,
+    Credential, Keys, LockRecord, Result, Revocation, StoreError,
     clock::now_ms,
     db::{DbRow, Transaction, WriteLock, sql},
 };
@@ -47,8 +47,15 @@ impl LockRepository<'_> {
         query.fetch_all(self.db, lock_from_row).await
     }
 
-    /// Like [`Self::list_stored`], but in no order, and the journal has the last word. A standby or
-    /// the local copy of the store may lack the latest locks.
+    /// Lists those of the locks `ids` that the database has.
+    pub(crate) async fn list_changed(self, ids: &Keys<LockId>) -> Result<Vec<LockRecord>> {
+        sql("read locks", "SELECT record FROM locks WHERE true")
+            .fetch_changed(self.db, "id", ids, lock_from_row)
+            .await
+    }
+
+    /// Like [`Self::list_stored`], but in no order, and the journal has the last word. A standby
+    /// may lack the latest locks.
     pub async fn list_in_effect(self, tenant: Option<Tenant>) -> Result<Vec<LockRecord>> {
         Ok(self
             .db

@@ -33,8 +33,7 @@ impl RestoreRepository<'_> {
         };
         let select = format!("SELECT value, {expected} AS mark FROM settings WHERE key = 'mark'");
         let select = sql(OP, select);
-        // The local copy must not answer.
-        let rows = self.db.acquire(OP).await?.fetch_rows(&select).await?;
+        let rows = select.fetch_rows(self.db).await?;
         match rows.first() {
             Some(row) if row.text("value")? == row.text("mark")? => return Ok(()),
             Some(_) => self.record(now_s()).await?,

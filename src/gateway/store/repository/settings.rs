@@ -2,9 +2,9 @@
 
 use super::SettingRepository;
 use crate::{
-    Result, StoreError,
+    Keys, Result, Store, StoreError,
     db::{
-        WriteLock,
+        DbRow, WriteLock,
         deployment::{DEPLOYMENT_KEY, fetch},
         sql,
     },
@@ -38,15 +38,15 @@ impl SettingRepository<'_> {
         stored.ok_or_else(|| StoreError::corrupt("settings", format!("`{key}` is missing")))
     }
 
-    /// Marks the database as that of deployment `id`. From now on, this process treats one without
-    /// that mark as unavailable, such as an empty one that has taken over its address.
-    pub async fn pin_deployment(self, id: &str) -> Result<()> {
-        let stored = match self.get(DEPLOYMENT_KEY).await? {
-            Some(stored) => stored,
-            None => self.get_or_insert(DEPLOYMENT_KEY, id).await?,
-        };
-        self.db.deployment.get_or_init(|| stored);
-        Ok(())
+    /// Returns those of `keys` that have a value, with it.
+    pub(crate) async fn list_changed(self, keys: &Keys<String>) -> Result<Vec<(String, String)>> {
+        let read = |row: &DbRow| Ok((row.text("key")?, row.text("value")?));
+        sql(
+            "read settings",
+            "SELECT key, value FROM settings WHERE true",
+        )
+        .fetch_changed(self.db, "key", keys, read)
+        .await
     }
 
     /// Stores `value`, whatever the key's current value is.
@@ -69,5 +69,26 @@ impl SettingRepository<'_> {
             .execute(self.db)
             .await?;
         Ok(replaced > 0)
+    }
+}
+
+impl Store {
+    /// Returns the value of `key`, during an outage from the view.
+    pub async fn read_setting(&self, key: &str) -> Result<Option<String>> {
+        let read = self.settings().get(key).await;
+        self.view().or_cached(read, |records| {
+            Some(records.setting(key).map(str::to_owned))
+        })
+    }
+
+    /// Marks the database as that of deployment `id`. From now on, this process treats one without
+    /// that mark as unavailable, such as an empty one that has taken over its address.
+    pub async fn pin_deployment(&self, id: &str) -> Result<()> {
+        let stored = match self.read_setting(DEPLOYMENT_KEY).await? {
+            Some(stored) => stored,
+            None => self.settings().get_or_insert(DEPLOYMENT_KEY, id).await?,
+        };
+        self.database.deployment.get_or_init(|| stored);
+        Ok(())
     }
 }

@@ -54,7 +54,7 @@ pub(super) async fn feed_names_the_rows_that_changed(fixture: TestStore) {
     enroll_agent(writer, 1, &site, token).await;
     let changes = read(&store, &subscription).await;
     assert_eq!(changes.keys(Table::Agents), only_site);
-    assert!(!changes.affects(Table::Groups) && !changes.affects(Table::Tokens));
+    assert!(!changes.affects(Table::Groups) && !changes.affects(Table::Locks));
 }
 
 pub(super) async fn deleted_revocation_is_a_reset(fixture: TestStore) {

@@ -7,10 +7,6 @@ use warren_core::message_formatting::error_chain;
 use warren_testkit::PgBouncer;
 
 use super::*;
-use crate::{
-    cache_file::copy_rows,
-    db::copy_log::{COPIED_TABLES, CopyLog},
-};
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
@@ -149,14 +145,13 @@ pub(super) fn cache_in(dir: &tempfile::TempDir) -> StoreCacheConfig {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
-async fn cached_copy_answers_only_permitted_reads() {
+async fn view_answers_for_an_unreachable_store_but_not_for_a_change() {
     let server = Postgres::start(&[]);
     let dir = tempfile::tempdir().unwrap();
     let location = create_database(&server);
     let cache = cache_in(&dir);
     let first = Store::open_with_cache(&location, &cache).await.unwrap();
     first.settings().get_or_insert("k", "one").await.unwrap();
-    assert_eq!(first.copy_read_at.get(), None);
     drop(
         StoreMonitor::start(first, location.clone(), cache.clone())
             .await
@@ -178,26 +173,16 @@ async fn cached_copy_answers_only_permitted_reads() {
     );
     let store = Store::open_with_cache(&location, &cache).await.unwrap();
     assert!(matches!(store.health(), StoreHealth::Unreachable { .. }));
-    assert!(store.copy_read_at.get().unwrap().into_std() < stopped_at);
+    assert!(store.view().read_at().unwrap().into_std() < stopped_at);
     store.settings().get("k").await.unwrap_err();
-    with_cached_reads(async {
-        assert_eq!(
-            store.settings().get("k").await.unwrap().as_deref(),
-            Some("one")
-        );
-        assert!(store.gateways().list().await.unwrap().is_empty());
-        store
-            .audit_log()
-            .query(&AuditFilter::newest(1))
-            .await
-            .unwrap_err();
-        store
-            .settings()
-            .get_or_insert("other", "two")
-            .await
-            .unwrap_err();
-    })
-    .await;
+    assert_eq!(
+        store.read_setting("k").await.unwrap().as_deref(),
+        Some("one")
+    );
+    let entry = audit_writer::new_entry("admin", "test", "k", "ok");
+    store.audited(entry).read_setting("k").await.unwrap_err();
+    let unknown = store.read_group(GroupId::from_random(1)).await;
+    assert!(unknown.is_err(), "not read is not missing");
 
     server.launch();
     let monitor = tokio::spawn(
@@ -213,25 +198,6 @@ async fn cached_copy_answers_only_permitted_reads() {
         .await
         .unwrap();
     monitor.abort();
-}
-
-#[tokio::test]
-#[ignore = "needs PostgreSQL"]
-async fn copy_that_cannot_be_brought_up_to_date_is_removed() {
-    let fixture = TestStore::postgres().await;
-    let dir = tempfile::tempdir().unwrap();
-    let cache = cache_in(&dir);
-    std::fs::write(&cache.path, "an earlier copy").unwrap();
-    // The copy has this table, and the view does not.
-    let hide = db::sql("hide", "ALTER TABLE tokens RENAME TO hidden");
-    hide.execute(&fixture.store.database).await.unwrap();
-    let monitor = StoreMonitor::start(
-        fixture.store.clone(),
-        fixture.location.clone(),
-        cache.clone(),
-    );
-    monitor.await.unwrap();
-    assert!(!cache.path.exists());
 }
 
 async fn wait_for_health(store: &Store, wanted: StoreHealth) {
@@ -274,7 +240,7 @@ async fn lost_standby_fails_only_writes_and_leaks_no_backends() {
     assert!(format!("{refused:?}").contains("stalled"), "{refused:?}");
 
     // These stand for writes that began before the stall was noticed.
-    let unaware = store.database.without_fallback();
+    let unaware = store.database.ignoring_health();
     let insert = "INSERT INTO changes (source) VALUES ('test')";
     let writes = (0..20).map(|_| db::sql("write", insert).execute(&unaware));
     let writes = futures_util::future::join_all(writes);
@@ -298,61 +264,59 @@ async fn lost_standby_fails_only_writes_and_leaks_no_backends() {
     monitor.abort();
 }
 
-/// Returns the settings in the file, and when it was current.
-async fn read_copy(cache: &StoreCacheConfig) -> (Vec<String>, u64) {
-    let (log, read_s) = CopyLog::open(cache).unwrap();
-    let select = db::sql(
-        "read",
-        "SELECT key || '=' || value AS text FROM settings ORDER BY key",
-    );
-    let rows = db::Replica::new(Arc::new(log), 0)
-        .fetch_rows(&select)
-        .await
-        .unwrap();
-    (
-        rows.iter().map(|row| row.text("text").unwrap()).collect(),
-        read_s,
-    )
+/// Returns the settings with which a gateway would start from the file.
+fn read_saved_settings(cache: &StoreCacheConfig) -> Option<String> {
+    let location = "postgres://localhost/unused".parse().unwrap();
+    let store = Store::new(Database::new(&location).unwrap());
+    store.view().fill_from_outage_file(cache).ok()?;
+    let values = store
+        .view()
+        .read(|records| ["a", "b"].map(|key| records.setting(key).unwrap_or("-").to_owned()));
+    Some(values.join(" "))
 }
 
 #[tokio::test]
-async fn cache_file_grows_by_its_changes_and_survives_a_torn_write() {
+async fn outage_file_grows_by_its_changes_and_survives_a_torn_write() {
     let fixture = TestStore::sqlite().await;
     let store = &fixture.store;
     let dir = tempfile::tempdir().unwrap();
     let cache = cache_in(&dir);
-    for key in ["a", "b", "c"] {
-        store.settings().get_or_insert(key, "1").await.unwrap();
-    }
-    let subscription = store.changes().subscribe(COPIED_TABLES);
-    change_feed::read(store, &subscription).await.finish();
-    let log = CopyLog::new(copy_rows(store, None).await.unwrap(), NOW);
-    log.save(&cache).unwrap();
+    let mut saver = crate::view::ViewSaver::new(store.clone(), cache.path.clone());
+    let mut change = async |text: &'static str| {
+        db::sql("change", text)
+            .execute(&store.database)
+            .await
+            .unwrap();
+        store.view().refresh().await.unwrap();
+        saver.save().await;
+        std::fs::read(&cache.path).unwrap_or_default()
+    };
 
-    store
-        .settings()
-        .compare_and_swap("a", "1", "2")
-        .await
-        .unwrap();
-    let delete = db::sql("delete", "DELETE FROM settings WHERE key = 'b'");
-    delete.execute(&store.database).await.unwrap();
-    let changes = change_feed::read(store, &subscription).await;
-    let batch = copy_rows(store, Some(&changes)).await.unwrap();
-    assert_eq!(batch.lines().count(), 3, "two keys and one row");
-    log.add_batch(&batch, NOW + 5);
-    log.save(&cache).unwrap();
-    let current = (vec!["a=2".to_owned(), "c=1".to_owned()], NOW + 5);
-    assert_eq!(read_copy(&cache).await, current);
+    let first = change("INSERT INTO settings (key, value) VALUES ('a', '1'), ('b', '1')").await;
+    let second = change("UPDATE settings SET value = '2' WHERE key = 'a'").await;
+    assert!(second.starts_with(&first));
+    assert_eq!(read_saved_settings(&cache).unwrap(), "2 1");
 
-    let text = std::fs::read(&cache.path).unwrap();
-    std::fs::write(dir.path().join("torn"), &text[..text.len() - 3]).unwrap();
+    std::fs::write(dir.path().join("torn"), &second[..first.len() + 20]).unwrap();
     std::fs::rename(dir.path().join("torn"), &cache.path).unwrap();
-    let (settings, read_s) = read_copy(&cache).await;
-    assert_eq!((settings.join(" ").as_str(), read_s), ("a=1 b=1 c=1", NOW));
-    log.save(&cache).unwrap();
+    assert_eq!(read_saved_settings(&cache).unwrap(), "1 1");
+    change("DELETE FROM settings WHERE key = 'b'").await;
     assert_eq!(
-        read_copy(&cache).await,
-        current,
+        read_saved_settings(&cache).unwrap(),
+        "2 -",
         "a replaced file is written again"
+    );
+
+    store.state().send_replace(StoreState::Isolated {
+        cause: IsolationCause::Store,
+        since: tokio::time::Instant::now(),
+        recovered: None,
+        is_drained: false,
+    });
+    change("DELETE FROM settings WHERE key = 'a'").await;
+    assert_eq!(
+        read_saved_settings(&cache),
+        None,
+        "an isolated gateway has no file"
     );
 }

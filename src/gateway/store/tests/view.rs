@@ -33,10 +33,8 @@ pub(super) async fn valid_tokens(
     hashes: &[[u8; 32]],
     now_s: u64,
 ) -> BTreeMap<[u8; 32], (Vec<ResourceGrant>, Option<u64>)> {
-    let records = parking_lot::RwLock::default();
-    let reset = store.changes().subscribe(&[]).take();
-    Records::update(&records, store, &reset).await.unwrap();
-    let access = |hash: &[u8; 32]| match records.read().token_owner(hash)? {
+    let records = Records::read_without_journal(store).await;
+    let access = |hash: &[u8; 32]| match records.token_owner(hash)? {
         owner if owner.expires_s(hash) <= now_s => None,
         TokenOwner::Caller(caller) => Some((*hash, (caller.allow.clone(), caller.expires_s))),
         TokenOwner::User(user) => Some((*hash, (Vec::new(), user.token.expires_s))),
@@ -162,7 +160,7 @@ async fn store_that_becomes_empty_is_an_outage() {
     let TestStore {
         store, location, ..
     } = &TestStore::postgres().await;
-    store.settings().pin_deployment("ours").await.unwrap();
+    store.pin_deployment("ours").await.unwrap();
     create_caller(store, 1).await;
     store.view().refresh().await.unwrap();
     let mut other = PgConnection::connect(&location.to_string()).await.unwrap();
@@ -174,7 +172,7 @@ async fn store_that_becomes_empty_is_an_outage() {
     assert!(format!("{error:?}").contains("is empty"), "{error:?}");
     assert!(store.view().read(|it| it.token_owner(&[1; 32])).is_some());
 
-    store.settings().pin_deployment("ours").await.unwrap();
+    store.pin_deployment("ours").await.unwrap();
     assert_eq!(caller(store, &[1; 32]).await, None);
 }
 

@@ -1,16 +1,24 @@
-//! The records by which a gateway admits callers, users, agents and other gateways.
+//! The content of the view: all that a gateway needs to serve, to start and to report status.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
 
-use parking_lot::{Mutex, RwLock};
-use warren_core::id::{AgentId, CallerId, GatewayId, GroupId, Name, UserId};
+use parking_lot::Mutex;
+use warren_core::{
+    group::signed_config::SignedConfig,
+    id::{AgentId, CallerId, CustomerId, GatewayId, GroupId, LockId, Name, Tenant, UserId},
+    metadata::Metadata,
+    status::ResourceHistory,
+};
 
+use super::update::{ByResource, Rows, Update};
 use crate::{
-    AgentRecord, CallerRecord, Changes, Credential, ExpiringToken, Keys, Result, RevocationJournal,
-    Store, Table, TokenKind, UserRecord, clock::now_s, model::expiring_token::is_due_for_rotation,
+    AgentRecord, CallerRecord, Credential, CustomerRecord, ExpiringToken, GatewayRecord,
+    GroupRecord, Keys, LockRecord, PortRecord, RevocationJournal, TokenKind, UserRecord,
+    clock::now_s, model::expiring_token::is_due_for_rotation,
+    repository::group_states::StoredGroup,
 };
 
 /// How long an expired token counts as in use after a client has presented it, in seconds.
@@ -32,12 +40,24 @@ pub enum TokenOwner {
 pub struct Records {
     /// Has the last word, because the rows can be from a standby, a backup or the local copy.
     journal: RevocationJournal,
-    tokens: BTreeMap<TokenHash, TokenOwner>,
-    callers: BTreeMap<CallerId, Arc<CallerRecord>>,
-    caller_names: BTreeSet<(Name, TokenHash)>,
-    user_tokens: BTreeMap<UserId, Vec<TokenHash>>,
+
+    settings: BTreeMap<String, String>,
+    customers: BTreeMap<CustomerId, Arc<CustomerRecord>>,
+    groups: BTreeMap<GroupId, Arc<GroupRecord>>,
     agents: BTreeMap<GroupId, Vec<Arc<AgentRecord>>>,
-    gateways: BTreeSet<GatewayId>,
+    group_states: BTreeMap<GroupId, StoredGroup>,
+    resource_metadata: BTreeMap<GroupId, ByResource<Metadata>>,
+    resource_history: BTreeMap<GroupId, ByResource<ResourceHistory>>,
+    locks: BTreeMap<LockId, LockRecord>,
+    users: BTreeMap<UserId, Vec<Arc<UserRecord>>>,
+    callers: BTreeMap<CallerId, Arc<CallerRecord>>,
+    ports: BTreeMap<u16, PortRecord>,
+    gateways: BTreeMap<GatewayId, GatewayRecord>,
+
+    /// An index of `users` and `callers`.
+    tokens: BTreeMap<TokenHash, TokenOwner>,
+    /// An index of `callers`.
+    caller_names: BTreeSet<(Name, TokenHash)>,
     /// When each token that is due for rotation was last looked up, in Unix seconds.
     last_used_s: Mutex<BTreeMap<TokenHash, u64>>,
 }
@@ -125,6 +145,12 @@ impl Records {
         self.journal.is_revoked(&Credential::Token(*hash), now_s())
     }
 
+    /// Lists the users, without their console sessions.
+    pub fn users(&self) -> Vec<UserRecord> {
+        let users = self.users.values().filter_map(|records| records.first());
+        users.map(|user| UserRecord::clone(user)).collect()
+    }
+
     /// Returns a caller, even if its token has expired or is revoked.
     pub fn caller(&self, id: CallerId) -> Option<&CallerRecord> {
         self.callers.get(&id).map(Arc::as_ref)
@@ -160,73 +186,158 @@ impl Records {
 
     /// Returns whether a gateway is registered, whatever its last heartbeat.
     pub fn has_gateway(&self, id: GatewayId) -> bool {
-        self.gateways.contains(&id)
+        self.gateways.contains_key(&id)
     }
 
-    /// Reads the rows that have changed.
-    pub(crate) async fn update(
-        records: &RwLock<Self>,
-        store: &Store,
-        changes: &Changes,
-    ) -> Result<()> {
-        let ids = changes.keys(Table::Callers);
-        let mut callers = match &changes.prefetched {
-            Some(rows) => rows.callers.clone(),
-            None => store.callers().list_changed(&ids).await?,
-        };
-        let journal = store.revocations().journal();
-        journal.correct_callers(&mut callers, changes.read_at());
-        records.write().replace_callers(&ids, callers);
+    /// Lists the registered gateways by ID. None of them counts as alive.
+    pub fn gateways(&self) -> Vec<GatewayRecord> {
+        self.gateways.values().cloned().collect()
+    }
 
-        let ids = changes.keys(Table::Users);
-        let ids = ids.union(changes.keys(Table::ConsoleSessions));
-        let mut users = store.users().list_changed(&ids).await?;
-        users.extend(store.console_sessions().list_of_users(&ids).await?);
-        records.write().replace_users(&ids, users);
+    pub fn setting(&self, key: &str) -> Option<&str> {
+        self.settings.get(key).map(String::as_str)
+    }
 
-        let groups = changes.keys(Table::Agents);
-        let agents = store.agents().list_changed(&groups).await?;
-        records.write().replace_agents(&groups, agents);
+    /// Returns a customer, unless it has been deleted.
+    pub fn customer(&self, id: CustomerId) -> Option<&CustomerRecord> {
+        self.customers.get(&id).map(Arc::as_ref)
+    }
 
-        if changes.affects(Table::Gateways) {
-            let gateways = store.gateways().list().await?;
-            records.write().gateways = gateways.iter().map(|gateway| gateway.id).collect();
+    pub fn customers_in(&self, ids: &Keys<CustomerId>) -> Vec<CustomerRecord> {
+        ids.select(&self.customers)
+            .map(|(_, it)| (**it).clone())
+            .collect()
+    }
+
+    /// Returns a group, unless it has been deleted.
+    pub fn group(&self, id: GroupId) -> Option<&GroupRecord> {
+        self.groups.get(&id).map(Arc::as_ref)
+    }
+
+    pub fn groups_in(&self, ids: &Keys<GroupId>) -> Vec<GroupRecord> {
+        ids.select(&self.groups)
+            .map(|(_, it)| (**it).clone())
+            .collect()
+    }
+
+    /// Returns the config and the site record of each group that has either.
+    pub const fn group_states(&self) -> &BTreeMap<GroupId, StoredGroup> {
+        &self.group_states
+    }
+
+    /// Returns a group's config, which is empty if it has none.
+    pub fn config(&self, group: GroupId) -> Arc<SignedConfig> {
+        let stored = self.group_states.get(&group);
+        stored
+            .map(|stored| stored.config.clone())
+            .unwrap_or_default()
+    }
+
+    /// Returns the metadata of those resources of `groups` that have any.
+    pub fn resource_metadata(
+        &self,
+        groups: &Keys<GroupId>,
+    ) -> BTreeMap<GroupId, BTreeMap<Name, Metadata>> {
+        let selected = groups.select(&self.resource_metadata);
+        selected.map(|(id, all)| (*id, (**all).clone())).collect()
+    }
+
+    pub fn resource_history(&self, group: GroupId) -> BTreeMap<Name, ResourceHistory> {
+        let history = self.resource_history.get(&group);
+        history.map(|all| (**all).clone()).unwrap_or_default()
+    }
+
+    /// Lists the locks whose targets belong to `tenant`, or else all locks, in no order.
+    pub fn locks_in_effect(&self, tenant: Option<Tenant>) -> Vec<LockRecord> {
+        let locks = self.locks.values();
+        let stored = locks.filter(|lock| tenant.is_none() || lock.tenant() == tenant);
+        self.journal
+            .correct_locks(stored.cloned().collect(), tenant)
+    }
+
+    /// Lists those of `ports` that have ever been dedicated ports.
+    pub fn dedicated_ports(&self, ports: &Keys<u16>) -> Vec<PortRecord> {
+        ports
+            .select(&self.ports)
+            .map(|(_, it)| it.clone())
+            .collect()
+    }
+
+    pub(super) fn apply(&mut self, update: &Update) {
+        update.settings.apply_to(&mut self.settings);
+        update.customers.apply_to(&mut self.customers);
+        update.groups.apply_to(&mut self.groups);
+        update.agents.apply_to(&mut self.agents);
+        update.group_states.apply_to(&mut self.group_states);
+        update
+            .resource_metadata
+            .apply_to(&mut self.resource_metadata);
+        update.resource_history.apply_to(&mut self.resource_history);
+        update.locks.apply_to(&mut self.locks);
+        update.ports.apply_to(&mut self.ports);
+        update.gateways.apply_to(&mut self.gateways);
+        self.apply_callers(&update.callers);
+        self.apply_users(&update.users);
+    }
+
+    /// Returns what the store's rows say by themselves.
+    #[cfg(test)]
+    pub(crate) async fn read_without_journal(store: &crate::Store) -> Self {
+        let records = parking_lot::RwLock::<Self>::default();
+        let reset = store.changes().subscribe(&[]).take();
+        let update = Update::read(store, &reset, &records).await.unwrap();
+        records.write().apply(&update);
+        records.into_inner()
+    }
+
+    /// Returns the update that gives empty records this content.
+    pub(super) fn to_update(&self) -> Update {
+        Update {
+            settings: Rows::all_of(&self.settings),
+            customers: Rows::all_of(&self.customers),
+            groups: Rows::all_of(&self.groups),
+            agents: Rows::all_of(&self.agents),
+            group_states: Rows::all_of(&self.group_states),
+            resource_metadata: Rows::all_of(&self.resource_metadata),
+            resource_history: Rows::all_of(&self.resource_history),
+            locks: Rows::all_of(&self.locks),
+            users: Rows::all_of(&self.users),
+            callers: Rows::all_of(&self.callers),
+            ports: Rows::all_of(&self.ports),
+            gateways: Rows::all_of(&self.gateways),
         }
-        Ok(())
     }
 
-    fn replace_callers(&mut self, ids: &Keys<CallerId>, callers: Vec<CallerRecord>) {
-        for old in ids.remove_from(&mut self.callers) {
+    fn apply_callers(&mut self, callers: &Rows<CallerId, Arc<CallerRecord>>) {
+        for old in callers.apply_to(&mut self.callers) {
             self.tokens.remove(&old.token_hash);
             self.caller_names
                 .remove(&(old.name.clone(), old.token_hash));
         }
-        for caller in callers.into_iter().map(Arc::new) {
+
+        for (_, caller) in &callers.values {
             let hash = caller.token_hash;
             self.caller_names.insert((caller.name.clone(), hash));
-            self.callers.insert(caller.id, caller.clone());
-            self.tokens.insert(hash, TokenOwner::Caller(caller));
+            self.tokens.insert(hash, TokenOwner::Caller(caller.clone()));
         }
     }
 
-    fn replace_users(&mut self, ids: &Keys<UserId>, users: Vec<UserRecord>) {
-        for hash in ids.remove_from(&mut self.user_tokens).concat() {
-            self.tokens.remove(&hash);
+    fn apply_users(&mut self, users: &Rows<UserId, Vec<Arc<UserRecord>>>) {
+        for old in users.apply_to(&mut self.users).concat() {
+            for hash in token_hashes(&old) {
+                self.tokens.remove(&hash);
+            }
         }
-        for user in users.into_iter().map(Arc::new) {
-            let previous = user.previous_token.map(|token| token.hash);
-            for hash in previous.into_iter().chain([user.token.hash]) {
-                self.user_tokens.entry(user.id).or_default().push(hash);
+
+        for user in users.values.iter().flat_map(|(_, records)| records) {
+            for hash in token_hashes(user) {
                 self.tokens.insert(hash, TokenOwner::User(user.clone()));
             }
         }
     }
+}
 
-    fn replace_agents(&mut self, groups: &Keys<GroupId>, mut agents: Vec<AgentRecord>) {
-        groups.remove_from(&mut self.agents);
-        agents.sort_by_key(|agent| (agent.enrolled_s, agent.id));
-        for agent in agents.into_iter().map(Arc::new) {
-            self.agents.entry(agent.group).or_default().push(agent);
-        }
-    }
+fn token_hashes(user: &UserRecord) -> impl Iterator<Item = TokenHash> + use<> {
+    let previous = user.previous_token.map(|token| token.hash);
+    previous.into_iter().chain([user.token.hash])
 }

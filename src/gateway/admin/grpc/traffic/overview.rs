@@ -130,9 +130,10 @@ async fn local_markers(api: &ScopedApi, all: &[AssessedGroup]) -> Result<Vec<v1:
     let markers = find_newest_markers(api, all);
     let named: Vec<_> = markers
         .iter()
-        .filter_map(|(_, marker)| marker.change.agent())
+        .filter(|(_, marker)| marker.change.agent().is_some())
+        .map(|(group, _)| group.id)
         .collect();
-    let names = AgentNames::new(&api.store.agents().find_by_ids(named).await?);
+    let names = AgentNames::new(&api.store.agents_of_groups(&named).await?);
     Ok(markers
         .iter()
         .map(|(group, marker)| convert::marker(marker, group, &names))

@@ -14,8 +14,8 @@ use warren_core::{
 use super::{caller_from_row, encode_grants, insert, revocations};
 use crate::{
     CallerRecord, DedicatedPort, Keys, PortActivity, PortHolder, PortRecord, PortSaveOutcome,
-    QUARANTINE_S, Result, Revocation, Scope, StoreError,
-    clock::now_ms,
+    QUARANTINE_S, Records, Result, Revocation, Scope, StoreError,
+    clock::{now_ms, now_s},
     db::{DbRow, Owner, Statement, Transaction, WriteLock, not_found, sql},
     repository::DedicatedPortRepository,
 };
@@ -150,7 +150,15 @@ impl DedicatedPortRepository<'_> {
         );
         sql("read the activity of dedicated ports", query)
             .bind(ACTIVITY_KEY)
-            .fetch_optional(self.db, |row| read_activity(row, max_gap_s))
+            .fetch_optional(self.db, |row| {
+                let saved = row.get::<Option<String>>("saved")?;
+                activity_at(
+                    row.number("now_s")?,
+                    row.number("version")?,
+                    saved,
+                    max_gap_s,
+                )
+            })
             .await
     }
 
@@ -202,12 +210,25 @@ impl DedicatedPortRepository<'_> {
     }
 }
 
-/// Computes the activity record as of now. A pause of at least `max_gap_s` counts as a gap.
-fn read_activity(row: &DbRow, max_gap_s: u64) -> Result<PortActivity, StoreError> {
-    let now_s: u64 = row.number("now_s")?;
-    let version: u64 = row.number("version")?;
+impl Records {
+    /// Like [`DedicatedPortRepository::read_activity`]. `None` also if the record is corrupt.
+    pub fn port_activity(&self, max_gap_s: u64) -> Option<PortActivity> {
+        let ports = self.dedicated_ports(&Keys::All);
+        let version = ports.iter().map(|record| record.version).max()?;
+        let saved = self.setting(ACTIVITY_KEY).map(str::to_owned);
+        activity_at(now_s(), version, saved, max_gap_s).ok()
+    }
+}
+
+/// Computes the activity record from the latest `version` of any port, and the `saved` record. A
+/// pause of at least `max_gap_s` counts as a gap.
+fn activity_at(
+    now_s: u64,
+    version: u64,
+    saved: Option<String>,
+    max_gap_s: u64,
+) -> Result<PortActivity> {
     // Until the first save, the latest version tells when the table was last used.
-    let saved = row.get::<Option<String>>("saved")?;
     let saved = saved.unwrap_or_else(|| format!("{} 0 0", version / VERSIONS_PER_SECOND));
     let numbers: Vec<u64> = saved
         .split(' ')
