@@ -23,6 +23,7 @@ use crate::{
     context::AdminContext,
     keyed_change::{ChangeKind, KeyedChange},
     limits::request_account::RequestAccount,
+    method_table::MethodSpec,
     timeouts::MethodTimeouts,
 };
 use fanout::FanoutContext;
@@ -129,10 +130,23 @@ impl ScopedApi {
         let keyed = KeyedChange::from_request(request, user.id);
 
         let api = Self::new(context, &user);
-        let store = api.store.map(|store| match &keyed {
-            Some(keyed) => store.for_client(client.address).claiming(&keyed.claim),
-            None => store.for_client(client.address),
+        let store = api.store.map(|store| {
+            let mut store = store.for_client(client.address);
+            if let Some(tenant) = user.scope.tenant() {
+                store = store.charged_to(tenant);
+            }
+            if let Some(keyed) = &keyed {
+                store = store.claiming(&keyed.claim);
+            }
+            if extensions
+                .get::<MethodSpec>()
+                .is_some_and(|spec| spec.removes_access)
+            {
+                store = store.removing_access();
+            }
+            store
         });
+
         Ok(Self {
             store,
             fanout: extensions.get().cloned(),

@@ -160,13 +160,16 @@ pub(super) async fn admit(
         return Ok(());
     };
 
+    // What such a request revokes was within the quota when it was created.
+    let may_add_revocations = spec.is_mutating && !spec.only_removes();
+
     // Only the tenant's own admins have the reserve for removing access. Otherwise, a misused token
     // could exhaust it.
     let is_subordinate = matches!(&user.scope, Scope::Group(group) if group.customer.is_some());
     let has_reserve = user.role == UserRole::Admin && !is_subordinate;
     let spec = &spec.with_reserve_if(has_reserve);
     account.set_permit(state.quotas.admit(tenant, spec).await?);
-    if spec.is_mutating {
+    if may_add_revocations {
         check_revocation_quota(state, tenant, spec).await?;
     }
     Ok(())
@@ -185,15 +188,9 @@ async fn check_revocation_quota(
     } else {
         limit
     };
-    // Some changes, such as terminating a session, work without the store. Those that revoke will
-    // report its error.
-    let used = state
-        .context
-        .store
-        .usage()
-        .measure(tenant, quota)
-        .await
-        .unwrap_or(0);
+    // Some changes work without the store. Those that revoke will report its error.
+    let store = state.context.store.charged_to(tenant);
+    let used = store.usage().measure(tenant, quota).await.unwrap_or(0);
     if used < allowed {
         Ok(())
     } else {

@@ -294,6 +294,12 @@ impl MethodSpec {
         (!self.is_mutating || self.removes_access) && !gives_access
     }
 
+    /// Whether the method only removes what exists. Unlike a rotation or a lock, that cannot be
+    /// repeated without end.
+    pub(crate) fn only_removes(&self) -> bool {
+        self.removes_access && !self.method.ends_with("/Rotate") && self.method != "Locks/Create"
+    }
+
     /// Whether the method's effect is not a change to the store, and so has no transaction.
     pub(crate) fn acts_outside_store(&self) -> bool {
         self.concerns_sessions || self.method.ends_with("/Test")

@@ -150,21 +150,21 @@ impl Control {
         }
     }
 
-    /// Gives this gateway every change that a peer gateway has committed before the call, in any
-    /// group.
+    /// Gives this gateway every change that a peer gateway has committed before the call, in the
+    /// groups that are `wanted`.
     ///
     /// # Errors
     ///
     /// Fails if the store is unavailable. A group that cannot be read is skipped, and its
     /// controller reports that.
-    pub async fn refresh_all(&self) -> Result<(), StoreError> {
+    pub async fn refresh_groups(&self, wanted: impl Fn(GroupId) -> bool) -> Result<(), StoreError> {
         if !self.services.store.is_shared() {
             return Ok(());
         }
         self.services.store.changes().poll().await?;
         self.apply_changes().await?;
         let stale: Vec<_> = self.services.stale.lock().keys().copied().collect();
-        for group in stale {
+        for group in stale.into_iter().filter(|group| wanted(*group)) {
             match self.group(group).refresh().await {
                 Ok(_) | Err(StoreError::Corrupt { .. }) => {}
                 Err(error) => return Err(error),

@@ -26,11 +26,14 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rustls::ClientConfig;
-use tokio::sync::{Semaphore, SemaphorePermit, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tonic::transport::Channel;
-use warren_core::id::{GatewayId, Tenant};
+use warren_core::{
+    id::{GatewayId, Tenant},
+    limits::weak_map::WeakMap,
+};
 use warren_net::keyed_limiter::KeyedLimiter;
 use warren_store::{Store, StoreState};
 use warren_tunnel::{Bundles, Config, Liveness, TunnelHandle, TunnelStatus};
@@ -86,8 +89,8 @@ struct PeerGatewaysInner {
     enabled: AtomicBool,
     /// Whether this gateway has been told to stop, even if it still accepts sessions.
     is_shutting_down: AtomicBool,
-    /// Limits concurrent API requests that fan out to all peers.
-    fanout: FanoutLimit,
+    /// Limits the API requests that fan out to all peers. Users with global scope share one limit.
+    fanouts: Mutex<WeakMap<Option<Tenant>, Semaphore>>,
     /// Shared with the store.
     store_state: watch::Sender<StoreState>,
     /// Whether that has happened since the last decision on the store state.
@@ -95,17 +98,9 @@ struct PeerGatewaysInner {
     timeouts: PeeringTimeouts,
 }
 
-/// Maximum number of concurrent fan-out requests. Each may fetch a long list from every peer.
+/// Maximum number of concurrent fan-out requests of one tenant. Each may fetch a long list from
+/// every peer.
 const MAX_FANOUTS: usize = 4;
-
-#[derive(Debug)]
-struct FanoutLimit(Semaphore);
-
-impl Default for FanoutLimit {
-    fn default() -> Self {
-        Self(Semaphore::new(MAX_FANOUTS))
-    }
-}
 
 /// A peer gateway and the tunnel to it.
 #[derive(Debug, Clone)]
@@ -269,9 +264,17 @@ impl PeerGateways {
         limits.entry(gateway).or_default().clone()
     }
 
-    /// Waits for a permit to send a request to all peers at once.
-    pub async fn acquire_fanout_permit(&self) -> Option<SemaphorePermit<'_>> {
-        self.inner.fanout.0.acquire().await.ok()
+    /// Waits for a permit to send a request of `tenant` to all peers at once.
+    pub async fn acquire_fanout_permit(
+        &self,
+        tenant: Option<Tenant>,
+    ) -> Option<OwnedSemaphorePermit> {
+        let permits = self
+            .inner
+            .fanouts
+            .lock()
+            .get_or_insert(tenant, Semaphore::new(MAX_FANOUTS));
+        permits.acquire_owned().await.ok()
     }
 
     /// Stops offering this gateway as a successor, and returns whether a peer agrees to be its

@@ -40,6 +40,7 @@ mod row;
 mod sqlite;
 mod statement;
 mod transaction;
+mod turns;
 pub(crate) mod work_counter;
 mod write_lock;
 
@@ -53,6 +54,7 @@ use quota_check::TenantAccount;
 pub(crate) use row::{DbRow, map_unique_violation, not_found};
 pub(crate) use statement::{SqlExecutor, SqlValue, Statement, sql};
 pub(crate) use transaction::Transaction;
+use turns::{Lane, Turn, Turns};
 use work_counter::WorkCounter;
 pub(crate) use write_lock::{Owner, WriteLock};
 
@@ -75,6 +77,7 @@ const POSTGRES_UNIX_TIME: &str = "CAST(extract(epoch FROM now()) AS BIGINT)";
 #[derive(Debug, Clone)]
 pub(crate) struct Database {
     pool: DatabasePool,
+    turns: Arc<Turns>,
     /// What the last probe has found. Statements that cannot succeed fail at once, and do not wait
     /// for a timeout.
     pub(crate) health: watch::Sender<StoreHealth>,
@@ -130,6 +133,7 @@ impl Database {
     fn with_pool(pool: DatabasePool) -> Self {
         Self {
             pool,
+            turns: Arc::default(),
             health: watch::Sender::default(),
             journal: RevocationJournal::default(),
             audit_file: Arc::default(),
@@ -237,11 +241,20 @@ impl Database {
         &self,
         operation: &'static str,
     ) -> BoxFuture<'_, Result<ConnectionGuard>> {
-        self.acquire_with_permit(operation, None)
+        Box::pin(async move {
+            let turn = self.take_turn(operation, Lane::Read).await?;
+            self.acquire_with_permits(operation, turn, None).await
+        })
     }
 
     fn acquire_for_write(&self, operation: &'static str) -> BoxFuture<'_, Result<ConnectionGuard>> {
         Box::pin(async move {
+            let lane = match self.context.removes_access {
+                true => Lane::Removal,
+                false => Lane::Write,
+            };
+            let turn = self.take_turn(operation, lane).await?;
+
             let permit = match &self.pool {
                 _ if *self.health.borrow() == StoreHealth::Stalled => {
                     Err(sqlx::Error::Io(io::Error::other("commits are stalled")))
@@ -252,13 +265,24 @@ impl Database {
                 _ => Ok(None),
             };
             let permit = permit.map_err(|error| classify_error(operation, error))?;
-            self.acquire_with_permit(operation, permit).await
+            self.acquire_with_permits(operation, turn, permit).await
         })
     }
 
-    fn acquire_with_permit(
+    /// Waits for the turn of the request's tenant, if it has one.
+    async fn take_turn(&self, operation: &'static str, lane: Lane) -> Result<Option<Turn>> {
+        let Some(tenant) = self.context.tenant() else {
+            return Ok(None);
+        };
+        let turn = self.turns.take(tenant, lane).await;
+        turn.map(Some)
+            .map_err(|error| classify_error(operation, error))
+    }
+
+    fn acquire_with_permits(
         &self,
         operation: &'static str,
+        turn: Option<Turn>,
         write_permit: Option<OwnedSemaphorePermit>,
     ) -> BoxFuture<'_, Result<ConnectionGuard>> {
         Box::pin(async move {
@@ -278,6 +302,7 @@ impl Database {
             let connection = acquired.map_err(|error| classify_error(operation, error))?;
             Ok(ConnectionGuard::new(
                 connection,
+                turn,
                 write_permit,
                 self.work.clone(),
             ))

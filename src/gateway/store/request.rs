@@ -23,6 +23,7 @@ pub(crate) struct RequestContext {
     pub(crate) audit: Option<AuditRecorder>,
     pub(crate) account: Option<TenantAccount>,
     pub(crate) idempotency: Option<IdempotencyClaim>,
+    pub(crate) removes_access: bool,
 }
 
 impl RequestContext {
@@ -64,11 +65,18 @@ impl Store {
         self.with_context(|context| context.audit = Some(recorder.clone()))
     }
 
-    /// Returns a handle that acts for `tenant`. The revocations that it records count toward that
-    /// tenant's quota, and its transactions keep the limits of `UsageRepository::enforce`.
+    /// Returns a handle that acts for `tenant`. It takes turns at the database with other tenants,
+    /// the revocations that it records count toward that tenant's quota, and
+    /// its transactions keep the limits of `UsageRepository::enforce`.
     #[must_use]
     pub fn charged_to(&self, tenant: Tenant) -> Self {
         self.with_context(|context| context.account = Some(TenantAccount::new(tenant)))
+    }
+
+    /// Returns a handle whose writes do not wait in line behind the tenant's others.
+    #[must_use]
+    pub fn removing_access(&self) -> Self {
+        self.with_context(|context| context.removes_access = true)
     }
 
     /// Returns a handle whose first audited change also claims an idempotency key, or else fails

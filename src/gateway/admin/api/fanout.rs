@@ -146,8 +146,13 @@ impl ScopedApi {
         mut on_response: impl FnMut(GatewayId, A),
     ) -> PeerFailures {
         let timeouts = &self.context.timeouts;
-        let Ok(_permit) =
-            timeout(timeouts.fanout, self.context.peers.acquire_fanout_permit()).await
+        let Ok(_permit) = timeout(
+            timeouts.fanout,
+            self.context
+                .peers
+                .acquire_fanout_permit(self.user.scope.tenant()),
+        )
+        .await
         else {
             return peers
                 .into_iter()

@@ -82,7 +82,11 @@ async fn create_lock(api: ScopedApi, request: CreateLockRequest) -> Result<Lock,
     let lock = match existing {
         Some(lock) => lock,
         None => {
-            api.check_quota(Quota::Locks, 1).await?;
+            // Other locks must not keep anyone from closing a whole group. The quota on groups bounds these.
+            if !matches!(target, LockTarget::Customer(_) | LockTarget::Group(_)) {
+                api.check_quota(Quota::Locks, 1).await?;
+            }
+
             let (customer, group) = scope_ids(Some(&scope));
             let lock = LockRecord {
                 id: LockId::from_random(rand::random()),

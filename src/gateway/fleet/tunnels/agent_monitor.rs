@@ -53,6 +53,9 @@ type LocalAgents = BTreeMap<AgentId, Arc<AgentTunnel>>;
 /// The records of one group. They are boxed, because even a map of one allocates room for eleven.
 type GroupAgents = BTreeMap<AgentId, Arc<AgentRecord>>;
 
+/// Maximum number of agents of one tenant that are removed in one tick. Each is a transaction.
+const SWEEPS_PER_TENANT: usize = 8;
+
 /// The background task. Every gateway runs one.
 #[derive(Debug)]
 pub struct AgentMonitor {
@@ -470,17 +473,39 @@ impl AgentMonitor {
                 gone.extend(self.find_gone(*group, agents, &candidates, local));
             }
         }
+
+        let mut attempts = BTreeMap::<_, usize>::new();
         for (agent, reason) in gone {
+            let attempts = attempts
+                .entry(self.registry.directory().tenant(agent.group))
+                .or_default();
+            if *attempts >= SWEEPS_PER_TENANT {
+                continue;
+            }
+            *attempts += 1;
+
             let id = agent.id;
             let revoke = |store: Store| async move {
                 store.agents().revoke_automatically(id, true, now_s()).await
             };
             let detail = format!("removed an ephemeral agent that {reason}");
-            self.tracker
+            match self
+                .tracker
                 .record(IdentityEvent::Swept, agent.subject(), &detail, revoke)
-                .await?;
-            self.registry
-                .disconnect_agent(agent.group, agent.id, CloseReason::Revoked);
+                .await
+            {
+                Ok(_) => {
+                    _ = self
+                        .registry
+                        .disconnect_agent(agent.group, id, CloseReason::Revoked)
+                }
+                // The tenant's lock may be taken, which says nothing about any other. An outage of
+                // the store ends the next tick early.
+                Err(error) => {
+                    debug!(agent = %id, error = &error as &dyn Error, "failed to remove an ephemeral agent, retrying");
+                    *attempts = SWEEPS_PER_TENANT;
+                }
+            }
         }
         Ok(())
     }

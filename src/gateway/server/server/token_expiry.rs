@@ -1,6 +1,6 @@
 //! Warns of long-lived tokens that are in use and about to expire.
 
-use std::error::Error;
+use std::{collections::BTreeMap, error::Error};
 
 use tokio::time::sleep;
 use tracing::debug;
@@ -15,6 +15,8 @@ use super::GatewayComponents;
 /// Maximum number of tokens in the metrics, and in the condition. The first to expire are kept.
 const MAX_EXPORTED: usize = 1_000;
 const MAX_NAMED: usize = 4;
+/// Maximum number of one tenant's tokens in the metrics, so that it cannot crowd out another's.
+const MAX_PER_TENANT: usize = MAX_EXPORTED / 20;
 
 /// Keeps the list of expiring tokens and their condition up to date. Runs until aborted.
 pub(super) async fn watch(components: GatewayComponents) {
@@ -36,6 +38,12 @@ pub(super) async fn watch(components: GatewayComponents) {
             .read(|records| records.expiring_tokens(now_s()));
         tokens.extend_from_slice(&registration_tokens);
         tokens.sort_by_key(|token| (!token.is_in_use, token.expires_s));
+        let mut counts = BTreeMap::<_, usize>::new();
+        tokens.retain(|token| {
+            let count = counts.entry(token.tenant).or_default();
+            *count += 1;
+            token.tenant.is_none() || *count <= MAX_PER_TENANT
+        });
         tokens.truncate(MAX_EXPORTED);
 
         let conditions = health.gateway_conditions();

@@ -7,7 +7,7 @@ use sqlx::{AssertSqlSafe, Sqlite, pool::PoolConnection};
 use tokio::{sync::OwnedSemaphorePermit, time::timeout};
 
 use super::{
-    DbRow, RESPONSE_TIMEOUT, Statement, classify_error, postgres, work_counter::WorkCounter,
+    DbRow, RESPONSE_TIMEOUT, Statement, Turn, classify_error, postgres, work_counter::WorkCounter,
 };
 use crate::Result;
 
@@ -29,6 +29,7 @@ pub(super) enum AnyConnection {
 #[derive(Debug)]
 pub(crate) struct ConnectionGuard {
     connection: Option<AnyConnection>,
+    _turn: Option<Turn>,
     _write_permit: Option<OwnedSemaphorePermit>,
     in_flight: bool,
     pub(super) in_transaction: bool,
@@ -39,11 +40,13 @@ pub(crate) struct ConnectionGuard {
 impl ConnectionGuard {
     pub(super) const fn new(
         connection: AnyConnection,
+        turn: Option<Turn>,
         write_permit: Option<OwnedSemaphorePermit>,
         work: WorkCounter,
     ) -> Self {
         Self {
             connection: Some(connection),
+            _turn: turn,
             _write_permit: write_permit,
             in_flight: false,
             in_transaction: false,

@@ -123,8 +123,8 @@ impl Transaction {
         self.audit_entries.extend(entries);
     }
 
-    pub(crate) fn add_to_journal_on_commit(&mut self, revocation: Revocation) {
-        self.revocations.push(revocation);
+    pub(crate) fn add_to_journal_on_commit(&mut self, revocations: Vec<Revocation>) {
+        self.revocations.extend(revocations);
     }
 
     pub(crate) const fn context(&self) -> &RequestContext {
@@ -162,6 +162,11 @@ impl Transaction {
     /// See [`Database::unix_time_sql`].
     pub(crate) const fn unix_time_sql(&self) -> &'static str {
         self.database.unix_time_sql()
+    }
+
+    /// See [`Database::rows_sql`].
+    pub(crate) fn rows_sql(&self, parameter: &str, columns: &[&str]) -> String {
+        self.database.rows_sql(parameter, columns)
     }
 
     async fn finish(mut self, command: &'static str) -> Result<()> {

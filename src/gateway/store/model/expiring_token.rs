@@ -1,5 +1,7 @@
 //! Long-lived tokens that are about to expire.
 
+use warren_core::id::Tenant;
+
 const DAY_S: u64 = 86_400;
 /// The longest time by which a warning precedes the expiry.
 pub(crate) const MAX_NOTICE_S: u64 = 30 * DAY_S;
@@ -8,6 +10,8 @@ pub(crate) const MAX_NOTICE_S: u64 = 30 * DAY_S;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExpiringToken {
     pub kind: TokenKind,
+    /// `None` for global scope.
+    pub tenant: Option<Tenant>,
     /// The name of the caller or user with its scope, or the ID of a registration token.
     pub name: String,
     /// In Unix seconds.

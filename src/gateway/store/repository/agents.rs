@@ -268,8 +268,12 @@ impl Store {
 
 /// The record does not expire with the agent's certificate, because an expired one can still be
 /// renewed.
-pub(super) async fn record_revocation(tx: &mut Transaction, id: AgentId) -> Result<()> {
-    revocations::record(tx, [Revocation::new(Credential::Agent(id), None, now_ms())]).await
+pub(super) fn revocation_of(id: AgentId) -> Revocation {
+    Revocation::new(Credential::Agent(id), None, now_ms())
+}
+
+async fn record_revocation(tx: &mut Transaction, id: AgentId) -> Result<()> {
+    revocations::record(tx, [revocation_of(id)]).await
 }
 
 /// Like [`mark_revoked`], but also changes an agent that was swept, which could enroll again by

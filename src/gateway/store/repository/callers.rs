@@ -182,11 +182,19 @@ pub(super) async fn delete_in_scope(tx: &mut Transaction, scope_id: &str) -> Res
         .bind(scope_id)
         .fetch_all(&mut *tx, caller_from_row)
         .await?;
+
+    let mut revoked = Vec::new();
     for caller in &callers {
-        revocations::record(tx, Revocation::of_caller(caller, None, now_ms())).await?;
-        delete_row(tx, caller.id).await?;
+        revoked.extend(Revocation::of_caller(caller, None, now_ms()));
     }
-    Ok(())
+    revocations::record(tx, revoked).await?;
+
+    dedicated_ports::release_in_scope(tx, scope_id).await?;
+    let delete = sql(
+        op,
+        "DELETE FROM callers WHERE customer = $1 OR group_id = $1",
+    );
+    delete.bind(scope_id).execute(tx).await.map(drop)
 }
 
 /// Deletes a caller without recording a revocation. Returns the released ports, or `None` if it

@@ -13,10 +13,7 @@ use warren_core::{
     id::{GroupId, Name},
 };
 
-use super::{
-    GroupStateRepository, dedicated_ports, listeners, resource_history, resource_metadata,
-    revocations,
-};
+use super::{GroupStateRepository, dedicated_ports, listeners, revocations};
 use crate::{
     AuditRecord, Keys, Result, StoreError,
     db::{DbRow, Owner, Statement, Transaction, WriteLock, not_found, sql},
@@ -220,16 +217,16 @@ impl GroupStateRepository<'_> {
         }
         write_entries(&mut tx, group, base, next).await?;
         // A later resource of the same name must inherit no metadata, history or ports.
+        let mut deleted = Vec::new();
         for setting in next.changed_settings(base) {
-            if let Setting::Resource(name, None) = &setting {
-                resource_metadata::delete(&mut tx, group, name).await?;
-                resource_history::delete(&mut tx, group, name).await?;
+            if let Setting::Resource(name, None) = setting {
+                deleted.push(name);
             }
         }
-        let mut has_released_ports = false;
-        for name in &removed {
-            has_released_ports |= dedicated_ports::release_resource(&mut tx, group, name).await?;
-        }
+        delete_resource_rows(&mut tx, group, &deleted).await?;
+        let has_released_ports =
+            dedicated_ports::release_resources(&mut tx, group, &removed).await?;
+
         revocations::retire_replaced_secrets(&mut tx, base, next).await?;
         append_history(&mut tx, head, base, next).await?;
         tx.audit_on_commit(audit);
@@ -388,23 +385,58 @@ async fn write_entries(
     base: &SignedConfig,
     next: &SignedConfig,
 ) -> Result<()> {
-    for entry in next.changes_from(base) {
-        let upsert = "INSERT INTO config_entries (group_id, key, revision, entry) VALUES ($1, $2, $3, $4) \
-                      ON CONFLICT (group_id, key) DO UPDATE SET revision = excluded.revision, entry = excluded.entry";
-        let key = entry.setting.key().to_string();
-        sql(COMMIT, upsert)
-            .bind(group)
-            .bind(key)
-            .bind(entry.revision)
-            .bind(entry.to_string())
-            .execute(&mut *tx)
-            .await?;
-    }
-    for entry in next.pruned_from(base) {
-        let delete = "DELETE FROM config_entries WHERE group_id = $1 AND key = $2";
+    let changed = next.changes_from(base);
+    let changed = changed.map(|entry| {
+        (
+            entry.setting.key().to_string(),
+            entry.revision,
+            entry.to_string(),
+        )
+    });
+    let upsert = format!(
+        "INSERT INTO config_entries (group_id, key, revision, entry) SELECT $1, r.key, r.revision, r.entry FROM {} r \
+         WHERE true ON CONFLICT (group_id, key) DO UPDATE SET revision = excluded.revision, entry = excluded.entry",
+        tx.rows_sql("$2", &["key", "revision BIGINT", "entry"])
+    );
+    sql(COMMIT, upsert)
+        .bind(group)
+        .bind_rows(changed)
+        .execute(&mut *tx)
+        .await?;
+
+    let pruned: Vec<_> = next
+        .pruned_from(base)
+        .map(|entry| [entry.setting.key().to_string()])
+        .collect();
+    if !pruned.is_empty() {
+        let keys = tx.rows_sql("$2", &["key"]);
+        let delete = format!("DELETE FROM config_entries WHERE group_id = $1 AND key IN {keys}");
         sql(COMMIT, delete)
             .bind(group)
-            .bind(entry.setting.key().to_string())
+            .bind_rows(pruned)
+            .execute(tx)
+            .await?;
+    }
+    Ok(())
+}
+
+/// Deletes the metadata and the history of resources.
+async fn delete_resource_rows(
+    tx: &mut Transaction,
+    group: GroupId,
+    resources: &[Name],
+) -> Result<()> {
+    if resources.is_empty() {
+        return Ok(());
+    }
+
+    let names = tx.rows_sql("$2", &["name"]);
+    for table in ["resource_metadata", "resource_history"] {
+        let delete = format!("DELETE FROM {table} WHERE group_id = $1 AND resource IN {names}");
+        let rows = resources.iter().map(|name| [name]);
+        sql(COMMIT, delete)
+            .bind(group)
+            .bind_rows(rows)
             .execute(&mut *tx)
             .await?;
     }

@@ -187,10 +187,14 @@ impl GroupRepository<'_> {
         .bind(id)
         .fetch_all(&mut tx, |row| row.parse("id"))
         .await?;
-        for &agent in &agents {
-            agents::mark_revoked(&mut tx, agent, now_s).await?;
-            agents::record_revocation(&mut tx, agent).await?;
-        }
+        let revoke = sql(
+            op,
+            "UPDATE agents SET revoked_s = $1 WHERE group_id = $2 AND revoked_s IS NULL",
+        );
+        revoke.bind(now_s).bind(id).execute(&mut tx).await?;
+        let revoked = agents.iter().map(|agent| agents::revocation_of(*agent));
+        revocations::record(&mut tx, Vec::from_iter(revoked)).await?;
+
         registration_tokens::record_all_revoked(&mut tx, id).await?;
         replace_service_accounts(&mut tx, id, &[]).await?;
         sql(

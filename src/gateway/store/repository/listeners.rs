@@ -1,6 +1,8 @@
 //! The current or last use of each resource's listen address. Dedicated ports are in the same
 //! table.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use warren_core::{
     config::{ListenAddress, ResourceType},
     group::signed_config::{Setting, SignedConfig},
@@ -64,45 +66,63 @@ pub(super) async fn apply_change(
             _ => None,
         });
     let changed: Vec<_> = changed.collect();
+
     // Resources may swap their addresses.
-    for name in changed.iter().filter(|name| endpoint(base, name).is_some()) {
-        retire(tx, "AND resource = $2")
+    let retired = changed.iter().filter(|name| endpoint(base, name).is_some());
+    let retired: Vec<_> = retired.map(|name| [name]).collect();
+    if !retired.is_empty() {
+        let condition = format!("AND resource IN {}", tx.rows_sql("$2", &["name"]));
+        retire(tx, &condition)
             .bind(group)
-            .bind(name)
+            .bind_rows(retired)
             .execute(&mut *tx)
             .await?;
     }
-    let mut taken = Vec::new();
-    for name in &changed {
-        let Some((address, resource_type)) = endpoint(next, name) else {
-            continue;
-        };
-        // The row keeps its version, so that a gateway that missed the release of a dedicated port
-        // still sees it.
-        let claim = format!(
-            "INSERT INTO ports (port, host, group_id, resource, type, tenant) \
-             VALUES ($1, $2, $3, $4, $5, coalesce((SELECT customer FROM groups WHERE id = $3), $3)) \
-             ON CONFLICT (port, host) DO UPDATE SET group_id = $3, resource = $4, type = $5, \
-             tenant = excluded.tenant, released_s = NULL WHERE ports.released_s IS NOT NULL \
-             AND (ports.type IS NOT NULL OR ports.released_s <= {} - {})",
-            tx.unix_time_sql(),
-            longest_quarantine(tx, &MIN_REUSE_DELAY_S.to_string())
-        );
-        let host = address
-            .host
-            .map(|host| host.to_string())
-            .unwrap_or_default();
-        let claim = sql(MOVE, claim)
-            .bind(address.port)
-            .bind(host)
-            .bind(group)
-            .bind(name)
-            .bind(resource_type.as_str());
-        if claim.execute(&mut *tx).await? == 0 {
-            taken.push(name.clone());
+
+    // Two transactions that claim the same ports in different orders would deadlock. Of two
+    // resources with one address, the first gets it.
+    let mut wanted = BTreeMap::new();
+    let mut unclaimed = BTreeSet::new();
+    for name in changed {
+        if let Some((address, resource_type)) = endpoint(next, &name) {
+            let host = address
+                .host
+                .map(|host| host.to_string())
+                .unwrap_or_default();
+            wanted
+                .entry((address.port, host))
+                .or_insert_with(|| (name.clone(), resource_type));
+            unclaimed.insert(name);
         }
     }
-    Ok(taken)
+    if wanted.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    // A row keeps its version, so that a gateway that missed the release of a dedicated port still
+    // sees it.
+    let claim = format!(
+        "INSERT INTO ports (port, host, resource, type, group_id, tenant) \
+         SELECT r.*, $1, coalesce((SELECT customer FROM groups WHERE id = $1), $1) FROM {} r WHERE true \
+         ON CONFLICT (port, host) DO UPDATE SET group_id = $1, resource = excluded.resource, type = excluded.type, \
+         tenant = excluded.tenant, released_s = NULL WHERE ports.released_s IS NOT NULL \
+         AND (ports.type IS NOT NULL OR ports.released_s <= {} - {}) RETURNING resource",
+        tx.rows_sql("$2", &["port BIGINT", "host", "resource", "kind"]),
+        tx.unix_time_sql(),
+        longest_quarantine(tx, &MIN_REUSE_DELAY_S.to_string())
+    );
+    let rows = wanted
+        .iter()
+        .map(|((port, host), (name, kind))| (port, host, name, kind.as_str()));
+    for row in sql(MOVE, claim)
+        .bind(group)
+        .bind_rows(rows)
+        .fetch_rows(tx)
+        .await?
+    {
+        unclaimed.remove(&row.parse::<Name>("resource")?);
+    }
+    Ok(unclaimed.into_iter().collect())
 }
 
 pub(super) async fn retire_group(tx: &mut Transaction, group: GroupId) -> Result<()> {

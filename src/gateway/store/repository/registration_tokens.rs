@@ -16,7 +16,8 @@ impl TokenRepository<'_> {
     /// Lists the tokens that are due for rotation while ephemeral agents depend on them. Such an
     /// agent enrolls again each time that it starts.
     pub async fn list_expiring(self, now_s: u64) -> Result<Vec<ExpiringToken>> {
-        let text = "SELECT t.id, t.created_s, t.expires_s FROM tokens t JOIN groups g ON g.id = t.group_id \
+        let text = "SELECT t.id, t.created_s, t.expires_s, coalesce(g.customer, g.id) AS tenant \
+            FROM tokens t JOIN groups g ON g.id = t.group_id \
             WHERE t.ephemeral = 1 AND t.revoked_s IS NULL AND t.generation = g.generation AND t.expires_s <= $1 \
             AND EXISTS (SELECT 1 FROM agents a WHERE a.token = t.id AND a.revoked_s IS NULL)";
         let query = sql("list expiring registration tokens", text).bind(now_s + MAX_NOTICE_S);
@@ -27,6 +28,7 @@ impl TokenRepository<'_> {
             if is_due_for_rotation(row.number("created_s")?, expires_s, now_s) {
                 expiring.push(ExpiringToken {
                     kind: TokenKind::Registration,
+                    tenant: Some(row.parse("tenant")?),
                     name: row.text("id")?,
                     expires_s,
                     is_in_use: true,

@@ -10,7 +10,7 @@ use warren_core::{
 use super::ResourceHistoryRepository;
 use crate::{
     Keys, Result,
-    db::{DbRow, Transaction, sql},
+    db::{DbRow, sql},
 };
 
 /// Maximum number of records in one statement.
@@ -68,15 +68,6 @@ impl ResourceHistoryRepository<'_> {
         }
         Ok(())
     }
-}
-
-pub(super) async fn delete(tx: &mut Transaction, group: GroupId, resource: &Name) -> Result<()> {
-    let delete = sql(
-        "delete the history of a resource",
-        "DELETE FROM resource_history WHERE group_id = $1 AND resource = $2",
-    );
-    delete.bind(group).bind(resource).execute(tx).await?;
-    Ok(())
 }
 
 fn record_from_row(row: &DbRow) -> Result<(GroupId, Name, ResourceHistory)> {

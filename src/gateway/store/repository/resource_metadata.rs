@@ -113,7 +113,7 @@ impl ResourceMetadataRepository<'_> {
     }
 }
 
-pub(super) async fn delete(tx: &mut Transaction, group: GroupId, resource: &Name) -> Result<()> {
+async fn delete(tx: &mut Transaction, group: GroupId, resource: &Name) -> Result<()> {
     let delete = sql(
         "delete resource metadata",
         "DELETE FROM resource_metadata WHERE group_id = $1 AND resource = $2",

@@ -70,7 +70,11 @@ impl<'a> RevocationRepository<'a> {
             .await?;
         let mut reapplied = ReappliedRevocations::default();
         for revocation in &missing {
-            if insert_row(&tx, revocation).execute(&mut tx).await? > 0 {
+            if insert_rows(&tx, std::slice::from_ref(revocation))
+                .execute(&mut tx)
+                .await?
+                > 0
+            {
                 reapplied.count += 1;
                 reapplied
                     .changes
@@ -115,16 +119,17 @@ pub(super) async fn retire_replaced_secrets(
     base: &SignedConfig,
     next: &SignedConfig,
 ) -> Result<()> {
+    let mut retired = Vec::new();
     for setting in next.changed_settings(base) {
         if let Setting::Secret(_, new) = &setting
             && let Setting::Secret(_, Some(old)) = base.setting(&setting.key())
             && new.as_ref().is_none_or(|new| new.text != old.text)
         {
             let credential = Credential::SealedSecret(hash_secret(&old.text));
-            record(tx, [Revocation::new(credential, None, 0)]).await?;
+            retired.push(Revocation::new(credential, None, 0));
         }
     }
-    Ok(())
+    record(tx, retired).await
 }
 
 /// Records revocations that the rest of the transaction carries out. The commit adds them to the
@@ -133,9 +138,10 @@ pub(super) async fn record(
     tx: &mut Transaction,
     revocations: impl IntoIterator<Item = Revocation, IntoIter: Send>,
 ) -> Result<()> {
-    for revocation in revocations {
-        insert_row(tx, &revocation).execute(&mut *tx).await?;
-        tx.add_to_journal_on_commit(revocation);
+    let revocations = Vec::from_iter(revocations);
+    if !revocations.is_empty() {
+        insert_rows(tx, &revocations).execute(&mut *tx).await?;
+        tx.add_to_journal_on_commit(revocations);
     }
     Ok(())
 }
@@ -167,15 +173,32 @@ pub(super) fn unusable_hash() -> [u8; 32] {
     rand::random()
 }
 
-/// Inserts nothing if the row exists.
-pub(super) fn insert_row(tx: &Transaction, revocation: &Revocation) -> Statement {
-    let text = "INSERT INTO revoked_credentials (credential, created_ms, effective_s, expires_s, tenant) \
-                VALUES ($1, $2, $3, $4, $5) ON CONFLICT (credential, created_ms, effective_s) DO NOTHING";
+/// Skips the rows that exist.
+pub(super) fn insert_rows(tx: &Transaction, revocations: &[Revocation]) -> Statement {
+    let columns = [
+        "credential",
+        "created_ms BIGINT",
+        "effective_s BIGINT",
+        "expires_s BIGINT",
+    ];
+    let text = format!(
+        "INSERT INTO revoked_credentials (credential, created_ms, effective_s, expires_s, tenant) \
+         SELECT r.*, $2 FROM {} r WHERE true ON CONFLICT (credential, created_ms, effective_s) DO NOTHING",
+        tx.rows_sql("$1", &columns)
+    );
+
+    // A later time means "never", and does not fit the columns.
+    let clamp = |time: u64| time.min(i64::MAX.unsigned_abs());
+    let rows = revocations.iter().map(|it| {
+        (
+            it.credential.to_string(),
+            it.created_ms,
+            clamp(it.effective_s),
+            it.expires_s.map(clamp),
+        )
+    });
     sql("record a revocation", text)
-        .bind(revocation.credential.to_string())
-        .bind(revocation.created_ms)
-        .bind(revocation.effective_s)
-        .bind(revocation.expires_s)
+        .bind_rows(rows)
         .bind_optional(tx.context().tenant())
 }
 

@@ -122,16 +122,18 @@ impl Records {
                 continue;
             }
 
-            let (kind, name, has_port) = match owner {
+            let (kind, name, scope, has_port) = match owner {
                 TokenOwner::Caller(caller) => (
                     TokenKind::Caller,
                     caller.label(),
+                    &caller.scope,
                     caller.dedicated_port.is_some(),
                 ),
-                TokenOwner::User(user) => (TokenKind::User, user.label(), false),
+                TokenOwner::User(user) => (TokenKind::User, user.label(), &user.scope, false),
             };
             expiring.push(ExpiringToken {
                 kind,
+                tenant: scope.tenant(),
                 name,
                 expires_s,
                 // The clients of a dedicated port need not present the token, but expire with it.

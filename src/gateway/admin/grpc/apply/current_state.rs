@@ -63,7 +63,11 @@ pub(super) async fn load_current_state(
 
     let mut objects = BTreeSet::from_iter(owned);
     // The groups' configs are read from this gateway's copy below.
-    api.context.control.refresh_all().await?;
+    let ids: BTreeSet<_> = groups.iter().map(|group| group.id).collect();
+    api.context
+        .control
+        .refresh_groups(|group| ids.contains(&group))
+        .await?;
     let occupied = find_occupied(api, document, &customers, &groups, &objects).await?;
     objects.extend(customers.iter().map(|it| it.id.to_string()));
     objects.extend(groups.iter().map(|it| it.id.to_string()));

@@ -26,7 +26,12 @@ pub(super) async fn list_resources(
     let filter = MetadataFilter::parse(&request.search, &request.external_id, &request.labels)?;
     let mut owner = api.find_customer_scope(&request.customer).await?;
     if request.group.is_empty() {
-        api.context.control.refresh_all().await?;
+        let directory = api.context.registry.directory();
+        let is_listed = |group| {
+            let customer = directory.customer(group);
+            owner.covers_group(group, customer) && api.user.scope.covers_group(group, customer)
+        };
+        api.context.control.refresh_groups(is_listed).await?;
     } else {
         let group = api.find_group(&request.group).await?;
         if !owner.contains_group(&group) {

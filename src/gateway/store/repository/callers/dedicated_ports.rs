@@ -96,11 +96,10 @@ impl DedicatedPortRepository<'_> {
             .await?;
         let release_ports = release(&tx, "caller = $1").bind(id);
         tx.defer(release_ports);
-        for revocation in Revocation::of_caller(&caller, None, now_ms()) {
-            let record = revocations::insert_row(&tx, &revocation);
-            tx.defer(record);
-            tx.add_to_journal_on_commit(revocation);
-        }
+        let revoked = Vec::from_iter(Revocation::of_caller(&caller, None, now_ms()));
+        let record = revocations::insert_rows(&tx, &revoked);
+        tx.defer(record);
+        tx.add_to_journal_on_commit(revoked);
         tx.commit().await
     }
 
@@ -272,31 +271,51 @@ pub(crate) async fn release_group(tx: &mut Transaction, group: GroupId) -> Resul
     statement.fetch_rows(tx).await.map(drop)
 }
 
-/// Releases the ports that lead to a resource. Returns whether there were any.
-pub(crate) async fn release_resource(
+/// Releases the ports that lead to these resources. Returns whether there were any.
+pub(crate) async fn release_resources(
     tx: &mut Transaction,
     group: GroupId,
-    resource: &Name,
+    resources: &[Name],
 ) -> Result<bool> {
-    let statement = release(tx, "caller IS NOT NULL AND group_id = $1 AND resource = $2");
+    if resources.is_empty() {
+        return Ok(false);
+    }
+
+    let rows: Vec<_> = resources.iter().map(|name| [name]).collect();
+    let of_resources = format!(
+        "group_id = $1 AND resource IN {}",
+        tx.rows_sql("$2", &["name"])
+    );
+    let statement = release(tx, &format!("caller IS NOT NULL AND {of_resources}"));
     let released = statement
         .bind(group)
-        .bind(resource)
+        .bind_rows(&rows)
         .fetch_rows(&mut *tx)
         .await?;
+
     // A resource gets its own ports back during their quarantine. A later one of the same name must
     // not.
     let disown = format!(
-        "UPDATE ports SET group_id = $3, version = {} WHERE group_id = $1 AND resource = $2 AND type IS NULL",
+        "UPDATE ports SET group_id = $3, version = {} WHERE {of_resources} AND type IS NULL",
         next_version(tx)
     );
     sql("release dedicated ports", disown)
         .bind(group)
-        .bind(resource)
+        .bind_rows(&rows)
         .bind(NO_GROUP)
         .execute(tx)
         .await?;
     Ok(!released.is_empty())
+}
+
+/// Releases the ports of the callers of the customer or group with this ID.
+pub(super) async fn release_in_scope(tx: &mut Transaction, scope_id: &str) -> Result<()> {
+    let condition = "caller IN (SELECT id FROM callers WHERE customer = $1 OR group_id = $1)";
+    release(tx, condition)
+        .bind(scope_id)
+        .fetch_rows(tx)
+        .await
+        .map(drop)
 }
 
 pub(super) async fn release_all_of(
