@@ -101,10 +101,12 @@ impl Deliverer {
         for attempt in self.unsaved.drain(..) {
             self.in_flight.finish(attempt.destination, attempt.event);
         }
-        for due in deliveries
+
+        let mut all_due = deliveries
             .list_due(now_ms(), MAX_PER_WEBHOOK_AND_CUSTOMER, MAX_DUE_PER_POLL)
-            .await?
-        {
+            .await?;
+        self.in_flight.sort_by_turn(&mut all_due);
+        for due in all_due {
             // A gateway without receivers leaves their deliveries for one that has them.
             if matches!(due.destination, Destination::Receiver(_)) && context.receivers.is_empty() {
                 continue;

@@ -1,17 +1,19 @@
 //! Decides which due deliveries may start, so that slow endpoints delay only their own customer's
 //! events.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use warren_core::id::CustomerId;
 use warren_store::{Destination, DueDelivery, EventId};
 
 /// Maximum number of concurrent requests to one webhook about one customer.
 pub(crate) const MAX_PER_WEBHOOK_AND_CUSTOMER: u32 = 4;
 /// Maximum number of concurrent requests to all webhooks of one customer.
 const MAX_PER_CUSTOMER: usize = 8;
-/// Maximum number of concurrent requests to one global webhook or receiver. They do not count
-/// toward [`MAX_REQUESTS`], so customers cannot delay them.
+/// Maximum number of concurrent requests to one global webhook, and to one receiver. They do not
+/// count toward [`MAX_REQUESTS`], so customers cannot delay them.
 const MAX_PER_GLOBAL_WEBHOOK: usize = 32;
+const MAX_PER_RECEIVER: usize = 4;
 /// Maximum number of concurrent requests to the webhooks of all customers.
 const MAX_REQUESTS: usize = 256;
 /// Retries start only below this number, which leaves room for endpoints that work.
@@ -19,21 +21,44 @@ const MAX_REQUESTS_FOR_RETRY: usize = MAX_REQUESTS / 2;
 
 /// The deliveries whose attempt has started, and whose result is not saved yet.
 #[derive(Debug, Default)]
-pub(crate) struct InFlight(BTreeMap<(Destination, EventId), DueDelivery>);
+pub(crate) struct InFlight {
+    deliveries: BTreeMap<(Destination, EventId), DueDelivery>,
+    /// The number of the latest attempt about each customer that has had due deliveries ever since.
+    last_served: BTreeMap<(Destination, Option<CustomerId>), u64>,
+    attempts: u64,
+}
 
 impl InFlight {
+    /// Puts first attempts before retries, and then the customers first whose turn was longest ago.
+    /// By age alone, a new outage would wait for every other customer's backlog.
+    pub(crate) fn sort_by_turn(&mut self, due: &mut [DueDelivery]) {
+        let waiting: BTreeSet<_> = due.iter().map(lane).collect();
+        self.last_served.retain(|lane, _| waiting.contains(lane));
+        due.sort_by_cached_key(|due| (due.attempts > 0, self.last_served.get(&lane(due)).copied()));
+    }
+
     /// Returns `false` if `due` is in flight already, or a limit is reached.
     pub(crate) fn may_start(&self, due: &DueDelivery) -> bool {
-        if self.0.contains_key(&(due.destination.clone(), due.event)) {
+        if self
+            .deliveries
+            .contains_key(&(due.destination.clone(), due.event))
+        {
             return false;
         }
         let count = |matches: &dyn Fn(&DueDelivery) -> bool| {
-            self.0.values().filter(|other| matches(other)).count()
+            self.deliveries
+                .values()
+                .filter(|other| matches(other))
+                .count()
         };
         let same_lane =
             count(&|other| other.destination == due.destination && other.customer == due.customer);
         let has_room = if due.is_global {
-            count(&|other| other.destination == due.destination) < MAX_PER_GLOBAL_WEBHOOK
+            let limit = match due.destination {
+                Destination::Webhook(_) => MAX_PER_GLOBAL_WEBHOOK,
+                Destination::Receiver(_) => MAX_PER_RECEIVER,
+            };
+            count(&|other| other.destination == due.destination) < limit
         } else {
             count(&|other| !other.is_global && other.customer == due.customer) < MAX_PER_CUSTOMER
                 && count(&|other| !other.is_global)
@@ -47,12 +72,19 @@ impl InFlight {
     }
 
     pub(crate) fn start(&mut self, due: DueDelivery) {
-        self.0.insert((due.destination.clone(), due.event), due);
+        self.attempts += 1;
+        self.last_served.insert(lane(&due), self.attempts);
+        self.deliveries
+            .insert((due.destination.clone(), due.event), due);
     }
 
     pub(crate) fn finish(&mut self, destination: Destination, event: EventId) {
-        self.0.remove(&(destination, event));
+        self.deliveries.remove(&(destination, event));
     }
+}
+
+fn lane(due: &DueDelivery) -> (Destination, Option<CustomerId>) {
+    (due.destination.clone(), due.customer)
 }
 
 #[cfg(test)]
@@ -80,6 +112,22 @@ mod tests {
 
     fn start_all(in_flight: &mut InFlight, all: impl Iterator<Item = DueDelivery>) -> usize {
         all.filter(|due| try_start(in_flight, due.clone())).count()
+    }
+
+    #[test]
+    fn new_outage_goes_before_the_older_backlogs_of_other_customers() {
+        let mut in_flight = InFlight::default();
+        let backlogs =
+            |round: u64| (1..=10).map(move |customer| due(1, customer, round * 10 + customer));
+        for served in backlogs(0) {
+            in_flight.start(served);
+        }
+
+        let quiet = due(1, 99, 1_000);
+        let mut all = Vec::from_iter(backlogs(1).rev().chain([quiet]));
+        in_flight.sort_by_turn(&mut all);
+        let events: Vec<_> = all[..2].iter().map(|due| due.event).collect();
+        assert_eq!(events, [1_000, 11].map(EventId::first_at));
     }
 
     #[test]

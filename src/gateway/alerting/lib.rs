@@ -15,6 +15,7 @@ use std::error::Error;
 
 use warren_store::StoreError;
 
+mod backlog;
 mod context;
 mod deliverer;
 mod email;

@@ -9,7 +9,7 @@ use parking_lot::RwLock;
 use tokio::{
     sync::watch,
     task::yield_now,
-    time::{MissedTickBehavior, interval},
+    time::{MissedTickBehavior, interval, sleep},
 };
 use warren_core::id::{GatewayId, GroupId};
 use warren_fleet::registry::describe_local_agents;
@@ -58,11 +58,15 @@ impl Observer {
     /// Exchanges reports with the peer gateways every second, and saves the history of resources.
     /// Never returns.
     pub(crate) async fn run(&self) {
+        // One customer may have thousands of resources to save, and all events wait for the reports.
+        tokio::join!(self.exchange_reports(), self.save_history());
+    }
+
+    async fn exchange_reports(&self) {
         let mut exchange = self.context.store.is_shared().then(|| Exchange::new(self));
         let mut ticks = interval(self.context.timeouts.tick_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut has_failed = false;
-        let mut has_failed_to_save = false;
         loop {
             ticks.tick().await;
             let is_complete = match &mut exchange {
@@ -78,10 +82,16 @@ impl Observer {
                 result,
                 "store unavailable, lifecycle events paused",
             );
+        }
+    }
 
+    async fn save_history(&self) {
+        let mut has_failed = false;
+        loop {
+            sleep(self.context.timeouts.tick_interval).await;
             let health = self.context.registry.health();
             warn_once(
-                &mut has_failed_to_save,
+                &mut has_failed,
                 health.save_history(&self.context.store).await,
                 "failed to save the history of resources, retrying",
             );

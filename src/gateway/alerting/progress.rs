@@ -18,6 +18,8 @@ struct ProgressState {
     /// The first and the latest attempt to save events, unless one has succeeded since. Rounds
     /// complete between the attempts, because each failure restarts the delays of all changes.
     attempts: Option<(Instant, Instant)>,
+    /// Since when the oldest change has waited for its turn.
+    backlog_since: Option<Instant>,
 }
 
 impl Progress {
@@ -30,8 +32,10 @@ impl Progress {
         *self.0.lock() = ProgressState::default();
     }
 
-    pub(crate) fn complete_round(&self) {
-        self.0.lock().round_due = Some(Instant::now());
+    pub(crate) fn complete_round(&self, backlog_since: Option<Instant>) {
+        let mut state = self.0.lock();
+        state.round_due = Some(Instant::now());
+        state.backlog_since = backlog_since;
     }
 
     pub(crate) fn begin_save(&self) {
@@ -67,6 +71,7 @@ impl ProgressState {
         if !is_store_available {
             self.round_due = self.round_due.and(Some(now));
             self.attempts = None;
+            self.backlog_since = None;
         }
 
         // The attempts stop if the change has been undone, and then nothing is waiting.
@@ -75,6 +80,7 @@ impl ProgressState {
             .take_if(|(_, latest)| now > *latest + limit * 3);
 
         self.round_due.is_some_and(|due| now > due + limit)
+            || self.backlog_since.is_some_and(|since| now > since + limit)
             || self
                 .attempts
                 .is_some_and(|(first, latest)| latest > first + limit)
@@ -127,6 +133,7 @@ mod tests {
             let mut state = ProgressState {
                 round_due: round_due.map(at),
                 attempts: attempts.map(|(first, latest)| (at(first), at(latest))),
+                backlog_since: None,
             };
             assert_eq!(
                 state.check(is_store_available, at(300)),

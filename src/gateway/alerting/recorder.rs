@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tokio::{sync::Notify, time::Instant};
+use tokio::{
+    sync::{Notify, watch},
+    time::Instant,
+};
 use tracing::debug;
 use warren_core::{
     group::timing::Timing,
@@ -17,6 +20,7 @@ use warren_store::{
 
 use crate::{
     EventContext,
+    backlog::Backlog,
     lifecycle::{
         event::{EventData, GATEWAYS_SUBJECT, RESOURCE_DELETED},
         tracker::{EventTracker, ReportedState, Subject, TrackerClock, Transition},
@@ -30,8 +34,6 @@ use crate::{
 /// After a longer gap between two observations, the gateway or its store was stalled and may have
 /// lost tunnels.
 const MAX_OBSERVATION_GAP_MS: u64 = 5_000;
-/// Maximum number of groups in one transaction, which blocks other writers of events.
-const GROUPS_PER_TRANSACTION: usize = 16;
 
 /// The trackers of all groups. They run ahead of the store, so they are reloaded after any failure.
 struct Recorder<'a> {
@@ -40,6 +42,8 @@ struct Recorder<'a> {
     groups: BTreeMap<GroupId, VersionedTracker>,
     gateway_conditions: VersionedTracker,
     changed: ChangedGroups,
+    /// A group is not observed again until its transitions are recorded.
+    backlog: Backlog<Transition>,
     /// The deleted groups whose last event was recorded, while they are still observed.
     finished: BTreeSet<GroupId>,
     gateways: BTreeMap<GatewayId, u64>,
@@ -70,9 +74,12 @@ pub(crate) async fn run(
                 Some(current) => current,
                 None => Recorder::load(context, progress).await?,
             };
-            recorder = current.record(observer, recorded).await?.then_some(current);
-            if recorder.is_some() {
-                progress.complete_round();
+            recorder = current
+                .record(observer, &rounds, recorded)
+                .await?
+                .then_some(current);
+            if let Some(recorder) = &recorder {
+                progress.complete_round(recorder.backlog.waiting_since());
             }
             Ok(())
         };
@@ -110,6 +117,7 @@ impl<'a> Recorder<'a> {
             groups,
             gateway_conditions,
             changed: context.registry.subscribe(),
+            backlog: Backlog::new(),
             finished: BTreeSet::new(),
             gateways: BTreeMap::new(),
             started: Instant::now(),
@@ -121,60 +129,115 @@ impl<'a> Recorder<'a> {
         })
     }
 
-    /// Returns `false` if the store has a different state, or the lease was lost.
-    async fn record(&mut self, observer: &Observer, recorded: &Notify) -> Result<bool> {
-        let context = self.context;
+    /// Observes the groups, and records their events until the next of `rounds` is due. Returns
+    /// `false` if the store has a different state, or the lease was lost.
+    async fn record(
+        &mut self,
+        observer: &Observer,
+        rounds: &watch::Receiver<()>,
+        recorded: &Notify,
+    ) -> Result<bool> {
         self.advance_clock(observer.gateway_start_times());
         if let Some(change) = self.update_gateways(observer)
             && !self.save(&[change], recorded).await?
         {
             return Ok(false);
         }
-        let in_store = self.store_changes.take();
-        let mut changed = self
-            .refresh_resource_metadata(in_store.keys(Table::ResourceMetadata))
-            .await?;
-        let deleted = context
-            .store
-            .lifecycle_events()
-            .list_deleted_groups(&in_store.keys(Table::Groups))
-            .await?;
-        in_store.finish();
-        self.finished
-            .retain(|id| context.registry.directory().is_stored(*id));
-        for id in deleted {
-            changed.insert(id, self.groups.entry(id).or_default().tracker.finish());
-            self.finished.insert(id);
+
+        self.follow_store().await?;
+        self.observe_groups(observer).await;
+        if self.backlog.waiting_since().is_none() {
+            return Ok(true);
         }
-        for (index, id) in self.changed.take(now_ms()).into_iter().enumerate() {
-            yield_periodically(index).await;
-            let observed = observer.group_lifecycle(id, now_ms());
-            let Some(observed) = observed.filter(|_| !self.finished.contains(&id)) else {
-                continue;
-            };
-            let tracker = &mut self.groups.entry(id).or_default().tracker;
-            let is_revoked = |agent| context.registry.is_revoked(agent);
-            let conditions = tracker.reported.conditions.len();
-            let transitions = tracker.update(&observed, is_revoked, self.clock);
-            if tracker.has_pending_changes() {
-                context.registry.mark_group(id);
-            }
-            // A condition that had no event of its own also ends without one.
-            if !transitions.is_empty() || tracker.reported.conditions.len() != conditions {
-                changed.insert(id, transitions);
-            }
-        }
-        let changed: Vec<_> = changed.into_iter().collect();
-        for chunk in changed.chunks(GROUPS_PER_TRANSACTION) {
+
+        // The events get their names and labels from the view.
+        self.context.store.view().try_refresh().await;
+        loop {
             let mut changes = Vec::new();
-            for (id, transitions) in chunk {
-                changes.push(self.build_change(*id, transitions).await?);
+            for (id, transitions) in self.backlog.take_batch() {
+                changes.push(self.build_change(id, &transitions).await?);
             }
             if !self.save(&changes, recorded).await? {
                 return Ok(false);
             }
+
+            // A backlog must not keep other customers' outages from being noticed.
+            if self.backlog.waiting_since().is_none() || matches!(rounds.has_changed(), Ok(true)) {
+                return Ok(true);
+            }
         }
-        Ok(true)
+    }
+
+    /// Queues the groups that were deleted, or whose resources have new metadata.
+    async fn follow_store(&mut self) -> Result<()> {
+        let context = self.context;
+        let in_store = self.store_changes.take();
+        let groups = in_store.keys(Table::ResourceMetadata);
+        let metadata = context
+            .store
+            .resource_metadata()
+            .list_changed(&groups)
+            .await?;
+        let groups = in_store.keys(Table::Groups);
+        let deleted = context
+            .store
+            .lifecycle_events()
+            .list_deleted_groups(&groups)
+            .await?;
+        in_store.finish();
+
+        for (id, current) in metadata {
+            let group = self.groups.get_mut(&id);
+            if group.is_some_and(|group| remember_metadata(&mut group.tracker.reported, &current)) {
+                self.queue(id, Vec::new());
+            }
+        }
+
+        self.finished
+            .retain(|id| context.registry.directory().is_stored(*id) || self.backlog.contains(*id));
+        for id in deleted {
+            if self.finished.insert(id) {
+                let transitions = self.groups.entry(id).or_default().tracker.finish();
+                self.queue(id, transitions);
+            }
+        }
+        Ok(())
+    }
+
+    async fn observe_groups(&mut self, observer: &Observer) {
+        let registry = &self.context.registry;
+        for (index, id) in self.changed.take(now_ms()).into_iter().enumerate() {
+            if self.finished.contains(&id) {
+                continue;
+            }
+            if self.backlog.contains(id) {
+                registry.mark_group(id);
+                continue;
+            }
+
+            yield_periodically(index).await;
+            let Some(observed) = observer.group_lifecycle(id, now_ms()) else {
+                continue;
+            };
+            let tracker = &mut self.groups.entry(id).or_default().tracker;
+            let conditions = tracker.reported.conditions.len();
+            let transitions =
+                tracker.update(&observed, |agent| registry.is_revoked(agent), self.clock);
+            if tracker.has_pending_changes() {
+                registry.mark_group(id);
+            }
+
+            // A condition that had no event of its own also ends without one.
+            if !transitions.is_empty() || tracker.reported.conditions.len() != conditions {
+                self.queue(id, transitions);
+            }
+        }
+    }
+
+    fn queue(&mut self, group: GroupId, transitions: Vec<Transition>) {
+        let tenant = self.context.registry.directory().tenant(group);
+        self.backlog
+            .push(tenant, group, transitions, Instant::now());
     }
 
     async fn save(&self, changes: &[LifecycleChange], recorded: &Notify) -> Result<bool> {
@@ -230,23 +293,6 @@ impl<'a> Recorder<'a> {
         self.clock.now_ms = now_ms;
     }
 
-    /// Returns the groups whose state must be saved, each with no transitions.
-    async fn refresh_resource_metadata(
-        &mut self,
-        groups: Keys<GroupId>,
-    ) -> Result<BTreeMap<GroupId, Vec<Transition>>> {
-        let repository = self.context.store.resource_metadata();
-        let metadata = repository.list_changed(&groups).await?;
-        let mut changed = BTreeMap::new();
-        for (id, current) in metadata {
-            let group = self.groups.get_mut(&id);
-            if group.is_some_and(|group| remember_metadata(&mut group.tracker.reported, &current)) {
-                changed.insert(id, Vec::new());
-            }
-        }
-        Ok(changed)
-    }
-
     async fn build_change(
         &mut self,
         id: GroupId,
@@ -260,8 +306,19 @@ impl<'a> Recorder<'a> {
             });
         let agents: Vec<_> = agents.collect();
         let store = &self.context.store;
-        let subjects = store.lifecycle_events().read_subjects(id, &agents).await?;
-        let resources = store.resource_metadata().list_in_group(id).await?;
+        let subjects = match store
+            .view()
+            .read(|records| records.event_subjects(id, &agents))
+        {
+            Some(subjects) => subjects,
+            None => store.lifecycle_events().read_subjects(id, &agents).await?,
+        };
+        let group = Keys::Only([id].into());
+        let mut resources = store
+            .view()
+            .read(|records| records.resource_metadata(&group));
+        let resources = resources.remove(&id).unwrap_or_default();
+
         let VersionedTracker { tracker, version } = self.groups.entry(id).or_default();
         let reported = &mut tracker.reported;
         let events = transitions

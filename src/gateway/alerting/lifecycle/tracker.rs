@@ -60,6 +60,10 @@ pub(crate) struct Transition {
     pub data: EventData,
 }
 
+/// An update reports no further resource once it has this many transitions. The others stay pending,
+/// which bounds the transaction that records it.
+const MAX_DUE: usize = 200;
+
 /// Times in milliseconds on a monotonic clock.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TrackerClock {
@@ -199,6 +203,10 @@ impl EventTracker {
                 && self
                     .timers
                     .has_lasted(PendingChange::Gone(subject()), self.timeouts.deletion_delay);
+            if is_deleted && self.due.len() >= MAX_DUE {
+                self.timers.observe(PendingChange::Gone(subject()));
+                return true;
+            }
             if is_deleted {
                 self.due.push(deletion(RESOURCE_DELETED, subject(), status));
             }
@@ -222,7 +230,10 @@ impl EventTracker {
                         .has_settled(&subject, previous, status, self.timeouts)
                 }
             };
-            if is_due {
+            if is_due && self.due.len() >= MAX_DUE {
+                self.timers
+                    .observe(PendingChange::Status(subject, status.severity));
+            } else if is_due {
                 let kind = if is_up(status) {
                     RESOURCE_UP
                 } else {

@@ -5,17 +5,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use warren_core::id::{AgentId, GatewayId, GroupId};
+use warren_core::{
+    id::{AgentId, GatewayId, GroupId, Name},
+    metadata::Metadata,
+};
 
 use super::{
     LeaseRepository, LifecycleEventRepository,
     metadata::metadata_from_row,
     users::scope_columns,
-    webhooks::deliveries::{enqueue, enqueue_for_receiver, event_from_row, schedule_oldest},
+    webhooks::deliveries::{enqueue_after, enqueue_for_receivers, event_from_row, schedule_oldest},
 };
 use crate::{
-    Destination, EventFilter, EventId, EventRecord, EventSubject, GroupSubjects, Keys,
-    LifecycleChange, LifecycleState, Result,
+    EventFilter, EventId, EventRecord, EventSubject, GroupSubjects, Keys, LifecycleChange,
+    LifecycleState, Records, Result,
     db::{DbRow, Transaction, WriteLock, sql},
 };
 
@@ -31,6 +34,40 @@ const PRUNABLE: &str = "FROM events WHERE id NOT IN \
 pub struct PruneCounts {
     pub events: u64,
     pub pending_deliveries: u64,
+}
+
+impl Records {
+    /// Like [`LifecycleEventRepository::read_subjects`]. Returns `None` unless the view has all of
+    /// them, as it does not after a deletion.
+    pub fn event_subjects(&self, group: GroupId, agents: &[AgentId]) -> Option<GroupSubjects> {
+        let subject = |id: String, name: &Name, metadata: &Metadata| EventSubject {
+            id,
+            name: name.to_string(),
+            metadata: metadata.clone(),
+        };
+
+        let record = self.group(group)?;
+        let mut subjects = GroupSubjects {
+            customer: None,
+            group: subject(group.to_string(), &record.name, &record.metadata),
+            agents: Vec::new(),
+        };
+        if let Some(owner) = &record.customer {
+            let customer = self.customer(owner.id)?;
+            subjects.customer = Some(subject(
+                owner.id.to_string(),
+                &customer.name,
+                &customer.metadata,
+            ));
+        }
+        for id in agents {
+            let agent = self.agent(group, *id)?;
+            subjects
+                .agents
+                .push(subject(id.to_string(), &agent.name, &agent.metadata));
+        }
+        Some(subjects)
+    }
 }
 
 impl LifecycleEventRepository<'_> {
@@ -95,7 +132,9 @@ impl LifecycleEventRepository<'_> {
 
     /// Records events with the states that they lead to, and queues them for the subscribed
     /// webhooks. Returns `false` and writes nothing if `gateway` does not hold the lease, or if a
-    /// state has changed since it was read.
+    /// state has changed since it was read. A group may appear only once.
+    ///
+    /// The number of statements does not depend on that of the changes or their events.
     pub async fn record(
         self,
         gateway: GatewayId,
@@ -108,31 +147,46 @@ impl LifecycleEventRepository<'_> {
         let Some(mut tx) = lease.begin(op, gateway).await? else {
             return Ok(false);
         };
+        if !swap_states(&mut tx, changes).await? {
+            return tx.rollback().await.map(|()| false);
+        }
+
+        let previous = latest_event_id(&mut tx).await?;
+        let mut id = previous;
+        let mut rows = Vec::new();
+        let mut notifications = Vec::new();
         for change in changes {
-            let group = change.group.map(|id| id.to_string()).unwrap_or_default();
-            if !swap_state(&mut tx, &group, change).await? {
-                return tx.rollback().await.map(|()| false);
-            }
             for event in &change.events {
-                let id = next_event_id(&mut tx, now_ms).await?;
-                let insert = "INSERT INTO events (id, customer, group_id, type, subject, source, created_ms, data) \
-                    VALUES ($1, coalesce((SELECT customer FROM groups WHERE id = $2), ''), $2, $3, $4, $5, $6, $7)";
-                sql(op, insert)
-                    .bind(id)
-                    .bind(&group)
-                    .bind(event.kind)
-                    .bind(&event.subject)
-                    .bind(source)
-                    .bind(now_ms)
-                    .bind(&event.data)
-                    .execute(&mut tx)
-                    .await?;
-                enqueue(&mut tx, id).await?;
-                for receiver in &event.receivers {
-                    enqueue_for_receiver(&mut tx, receiver, id, &group, now_ms).await?;
-                }
+                id = id.next(now_ms, rand::random());
+                rows.push((
+                    id.to_string(),
+                    group_key(change),
+                    event.kind,
+                    &event.subject,
+                    &event.data,
+                ));
+                notifications.extend(
+                    event
+                        .receivers
+                        .iter()
+                        .map(|name| (name, id, group_key(change))),
+                );
             }
         }
+
+        let insert = format!(
+            "INSERT INTO events (id, group_id, type, subject, data, source, created_ms, customer) \
+             SELECT r.*, $2, $3, coalesce((SELECT g.customer FROM groups g WHERE g.id = r.group_id), '') FROM {} r",
+            tx.rows_sql("$1", &["id", "group_id", "kind", "subject", "data"])
+        );
+        sql(op, insert)
+            .bind_rows(rows)
+            .bind(source)
+            .bind(now_ms)
+            .execute(&mut tx)
+            .await?;
+        enqueue_after(&mut tx, previous).await?;
+        enqueue_for_receivers(&mut tx, &notifications, now_ms).await?;
         tx.commit().await.map(|()| true)
     }
 
@@ -174,21 +228,23 @@ impl LifecycleEventRepository<'_> {
         );
         let read = |row: &DbRow| {
             Ok((
-                row.parse("destination")?,
+                row.text("destination")?,
                 row.text("group_id")?,
                 row.text("state")?,
             ))
         };
-        let mut pending: Vec<(Destination, String, String)> = sql(op, delete)
+        let mut pending: Vec<(String, String, String)> = sql(op, delete)
             .bind(last)
             .bind(customer.clone())
             .fetch_all(&mut tx, read)
             .await?;
         pending.retain(|(.., state)| state == "pending");
         let pending_deliveries = pending.len() as u64;
-        for (destination, group, _) in BTreeSet::from_iter(pending) {
-            schedule_oldest(&mut tx, &destination, &group, now_ms).await?;
-        }
+        let queues = pending
+            .into_iter()
+            .map(|(destination, group, _)| (destination, group));
+        schedule_oldest(&mut tx, BTreeSet::from_iter(queues), now_ms).await?;
+
         let events = sql(op, format!("DELETE {events}"))
             .bind(last)
             .bind(customer)
@@ -243,14 +299,13 @@ impl LifecycleEventRepository<'_> {
     }
 }
 
-/// Returns an ID that is higher than that of every recorded event.
-async fn next_event_id(tx: &mut Transaction, now_ms: u64) -> Result<EventId> {
+async fn latest_event_id(tx: &mut Transaction) -> Result<EventId> {
     let newest = sql(
         "read the latest event ID",
         "SELECT id FROM events ORDER BY id DESC LIMIT 1",
     );
     let newest: Option<EventId> = newest.fetch_optional(tx, |row| row.parse("id")).await?;
-    Ok(newest.unwrap_or_default().next(now_ms, rand::random()))
+    Ok(newest.unwrap_or_default())
 }
 
 /// Gives a group that is being deleted a state if it has none, so that its deletion is noticed.
@@ -263,23 +318,46 @@ pub(super) async fn ensure_state(tx: &mut Transaction, group: GroupId) -> Result
         .map(drop)
 }
 
-/// Replaces a group's state by compare-and-swap.
-async fn swap_state(tx: &mut Transaction, group: &str, change: &LifecycleChange) -> Result<bool> {
-    let op = "save a lifecycle state";
-    if change.version == 0 {
-        // After its last event, a deleted group has no state either, and must not get one again.
-        let text = "INSERT INTO lifecycle_states (group_id, version, state) SELECT $1, 0, '' \
-            WHERE $1 = '' OR EXISTS (SELECT 1 FROM groups WHERE id = $1 AND deleted_s IS NULL) \
-            ON CONFLICT (group_id) DO NOTHING";
-        sql(op, text).bind(group).execute(&mut *tx).await?;
-    }
-    let statement = |text: &'static str| sql(op, text).bind(group).bind(change.version);
-    let swap = match &change.state {
-        Some(state) => statement(
-            "UPDATE lifecycle_states SET version = $2 + 1, state = $3 WHERE group_id = $1 AND version = $2",
-        )
-        .bind(state.as_str()),
-        None => statement("DELETE FROM lifecycle_states WHERE group_id = $1 AND version = $2"),
+/// Returns the group's ID, which is empty for a change of the gateways.
+fn group_key(change: &LifecycleChange) -> String {
+    change.group.map(|id| id.to_string()).unwrap_or_default()
+}
+
+/// Replaces the states by compare-and-swap. Returns `false` if any has another version.
+async fn swap_states(tx: &mut Transaction, changes: &[LifecycleChange]) -> Result<bool> {
+    let op = "save lifecycle states";
+    let table = tx.rows_sql("$1", &["r_group", "r_version BIGINT", "r_state"]);
+    let rows_where = |is_wanted: fn(&LifecycleChange) -> bool| {
+        let wanted = changes.iter().filter(|change| is_wanted(change));
+        Vec::from_iter(wanted.map(|change| (group_key(change), change.version, &change.state)))
     };
-    Ok(swap.execute(tx).await? > 0)
+
+    // After its last event, a deleted group has no state either, and must not get one again.
+    let new = rows_where(|change| change.version == 0);
+    if !new.is_empty() {
+        let insert = format!(
+            "INSERT INTO lifecycle_states (group_id, version, state) SELECT r_group, 0, '' FROM {table} r \
+             WHERE r_group = '' OR EXISTS (SELECT 1 FROM groups WHERE id = r_group AND deleted_s IS NULL) \
+             ON CONFLICT (group_id) DO NOTHING"
+        );
+        sql(op, insert).bind_rows(new).execute(&mut *tx).await?;
+    }
+
+    let update = format!(
+        "UPDATE lifecycle_states SET version = r_version + 1, state = coalesce(r_state, '') FROM {table} r \
+         WHERE group_id = r_group AND version = r_version"
+    );
+    let swapped = sql(op, update)
+        .bind_rows(rows_where(|_| true))
+        .execute(&mut *tx)
+        .await?;
+
+    let finished = rows_where(|change| change.state.is_none());
+    if !finished.is_empty() {
+        let delete = format!(
+            "DELETE FROM lifecycle_states WHERE group_id IN (SELECT r_group FROM {table} r)"
+        );
+        sql(op, delete).bind_rows(finished).execute(tx).await?;
+    }
+    Ok(swapped == changes.len() as u64)
 }

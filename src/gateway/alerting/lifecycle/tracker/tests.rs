@@ -312,3 +312,31 @@ fn losing_the_site_notifies_although_its_resources_were_down_already() {
         .collect();
     assert_eq!(reasons, ["all_resources_down", "no_agents_serving", "ok"]);
 }
+
+#[test]
+fn large_group_reports_every_resource_once_in_bounded_updates() {
+    let resources = (0..500).map(|number| (name(&format!("r{number}")), StateReason::Ok.into()));
+    let full = ObservedGroup {
+        resources: Some(resources.collect()),
+        ..online()
+    };
+    let empty = ObservedGroup {
+        resources: Some(BTreeMap::new()),
+        ..online()
+    };
+
+    let mut tracker = EventTracker::default();
+    for (observed, start_s, kind) in [(&full, 0, RESOURCE_UP), (&empty, 10, RESOURCE_DELETED)] {
+        let mut counts = Vec::new();
+        for second in start_s..start_s + 10 {
+            let clock = TrackerClock {
+                now_ms: second * 1_000,
+                disrupted_ms: 0,
+            };
+            let changes = tracker.update(observed, |_| false, clock);
+            counts.push(changes.iter().filter(|change| change.kind == kind).count());
+        }
+        counts.retain(|count| *count > 0);
+        assert_eq!(counts, [200, 200, 100], "{kind}");
+    }
+}

@@ -7,7 +7,7 @@
 //! schedules the next event too. If that is refused as well, it goes back to waiting, so an
 //! endpoint that has refused everything gets the events in order once it is repaired.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use warren_core::id::{GatewayId, Name, WebhookId};
 
@@ -93,8 +93,8 @@ impl DeliveryRepository<'_> {
         Ok(counts.into_iter().collect())
     }
 
-    /// Lists up to `limit` due deliveries, with at most `per_customer` for each webhook and
-    /// customer, and for each receiver. Receivers come first, first attempts come before retries,
+    /// Lists up to `limit` due deliveries, with at most `per_customer` for each destination
+    /// and customer. Receivers come first, first attempts come before retries,
     /// and customers take turns.
     pub async fn list_due(
         self,
@@ -104,7 +104,7 @@ impl DeliveryRepository<'_> {
     ) -> Result<Vec<DueDelivery>> {
         let text = "SELECT destination, event, attempts, nullif(customer, '') AS customer, owner FROM (\
                 SELECT d.destination, d.event, w.id AS webhook, d.attempts, d.next_attempt_ms, e.customer, w.customer AS owner, \
-                row_number() OVER (PARTITION BY d.destination, CASE WHEN w.id IS NOT NULL THEN e.customer END \
+                row_number() OVER (PARTITION BY d.destination, e.customer \
                 ORDER BY d.next_attempt_ms, d.event) AS turn \
                 FROM deliveries d LEFT JOIN webhooks w ON w.id = d.destination \
                 JOIN events e ON e.id = d.event \
@@ -140,37 +140,54 @@ impl DeliveryRepository<'_> {
         let Some(mut tx) = lease.begin(op, gateway).await? else {
             return Ok(false);
         };
-        for attempt in attempts {
-            let update = format!(
-                "UPDATE deliveries SET state = $3, attempts = attempts + 1, \
-                next_attempt_ms = CASE WHEN $6 IN {REFUSALS} AND EXISTS (SELECT 1 FROM deliveries older \
-                    WHERE older.destination = $1 AND older.group_id = deliveries.group_id \
-                    AND older.state = 'pending' AND older.event < $2) THEN NULL ELSE $4 END, \
-                last_attempt_ms = $5, last_status = $6, last_error = $7, remaining = $8 \
-                WHERE destination = $1 AND event = $2 RETURNING group_id"
-            );
-            let group = sql(op, update)
-                .bind(&attempt.destination)
-                .bind(attempt.event)
-                .bind(attempt.state.to_string())
-                .bind(attempt.next_attempt_ms)
-                .bind(attempt.ended_ms)
-                .bind(attempt.status)
-                .bind(&attempt.error)
-                .bind(attempt.remaining.join("\n"))
-                .fetch_optional(&mut tx, |row| row.text("group_id"))
-                .await?;
-            if let Some(group) = group {
-                schedule_next(
-                    &mut tx,
-                    &attempt.destination,
-                    &group,
-                    attempt.event,
-                    attempt.ended_ms,
-                )
-                .await?;
-            }
-        }
+
+        let columns = [
+            "r_destination",
+            "r_event",
+            "r_state",
+            "next_ms BIGINT",
+            "ended_ms BIGINT",
+            "status BIGINT",
+            "error",
+            "r_remaining",
+        ];
+        let update = format!(
+            "UPDATE deliveries SET state = r_state, attempts = attempts + 1, \
+            next_attempt_ms = CASE WHEN status IN {REFUSALS} AND EXISTS (SELECT 1 FROM deliveries older \
+                WHERE older.destination = r_destination AND older.group_id = deliveries.group_id \
+                AND older.state = 'pending' AND older.event < r_event) THEN NULL ELSE next_ms END, \
+            last_attempt_ms = ended_ms, last_status = status, last_error = error, remaining = r_remaining \
+            FROM {} r WHERE destination = r_destination AND event = r_event \
+            RETURNING destination, group_id, event, last_attempt_ms",
+            tx.rows_sql("$1", &columns)
+        );
+        let rows = attempts.iter().map(|attempt| {
+            (
+                attempt.destination.to_string(),
+                attempt.event.to_string(),
+                attempt.state.to_string(),
+                attempt.next_attempt_ms,
+                attempt.ended_ms,
+                attempt.status,
+                // PostgreSQL rejects this character, and would then save no other result either.
+                attempt.error.replace('\0', " "),
+                attempt.remaining.join("\n"),
+            )
+        });
+        let read = |row: &DbRow| {
+            Ok(QueueTurn {
+                destination: row.text("destination")?,
+                group: row.text("group_id")?,
+                attempted: row.parse("event")?,
+                at_ms: row.number("last_attempt_ms")?,
+            })
+        };
+
+        let turns = sql(op, update)
+            .bind_rows(rows)
+            .fetch_all(&mut tx, read)
+            .await?;
+        schedule_next(&mut tx, &turns).await?;
         tx.commit().await.map(|()| true)
     }
 
@@ -191,76 +208,107 @@ impl DeliveryRepository<'_> {
     }
 }
 
-/// Adds a delivery of a new event for each webhook that is subscribed to it.
+/// Adds a delivery of each event after `previous` for each webhook that is subscribed to it.
 ///
 /// This is the only place that matches events to webhooks. It compares customer IDs, which are
 /// never reused.
-pub(crate) async fn enqueue(tx: &mut Transaction, event: EventId) -> Result<()> {
+pub(crate) async fn enqueue_after(tx: &mut Transaction, previous: EventId) -> Result<()> {
     let text = "INSERT INTO deliveries (destination, event, group_id, state, next_attempt_ms, retry_until_ms) \
-        SELECT w.id, e.id, e.group_id, 'pending', CASE WHEN NOT EXISTS (SELECT 1 FROM deliveries d \
+        SELECT w.id, e.id, e.group_id, 'pending', \
+            CASE WHEN row_number() OVER (PARTITION BY w.id, e.group_id ORDER BY e.id) > 1 THEN NULL \
+            WHEN NOT EXISTS (SELECT 1 FROM deliveries d \
             WHERE d.destination = w.id AND d.group_id = e.group_id AND d.state = 'pending') THEN e.created_ms END, \
             e.created_ms + $2 \
         FROM events e JOIN webhooks w ON w.customer = e.customer OR w.customer IS NULL \
-        WHERE e.id = $1 AND (w.event_types = '' OR ' ' || w.event_types || ' ' LIKE '% ' || e.type || ' %')";
-    sql("queue an event for delivery", text)
-        .bind(event)
+        WHERE e.id > $1 AND (w.event_types = '' OR ' ' || w.event_types || ' ' LIKE '% ' || e.type || ' %')";
+    sql("queue events for delivery", text)
+        .bind(previous)
         .bind(DeliveryRecord::RETRY_PERIOD_MS)
         .execute(tx)
         .await
         .map(drop)
 }
 
-/// Adds a delivery of a new event for one receiver.
-pub(crate) async fn enqueue_for_receiver(
+/// Adds deliveries of new events to receivers. Each is a receiver, an event and its group.
+pub(crate) async fn enqueue_for_receivers(
     tx: &mut Transaction,
-    receiver: &Name,
-    event: EventId,
-    group: &str,
+    deliveries: &[(&Name, EventId, String)],
     now_ms: u64,
 ) -> Result<()> {
-    let destination = Destination::Receiver(receiver.clone());
-    let text = "INSERT INTO deliveries (destination, event, group_id, state, retry_until_ms) \
-        VALUES ($1, $2, $3, 'pending', $4)";
-    sql("queue an event for delivery", text)
-        .bind(&destination)
-        .bind(event)
-        .bind(group)
+    if deliveries.is_empty() {
+        return Ok(());
+    }
+
+    let mut rows = Vec::new();
+    let mut queues = BTreeSet::new();
+    for (receiver, event, group) in deliveries {
+        let destination = Destination::Receiver(Name::clone(receiver)).to_string();
+        queues.insert((destination.clone(), group.clone()));
+        rows.push((destination, event.to_string(), group));
+    }
+
+    let text = format!(
+        "INSERT INTO deliveries (destination, event, group_id, state, retry_until_ms) SELECT r.*, 'pending', $2 FROM {} r",
+        tx.rows_sql("$1", &["destination", "event", "group_id"])
+    );
+    sql("queue events for delivery", text)
+        .bind_rows(rows)
         .bind(now_ms + DeliveryRecord::RETRY_PERIOD_MS)
         .execute(&mut *tx)
         .await?;
-    schedule_oldest(tx, &destination, group, now_ms).await
+    schedule_oldest(tx, queues, now_ms).await
 }
 
-/// Schedules the oldest pending delivery of a group to a destination, unless it is scheduled
-/// already.
+/// Schedules the oldest pending delivery of each queue, unless it is scheduled already. A queue is
+/// a destination and a group.
 pub(crate) async fn schedule_oldest(
     tx: &mut Transaction,
-    destination: &Destination,
-    group: &str,
+    queues: BTreeSet<(String, String)>,
     now_ms: u64,
 ) -> Result<()> {
-    schedule_next(tx, destination, group, EventId::default(), now_ms).await
+    let turns = queues.into_iter().map(|(destination, group)| QueueTurn {
+        destination,
+        group,
+        attempted: EventId::default(),
+        at_ms: now_ms,
+    });
+    schedule_next(tx, &Vec::from_iter(turns)).await
 }
 
-/// Like [`schedule_oldest`], but skips the refused deliveries up to `attempted`, which have had
-/// their turn.
-async fn schedule_next(
-    tx: &mut Transaction,
-    destination: &Destination,
-    group: &str,
+/// When a group's next delivery to a destination is due.
+struct QueueTurn {
+    destination: String,
+    group: String,
+    /// The refused deliveries up to this one have had their turn, and are skipped.
     attempted: EventId,
-    now_ms: u64,
-) -> Result<()> {
+    at_ms: u64,
+}
+
+async fn schedule_next(tx: &mut Transaction, turns: &[QueueTurn]) -> Result<()> {
+    if turns.is_empty() {
+        return Ok(());
+    }
+
     let text = format!(
-        "UPDATE deliveries SET next_attempt_ms = $3 WHERE destination = $1 AND next_attempt_ms IS NULL \
-        AND event = (SELECT min(event) FROM deliveries WHERE destination = $1 AND group_id = $2 AND state = 'pending' \
-            AND (event > $4 OR last_status NOT IN {REFUSALS}))"
+        "UPDATE deliveries SET next_attempt_ms = at_ms FROM (SELECT r_destination, at_ms, \
+            (SELECT min(d.event) FROM deliveries d WHERE d.destination = r_destination AND d.group_id = r_group \
+            AND d.state = 'pending' AND (d.event > attempted OR d.last_status NOT IN {REFUSALS})) AS next_event \
+        FROM {} r) n WHERE destination = r_destination AND event = next_event AND next_attempt_ms IS NULL",
+        tx.rows_sql(
+            "$1",
+            &["r_destination", "r_group", "attempted", "at_ms BIGINT"]
+        )
     );
-    sql("schedule a delivery", text)
-        .bind(destination)
-        .bind(group)
-        .bind(now_ms)
-        .bind(attempted)
+    let rows = turns.iter().map(|turn| {
+        (
+            &turn.destination,
+            &turn.group,
+            turn.attempted.to_string(),
+            turn.at_ms,
+        )
+    });
+    sql("schedule deliveries", text)
+        .bind_rows(rows)
         .execute(tx)
         .await
         .map(drop)
