@@ -33,7 +33,6 @@ pub(crate) mod idempotency;
 pub(crate) mod json_row;
 mod listen_notify;
 mod migrations;
-pub(crate) mod position_file;
 mod postgres;
 pub(crate) mod quota_check;
 mod row;

@@ -38,6 +38,7 @@ mod monitor;
 pub mod relocate;
 pub mod repository;
 mod request;
+mod restore;
 pub mod retention;
 mod revocation_journal;
 mod state;

@@ -22,8 +22,9 @@ use tracing::warn;
 
 use crate::{
     Result, Store, StoreCacheConfig, StoreError, StoreLocation,
-    db::{Database, WriteProbe, deployment::check_deployment, position_file::PositionFile},
+    db::{Database, WriteProbe, deployment::check_deployment},
     relocate::is_moved,
+    restore::position_file::PositionFile,
     retention::enforce_traffic_retention,
     timeouts::MonitorTimeouts,
     view::ViewSaver,

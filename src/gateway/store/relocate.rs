@@ -4,8 +4,9 @@ use std::path::Path;
 
 use crate::{
     Result, Store,
-    db::{Database, WriteLock, position_file::PositionFile, sql},
+    db::{Database, WriteLock, sql},
     import_export::{TABLES, export_tables, import_store},
+    restore::position_file::PositionFile,
 };
 
 const OPERATION: &str = "move the store";

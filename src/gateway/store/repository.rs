@@ -26,7 +26,6 @@ mod owners;
 pub mod registration_tokens;
 mod resource_history;
 pub mod resource_metadata;
-mod restores;
 pub mod revocations;
 pub mod selection;
 pub mod settings;
@@ -45,7 +44,7 @@ macro_rules! repositories {
             $(#[$doc])+
             #[derive(Debug, Clone, Copy)]
             pub struct $repository<'a> {
-                db: &'a Database,
+                pub(crate) db: &'a Database,
             }
 
             impl Store {

@@ -480,7 +480,7 @@ async fn append_history(
         .map(drop)
 }
 
-pub(super) fn new_change_id() -> u64 {
+pub(crate) fn new_change_id() -> u64 {
     rand::random::<u64>() >> 1
 }
 

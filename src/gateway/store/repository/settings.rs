@@ -10,7 +10,7 @@ use crate::{
     },
 };
 
-pub(super) const UPSERT: &str = "INSERT INTO settings (key, value) VALUES ($1, $2) \
+pub(crate) const UPSERT: &str = "INSERT INTO settings (key, value) VALUES ($1, $2) \
     ON CONFLICT (key) DO UPDATE SET value = excluded.value";
 
 impl SettingRepository<'_> {

@@ -205,7 +205,7 @@ async fn grant_that_the_store_has_brought_back_stays_removed_before_the_repair()
 async fn store_that_is_behind_the_position_file_was_restored() {
     let TestStore { store, .. } = &TestStore::sqlite().await;
     let dir = tempfile::tempdir().unwrap();
-    let mut file = db::position_file::PositionFile::new(store, &cache_in(&dir).path);
+    let mut file = restore::position_file::PositionFile::new(store, &cache_in(&dir).path);
     create_caller(store, 1).await;
     store.view().refresh().await.unwrap();
     file.save(store).await;

@@ -3,19 +3,23 @@
 //! A store recognizes that it is a copy by a mark that copying does not preserve: the creation time
 //! of its SQLite file, or the ID of the PostgreSQL transaction that wrote the mark's row. A disk
 //! snapshot or a base backup preserves both. It shows when a group has a config that the store
-//! lacks, or in a gateway's [`PositionFile`](crate::db::position_file::PositionFile).
+//! lacks, or in a gateway's [`PositionFile`](position_file::PositionFile).
 
 use std::time::UNIX_EPOCH;
 
 use warren_core::id::GroupId;
 
-use super::{RestoreRepository, SettingRepository};
 use crate::{
     Result,
     audit_writer::new_entry,
     clock::{now_ms, now_s},
     db::{WriteLock, sql},
+    repository::{
+        RestoreRepository, SettingRepository, group_states::new_change_id, settings::UPSERT,
+    },
 };
+
+pub(crate) mod position_file;
 
 const OP: &str = "track a restore of the store";
 const RESTORED_KEY: &str = "restored_s";
@@ -83,13 +87,13 @@ impl RestoreRepository<'_> {
     async fn set(self, awaits_report: bool, restored_s: u64) -> Result<()> {
         let mut tx = self.db.begin(OP, WriteLock::Named("settings")).await?;
         for (key, time) in [(RESTORED_KEY, restored_s), (HANDLED_KEY, now_ms())] {
-            let save = sql(OP, super::settings::UPSERT).bind(key);
+            let save = sql(OP, UPSERT).bind(key);
             save.bind(time.to_string()).execute(&mut tx).await?;
         }
         let update = "UPDATE group_states SET awaits_report = $1, site_version = site_version + 1, \
              change_id = $2 WHERE site <> '' AND awaits_report <> $1";
         let update = sql(OP, update).bind(awaits_report);
-        let update = update.bind(super::group_states::new_change_id());
+        let update = update.bind(new_change_id());
         update.execute(&mut tx).await?;
         let action = match awaits_report {
             true => "store.restore-detected",
