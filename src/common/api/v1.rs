@@ -6169,8 +6169,10 @@ pub struct ApplyResponse {
     /// The changes that were made or, in a dry run, would be made.
     #[prost(message, repeated, tag = "1")]
     pub changes: ::prost::alloc::vec::Vec<AppliedChange>,
-    /// The errors, in order of lines. Syntax and type errors are reported one at a time. Only a dry run returns errors
-    /// here; otherwise, the request fails. A revoked token is the only error that does not hold back the other changes.
+    /// The errors, in order of lines. Syntax and type errors are reported one at a time. An error in the document
+    /// itself holds back all changes. A conflict with the current state holds back only those of its customer, and never
+    /// one that only removes access. Unless this is a dry run, the request fails instead if the document has errors of
+    /// its own, or does not concern several customers. The objects without a customer count as one.
     #[prost(message, repeated, tag = "2")]
     pub errors: ::prost::alloc::vec::Vec<DocumentError>,
     /// The declared groups that have not committed this or an earlier request's changes yet.

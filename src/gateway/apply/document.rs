@@ -165,6 +165,19 @@ struct WebhookKeys {
 }
 
 impl SetupDocument {
+    /// Returns the path of each group, caller, user and webhook.
+    pub fn paths(&self) -> impl Iterator<Item = &str> {
+        let groups = self.groups.iter().map(|it| &it.path);
+        let callers = self.callers.iter().map(|it| &it.path);
+        let users = self.users.iter().map(|it| &it.path);
+        let webhooks = self.webhooks.iter().map(|it| &it.path);
+        groups
+            .chain(callers)
+            .chain(users)
+            .chain(webhooks)
+            .map(String::as_str)
+    }
+
     /// Reads `tree`, and reports the errors that do not depend on the gateway's state to
     /// `problems`.
     pub fn read(tree: Value, values: &[ExternalValue], problems: &ProblemCollector) -> Self {

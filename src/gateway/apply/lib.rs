@@ -13,6 +13,7 @@
     reason = "documents and plans hold tokens"
 )]
 
+pub mod conflicts;
 mod default_owner;
 pub mod document;
 mod external_values;

@@ -6,8 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use warren_core::settings::config_reader::ProblemCollector;
 use warren_store::{OwnedKey, SetupOwner};
+
+use crate::conflicts::Conflicts;
 
 pub(crate) struct Ownership<'a> {
     /// Without one, the document records nothing and removes nothing.
@@ -16,7 +17,7 @@ pub(crate) struct Ownership<'a> {
     /// Whether the user who applies the document has global scope.
     is_global: bool,
     take_over: bool,
-    problems: &'a ProblemCollector,
+    conflicts: &'a Conflicts,
     declared: BTreeSet<OwnedKey>,
 }
 
@@ -26,14 +27,14 @@ impl<'a> Ownership<'a> {
         records: &'a BTreeMap<OwnedKey, SetupOwner>,
         is_global: bool,
         take_over: bool,
-        problems: &'a ProblemCollector,
+        conflicts: &'a Conflicts,
     ) -> Self {
         Self {
             owner,
             records,
             is_global,
             take_over,
-            problems,
+            conflicts,
             declared: BTreeSet::new(),
         }
     }
@@ -71,7 +72,7 @@ impl<'a> Ownership<'a> {
         self.owns(key) || prune && !self.records.contains_key(key)
     }
 
-    /// Makes the file the owner of `key`. Reports an error at `path` if it has another one.
+    /// Makes the file the owner of `key`. Reports a conflict at `path` if it has another one.
     pub(crate) fn declare(&mut self, path: &str, key: OwnedKey) {
         let other = self.records.get(&key).filter(|_| !self.owns(&key));
         if let Some(other) = other.filter(|other| !self.may_take_from(other)) {
@@ -83,7 +84,7 @@ impl<'a> Ownership<'a> {
                     "if that is this setup, add `owner: {name}`; otherwise remove it there, or take it over"
                 )
             };
-            self.problems.report(
+            self.conflicts.report(
                 path,
                 format!("managed by the setup file `{name}`; {advice}"),
             );
@@ -139,8 +140,8 @@ impl<'a> Ownership<'a> {
         keys.filter(|key| self.has_left(key)).cloned().collect()
     }
 
-    /// A customer's file always yields to the operator's. It could otherwise make that file fail,
-    /// and with it the changes for all other customers.
+    /// A customer's file always yields to the operator's. It could otherwise keep that file from
+    /// changing anything of that customer.
     const fn may_take_from(&self, other: &SetupOwner) -> bool {
         match (self.is_global, other.customer.is_none()) {
             (true, false) => true,

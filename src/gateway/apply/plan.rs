@@ -25,6 +25,7 @@ use warren_store::{
 
 use crate::{
     ResourceMetadata,
+    conflicts::Conflicts,
     document::{
         DeclaredCaller, DeclaredCustomer, DeclaredGroup, DeclaredMetadata, ScopedName,
         SetupDocument, qualify_group,
@@ -35,10 +36,12 @@ use crate::{
 };
 
 mod owner_changes;
+mod sections;
 mod users;
 mod webhooks;
 
-use owner_changes::describe_owner_changes;
+use owner_changes::{describe_owner_changes, method_to_remove};
+pub use sections::ObjectSections;
 
 const TOKEN_IN_USE: &str = "another caller or user has the same token";
 
@@ -114,6 +117,9 @@ pub enum Operation {
 pub struct Step {
     pub operation: Operation,
     pub changes: Vec<AppliedChange>,
+    /// Whether it only takes access away. It then comes first, and runs even if its customer is
+    /// skipped.
+    pub removes_access: bool,
 }
 
 /// A port that a resource is to get.
@@ -128,6 +134,7 @@ pub struct PortClaim {
 #[derive(Default)]
 pub struct SetupPlan {
     pub steps: Vec<Step>,
+    pub sections: ObjectSections,
     pub ports: Vec<PortClaim>,
     /// The labels of the declared groups.
     pub groups: BTreeMap<GroupId, String>,
@@ -150,7 +157,9 @@ pub struct Planner<'a> {
     /// Whether the declared objects also lose the resources and settings that nobody owns.
     pub prune: bool,
     pub now_s: u64,
+    /// The document's own errors, which reject all of it.
     pub problems: &'a ProblemCollector,
+    pub conflicts: &'a Conflicts,
 }
 
 /// The state after the steps so far.
@@ -266,8 +275,8 @@ impl Operation {
         }
     }
 
-    /// Operations run in this order. An object has its owner for as long as it exists, so that an
-    /// interrupted run leaves nothing that a later one would not remove. A deleted caller frees its
+    /// Operations run in this order, after those that only remove access. An object has its owner for as long as it exists, so that an
+    /// interrupted run leaves nothing that a later one would not remove. A renamed caller frees its
     /// token first, and pods may enroll only once their group is set up. Generated tokens come last,
     /// because an error response cannot return them.
     const fn phase(&self) -> u8 {
@@ -297,7 +306,8 @@ impl Operation {
 }
 
 impl Planner<'_> {
-    /// Returns the steps in order. They may be carried out only if no problem was reported.
+    /// Returns the steps in order. They may be carried out only if no problem was reported, and
+    /// only for the customers without a conflict.
     pub fn plan(&self, document: &SetupDocument) -> SetupPlan {
         let CurrentState {
             customers, groups, ..
@@ -320,7 +330,7 @@ impl Planner<'_> {
                 &self.current.owners,
                 self.user.scope == Scope::All,
                 self.take_over,
-                self.problems,
+                self.conflicts,
             ),
             plan: SetupPlan {
                 owner: self.owner.cloned(),
@@ -370,7 +380,10 @@ impl Planner<'_> {
         self.plan_webhooks(&mut draft, &document.webhooks);
         self.plan_undeclared_customers(&mut draft, document);
         self.plan_owner(&mut draft);
-        draft.plan.steps.sort_by_key(|step| step.operation.phase());
+
+        let steps = &mut draft.plan.steps;
+        steps.sort_by_key(|step| (!step.removes_access, step.operation.phase()));
+        draft.plan.sections = ObjectSections::new(self.current, steps);
         draft.plan
     }
 
@@ -378,6 +391,14 @@ impl Planner<'_> {
         let Some(owner) = self.owner else { return };
         let gained = draft.ownership.gained();
         let lost = draft.ownership.lost();
+
+        // The file's next run may be someone else's, and removes what it no longer declares.
+        let methods: BTreeSet<_> = gained.iter().filter_map(method_to_remove).collect();
+        for denial in methods.into_iter().filter_map(self.denial_reason) {
+            let message = format!("{denial}; a file can own only what its user may remove");
+            self.problems.report("owner", message);
+        }
+
         let [gains, losses] = [('+', &gained), ('-', &lost)].map(|(sign, keys)| {
             let line = format!("{sign} owner {}", owner.name);
             describe_owner_changes(self.current, &draft.plan.steps, keys, &line)
@@ -410,7 +431,23 @@ impl Planner<'_> {
         if let Some(denial) = (self.denial_reason)(operation.method()) {
             self.problems.report(path, denial);
         }
-        draft.plan.steps.push(Step { operation, changes });
+        let removes_access = matches!(
+            operation,
+            Operation::DeleteCaller(_) | Operation::DeleteUser(_) | Operation::DeleteWebhook(_)
+        );
+        draft.plan.steps.push(Step {
+            operation,
+            changes,
+            removes_access,
+        });
+    }
+
+    /// Marks the last step, which updates the credential at `path`, as one that only removes access.
+    fn mark_as_removal(&self, draft: &mut Draft<'_>, path: &str) {
+        // After a conflict, the update may lack what the document asks for, such as a grant.
+        if let Some(step) = draft.plan.steps.last_mut() {
+            step.removes_access = !self.conflicts.affects(path);
+        }
     }
 
     fn plan_customer(
@@ -481,7 +518,7 @@ impl Planner<'_> {
             && let Some((name, _)) =
                 others.find(|(_, other)| other.external_id == metadata.external_id)
         {
-            self.problems.report(
+            self.conflicts.report(
                 format!("{path}.external_id"),
                 format!("already used by {kind} `{name}`"),
             );
@@ -760,7 +797,7 @@ impl Planner<'_> {
         group.config = patch.apply_to(std::mem::take(&mut group.config));
         let after = read_tree(group.config.clone()).config;
         if resources_of(&group.config).is_some_and(|resources| resources.len() > MAX_RESOURCES) {
-            self.problems.report(
+            self.conflicts.report(
                 &declared.path,
                 format!("the group would have more than {MAX_RESOURCES} resources"),
             );
@@ -800,7 +837,7 @@ impl Planner<'_> {
                     self.config.ingress.host,
                 )
             {
-                self.problems.report(
+                self.conflicts.report(
                     format!("{}.resources.{name}", declared.path),
                     problem.message,
                 );
@@ -814,7 +851,7 @@ impl Planner<'_> {
                         address: held,
                         resource: name.clone(),
                     };
-                    self.problems
+                    self.conflicts
                         .report(format!("{}.resources.{name}.listen", declared.path), error);
                 } else if wanted.is_none() {
                     diff.push(format!("- listen {held}"));
@@ -826,7 +863,7 @@ impl Planner<'_> {
             {
                 let message = "this change would allow connections without a token; set `callers` to `token` to \
                                require a token, or to `open` to confirm the change";
-                self.problems
+                self.conflicts
                     .report(format!("{}.resources.{name}", declared.path), message);
             }
             let is_held = |wanted: &SocketAddr| {
@@ -1006,7 +1043,7 @@ impl Planner<'_> {
                     others.find(|other| other.service_accounts.iter().any(|it| it.overlaps(rule)))
                 {
                     let other = other.record.label();
-                    self.problems.report(
+                    self.conflicts.report(
                         path,
                         format!("group `{other}` accepts the same tokens; use another account or audience"),
                     );
@@ -1036,7 +1073,7 @@ impl Planner<'_> {
                 if let Some((owner, resource)) =
                     after.get(&address).into_iter().flatten().find(is_other)
                 {
-                    self.problems.report(
+                    self.conflicts.report(
                         path,
                         format!(
                             "{address} is also used by resource `{}/{resource}`",
@@ -1081,8 +1118,8 @@ impl Planner<'_> {
         let unexpired = declared
             .iter()
             .filter(|(it, _)| it.expires_s.is_none_or(|at_s| at_s > self.now_s));
-        let declared_tokens: BTreeSet<_> = unexpired
-            .filter_map(|(it, _)| it.token.as_deref().map(hash_secret))
+        let declared_tokens: BTreeMap<_, _> = unexpired
+            .filter_map(|(it, _)| Some((hash_secret(it.token.as_deref()?), &it.path)))
             .collect();
         let declared: BTreeMap<_, _> = declared
             .iter()
@@ -1093,17 +1130,22 @@ impl Planner<'_> {
                 declared.get(&(caller.scope.label(), &caller.name)) == Some(&&caller.scope);
             if !is_declared && draft.ownership.owns(&OwnedKey::object(caller.id)) {
                 let changes = vec![deletion(ObjectKind::Caller, caller.label())];
-                let is_renamed = declared_tokens.contains(&caller.token_hash);
-                if is_renamed && self.current.locked_callers.contains(&caller.id) {
+                let new_path = declared_tokens.get(&caller.token_hash);
+                if let Some(&new_path) = new_path
+                    && self.current.locked_callers.contains(&caller.id)
+                {
                     let message = format!(
                         "caller `{}` is locked, so its token cannot pass to another name",
                         caller.label()
                     );
-                    self.problems.report("callers", message);
+                    self.conflicts.report(new_path, message);
+                    // The new name may be in another section than the deletion.
+                    draft.ownership.keep(OwnedKey::object(caller.id));
+                    continue;
                 }
-                let operation = match is_renamed {
-                    true => Operation::DeleteRenamedCaller(caller.clone()),
-                    false => Operation::DeleteCaller(caller.clone()),
+                let operation = match new_path {
+                    Some(_) => Operation::DeleteRenamedCaller(caller.clone()),
+                    None => Operation::DeleteCaller(caller.clone()),
                 };
                 self.add_step(draft, "callers", operation, changes);
             } else {
@@ -1128,7 +1170,7 @@ impl Planner<'_> {
             .as_ref()
             .is_some_and(|caller| caller.is_lease || caller.dedicated_port.is_some())
         {
-            return self.problems.report(
+            return self.conflicts.report(
                 path,
                 "a lease or a caller with dedicated ports has this name; choose another name",
             );
@@ -1160,7 +1202,8 @@ impl Planner<'_> {
         let expires_s = cap_expiry(declared.expires_s.or(capped_s), max, self.now_s);
         let mut allow = Vec::new();
         for (path, text) in &declared.allow {
-            let grant = self.resolve_grant(draft, path, text, &scope);
+            let held = existing.as_ref().map_or(&[][..], |caller| &caller.allow);
+            let grant = self.resolve_grant(draft, path, text, &scope, held);
             allow.extend(grant.filter(|grant| !allow.contains(grant)));
         }
         let mut record = existing.clone().unwrap_or_else(|| CallerRecord {
@@ -1228,6 +1271,9 @@ impl Planner<'_> {
         draft.add_caller(record.clone());
         let label = record.label();
         let token = declared.token.clone().filter(|_| new_hash.is_some());
+        let is_narrower = existing
+            .as_ref()
+            .is_some_and(|old| sections::narrows_caller(old, &record));
         let (action, operation) = match existing {
             Some(_) => (ChangeAction::Update, Operation::UpdateCaller(record, token)),
             None => (ChangeAction::Create, Operation::CreateCaller(record, token)),
@@ -1238,6 +1284,9 @@ impl Planner<'_> {
             operation,
             vec![change(action, ObjectKind::Caller, label, diff)],
         );
+        if is_narrower {
+            self.mark_as_removal(draft, path);
+        }
     }
 
     /// Returns whether the holder at `path` can get the token with this hash.
@@ -1251,7 +1300,7 @@ impl Planner<'_> {
             return false;
         }
         if draft.token_hashes.contains(&hash) || self.current.other_tokens.contains(&hash) {
-            self.problems.report(&path, TOKEN_IN_USE);
+            self.conflicts.report(&path, TOKEN_IN_USE);
         }
         true
     }
@@ -1264,35 +1313,50 @@ impl Planner<'_> {
         path: &str,
         text: &str,
         scope: &Scope,
+        held: &[ResourceGrant],
     ) -> Option<ResourceGrant> {
-        let fail = |message: String| {
-            self.problems.report(path, message);
-            None
-        };
         let Some((group, resource)) = text.rsplit_once('/') else {
-            return fail(format!("expected GROUP/RESOURCE or GROUP/*, got `{text}`"));
+            let message = format!("expected GROUP/RESOURCE or GROUP/*, got `{text}`");
+            self.problems.report(path, message);
+            return None;
         };
+
         let label = qualify_group(scope.label(), group);
         let Some(group) = draft.group(&label) else {
-            return fail(format!(
-                "group `{label}` not found; write a customer's group as CUSTOMER/GROUP"
-            ));
+            let message =
+                format!("group `{label}` not found; write a customer's group as CUSTOMER/GROUP");
+            self.conflicts.report(path, message);
+            return None;
         };
         if !scope.contains_group(&group.record) {
-            return fail(format!(
-                "group `{label}` does not belong to the same customer as the caller"
-            ));
+            let message =
+                format!("group `{label}` does not belong to the same customer as the caller");
+            self.problems.report(path, message);
+            return None;
         }
-        if resource != "*"
-            && !resources_of(&group.config).is_some_and(|all| all.contains_key(resource))
-        {
-            return fail(format!("resource `{text}` not found"));
-        }
+
         // An invalid name has been reported where it is declared.
-        Some(ResourceGrant {
+        let grant = ResourceGrant {
             group: group.record.id,
             resource: resource.parse().ok(),
-        })
+        };
+        let exists = resources_of(&group.config).is_some_and(|all| all.contains_key(resource));
+        // A customer who has deleted a resource by hand must not hold up the callers that had it.
+        let was_deleted_by_hand = || {
+            let before = draft
+                .current_groups
+                .get(&label)
+                .and_then(|it| resources_of(&it.config));
+            grant.resource.is_some()
+                && held.contains(&grant)
+                && !before.is_some_and(|all| all.contains_key(resource))
+        };
+        if resource != "*" && !exists && !was_deleted_by_hand() {
+            self.conflicts
+                .report(path, format!("resource `{text}` not found"));
+            return None;
+        }
+        Some(grant)
     }
 }
 

@@ -79,12 +79,7 @@ pub(crate) async fn run(args: ApplyArgs, format: OutputFormat) -> anyhow::Result
     let mut response = send(&api, request.clone()).await?;
     // Errors that come with changes hold back only their own objects, and the real run reports them.
     if !response.errors.is_empty() && (args.dry_run || response.changes.is_empty()) {
-        let problems = response
-            .errors
-            .into_iter()
-            .map(|error| to_problem(error, &origin))
-            .collect();
-        return Err(ConfigError { origin, problems }.into());
+        return Err(to_error(response.errors, origin).into());
     }
     if !args.dry_run && !response.changes.is_empty() {
         response = send(
@@ -101,10 +96,14 @@ pub(crate) async fn run(args: ApplyArgs, format: OutputFormat) -> anyhow::Result
         print_stderr(format_args!("warning: {warning}"));
     }
     let has_drifted = args.exit_code && !response.changes.is_empty();
+    let errors = response.errors.clone();
     format.show(&ApplyReport {
         response,
         dry_run: args.dry_run,
     })?;
+    if !errors.is_empty() {
+        return Err(to_error(errors, origin).into());
+    }
     if has_drifted {
         let message = format!("the gateway's setup differs from {origin}");
         return Err(CliError::new(Exit::Drifted, message).into());
@@ -116,6 +115,12 @@ async fn send(api: &AdminClient, request: v1::ApplyRequest) -> anyhow::Result<v1
     let mut request = tonic::Request::new(request);
     request.set_timeout(APPLY_TIMEOUT);
     Ok(with_custom_deadline(APPLY_TIMEOUT, api.config().apply(request)).await?)
+}
+
+fn to_error(errors: Vec<v1::DocumentError>, origin: String) -> ConfigError {
+    let problems = errors.into_iter().map(|error| to_problem(error, &origin));
+    let problems = problems.collect();
+    ConfigError { origin, problems }
 }
 
 fn to_problem(

@@ -193,6 +193,10 @@ impl ProblemCollector {
         });
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.found.borrow().is_empty()
+    }
+
     /// Whether further errors are only counted.
     pub fn is_full(&self) -> bool {
         self.found.borrow().len() >= MAX_PROBLEMS

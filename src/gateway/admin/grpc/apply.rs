@@ -6,6 +6,9 @@
 //! ```
 //! The steps are not one transaction, because each group has its own config. Each is idempotent, so
 //! applying the document again finishes an interrupted run. Each has its own audit entry.
+//!
+//! An error in the document itself rejects all of it. A conflict with the current state, or a step
+//! that fails, skips only its customer. Access is removed first, and for skipped customers too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +20,7 @@ use warren_api::{
     },
 };
 use warren_apply::{
+    conflicts::{Conflicts, Section, customer_at},
     document::SetupDocument,
     plan::{CurrentState, Operation, Planner, PortClaim, SetupPlan, Step},
 };
@@ -53,9 +57,11 @@ use crate::{
 
 mod current_state;
 mod file_version;
+mod skipped;
 
 use current_state::load_current_state;
 use file_version::record_version;
+use skipped::Skipped;
 
 /// Maximum length of an owner's name, in bytes.
 const MAX_OWNER_BYTES: usize = 255;
@@ -63,127 +69,222 @@ const MAX_OWNER_BYTES: usize = 255;
 /// that fails leaves its records behind, so no quota on objects bounds them.
 const MAX_OWNED_PER_CUSTOMER: usize = 20_000;
 
-/// A plan with its bound ports, or all of the document's errors.
-type PlanResult = Result<(SetupPlan, BTreeMap<GroupId, Vec<Reservation>>), ConfigError>;
+/// A document that has no errors of its own.
+struct Planned {
+    current: CurrentState,
+    plan: SetupPlan,
+    /// The plan's ports, bound, so that nothing takes them before their step.
+    held: BTreeMap<GroupId, Vec<Reservation>>,
+    skipped: Skipped,
+}
+
+/// A document that nobody has asked to apply.
+#[derive(Clone, Copy)]
+pub(crate) struct WatchedFile<'a> {
+    /// Its Unix time in milliseconds. The run fails if a newer version was applied.
+    pub(crate) modified_ms: u64,
+    /// The sections that an earlier run of the same version has skipped. Repeating the others could
+    /// only undo what has been changed by hand since.
+    pub(crate) only: Option<&'a BTreeSet<Section>>,
+}
 
 /// What a run has done.
 pub(crate) struct Applied {
     pub(crate) response: ApplyResponse,
-    /// Names the declared tokens that were left out. Applying the document again cannot help.
-    pub(crate) revoked_tokens: Option<Problem>,
+    /// Describes all that was left out.
+    pub(crate) error: Option<Problem>,
+    /// The sections for which another run may help. It does not for a revoked token.
+    pub(crate) incomplete: BTreeSet<Section>,
+    /// Whether `response` has the errors. It must then be sent, because it may have new tokens.
+    pub(crate) is_partial: bool,
+    /// Whether all that was left out belongs to customers, whose own users can cause that.
+    pub(crate) lacks_only_customers: bool,
 }
 
-/// Returns the changes that [`run`] would make, or all of the document's errors.
+/// Returns the changes that [`run`] would make, and all of the document's errors.
 pub(super) async fn dry_run(
     state: &ApiState,
     api: &ScopedApi,
     request: &ApplyRequest,
 ) -> Result<ApplyResponse, Problem> {
-    match load_and_plan(state, api, "document", request)
-        .await?
-        .1
-        .map(|(plan, _)| plan)
-    {
-        Ok(SetupPlan {
-            steps,
-            groups,
-            warnings,
-            revoked_tokens,
-            ..
-        }) => {
-            let pending_groups = list_pending_groups(&state.context.registry, groups);
-            let to_error = |path| DocumentError {
-                line: 0,
-                path,
-                message: StoreError::TokenRevoked.to_string(),
-            };
-            Ok(ApplyResponse {
-                changes: merge_changes(steps),
-                pending_groups,
-                warnings,
-                errors: revoked_tokens.into_iter().map(to_error).collect(),
-                ..ApplyResponse::default()
-            })
-        }
-        Err(error) => {
-            let errors = error.problems.into_iter().map(error_to_proto).collect();
-            Ok(ApplyResponse {
-                errors,
-                ..ApplyResponse::default()
-            })
-        }
-    }
+    let origin = "document";
+    let Planned { plan, skipped, .. } =
+        match load_and_plan(state, api, origin, request, None).await? {
+            Ok(planned) => planned,
+            Err(error) => {
+                return Ok(ApplyResponse {
+                    errors: errors_to_proto(Some(error)),
+                    ..ApplyResponse::default()
+                });
+            }
+        };
+
+    let steps = plan.steps.into_iter();
+    let steps = steps.filter_map(|step| skipped.narrow(&plan.sections, step));
+    let error = skipped.to_error(origin, &request.document, &plan.revoked_tokens);
+    Ok(ApplyResponse {
+        changes: merge_changes(steps.collect()),
+        pending_groups: list_pending_groups(&state.context.registry, plan.groups),
+        warnings: plan.warnings,
+        errors: errors_to_proto(error),
+        ..ApplyResponse::default()
+    })
 }
 
-/// Applies a document, which `origin` names in errors. Changes nothing if the document has an
-/// error other than a revoked token. `modified_ms` is the Unix time of a file that nobody has asked
-/// to apply, which fails if a newer version was applied.
+/// Applies a document, which `origin` names in errors.
+///
+/// # Errors
+/// Fails without a change if the document has an error of its own. Also fails if the state cannot
+/// be read, or the owner cannot be recorded.
 pub(crate) async fn run(
     state: &ApiState,
     api: &ScopedApi,
     origin: &str,
     request: &ApplyRequest,
-    modified_ms: Option<u64>,
+    file: Option<WatchedFile<'_>>,
 ) -> Result<Applied, Problem> {
-    let (current, planned) = load_and_plan(state, api, origin, request).await?;
-    let (
-        SetupPlan {
-            mut steps,
-            ports,
-            groups,
-            warnings,
-            revoked_tokens,
-            owner,
-        },
-        mut held,
-    ) = planned.map_err(|error| Problem::invalid(error).with_field("document"))?;
+    let planned =
+        load_and_plan(state, api, origin, request, file.and_then(|file| file.only)).await?;
+    let mut planned = planned.map_err(invalid_document)?;
+
     // A gateway's file has global scope.
-    if let Some(owner) = owner.filter(|_| api.user.scope == Scope::All) {
+    if let Some(owner) = &planned.plan.owner
+        && api.user.scope == Scope::All
+    {
+        let modified_ms = file.map(|file| file.modified_ms);
         record_version(state, &owner.name, &request.document, modified_ms).await?;
     }
-    for claim in &ports {
-        free_port_of_another_group(state, api, &current, claim).await?;
-    }
-    let first_generated =
-        steps.partition_point(|step| !matches!(step.operation, Operation::CreateCaller(_, None)));
-    let (declared, generated) = steps.split_at_mut(first_generated);
-    for step in &mut *declared {
-        if let Operation::SetConfig { group, .. } = &step.operation {
-            // The step binds them again.
-            held.remove(&group.id);
+
+    let done = Box::pin(carry_out_plan(state, api, &mut planned)).await?;
+    let Planned { plan, skipped, .. } = planned;
+    let errors = skipped.to_error(origin, &request.document, &plan.revoked_tokens);
+    let incomplete = skipped.incomplete();
+    let is_partial = skipped.has_several_sections();
+    let lacks_only_customers = is_partial
+        && !incomplete.contains(&Section::Global)
+        && plan
+            .revoked_tokens
+            .iter()
+            .all(|path| customer_at(path).is_some());
+
+    let error = match skipped.first_failure() {
+        Some(problem) if !is_partial => Some(problem.clone()),
+        _ if !is_partial && incomplete.is_empty() && errors.is_some() => {
+            let paths = plan.revoked_tokens.join(", ");
+            Some(invalid_document(format!(
+                "{origin}: {paths}: {}; the other changes were made, except creating callers without a declared token",
+                StoreError::TokenRevoked
+            )))
         }
-        run_step(state, api, step).await?;
-    }
-    let online = current
-        .groups
-        .iter()
-        .filter(|group| !group.is_offline)
-        .map(|group| group.record.id)
-        .collect();
-    wait_for_pending_changes(state, declared, online).await;
-    let pending_groups = list_pending_groups(&state.context.registry, groups);
-    let revoked_tokens = if revoked_tokens.is_empty() {
-        create_callers_or_none(state, api, generated).await?;
-        None
-    } else {
-        steps.truncate(first_generated);
-        let paths = revoked_tokens.join(", ");
-        let message = format!(
-            "{origin}: {paths}: {}; the other changes were made, except creating callers without a declared token",
-            StoreError::TokenRevoked
-        );
-        Some(Problem::invalid(message).with_field("document"))
+        _ => errors.as_ref().map(invalid_document),
     };
+    // Each step commits by itself.
+    let error = match done.is_empty() {
+        true => error,
+        false => error.map(Problem::after_possible_change),
+    };
+
     let response = ApplyResponse {
-        changes: merge_changes(steps),
-        pending_groups,
-        warnings,
+        changes: merge_changes(done),
+        pending_groups: list_pending_groups(&state.context.registry, plan.groups),
+        warnings: plan.warnings,
+        errors: errors_to_proto(errors),
         ..ApplyResponse::default()
     };
     Ok(Applied {
         response,
-        revoked_tokens,
+        error,
+        incomplete,
+        is_partial,
+        lacks_only_customers,
     })
+}
+
+/// Returns the steps that it has carried out.
+async fn carry_out_plan(
+    state: &ApiState,
+    api: &ScopedApi,
+    planned: &mut Planned,
+) -> Result<Vec<Step>, Problem> {
+    let mut removals = std::mem::take(&mut planned.plan.steps);
+    let mut declared = removals.split_off(removals.partition_point(|step| step.removes_access));
+    let first_generated = declared
+        .partition_point(|step| !matches!(step.operation, Operation::CreateCaller(_, None)));
+    let generated = declared.split_off(first_generated);
+
+    let mut done = run_steps(state, api, planned, removals).await?;
+    for claim in &planned.plan.ports {
+        let section = section_of_group(&planned.plan, claim.owner.group);
+        if !planned.skipped.contains(&section)
+            && let Err(problem) =
+                free_port_of_another_group(state, api, &planned.current, claim).await
+        {
+            planned.skipped.add_failure(section, problem);
+        }
+    }
+    done.extend(run_steps(state, api, planned, declared).await?);
+
+    let online = planned
+        .current
+        .groups
+        .iter()
+        .filter(|group| !group.is_offline);
+    let online = online.map(|group| group.record.id).collect();
+    wait_for_pending_changes(state, &mut done, online).await;
+
+    if planned.skipped.has_several_sections() {
+        done.extend(run_steps(state, api, planned, generated).await?);
+        return Ok(done);
+    }
+
+    // An error response cannot return generated tokens. Nobody would learn them, and the next run
+    // would leave their callers as they are.
+    if !planned.plan.revoked_tokens.is_empty() {
+        return Ok(done);
+    }
+    let created = run_steps(state, api, planned, generated).await?;
+    match planned.skipped.first_failure() {
+        Some(_) => delete_created_callers(state, api, created).await,
+        None => done.extend(created),
+    }
+    Ok(done)
+}
+
+/// Returns those of `steps` that it has carried out. One that fails skips the rest of its section.
+async fn run_steps(
+    state: &ApiState,
+    api: &ScopedApi,
+    planned: &mut Planned,
+    steps: Vec<Step>,
+) -> Result<Vec<Step>, Problem> {
+    let mut done = Vec::new();
+    for step in steps {
+        let Some(mut step) = planned.skipped.narrow(&planned.plan.sections, step) else {
+            continue;
+        };
+        if let Operation::SetConfig { group, .. } = &step.operation {
+            // The step binds them again.
+            planned.held.remove(&group.id);
+        }
+
+        match (
+            run_step(state, api, &mut step).await,
+            step.operation.section(),
+        ) {
+            (Ok(()), _) => done.push(step),
+            (Err(problem), Some(section)) => planned.skipped.add_failure(section, problem),
+            (Err(problem), None) => return Err(problem),
+        }
+    }
+    Ok(done)
+}
+
+fn section_of_group(plan: &SetupPlan, group: GroupId) -> Section {
+    plan.sections.get(group).cloned().unwrap_or(Section::Global)
+}
+
+fn invalid_document(error: impl std::fmt::Display) -> Problem {
+    Problem::invalid(error).with_field("document")
 }
 
 /// Reads the document and the state that it concerns, and plans it. The CPU-bound steps run on a
@@ -193,7 +294,8 @@ async fn load_and_plan(
     api: &ScopedApi,
     origin: &str,
     request: &ApplyRequest,
-) -> Result<(CurrentState, PlanResult), Problem> {
+    only: Option<&BTreeSet<Section>>,
+) -> Result<Result<Planned, ConfigError>, Problem> {
     let user = &api.user;
     let origin = origin.to_owned();
     let request = request.clone();
@@ -201,14 +303,20 @@ async fn load_and_plan(
     let (read, origin, request) = state.documents.run(&user.scope, &api.account, read).await?;
     let (document, problems) = match read {
         Ok(read) => read,
-        Err(error) => return Ok((CurrentState::default(), Err(error))),
+        Err(error) => return Ok(Err(error)),
     };
     let owner = identify_owner(user, &document, &request, &problems);
     let current = load_current_state(api, &document, owner.as_ref()).await?;
     let ports = state.context.ingress.port_binder().await?;
+    let only = only.cloned();
     let planning = api.clone();
     let plan = move || {
         let api = planning;
+        let own_section = match &api.user.scope {
+            Scope::Customer(customer) => Section::Customer(customer.name.clone()),
+            Scope::All | Scope::Group(_) => Section::Global,
+        };
+        let conflicts = Conflicts::new(own_section);
         let planner = Planner {
             current: &current,
             user: &api.user,
@@ -220,18 +328,39 @@ async fn load_and_plan(
             prune: request.prune,
             now_s: now_s(),
             problems: &problems,
+            conflicts: &conflicts,
         };
-        let planned = plan_document(&planner, ports, &document);
-        let planned = problems
-            .into_result(&origin, planned)
-            .map_err(|error| error.with_line_numbers(&request.document));
-        (current, planned)
+        let (plan, held) = plan_document(&planner, ports, &document);
+
+        let declared = document.paths().map(|path| conflicts.section_at(path));
+        let changed = plan
+            .steps
+            .iter()
+            .filter_map(|step| step.operation.section());
+        let sections = declared.chain(changed).collect();
+        let conflicts = conflicts.into_found();
+        // Whoever has to edit the document anyway should learn of all its errors.
+        if !problems.is_empty() {
+            for conflict in conflicts.values().flatten() {
+                problems.report(&conflict.path, &conflict.message);
+            }
+        }
+
+        let planned = Planned {
+            current,
+            plan,
+            held,
+            skipped: Skipped::new(sections, conflicts, only.as_ref()),
+        };
+        let planned = problems.into_result(&origin, planned);
+        planned.map_err(|error| error.with_line_numbers(&request.document))
     };
-    let (current, mut planned) = state.documents.run(&user.scope, &api.account, plan).await?;
-    if let Ok((plan, _)) = &mut planned {
-        warn_about_issued_credentials(api, plan).await?;
+
+    let mut planned = state.documents.run(&user.scope, &api.account, plan).await?;
+    if let Ok(planned) = &mut planned {
+        warn_about_issued_credentials(api, &mut planned.plan).await?;
     }
-    Ok((current, planned))
+    Ok(planned)
 }
 
 /// Adds a warning for each credential that outlives the user who created it.
@@ -323,31 +452,19 @@ async fn run_step(state: &ApiState, api: &ScopedApi, step: &mut Step) -> Result<
     })
 }
 
-/// Creates the callers with generated tokens. After a failure, deletes them again: nobody would
-/// learn their tokens, and the next run would leave them as they are.
-async fn create_callers_or_none(
-    state: &ApiState,
-    api: &ScopedApi,
-    steps: &mut [Step],
-) -> Result<(), Problem> {
-    let mut created = Vec::new();
-    for step in steps {
-        if let Err(problem) = run_step(state, api, step).await {
-            for caller in created {
-                let mut undo = Step {
-                    operation: Operation::DeleteCaller(caller),
-                    changes: Vec::new(),
-                };
-                // This failure has an audit entry, and the first one is the cause.
-                let _ = run_step(state, api, &mut undo).await;
-            }
-            return Err(problem);
-        }
-        if let Operation::CreateCaller(caller, _) = &step.operation {
-            created.push(caller.clone());
-        }
+async fn delete_created_callers(state: &ApiState, api: &ScopedApi, created: Vec<Step>) {
+    for step in created {
+        let Operation::CreateCaller(caller, _) = step.operation else {
+            continue;
+        };
+        let mut undo = Step {
+            operation: Operation::DeleteCaller(caller),
+            changes: Vec::new(),
+            removes_access: true,
+        };
+        // This failure has an audit entry, and the first one is the cause.
+        let _ = run_step(state, api, &mut undo).await;
     }
-    Ok(())
 }
 
 /// Moves the resource that has a claimed port to any other, if it is in another group and so in
@@ -435,7 +552,10 @@ fn list_pending_groups(registry: &Registry, groups: BTreeMap<GroupId, String>) -
 fn merge_changes(steps: Vec<Step>) -> Vec<AppliedChange> {
     let mut merged = Vec::<AppliedChange>::new();
     let mut positions = BTreeMap::new();
-    for Step { operation, changes } in steps {
+    for Step {
+        operation, changes, ..
+    } in steps
+    {
         let is_metadata = matches!(operation, Operation::UpdateResourceMetadata(..));
         for change in changes {
             let position = *positions
@@ -453,7 +573,10 @@ fn merge_changes(steps: Vec<Step>) -> Vec<AppliedChange> {
 /// Waits briefly for the `online` groups to install their changes, and marks the rest as pending.
 async fn wait_for_pending_changes(state: &ApiState, steps: &mut [Step], online: BTreeSet<GroupId>) {
     let deadline = Instant::now() + state.context.timeouts.install;
-    for Step { operation, changes } in steps {
+    for Step {
+        operation, changes, ..
+    } in steps
+    {
         let Operation::SetConfig { group, .. } = operation else {
             continue;
         };
@@ -473,6 +596,11 @@ async fn wait_for_pending_changes(state: &ApiState, steps: &mut [Step], online: 
             .iter_mut()
             .for_each(|change| change.pending = !is_installed);
     }
+}
+
+fn errors_to_proto(error: Option<ConfigError>) -> Vec<DocumentError> {
+    let problems = error.into_iter().flat_map(|error| error.problems);
+    problems.map(error_to_proto).collect()
 }
 
 pub(super) fn error_to_proto(
@@ -526,12 +654,15 @@ fn plan_document(
     let Planner {
         user,
         config,
-        problems,
+        conflicts,
         ..
     } = *planner;
     let plan = planner.plan(document);
     let mut held = BTreeMap::<_, Vec<_>>::new();
     for claim in &plan.ports {
+        if conflicts.is_full_at(&claim.path) {
+            continue;
+        }
         let checked = check_listen_allowed(&config.ingress, user, claim.address).and_then(|()| {
             if claim.previous_owner.is_none() {
                 let port = ports.reserve(
@@ -544,16 +675,38 @@ fn plan_document(
             Ok(())
         });
         if let Err(problem) = checked {
-            problems.report(&claim.path, problem.message.trim_start_matches("listen: "));
+            conflicts.report(&claim.path, problem.message.trim_start_matches("listen: "));
         }
-        if problems.is_full() {
+    }
+
+    // A skipped customer keeps its ports, which may in turn skip those who were to get them.
+    let is_skipped = |group| conflicts.count_in(&section_of_group(&plan, group)) > 0;
+    let is_blocked = |claim: &&PortClaim| {
+        let holder = claim.previous_owner.as_ref();
+        !is_skipped(claim.owner.group) && holder.is_some_and(|(group, _)| is_skipped(*group))
+    };
+    // Each round skips another customer.
+    for _ in &plan.ports {
+        let Some(claim) = plan.ports.iter().find(is_blocked) else {
             break;
-        }
+        };
+        conflicts.report(
+            &claim.path,
+            format!(
+                "{} still belongs to a customer that was skipped",
+                claim.address
+            ),
+        );
     }
     (plan, held)
 }
 
-async fn carry_out(api: &ScopedApi, Step { operation, changes }: &mut Step) -> Result<(), Problem> {
+async fn carry_out(
+    api: &ScopedApi,
+    Step {
+        operation, changes, ..
+    }: &mut Step,
+) -> Result<(), Problem> {
     let scope = match &*operation {
         Operation::CreateCustomer(_)
         | Operation::UpdateCustomer(..)

@@ -220,7 +220,13 @@ impl Config for AdminServices {
         }
         let run = |api: ScopedApi, params: ApplyRequest| async move {
             let applied = apply::run(&state, &api, "document", &params, None).await?;
-            let mut response = applied.revoked_tokens.map_or(Ok(applied.response), Err)?;
+            if let Some(problem) = applied.error
+                && !applied.is_partial
+            {
+                return Err(problem);
+            }
+
+            let mut response = applied.response;
             let is_updated_resource = |change: &AppliedChange| {
                 change.kind() == ObjectKind::Resource && change.action() == ChangeAction::Update
             };

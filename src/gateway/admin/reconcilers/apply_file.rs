@@ -26,7 +26,13 @@ use warren_net::text_file;
 use warren_problem::Problem;
 use warren_store::clock::now_ms;
 
-use crate::{api::ScopedApi, api_state::ApiState, auth::Actor, context::AdminContext, grpc::apply};
+use crate::{
+    api::ScopedApi,
+    api_state::ApiState,
+    auth::Actor,
+    context::AdminContext,
+    grpc::apply::{self, Applied, WatchedFile},
+};
 
 #[derive(Debug, Error)]
 enum ApplyFileError {
@@ -58,6 +64,7 @@ pub async fn run(context: AdminContext, first_attempt: oneshot::Sender<()>) {
     let mut retry_at = Some(Instant::now());
     let mut last_error = None;
     let mut changed_ms = 0;
+    let mut incomplete = None;
     loop {
         let result = match read_request(path.clone(), latest.clone()).await {
             Ok((request, _))
@@ -68,18 +75,36 @@ pub async fn run(context: AdminContext, first_attempt: oneshot::Sender<()>) {
             Ok((request, modified_ms)) => {
                 if request != latest {
                     backoff = Backoff::SLOW;
+                    incomplete = None;
                 }
                 let previous = std::mem::replace(&mut latest, request);
                 // A rollback may bring back the old time too, as `mv` does.
                 if !previous.document.is_empty() && previous.document != latest.document {
                     changed_ms = now_ms();
                 }
-                let modified_ms = modified_ms.max(changed_ms);
-                let result = apply_request(&state, &path, &latest, modified_ms).await;
+                let file = WatchedFile {
+                    modified_ms: modified_ms.max(changed_ms),
+                    only: incomplete.as_ref(),
+                };
+                let result = apply_request(&state, &path, &latest, file).await;
+                // A release waits for this metric, and no customer may be able to fail it.
+                let is_applied = result
+                    .as_ref()
+                    .is_ok_and(|it| it.error.is_none() || it.lacks_only_customers);
+                let result = result.and_then(|applied| match applied.error {
+                    None => Ok(()),
+                    Some(problem) if applied.incomplete.is_empty() => {
+                        Err(ApplyFileError::RevokedTokens(problem))
+                    }
+                    Some(problem) => {
+                        incomplete = Some(applied.incomplete);
+                        Err(problem.into())
+                    }
+                });
                 if previous.document != latest.document {
                     set_setup_file_applied(&previous.document, None);
                 }
-                set_setup_file_applied(&latest.document, Some(result.is_ok()));
+                set_setup_file_applied(&latest.document, Some(is_applied));
                 Some(result)
             }
             Err(cause) => Some(Err(ApplyFileError::Read {
@@ -158,13 +183,13 @@ async fn apply_request(
     state: &ApiState,
     path: &Path,
     request: &ApplyRequest,
-    modified_ms: u64,
-) -> Result<(), ApplyFileError> {
+    watched: WatchedFile<'_>,
+) -> Result<Applied, ApplyFileError> {
     let file = path.display().to_string();
     let Actor(user) = Actor::gateway();
     let api = ScopedApi::new(&state.context, &user);
-    let applied = Box::pin(apply::run(state, &api, &file, request, Some(modified_ms))).await?;
-    let response = applied.response;
+    let applied = Box::pin(apply::run(state, &api, &file, request, Some(watched))).await?;
+    let response = &applied.response;
     for change in &response.changes {
         info!(
             action = change.action().json_name(),
@@ -177,9 +202,8 @@ async fn apply_request(
     for warning in &response.warnings {
         warn!(warning, "undeclared object kept");
     }
-    if let Some(problem) = applied.revoked_tokens {
-        return Err(ApplyFileError::RevokedTokens(problem));
+    if applied.error.is_none() {
+        info!(file, changes = response.changes.len(), "setup file applied");
     }
-    info!(file, changes = response.changes.len(), "setup file applied");
-    Ok(())
+    Ok(applied)
 }

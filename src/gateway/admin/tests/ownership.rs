@@ -381,3 +381,100 @@ async fn removing_a_user_names_the_credentials_that_outlive_it() {
         assert!(warnings.contains("user spare"), "{response}");
     }
 }
+
+#[tokio::test]
+async fn file_cannot_come_to_own_what_its_user_may_not_delete() {
+    let gateway = TestGateway::new().await;
+    let admin = User::admin(&gateway);
+    let document = "{owner: git, users: {ann: {role: admin, token: {env: USER}}}}";
+    admin.apply(&document.replace("owner: git, ", "")).await;
+    let fields = json!({"name": "op", "role": "operator"});
+    let operator = admin.create_user(fields).await;
+
+    let errors = operator.errors(document, false).await.join("\n");
+    assert!(
+        errors.contains("`users.delete` requires the admin role"),
+        "{errors}"
+    );
+    let body = request(document, json!({}));
+    send_rest(&gateway, &operator.1, "POST /v1/apply", body).await;
+    assert_eq!(admin.apply(NOTHING).await, [""; 0]);
+
+    // What the operator could delete by hand, its file may own.
+    admin.apply("groups: {site: {}}").await;
+    operator
+        .apply("{owner: ci, callers: {etl: {allow: ['site/*']}}}")
+        .await;
+}
+
+#[tokio::test]
+async fn conflict_skips_its_customer_but_never_a_removal() {
+    let gateway = TestGateway::new().await;
+    let admin = User::admin(&gateway);
+    let document = |resources: &str, callers: &str| {
+        let group = format!("{{resources: {{db: {{target: 'db.corp:1'}}, {resources}}}}}");
+        format!(
+            "{{owner: git, customers: [acme, globex], groups: {{acme/site: {group}, globex/site: {group}}}, callers: {{{callers}}}}}"
+        )
+    };
+    let leaked = "acme/leaked: {allow: [site/db]}, globex/leaked: {allow: [site/db]}";
+    let kept = "acme/kept: {allow: [site/db], token: {env: CALLER}}";
+    admin
+        .apply(&document(
+            "old: {target: 'old.corp:1'}",
+            &format!("{leaked}, {kept}"),
+        ))
+        .await;
+    let tighten = json!({"callers": "token", "allow_pending": true});
+    admin
+        .send("PATCH /v1/groups/acme%2Fsite/resources/db", tighten)
+        .await;
+
+    let rotated = kept.replace("CALLER", "USER");
+    let changed = document(
+        "web: {target: 'web.corp:1'}",
+        &format!("globex/new: {{allow: [site/db]}}, {rotated}"),
+    );
+    let response = admin.apply_with(&changed, json!({})).await;
+    assert_eq!(
+        list(&response["errors"], &["path"]),
+        ["groups.acme/site.resources.db"]
+    );
+    assert!(
+        response["errors"]
+            .to_string()
+            .contains("skipped customer `acme`")
+    );
+    let mut changes = list(&response["changes"], &["action", "name"]);
+    changes.sort();
+    assert_eq!(
+        changes,
+        [
+            "create globex/new",
+            "create globex/site/web",
+            "delete acme/leaked",
+            "delete globex/leaked",
+            "delete globex/site/old",
+            "update acme/kept",
+        ]
+    );
+
+    // The file still owns what it could not remove.
+    let resolved = changed.replace("'db.corp:1'", "'db.corp:1', callers: token");
+    assert!(
+        admin
+            .apply(&resolved)
+            .await
+            .contains(&"delete resource acme/site/old".to_owned())
+    );
+
+    // An error of the file itself holds back everything.
+    let body = request(&document("", "acme/typo: {alow: []}"), json!({}));
+    assert_eq!(
+        send_rest(&gateway, &admin.1, "POST /v1/apply", body)
+            .await
+            .0,
+        400
+    );
+    assert_eq!(admin.status_of("callers/globex%2Fnew").await, 200);
+}

@@ -1,11 +1,29 @@
-//! Shows a change of owner for the objects that a run does not otherwise change.
+//! What a change of owner needs, and how it is shown.
 
 use std::collections::BTreeMap;
 
 use warren_api::v1::{AppliedChange, ChangeAction, ObjectKind};
+use warren_core::id::{CallerId, CustomerId, GroupId, UserId, WebhookId};
 use warren_store::OwnedKey;
 
 use super::{CurrentState, Step, change};
+
+/// Returns the API method whose permission it takes to remove `key`, or `None` if it is not an ID.
+pub(super) fn method_to_remove(key: &OwnedKey) -> Option<&'static str> {
+    let (of_object, of_part) = match key.object.as_str() {
+        id if id.parse::<CustomerId>().is_ok() => ("Customers/Delete", "Customers/Update"),
+        id if id.parse::<GroupId>().is_ok() => ("Groups/Delete", "Config/Set"),
+        id if id.parse::<CallerId>().is_ok() => return Some("Callers/Delete"),
+        id if id.parse::<UserId>().is_ok() => return Some("Users/Delete"),
+        id if id.parse::<WebhookId>().is_ok() => return Some("Webhooks/Delete"),
+        _ => return None,
+    };
+    Some(if key.part.is_empty() {
+        of_object
+    } else {
+        of_part
+    })
+}
 
 /// Returns a change with `line` for each existing object that has one of `keys`, and is not in
 /// `steps`.

@@ -7,7 +7,7 @@ use warren_core::id::UserId;
 use warren_identity::bearer_secret::hash_secret;
 use warren_store::{Creator, OwnedKey, Scope, UserRecord, UserToken};
 
-use super::{Draft, Operation, Planner, TOKEN_IN_USE, change, deletion, diff_lines};
+use super::{Draft, Operation, Planner, TOKEN_IN_USE, change, deletion, diff_lines, sections};
 use crate::{
     document::{DeclaredUser, qualify_group},
     rules::describe_expiry,
@@ -28,10 +28,19 @@ impl Planner<'_> {
         let holders: BTreeMap<_, _> = holders.map(|it| (it.token.hash, identify(it))).collect();
         let mut seen = BTreeSet::new();
         for declared in users {
+            // A declaration that has a conflict must not get its user deleted.
+            let path = &declared.path;
+            if let Some(holder) = holders.get(&hash_secret(&declared.token)) {
+                draft.ownership.keep(OwnedKey::object(current[holder].id));
+            }
             let Some(user) = self.build_user(draft, declared) else {
                 continue;
             };
-            let path = &declared.path;
+            let existing = current.get(&identify(&user)).copied();
+            if let Some(existing) = existing {
+                draft.ownership.keep(OwnedKey::object(existing.id));
+            }
+
             if !seen.insert(identify(&user)) {
                 self.problems.report(path, "the user is declared twice");
             } else if user.label() == FIRST_ADMIN {
@@ -40,15 +49,14 @@ impl Planner<'_> {
                     "the first admin cannot be declared; choose another name",
                 );
             } else if caller_tokens.contains(&user.token.hash) {
-                self.problems.report(format!("{path}.token"), TOKEN_IN_USE);
+                self.conflicts.report(format!("{path}.token"), TOKEN_IN_USE);
             } else if holders
                 .get(&user.token.hash)
                 .is_some_and(|holder| *holder != identify(&user))
             {
                 let message = "another user has this token; a user with a new name or scope needs a new token";
-                self.problems.report(format!("{path}.token"), message);
+                self.conflicts.report(format!("{path}.token"), message);
             } else {
-                let existing = current.get(&identify(&user)).copied();
                 self.plan_user(draft, path, existing, user);
             }
         }
@@ -73,7 +81,7 @@ impl Planner<'_> {
             let group = draft.group(&label).map(|group| &group.record);
             let Some(group) = group.filter(|group| scope.contains_group(group)) else {
                 let path = format!("{}.group", declared.path);
-                self.problems
+                self.conflicts
                     .report(path, format!("group `{label}` not found"));
                 return None;
             };
@@ -132,7 +140,7 @@ impl Planner<'_> {
             self.problems.report(path, IS_OWN_USER);
         }
         if existing.is_some_and(|old| old.sso_name.is_some()) {
-            self.problems
+            self.conflicts
                 .report(path, "a user who signs in with SSO has this name");
         }
         // Temporary access must not be able to make itself permanent.
@@ -146,12 +154,16 @@ impl Planner<'_> {
             self.problems.report(format!("{path}.expires_at"), message);
         }
         let label = user.label();
+        let is_narrower = existing.is_some_and(|old| sections::narrows_user(old, &user));
         let (action, operation) = match existing {
             Some(_) => (ChangeAction::Update, Operation::UpdateUser(user)),
             None => (ChangeAction::Create, Operation::CreateUser(user)),
         };
         let changes = vec![change(action, ObjectKind::User, label, diff)];
         self.add_step(draft, path, operation, changes);
+        if is_narrower {
+            self.mark_as_removal(draft, path);
+        }
     }
 }
 

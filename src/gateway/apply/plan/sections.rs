@@ -1,0 +1,153 @@
+//! Divides a plan among customers, so that one can be skipped without the others.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use warren_api::v1::{AppliedChange, ObjectKind};
+use warren_store::{CallerRecord, CustomerRef, Scope, UserRecord};
+
+use super::{CurrentState, Operation, Step};
+use crate::conflicts::Section;
+
+/// The section of each object that a plan concerns, by ID.
+#[derive(Default)]
+pub struct ObjectSections(BTreeMap<String, Section>);
+
+impl ObjectSections {
+    pub(super) fn new(current: &CurrentState, steps: &[Step]) -> Self {
+        let customers = current
+            .customers
+            .iter()
+            .map(|it| (it.id.to_string(), Section::Customer(it.name.clone())));
+        let groups = current.groups.iter().map(|it| {
+            (
+                it.record.id.to_string(),
+                of_owner(it.record.customer.as_ref()),
+            )
+        });
+        let callers = current
+            .callers
+            .iter()
+            .map(|it| (it.id.to_string(), of_scope(&it.scope)));
+        let users = current
+            .users
+            .iter()
+            .map(|it| (it.id.to_string(), of_scope(&it.scope)));
+        let webhooks = current
+            .webhooks
+            .iter()
+            .map(|it| (it.id.to_string(), of_owner(it.customer.as_ref())));
+        let created = steps.iter().filter_map(|step| step.operation.object());
+
+        let existing = customers
+            .chain(groups)
+            .chain(callers)
+            .chain(users)
+            .chain(webhooks);
+        Self(existing.chain(created).collect())
+    }
+
+    pub fn get(&self, id: impl ToString) -> Option<&Section> {
+        self.0.get(&id.to_string())
+    }
+
+    /// Returns what is left of `step` without the `skipped` sections.
+    pub fn narrow(&self, mut step: Step, skipped: &BTreeSet<Section>) -> Option<Step> {
+        let (Operation::Claim(_, keys) | Operation::Release(_, keys)) = &mut step.operation else {
+            let is_skipped = step
+                .operation
+                .section()
+                .is_some_and(|it| skipped.contains(&it));
+            return (!is_skipped).then_some(step);
+        };
+
+        // An object that is missing here no longer exists.
+        keys.retain(|key| {
+            self.0
+                .get(&key.object)
+                .is_none_or(|it| !skipped.contains(it))
+        });
+        step.changes
+            .retain(|change| !skipped.contains(&of_change(change)));
+        (!keys.is_empty()).then_some(step)
+    }
+}
+
+impl Operation {
+    /// Returns `None` for a change of owner, which concerns any number of sections.
+    pub fn section(&self) -> Option<Section> {
+        self.object().map(|(_, section)| section)
+    }
+
+    /// Returns the ID and the section of the object that the operation changes.
+    fn object(&self) -> Option<(String, Section)> {
+        Some(match self {
+            Self::Claim(..) | Self::Release(..) => return None,
+            Self::CreateCustomer(customer)
+            | Self::UpdateCustomer(customer, _)
+            | Self::DeleteCustomer(customer) => (
+                customer.id.to_string(),
+                Section::Customer(customer.name.clone()),
+            ),
+            Self::CreateGroup(group)
+            | Self::UpdateGroup(group, _)
+            | Self::UpdateResourceMetadata(group, _)
+            | Self::SetServiceAccounts(group, _)
+            | Self::SetConfig { group, .. }
+            | Self::DeleteGroup(group) => (group.id.to_string(), of_owner(group.customer.as_ref())),
+            Self::CreateCaller(caller, _)
+            | Self::UpdateCaller(caller, _)
+            | Self::DeleteCaller(caller)
+            | Self::DeleteRenamedCaller(caller) => (caller.id.to_string(), of_scope(&caller.scope)),
+            Self::CreateUser(user) | Self::UpdateUser(user) | Self::DeleteUser(user) => {
+                (user.id.to_string(), of_scope(&user.scope))
+            }
+            Self::CreateWebhook(webhook)
+            | Self::UpdateWebhook(webhook, ..)
+            | Self::DeleteWebhook(webhook) => {
+                (webhook.id.to_string(), of_owner(webhook.customer.as_ref()))
+            }
+        })
+    }
+}
+
+/// Returns whether `new` allows nothing that `old` does not. Replacing a token takes access away.
+pub(super) fn narrows_caller(old: &CallerRecord, new: &CallerRecord) -> bool {
+    let is_held = |grant| old.allow.iter().any(|held| held.includes(grant));
+    let is_rotation = new.token_hash != old.token_hash;
+    new.allow.iter().all(is_held) && (is_rotation || ends_no_later(new.expires_s, old.expires_s))
+}
+
+/// Like [`narrows_caller`].
+pub(super) fn narrows_user(old: &UserRecord, new: &UserRecord) -> bool {
+    let is_rotation = new.token.hash != old.token.hash;
+    new.role <= old.role && (is_rotation || ends_no_later(new.token.expires_s, old.token.expires_s))
+}
+
+fn ends_no_later(new_s: Option<u64>, old_s: Option<u64>) -> bool {
+    new_s.unwrap_or(u64::MAX) <= old_s.unwrap_or(u64::MAX)
+}
+
+fn of_owner(customer: Option<&CustomerRef>) -> Section {
+    Section::of(customer.map(|customer| &customer.name))
+}
+
+fn of_scope(scope: &Scope) -> Section {
+    match scope {
+        Scope::All => Section::Global,
+        Scope::Customer(customer) => of_owner(Some(customer)),
+        Scope::Group(group) => of_owner(group.customer.as_ref()),
+    }
+}
+
+fn of_change(change: &AppliedChange) -> Section {
+    let parts: Vec<_> = change.name.split('/').collect();
+    let has_customer = match change.kind() {
+        ObjectKind::Customer => true,
+        ObjectKind::Resource => parts.len() > 2,
+        _ => parts.len() > 1,
+    };
+    match parts[0].parse() {
+        Ok(name) if has_customer => Section::Customer(name),
+        _ => Section::Global,
+    }
+}
