@@ -61,6 +61,10 @@ impl<K: Ord + Clone> KeyedLimiter<K> {
         })))
     }
 
+    pub fn capacity(&self) -> usize {
+        self.0.lock().capacity
+    }
+
     /// Acquires a permit for `key`.
     ///
     /// # Errors

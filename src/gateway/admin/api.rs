@@ -225,6 +225,20 @@ impl ScopedApi {
         if self.store.scope().tenant().is_none() {
             return Ok(());
         }
+
+        let had_resource = |name| base.resource(name).is_some();
+        let mut added = 0_u64;
+        let mut deleted = 0;
+        for setting in settings {
+            match setting {
+                Setting::Resource(name, Some(_)) if !had_resource(name) => added += 1,
+                Setting::Resource(name, None) if had_resource(name) => deleted += 1,
+                _ => {}
+            }
+        }
+        self.check_quota(Quota::Resources, added.saturating_sub(deleted))
+            .await?;
+
         let size =
             |setting: &Setting| serde_json::to_vec(setting).map_or(0, |text| text.len() as u64);
         let new: u64 = settings.iter().map(size).sum();

@@ -16,7 +16,10 @@ use rand::seq::IndexedRandom;
 use thiserror::Error;
 use tokio::time::sleep;
 use tracing::debug;
-use warren_core::id::{AgentId, GroupId, Tenant};
+use warren_core::{
+    id::{AgentId, GroupId, Tenant},
+    limits::quota::Quota,
+};
 use warren_net::{
     keyed_limiter::{KeyedLimiter, Permit},
     sampled,
@@ -302,11 +305,14 @@ impl PeerRelay {
         let agent = self
             .agent_limiter
             .try_acquire_up_to(request.source, MAX_STREAMS_PER_AGENT);
-        let (Ok(_agent), Ok(_tenant)) = (
-            agent,
-            self.tenant_limiter
-                .try_acquire(self.registry.directory().tenant(request.group)),
-        ) else {
+        let tenant = self.registry.directory().tenant(request.group);
+        let limit = self
+            .registry
+            .quotas()
+            .share_of(MAX_STREAMS, tenant, Quota::Tunnels);
+        let (Ok(_agent), Ok(_tenant)) =
+            (agent, self.tenant_limiter.try_acquire_up_to(tenant, limit))
+        else {
             return Err(RelayRejection::Limit);
         };
         gauge!(RELAY_STREAMS).increment(1.0);

@@ -24,6 +24,7 @@ use tracing::{debug, info, warn};
 use warren_core::{
     group::instance::INSTANCE_HEADER,
     id::{AgentId, GatewayId, GroupId, Tenant},
+    limits::quota::{Quota, QuotaExceeded},
 };
 use warren_identity::{IdentityError, PeerIdentity};
 use warren_net::handover::MAX_LINGER_TIME;
@@ -40,7 +41,7 @@ use warren_tunnel::{
 use crate::{
     client::{error_response::text_response, info::ClientInfo},
     handshake::{self, SHUTDOWN_DETAIL, TunnelSetupError},
-    metrics::count_rejected_request,
+    metrics::{count_exceeded_quota, count_rejected_request},
     peer_relay::PeerRelay,
     peering::store_isolation::ISOLATION_DETAIL,
     registry::{AgentLiveness, AgentTunnel, Registry},
@@ -115,6 +116,8 @@ enum AgentTunnelRejection {
         "the gateway is near its tunnel limit and this group already has {held} tunnels; connect to another gateway"
     )]
     TunnelLimit { held: usize },
+    #[error(transparent)]
+    Quota(QuotaExceeded),
     #[error("too many recent throughput tests; try again in 30 seconds")]
     ThroughputTestLimit,
     #[error("the gateway's store is unavailable")]
@@ -246,10 +249,7 @@ impl AgentTunnels {
                 return Err(AgentTunnelRejection::IdentityInUse(identity.agent));
             }
         }
-        let permit = self
-            .limiter
-            .try_acquire(self.registry.directory().tenant(identity.group));
-        let permit = permit.map_err(|held| AgentTunnelRejection::TunnelLimit { held })?;
+        let permit = self.acquire_permit(identity.group)?;
         let (response, upgrading) = accept_websocket::upgrade(request)?;
         let identity = identity.clone();
         let remote_ip = request
@@ -318,10 +318,13 @@ impl AgentTunnels {
         };
         if negotiated.peer.is_bulk_connection() {
             drop(permit);
-            let Ok(_permit) = self
-                .bulk_limiter
-                .try_acquire(self.registry.directory().tenant(identity.group))
-            else {
+            let tenant = self.registry.directory().tenant(identity.group);
+            let capacity = self.bulk_limiter.capacity();
+            let limit = self
+                .registry
+                .quotas()
+                .share_of(capacity, tenant, Quota::Tunnels);
+            let Ok(_permit) = self.bulk_limiter.try_acquire_up_to(tenant, limit) else {
                 count_rejected_request("bulk_connection_limit");
                 return debug!(agent = %identity.agent, "bulk connection rejected: limit reached");
             };
@@ -525,6 +528,30 @@ enum VerifyError {
     Echo(#[from] EchoError),
 }
 
+impl AgentTunnels {
+    fn acquire_permit(&self, group: GroupId) -> Result<Permit<Tenant>, AgentTunnelRejection> {
+        let tenant = self.registry.directory().tenant(group);
+        let quota = Quota::Tunnels;
+        let limit = self
+            .registry
+            .quotas()
+            .pool_limit(tenant, quota)
+            .unwrap_or(u64::MAX);
+
+        match self
+            .limiter
+            .try_acquire_up_to(tenant, usize::try_from(limit).unwrap_or(usize::MAX))
+        {
+            Ok(permit) => Ok(permit),
+            Err(held) if held as u64 >= limit => {
+                count_exceeded_quota(quota);
+                Err(AgentTunnelRejection::Quota(QuotaExceeded { quota, limit }))
+            }
+            Err(held) => Err(AgentTunnelRejection::TunnelLimit { held }),
+        }
+    }
+}
+
 impl AgentTunnelRejection {
     /// Returns the response's status, and a stable code for metrics and the agent.
     fn status_and_reason(&self) -> (StatusCode, &'static str) {
@@ -537,7 +564,9 @@ impl AgentTunnelRejection {
             Self::Unknown(_) => (StatusCode::FORBIDDEN, "unknown_agent"),
             Self::IdentityInUse(_) => (StatusCode::CONFLICT, "identity_in_use"),
             Self::Stopping => (StatusCode::SERVICE_UNAVAILABLE, "stopping"),
-            Self::TunnelLimit { .. } => (StatusCode::SERVICE_UNAVAILABLE, "tunnel_limit"),
+            Self::TunnelLimit { .. } | Self::Quota(_) => {
+                (StatusCode::SERVICE_UNAVAILABLE, "tunnel_limit")
+            }
             Self::ThroughputTestLimit => (StatusCode::TOO_MANY_REQUESTS, "throughput_test_limit"),
             Self::Store(_) => (StatusCode::SERVICE_UNAVAILABLE, "store_unavailable"),
             Self::Upgrade(_) => (StatusCode::BAD_REQUEST, "invalid_upgrade"),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use thiserror::Error;
-use warren_core::settings::config_reader::format_duration;
+use warren_core::{limits::quota::QuotaExceeded, settings::config_reader::format_duration};
 use warren_gateway_config::config::PortRange;
 use warren_store::StoreError;
 
@@ -26,7 +26,9 @@ pub enum LeaseError {
          recently released ones; delete unused callers, try again later, or expand `ingress.dedicated_ports` \
          in the gateway's config file"
     )]
-    QuotaExceeded { held: usize },
+    ShareExceeded { held: usize },
+    #[error(transparent)]
+    QuotaExceeded(#[from] QuotaExceeded),
     #[error("other gateways took the chosen ports first; try again")]
     Contended,
     #[error("another request has changed or deleted the caller; try again")]

@@ -31,8 +31,11 @@ use warren_access::{EntryPoint, Port};
 use warren_core::{
     config::{ListenAddress, Protocol, ResourceType},
     group::signed_config::SignedConfig,
-    id::{GroupId, Name},
-    limits::backoff::Backoff,
+    id::{GroupId, Name, Tenant},
+    limits::{
+        backoff::Backoff,
+        quota::{Quota, QuotaExceeded},
+    },
 };
 use warren_fleet::{
     peering::PeerGateways,
@@ -111,7 +114,9 @@ pub enum IngressError {
         "port quota reached: this group or its customer already holds {held} ports, including quarantined \
          ports; either expand `ingress.ports` or ask a global admin to create the resource"
     )]
-    QuotaExceeded { held: usize },
+    ShareExceeded { held: usize },
+    #[error(transparent)]
+    QuotaExceeded(#[from] QuotaExceeded),
     #[error(
         "the store was restored, and free ports may belong to groups that have not reconnected yet; try again \
          later, or ask a global admin to name a port or to accept the restore"
@@ -148,7 +153,8 @@ impl IngressError {
             }
             Self::StoreRestored => "store_restored",
             Self::Store(_) => "store_unavailable",
-            Self::NoFreePort { .. } | Self::QuotaExceeded { .. } => "no_port_available",
+            Self::NoFreePort { .. } | Self::ShareExceeded { .. } => "no_port_available",
+            Self::QuotaExceeded(_) => "quota_exceeded",
             Self::Bind { .. } | Self::NotLocal { .. } => "listen_failed",
         }
     }
@@ -274,6 +280,11 @@ impl Ingress {
     pub async fn wait_for_accept_loops(&self) {
         self.tasks.close();
         self.tasks.wait().await;
+    }
+
+    fn port_quota(&self, tenant: Tenant, quota: Quota) -> port_allocator::PortQuota {
+        let limit = self.registry.quotas().pool_limit(tenant, quota)?;
+        Some(QuotaExceeded { quota, limit })
     }
 
     fn spawn_accept_loop(

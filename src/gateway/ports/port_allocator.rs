@@ -9,8 +9,8 @@
 //! The top tenth of the listen range is a reserve, which is assigned last. After a restore, any other
 //! port may belong to a group that the backup lacks, so only the reserve is not quarantined.
 //!
-//! For listen addresses, users with global scope are exempt from these rules, and from the quota
-//! that leaves ports for other tenants.
+//! For listen addresses, users with global scope are exempt from these rules, and from the limits
+//! that leave ports for other tenants.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-use warren_core::{config::ResourceType, id::Tenant};
+use warren_core::{config::ResourceType, id::Tenant, limits::quota::QuotaExceeded};
 use warren_gateway_config::config::PortRange;
 use warren_store::{
     PortOwner, clock::format_timestamp, repository::dedicated_ports::MIN_REUSE_DELAY_S,
@@ -49,13 +49,20 @@ pub(super) enum PortUse {
     Retired { owner: PortOwner, at_s: u64 },
 }
 
+/// A customer's quota on ports, as the error for exceeding it. A group without a customer has none.
+pub(super) type PortQuota = Option<QuotaExceeded>;
+
 /// A request for one dedicated port.
 #[derive(Debug)]
 pub(super) struct LeaseRequest {
     pub(super) owner: PortOwner,
-    pub(super) has_quota: bool,
+    pub(super) quota: PortQuota,
+    /// Whether other tenants need some of the free ports to be left.
+    pub(super) has_neighbors: bool,
     /// The ports that requests on this gateway are about to claim.
     pub(super) reserved: BTreeSet<u16>,
+    /// How many of those are for the same tenant.
+    pub(super) pending: usize,
     pub(super) random: u16,
 }
 
@@ -118,11 +125,16 @@ impl PortAllocator {
     }
 
     fn is_reserve(&self, port: u16) -> bool {
-        self.range.contains(port) && usize::from(self.range.high - port) < self.size() / 10
+        self.range.contains(port) && usize::from(self.range.high - port) < self.range.size() / 10
     }
 
     /// Checks that a tenant's own users may give `address` to `owner`.
-    pub(super) fn check(&self, owner: &PortOwner, address: SocketAddr) -> Result<(), IngressError> {
+    pub(super) fn check(
+        &self,
+        owner: &PortOwner,
+        address: SocketAddr,
+        quota: PortQuota,
+    ) -> Result<(), IngressError> {
         let mut is_charged = false;
         for (previous, at_s) in self.overlapping(address) {
             if previous == owner {
@@ -139,16 +151,23 @@ impl PortAllocator {
                 });
             }
         }
-        match self.exceeded_quota(owner.tenant, 0) {
-            Some(held) if !is_charged => Err(IngressError::QuotaExceeded { held }),
+        if is_charged {
+            return Ok(());
+        }
+
+        let held = self.count_held(owner.tenant);
+        match quota {
+            Some(quota) if held as u64 >= quota.limit => Err(quota.into()),
+            _ if self.exceeds_share(held, 0) => Err(IngressError::ShareExceeded { held }),
             _ => Ok(()),
         }
     }
 
     /// Chooses a dedicated port on `host` that is not in `skipped`.
     ///
-    /// When ports are scarce, a resource reuses its own during their quarantine. The rate of leases
-    /// is therefore not limited to the size of the range per quarantine period.
+    /// When ports are scarce, for all or for its customer, a resource reuses its own during their
+    /// quarantine. The rate of leases is therefore not limited to the quota per quarantine period, and
+    /// a busy resource leaves half of that to the customer's others.
     pub(super) fn choose_dedicated(
         &self,
         request: &LeaseRequest,
@@ -165,25 +184,31 @@ impl PortAllocator {
         // Reserved ports count as held, so that one large request cannot take the rest of the
         // range.
         let reserved = request.reserved.iter().copied().filter(is_free).count();
-        let exceeded = self
-            .exceeded_quota(request.owner.tenant, reserved)
-            .filter(|_| request.has_quota);
-        let free = match (
-            self.ports_from(request.random)
-                .filter(is_free)
-                .find(is_available),
-            exceeded,
-        ) {
+        let held = self.count_held(request.owner.tenant);
+        let found = self
+            .ports_from(request.random)
+            .filter(is_free)
+            .find(is_available);
+        let free = match (found, request.quota) {
+            (_, Some(quota)) if (held + request.pending) as u64 >= quota.limit => Err(quota.into()),
             (None, _) => Err(LeaseError::Exhausted {
                 range: self.range,
                 quarantine: Duration::from_secs(self.quarantine_s),
             }),
-            (_, Some(held)) => Err(LeaseError::QuotaExceeded { held }),
-            (Some(port), None) => Ok(port),
+            _ if request.has_neighbors && self.exceeds_share(held, reserved) => {
+                Err(LeaseError::ShareExceeded { held })
+            }
+            (Some(port), _) => Ok(port),
         };
-        if free.is_ok() && self.free_count() * 2 > self.size() {
+
+        let is_scarce = self.free_count() * 2 <= self.range.size()
+            || request
+                .quota
+                .is_some_and(|quota| held as u64 * 2 >= quota.limit);
+        if free.is_ok() && !is_scarce {
             return free;
         }
+
         let own = self.retired_by(&request.owner, host).into_iter();
         let rested = own.filter(|(at_s, _)| {
             self.is_quarantined(*at_s) && at_s + MIN_REUSE_DELAY_S <= self.now_s
@@ -208,21 +233,20 @@ impl PortAllocator {
         let free = self.free_count();
         [
             ("leased", leased),
-            ("quarantined", self.size() - free - leased),
+            ("quarantined", self.range.size() - free - leased),
             ("free", free),
         ]
     }
 
-    /// Returns the number of ports that the tenant holds, if it may not have another after
-    /// `pending` more.
-    fn exceeded_quota(&self, tenant: Tenant, pending: usize) -> Option<usize> {
-        let held = self
-            .uses
-            .values()
-            .filter(|used| self.charged_to(used) == Some(tenant))
-            .count();
-        (held + pending >= self.free_count().saturating_sub(pending) * HELD_PER_FREE_PORT)
-            .then_some(held)
+    fn count_held(&self, tenant: Tenant) -> usize {
+        let uses = self.uses.values();
+        uses.filter(|used| self.charged_to(used) == Some(tenant))
+            .count()
+    }
+
+    /// Returns whether a tenant that holds `held` ports may not have another after `pending` more.
+    fn exceeds_share(&self, held: usize, pending: usize) -> bool {
+        held + pending >= self.free_count().saturating_sub(pending) * HELD_PER_FREE_PORT
     }
 
     /// Quarantined ports count too, or else repeatedly creating and deleting could quarantine every
@@ -235,16 +259,12 @@ impl PortAllocator {
     }
 
     fn free_count(&self) -> usize {
-        self.size().saturating_sub(
+        self.range.size().saturating_sub(
             self.uses
                 .values()
                 .filter_map(|used| self.charged_to(used))
                 .count(),
         )
-    }
-
-    fn size(&self) -> usize {
-        usize::from(self.range.high - self.range.low) + 1
     }
 
     const fn is_quarantined(&self, retired_s: u64) -> bool {
@@ -294,6 +314,7 @@ mod tests {
     use warren_core::{
         config::LoginProtocol,
         id::{CustomerId, GroupId},
+        limits::quota::Quota,
     };
     use warren_store::QUARANTINE_S;
 
@@ -325,7 +346,9 @@ mod tests {
     fn request(customer: u64, random: u16) -> LeaseRequest {
         LeaseRequest {
             owner: owner(customer, "db"),
-            has_quota: true,
+            quota: None,
+            has_neighbors: true,
+            pending: 0,
             reserved: BTreeSet::new(),
             random,
         }
@@ -373,24 +396,24 @@ mod tests {
         let ports = allocator(100, &history, 20);
         let end = format_timestamp(10 + QUARANTINE_S);
         let address = (HOST, 5_432).into();
-        ports.check(&owner(1, "db"), address).unwrap();
+        ports.check(&owner(1, "db"), address, None).unwrap();
         assert!(
-            matches!(ports.check(&owner(1, "other"), address), Err(IngressError::Quarantined { until, .. }) if until == end)
+            matches!(ports.check(&owner(1, "other"), address, None), Err(IngressError::Quarantined { until, .. }) if until == end)
         );
         assert!(
-            matches!(ports.check(&PortOwner { resource_type: ResourceType::Http, ..owner(1, "db") }, address), Err(IngressError::Quarantined { until, .. }) if until == end)
+            matches!(ports.check(&PortOwner { resource_type: ResourceType::Http, ..owner(1, "db") }, address, None), Err(IngressError::Quarantined { until, .. }) if until == end)
         );
         assert!(
-            matches!(ports.check(&owner(2, "db"), address), Err(IngressError::Quarantined { until, .. }) if until == end)
+            matches!(ports.check(&owner(2, "db"), address, None), Err(IngressError::Quarantined { until, .. }) if until == end)
         );
         assert!(
-            matches!(ports.check(&owner(2, "db"), ([0, 0, 0, 0], 5_432).into()), Err(IngressError::Quarantined { until, .. }) if until == end)
+            matches!(ports.check(&owner(2, "db"), ([0, 0, 0, 0], 5_432).into(), None), Err(IngressError::Quarantined { until, .. }) if until == end)
         );
         ports
-            .check(&owner(2, "db"), ([127, 0, 0, 2], 5_432).into())
+            .check(&owner(2, "db"), ([127, 0, 0, 2], 5_432).into(), None)
             .unwrap();
         allocator(100, &history, 10 + QUARANTINE_S)
-            .check(&owner(2, "db"), address)
+            .check(&owner(2, "db"), address, None)
             .unwrap();
     }
 
@@ -402,10 +425,12 @@ mod tests {
         };
         let ports = allocator(100, &[retired(7, database, 0)], 1_000 * QUARANTINE_S);
         assert!(matches!(
-            ports.check(&owner(1, "db"), (HOST, 7).into()),
+            ports.check(&owner(1, "db"), (HOST, 7).into(), None),
             Err(IngressError::CarriedTokens { .. })
         ));
-        ports.check(&owner(2, "db"), (HOST, 7).into()).unwrap();
+        ports
+            .check(&owner(2, "db"), (HOST, 7).into(), None)
+            .unwrap();
     }
 
     #[test]
@@ -415,13 +440,17 @@ mod tests {
             .collect();
         let ports = allocator(10, &history, 1);
         assert!(matches!(
-            ports.check(&owner(1, "db"), (HOST, 9).into()),
-            Err(IngressError::QuotaExceeded { held: 8 })
+            ports.check(&owner(1, "db"), (HOST, 9).into(), None),
+            Err(IngressError::ShareExceeded { held: 8 })
         ));
-        ports.check(&owner(1, "r3"), (HOST, 3).into()).unwrap();
-        ports.check(&owner(2, "db"), (HOST, 9).into()).unwrap();
+        ports
+            .check(&owner(1, "r3"), (HOST, 3).into(), None)
+            .unwrap();
+        ports
+            .check(&owner(2, "db"), (HOST, 9).into(), None)
+            .unwrap();
         allocator(10, &history, QUARANTINE_S)
-            .check(&owner(1, "db"), (HOST, 9).into())
+            .check(&owner(1, "db"), (HOST, 9).into(), None)
             .unwrap();
     }
 
@@ -432,7 +461,7 @@ mod tests {
             let greedy = owner(customer, "db");
             let mut count = 0;
             while let Some(&port) = ports.candidate_ports(HOST, 0).first()
-                && ports.check(&greedy, (HOST, port).into()).is_ok()
+                && ports.check(&greedy, (HOST, port).into(), None).is_ok()
             {
                 ports.set((HOST, port).into(), PortUse::Active(greedy.tenant));
                 count += 1;
@@ -440,6 +469,52 @@ mod tests {
             count
         });
         assert_eq!(taken, [80, 16, 4]);
+    }
+
+    const QUOTA: QuotaExceeded = QuotaExceeded {
+        quota: Quota::Ports,
+        limit: 10,
+    };
+
+    #[test]
+    fn ten_customers_at_their_quota_leave_the_rest() {
+        let mut ports = allocator(200, &[], 0);
+        for greedy in (1..=10).map(|customer| owner(customer, "db")) {
+            while let Some(&port) = ports.candidate_ports(HOST, 0).first()
+                && ports
+                    .check(&greedy, (HOST, port).into(), Some(QUOTA))
+                    .is_ok()
+            {
+                ports.set((HOST, port).into(), PortUse::Active(greedy.tenant));
+            }
+        }
+        assert_eq!(ports.free_count(), 100);
+    }
+
+    #[test]
+    fn busy_resource_leaves_part_of_the_quota_to_its_customers_others() {
+        let mut ports = allocator(200, &[], 0);
+        let request = |resource| LeaseRequest {
+            owner: owner(1, resource),
+            quota: Some(QUOTA),
+            ..request(1, 7)
+        };
+        for _ in 0..100 {
+            let port = ports.choose_dedicated(&request("busy"), HOST, &BTreeSet::new());
+            let (port, owner, at_s) = retired(port.unwrap(), owner(1, "busy"), ports.now_s);
+            ports.set((HOST, port).into(), PortUse::Retired { owner, at_s });
+            ports.now_s += 1;
+        }
+
+        let mut others = 0;
+        while let Ok(port) = ports.choose_dedicated(&request("other"), HOST, &BTreeSet::new()) {
+            ports.set(
+                (HOST, port).into(),
+                PortUse::Active(owner(1, "other").tenant),
+            );
+            others += 1;
+        }
+        assert_eq!(others, 5);
     }
 
     #[test]
@@ -460,7 +535,7 @@ mod tests {
         };
         let refused = ports.choose_dedicated(&large, HOST, &BTreeSet::new());
         assert!(
-            matches!(refused, Err(LeaseError::QuotaExceeded { .. })),
+            matches!(refused, Err(LeaseError::ShareExceeded { .. })),
             "{refused:?}"
         );
         let take_all =

@@ -13,6 +13,7 @@ use warren_core::{
     config::ListenAddress,
     group::signed_config::{ResourceSetting, Setting, SignedConfig},
     id::{GroupId, Name},
+    limits::quota::Quota,
 };
 use warren_gateway_config::config::PortRange;
 use warren_net::listener::Listener;
@@ -179,7 +180,8 @@ impl Ingress {
                 }
                 Err(
                     error @ (IngressError::NoFreePort { .. }
-                    | IngressError::QuotaExceeded { .. }
+                    | IngressError::ShareExceeded { .. }
+                    | IngressError::QuotaExceeded(_)
                     | IngressError::StoreRestored),
                 ) if is_optional => {
                     self.report_missing_port(group, name, &error);
@@ -386,7 +388,8 @@ impl PortBinder {
             });
         }
         if rules == PortRules::Tenant {
-            self.allocator.check(owner, address)?;
+            let quota = self.ingress.port_quota(owner.tenant, Quota::Ports);
+            self.allocator.check(owner, address, quota)?;
         }
         if !self.allocator.is_used(address) {
             return bind::bind_resource_port(address, self.ingress.dead_peer_timeout);

@@ -321,7 +321,7 @@ async fn groups_of_one_customer_share_port_quota() {
     assert_eq!(held.len(), 8);
     let refused = reserve(0, 10).await.unwrap_err();
     assert!(
-        matches!(refused, IngressError::QuotaExceeded { held: 8 }),
+        matches!(refused, IngressError::ShareExceeded { held: 8 }),
         "{refused}"
     );
     assert!(

@@ -247,12 +247,13 @@ impl From<IngressError> for Problem {
     fn from(error: IngressError) -> Self {
         let code = match error {
             IngressError::Store(error) => return error.into(),
+            IngressError::QuotaExceeded(error) => return error.into(),
             IngressError::StoreRestored => Code::Unavailable,
             IngressError::InvalidAddress { .. } => Code::InvalidArgument,
             IngressError::InUse { .. }
             | IngressError::UsedByResource { .. }
             | IngressError::InDedicatedRange { .. } => Code::AlreadyExists,
-            IngressError::NoFreePort { .. } | IngressError::QuotaExceeded { .. } => {
+            IngressError::NoFreePort { .. } | IngressError::ShareExceeded { .. } => {
                 Code::ResourceExhausted
             }
             IngressError::Bind { .. }
@@ -273,7 +274,8 @@ impl From<LeaseError> for Problem {
         let (code, reason) = match error {
             LeaseError::Store(error) => return error.into(),
             LeaseError::Exhausted { .. } => (Code::ResourceExhausted, NO_PORT_AVAILABLE),
-            LeaseError::QuotaExceeded { .. } => (Code::ResourceExhausted, QUOTA_EXCEEDED),
+            LeaseError::QuotaExceeded(error) => return error.into(),
+            LeaseError::ShareExceeded { .. } => (Code::ResourceExhausted, QUOTA_EXCEEDED),
             LeaseError::Contended | LeaseError::CallerChanged => {
                 (Code::Aborted, "revision_conflict")
             }

@@ -46,7 +46,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::Code;
 use tower::ServiceExt;
 use tracing::{debug, trace};
-use warren_core::{config::LoginProtocol, id::Tenant};
+use warren_core::{config::LoginProtocol, id::Tenant, limits::quota::Quota};
 use warren_fleet::{
     client::{
         address::{HEADER_TIMEOUT, peek_first_byte, read_client_address, request_address},
@@ -54,12 +54,18 @@ use warren_fleet::{
         info::{ClientInfo, REASON_HEADER},
     },
     metrics::count_rejected_request,
+    registry::Registry,
     tunnels::AgentTunnels,
 };
 use warren_identity::{GatewayIdentity, PeerIdentity, tls::failure_reason};
 use warren_net::{
-    descriptors, keyed_limiter::KeyedLimiter, listen::is_disconnect, listener::Listener,
-    preauth_pool::Ticket, sampled, tls::TlsStream,
+    descriptors,
+    keyed_limiter::{KeyedLimiter, Permit},
+    listen::is_disconnect,
+    listener::Listener,
+    preauth_pool::Ticket,
+    sampled,
+    tls::TlsStream,
 };
 use warren_ports::accept;
 use warren_protocols::http::BrowserRefusal;
@@ -168,7 +174,8 @@ impl MainListener {
         limits: ListenerLimits,
         stop: CancellationToken,
     ) -> Arc<Self> {
-        let connection_permits = ConnectionPermits::new(limits.max_connections);
+        let connection_permits =
+            ConnectionPermits::new(limits.max_connections, peer_listener.registry.clone());
         Arc::new(Self {
             tls,
             router,
@@ -545,7 +552,7 @@ async fn enforce_connection_limits(
         reason = deadline => return reason,
     };
     let share = tenant
-        .map(|tenant| connection_permits.by_tenant.try_acquire(tenant))
+        .map(|tenant| connection_permits.try_acquire_share(tenant))
         .transpose();
     let Ok(_share) = share else {
         return DisconnectReason::ConnectionLimit;
@@ -564,19 +571,31 @@ async fn wait_for_eviction(ticket: &mut Option<Ticket>) {
     }
 }
 
-/// Limits the authenticated connections. One tenant can have at most half of them.
+/// Limits the authenticated connections. One tenant can have at most half of them, and a customer
+/// the share that it has of the sessions.
 #[derive(Debug)]
 struct ConnectionPermits {
     all: Semaphore,
     by_tenant: KeyedLimiter<Tenant>,
+    registry: Registry,
 }
 
 impl ConnectionPermits {
-    fn new(limit: usize) -> Self {
+    fn new(limit: usize, registry: Registry) -> Self {
         Self {
             all: Semaphore::new(limit),
             by_tenant: KeyedLimiter::fair_share(limit, 1),
+            registry,
         }
+    }
+
+    fn try_acquire_share(&self, tenant: Tenant) -> Result<Permit<Tenant>, usize> {
+        let capacity = self.by_tenant.capacity();
+        let limit = self
+            .registry
+            .quotas()
+            .share_of(capacity, tenant, Quota::Sessions);
+        self.by_tenant.try_acquire_up_to(tenant, limit)
     }
 }
 
@@ -719,7 +738,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_unauthenticated_connections_time_out() {
         let pool = Pool::new(9);
-        let connection_permits = ConnectionPermits::new(9);
+        let connection_permits = ConnectionPermits::new(9, Registry::default());
         let started = tokio::time::Instant::now();
         assert_eq!(
             disconnect_reason(&pool, &connection_permits, client(false)).await,
@@ -740,7 +759,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn authenticated_and_unauthenticated_connections_have_separate_limits() {
         let pool = Pool::new(1);
-        let connection_permits = ConnectionPermits::new(1);
+        let connection_permits = ConnectionPermits::new(1, Registry::default());
         let outcomes = tokio::join!(
             disconnect_reason(&pool, &connection_permits, client(true)),
             disconnect_reason(&pool, &connection_permits, authenticated_client()),

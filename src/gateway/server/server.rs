@@ -36,6 +36,7 @@ use warren_control::runtime::{Control, RevocationRepair, RevokedMemberRemover, R
 use warren_core::{
     condition::{ConditionKind, ConditionSet},
     id::GatewayId,
+    limits::quota::Quota,
     trace::Tracer,
 };
 use warren_fleet::{
@@ -625,9 +626,15 @@ impl GatewayComponents {
         };
         registry.set_signing_key(state.key_ring.clone());
         sessions.set_registry(registry.clone());
+        let pools = [
+            (Quota::Sessions, config.limits.sessions),
+            (Quota::Tunnels, config.limits.tunnels),
+            (Quota::Ports, config.ingress.ports.size()),
+            (Quota::DedicatedPorts, config.ingress.dedicated_ports.size()),
+        ];
         registry
             .quotas()
-            .set_defaults(config.quotas.clone(), config.limits.sessions);
+            .set_defaults(config.quotas.clone(), &pools);
         registry
             .health()
             .set_certificate_lifetime(config.certificate_lifetime);

@@ -10,6 +10,15 @@ use crate::config::KeywordError;
 /// The highest limit that can be set. It fits in a JSON number and in the store.
 pub const MAX_LIMIT: u64 = 1 << 50;
 
+/// By default, a customer gets this fraction of each of a gateway's pools. Ten customers that are at
+/// their quotas then leave half of it.
+const SHARES_PER_POOL: usize = 20;
+
+/// Returns a customer's default quota for a pool of this size.
+pub const fn default_share(pool: usize) -> u64 {
+    pool.div_ceil(SHARES_PER_POOL) as u64
+}
+
 macro_rules! quotas {
     ($($name:ident $word:literal = $default:expr, $unit:literal;)+) => {
         /// Something that is limited for each tenant.
@@ -44,8 +53,12 @@ macro_rules! quotas {
 }
 
 quotas! {
-    Sessions "sessions" = 25_000, "open sessions per gateway";
+    Sessions "sessions" = 5_000, "open sessions per gateway";
+    Tunnels "tunnels" = 500, "tunnels of agents per gateway";
+    Ports "ports" = 500, "ports of resources, including those in quarantine";
+    DedicatedPorts "dedicated_ports" = 139, "dedicated ports, including those in quarantine";
     Groups "groups" = 100, "groups";
+    Resources "resources" = 2_000, "resources";
     Agents "agents" = 1_000, "agents that are not revoked";
     EnrollmentsPerDay "enrollments_per_day" = 5_000, "new agents per day";
     Users "users" = 200, "users";

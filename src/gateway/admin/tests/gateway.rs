@@ -90,7 +90,7 @@ impl TestGateway {
         // An unoptimized build needs many times the CPU time.
         registry
             .quotas()
-            .set_defaults(Quotas([(Quota::ApiCpuMsPerSecond, 10_000)].into()), 100_000);
+            .set_defaults(Quotas([(Quota::ApiCpuMsPerSecond, 10_000)].into()), &[]);
         let store = foundation.store.clone();
         let ports = echo_context(store.clone(), registry.clone());
         let ingress = Ingress::new(&config.ingress, ports, stop.clone());

@@ -72,6 +72,11 @@ pub struct PortRange {
 }
 
 impl PortRange {
+    /// Returns the number of ports.
+    pub const fn size(self) -> usize {
+        (self.high - self.low) as usize + 1
+    }
+
     pub const fn contains(self, port: u16) -> bool {
         self.low <= port && port <= self.high
     }

@@ -220,7 +220,7 @@ pub(super) async fn make_automatic_edit(handle: &GroupHandle) -> bool {
 }
 
 /// Returns whether the group's agents may change its config once more. The controller tries again
-/// later. The transaction of an admitted change still has to stay within the tenant's quota.
+/// later. The transaction of an admitted change still has to stay within the tenant's quotas.
 async fn admit_declaration(handle: &GroupHandle, store: &Store) -> Result<bool, CommitError> {
     let registry = &handle.services.registry;
     let tenant = registry.directory().tenant(handle.id);
@@ -232,6 +232,11 @@ async fn admit_declaration(handle: &GroupHandle, store: &Store) -> Result<bool, 
         return Err(CommitError::Write(QuotaExceeded { quota, limit }.into()));
     }
     usage.enforce(quota, limit);
+    usage.enforce(
+        Quota::Resources,
+        registry.quotas().limit(tenant, Quota::Resources),
+    );
+
     let is_admitted = handle.declarations.lock().admit((), Instant::now());
     if !is_admitted {
         count_rejected_request("rate_limited");

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use parking_lot::RwLock;
 use warren_core::{
     id::{CustomerId, Tenant},
-    limits::quota::{Quota, Quotas},
+    limits::quota::{Quota, Quotas, default_share},
 };
 use warren_store::{CustomerRecord, Keys};
 
@@ -13,18 +13,20 @@ use warren_store::{CustomerRecord, Keys};
 #[derive(Debug, Default)]
 pub struct QuotaTable {
     defaults: RwLock<Quotas>,
+    /// The size of each pool that a quota divides.
+    pools: RwLock<BTreeMap<Quota, usize>>,
     by_customer: RwLock<BTreeMap<CustomerId, Quotas>>,
 }
 
 impl QuotaTable {
-    /// Sets the limits from the gateway's config. Unless that has one for sessions, it is a quarter
-    /// of `max_sessions`.
-    pub fn set_defaults(&self, mut defaults: Quotas, max_sessions: usize) {
-        defaults
-            .0
-            .entry(Quota::Sessions)
-            .or_insert(max_sessions.div_ceil(4) as u64);
+    /// Sets the limits from the gateway's config. One that it lacks for any of the `pools` is a share
+    /// of that pool's size.
+    pub fn set_defaults(&self, mut defaults: Quotas, pools: &[(Quota, usize)]) {
+        for &(quota, size) in pools {
+            defaults.0.entry(quota).or_insert(default_share(size));
+        }
         *self.defaults.write() = defaults;
+        *self.pools.write() = pools.iter().copied().collect();
     }
 
     /// Replaces the limits that `customers` have of their own.
@@ -46,6 +48,28 @@ impl QuotaTable {
         self.defaults.read().clone()
     }
 
+    /// Returns a customer's limit for a quota on a pool. A group without a customer has none, and is
+    /// only kept from taking all that is free.
+    pub fn pool_limit(&self, tenant: Tenant, quota: Quota) -> Option<u64> {
+        match tenant {
+            Tenant::Customer(_) => Some(self.limit(tenant, quota)),
+            Tenant::Group(_) => None,
+        }
+    }
+
+    /// Returns how much of `capacity` the tenant may have: the same fraction as of the pool of
+    /// `quota`. Raising one quota then raises all that goes with it, such as connections with
+    /// sessions.
+    pub fn share_of(&self, capacity: usize, tenant: Tenant, quota: Quota) -> usize {
+        let pool = self.pools.read().get(&quota).copied();
+        let (Some(limit), Some(pool @ 1..)) = (self.pool_limit(tenant, quota), pool) else {
+            return capacity;
+        };
+
+        let share = (capacity as u128 * u128::from(limit)).div_ceil(pool as u128);
+        usize::try_from(share).unwrap_or(usize::MAX)
+    }
+
     pub fn limit(&self, tenant: Tenant, quota: Quota) -> u64 {
         let by_customer = self.by_customer.read();
         let own = match tenant {
@@ -54,5 +78,29 @@ impl QuotaTable {
         };
         own.unwrap_or(&Quotas::default())
             .limit(quota, &self.defaults.read())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_core::id::GroupId;
+
+    use super::*;
+
+    #[test]
+    fn ten_full_customers_leave_half_of_each_pool() {
+        let table = QuotaTable::default();
+        let pools = [(Quota::Sessions, 100_000), (Quota::Ports, 200)];
+        table.set_defaults(Quotas::default(), &pools);
+        let customer = Tenant::Customer(CustomerId::from_random(1));
+        assert_eq!(table.pool_limit(customer, Quota::Ports), Some(10));
+        assert_eq!(table.share_of(50_000, customer, Quota::Sessions), 2_500);
+
+        let group = Tenant::Group(GroupId::from_random(1));
+        assert_eq!(table.pool_limit(group, Quota::Ports), None);
+        assert_eq!(table.share_of(50_000, group, Quota::Sessions), 50_000);
+
+        table.set_defaults(Quotas([(Quota::Sessions, 20_000)].into()), &pools);
+        assert_eq!(table.share_of(50_000, customer, Quota::Sessions), 10_000);
     }
 }

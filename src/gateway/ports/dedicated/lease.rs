@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 
-use warren_core::{condition::ConditionKind, config::ResourceType};
+use warren_core::{condition::ConditionKind, config::ResourceType, limits::quota::Quota};
 use warren_fleet::{
     metrics::{DedicatedPortEvent, count_dedicated_port_event},
     resource_key::ResourceKey,
@@ -69,7 +69,9 @@ impl Ingress {
         let records = claim.await.inspect_err(|error| {
             if matches!(
                 error,
-                LeaseError::Exhausted { .. } | LeaseError::QuotaExceeded { .. }
+                LeaseError::Exhausted { .. }
+                    | LeaseError::ShareExceeded { .. }
+                    | LeaseError::QuotaExceeded(_)
             ) {
                 count_dedicated_port_event(DedicatedPortEvent::Exhausted);
                 sampled!(warn, caller = caller.label(), %error, "no dedicated port is available");
@@ -111,9 +113,11 @@ impl Ingress {
                 .map(|key| self.reserve_dedicated_port(key, &mut skipped));
             let (ports, reservations): (Vec<_>, Vec<_>) = match reserved.collect::<Result<_, _>>() {
                 // The copy of the table may lack the latest releases.
-                Err(LeaseError::Exhausted { .. } | LeaseError::QuotaExceeded { .. })
-                    if attempt == 0 =>
-                {
+                Err(
+                    LeaseError::Exhausted { .. }
+                    | LeaseError::ShareExceeded { .. }
+                    | LeaseError::QuotaExceeded(_),
+                ) if attempt == 0 => {
                     continue;
                 }
                 reserved => reserved?,
@@ -183,20 +187,26 @@ impl Ingress {
             resource: resource.clone(),
             resource_type: ResourceType::Tcp,
         };
-        let has_quota = self.registry.directory().has_multiple_customers();
+        let directory = self.registry.directory();
+        let has_neighbors = directory.has_multiple_customers();
+        let quota = self.port_quota(tenant, Quota::DedicatedPorts);
+
         // The lock is held until the port is reserved, so that no other request chooses it.
         let state = self.dedicated.state.lock();
-        let reserved = self
-            .reserved
-            .lock()
-            .keys()
-            .map(SocketAddr::port)
-            .filter(|port| state.range.contains(*port))
-            .collect();
+        let mut reserved = BTreeSet::new();
+        let mut pending = 0;
+        for (address, (group, _)) in self.reserved.lock().iter() {
+            if state.range.contains(address.port()) {
+                reserved.insert(address.port());
+                pending += usize::from(directory.tenant(*group) == tenant);
+            }
+        }
         let request = LeaseRequest {
             owner,
-            has_quota,
+            quota,
+            has_neighbors,
             reserved,
+            pending,
             random: rand::random(),
         };
         loop {

@@ -28,6 +28,7 @@ use warren_access::{Denial, token_auth::MAX_TOKEN_LEN, token_owner::AuthError};
 use warren_core::{
     config::Protocol,
     id::{GatewayId, Tenant},
+    limits::quota::Quota,
 };
 use warren_fleet::{
     handshake::{self, SHUTDOWN_DETAIL},
@@ -179,9 +180,13 @@ impl CallerTunnels {
             .clone()
             .try_acquire_owned()
             .map_err(|_| CallerError::TunnelLimit)?;
+        let quotas = self.services.dispatcher.registry.quotas();
         let share = principal
             .tenant
-            .map(|tenant| self.tenant_limiter.try_acquire(tenant))
+            .map(|tenant| {
+                let limit = quotas.share_of(MAX_TUNNELS, tenant, Quota::Sessions);
+                self.tenant_limiter.try_acquire_up_to(tenant, limit)
+            })
             .transpose();
         let permit = (permit, share.map_err(|_| CallerError::TunnelLimit)?);
         let (response, upgrading) = accept_websocket::upgrade(request)?;
@@ -298,7 +303,11 @@ impl CallerTunnels {
         let owner = principal
             .tenant
             .map_or(BulkOwner::Token(principal.token_hash), BulkOwner::Tenant);
-        let Ok(_permit) = self.bulk_limiter.try_acquire(owner) else {
+        let quotas = self.services.dispatcher.registry.quotas();
+        let limit = principal.tenant.map_or(usize::MAX, |tenant| {
+            quotas.share_of(MAX_BULK_CONNECTIONS, tenant, Quota::Sessions)
+        });
+        let Ok(_permit) = self.bulk_limiter.try_acquire_up_to(owner, limit) else {
             count_rejected_request("bulk_connection_limit");
             return debug!(
                 caller = &*principal.name,

@@ -43,6 +43,7 @@ use warren_core::{
     config::Protocol,
     id::{AgentId, Tenant},
     limits::preauth_admission::client_source_address,
+    limits::quota::Quota,
 };
 use warren_fleet::{
     client::{
@@ -617,13 +618,16 @@ impl HttpConnection {
             }
         };
         if self.tenant_permit.get().is_none() {
-            let tenant = self
-                .services()
-                .resolver
-                .registry
-                .directory()
-                .tenant(self.resource_key.group);
-            let Ok(permit) = self.frontend.tenant_limiter.try_acquire(tenant) else {
+            let registry = &self.services().resolver.registry;
+            let tenant = registry.directory().tenant(self.resource_key.group);
+            let limit = registry
+                .quotas()
+                .share_of(MAX_CONNECTIONS, tenant, Quota::Sessions);
+            let Ok(permit) = self
+                .frontend
+                .tenant_limiter
+                .try_acquire_up_to(tenant, limit)
+            else {
                 let text = "this customer's resources have reached their share of the gateway's HTTP connections";
                 return self.reject(
                     StatusCode::SERVICE_UNAVAILABLE,

@@ -90,6 +90,9 @@ pub(crate) async fn measure(
     let owned = format!("coalesce(group_id, customer, '') IN (SELECT $1 UNION ALL {GROUPS})");
     let used = match quota {
         Quota::Groups => format!("SELECT count(*) FROM ({GROUPS}) AS own"),
+        Quota::Resources => format!(
+            "SELECT coalesce(sum(resources), 0) FROM group_states WHERE group_id IN ({GROUPS})"
+        ),
         Quota::Agents => {
             format!(
                 "SELECT count(*) FROM agents WHERE group_id IN ({GROUPS}) AND revoked_s IS NULL"
@@ -122,6 +125,9 @@ pub(crate) async fn measure(
             "SELECT count(*) FROM revoked_credentials WHERE tenant = $1 AND (expires_s IS NULL OR expires_s > {now_s})"
         ),
         Quota::Sessions
+        | Quota::Tunnels
+        | Quota::Ports
+        | Quota::DedicatedPorts
         | Quota::ReportBytes
         | Quota::AuditBytesPerDay
         | Quota::ApiRequestsPerSecond

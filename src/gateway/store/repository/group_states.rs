@@ -197,12 +197,13 @@ impl GroupStateRepository<'_> {
         let (mut tx, ()) = tx.continue_if_ok(exists).await?;
         let replaced = sql(
             COMMIT,
-            "UPDATE group_states SET head = $2, change_id = $3 WHERE group_id = $1 AND head = $4",
+            "UPDATE group_states SET head = $2, change_id = $3, resources = $5 WHERE group_id = $1 AND head = $4",
         )
         .bind(group)
         .bind(head.to_string())
         .bind(new_change_id())
         .bind(base.head().map(ToString::to_string).unwrap_or_default())
+.bind(next.resources().count() as u64)
         .execute(&mut tx)
         .await?;
         if replaced == 0 {

@@ -145,7 +145,7 @@ mod tests {
         let registry = Registry::default();
         registry
             .quotas()
-            .set_defaults(Quotas([(Quota::ReportBytes, 5)].into()), 1);
+            .set_defaults(Quotas([(Quota::ReportBytes, 5)].into()), &[]);
         let framing = |group| SnapshotFraming {
             registry: registry.clone(),
             group: GroupId::from_random(group),

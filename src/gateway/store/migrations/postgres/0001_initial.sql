@@ -196,6 +196,8 @@ CREATE TABLE group_states (
     site_version BIGINT NOT NULL DEFAULT 0,
     -- Random, and new with each write, because a restored database uses numbers again.
     change_id BIGINT NOT NULL DEFAULT 0,
+    -- The number of resources in the config, for the quota.
+    resources BIGINT NOT NULL DEFAULT 0,
     -- 1 from a restore until the group's agents have reported their config.
     awaits_report BIGINT NOT NULL DEFAULT 0
 );
