@@ -244,7 +244,8 @@ condition_kinds! {
         ConfigRolledBack: Warning "config_rolled_back", "config went back in time",
             "wait for the gateway to restore the newest config; if the gateway's store is unavailable, repair it first";
         ConfigUnconfirmed: Warning "config_unconfirmed", "has not reported since the store was restored",
-            "start its agents, or accept the restore; until then, its config cannot change and no group gets a new port",
+            "start its agents; until then, its config cannot change; accept the restore only if the store lacks nothing, \
+             or if the site is gone for good",
             "warren gateway --accept-restore";
         ConfigConflict: Warning "config_conflict", "a restore led to conflicting changes, and what they affect is closed",
             "save each setting that is named with the value that you want, or delete it; the audit log has the other value",
@@ -334,6 +335,13 @@ condition_kinds! {
             "look for the error in the gateway's log, and for locks and slow statements in the database";
         StoreRolledBack: Warning "store_rolled_back", "store had lost or missed recent changes",
             "if it was restored from a backup, repeat the admin changes that were made after the backup";
+        RestoreUnconfirmed: Warning "restore_unconfirmed", "store was restored or copied, and something waits for that to be confirmed",
+            "start the agents of the groups that are named; if the store lacks nothing, or those sites are gone for \
+             good, accept the restore, after which a port that it has lost can go to another customer",
+            "warren gateway --accept-restore";
+        PortsFromReserve: Info "ports_from_reserve", "store was restored or copied, so new ports come from a reserve",
+            "wait; if the store lacks nothing, you can accept the restore instead",
+            "warren gateway --accept-restore";
         ApplyFailed: Warning "apply_failed", "cannot apply its declarative setup file",
             "correct the errors that the gateway's log lists; the gateway keeps serving and retrying";
         CaUnpublished: Warning "ca_unpublished", "cannot publish its CA certificate in the ConfigMap",

@@ -31,9 +31,9 @@
 //! - **Until the store has everything that a gateway has seen,** that gateway refuses changes, and
 //!   sessions to the resources that the merge may change. It sends no sessions to an agent that
 //!   connects with a config that it lacks.
-//! - **A restored store** marks every group as awaiting a report. Such a group cannot be changed,
-//!   and no other gets a new port, until a member with quorum shows that the store has its config.
-//!   A restart marks nothing.
+//! - **A restored store** marks every group as awaiting a report. Such a group cannot be changed
+//!   until a member with quorum shows that the store has its config. The others get new ports from
+//!   a reserve meanwhile. A restart marks nothing.
 //! - **An epoch grant** lets one member, the *seed*, start a new Raft log as its only voter. The
 //!   store records one grant at a time, by compare-and-swap. The other members rejoin as learners,
 //!   and sessions are not affected. A gateway grants an epoch by itself only after all gateways

@@ -139,7 +139,6 @@ impl Control {
     /// Starts the controller of every group in the store's view, and opens its ports. Call this
     /// before accepting connections.
     pub async fn load_all(&self) {
-        self.detect_restore().await;
         let mut seen = self.seen.lock().await;
         let view = self.services.store.view();
         for (group, stored) in view.read(|records| records.group_states().clone()) {
@@ -190,19 +189,8 @@ impl Control {
                     Ok(()) | Err(StoreError::Unavailable { .. }) => {}
                     Err(error) => sampled!(warn, error = &error as &dyn Error, "failed to read changed groups, retrying"),
                 },
-                _ = ticks.tick() => {
-                    self.follow_registry();
-                    self.detect_restore().await;
-                }
+                _ = ticks.tick() => self.follow_registry(),
             }
-        }
-    }
-
-    async fn detect_restore(&self) {
-        match self.services.store.restores().detect_copy().await {
-            // The store's monitor reports an outage.
-            Ok(()) | Err(StoreError::Unavailable { .. }) => {}
-            Err(error) => sampled!(warn, %error, "failed to check for a restore, retrying"),
         }
     }
 
@@ -210,9 +198,6 @@ impl Control {
     async fn apply_changes(&self) -> Result<(), StoreError> {
         let mut seen = self.seen.lock().await;
         let changes = self.changes.take();
-        if changes.is_reset() {
-            self.detect_restore().await;
-        }
         let groups = changes
             .keys(Table::Groups)
             .union(changes.keys(Table::GroupStates));

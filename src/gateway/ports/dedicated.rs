@@ -240,7 +240,10 @@ fn bind_leased_ports(
             None => bind::bind_resource_port(address, ingress.dead_peer_timeout),
         };
         match bound {
-            Ok(listener) => listen_for_lease(ingress, leased, listener),
+            Ok(listener) => {
+                ingress.record_port_use(port);
+                listen_for_lease(ingress, leased, listener);
+            }
             Err(error) => {
                 count_dedicated_port_event(DedicatedPortEvent::BindFailed);
                 sampled!(

@@ -34,8 +34,8 @@ pub enum LeaseError {
     #[error("another request has changed or deleted the caller; try again")]
     CallerChanged,
     #[error(
-        "the store was restored, so free ports are in quarantine; try again later, or ask a global admin to \
-         accept the restore"
+        "the store was restored, so ports come only from a reserve, which has none for this request; try again \
+         later, or ask a global admin to accept the restore"
     )]
     StoreRestored,
     #[error(transparent)]

@@ -13,6 +13,7 @@ use std::{
     collections::BTreeMap,
     io,
     net::{IpAddr, SocketAddr},
+    path::PathBuf,
     sync::Arc,
     time::Duration,
 };
@@ -49,9 +50,9 @@ use warren_net::{
     preauth_pool::Pool,
 };
 use warren_records::SessionLog;
-use warren_store::{Store, StoreError};
+use warren_store::{Store, StoreError, clock::now_s};
 
-use crate::timeouts::PortTimeouts;
+use crate::{reserve_log::ReserveLog, timeouts::PortTimeouts};
 
 pub mod accept;
 mod availability;
@@ -60,6 +61,7 @@ pub mod dedicated;
 mod lease_error;
 mod port_allocator;
 mod reservation;
+mod reserve_log;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 #[cfg(test)]
@@ -118,8 +120,8 @@ pub enum IngressError {
     #[error(transparent)]
     QuotaExceeded(#[from] QuotaExceeded),
     #[error(
-        "the store was restored, and free ports may belong to groups that have not reconnected yet; try again \
-         later, or ask a global admin to name a port or to accept the restore"
+        "the store was restored, so ports come only from a reserve, which has none for this request; use port 0, \
+         or ask a global admin to name a port or to accept the restore"
     )]
     StoreRestored,
     #[error("failed to listen on {address}")]
@@ -179,6 +181,8 @@ pub struct IngressContext {
     pub peers: PeerGateways,
     /// How long a caller waits for an agent. A port without one refuses connections after that.
     pub agent_wait_timeout: Duration,
+    /// The file in which the gateway remembers which reserve ports it has served.
+    pub reserve_log: Option<PathBuf>,
     pub handler: Arc<dyn PortHandler>,
 }
 
@@ -196,6 +200,7 @@ pub struct Ingress {
     range: PortRange,
     dead_peer_timeout: Duration,
     dedicated: dedicated::DedicatedPorts,
+    reserve_log: Arc<ReserveLog>,
     store: Store,
     registry: Registry,
     sessions: SessionLog,
@@ -241,6 +246,7 @@ impl Ingress {
             range,
             dead_peer_timeout,
             dedicated: dedicated::DedicatedPorts::new(config),
+            reserve_log: ReserveLog::open(context.reserve_log),
             store: context.store,
             registry: context.registry,
             sessions: context.sessions,
@@ -280,6 +286,17 @@ impl Ingress {
     pub async fn wait_for_accept_loops(&self) {
         self.tasks.close();
         self.tasks.wait().await;
+    }
+
+    /// Call this whenever a port is opened.
+    fn record_port_use(&self, port: u16) {
+        let ranges = [self.range, self.dedicated.range];
+        if ranges
+            .into_iter()
+            .any(|range| port_allocator::is_reserve(range, port))
+        {
+            self.reserve_log.record(port, now_s());
+        }
     }
 
     fn port_quota(&self, tenant: Tenant, quota: Quota) -> port_allocator::PortQuota {
@@ -522,6 +539,7 @@ impl Ingress {
                 })?,
         };
         listener.is_bound = true;
+        self.record_port_use(listener.address.port());
         let stop = listener.stop.clone();
         drop(listeners);
         self.clone().spawn_accept_loop(key.clone(), socket, stop);

@@ -6,8 +6,9 @@
 //! An address on which the gateway has received tokens never becomes a TCP port of the same tenant,
 //! whose site would receive them.
 //!
-//! The top tenth of the listen range is a reserve, which is assigned last. After a restore, any other
-//! port may belong to a group that the backup lacks, so only the reserve is not quarantined.
+//! The top tenth of each range is a reserve, which is assigned last. A restored store has lost the
+//! ports that were assigned after its backup, and their clients still use them. So while the store
+//! is in doubt, new ports come only from the reserve, of which each customer gets its share.
 //!
 //! For listen addresses, users with global scope are exempt from these rules, and from the limits
 //! that leave ports for other tenants.
@@ -24,7 +25,7 @@ use warren_store::{
     PortOwner, clock::format_timestamp, repository::dedicated_ports::MIN_REUSE_DELAY_S,
 };
 
-use super::{IngressError, LeaseError};
+use super::{IngressError, LeaseError, reserve_log::ReserveUses};
 
 /// A tenant may hold this many ports for each one that is still free, which leaves a fifth for
 /// others.
@@ -32,6 +33,16 @@ const HELD_PER_FREE_PORT: usize = 4;
 /// A reused dedicated port is chosen at random among this many of the oldest, so that gateways
 /// rarely choose the same, even with many requests in progress.
 const REUSE_CHOICES: usize = 256;
+/// The reserve is this fraction of its range.
+const RANGE_PER_RESERVE: usize = 10;
+/// However small the range, a customer may have this many ports of the reserve.
+const MIN_RESERVE_SHARE: u64 = 5;
+/// The store has whole seconds, and gateways follow its clock only that closely.
+const CLOCK_TOLERANCE_S: u64 = 1;
+
+pub(super) fn is_reserve(range: PortRange, port: u16) -> bool {
+    range.contains(port) && usize::from(range.high - port) < range.size() / RANGE_PER_RESERVE
+}
 
 /// The current or last use of the addresses that count toward one range.
 #[derive(Debug)]
@@ -39,6 +50,8 @@ pub(super) struct PortAllocator {
     range: PortRange,
     quarantine_s: u64,
     pub(super) now_s: u64,
+    /// While the store is in doubt, what this gateway remembers of the reserve.
+    pub(super) doubt: Option<ReserveUses>,
     /// By port and host, so that the hosts of one port are adjacent.
     uses: BTreeMap<(u16, IpAddr), PortUse>,
 }
@@ -72,6 +85,7 @@ impl PortAllocator {
             range,
             quarantine_s,
             now_s,
+            doubt: None,
             uses: BTreeMap::new(),
         }
     }
@@ -119,13 +133,47 @@ impl PortAllocator {
         free
     }
 
-    /// Whether `port` may have an owner that a store which was restored at `restored_s` has lost.
-    pub(super) fn may_be_lost(&self, port: u16, restored_s: u64) -> bool {
-        self.is_quarantined(restored_s) && !self.is_reserve(port)
+    /// Returns whether `port` may have an owner that the store has lost.
+    pub(super) fn may_be_lost(&self, port: u16) -> bool {
+        let Some(reserve_uses) = &self.doubt else {
+            return false;
+        };
+        if !self.is_reserve(port) {
+            return true;
+        }
+
+        // If the store has the end of the last use, the usual quarantine covers it.
+        let any_host = (IpAddr::from([0; 4]), port).into();
+        reserve_uses.get(&port).is_some_and(|&opened_s| {
+            !self
+                .overlapping(any_host)
+                .any(|(_, retired_s)| retired_s + CLOCK_TOLERANCE_S >= opened_s)
+        })
     }
 
     fn is_reserve(&self, port: u16) -> bool {
-        self.range.contains(port) && usize::from(self.range.high - port) < self.range.size() / 10
+        is_reserve(self.range, port)
+    }
+
+    /// Returns whether the store is in doubt, and a customer has its share of the reserve after
+    /// `pending` more ports.
+    fn has_reserve_share(&self, tenant: Tenant, quota: PortQuota, pending: usize) -> bool {
+        let (Some(_), Some(quota)) = (&self.doubt, quota) else {
+            return false;
+        };
+
+        let reserve = self
+            .uses
+            .iter()
+            .filter(|((port, _), _)| self.is_reserve(*port));
+        let held = reserve
+            .filter(|(_, used)| self.charged_to(used) == Some(tenant))
+            .count();
+        let share = quota
+            .limit
+            .div_ceil(RANGE_PER_RESERVE as u64)
+            .max(MIN_RESERVE_SHARE);
+        (held + pending) as u64 >= share
     }
 
     /// Checks that a tenant's own users may give `address` to `owner`.
@@ -158,6 +206,7 @@ impl PortAllocator {
         let held = self.count_held(owner.tenant);
         match quota {
             Some(quota) if held as u64 >= quota.limit => Err(quota.into()),
+            _ if self.has_reserve_share(owner.tenant, quota, 0) => Err(IngressError::StoreRestored),
             _ if self.exceeds_share(held, 0) => Err(IngressError::ShareExceeded { held }),
             _ => Ok(()),
         }
@@ -174,7 +223,9 @@ impl PortAllocator {
         host: IpAddr,
         skipped: &BTreeSet<u16>,
     ) -> Result<u16, LeaseError> {
-        let is_available = |port: &u16| !request.reserved.contains(port) && !skipped.contains(port);
+        let is_available = |port: &u16| {
+            !request.reserved.contains(port) && !skipped.contains(port) && !self.may_be_lost(*port)
+        };
         let is_free = |port: &u16| {
             self.uses
                 .get(&(*port, host))
@@ -189,8 +240,12 @@ impl PortAllocator {
             .ports_from(request.random)
             .filter(is_free)
             .find(is_available);
+        let has_reserve_share =
+            self.has_reserve_share(request.owner.tenant, request.quota, request.pending);
         let free = match (found, request.quota) {
             (_, Some(quota)) if (held + request.pending) as u64 >= quota.limit => Err(quota.into()),
+            _ if has_reserve_share => Err(LeaseError::StoreRestored),
+            (None, _) if self.doubt.is_some() => Err(LeaseError::StoreRestored),
             (None, _) => Err(LeaseError::Exhausted {
                 range: self.range,
                 quarantine: Duration::from_secs(self.quarantine_s),
@@ -201,7 +256,8 @@ impl PortAllocator {
             (Some(port), _) => Ok(port),
         };
 
-        let is_scarce = self.free_count() * 2 <= self.range.size()
+        let is_scarce = self.doubt.is_some()
+            || self.free_count() * 2 <= self.range.size()
             || request
                 .quota
                 .is_some_and(|quota| held as u64 * 2 >= quota.limit);
@@ -271,11 +327,15 @@ impl PortAllocator {
         self.now_s < retired_s + self.quarantine_s
     }
 
-    /// Returns the whole range from a random port on, so that gateways do not all take the same.
+    /// Returns the whole range from a random port on, so that gateways do not all take the same. The
+    /// reserve comes last.
     fn ports_from(&self, random: u16) -> impl Iterator<Item = u16> {
         let PortRange { low, high } = self.range;
         let start = low + random % (high - low).saturating_add(1);
-        (start..=high).chain(low..start)
+        let all = (start..=high).chain(low..start);
+        let range = self.range;
+        let regular = all.clone().filter(move |port| !is_reserve(range, *port));
+        regular.chain(all.filter(move |port| is_reserve(range, *port)))
     }
 
     /// Returns when `owner` retired each of its ports on `host`, and which.
@@ -363,14 +423,61 @@ mod tests {
 
     #[test]
     fn restored_store_assigns_only_ports_that_come_last_otherwise() {
-        let ports = allocator(20, &[], 2 * QUARANTINE_S);
+        let mut ports = allocator(20, &[], 0);
+        assert!(!ports.may_be_lost(1));
+        let leases: Vec<_> = (1..=20)
+            .map(|customer| lease(&mut ports, customer, 19).unwrap())
+            .collect();
+        assert_eq!(leases[18..], [20, 19]);
+
+        let mut ports = allocator(20, &[], 0);
+        ports.doubt = Some(ReserveUses::new());
         for random in 0..20 {
             let candidates = ports.candidate_ports(HOST, random);
-            let may_be_lost = |port: &u16| ports.may_be_lost(*port, QUARANTINE_S + 1);
-            assert!(candidates[..18].iter().all(may_be_lost));
-            assert!(!candidates[18..].iter().any(may_be_lost));
+            assert!(candidates[..18].iter().all(|port| ports.may_be_lost(*port)));
+            assert!(!candidates[18..].iter().any(|port| ports.may_be_lost(*port)));
         }
-        assert!(!ports.may_be_lost(1, QUARANTINE_S));
+        assert_eq!(
+            [1, 2].map(|customer| lease(&mut ports, customer, 0).unwrap()),
+            [19, 20]
+        );
+        assert!(matches!(
+            lease(&mut ports, 3, 0),
+            Err(LeaseError::StoreRestored)
+        ));
+    }
+
+    #[test]
+    fn second_restore_keeps_away_from_the_reserve_ports_that_it_has_lost() {
+        let history = [
+            retired(99, owner(1, "a"), 50),
+            retired(100, owner(1, "b"), 5),
+        ];
+        let mut ports = allocator(100, &history, 2 * QUARANTINE_S);
+        ports.doubt = Some([(98, 40), (99, 40), (100, 40)].into());
+        assert_eq!(
+            [97, 98, 99, 100].map(|port| ports.may_be_lost(port)),
+            [false, true, false, true]
+        );
+    }
+
+    #[test]
+    fn customer_gets_only_its_share_of_the_reserve() {
+        let mut ports = allocator(2_000, &[], 0);
+        ports.doubt = Some(ReserveUses::new());
+        let request = LeaseRequest {
+            quota: Some(QuotaExceeded {
+                limit: 100,
+                ..QUOTA
+            }),
+            ..request(1, 7)
+        };
+        let mut count = 0;
+        while let Ok(port) = ports.choose_dedicated(&request, HOST, &BTreeSet::new()) {
+            ports.set((HOST, port).into(), PortUse::Active(request.owner.tenant));
+            count += 1;
+        }
+        assert_eq!(count, 10);
     }
 
     #[test]

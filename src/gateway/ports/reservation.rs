@@ -17,7 +17,9 @@ use warren_core::{
 };
 use warren_gateway_config::config::PortRange;
 use warren_net::listener::Listener;
-use warren_store::{PortOwner, QUARANTINE_S, RetiredPort, Scope, StoreError, clock::now_s};
+use warren_store::{
+    PortOwner, QUARANTINE_S, Records, RetiredPort, Scope, StoreError, clock::now_s,
+};
 
 use super::{
     Ingress, IngressError, ResourceKey, bind,
@@ -58,10 +60,6 @@ pub struct Reservation {
 pub struct PortBinder {
     ingress: Arc<Ingress>,
     allocator: PortAllocator,
-    /// The groups that may hold any port that seems to be free.
-    unreported: Vec<GroupId>,
-    /// When the store was last restored from a backup, in Unix seconds, or 0.
-    restored_s: u64,
     /// The ports on each host that have not been tried yet. Listing them takes too long to do for
     /// each resource.
     free: BTreeMap<IpAddr, std::vec::IntoIter<u16>>,
@@ -237,11 +235,14 @@ impl Ingress {
                 PortUse::Active(self.registry.directory().tenant(group)),
             );
         }
+
+        let doubt = self.store.view().read(Records::restore_doubt);
+        if doubt.is_some_and(|doubt| doubt.affects_listen_ports(now_s())) {
+            allocator.doubt = Some(self.reserve_log.uses());
+        }
         Ok(PortBinder {
             ingress: self.clone(),
             allocator,
-            unreported: self.store.restores().list_unreported().await?,
-            restored_s: self.store.restores().restored_s().await?,
             free: BTreeMap::new(),
         })
     }
@@ -335,7 +336,12 @@ impl PortBinder {
         requested: SocketAddr,
         rules: PortRules,
     ) -> Result<Reservation, IngressError> {
-        self.check_restore(owner.group, requested.port(), rules)?;
+        // An administrator who names a port takes the risk, and can so repair a resource.
+        let is_named = requested.port() != 0;
+        if is_named && rules == PortRules::Tenant && self.allocator.may_be_lost(requested.port()) {
+            return Err(IngressError::StoreRestored);
+        }
+
         let socket = match requested.port() {
             0 => self.bind_free_port(owner, requested.ip(), rules)?,
             _ => self.bind_exact(owner, requested, rules)?,
@@ -348,30 +354,6 @@ impl PortBinder {
             address,
             socket,
         ))
-    }
-
-    /// A store that was restored from a backup has lost the ports that were assigned since, and
-    /// their callers still use them. So no port is assigned until the other groups have reported
-    /// theirs, and none that may have been retired unrecorded.
-    fn check_restore(
-        &self,
-        group: GroupId,
-        port: u16,
-        rules: PortRules,
-    ) -> Result<(), IngressError> {
-        // An administrator who names a port takes that risk, and can so repair a resource.
-        if rules == PortRules::Unrestricted && port != 0 {
-            return Ok(());
-        }
-        let awaits_others = self.unreported.iter().any(|other| *other != group);
-        if awaits_others || (port != 0 && self.may_be_lost(port)) {
-            return Err(IngressError::StoreRestored);
-        }
-        Ok(())
-    }
-
-    fn may_be_lost(&self, port: u16) -> bool {
-        self.allocator.may_be_lost(port, self.restored_s)
     }
 
     fn bind_exact(
@@ -414,7 +396,7 @@ impl PortBinder {
         rules: PortRules,
     ) -> Result<Listener, IngressError> {
         let previous = self.allocator.previous_port(owner, host);
-        let previous = previous.filter(|port| !self.may_be_lost(*port));
+        let previous = previous.filter(|port| !self.allocator.may_be_lost(*port));
         if let Some(socket) =
             previous.and_then(|port| self.bind_exact(owner, (host, port).into(), rules).ok())
         {
@@ -426,7 +408,7 @@ impl PortBinder {
                 .into_iter()
         });
         while let Some(port) = self.free.get_mut(&host).and_then(Iterator::next) {
-            if self.may_be_lost(port) {
+            if self.allocator.may_be_lost(port) {
                 continue;
             }
             match self.bind_exact(owner, (host, port).into(), rules) {
@@ -441,7 +423,7 @@ impl PortBinder {
         }
         let PortRange { low, high } = self.ingress.range;
         // After a restore, only the top of the range was searched. Widening it is not the remedy.
-        if self.may_be_lost(low) {
+        if self.allocator.doubt.is_some() {
             return Err(IngressError::StoreRestored);
         }
         Err(IngressError::NoFreePort { low, high })

@@ -35,6 +35,7 @@ pub fn echo_context(store: Store, registry: Registry) -> IngressContext {
         sessions: Default::default(),
         peers: Default::default(),
         agent_wait_timeout: Duration::from_secs(5),
+        reserve_log: None,
         handler: Arc::new(Echo(Pool::new(16))),
     }
 }

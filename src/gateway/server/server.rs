@@ -80,6 +80,7 @@ mod degraded;
 mod handover;
 mod isolation;
 mod public_certificate;
+mod restore_status;
 #[cfg(test)]
 mod tests;
 mod token_expiry;
@@ -97,6 +98,8 @@ const TUNNEL_BUDGET_BYTES: usize = 1 << 30;
 const CALLER_BUDGET_BYTES: usize = TUNNEL_BUDGET_BYTES / 4;
 /// Name of the log of failed sessions in the data directory.
 const FAILED_SESSIONS_FILE: &str = "failed-sessions.jsonl";
+/// Name of the file in the data directory that lists the reserve ports that have been used.
+const RESERVE_LOG_FILE: &str = "reserve-ports.json";
 
 /// Why a gateway failed to start.
 #[derive(Debug, Error)]
@@ -709,6 +712,7 @@ impl GatewayComponents {
             sessions: sessions.clone(),
             peers: peers.clone(),
             agent_wait_timeout,
+            reserve_log: Some(config.data_dir.join(RESERVE_LOG_FILE)),
             handler: Arc::new(callers.clone()),
         };
         let ingress = Ingress::new(&config.ingress, ports, drain.clone());

@@ -61,6 +61,7 @@ pub use model::*;
 pub use monitor::{StoreHealth, StoreMonitor};
 pub use repository::listeners::{PortOwner, QUARANTINE_S, RetiredPort};
 pub use repository::selection::{Page, Selection};
+pub use restore::{RestoreDoubt, RestoreSign};
 use retention::clock::RetentionClock;
 pub use retention::log_purge;
 pub use revocation_journal::RevocationJournal;

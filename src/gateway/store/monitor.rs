@@ -24,7 +24,7 @@ use crate::{
     Result, Store, StoreCacheConfig, StoreError, StoreLocation,
     db::{Database, WriteProbe, deployment::check_deployment},
     relocate::is_moved,
-    restore::position_file::PositionFile,
+    restore::{position_file::PositionFile, watch_for_copies},
     retention::enforce_traffic_retention,
     timeouts::MonitorTimeouts,
     view::ViewSaver,
@@ -43,7 +43,7 @@ pub enum StoreHealth {
     Unreachable { error: String },
 }
 
-/// Probes the database, reads the change feed, saves the view and deletes expired
+/// Probes the database, reads the change feed, saves the view, notices a restore and deletes expired
 /// records. Without it, a store never changes its health.
 #[derive(Debug)]
 pub struct StoreMonitor {
@@ -179,7 +179,9 @@ impl StoreMonitor {
             };
 
             if !is_down {
-                if let Err(error) = writer.position.detect_restore(&prober.store).await {
+                let by_position = writer.position.detect_restore(&prober.store).await;
+                let by_mark = prober.store.restores().detect_copy().await;
+                if let Err(error) = by_position.and(by_mark) {
                     warn!(%error, "failed to check for a restore");
                 }
                 prober.probe().await;
@@ -205,6 +207,7 @@ impl StoreMonitor {
                 self.writer.run(),
                 feed.follow(&store.change_listener),
                 feed.prune(),
+                watch_for_copies(&store),
                 store.view().follow_feed(),
                 enforce_traffic_retention(&store)
             );

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tracing::warn;
 use warren_core::id::GroupId;
 use warren_fleet::metrics::count_config_restore;
-use warren_store::{AuditRecord, StoreError, clock::now_s};
+use warren_store::{AuditRecord, RestoreSign, StoreError, clock::now_s};
 
 use crate::runtime::audit::{ACTOR, describe_revision, entry};
 use crate::runtime::group::{GroupHandle, commit_result};
@@ -19,14 +19,12 @@ impl GroupHandle {
     ) -> Result<(), StoreError> {
         // A store that has lost one group's changes may have lost those of any other. This comes
         // first, because the repair removes the evidence.
-        let restores = self.store().restores();
-        if let Some(made_ms) = self.read(GroupController::lost_config_ms)
-            && made_ms > restores.handled_ms().await?
-        {
-            // This process knows the leases that were created since it started.
+        if let Some(made_ms) = self.read(GroupController::lost_config_ms) {
             let started_s = now_s().saturating_sub(uptime.as_secs());
-            restores.record(started_s).await?;
+            let sign = RestoreSign::LostConfig { made_ms, started_s };
+            self.store().restores().report(sign).await?;
         }
+
         // A new signature after a key rotation restores nothing.
         let is_repair = self.read(|it| it.diverged.is_some() || !write.base.includes(it.config()));
         let entries = match is_repair {

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 
-use warren_core::{condition::ConditionKind, config::ResourceType, limits::quota::Quota};
+use warren_core::{config::ResourceType, limits::quota::Quota};
 use warren_fleet::{
     metrics::{DedicatedPortEvent, count_dedicated_port_event},
     resource_key::ResourceKey,
@@ -10,7 +10,7 @@ use warren_fleet::{
 use warren_net::sampled;
 use warren_store::{
     CallerRecord, DedicatedPort, PortHolder, PortOwner, PortRecord, PortSaveOutcome, QUARANTINE_S,
-    Store, clock::now_s,
+    Records, Store, clock::now_s,
 };
 
 use crate::{
@@ -93,17 +93,6 @@ impl Ingress {
     ) -> Result<Vec<PortRecord>, LeaseError> {
         let mut skipped = BTreeSet::new();
         let quarantine_s = self.dedicated.quarantine.as_secs();
-        // Nobody reports the leases that a restore has lost, so any port counts as just released.
-        let restored_s = self.store.restores().restored_s().await?;
-        let is_held = now_s().abs_diff(restored_s) < quarantine_s
-            && !self.dedicated.state.lock().has_seen_loss;
-        if is_held && !resources.is_empty() {
-            let detail = "new leases are refused for one quarantine period after the restore";
-            let conditions = self.registry.health().gateway_conditions();
-            conditions.raise(ConditionKind::StoreRolledBack, detail);
-            return Err(LeaseError::StoreRestored);
-        }
-
         for attempt in 0..MAX_CLAIM_ATTEMPTS {
             if attempt > 0 {
                 self.store.view().refresh().await?;
@@ -191,8 +180,15 @@ impl Ingress {
         let has_neighbors = directory.has_multiple_customers();
         let quota = self.port_quota(tenant, Quota::DedicatedPorts);
 
+        let restored_s = self.store.view().read(Records::restored_s);
+
         // The lock is held until the port is reserved, so that no other request chooses it.
-        let state = self.dedicated.state.lock();
+        let mut state = self.dedicated.state.lock();
+        // Nobody reports the leases that a restore has lost, so any port counts as just released.
+        let is_recent = |at_s| now_s().abs_diff(at_s) < self.dedicated.quarantine.as_secs();
+        let is_in_doubt = restored_s.is_some_and(is_recent) && !state.has_seen_loss;
+        state.allocator.doubt = is_in_doubt.then(|| self.reserve_log.uses());
+
         let mut reserved = BTreeSet::new();
         let mut pending = 0;
         for (address, (group, _)) in self.reserved.lock().iter() {

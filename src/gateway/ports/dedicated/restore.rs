@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use tracing::warn;
 use warren_core::settings::config_reader::format_duration;
-use warren_store::{PortActivity, StoreError, StoreHealth, clock::now_s};
+use warren_store::{Changes, PortActivity, Records, RestoreSign, StoreError, StoreHealth};
 
 use super::report_store_error;
 use crate::Ingress;
@@ -42,11 +42,16 @@ impl LeaseSuspension {
     }
 }
 
-/// Decides which leases are suspended, once after the gateway starts. No stored lease is served
-/// before.
-pub(super) async fn load_suspension(ingress: &Ingress) -> Result<(), StoreError> {
+/// Decides which leases are suspended, after the gateway starts and when an operator accepts a
+/// restore. No stored lease is served before.
+pub(super) async fn load_suspension(
+    ingress: &Ingress,
+    changes: &Changes,
+) -> Result<(), StoreError> {
     let current = *ingress.dedicated.suspension.lock();
-    if current.is_some_and(|current| !current.is_provisional) {
+    let is_accepted =
+        changes.has_handled_restore() && ingress.store.view().read(Records::restored_s).is_none();
+    if current.is_some_and(|current| !current.is_provisional) && !is_accepted {
         return Ok(());
     }
     let activity = mark_activity(ingress).await?.unwrap_or_default();
@@ -65,12 +70,34 @@ pub(super) async fn load_suspension(ingress: &Ingress) -> Result<(), StoreError>
     Ok(())
 }
 
+impl Ingress {
+    /// Returns for how much longer dedicated ports from before a possible restore stay closed, if any
+    /// do.
+    pub fn remaining_suspension(&self) -> Option<Duration> {
+        let suspension = (*self.dedicated.suspension.lock())?;
+        let now = Instant::now();
+        let state = self.dedicated.state.lock();
+        let mut closed = state
+            .leased
+            .iter()
+            .filter(|(_, leased)| leased.listening.is_none());
+        let is_any_suspended =
+            closed.any(|(port, _)| suspension.applies_to(state.version(*port), now));
+        is_any_suspended.then(|| suspension.until - now)
+    }
+}
+
 /// Records a restore if the store has lost leases, so that their quarantine outlives this process.
 pub(super) async fn record_lost_leases(ingress: &Ingress) {
     if !ingress.dedicated.state.lock().is_loss_unrecorded {
         return;
     }
-    match ingress.store.restores().record(now_s()).await {
+    match ingress
+        .store
+        .restores()
+        .report(RestoreSign::LostLeases)
+        .await
+    {
         Ok(()) => ingress.dedicated.state.lock().is_loss_unrecorded = false,
         Err(error) => report_store_error(&error),
     }

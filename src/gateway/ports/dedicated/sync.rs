@@ -34,7 +34,7 @@ impl Follower for PortFollower {
             let Some(ingress) = self.0.upgrade() else {
                 return Ok(());
             };
-            load_suspension(&ingress).await?;
+            load_suspension(&ingress, changes).await?;
             let ports = changes.keys(Table::Ports);
             let records = store.view().read(|records| records.dedicated_ports(&ports));
             let mut state = ingress.dedicated.state.lock();

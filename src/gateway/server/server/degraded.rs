@@ -8,7 +8,7 @@ use warren_identity::owner_only_file::check_dir_writable;
 use warren_net::{descriptors, offload};
 use warren_store::{StoreHealth, clock};
 
-use super::GatewayComponents;
+use super::{GatewayComponents, restore_status};
 
 /// Keeps the conditions up to date. Runs until aborted.
 pub(super) async fn watch_conditions(components: GatewayComponents) {
@@ -20,6 +20,8 @@ pub(super) async fn watch_conditions(components: GatewayComponents) {
 }
 
 pub(super) async fn update_conditions(components: &GatewayComponents) {
+    restore_status::update_conditions(components);
+
     let store = &components.state.store;
     let health = store.health();
     let is_available = health == StoreHealth::Available;

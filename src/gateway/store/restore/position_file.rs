@@ -10,11 +10,7 @@ use std::{
 
 use warren_net::{offload, sampled};
 
-use crate::{
-    Result, Store,
-    clock::{now_ms, now_s},
-    db::sql,
-};
+use crate::{RestoreSign, Result, Store, clock::now_ms, db::sql};
 
 /// A file with the feed's position and the Unix time in milliseconds. It is not synced, because an
 /// earlier position only detects less.
@@ -58,8 +54,9 @@ impl PositionFile {
         let next = sql("check for a restore", select)
             .fetch_optional(&store.database, |row| row.number("next"))
             .await?;
-        if next < Some(position) && saved_ms > store.restores().handled_ms().await? {
-            store.restores().record(now_s()).await?;
+        if next < Some(position) {
+            let sign = RestoreSign::FeedWentBack { seen_ms: saved_ms };
+            store.restores().report(sign).await?;
         }
         Ok(())
     }

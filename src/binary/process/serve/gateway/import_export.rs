@@ -14,7 +14,7 @@ use serde::Serialize;
 use warren_gateway::store::import_export::{export_store, import_store};
 use warren_gateway::{
     config::StoreLocation,
-    store::{RowCounts, Store, StoreExport, clock::now_s},
+    store::{RestoreSign, RowCounts, Store, StoreExport, clock::now_s},
 };
 use warren_identity::{owner_only_file, permissions};
 use warren_net::text_file;
@@ -89,7 +89,10 @@ pub(super) fn import(
         }
         let store = Store::open(location).await?;
         import_store(&store, &contents).await?;
-        store.restores().record(now_s()).await?;
+        store
+            .restores()
+            .report(RestoreSign::Imported)
+            .await?;
         store.close().await;
         Ok(())
     })?;
@@ -106,7 +109,9 @@ pub(super) async fn accept_restore(location: &StoreLocation) -> anyhow::Result<(
     let store = Store::open_existing(location).await?;
     store.restores().accept().await?;
     store.close().await;
-    print_stderr("Accepted the restore. Config changes and new ports no longer wait.");
+    print_stderr(
+        "Accepted the restore. Config changes no longer wait, and any free port can be assigned.",
+    );
     Ok(())
 }
 

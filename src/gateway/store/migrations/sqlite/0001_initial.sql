@@ -201,7 +201,6 @@ CREATE TABLE group_states (
     -- 1 from a restore until the group's agents have reported their config.
     awaits_report INTEGER NOT NULL DEFAULT 0
 ) STRICT;
-CREATE INDEX group_states_awaiting_report ON group_states (group_id) WHERE awaits_report = 1;
 
 -- The entries that each head refers to, including deleted ones. Secrets in them are sealed with the site key.
 CREATE TABLE config_entries (
