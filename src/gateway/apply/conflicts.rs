@@ -3,7 +3,11 @@
 //! A customer's own users change that state. If such an error rejected the whole file, one of them
 //! could keep the operator from changing anything for any other customer.
 
-use std::{cell::RefCell, collections::BTreeMap, fmt};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 use warren_core::id::Name;
 
@@ -30,7 +34,11 @@ pub struct Conflict {
 pub struct Conflicts {
     /// The section of a name without a customer.
     default: Section,
+    /// The sections of the declarations whose names lack their customer, by path.
+    placed: RefCell<BTreeMap<String, Section>>,
     found: RefCell<BTreeMap<Section, Vec<Conflict>>>,
+    /// The paths of all conflicts, including those that `found` has dropped.
+    paths: RefCell<BTreeSet<String>>,
 }
 
 impl Section {
@@ -52,22 +60,42 @@ impl Conflicts {
     pub fn new(default: Section) -> Self {
         Self {
             default,
+            placed: RefCell::default(),
             found: RefCell::default(),
+            paths: RefCell::default(),
         }
     }
 
     /// Records a conflict of the object that is declared at `path`, or of one of its settings.
     pub fn report(&self, path: impl Into<String>, message: impl fmt::Display) {
         let path = path.into();
+        self.report_in(self.section_at(&path), path, message);
+    }
+
+    /// Records a conflict that holds back `section`, whichever object is declared at `path`.
+    pub(crate) fn report_in(&self, section: Section, path: String, message: impl fmt::Display) {
+        self.paths.borrow_mut().insert(path.clone());
+
         let mut found = self.found.borrow_mut();
-        let own = found.entry(self.section_at(&path)).or_default();
+        let own = found.entry(section).or_default();
         if own.len() < MAX_PER_CUSTOMER {
             let message = message.to_string();
             own.push(Conflict { path, message });
         }
     }
 
+    /// Says that the object at `path` and its keys belong to `section`.
+    pub(crate) fn place(&self, path: &str, section: Section) {
+        self.placed.borrow_mut().insert(path.to_owned(), section);
+    }
+
     pub fn section_at(&self, path: &str) -> Section {
+        let placed = self.placed.borrow();
+        let of_parent = || placed.get(path.rsplit_once('.')?.0);
+        if let Some(section) = placed.get(path).or_else(of_parent) {
+            return section.clone();
+        }
+
         customer_at(path).map_or_else(|| self.default.clone(), Section::Customer)
     }
 
@@ -80,12 +108,11 @@ impl Conflicts {
         self.count_in(&self.section_at(path)) >= MAX_PER_CUSTOMER
     }
 
-    /// Returns whether the object at `path` may have a conflict.
-    pub(crate) fn affects(&self, path: &str) -> bool {
-        let prefix = format!("{path}.");
-        let found = self.found.borrow();
-        let mut own = found.get(&self.section_at(path)).into_iter().flatten();
-        self.is_full_at(path) || own.any(|it| it.path == path || it.path.starts_with(&prefix))
+    /// Returns whether the object at `path` has a conflict over its owner or its token. Not
+    /// even removing its access is safe then.
+    pub(crate) fn disputes(&self, path: &str) -> bool {
+        let paths = self.paths.borrow();
+        paths.contains(path) || paths.contains(&format!("{path}.token"))
     }
 
     pub fn into_found(self) -> BTreeMap<Section, Vec<Conflict>> {
@@ -95,7 +122,7 @@ impl Conflicts {
 
 /// Returns the customer that a path names, such as `customers.acme.labels` or
 /// `groups.acme/site-1.resources.db`. A name may contain dots, but no slash.
-pub fn customer_at(path: &str) -> Option<Name> {
+fn customer_at(path: &str) -> Option<Name> {
     let name = match path.split_once('.')? {
         // Only the settings of a customer can conflict, and they are not nested.
         ("customers", rest) => rest.rsplit_once('.')?.0,

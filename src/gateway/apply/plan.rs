@@ -25,7 +25,7 @@ use warren_store::{
 
 use crate::{
     ResourceMetadata,
-    conflicts::Conflicts,
+    conflicts::{Conflicts, Section},
     document::{
         DeclaredCaller, DeclaredCustomer, DeclaredGroup, DeclaredMetadata, ScopedName,
         SetupDocument, qualify_group,
@@ -133,6 +133,8 @@ pub struct PortClaim {
 
 #[derive(Default)]
 pub struct SetupPlan {
+    /// The customers whose resources are granted to callers without a customer.
+    pub granted_sections: BTreeSet<Section>,
     pub steps: Vec<Step>,
     pub sections: ObjectSections,
     pub ports: Vec<PortClaim>,
@@ -181,6 +183,46 @@ struct Draft<'a> {
 }
 
 impl Draft<'_> {
+    /// Describes a change of a caller, or its creation.
+    fn diff_callers(&self, old: Option<&CallerRecord>, new: &CallerRecord) -> Vec<String> {
+        let describe = |grant: &ResourceGrant| {
+            let label = self.group_labels.get(&grant.group).cloned();
+            let group = label.unwrap_or_else(|| grant.group.to_string());
+            let resource = grant.resource.as_ref().map_or("*", Name::as_str);
+            format!("allow {group}/{resource}")
+        };
+        let held = old.map_or(&[][..], |old| &old.allow);
+        let lost = held.iter().filter(|grant| !new.allow.contains(grant));
+        let gained = new.allow.iter().filter(|grant| !held.contains(grant));
+        let mut diff = diff_lines(lost.map(describe), gained.map(describe));
+
+        if old.and_then(|old| old.expires_s) != new.expires_s {
+            diff.extend(diff_lines(
+                old.map(|old| describe_expiry(old.expires_s)),
+                Some(describe_expiry(new.expires_s)),
+            ));
+        }
+
+        if new.is_token_declared && old.is_none_or(|old| old.token_hash != new.token_hash) {
+            diff.push("+ new token".to_owned());
+        } else if new.is_token_declared && old.is_some_and(|old| !old.is_token_declared) {
+            diff.push("+ declared token".to_owned());
+        }
+        diff
+    }
+
+    /// Returns the section of the group with this label, which need not exist.
+    fn section_of_label(&self, label: &str) -> Section {
+        let customer = label
+            .split_once('/')
+            .and_then(|(name, _)| name.parse().ok());
+        Section::of(
+            customer
+                .filter(|name| self.customers.contains_key(name))
+                .as_ref(),
+        )
+    }
+
     /// Returns the metadata that the object or resource `key` is to have.
     fn resolve_metadata(
         &mut self,
@@ -275,10 +317,10 @@ impl Operation {
         }
     }
 
-    /// Operations run in this order, after those that only remove access. An object has its owner for as long as it exists, so that an
-    /// interrupted run leaves nothing that a later one would not remove. A renamed caller frees its
-    /// token first, and pods may enroll only once their group is set up. Generated tokens come last,
-    /// because an error response cannot return them.
+    /// Operations run in this order, after those that only remove access. An object has its owner
+    /// for as long as it exists, so that an interrupted run leaves nothing that a later one would not
+    /// remove. A renamed caller frees its token first, and pods may enroll only once their group is
+    /// set up. Generated tokens come last, because an error response cannot return them.
     const fn phase(&self) -> u8 {
         match self {
             Self::Claim(..) => 0,
@@ -379,11 +421,11 @@ impl Planner<'_> {
         self.plan_users(&mut draft, &document.users);
         self.plan_webhooks(&mut draft, &document.webhooks);
         self.plan_undeclared_customers(&mut draft, document);
+        draft.plan.sections = ObjectSections::new(self.current, &draft.plan.steps);
         self.plan_owner(&mut draft);
 
         let steps = &mut draft.plan.steps;
         steps.sort_by_key(|step| (!step.removes_access, step.operation.phase()));
-        draft.plan.sections = ObjectSections::new(self.current, steps);
         draft.plan
     }
 
@@ -393,10 +435,15 @@ impl Planner<'_> {
         let lost = draft.ownership.lost();
 
         // The file's next run may be someone else's, and removes what it no longer declares.
-        let methods: BTreeSet<_> = gained.iter().filter_map(method_to_remove).collect();
-        for denial in methods.into_iter().filter_map(self.denial_reason) {
-            let message = format!("{denial}; a file can own only what its user may remove");
-            self.problems.report("owner", message);
+        let needed: BTreeSet<_> = gained
+            .iter()
+            .filter_map(|key| Some((method_to_remove(key)?, draft.plan.sections.get(&key.object))))
+            .collect();
+        for (method, section) in needed {
+            if let Some(denial) = (self.denial_reason)(method) {
+                let message = format!("{denial}; a file can own only what its user may remove");
+                self.report_denial(section.cloned(), "owner", &message);
+            }
         }
 
         let [gains, losses] = [('+', &gained), ('-', &lost)].map(|(sign, keys)| {
@@ -428,25 +475,51 @@ impl Planner<'_> {
         operation: Operation,
         changes: Vec<AppliedChange>,
     ) {
-        if let Some(denial) = (self.denial_reason)(operation.method()) {
-            self.problems.report(path, denial);
+        let denial = (self.denial_reason)(operation.method());
+        if let Some(denial) = &denial {
+            self.report_denial(operation.section(), path, denial);
         }
-        let removes_access = matches!(
+
+        let is_deletion = matches!(
             operation,
             Operation::DeleteCaller(_) | Operation::DeleteUser(_) | Operation::DeleteWebhook(_)
         );
         draft.plan.steps.push(Step {
             operation,
             changes,
-            removes_access,
+            removes_access: is_deletion && denial.is_none(),
         });
     }
 
-    /// Marks the last step, which updates the credential at `path`, as one that only removes access.
-    fn mark_as_removal(&self, draft: &mut Draft<'_>, path: &str) {
-        // After a conflict, the update may lack what the document asks for, such as a grant.
-        if let Some(step) = draft.plan.steps.last_mut() {
-            step.removes_access = !self.conflicts.affects(path);
+    /// Like [`Self::add_step`], for an update of the object at `path` that takes access away.
+    fn add_removal(
+        &self,
+        draft: &mut Draft<'_>,
+        path: &str,
+        operation: Operation,
+        changes: Vec<AppliedChange>,
+    ) {
+        if (self.denial_reason)(operation.method()).is_some() || self.conflicts.disputes(path) {
+            return self.add_step(draft, path, operation, changes);
+        }
+
+        draft.plan.steps.push(Step {
+            operation,
+            changes,
+            removes_access: true,
+        });
+    }
+
+    /// Reports that the user may not make a change in `section`.
+    ///
+    /// A customer can make the operator's file need another permission, for example by deleting a
+    /// group that only an admin may create again.
+    fn report_denial(&self, section: Option<Section>, path: &str, message: &str) {
+        match section {
+            Some(section @ Section::Customer(_)) if self.user.scope == Scope::All => {
+                self.conflicts.report_in(section, path.to_owned(), message);
+            }
+            _ => self.problems.report(path, message),
         }
     }
 
@@ -951,34 +1024,40 @@ impl Planner<'_> {
                 self.prune && self.user.scope == Scope::All,
             ),
         };
-        let old = &group.service_accounts;
-        let diff = diff_lines(
-            old.iter().filter(|rule| !rules.contains(rule)),
-            rules.iter().filter(|rule| !old.contains(rule)),
-        );
-        if diff.is_empty() {
+        let old = std::mem::replace(&mut group.service_accounts, rules.clone());
+        let (kept, removed): (Vec<_>, Vec<_>) =
+            old.into_iter().partition(|rule| rules.contains(rule));
+        let added = Vec::from_iter(rules.iter().filter(|rule| !kept.contains(rule)).cloned());
+        if removed.is_empty() && added.is_empty() {
             return;
         }
+
         let path = format!("{}.service_accounts", declared.path);
+        let record = &group.record;
         if !may_change {
-            self.problems.report(
-                &path,
-                "permission denied: only an admin with global scope can change service accounts",
-            );
+            let section = self.conflicts.section_at(&path);
+            let message =
+                "permission denied: only an admin with global scope can change service accounts";
+            return self.report_denial(Some(section), &path, message);
         }
-        group.service_accounts.clone_from(&rules);
-        let changes = vec![change(
-            ChangeAction::Update,
-            ObjectKind::Group,
-            group.record.label(),
-            diff,
-        )];
-        self.add_step(
-            draft,
-            &path,
-            Operation::SetServiceAccounts(group.record.clone(), rules),
-            changes,
-        );
+
+        let describe = |removed: &[_], added: &[_]| {
+            let diff = diff_lines::<&ServiceAccountRule>(removed, added);
+            vec![change(
+                ChangeAction::Update,
+                ObjectKind::Group,
+                record.label(),
+                diff,
+            )]
+        };
+        if !removed.is_empty() {
+            let operation = Operation::SetServiceAccounts(record.clone(), kept);
+            self.add_removal(draft, &path, operation, describe(&removed, &[]));
+        }
+        if !added.is_empty() {
+            let operation = Operation::SetServiceAccounts(record.clone(), rules);
+            self.add_step(draft, &path, operation, describe(&[], &added));
+        }
     }
 
     fn plan_undeclared_groups(&self, draft: &mut Draft<'_>) {
@@ -1200,12 +1279,8 @@ impl Planner<'_> {
             .filter(|_| max.is_some() && new_hash.is_none())
             .and_then(|it| it.expires_s);
         let expires_s = cap_expiry(declared.expires_s.or(capped_s), max, self.now_s);
-        let mut allow = Vec::new();
-        for (path, text) in &declared.allow {
-            let held = existing.as_ref().map_or(&[][..], |caller| &caller.allow);
-            let grant = self.resolve_grant(draft, path, text, &scope, held);
-            allow.extend(grant.filter(|grant| !allow.contains(grant)));
-        }
+        let held = existing.as_ref().map_or(&[][..], |caller| &caller.allow);
+        let allow = self.resolve_grants(draft, declared, &scope, held);
         let mut record = existing.clone().unwrap_or_else(|| CallerRecord {
             id: CallerId::from_random(rand::random()),
             name: declared.name.name.clone(),
@@ -1225,68 +1300,57 @@ impl Planner<'_> {
             return;
         }
         draft.ownership.declare(path, OwnedKey::object(record.id));
-        let describe = |grant: &ResourceGrant| {
-            let group = draft
-                .group_labels
-                .get(&grant.group)
-                .cloned()
-                .unwrap_or_else(|| grant.group.to_string());
-            format!(
-                "allow {group}/{}",
-                grant.resource.as_ref().map_or("*", Name::as_str)
-            )
-        };
-        let mut diff = diff_lines(
-            record
-                .allow
-                .iter()
-                .filter(|grant| !allow.contains(grant))
-                .map(describe),
-            allow
-                .iter()
-                .filter(|grant| !record.allow.contains(grant))
-                .map(describe),
-        );
-        if record.expires_s != expires_s || (existing.is_none() && expires_s.is_some()) {
-            diff.extend(diff_lines(
-                existing.as_ref().map(|it| describe_expiry(it.expires_s)),
-                Some(describe_expiry(expires_s)),
-            ));
-        }
+
         record.allow = allow;
         record.expires_s = expires_s;
+        record.is_token_declared |= hash.is_some();
         if let Some(hash) = new_hash {
-            diff.push("+ new token".to_owned());
             record.token_hash = hash;
             record.created_s = self.now_s;
             record.creator = Some(Creator::from(self.user));
         }
-        if hash.is_some() && new_hash.is_none() && !record.is_token_declared {
-            diff.push("+ declared token".to_owned());
-        }
-        record.is_token_declared |= hash.is_some();
-        if diff.is_empty() {
+
+        let token = declared.token.clone().filter(|_| new_hash.is_some());
+        self.add_caller_steps(draft, path, existing, record, token);
+    }
+
+    /// Adds the steps that lead from `old` to `new`. `token` is set if that has a new, declared one.
+    fn add_caller_steps(
+        &self,
+        draft: &mut Draft<'_>,
+        path: &str,
+        old: Option<CallerRecord>,
+        new: CallerRecord,
+        mut token: Option<String>,
+    ) {
+        let describe = |action, diff| vec![change(action, ObjectKind::Caller, new.label(), diff)];
+        let Some(mut old) = old else {
+            let diff = draft.diff_callers(None, &new);
+            if !diff.is_empty() {
+                let operation = Operation::CreateCaller(new.clone(), token);
+                self.add_step(draft, path, operation, describe(ChangeAction::Create, diff));
+                draft.add_caller(new);
+            }
+            return;
+        };
+        if draft.diff_callers(Some(&old), &new).is_empty() {
             return;
         }
-        draft.add_caller(record.clone());
-        let label = record.label();
-        let token = declared.token.clone().filter(|_| new_hash.is_some());
-        let is_narrower = existing
-            .as_ref()
-            .is_some_and(|old| sections::narrows_caller(old, &record));
-        let (action, operation) = match existing {
-            Some(_) => (ChangeAction::Update, Operation::UpdateCaller(record, token)),
-            None => (ChangeAction::Create, Operation::CreateCaller(record, token)),
-        };
-        self.add_step(
-            draft,
-            path,
-            operation,
-            vec![change(action, ObjectKind::Caller, label, diff)],
-        );
-        if is_narrower {
-            self.mark_as_removal(draft, path);
+
+        // What the caller loses is a step of its own, which runs even if its customer is skipped.
+        if let Some(narrowed) = sections::narrow_caller(&old, &new) {
+            let diff = draft.diff_callers(Some(&old), &narrowed);
+            let operation = Operation::UpdateCaller(narrowed.clone(), token.take());
+            self.add_removal(draft, path, operation, describe(ChangeAction::Update, diff));
+            old = narrowed;
         }
+
+        let diff = draft.diff_callers(Some(&old), &new);
+        if !diff.is_empty() {
+            let operation = Operation::UpdateCaller(new.clone(), token);
+            self.add_step(draft, path, operation, describe(ChangeAction::Update, diff));
+        }
+        draft.add_caller(new);
     }
 
     /// Returns whether the holder at `path` can get the token with this hash.
@@ -1305,8 +1369,41 @@ impl Planner<'_> {
         true
     }
 
+    /// Returns the grants that a caller gets instead of those that it has `held`.
+    fn resolve_grants(
+        &self,
+        draft: &mut Draft<'_>,
+        declared: &DeclaredCaller,
+        scope: &Scope,
+        held: &[ResourceGrant],
+    ) -> Vec<ResourceGrant> {
+        let own_section = self.conflicts.section_at(&declared.path);
+        let mut allow = Vec::new();
+        for (path, text) in &declared.allow {
+            // A customer must not be able to hold up a caller that serves others too.
+            let section = match (scope, text.rsplit_once('/')) {
+                (Scope::All, Some((group, _))) => draft.section_of_label(group),
+                _ => own_section.clone(),
+            };
+            if section != own_section {
+                draft.plan.granted_sections.insert(section.clone());
+            }
+
+            match self.resolve_grant(draft, path, text, scope, held) {
+                Ok(Some(grant)) if !allow.contains(&grant) => allow.push(grant),
+                Ok(_) => {}
+                Err(missing) => self.conflicts.report_in(section, path.clone(), missing),
+            }
+        }
+        allow
+    }
+
     /// Resolves `GROUP/RESOURCE`. A group's name without a customer means one of the caller's own
-    /// customer.
+    /// customer. Returns `None` after an error in the document.
+    ///
+    /// # Errors
+    ///
+    /// Describes what does not exist.
     fn resolve_grant(
         &self,
         draft: &Draft<'_>,
@@ -1314,25 +1411,24 @@ impl Planner<'_> {
         text: &str,
         scope: &Scope,
         held: &[ResourceGrant],
-    ) -> Option<ResourceGrant> {
+    ) -> Result<Option<ResourceGrant>, String> {
         let Some((group, resource)) = text.rsplit_once('/') else {
             let message = format!("expected GROUP/RESOURCE or GROUP/*, got `{text}`");
             self.problems.report(path, message);
-            return None;
+            return Ok(None);
         };
 
         let label = qualify_group(scope.label(), group);
         let Some(group) = draft.group(&label) else {
-            let message =
-                format!("group `{label}` not found; write a customer's group as CUSTOMER/GROUP");
-            self.conflicts.report(path, message);
-            return None;
+            return Err(format!(
+                "group `{label}` not found; write a customer's group as CUSTOMER/GROUP"
+            ));
         };
         if !scope.contains_group(&group.record) {
             let message =
                 format!("group `{label}` does not belong to the same customer as the caller");
             self.problems.report(path, message);
-            return None;
+            return Ok(None);
         }
 
         // An invalid name has been reported where it is declared.
@@ -1352,11 +1448,9 @@ impl Planner<'_> {
                 && !before.is_some_and(|all| all.contains_key(resource))
         };
         if resource != "*" && !exists && !was_deleted_by_hand() {
-            self.conflicts
-                .report(path, format!("resource `{text}` not found"));
-            return None;
+            return Err(format!("resource `{text}` not found"));
         }
-        Some(grant)
+        Ok(Some(grant))
     }
 }
 

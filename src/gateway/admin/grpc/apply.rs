@@ -20,7 +20,7 @@ use warren_api::{
     },
 };
 use warren_apply::{
-    conflicts::{Conflicts, Section, customer_at},
+    conflicts::{Conflicts, Section},
     document::SetupDocument,
     plan::{CurrentState, Operation, Planner, PortClaim, SetupPlan, Step},
 };
@@ -76,6 +76,8 @@ struct Planned {
     /// The plan's ports, bound, so that nothing takes them before their step.
     held: BTreeMap<GroupId, Vec<Reservation>>,
     skipped: Skipped,
+    /// Whether the document declares a revoked token that no customer can have revoked.
+    has_revoked_global_token: bool,
 }
 
 /// A document that nobody has asked to apply.
@@ -156,16 +158,21 @@ pub(crate) async fn run(
     }
 
     let done = Box::pin(carry_out_plan(state, api, &mut planned)).await?;
-    let Planned { plan, skipped, .. } = planned;
+    let Planned {
+        plan,
+        skipped,
+        has_revoked_global_token,
+        ..
+    } = planned;
     let errors = skipped.to_error(origin, &request.document, &plan.revoked_tokens);
-    let incomplete = skipped.incomplete();
+    let mut incomplete = skipped.incomplete();
     let is_partial = skipped.has_several_sections();
-    let lacks_only_customers = is_partial
-        && !incomplete.contains(&Section::Global)
-        && plan
-            .revoked_tokens
-            .iter()
-            .all(|path| customer_at(path).is_some());
+    let lacks_only_customers =
+        is_partial && !incomplete.contains(&Section::Global) && !has_revoked_global_token;
+    // Callers without a customer may lack grants until that customer is complete.
+    if !incomplete.is_disjoint(&plan.granted_sections) {
+        incomplete.insert(Section::Global);
+    }
 
     let error = match skipped.first_failure() {
         Some(problem) if !is_partial => Some(problem.clone()),
@@ -338,6 +345,10 @@ async fn load_and_plan(
             .iter()
             .filter_map(|step| step.operation.section());
         let sections = declared.chain(changed).collect();
+        let mut revoked = plan.revoked_tokens.iter();
+        let has_revoked_global_token =
+            revoked.any(|path| conflicts.section_at(path) == Section::Global);
+
         let conflicts = conflicts.into_found();
         // Whoever has to edit the document anyway should learn of all its errors.
         if !problems.is_empty() {
@@ -351,6 +362,7 @@ async fn load_and_plan(
             plan,
             held,
             skipped: Skipped::new(sections, conflicts, only.as_ref()),
+            has_revoked_global_token,
         };
         let planned = problems.into_result(&origin, planned);
         planned.map_err(|error| error.with_line_numbers(&request.document))
@@ -556,13 +568,19 @@ fn merge_changes(steps: Vec<Step>) -> Vec<AppliedChange> {
         operation, changes, ..
     } in steps
     {
-        let is_metadata = matches!(operation, Operation::UpdateResourceMetadata(..));
+        // These may be the second step for one object.
+        let continues = matches!(
+            operation,
+            Operation::UpdateResourceMetadata(..)
+                | Operation::UpdateCaller(..)
+                | Operation::SetServiceAccounts(..)
+        );
         for change in changes {
             let position = *positions
                 .entry((change.kind, change.name.clone()))
                 .or_insert(merged.len());
             match merged.get_mut(position) {
-                Some(earlier) if is_metadata => earlier.diff.extend(change.diff),
+                Some(earlier) if continues => earlier.diff.extend(change.diff),
                 _ => merged.push(change),
             }
         }

@@ -15,10 +15,11 @@ use warren_store::Scope;
 
 use crate::{limits::request_account::RequestAccount, timeouts::QueueTimeouts};
 
-/// Maximum number of documents in progress. Each can take seconds of CPU time and 200 MiB.
+/// Maximum number of tenants' documents in progress. Each can take seconds of CPU time and 200 MiB.
 const WORKERS: usize = 2;
 
-/// A bounded pool in which each customer has at most one document in progress. Cheap to clone.
+/// A bounded pool in which each customer has at most one document in progress, and so have all
+/// users with global scope together. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct DocumentWorkers {
     workers: Arc<Semaphore>,
@@ -52,10 +53,12 @@ impl DocumentWorkers {
             .lock()
             .get_or_insert(scope.tenant(), AsyncMutex::default());
         let acquire = async {
-            (
-                queue.lock_owned().await,
-                self.workers.clone().acquire_owned().await,
-            )
+            let turn = queue.lock_owned().await;
+            // The operator's file may remove access, so it waits for no customer.
+            if scope.tenant().is_none() {
+                return (turn, None);
+            }
+            (turn, Some(self.workers.clone().acquire_owned().await))
         };
         let Ok(permits) = timeout(self.timeouts.document_worker, acquire).await else {
             sampled!(
@@ -116,5 +119,13 @@ mod tests {
         };
         let (results, ()) = tokio::join!(biased; futures_util::future::join_all(blocked), unblock);
         assert_eq!(results, vec![Ok(true); 2 * WORKERS]);
+    }
+
+    #[tokio::test]
+    async fn global_scope_waits_for_no_customer() {
+        let workers = DocumentWorkers::new();
+        let _all_taken = workers.workers.acquire_many(WORKERS as u32).await.unwrap();
+        let account = RequestAccount::default();
+        assert_eq!(workers.run(&Scope::All, &account, || 7).await, Ok(7));
     }
 }

@@ -425,7 +425,7 @@ async fn conflict_skips_its_customer_but_never_a_removal() {
             &format!("{leaked}, {kept}"),
         ))
         .await;
-    let tighten = json!({"callers": "token", "allow_pending": true});
+    let tighten = json!({"callers": "token"});
     admin
         .send("PATCH /v1/groups/acme%2Fsite/resources/db", tighten)
         .await;
@@ -477,4 +477,158 @@ async fn conflict_skips_its_customer_but_never_a_removal() {
         400
     );
     assert_eq!(admin.status_of("callers/globex%2Fnew").await, 200);
+}
+
+#[tokio::test]
+async fn resources_of_all_groups_count_toward_one_quota() {
+    let gateway = TestGateway::new().await;
+    let admin = User::admin(&gateway);
+    let group = "{resources: {db: {target: 'db.corp:1'}}}";
+    let groups = format!("{{acme/a: {group}, acme/b: {group}, globex/a: {group}}}");
+    admin
+        .apply(&format!("{{customers: [acme, globex], groups: {groups}}}"))
+        .await;
+    let quotas = json!({"quotas": [{"name": "resources", "limit": 2}]});
+    admin.send("PATCH /v1/customers/acme", quotas).await;
+    let fields = json!({"name": "ann", "role": "admin", "customer": "acme"});
+    let ann = admin.create_user(fields).await;
+
+    let web = json!({"name": "web", "target": "web.corp:1"});
+    let create = "POST /v1/groups/a/resources";
+    let (status, _, problem) = send_rest(&gateway, &ann.1, create, web.clone()).await;
+    assert_eq!(
+        (status, &problem["reason"]),
+        (409, &json!("quota_exceeded")),
+        "{problem}"
+    );
+    admin
+        .send("POST /v1/groups/globex%2Fa/resources", web.clone())
+        .await;
+
+    ann.send("DELETE /v1/groups/b/resources/db", Value::Null)
+        .await;
+    ann.send(create, web).await;
+}
+
+#[tokio::test]
+async fn conflict_of_a_user_skips_the_customer_of_its_group() {
+    let gateway = TestGateway::new().await;
+    let admin = User::admin(&gateway);
+    admin.apply("{customers: [acme]}").await;
+
+    // The user's name has no customer, and the customer has deleted the group.
+    let users = "{bob: {group: acme/site, role: viewer, token: {env: USER}}}";
+    let document = format!("{{owner: git, groups: {{shared: {{}}}}, users: {users}}}");
+    let response = admin.apply_with(&document, json!({})).await;
+    assert!(
+        response["errors"]
+            .to_string()
+            .contains("skipped customer `acme`"),
+        "{response}"
+    );
+    assert_eq!(admin.status_of("groups/shared").await, 200);
+}
+
+#[tokio::test]
+async fn customer_cannot_hold_up_a_caller_that_serves_others_too() {
+    let gateway = TestGateway::new().await;
+    let admin = User::admin(&gateway);
+    admin
+        .apply("{customers: [acme, globex], groups: {acme/own: {}, globex/site: {}}}")
+        .await;
+    let document = |groups: &str, allow: &str, token: &str| {
+        let caller = format!("{{allow: ['globex/site/*', {allow}], token: {{env: {token}}}}}");
+        format!("{{owner: git, groups: {{{groups}}}, callers: {{etl: {caller}}}}}")
+    };
+    admin.apply(&document("", "'acme/own/*'", "CALLER")).await;
+    admin
+        .send("DELETE /v1/groups/acme%2Fown", Value::Null)
+        .await;
+
+    // The token is replaced, without a grant of the group that the skipped customer does not get.
+    let rotated = document("acme/new: {}", "'acme/own/*', 'acme/new/*'", "USER");
+    let response = admin.apply_with(&rotated, json!({})).await;
+    assert!(
+        response["errors"]
+            .to_string()
+            .contains("skipped customer `acme`"),
+        "{response}"
+    );
+    assert!(
+        response["changes"].to_string().contains("+ new token"),
+        "{response}"
+    );
+    let caller = admin.send("GET /v1/callers/etl", Value::Null).await;
+    assert_eq!(caller["allow"], json!(["globex/site/*"]));
+
+    admin
+        .apply(&document("acme/new: {}", "'acme/new/*'", "USER"))
+        .await;
+    let caller = admin.send("GET /v1/callers/etl", Value::Null).await;
+    assert_eq!(caller["allow"].as_array().unwrap().len(), 2);
+}
+
+#[tokio::test]
+async fn customer_cannot_keep_a_token_or_a_grant_by_editing_its_caller() {
+    let gateway = TestGateway::new().await;
+    let admin = User::admin(&gateway);
+    admin
+        .apply("{customers: [acme, globex], groups: {acme/a: {}, acme/b: {}, acme/gone: {}}}")
+        .await;
+    let document = |token: &str, more: &str| {
+        let allow = format!("['acme/a/*', 'acme/gone/*', {more}]");
+        let etl = format!("{{allow: {allow}, token: {{env: {token}}}}}");
+        let callers = format!("{{acme/etl: {etl}, shared: {{allow: {allow}}}}}");
+        format!("{{owner: git, groups: {{globex/site: {{}}}}, callers: {callers}}}")
+    };
+    admin.apply(&document("CALLER", "'acme/b/*'")).await;
+
+    // The file now adds a grant, and names a group that is missing.
+    admin
+        .send(
+            "PATCH /v1/callers/acme%2Fetl",
+            json!({"allow": ["acme/b/*"]}),
+        )
+        .await;
+    admin
+        .send("DELETE /v1/groups/acme%2Fgone", Value::Null)
+        .await;
+
+    let response = admin.apply_with(&document("USER", ""), json!({})).await;
+    assert!(
+        response["changes"].to_string().contains("+ new token"),
+        "{response}"
+    );
+    for (caller, allow) in [("acme%2Fetl", json!([])), ("shared", json!(["acme/a/*"]))] {
+        let request = format!("GET /v1/callers/{caller}");
+        assert_eq!(admin.send(&request, Value::Null).await["allow"], allow);
+    }
+}
+
+#[tokio::test]
+async fn permission_that_a_customer_makes_necessary_skips_only_that_customer() {
+    let gateway = TestGateway::new().await;
+    let admin = User::admin(&gateway);
+    admin
+        .apply("{customers: [acme, globex], groups: {acme/site: {}, globex/site: {}}}")
+        .await;
+    let fields = json!({"name": "ci", "role": "operator"});
+    let operator = admin.create_user(fields).await;
+    let document = |callers: &str| {
+        format!(
+            "{{owner: ci, groups: {{acme/site: {{}}, globex/site: {{}}}}, callers: {{{callers}}}}}"
+        )
+    };
+    operator
+        .apply(&document("globex/leaked: {allow: ['site/*']}"))
+        .await;
+
+    admin
+        .send("DELETE /v1/groups/acme%2Fsite", Value::Null)
+        .await;
+    assert_eq!(
+        operator.apply(&document("")).await,
+        ["delete caller globex/leaked"]
+    );
+    assert_eq!(admin.status_of("groups/acme%2Fsite").await, 404);
 }

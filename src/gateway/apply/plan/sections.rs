@@ -3,14 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use warren_api::v1::{AppliedChange, ObjectKind};
-use warren_store::{CallerRecord, CustomerRef, Scope, UserRecord};
+use warren_core::id::GroupId;
+use warren_store::{CallerRecord, CustomerRef, ResourceGrant, Scope, UserRecord};
 
 use super::{CurrentState, Operation, Step};
 use crate::conflicts::Section;
 
-/// The section of each object that a plan concerns, by ID.
+/// The section of each object that a plan concerns.
 #[derive(Default)]
-pub struct ObjectSections(BTreeMap<String, Section>);
+pub struct ObjectSections {
+    by_id: BTreeMap<String, Section>,
+    /// The labels of the groups that the plan creates.
+    new_groups: BTreeMap<GroupId, String>,
+}
 
 impl ObjectSections {
     pub(super) fn new(current: &CurrentState, steps: &[Step]) -> Self {
@@ -43,11 +48,18 @@ impl ObjectSections {
             .chain(callers)
             .chain(users)
             .chain(webhooks);
-        Self(existing.chain(created).collect())
+        let new_groups = steps.iter().filter_map(|step| match &step.operation {
+            Operation::CreateGroup(group) => Some((group.id, group.label())),
+            _ => None,
+        });
+        Self {
+            by_id: existing.chain(created).collect(),
+            new_groups: new_groups.collect(),
+        }
     }
 
     pub fn get(&self, id: impl ToString) -> Option<&Section> {
-        self.0.get(&id.to_string())
+        self.by_id.get(&id.to_string())
     }
 
     /// Returns what is left of `step` without the `skipped` sections.
@@ -57,18 +69,47 @@ impl ObjectSections {
                 .operation
                 .section()
                 .is_some_and(|it| skipped.contains(&it));
-            return (!is_skipped).then_some(step);
+            return if is_skipped {
+                None
+            } else {
+                self.drop_missing_grants(step, skipped)
+            };
         };
 
         // An object that is missing here no longer exists.
-        keys.retain(|key| {
-            self.0
-                .get(&key.object)
-                .is_none_or(|it| !skipped.contains(it))
-        });
+        keys.retain(|key| self.get(&key.object).is_none_or(|it| !skipped.contains(it)));
         step.changes
             .retain(|change| !skipped.contains(&of_change(change)));
         (!keys.is_empty()).then_some(step)
+    }
+
+    /// Leaves out a caller's grants of groups that a `skipped` section was to create.
+    fn drop_missing_grants(&self, mut step: Step, skipped: &BTreeSet<Section>) -> Option<Step> {
+        let (Operation::CreateCaller(caller, _) | Operation::UpdateCaller(caller, _)) =
+            &mut step.operation
+        else {
+            return Some(step);
+        };
+
+        let is_skipped = |group| self.get(group).is_some_and(|it| skipped.contains(it));
+        let mut missing = Vec::new();
+        caller.allow.retain(|grant| {
+            let label = self
+                .new_groups
+                .get(&grant.group)
+                .filter(|_| is_skipped(grant.group));
+            missing.extend(label.map(|label| format!("+ allow {label}/")));
+            label.is_none()
+        });
+        for change in &mut step.changes {
+            change
+                .diff
+                .retain(|line| !missing.iter().any(|start| line.starts_with(start)));
+        }
+
+        let is_update = matches!(step.operation, Operation::UpdateCaller(..));
+        let is_idle = is_update && step.changes.iter().all(|change| change.diff.is_empty());
+        (!is_idle).then_some(step)
     }
 }
 
@@ -110,28 +151,48 @@ impl Operation {
     }
 }
 
-/// Returns whether `new` allows nothing that `old` does not. Replacing a token takes access away.
-pub(super) fn narrows_caller(old: &CallerRecord, new: &CallerRecord) -> bool {
-    let is_held = |grant| old.allow.iter().any(|held| held.includes(grant));
+/// Returns `new` without the access that `old` lacks, or `None` if `old` loses nothing. Replacing a
+/// token takes access away.
+pub(super) fn narrow_caller(old: &CallerRecord, new: &CallerRecord) -> Option<CallerRecord> {
+    let allows = |caller: &CallerRecord, grant: &ResourceGrant| {
+        caller.allow.iter().any(|it| it.includes(grant))
+    };
     let is_rotation = new.token_hash != old.token_hash;
-    new.allow.iter().all(is_held) && (is_rotation || ends_no_later(new.expires_s, old.expires_s))
+    let is_shortened = expires_sooner(new.expires_s, old.expires_s);
+    if !is_rotation && !is_shortened && old.allow.iter().all(|grant| allows(new, grant)) {
+        return None;
+    }
+
+    let mut narrowed = new.clone();
+    narrowed.allow.retain(|grant| allows(old, grant));
+    for grant in &old.allow {
+        if allows(new, grant) && !narrowed.allow.iter().any(|it| it.includes(grant)) {
+            narrowed.allow.push(grant.clone());
+        }
+    }
+    if !is_rotation && !is_shortened {
+        narrowed.expires_s = old.expires_s;
+    }
+    Some(narrowed)
 }
 
-/// Like [`narrows_caller`].
+/// Returns whether `old` loses anything. Unlike a caller, a user depends on no other step, so the
+/// whole update can come first.
 pub(super) fn narrows_user(old: &UserRecord, new: &UserRecord) -> bool {
-    let is_rotation = new.token.hash != old.token.hash;
-    new.role <= old.role && (is_rotation || ends_no_later(new.token.expires_s, old.token.expires_s))
+    new.token.hash != old.token.hash
+        || new.role < old.role
+        || expires_sooner(new.token.expires_s, old.token.expires_s)
 }
 
-fn ends_no_later(new_s: Option<u64>, old_s: Option<u64>) -> bool {
-    new_s.unwrap_or(u64::MAX) <= old_s.unwrap_or(u64::MAX)
+fn expires_sooner(new_s: Option<u64>, old_s: Option<u64>) -> bool {
+    new_s.unwrap_or(u64::MAX) < old_s.unwrap_or(u64::MAX)
 }
 
 fn of_owner(customer: Option<&CustomerRef>) -> Section {
     Section::of(customer.map(|customer| &customer.name))
 }
 
-fn of_scope(scope: &Scope) -> Section {
+pub(super) fn of_scope(scope: &Scope) -> Section {
     match scope {
         Scope::All => Section::Global,
         Scope::Customer(customer) => of_owner(Some(customer)),

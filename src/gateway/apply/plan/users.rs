@@ -76,6 +76,14 @@ impl Planner<'_> {
     fn build_user(&self, draft: &mut Draft<'_>, declared: &DeclaredUser) -> Option<UserRecord> {
         let customer = self.resolve_customer(draft, &declared.path, &declared.name)?;
         let mut scope = customer.map_or(Scope::All, Scope::Customer);
+
+        // A user without a customer in its name can still get one from its group.
+        let owner = match (&scope, &declared.group) {
+            (Scope::All, Some(group)) => draft.section_of_label(group),
+            _ => sections::of_scope(&scope),
+        };
+        self.conflicts.place(&declared.path, owner);
+
         if let Some(group) = &declared.group {
             let label = qualify_group(scope.label(), group);
             let group = draft.group(&label).map(|group| &group.record);
@@ -160,9 +168,10 @@ impl Planner<'_> {
             None => (ChangeAction::Create, Operation::CreateUser(user)),
         };
         let changes = vec![change(action, ObjectKind::User, label, diff)];
-        self.add_step(draft, path, operation, changes);
         if is_narrower {
-            self.mark_as_removal(draft, path);
+            self.add_removal(draft, path, operation, changes);
+        } else {
+            self.add_step(draft, path, operation, changes);
         }
     }
 }

@@ -118,6 +118,7 @@ impl Planner<'_> {
             return Ok(());
         }
         let label = old.label();
+        let is_rotation = !is_new && (update.url.is_some() || secret.is_some());
         let (action, operation) = if is_new {
             let webhook = WebhookRecord {
                 url: update.url.unwrap_or_default(),
@@ -136,7 +137,11 @@ impl Planner<'_> {
             )
         };
         let changes = vec![change(action, ObjectKind::Webhook, label, diff)];
-        self.add_step(draft, path, operation, changes);
+        if is_rotation {
+            self.add_removal(draft, path, operation, changes);
+        } else {
+            self.add_step(draft, path, operation, changes);
+        }
         Ok(())
     }
 }

@@ -174,6 +174,16 @@ async fn find_customers(
     members.extend(document.users.iter().map(|it| &it.name));
     members.extend(document.webhooks.iter().map(|it| &it.name));
     names.extend(members.iter().filter_map(|name| name.customer.as_ref()));
+
+    // Even if such a group is gone, the conflict is its customer's.
+    let grants = document.callers.iter().flat_map(|it| &it.allow);
+    let labels = grants.filter_map(|(_, text)| Some(text.rsplit_once('/')?.0));
+    let labels = labels.chain(document.users.iter().filter_map(|it| it.group.as_deref()));
+    let referenced: BTreeSet<Name> = labels
+        .filter_map(|label| label.split_once('/')?.0.parse().ok())
+        .collect();
+    names.extend(&referenced);
+
     let external_ids: Vec<_> = declared
         .filter_map(|customer| customer.metadata.external_id.clone())
         .collect();
