@@ -1,6 +1,10 @@
 //! A revoked credential stays revoked after a restart, a restore and a failover of the store.
 
-use std::{fs, net::SocketAddr, time::Duration};
+use std::{
+    fs,
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
 
 use warren_testkit::{
     ExtraGateway, FakeClock, Postgres, Process, Relay, Site, caller, eventually,
@@ -245,6 +249,177 @@ fn gateway_that_alone_has_lost_the_store_drains_and_returns() {
         can_open_session(&site, &peer.url, &late.caller).then_some(())
     });
     assert!(!can_open_session(&site, &peer.url, &locked.caller));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn gateway_without_the_store_drains_however_it_last_stopped() {
+    let postgres = Postgres::start(&["listen_addresses=127.0.0.1"]);
+    let store = postgres.create_database("warren");
+    let key = postgres.data_dir().with_file_name("operator.key");
+    let key = key.display().to_string();
+    let site = start_site(&["--operator-key-file", &key, "--store", &store]);
+    let [kept, deleted, rotated, locked] =
+        ["kept", "deleted", "rotated", "locked"].map(|name| Tokens::create(&site, name));
+
+    let relay = Relay::start(([127, 0, 0, 1], postgres.port()).into());
+    let relayed = format!(
+        "postgres://warren@{}/warren?sslmode=disable",
+        relay.address()
+    );
+    let args = [
+        "--operator-key-file",
+        &key,
+        "--store",
+        &relayed,
+        "--drain-timeout",
+        "1s",
+    ];
+    let mut peers = [2, 3, 4].map(|number| ExtraGateway::start(&site, number, &args));
+    for number in [2, 3, 4] {
+        let file = site.path(&format!("gateway-{number}/data/store-cache.jsonl"));
+        eventually("the peer has a copy of the store", TIMEOUT, || {
+            file.exists().then_some(())
+        });
+    }
+
+    // A clean stop removes the gateway from the store, so its peers no longer know it.
+    let [stopped, killed, upgraded] = &mut peers;
+    stopped.process.terminate();
+    stopped.process.wait(TIMEOUT);
+    killed.process.kill();
+    upgraded.process.upgrade().unwrap();
+
+    relay.refuse_connections();
+    relay.cut(CloseMode::Reset);
+    revoke(&site);
+    site.run(&["lock", "caller", "locked"]).assert_success();
+    stopped.restart(&site);
+    killed.restart(&site);
+
+    for peer in &mut peers {
+        wait_for_condition(&mut peer.process, "store_isolated");
+        eventually("the peer refuses every token", TIMEOUT, || {
+            (kept.are_accepted(&site, &peer.url) == [false; 2]).then_some(())
+        });
+        for tokens in [&deleted, &rotated, &locked] {
+            assert_eq!(tokens.are_accepted(&site, &peer.url), [false; 2]);
+        }
+    }
+
+    relay.heal();
+    let revoked = [deleted, rotated];
+    for peer in &peers {
+        assert_only_kept_is_accepted(&site, &peer.url, &kept, &revoked);
+        assert!(!can_open_session(&site, &peer.url, &locked.caller));
+    }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn gateway_that_stopped_last_learns_that_a_restarted_peer_has_the_store() {
+    let postgres = Postgres::start(&["listen_addresses=127.0.0.1"]);
+    let store = postgres.create_database("warren");
+    let key = postgres.data_dir().with_file_name("operator.key");
+    let key = key.display().to_string();
+    let mut site = start_site(&["--operator-key-file", &key, "--store", &store]);
+    let relay = Relay::start(([127, 0, 0, 1], postgres.port()).into());
+    let relayed = format!(
+        "postgres://warren@{}/warren?sslmode=disable",
+        relay.address()
+    );
+    let mut peer = ExtraGateway::start(
+        &site,
+        2,
+        &["--operator-key-file", &key, "--store", &relayed],
+    );
+
+    site.gateway.terminate();
+    site.gateway.wait(TIMEOUT);
+    eventually("the peer has saved that it is alone", TIMEOUT, || {
+        let saved = fs::read_to_string(site.path("gateway-2/data/store-cache.jsonl")).ok()?;
+        saved.contains(r#"["stopped_gateways","#).then_some(())
+    });
+    peer.process.terminate();
+    peer.process.wait(TIMEOUT);
+
+    relay.refuse_connections();
+    site.restart_gateway();
+    peer.restart(&site);
+    wait_for_condition(&mut peer.process, "store_isolated");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn stopped_gateway_learns_that_a_peer_which_it_never_knew_has_the_store() {
+    let postgres = Postgres::start(&["listen_addresses=127.0.0.1"]);
+    let store = postgres.create_database("warren");
+    let key = postgres.data_dir().with_file_name("operator.key");
+    let key = key.display().to_string();
+    let mut site = start_site(&["--operator-key-file", &key, "--store", &store]);
+    let relay = Relay::start(([127, 0, 0, 1], postgres.port()).into());
+    let relayed = format!(
+        "postgres://warren@{}/warren?sslmode=disable",
+        relay.address()
+    );
+    let args = ["--operator-key-file", &key, "--store", &relayed];
+    let mut stopped = ExtraGateway::start(&site, 2, &args);
+
+    for process in [&mut stopped.process, &mut site.gateway] {
+        process.terminate();
+        process.wait(TIMEOUT);
+    }
+    let _new = ExtraGateway::start(&site, 3, &["--operator-key-file", &key, "--store", &store]);
+
+    relay.refuse_connections();
+    stopped.restart(&site);
+    wait_for_condition(&mut stopped.process, "store_isolated");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn restarts_during_a_shared_outage_isolate_nobody() {
+    let postgres = Postgres::start(&["listen_addresses=127.0.0.1"]);
+    postgres.create_database("warren");
+    let key = postgres.data_dir().with_file_name("operator.key");
+    let key = key.display().to_string();
+    let relay = Relay::start(([127, 0, 0, 1], postgres.port()).into());
+    let store = format!(
+        "postgres://warren@{}/warren?sslmode=disable",
+        relay.address()
+    );
+    let args = ["--operator-key-file", &key, "--store", &store];
+    let site = start_site(&args);
+    let mut peer = ExtraGateway::start(&site, 2, &args);
+    let count_dials = |gateway: &Process| {
+        let log = gateway.log();
+        log.matches("tunnel to peer gateway established").count()
+    };
+    eventually("the gateways know each other", TIMEOUT, || {
+        (count_dials(&site.gateway) > 0 && count_dials(&peer.process) > 0).then_some(())
+    });
+
+    relay.refuse_connections();
+    relay.cut(CloseMode::Reset);
+    eventually("the gateway notices the outage", TIMEOUT, || {
+        site.gateway
+            .log()
+            .contains("store_unreachable")
+            .then_some(())
+    });
+
+    // Longer than a gateway waits before it reports isolation.
+    let started = Instant::now();
+    while started.elapsed() < Duration::from_secs(8) {
+        peer.process.kill();
+        let dials = count_dials(&peer.process);
+        peer.restart(&site);
+        eventually("the peer dials", TIMEOUT, || {
+            (count_dials(&peer.process) > dials).then_some(())
+        });
+    }
+    let log = site.gateway.log();
+    assert!(!log.contains("store_isolated"), "{log}");
 }
 
 #[test]

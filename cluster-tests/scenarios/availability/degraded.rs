@@ -240,7 +240,14 @@ fn gateway_restarts_while_postgres_is_unreachable() {
     let cache = site.path("gateway").join("data").join("store-cache.jsonl");
     let is_revoked = |line: &str| {
         let line: serde_json::Value = serde_json::from_str(line).unwrap_or_default();
-        line["row"]["id"] == *revoked_id && line["row"]["revoked_s"].is_number()
+        let groups = line["changes"][0]["agents"]["values"].as_array();
+        let agents = groups
+            .into_iter()
+            .flatten()
+            .filter_map(|group| group[1].as_array());
+        agents
+            .flatten()
+            .any(|agent| agent["id"] == *revoked_id && agent["state"].get("Revoked").is_some())
     };
     eventually("the local copy has the revocation", TIMEOUT, || {
         fs::read_to_string(&cache)

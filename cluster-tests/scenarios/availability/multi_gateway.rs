@@ -612,11 +612,15 @@ fn database_outage_does_not_affect_sessions() {
         refused.code != 0 && refused.stderr.contains("database is unavailable"),
         "{refused:?}"
     );
-    cluster.site.run(&["groups", "list"]).assert_success();
-    cluster
-        .site
-        .run(&["groups", "status", GROUP])
-        .assert_success();
+    let listing = cluster.site.run(&["groups", "list"]);
+    assert!(
+        listing.stderr.contains("database is unavailable"),
+        "{listing:?}"
+    );
+    for status in [&["status"][..], &["groups", "status", GROUP]] {
+        let output = cluster.site.run(status);
+        assert!(output.stdout.contains(GROUP), "{output:?}");
+    }
     // The gateway cannot know whether a peer still reaches the store, and has changed the config.
     for read in [
         ["config", "get"],

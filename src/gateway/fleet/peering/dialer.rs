@@ -34,7 +34,11 @@ use warren_tunnel::{
     websocket::WebSocketSide,
 };
 
-use super::{PeerGateways, lost_peers::LostPeers, store_isolation::HAS_STORE_HEADER};
+use super::{
+    PeerGateways,
+    lost_peers::LostPeers,
+    store_isolation::{HAS_STORE_HEADER, has_store},
+};
 use crate::timeouts::PeeringTimeouts;
 
 /// A peer without an `internal_url` is dialed through the load balancer, which may pick another
@@ -56,6 +60,7 @@ pub struct PeerConnector {
 #[derive(Debug, Clone)]
 pub struct PeerGatewayDialer {
     pub(super) peers: PeerGateways,
+    store: Store,
     tls: Arc<ClientConfig>,
     bundles: Bundles,
     hello: Hello,
@@ -106,6 +111,7 @@ impl PeerConnector {
         let tasks = TaskTracker::new();
         let dialer = PeerGatewayDialer {
             peers,
+            store: store.clone(),
             tls,
             bundles,
             hello,
@@ -164,13 +170,22 @@ impl PeerConnector {
             .peers
             .prune_peer_limits(&all.iter().map(|gateway| gateway.id).collect());
         all.retain(|gateway| gateway.id.number() != own);
-        let listed: BTreeSet<PeerEndpoint> = all
+        let mut listed: BTreeSet<PeerEndpoint> = all
             .iter()
             .map(|gateway| PeerEndpoint {
                 gateway: gateway.id,
                 address: gateway.address.clone(),
             })
             .collect();
+
+        // A stopped gateway may have started again, and only one of us may have the store.
+        let stopped = self.store.view().read(Records::stopped_gateways);
+        for (gateway, address) in stopped {
+            if gateway.number() != own && all.iter().all(|known| known.id != gateway) {
+                listed.insert(PeerEndpoint { gateway, address });
+            }
+        }
+
         if has_heartbeats {
             let reachable = self.dialer.peers.reachable();
             let has_tunnel = |id: GatewayId| reachable.iter().any(|peer| peer.gateway == id);
@@ -250,7 +265,7 @@ impl PeerGatewayDialer {
                     backoff.record_uptime(started.elapsed());
                     info!(%gateway, %reason, detail, "tunnel to peer gateway closed");
                 }
-                Err(error) if std::mem::replace(&mut logged, true) => {
+                Err(error) if self.is_stopped(gateway) || std::mem::replace(&mut logged, true) => {
                     debug!(%gateway, address, error = &*error, "failed to connect to peer gateway");
                 }
                 Err(error) => {
@@ -273,6 +288,13 @@ impl PeerGatewayDialer {
                 },
             }
         }
+    }
+
+    fn is_stopped(&self, gateway: GatewayId) -> bool {
+        !self
+            .store
+            .view()
+            .read(|records| records.has_gateway(gateway))
     }
 
     /// Dials a peer, verifies and registers the tunnel, and waits until it closes. Returns `None`
@@ -335,7 +357,7 @@ impl PeerGatewayDialer {
         selector: GatewaySelector,
     ) -> Result<TunnelHandle, Box<dyn Error + Send + Sync>> {
         let mut headers = selector.to_headers();
-        if self.peers.store_state() == StoreState::Current {
+        if has_store(&self.store) {
             headers.insert(HAS_STORE_HEADER, HeaderValue::from_static("1"));
         }
 

@@ -1,16 +1,40 @@
 //! The gateways that share this store.
 
+use serde::{Deserialize, Serialize};
 use warren_core::id::GatewayId;
 
-use super::GatewayRepository;
+use super::{GatewayRepository, settings::UPSERT};
 use crate::{
-    GatewayRecord, Result,
+    GatewayRecord, Records, Result,
+    clock::now_s,
     db::{DbRow, Transaction, WriteLock, sql},
 };
 
 const RETENTION_S: u64 = 86_400;
 /// Contacts that are older than this many seconds no longer count.
 const MAX_CONTACTS_AGE_S: u64 = 3;
+/// The setting with the [`StoppedGateway`]s that were stopped last, in JSON.
+const STOPPED_KEY: &str = "stopped_gateways";
+const MAX_STOPPED: usize = 16;
+
+#[derive(Serialize, Deserialize)]
+struct StoppedGateway {
+    id: GatewayId,
+    address: String,
+    stopped_s: u64,
+}
+
+impl Records {
+    /// Lists the IDs and addresses of the gateways that were stopped cleanly, for as long as the
+    /// store keeps one that has crashed. Some may have started again.
+    pub fn stopped_gateways(&self) -> Vec<(GatewayId, String)> {
+        let stopped = parse_stopped(self.setting(STOPPED_KEY).unwrap_or_default()).into_iter();
+        let recent = stopped.filter(|gateway| now_s() < gateway.stopped_s + RETENTION_S);
+        recent
+            .map(|gateway| (gateway.id, gateway.address))
+            .collect()
+    }
+}
 
 impl GatewayRepository<'_> {
     /// Records that a gateway is running. If it is new or has changed, also
@@ -65,16 +89,18 @@ impl GatewayRepository<'_> {
         tx.commit().await
     }
 
-    /// Deletes a gateway that is shutting down.
+    /// Deletes a gateway that is shutting down, and adds it to the [stopped](Records::stopped_gateways)
+    /// ones.
     pub async fn deregister(self, gateway: GatewayId) -> Result<()> {
         let op = "deregister a gateway";
         let mut tx = self.db.begin(op, WriteLock::Named("gateways")).await?;
-        let deleted = sql(op, "DELETE FROM gateways WHERE id = $1")
+        let address = sql(op, "DELETE FROM gateways WHERE id = $1 RETURNING address")
             .bind(gateway)
-            .execute(&mut tx)
+            .fetch_optional(&mut tx, |row| row.text("address"))
             .await?;
-        if deleted > 0 {
+        if let Some(address) = address {
             delete_orphaned_rows(&mut tx).await?;
+            record_stop(&mut tx, gateway, address).await?;
         }
         tx.commit().await
     }
@@ -124,6 +150,36 @@ impl GatewayRepository<'_> {
             .fetch_all(self.db, gateway_from_row)
             .await
     }
+}
+
+async fn record_stop(tx: &mut Transaction, gateway: GatewayId, address: String) -> Result<()> {
+    let op = "record a stopped gateway";
+    let saved = sql(op, "SELECT value FROM settings WHERE key = $1")
+        .bind(STOPPED_KEY)
+        .fetch_optional(&mut *tx, |row| row.text("value"))
+        .await?;
+
+    let mut stopped = parse_stopped(&saved.unwrap_or_default());
+    stopped.retain(|other| other.id != gateway);
+    let newest = StoppedGateway {
+        id: gateway,
+        address,
+        stopped_s: now_s(),
+    };
+    stopped.insert(0, newest);
+    stopped.truncate(MAX_STOPPED);
+
+    let value = serde_json::json!(stopped).to_string();
+    sql(op, UPSERT)
+        .bind(STOPPED_KEY)
+        .bind(value)
+        .execute(tx)
+        .await
+        .map(drop)
+}
+
+fn parse_stopped(text: &str) -> Vec<StoppedGateway> {
+    serde_json::from_str(text).unwrap_or_default()
 }
 
 /// Deletes what gateways that are no longer registered have published.
