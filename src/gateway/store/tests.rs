@@ -43,6 +43,7 @@ use dedicated_ports::{
 use group_states::{
     commit, contacts_are_listed_for_each_live_peer,
     forgotten_deletion_releases_its_row_and_address,
+    large_change_takes_as_many_statements_as_a_small_one,
     listen_address_has_one_resource_and_history_is_bounded, one_of_concurrent_commits_wins,
     one_of_concurrent_site_records_wins, only_changes_of_connected_agents_are_written,
 };
@@ -58,6 +59,7 @@ use retention::{
 use revocations::{
     every_revocation_is_applied_again_after_a_restore,
     journal_keeps_agents_out_before_the_store_is_repaired,
+    lost_revocations_without_an_object_take_one_transaction,
     pending_agent_stays_revoked_with_its_token_after_a_restore,
     revoked_token_cannot_be_declared_again,
     webhook_whose_destination_was_replaced_is_paused_after_a_restore,
@@ -68,6 +70,7 @@ use webhooks::{
     event_is_recorded_once_and_only_by_the_lease_holder,
     events_reach_only_their_customers_webhooks,
     gateway_events_reach_only_receivers_and_the_global_scope,
+    many_events_take_as_many_statements_as_a_few,
     receiver_with_a_backlog_does_not_crowd_out_others, refused_event_does_not_hold_up_later_ones,
     repaired_endpoint_gets_its_backlog_in_order,
 };
@@ -167,6 +170,9 @@ on_each_store![
     agent_needs_approval_if_token_requires_it,
     each_invalid_token_has_distinct_rejection,
     one_of_concurrent_commits_wins,
+    lost_revocations_without_an_object_take_one_transaction,
+    large_change_takes_as_many_statements_as_a_small_one,
+    many_events_take_as_many_statements_as_a_few,
     agent_revocations_are_permanent,
     every_revocation_is_applied_again_after_a_restore,
     journal_keeps_agents_out_before_the_store_is_repaired,

@@ -8,11 +8,10 @@ use warren_fleet::{registry::Registry, tunnels::identity_event::IdentityEvent};
 use warren_net::sampled;
 use warren_store::{Changes, Follower, Result, Store, audit_writer};
 
-/// Every change waits for the view, so the rest is left to its next updates. The view consults the
-/// journal meanwhile.
-const BATCHES_PER_UPDATE: usize = 4;
-
 /// The view's repair step, which compares the store with this gateway's revocation journal.
+///
+/// Every change waits for the view, so each update repairs one batch. The view consults the journal
+/// meanwhile.
 #[derive(Debug)]
 pub struct RevocationRepair(pub Registry);
 
@@ -31,20 +30,19 @@ impl Follower for RevocationRepair {
 
 impl RevocationRepair {
     async fn reapply(&self, store: &Store, changes: &Changes) -> Result<()> {
-        let detail = "revoking credentials again, because the store has forgotten their revocation";
-        for _ in 0..BATCHES_PER_UPDATE {
-            let entry = audit_writer::new_entry("gateway", "revocations.reapply", "store", "ok");
-            let store = store.audited(entry);
-            let reapply = store.revocations().reapply_missing(changes.read_at());
-            let count = reapply.await?.count;
-            if count == 0 {
-                return Ok(());
-            }
-            IdentityEvent::RevocationRelearned.count(count as u64);
-            sampled!(warn, count, "{detail}");
-            let conditions = self.0.health().gateway_conditions();
-            conditions.raise(ConditionKind::StoreRolledBack, detail);
+        let entry = audit_writer::new_entry("gateway", "revocations.reapply", "store", "ok");
+        let store = store.audited(entry);
+        let reapply = store.revocations().reapply_missing(changes.read_at());
+        let count = reapply.await?.count;
+        if count == 0 {
+            return Ok(());
         }
+
+        let detail = "revoking credentials again, because the store has forgotten their revocation";
+        IdentityEvent::RevocationRelearned.count(count as u64);
+        sampled!(warn, count, "{detail}");
+        let conditions = self.0.health().gateway_conditions();
+        conditions.raise(ConditionKind::StoreRolledBack, detail);
         Ok(())
     }
 }

@@ -1,4 +1,9 @@
-//! Writes an audit entry in the transaction of its change.
+//! Writes audit entries in the transaction of their change.
+
+use std::collections::BTreeMap;
+
+use serde_json::json;
+use warren_core::id::GroupId;
 
 use super::{Statement, Transaction, sql};
 use crate::{AuditRecord, Result};
@@ -18,22 +23,28 @@ pub(crate) fn table_for(action: &str) -> &'static str {
     }
 }
 
-/// Inserts an entry, as several rows if it has many changes. Fills in its group's customer.
-pub(crate) async fn insert(tx: &mut Transaction, entry: &mut AuditRecord) -> Result<()> {
-    let parts = split_changes(&entry.changes);
-    for (index, changes) in parts.iter().enumerate() {
-        let subject = match parts.len() {
-            1 => entry.subject.clone(),
-            count => format!("{} (part {} of {count})", entry.subject, index + 1),
-        };
-        let row = insert_row(entry, &subject, changes);
+/// Inserts entries in order, with one statement for each table. An entry with many changes becomes
+/// several rows. Fills in the customers of their groups.
+pub(crate) async fn insert(tx: &mut Transaction, entries: &mut [AuditRecord]) -> Result<()> {
+    for same_table in entries.chunk_by_mut(|a, b| table_for(&a.action) == table_for(&b.action)) {
+        let table = table_for(&same_table[0].action);
+        let insert = insert_rows(tx, table, same_table);
+
         // Other rows must keep their order, or return their customer.
-        let is_complete = entry.customer.is_some() || entry.group.is_none();
-        if table_for(&entry.action) == LEASE_TABLE && parts.len() == 1 && is_complete {
-            tx.defer(row);
-        } else {
-            let customer = row.fetch_optional(&mut *tx, |row| row.parse_optional("customer"));
-            entry.customer = customer.await?.flatten();
+        let is_complete = |entry: &AuditRecord| entry.customer.is_some() || entry.group.is_none();
+        if table == LEASE_TABLE && same_table.iter().all(is_complete) {
+            tx.defer(insert);
+            continue;
+        }
+
+        let mut customers = BTreeMap::new();
+        for row in insert.fetch_rows(&mut *tx).await? {
+            if let Some(group) = row.parse_optional::<GroupId>("group_id")? {
+                customers.insert(group, row.parse_optional("customer")?);
+            }
+        }
+        for entry in same_table.iter_mut().filter(|entry| !is_complete(entry)) {
+            entry.customer = entry.group.and_then(|group| *customers.get(&group)?);
         }
     }
     Ok(())
@@ -61,32 +72,60 @@ fn split_changes(changes: &[String]) -> Vec<String> {
     parts
 }
 
-fn insert_row(entry: &AuditRecord, subject: &str, changes: &str) -> Statement {
-    let table = table_for(&entry.action);
-    let customer = entry.customer.map(|id| id.to_string());
-    let group = entry.group.map(|id| id.to_string());
-    let source = match table {
-        LEASE_TABLE => customer
-            .clone()
-            .or_else(|| group.clone())
-            .unwrap_or_default(),
-        _ => entry.source.clone(),
-    };
+fn insert_rows(tx: &Transaction, table: &str, entries: &[AuditRecord]) -> Statement {
+    let mut rows = Vec::new();
+    for entry in entries {
+        let customer = entry.customer.map(|id| id.to_string());
+        let group = entry.group.map(|id| id.to_string());
+        let source = match table {
+            LEASE_TABLE => customer
+                .clone()
+                .or_else(|| group.clone())
+                .unwrap_or_default(),
+            _ => entry.source.clone(),
+        };
+
+        let parts = split_changes(&entry.changes);
+        for (index, changes) in parts.iter().enumerate() {
+            let subject = match parts.len() {
+                1 => entry.subject.clone(),
+                count => format!("{} (part {} of {count})", entry.subject, index + 1),
+            };
+            rows.push(json!([
+                entry.at_ms,
+                entry.actor,
+                entry.actor_id,
+                entry.address,
+                entry.action,
+                subject,
+                entry.outcome,
+                changes,
+                customer,
+                group,
+                source
+            ]));
+        }
+    }
+
+    let columns = [
+        "at_ms BIGINT",
+        "actor",
+        "actor_id",
+        "address",
+        "action",
+        "subject",
+        "outcome",
+        "changes",
+        "customer",
+        "group_id",
+        "source",
+    ];
     let text = format!(
-        "INSERT INTO {table} (at_ms, actor, actor_id, address, action, subject, outcome, changes, customer, group_id, source) \
-         VALUES ($1, $2, $3, $4, $5, $6, $7, $8, coalesce($9, (SELECT customer FROM groups WHERE id = $10)), $10, $11) \
-         RETURNING customer"
+        "INSERT INTO {table} (at_ms, actor, actor_id, address, action, subject, outcome, changes, group_id, source, customer) \
+         SELECT at_ms, actor, actor_id, address, action, subject, outcome, changes, group_id, source, \
+         coalesce(r.customer, (SELECT g.customer FROM groups g WHERE g.id = r.group_id)) FROM {} r \
+         RETURNING group_id, customer",
+        tx.rows_sql("$1", &columns)
     );
-    sql(APPEND, text)
-        .bind(entry.at_ms)
-        .bind(&entry.actor)
-        .bind(&entry.actor_id)
-        .bind(&entry.address)
-        .bind(&entry.action)
-        .bind(subject)
-        .bind(&entry.outcome)
-        .bind(changes)
-        .bind(customer)
-        .bind(group)
-        .bind(source)
+    sql(APPEND, text).bind_rows(rows)
 }

@@ -97,8 +97,9 @@ impl Transaction {
         entries.extend(recorder.and_then(|recorder| recorder.entry_for_commit(self.changed_rows)));
         for entry in &mut entries {
             self.context().add_client_address(entry);
-            audit_entry::insert(self, entry).await?;
         }
+        audit_entry::insert(self, &mut entries).await?;
+
         if recorder.is_some()
             && let Some(claim) = self.context().idempotency.clone()
         {

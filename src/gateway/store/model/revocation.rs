@@ -8,23 +8,26 @@ use warren_core::id::{AgentId, CallerId, GroupId, LockId, TokenId, UserId, Webho
 use super::{CallerRecord, LockRecord, ResourceGrant, UserRecord};
 
 /// Something that gives access, and that an operator can take away.
+///
+/// After a restore, revocations are applied again in this order. Those that only the database
+/// enforces come first, and tokens, of which there can be very many, come late.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Credential {
-    /// The token of a caller, a user or a console session, by its SHA-256 hash.
-    Token([u8; 32]),
-    RegistrationToken(TokenId),
-    Agent(AgentId),
     /// A rule that lets pods enroll in a group, by its SHA-256 hash.
     ServiceAccount(GroupId, [u8; 32]),
+    Webhook(WebhookId),
+    /// The URL or signing secret that a webhook had before a change.
+    WebhookDestination(WebhookId),
+    RegistrationToken(TokenId),
+    Agent(AgentId),
     User(UserId),
     /// A caller, with its dedicated ports.
     Caller(CallerId),
     Grant(CallerId, ResourceGrant),
     /// The part of a caller's lifetime that begins when the revocation takes effect.
     Lifetime(CallerId),
-    Webhook(WebhookId),
-    /// The URL or signing secret that a webhook had before a change.
-    WebhookDestination(WebhookId),
+    /// The token of a caller, a user or a console session, by its SHA-256 hash.
+    Token([u8; 32]),
     /// The access that a lock suspends. The revocation holds until that of [`Self::Lock`].
     LockedAccess(Box<LockRecord>),
     /// A lock, which is revoked by unlocking.

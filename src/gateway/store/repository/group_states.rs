@@ -203,7 +203,7 @@ impl GroupStateRepository<'_> {
         .bind(head.to_string())
         .bind(new_change_id())
         .bind(base.head().map(ToString::to_string).unwrap_or_default())
-.bind(next.resources().count() as u64)
+        .bind(next.resources().count() as u64)
         .execute(&mut tx)
         .await?;
         if replaced == 0 {

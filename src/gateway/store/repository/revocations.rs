@@ -7,8 +7,13 @@
 //! A revocation only ever takes access away, so gateways can apply them again in any order.
 //! Unlocking is the exception, and wins over its lock whichever comes first.
 
+use std::collections::BTreeSet;
+
 use tokio::time::Instant;
-use warren_core::group::signed_config::{Setting, SignedConfig};
+use warren_core::{
+    group::signed_config::{Setting, SignedConfig},
+    id::CallerId,
+};
 use warren_identity::bearer_secret::hash_secret;
 
 use super::{
@@ -17,13 +22,16 @@ use super::{
 use crate::{
     Changes, Credential, Result, Revocation, RevocationJournal, StoreError, Table,
     clock::now_s,
-    db::{DbRow, Owner, Statement, Transaction, WriteLock, sql},
+    db::{Database, DbRow, Owner, Statement, Transaction, WriteLock, sql},
     repository::DELETE_BATCH_SIZE,
 };
 
-/// Maximum number of revocations that one transaction applies again. Their descriptions fit in one
-/// audit entry.
+/// Maximum number of revocations that one transaction carries out again. Each takes a few
+/// statements, and their descriptions fit in one audit entry.
 const MAX_REAPPLIED: usize = 32;
+/// Maximum number that it records. Most concern leases that the database has never heard of, and
+/// need no statement of their own.
+const MAX_RECORDED: usize = 1_000;
 
 /// Revocations that the database had lost, and now has again.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -57,34 +65,45 @@ impl<'a> RevocationRepository<'a> {
         Ok(())
     }
 
-    /// Applies some of the revocations that the database lacks. Call this in the view's repair
-    /// step with [`Changes::read_at`], and again while it finds any.
+    /// Applies some of the revocations that the database lacks, in one short transaction. Call this
+    /// in the view's repair step with [`Changes::read_at`].
     pub async fn reapply_missing(self, read_at: Option<Instant>) -> Result<ReappliedRevocations> {
-        let missing = self.journal().list_missing(read_at, now_s(), MAX_REAPPLIED);
+        let missing = self.journal().list_missing(read_at, now_s(), MAX_RECORDED);
         if missing.is_empty() {
             return Ok(ReappliedRevocations::default());
         }
+
+        let stored = StoredCredentials::find(self.db, &missing).await?;
+        let (mut effective, mut batch): (Vec<_>, Vec<_>) = missing
+            .into_iter()
+            .partition(|it| stored.may_include(&it.credential));
+        effective.truncate(MAX_REAPPLIED);
+
         let mut tx = self
             .db
             .begin("apply lost revocations", WriteLock::None)
             .await?;
-        let mut reapplied = ReappliedRevocations::default();
-        for revocation in &missing {
-            if insert_rows(&tx, std::slice::from_ref(revocation))
-                .execute(&mut tx)
-                .await?
-                > 0
-            {
-                reapplied.count += 1;
-                reapplied
-                    .changes
-                    .extend(Box::pin(apply(&mut tx, revocation)).await?);
+        let mut reapplied = ReappliedRevocations {
+            count: insert_rows(&tx, &batch).execute(&mut tx).await? as usize,
+            changes: Vec::new(),
+        };
+        for revocation in &effective {
+            // Another gateway may have been first.
+            let insert = insert_rows(&tx, std::slice::from_ref(revocation));
+            if insert.execute(&mut tx).await? == 0 {
+                continue;
             }
+
+            let change = Box::pin(apply(&mut tx, revocation)).await?;
+            reapplied.changes.extend(change);
+            reapplied.count += 1;
         }
         tx.context()
             .amend_entry(|entry| entry.changes.clone_from(&reapplied.changes));
         tx.commit().await?;
-        self.journal().add_stored(missing);
+
+        batch.extend(effective);
+        self.journal().add_stored(batch);
         Ok(reapplied)
     }
 
@@ -109,6 +128,56 @@ impl<'a> RevocationRepository<'a> {
         let is_retired = exists(&mut tx, &Credential::SealedSecret(hash_secret(sealed))).await?;
         tx.rollback().await?;
         Ok(is_retired)
+    }
+}
+
+/// Those of some revoked tokens and callers that the database has rows of.
+struct StoredCredentials {
+    tokens: BTreeSet<[u8; 32]>,
+    callers: BTreeSet<CallerId>,
+}
+
+impl StoredCredentials {
+    async fn find(db: &Database, revocations: &[Revocation]) -> Result<Self> {
+        let op = "find revoked credentials";
+        let mut hashes = Vec::new();
+        let mut ids = Vec::new();
+        for revocation in revocations {
+            match &revocation.credential {
+                Credential::Token(hash) => hashes.push(hash),
+                Credential::Caller(id) | Credential::Grant(id, _) | Credential::Lifetime(id) => {
+                    ids.push(*id);
+                }
+                _ => {}
+            }
+        }
+
+        let select = "SELECT hash FROM (SELECT token_hash AS hash FROM callers \
+            UNION ALL SELECT token_hash FROM users UNION ALL SELECT previous_token_hash FROM users \
+            UNION ALL SELECT token_hash FROM console_sessions) AS tokens WHERE hash IN (?)";
+        let tokens = sql(op, select)
+            .fetch_by_keys(db, hashes, |row| row.hash("hash"))
+            .await?;
+        let callers = sql(op, "SELECT id FROM callers WHERE id IN (?)")
+            .fetch_by_keys(db, ids, |row| row.parse("id"))
+            .await?;
+
+        Ok(Self {
+            tokens: tokens.into_iter().collect(),
+            callers: callers.into_iter().collect(),
+        })
+    }
+
+    /// Returns `false` if revoking `credential` would certainly change no row.
+    fn may_include(&self, credential: &Credential) -> bool {
+        match credential {
+            Credential::Token(hash) => self.tokens.contains(hash),
+            Credential::Caller(id) | Credential::Grant(id, _) | Credential::Lifetime(id) => {
+                self.callers.contains(id)
+            }
+            Credential::SealedSecret(_) => false,
+            _ => true,
+        }
     }
 }
 

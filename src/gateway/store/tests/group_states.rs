@@ -82,6 +82,38 @@ pub(super) async fn one_of_concurrent_commits_wins(fixture: TestStore) {
     }
 }
 
+pub(super) async fn large_change_takes_as_many_statements_as_a_small_one(fixture: TestStore) {
+    let store = &fixture.store;
+    let mut statements = Vec::new();
+    for (number, count) in [(1, 2), (2, 200)] {
+        let group = create_group(store, number).await.id;
+        let names = (0..count).map(|index| (index, name(&format!("db-{index}"))));
+        let create = names.clone().map(|(index, name)| {
+            let listen = format!(":{}", 1_000 * number + index).parse().unwrap();
+            Setting::resource(name, Resource::new("db:1".parse().unwrap()), listen)
+        });
+        let delete = names.map(|(_, name)| Setting::Resource(name, None));
+
+        let before = store.work().statements;
+        let mut config = SignedConfig::default();
+        for settings in [Vec::from_iter(create), Vec::from_iter(delete)] {
+            let input = RevisionInput {
+                group,
+                id: rand::random(),
+                ..testing::input_at(1)
+            };
+            let entries = vec![audit_entry(1); settings.len()];
+            let next = config.edit(settings, input).unwrap();
+            let outcome = store.group_states().commit(group, &config, &next, entries);
+            assert!(matches!(outcome.await, Ok(CommitOutcome::Committed { .. })));
+            config = next;
+        }
+        statements.push(store.work().statements - before);
+    }
+
+    assert_eq!(statements[0], statements[1]);
+}
+
 pub(super) async fn listen_address_has_one_resource_and_history_is_bounded(fixture: TestStore) {
     let store = &fixture.store;
     let [one, two] = [

@@ -597,3 +597,22 @@ pub(super) async fn webhook_whose_destination_was_replaced_is_paused_after_a_res
         assert_eq!(is_paused(&restored.store).await, is_replaced, "{id}");
     }
 }
+
+pub(super) async fn lost_revocations_without_an_object_take_one_transaction(fixture: TestStore) {
+    let store = &fixture.store;
+    let kept = caller(1, Scope::All);
+    store.callers().create(&kept).await.unwrap();
+
+    let hashes = (0..500).map(|_| rand::random()).chain([kept.token_hash]);
+    let lost = hashes.map(|hash| Revocation::new(Credential::Token(hash), None, 1));
+    store.revocations().journal().add_stored(lost);
+
+    let before = store.work().statements;
+    let reapplied = sync(store).await;
+    assert_eq!(reapplied.count, 501);
+    assert_eq!(
+        reapplied.changes,
+        [format!("- token of caller {}", kept.id)]
+    );
+    assert!(store.work().statements - before < 30);
+}

@@ -127,6 +127,46 @@ async fn due(store: &Store, now_ms: u64) -> Vec<String> {
     kinds
 }
 
+pub(super) async fn many_events_take_as_many_statements_as_a_few(fixture: TestStore) {
+    let store = &fixture.store;
+    let webhook = create_webhook(store, 1, None, &[]).await;
+    assert!(store.lease().acquire(GATEWAY, 600).await.unwrap());
+
+    let mut statements = Vec::new();
+    for (groups, events_each) in [(1..2, 2), (2..10, 12)] {
+        let mut changes = Vec::new();
+        for number in groups {
+            let group = group_record(number, &format!("site-{number}"), None);
+            store.groups().create(&group).await.unwrap();
+            changes.extend(change(group.id, 0, &vec!["resource.down"; events_each]));
+        }
+
+        let before = store.work().statements;
+        let recorded = store
+            .lifecycle_events()
+            .record(GATEWAY, "", &changes, NOW_MS);
+        assert!(recorded.await.unwrap());
+
+        let due = store.deliveries().list_due(NOW_MS, 99, 99).await.unwrap();
+        let attempts = Vec::from_iter(due.into_iter().map(|due| AttemptRecord {
+            destination: due.destination,
+            event: due.event,
+            state: DeliveryState::Delivered,
+            ended_ms: NOW_MS,
+            next_attempt_ms: None,
+            status: 200,
+            error: String::new(),
+            remaining: Vec::new(),
+        }));
+        let saved = store.deliveries().record_attempts(GATEWAY, &attempts);
+        assert!(saved.await.unwrap());
+        statements.push(store.work().statements - before);
+    }
+
+    assert_eq!(statements[0], statements[1]);
+    assert_eq!(queued(store, webhook).await.len(), 2 + 8 * 12);
+}
+
 pub(super) async fn events_reach_only_their_customers_webhooks(fixture: TestStore) {
     let store = &fixture.store;
     let acme = create_customer(store, 1, "acme").await;
@@ -476,7 +516,7 @@ pub(super) async fn receiver_with_a_backlog_does_not_crowd_out_others(fixture: T
     assert_eq!(
         store
             .deliveries()
-            .list_due(NOW_MS, 2, 9)
+            .list_due(NOW_MS, 2, 16)
             .await
             .unwrap()
             .len(),

@@ -93,9 +93,9 @@ impl DeliveryRepository<'_> {
         Ok(counts.into_iter().collect())
     }
 
-    /// Lists up to `limit` due deliveries, with at most `per_customer` for each destination
-    /// and customer. Receivers come first, first attempts come before retries,
-    /// and customers take turns.
+    /// Lists up to `limit` due deliveries. At most `per_customer` are for one destination and
+    /// customer, and at most an eighth for one receiver. Receivers come first, first attempts come
+    /// before retries, and customers take turns.
     pub async fn list_due(
         self,
         now_ms: u64,
@@ -103,13 +103,16 @@ impl DeliveryRepository<'_> {
         limit: u32,
     ) -> Result<Vec<DueDelivery>> {
         let text = "SELECT destination, event, attempts, nullif(customer, '') AS customer, owner FROM (\
+            SELECT *, row_number() OVER (PARTITION BY destination ORDER BY attempts > 0, turn, next_attempt_ms, event) AS place FROM (\
                 SELECT d.destination, d.event, w.id AS webhook, d.attempts, d.next_attempt_ms, e.customer, w.customer AS owner, \
                 row_number() OVER (PARTITION BY d.destination, e.customer \
                 ORDER BY d.next_attempt_ms, d.event) AS turn \
                 FROM deliveries d LEFT JOIN webhooks w ON w.id = d.destination \
                 JOIN events e ON e.id = d.event \
                 WHERE (d.next_attempt_ms <= $1 OR d.next_attempt_ms > $4) AND coalesce(w.paused, 0) = 0\
-            ) due WHERE turn <= $2 ORDER BY webhook IS NOT NULL, attempts > 0, turn, next_attempt_ms, event LIMIT $3";
+            ) due WHERE turn <= $2\
+            ) placed WHERE webhook IS NOT NULL OR place <= ($3 + 7) / 8 \
+            ORDER BY webhook IS NOT NULL, attempts > 0, turn, next_attempt_ms, event LIMIT $3";
         let query = sql("list due deliveries", text)
             .bind(now_ms)
             .bind(per_customer)
