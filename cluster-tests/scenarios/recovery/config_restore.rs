@@ -272,7 +272,7 @@ fn restored_store_waits_for_an_offline_group_and_a_restarted_one_does_not() {
     site.restart_gateway();
     wait_for_hold(&site);
     assert_held(apply(&site, "2Mbit"));
-    assert_held(create(&site, "new"));
+    wait_for_port(&site, "new");
     let lease = [
         "callers",
         "create",
@@ -281,11 +281,13 @@ fn restored_store_waits_for_an_offline_group_and_a_restarted_one_does_not() {
         "other/first",
         "--dedicated-port",
     ];
-    assert_held(site.run(&lease));
+    site.run(&lease).assert_success();
+    eventually("status says how to end the wait", TIMEOUT, || {
+        let status = site.run(&["status"]).stdout;
+        (status.contains("from a reserve") && status.contains("--accept-restore")).then_some(())
+    });
     maintain(&site, &["--accept-restore"]);
     apply(&site, "2Mbit").assert_success();
-    wait_for_port(&site, "new");
-    site.run(&lease).assert_success();
 
     site.kill_gateway();
     let export = site.path("store.jsonl");
@@ -307,7 +309,8 @@ fn restored_store_waits_for_an_offline_group_and_a_restarted_one_does_not() {
     copy_dir(&data, &backup);
     copy_dir(&backup, &data);
     site.restart_gateway();
-    assert_held(create(&site, "after-copy"));
+    assert_held(apply(&site, "4Mbit"));
+    wait_for_port(&site, "after-copy");
 }
 
 #[test]

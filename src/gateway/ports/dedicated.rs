@@ -79,8 +79,9 @@ struct DedicatedState {
     leased: BTreeMap<u16, LeasedPort>,
     /// This process has seen the store lose leases, and has quarantined their ports itself.
     has_seen_loss: bool,
-    /// The store does not know of that yet, and so neither would a process that starts later.
-    is_loss_unrecorded: bool,
+    /// The version of the newest lost lease, until the store knows of the loss. A process that starts
+    /// later would not.
+    unrecorded_loss: Option<u64>,
 }
 
 /// A leased port. Dropping it closes the port and ends its sessions.
@@ -146,7 +147,7 @@ impl DedicatedState {
             versions: BTreeMap::new(),
             leased: BTreeMap::new(),
             has_seen_loss: false,
-            is_loss_unrecorded: false,
+            unrecorded_loss: None,
         }
     }
 
@@ -428,7 +429,7 @@ mod tests {
                 "the previous caller does not get the port back either"
             );
             assert_eq!(state.allocator.counts()[1], ("quarantined", 1));
-            assert!(state.is_loss_unrecorded);
+            assert_eq!(state.unrecorded_loss, Some(5));
         }
     }
 }

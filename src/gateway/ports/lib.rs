@@ -50,7 +50,7 @@ use warren_net::{
     preauth_pool::Pool,
 };
 use warren_records::SessionLog;
-use warren_store::{Store, StoreError, clock::now_s};
+use warren_store::{RestoreDoubt, Store, StoreError, clock::now_s};
 
 use crate::{reserve_log::ReserveLog, timeouts::PortTimeouts};
 
@@ -124,6 +124,10 @@ pub enum IngressError {
          or ask a global admin to name a port or to accept the restore"
     )]
     StoreRestored,
+    #[error(
+        "port {port} is kept for use after a restore of the store; name a lower one, or use port 0"
+    )]
+    InReserve { port: u16 },
     #[error("failed to listen on {address}")]
     Bind {
         address: SocketAddr,
@@ -147,9 +151,10 @@ impl IngressError {
     pub const fn reason(&self) -> &'static str {
         match self {
             Self::InvalidAddress { .. } => "bad_address",
-            Self::InUse { .. } | Self::UsedByResource { .. } | Self::InDedicatedRange { .. } => {
-                "address_in_use"
-            }
+            Self::InUse { .. }
+            | Self::UsedByResource { .. }
+            | Self::InDedicatedRange { .. }
+            | Self::InReserve { .. } => "address_in_use",
             Self::Quarantined { .. } | Self::CarriedTokens { .. } | Self::TypeChanged { .. } => {
                 "address_quarantined"
             }
@@ -296,6 +301,13 @@ impl Ingress {
             .any(|range| port_allocator::is_reserve(range, port))
         {
             self.reserve_log.record(port, now_s());
+        }
+    }
+
+    fn safe_reserve(&self, doubt: &RestoreDoubt) -> port_allocator::SafeReserve {
+        port_allocator::SafeReserve {
+            restores: doubt.restores,
+            uses: self.reserve_log.uses(),
         }
     }
 

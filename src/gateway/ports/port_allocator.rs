@@ -6,9 +6,11 @@
 //! An address on which the gateway has received tokens never becomes a TCP port of the same tenant,
 //! whose site would receive them.
 //!
-//! The top tenth of each range is a reserve, which is assigned last. A restored store has lost the
+//! The top fifth of each range is a reserve, which is assigned last. A restored store has lost the
 //! ports that were assigned after its backup, and their clients still use them. So while the store
-//! is in doubt, new ports come only from the reserve, of which each customer gets its share.
+//! is in doubt, new ports come only from the reserve, of which each customer gets its share. A
+//! backup from that time lacks ports of the reserve too, so each restore gets only half of what the
+//! previous ones have left.
 //!
 //! For listen addresses, users with global scope are exempt from these rules, and from the limits
 //! that leave ports for other tenants.
@@ -34,7 +36,7 @@ const HELD_PER_FREE_PORT: usize = 4;
 /// rarely choose the same, even with many requests in progress.
 const REUSE_CHOICES: usize = 256;
 /// The reserve is this fraction of its range.
-const RANGE_PER_RESERVE: usize = 10;
+const RANGE_PER_RESERVE: usize = 5;
 /// However small the range, a customer may have this many ports of the reserve.
 const MIN_RESERVE_SHARE: u64 = 5;
 /// The store has whole seconds, and gateways follow its clock only that closely.
@@ -44,14 +46,33 @@ pub(super) fn is_reserve(range: PortRange, port: u16) -> bool {
     range.contains(port) && usize::from(range.high - port) < range.size() / RANGE_PER_RESERVE
 }
 
+/// Which ports of the reserve the store cannot have lost.
+#[derive(Debug)]
+pub(super) struct SafeReserve {
+    /// See [`warren_store::RestoreDoubt::restores`].
+    pub(super) restores: u32,
+    /// What this gateway remembers of the reserve, in case one backup was restored twice.
+    pub(super) uses: ReserveUses,
+}
+
+impl SafeReserve {
+    /// Returns whether `port` is in the latest restore's part of the reserve.
+    fn includes(&self, range: PortRange, port: u16) -> bool {
+        let reserve = range.size() / RANGE_PER_RESERVE;
+        let taken_by = |restores| reserve - reserve.unbounded_shr(restores);
+        let part = taken_by(self.restores - 1)..taken_by(self.restores);
+        range.contains(port) && part.contains(&usize::from(range.high - port))
+    }
+}
+
 /// The current or last use of the addresses that count toward one range.
 #[derive(Debug)]
 pub(super) struct PortAllocator {
     range: PortRange,
     quarantine_s: u64,
     pub(super) now_s: u64,
-    /// While the store is in doubt, what this gateway remembers of the reserve.
-    pub(super) doubt: Option<ReserveUses>,
+    /// Set while the store is in doubt.
+    pub(super) doubt: Option<SafeReserve>,
     /// By port and host, so that the hosts of one port are adjacent.
     uses: BTreeMap<(u16, IpAddr), PortUse>,
 }
@@ -135,16 +156,16 @@ impl PortAllocator {
 
     /// Returns whether `port` may have an owner that the store has lost.
     pub(super) fn may_be_lost(&self, port: u16) -> bool {
-        let Some(reserve_uses) = &self.doubt else {
+        let Some(safe) = &self.doubt else {
             return false;
         };
-        if !self.is_reserve(port) {
+        if !safe.includes(self.range, port) {
             return true;
         }
 
         // If the store has the end of the last use, the usual quarantine covers it.
         let any_host = (IpAddr::from([0; 4]), port).into();
-        reserve_uses.get(&port).is_some_and(|&opened_s| {
+        safe.uses.get(&port).is_some_and(|&opened_s| {
             !self
                 .overlapping(any_host)
                 .any(|(_, retired_s)| retired_s + CLOCK_TOLERANCE_S >= opened_s)
@@ -158,22 +179,46 @@ impl PortAllocator {
     /// Returns whether the store is in doubt, and a customer has its share of the reserve after
     /// `pending` more ports.
     fn has_reserve_share(&self, tenant: Tenant, quota: PortQuota, pending: usize) -> bool {
-        let (Some(_), Some(quota)) = (&self.doubt, quota) else {
+        let (Some(safe), Some(quota)) = (&self.doubt, quota) else {
             return false;
         };
 
         let reserve = self
             .uses
             .iter()
-            .filter(|((port, _), _)| self.is_reserve(*port));
+            .filter(|((port, _), _)| safe.includes(self.range, *port));
         let held = reserve
             .filter(|(_, used)| self.charged_to(used) == Some(tenant))
             .count();
         let share = quota
             .limit
             .div_ceil(RANGE_PER_RESERVE as u64)
+            .unbounded_shr(safe.restores)
             .max(MIN_RESERVE_SHARE);
         (held + pending) as u64 >= share
+    }
+
+    /// Checks that a tenant's own users may ask for `address` by its number.
+    pub(super) fn check_named(
+        &self,
+        owner: &PortOwner,
+        address: SocketAddr,
+    ) -> Result<(), IngressError> {
+        let port = address.port();
+        if self.may_be_lost(port) {
+            return Err(IngressError::StoreRestored);
+        }
+
+        // A restore could lose a reserve port that was named. After one, a customer could name the
+        // port that it suspects another to have.
+        let is_own = self
+            .overlapping(address)
+            .any(|(previous, _)| previous.tenant == owner.tenant);
+        let is_customer = matches!(owner.tenant, Tenant::Customer(_));
+        if is_customer && self.is_reserve(port) && !is_own {
+            return Err(IngressError::InReserve { port });
+        }
+        Ok(())
     }
 
     /// Checks that a tenant's own users may give `address` to `owner`.
@@ -421,6 +466,21 @@ mod tests {
         Ok(port)
     }
 
+    fn after_restores(restores: u32, uses: impl Into<ReserveUses>) -> Option<SafeReserve> {
+        let uses = uses.into();
+        Some(SafeReserve { restores, uses })
+    }
+
+    #[test]
+    fn each_restore_gets_ports_that_no_earlier_one_could_assign() {
+        let mut ports = allocator(40, &[], 0);
+        let safe_ports = [1, 2, 3, 99].map(|restores| {
+            ports.doubt = after_restores(restores, []);
+            Vec::from_iter((1..=40).filter(|port| !ports.may_be_lost(*port)))
+        });
+        assert_eq!(safe_ports, [&[37, 38, 39, 40][..], &[35, 36], &[34], &[]]);
+    }
+
     #[test]
     fn restored_store_assigns_only_ports_that_come_last_otherwise() {
         let mut ports = allocator(20, &[], 0);
@@ -428,14 +488,13 @@ mod tests {
         let leases: Vec<_> = (1..=20)
             .map(|customer| lease(&mut ports, customer, 19).unwrap())
             .collect();
-        assert_eq!(leases[18..], [20, 19]);
+        assert_eq!(leases[16..], [20, 17, 18, 19]);
 
         let mut ports = allocator(20, &[], 0);
-        ports.doubt = Some(ReserveUses::new());
+        ports.doubt = after_restores(1, []);
         for random in 0..20 {
             let candidates = ports.candidate_ports(HOST, random);
-            assert!(candidates[..18].iter().all(|port| ports.may_be_lost(*port)));
-            assert!(!candidates[18..].iter().any(|port| ports.may_be_lost(*port)));
+            assert!(candidates[..16].iter().all(|port| ports.may_be_lost(*port)));
         }
         assert_eq!(
             [1, 2].map(|customer| lease(&mut ports, customer, 0).unwrap()),
@@ -454,7 +513,7 @@ mod tests {
             retired(100, owner(1, "b"), 5),
         ];
         let mut ports = allocator(100, &history, 2 * QUARANTINE_S);
-        ports.doubt = Some([(98, 40), (99, 40), (100, 40)].into());
+        ports.doubt = after_restores(1, [(98, 40), (99, 40), (100, 40)]);
         assert_eq!(
             [97, 98, 99, 100].map(|port| ports.may_be_lost(port)),
             [false, true, false, true]
@@ -462,9 +521,25 @@ mod tests {
     }
 
     #[test]
+    fn customer_can_name_no_port_of_the_reserve_except_its_own() {
+        let mut ports = allocator(100, &[retired(99, owner(1, "a"), 5)], 10);
+        let may_name = |ports: &PortAllocator| {
+            [80, 98, 99].map(|port| {
+                ports
+                    .check_named(&owner(1, "a"), (HOST, port).into())
+                    .is_ok()
+            })
+        };
+        assert_eq!(may_name(&ports), [true, false, true]);
+
+        ports.doubt = after_restores(1, []);
+        assert_eq!(may_name(&ports), [false, false, true]);
+    }
+
+    #[test]
     fn customer_gets_only_its_share_of_the_reserve() {
         let mut ports = allocator(2_000, &[], 0);
-        ports.doubt = Some(ReserveUses::new());
+        ports.doubt = after_restores(1, []);
         let request = LeaseRequest {
             quota: Some(QuotaExceeded {
                 limit: 100,
@@ -484,12 +559,12 @@ mod tests {
     fn retired_port_is_chosen_last_except_by_its_owner() {
         let mut ports = allocator(
             5,
-            &[retired(4, owner(1, "a"), 20), retired(5, owner(1, "b"), 10)],
+            &[retired(3, owner(1, "a"), 20), retired(4, owner(1, "b"), 10)],
             30,
         );
         ports.set((HOST, 2).into(), PortUse::Active(owner(1, "c").tenant));
-        assert_eq!(ports.candidate_ports(HOST, 2), [3, 1, 5, 4]);
-        assert_eq!(ports.previous_port(&owner(1, "a"), HOST), Some(4));
+        assert_eq!(ports.candidate_ports(HOST, 2), [1, 5, 4, 3]);
+        assert_eq!(ports.previous_port(&owner(1, "a"), HOST), Some(3));
         let retyped = PortOwner {
             resource_type: ResourceType::Http,
             ..owner(1, "a")

@@ -237,8 +237,10 @@ impl Ingress {
         }
 
         let doubt = self.store.view().read(Records::restore_doubt);
-        if doubt.is_some_and(|doubt| doubt.affects_listen_ports(now_s())) {
-            allocator.doubt = Some(self.reserve_log.uses());
+        if let Some(doubt) = doubt
+            && doubt.affects_listen_ports(now_s())
+        {
+            allocator.doubt = Some(self.safe_reserve(&doubt));
         }
         Ok(PortBinder {
             ingress: self.clone(),
@@ -338,8 +340,8 @@ impl PortBinder {
     ) -> Result<Reservation, IngressError> {
         // An administrator who names a port takes the risk, and can so repair a resource.
         let is_named = requested.port() != 0;
-        if is_named && rules == PortRules::Tenant && self.allocator.may_be_lost(requested.port()) {
-            return Err(IngressError::StoreRestored);
+        if is_named && rules == PortRules::Tenant {
+            self.allocator.check_named(owner, requested)?;
         }
 
         let socket = match requested.port() {

@@ -1,7 +1,7 @@
 //! Remembers outside the store which ports of the reserve this gateway has served.
 //!
 //! After a restore, new ports come from the reserve, because the store cannot have lost any of
-//! those. That no longer holds if it is restored a second time, to before they were assigned.
+//! those. That no longer holds if it is restored a second time, to before the first restore.
 
 use std::{
     collections::BTreeMap,
@@ -15,6 +15,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tracing::warn;
+use warren_identity::owner_only_file::write_private;
 use warren_net::sampled;
 
 /// When each port was last opened, in Unix seconds.
@@ -78,8 +79,6 @@ impl ReserveLog {
             return Ok(());
         };
 
-        let temporary = path.with_extension("new");
-        fs::write(&temporary, serde_json::to_vec(&self.uses())?)?;
-        fs::rename(temporary, path)
+        write_private(path, &serde_json::to_vec(&self.uses())?).map_err(io::Error::other)
     }
 }

@@ -351,8 +351,7 @@ async fn quarantine_error_states_end_time() {
         .unwrap();
     let other = GroupId::from_random(2);
     let tomorrow = || {
-        let moment =
-            warren_store::clock::format_timestamp(now_s() + 24 * 3_600);
+        let moment = warren_store::clock::format_timestamp(now_s() + 24 * 3_600);
         moment.split_once('T').unwrap().0.to_owned()
     };
     let before = tomorrow();

@@ -252,6 +252,7 @@ impl From<IngressError> for Problem {
             IngressError::InvalidAddress { .. } => Code::InvalidArgument,
             IngressError::InUse { .. }
             | IngressError::UsedByResource { .. }
+            | IngressError::InReserve { .. }
             | IngressError::InDedicatedRange { .. } => Code::AlreadyExists,
             IngressError::NoFreePort { .. } | IngressError::ShareExceeded { .. } => {
                 Code::ResourceExhausted

@@ -8,7 +8,8 @@
 //!
 //! A copy cannot prove that it is the latest, so each sign has the same effect, a [`RestoreDoubt`]:
 //! a group's config cannot change until its agents have reported theirs, and new ports come from a
-//! reserve. Nothing waits for another group. What was lost is repaired by whoever has it:
+//! reserve. Nothing waits for another group. One restore usually leaves several signs, at several
+//! gateways, and only the first counts. What was lost is repaired by whoever has it:
 //! `warren-control` for configs and revocations, and enrollment for the records of agents.
 
 use std::time::UNIX_EPOCH;
@@ -21,10 +22,9 @@ use crate::{
     Changes, PortActivity, QUARANTINE_S, Records, Result, Store, StoreError, StoreHealth, Table,
     audit_writer::new_entry,
     clock::{now_ms, now_s},
-    db::{WriteLock, sql},
+    db::{SqlExecutor, Statement, Transaction, WriteLock, deployment::fetch, sql},
     repository::{
-        DedicatedPortRepository, RestoreRepository, SettingRepository, group_states::new_change_id,
-        settings::UPSERT,
+        DedicatedPortRepository, RestoreRepository, group_states::new_change_id, settings::UPSERT,
     },
 };
 
@@ -35,6 +35,8 @@ const RESTORED_KEY: &str = "restored_s";
 /// When a restore was last recorded or accepted, in Unix milliseconds. The loss of an earlier change
 /// is no sign of another restore.
 const HANDLED_KEY: &str = "restore_handled_ms";
+/// See [`RestoreDoubt::restores`].
+const COUNT_KEY: &str = "restores_in_doubt";
 const MARK_KEY: &str = "mark";
 
 /// Why the store may have gone back in time.
@@ -53,7 +55,10 @@ pub enum RestoreSign {
         made_ms: u64,
         started_s: u64,
     },
-    LostLeases,
+    /// It lacks a lease that was made at this time.
+    LostLease {
+        made_ms: u64,
+    },
 }
 
 /// A restore that no operator has accepted.
@@ -61,6 +66,9 @@ pub enum RestoreSign {
 pub struct RestoreDoubt {
     /// In Unix seconds.
     pub restored_s: u64,
+    /// How many restores have followed each other without an end of the doubt, at least 1. A backup
+    /// from such a time lacks reserve ports too, so each restore gets another part of the reserve.
+    pub restores: u32,
     /// The groups that may have changes and ports that the store has lost.
     pub unreported: Vec<GroupId>,
 }
@@ -86,8 +94,10 @@ impl Records {
             .group_states()
             .iter()
             .filter(|(_, stored)| stored.awaits_report);
+        let restores = self.setting(COUNT_KEY).and_then(|text| text.parse().ok());
         Some(RestoreDoubt {
             restored_s,
+            restores: restores.unwrap_or(0).max(1),
             unreported: unreported.map(|(group, _)| *group).collect(),
         })
     }
@@ -126,44 +136,43 @@ pub(crate) async fn watch_for_copies(store: &Store) {
 impl RestoreRepository<'_> {
     /// [Reports](Self::report) a restore if the store was copied since the last call.
     pub async fn detect_copy(self) -> Result<()> {
-        let created = self.db.file_created().await.unwrap_or(UNIX_EPOCH);
-        let created = created.duration_since(UNIX_EPOCH).unwrap_or_default();
-        let created = format!("'{}'", created.as_nanos());
-        let (expected, new) = match self.db.is_sqlite() {
-            true => (&*created, &*created),
-            false => ("xmin::text", "pg_current_xact_id()::xid::text"),
-        };
-        let select =
-            format!("SELECT value, {expected} AS mark FROM settings WHERE key = '{MARK_KEY}'");
-        let select = sql(OP, select);
-        let rows = select.fetch_rows(self.db).await?;
-        match rows.first() {
-            Some(row) if row.text("value")? == row.text("mark")? => return Ok(()),
-            Some(_) => self.report(RestoreSign::Copied).await?,
-            None => {}
+        let mark = self.mark().await;
+        match mark.is_intact(self.db).await? {
+            Some(true) => Ok(()),
+            Some(false) => self.report(RestoreSign::Copied).await,
+            None => mark.write().execute(self.db).await.map(drop),
         }
-        let save = format!(
-            "INSERT INTO settings (key, value) VALUES ('{MARK_KEY}', {new}) \
-             ON CONFLICT (key) DO UPDATE SET value = excluded.value"
-        );
-        sql(OP, save).execute(self.db).await.map(drop)
     }
 
     /// Records a restore, unless `sign` is left from one that has been handled. Every group that has
     /// had an agent then awaits a report.
     pub async fn report(self, sign: RestoreSign) -> Result<()> {
-        let (lost_ms, at_s) = match sign {
-            RestoreSign::Copied | RestoreSign::Imported | RestoreSign::LostLeases => {
-                (u64::MAX, now_s())
+        let mark = self.mark().await;
+        let mut tx = self.db.begin(OP, WriteLock::Named("settings")).await?;
+
+        let handled_ms = read_number(&mut tx, HANDLED_KEY).await?;
+        let is_new = match sign {
+            RestoreSign::Imported => true,
+            RestoreSign::Copied => mark.is_intact(&mut tx).await? == Some(false),
+            RestoreSign::FeedWentBack { seen_ms: lost_ms }
+            | RestoreSign::LostConfig {
+                made_ms: lost_ms, ..
             }
-            RestoreSign::FeedWentBack { seen_ms } => (seen_ms, now_s()),
-            RestoreSign::LostConfig { made_ms, started_s } => (made_ms, started_s),
+            | RestoreSign::LostLease { made_ms: lost_ms } => lost_ms > handled_ms,
         };
-        if lost_ms <= self.read_time(HANDLED_KEY).await? {
-            return Ok(());
+        if !is_new {
+            return tx.rollback().await;
         }
 
-        self.set(true, at_s.max(self.restored_s().await?)).await?;
+        let at_s = match sign {
+            RestoreSign::LostConfig { started_s, .. } => started_s,
+            _ => now_s(),
+        };
+        let restored_s = at_s.max(read_number(&mut tx, RESTORED_KEY).await?);
+        let restores = read_number(&mut tx, COUNT_KEY).await? + 1;
+        mark.write().execute(&mut tx).await?;
+        commit_doubt(tx, restores, restored_s).await?;
+
         warn!(
             sign = <&str>::from(sign),
             "the store was restored or copied"
@@ -174,6 +183,7 @@ impl RestoreRepository<'_> {
     /// Takes the store as it is, without waiting for any group.
     pub async fn accept(self) -> Result<()> {
         self.detect_copy().await?;
+
         // Without a gap in their activity, no dedicated ports are suspended.
         let activity = PortActivity {
             active_s: now_s(),
@@ -182,17 +192,24 @@ impl RestoreRepository<'_> {
         DedicatedPortRepository { db: self.db }
             .save_activity(activity)
             .await?;
-        self.set(false, 0).await
+
+        let tx = self.db.begin(OP, WriteLock::Named("settings")).await?;
+        commit_doubt(tx, 0, 0).await
     }
 
-    /// Returns the time of the last restore, or 0 if there was none or it was accepted.
-    pub async fn restored_s(self) -> Result<u64> {
-        self.read_time(RESTORED_KEY).await
-    }
-
-    async fn read_time(self, key: &str) -> Result<u64> {
-        let text = SettingRepository { db: self.db }.get(key).await?;
-        Ok(text.and_then(|text| text.parse().ok()).unwrap_or(0))
+    /// Records that the doubt has ended by itself at `now_s`, if it has. The next restore then gets
+    /// the largest part of the reserve again.
+    pub(crate) async fn forget_ended_doubt(self, now_s: u64) -> Result<()> {
+        let update = "UPDATE settings SET value = '0' WHERE key = $1 AND value <> '0' \
+            AND (SELECT CAST(value AS BIGINT) FROM settings WHERE key = $2) <= $3 \
+            AND NOT EXISTS (SELECT 1 FROM group_states WHERE awaits_report = 1)";
+        sql(OP, update)
+            .bind(COUNT_KEY)
+            .bind(RESTORED_KEY)
+            .bind(now_s.saturating_sub(QUARANTINE_S))
+            .execute(self.db)
+            .await
+            .map(drop)
     }
 
     /// Lists the groups that may have changes and ports that the store has lost.
@@ -203,22 +220,82 @@ impl RestoreRepository<'_> {
         select.fetch_all(self.db, |row| row.parse("group_id")).await
     }
 
-    async fn set(self, awaits_report: bool, restored_s: u64) -> Result<()> {
-        let mut tx = self.db.begin(OP, WriteLock::Named("settings")).await?;
-        for (key, time) in [(RESTORED_KEY, restored_s), (HANDLED_KEY, now_ms())] {
-            let save = sql(OP, UPSERT).bind(key);
-            save.bind(time.to_string()).execute(&mut tx).await?;
+    async fn mark(self) -> CopyMark {
+        if !self.db.is_sqlite() {
+            return CopyMark {
+                expected_sql: "xmin::text".to_owned(),
+                new_sql: "pg_current_xact_id()::xid::text".to_owned(),
+            };
         }
-        let update = "UPDATE group_states SET awaits_report = $1, site_version = site_version + 1, \
-             change_id = $2 WHERE site <> '' AND awaits_report <> $1";
-        let update = sql(OP, update).bind(awaits_report);
-        let update = update.bind(new_change_id());
-        update.execute(&mut tx).await?;
-        let action = match awaits_report {
-            true => "store.restore-detected",
-            false => "store.accept-restore",
-        };
-        tx.audit_on_commit(vec![new_entry("gateway", action, "store", "ok")]);
-        tx.commit().await
+
+        let created = self.db.file_created().await.unwrap_or(UNIX_EPOCH);
+        let created = created.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let created = format!("'{}'", created.as_nanos());
+        CopyMark {
+            expected_sql: created.clone(),
+            new_sql: created,
+        }
     }
+}
+
+/// The setting whose value no longer fits in a copy of the store.
+struct CopyMark {
+    expected_sql: String,
+    new_sql: String,
+}
+
+impl CopyMark {
+    /// Returns `None` if the store has no mark yet.
+    async fn is_intact<'a>(&self, db: impl Into<SqlExecutor<'a>>) -> Result<Option<bool>> {
+        let select = format!(
+            "SELECT value, {} AS mark FROM settings WHERE key = '{MARK_KEY}'",
+            self.expected_sql
+        );
+        sql(OP, select)
+            .fetch_optional(db, |row| Ok(row.text("value")? == row.text("mark")?))
+            .await
+    }
+
+    fn write(&self) -> Statement {
+        let upsert = format!(
+            "INSERT INTO settings (key, value) VALUES ('{MARK_KEY}', {}) \
+             ON CONFLICT (key) DO UPDATE SET value = excluded.value",
+            self.new_sql
+        );
+        sql(OP, upsert)
+    }
+}
+
+/// Returns 0 for a setting that is missing.
+async fn read_number(tx: &mut Transaction, key: &str) -> Result<u64> {
+    let text = fetch(tx, key).await?;
+    Ok(text.and_then(|text| text.parse().ok()).unwrap_or(0))
+}
+
+/// Saves the fields of a [`RestoreDoubt`]. Zero `restores` end it.
+async fn commit_doubt(mut tx: Transaction, restores: u64, restored_s: u64) -> Result<()> {
+    for (key, number) in [
+        (COUNT_KEY, restores),
+        (RESTORED_KEY, restored_s),
+        (HANDLED_KEY, now_ms()),
+    ] {
+        let save = sql(OP, UPSERT).bind(key).bind(number.to_string());
+        save.execute(&mut tx).await?;
+    }
+
+    let awaits_report = restores > 0;
+    let update = "UPDATE group_states SET awaits_report = $1, site_version = site_version + 1, \
+        change_id = $2 WHERE site <> '' AND awaits_report <> $1";
+    sql(OP, update)
+        .bind(awaits_report)
+        .bind(new_change_id())
+        .execute(&mut tx)
+        .await?;
+
+    let action = match awaits_report {
+        true => "store.restore-detected",
+        false => "store.accept-restore",
+    };
+    tx.audit_on_commit(vec![new_entry("gateway", action, "store", "ok")]);
+    tx.commit().await
 }

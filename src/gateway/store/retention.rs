@@ -57,6 +57,7 @@ pub(crate) async fn enforce_traffic_retention(store: &Store) {
 
 pub(crate) async fn purge_expired(store: &Store) -> Result<()> {
     let now_s = read_retention_time(store).await?.trusted_s;
+    store.restores().forget_ended_doubt(now_s).await?;
     delete_expired_traffic(store, now_s).await
 }
 

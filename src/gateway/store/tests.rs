@@ -65,6 +65,7 @@ use revocations::{
     webhook_whose_destination_was_replaced_is_paused_after_a_restore,
 };
 use selection::{filters_match_like_the_metadata_filter, selections_are_scoped_and_paged};
+use view::restores_are_counted_once_each_until_the_doubt_ends;
 use webhooks::{
     deliveries_are_ordered_per_group_and_pruned,
     event_is_recorded_once_and_only_by_the_lease_holder,
@@ -170,6 +171,7 @@ on_each_store![
     agent_needs_approval_if_token_requires_it,
     each_invalid_token_has_distinct_rejection,
     one_of_concurrent_commits_wins,
+    restores_are_counted_once_each_until_the_doubt_ends,
     lost_revocations_without_an_object_take_one_transaction,
     large_change_takes_as_many_statements_as_a_small_one,
     many_events_take_as_many_statements_as_a_few,

@@ -524,7 +524,8 @@ async fn moved_store_keeps_the_deployment_and_retires_the_original() {
     assert!(new.store.settings().get("before").await.unwrap().is_some());
 
     new.store.restores().detect_copy().await.unwrap();
-    assert_eq!(new.store.restores().restored_s().await.unwrap(), 0);
+    new.store.view().refresh().await.unwrap();
+    assert_eq!(new.store.view().read(|records| records.restored_s()), None);
 
     write("after").await.unwrap_err();
     let restarted = GatewayState::open(&old_config, now).await;

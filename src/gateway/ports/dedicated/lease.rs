@@ -10,7 +10,7 @@ use warren_fleet::{
 use warren_net::sampled;
 use warren_store::{
     CallerRecord, DedicatedPort, PortHolder, PortOwner, PortRecord, PortSaveOutcome, QUARANTINE_S,
-    Records, Store, clock::now_s,
+    Store, clock::now_s,
 };
 
 use crate::{
@@ -180,14 +180,23 @@ impl Ingress {
         let has_neighbors = directory.has_multiple_customers();
         let quota = self.port_quota(tenant, Quota::DedicatedPorts);
 
-        let restored_s = self.store.view().read(Records::restored_s);
+        // Nobody reports the leases that a restore has lost, so any port counts as just released.
+        let quarantine_s = self.dedicated.quarantine.as_secs();
+        let doubt = self.store.view().read(|records| {
+            let is_recent = now_s().abs_diff(records.restored_s()?) < quarantine_s;
+            if is_recent {
+                records.restore_doubt()
+            } else {
+                None
+            }
+        });
 
         // The lock is held until the port is reserved, so that no other request chooses it.
         let mut state = self.dedicated.state.lock();
-        // Nobody reports the leases that a restore has lost, so any port counts as just released.
-        let is_recent = |at_s| now_s().abs_diff(at_s) < self.dedicated.quarantine.as_secs();
-        let is_in_doubt = restored_s.is_some_and(is_recent) && !state.has_seen_loss;
-        state.allocator.doubt = is_in_doubt.then(|| self.reserve_log.uses());
+        state.allocator.doubt = match doubt {
+            Some(doubt) if !state.has_seen_loss => Some(self.safe_reserve(&doubt)),
+            _ => None,
+        };
 
         let mut reserved = BTreeSet::new();
         let mut pending = 0;

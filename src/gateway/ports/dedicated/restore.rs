@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use tracing::warn;
 use warren_core::settings::config_reader::format_duration;
-use warren_store::{Changes, PortActivity, Records, RestoreSign, StoreError, StoreHealth};
+use warren_store::{
+    Changes, PortActivity, PortRecord, Records, RestoreSign, StoreError, StoreHealth,
+};
 
 use super::report_store_error;
 use crate::Ingress;
@@ -89,16 +91,14 @@ impl Ingress {
 
 /// Records a restore if the store has lost leases, so that their quarantine outlives this process.
 pub(super) async fn record_lost_leases(ingress: &Ingress) {
-    if !ingress.dedicated.state.lock().is_loss_unrecorded {
+    let Some(version) = ingress.dedicated.state.lock().unrecorded_loss else {
         return;
-    }
-    match ingress
-        .store
-        .restores()
-        .report(RestoreSign::LostLeases)
-        .await
-    {
-        Ok(()) => ingress.dedicated.state.lock().is_loss_unrecorded = false,
+    };
+
+    let made_ms = version / PortRecord::VERSIONS_PER_SECOND * 1_000;
+    let sign = RestoreSign::LostLease { made_ms };
+    match ingress.store.restores().report(sign).await {
+        Ok(()) => ingress.dedicated.state.lock().unrecorded_loss = None,
         Err(error) => report_store_error(&error),
     }
 }

@@ -170,7 +170,7 @@ impl DedicatedState {
                 continue;
             };
             self.has_seen_loss = true;
-            self.is_loss_unrecorded = true;
+            self.unrecorded_loss = self.unrecorded_loss.max(self.version(port));
             self.set_use(
                 port,
                 PortUse::Retired {

@@ -23,6 +23,11 @@ pub struct PortRecord {
     pub version: u64,
 }
 
+impl PortRecord {
+    /// Versions keep up with the store's clock, at this rate.
+    pub const VERSIONS_PER_SECOND: u64 = 1_000_000;
+}
+
 /// Whether a caller has a port.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PortHolder {

@@ -211,11 +211,41 @@ async fn store_that_is_behind_the_position_file_was_restored() {
     file.save(store).await;
     let is_restored = async || {
         file.detect_restore(store).await.unwrap();
-        store.restores().restored_s().await.unwrap() > 0
+        store.view().refresh().await.unwrap();
+        store.view().read(Records::restored_s).is_some()
     };
     assert!(!is_restored().await);
 
     let revert = db::sql("revert", "DELETE FROM changes WHERE source = 'callers'");
     revert.execute(&store.database).await.unwrap();
     assert!(is_restored().await);
+}
+
+pub(super) async fn restores_are_counted_once_each_until_the_doubt_ends(fixture: TestStore) {
+    let store = &fixture.store;
+    let restores = store.restores();
+    let restore = async || {
+        let made_ms = clock::now_ms();
+        let copy = db::sql("copy", "UPDATE settings SET value = '' WHERE key = 'mark'");
+        copy.execute(&store.database).await.unwrap();
+
+        restores.detect_copy().await.unwrap();
+        for sign in [RestoreSign::Copied, RestoreSign::LostLease { made_ms }] {
+            restores.report(sign).await.unwrap();
+        }
+        store.view().refresh().await.unwrap();
+        store.view().read(Records::restore_doubt).unwrap().restores
+    };
+    restores.detect_copy().await.unwrap();
+    assert_eq!(restore().await, 1);
+
+    restores.forget_ended_doubt(clock::now_s()).await.unwrap();
+    assert_eq!(restore().await, 2);
+
+    let tomorrow_s = clock::now_s() + QUARANTINE_S;
+    restores.forget_ended_doubt(tomorrow_s).await.unwrap();
+    assert_eq!(restore().await, 1);
+
+    restores.accept().await.unwrap();
+    assert_eq!(restore().await, 1);
 }

@@ -89,10 +89,7 @@ pub(super) fn import(
         }
         let store = Store::open(location).await?;
         import_store(&store, &contents).await?;
-        store
-            .restores()
-            .report(RestoreSign::Imported)
-            .await?;
+        store.restores().report(RestoreSign::Imported).await?;
         store.close().await;
         Ok(())
     })?;

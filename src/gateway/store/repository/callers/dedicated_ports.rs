@@ -27,7 +27,7 @@ const NO_GROUP: GroupId = GroupId::from_random(u64::MAX);
 pub const MIN_REUSE_DELAY_S: u64 = 2;
 /// The setting that holds the [`PortActivity`], as three numbers.
 const ACTIVITY_KEY: &str = "dedicated_port_activity";
-const VERSIONS_PER_SECOND: u64 = 1_000_000;
+const VERSIONS_PER_SECOND: u64 = PortRecord::VERSIONS_PER_SECOND;
 const PORT_COLUMNS: &str = "port, group_id AS port_group, resource, tenant, version, released_s";
 
 impl DedicatedPortRepository<'_> {
