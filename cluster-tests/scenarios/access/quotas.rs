@@ -61,7 +61,6 @@ fn object_quotas_stop_only_their_own_customer() {
             "tokens create --group plant",
             "tokens create --group lab",
         ),
-        ("locks", "lock group plant", "lock group lab"),
     ] {
         for admin in &admins {
             run_as(&site, admin, last_allowed).assert_success();
@@ -79,6 +78,12 @@ fn object_quotas_stop_only_their_own_customer() {
         });
         assert_exceeded(&run_as(&site, &admins[1], refused), quota);
     }
+
+    run_as(&site, &admins[0], "lock caller etl").assert_success();
+    assert_exceeded(&run_as(&site, &admins[0], "lock caller bi"), "locks");
+    run_as(&site, &admins[1], "lock caller etl").assert_success();
+    // No quota keeps a customer from closing a whole site.
+    run_as(&site, &admins[0], "lock group lab").assert_success();
 }
 
 #[test]

@@ -168,7 +168,7 @@ fn hostile_customer_cannot_affect_another() {
             let hoard: Vec<_> = (0..80)
                 .filter_map(|_| caller::open_echo(own_port).ok())
                 .collect();
-            assert_eq!(hoard.len(), 16, "a customer gets a quarter of the sessions");
+            assert_eq!(hoard.len(), 10, "a customer gets its quota of sessions");
             let as_mallory = |args: &[&str]| site.run_with_env(args, &[("WARREN_TOKEN", token)]);
             let steal = [
                 "resources",

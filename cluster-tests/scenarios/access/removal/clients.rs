@@ -220,6 +220,8 @@ impl Fixture {
         site.add_agent("bystander", &[]);
         site.wait_for_members(1);
         site.run_json(&["customers", "create", "acme"]);
+        // The default is a share of the test's small port range.
+        site.run_json(&["customers", "update", "acme", "--quota=dedicated_ports=500"]);
         site.run_json(&["groups", "create", "plant", "--customer", "acme"]);
 
         let file = site.path("agent.yaml").display().to_string();

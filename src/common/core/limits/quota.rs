@@ -13,10 +13,12 @@ pub const MAX_LIMIT: u64 = 1 << 50;
 /// By default, a customer gets this fraction of each of a gateway's pools. Ten customers that are at
 /// their quotas then leave half of it.
 const SHARES_PER_POOL: usize = 20;
+/// A smaller quota would stop an ordinary customer, so a tiny pool is not divided any further.
+const MIN_SHARE: usize = 10;
 
 /// Returns a customer's default quota for a pool of this size.
-pub const fn default_share(pool: usize) -> u64 {
-    pool.div_ceil(SHARES_PER_POOL) as u64
+pub fn default_share(pool: usize) -> u64 {
+    pool.div_ceil(SHARES_PER_POOL).max(MIN_SHARE) as u64
 }
 
 macro_rules! quotas {
@@ -58,7 +60,7 @@ quotas! {
     Ports "ports" = 500, "ports of resources, including those in quarantine";
     DedicatedPorts "dedicated_ports" = 139, "dedicated ports, including those in quarantine";
     Groups "groups" = 100, "groups";
-    Resources "resources" = 2_000, "resources";
+    Resources "resources" = 5_000, "resources";
     Agents "agents" = 1_000, "agents that are not revoked";
     EnrollmentsPerDay "enrollments_per_day" = 5_000, "new agents per day";
     Users "users" = 200, "users";
