@@ -24,11 +24,13 @@ CLI_SLOTS = threading.Semaphore(3)
 class Node(Process):
     """A gateway or an agent."""
 
-    def __init__(self, directory, role, config, *flags):
+    def __init__(self, directory, role, config, *flags, niceness=None):
         self.name, self.metrics = directory.name, f"127.0.0.1:{next(PORTS)}"
         self.data, self.is_serving = mount_disk(directory / "data"), False
         # On a small machine, dozens of agents would starve the gateways, which is an outage of its own.
-        super().__init__(directory, "nice", f"-{8 if role == 'agent' else 0}", WARREN, role, "--config=config.yaml",
+        if niceness is None:
+            niceness = 8 if role == "agent" else 0
+        super().__init__(directory, "nice", f"-{niceness}", WARREN, role, "--config=config.yaml",
                          "--data-dir=data", "--ready-file=ready.json", f"--metrics={self.metrics}", "--threads=1",
                          "--drain-timeout=3s", *flags,
                          env={"WARREN_TEST_SHORT_TIMERS": "1"} if system.speed > 1 else {})
@@ -57,7 +59,14 @@ class Deployment:
         self.directory, self.is_closed, self.sites = directory, False, []
         directory.mkdir()
         self.store = Postgres(directory / "store")
+        self.start_gateways(settings)
+        for customer, plan in PLANS.items():
+            self.cli("customers", "create", customer, f"--label=plan={plan}")
 
+        self.alertmanager = Alertmanager(directory / "alertmanager")
+        self.prometheus = Prometheus(directory / "prometheus", self.gateways, self.alertmanager)
+
+    def start_gateways(self, settings):
         network = next(NETWORKS)
         self.hosts = [f"127.0.{network}.1", f"127.0.{network}.2"]
         settings = settings(self)
@@ -65,16 +74,11 @@ class Deployment:
         first = self.gateways[0]
         self.environment = {"WARREN_API": f"https://{first.host}:{API_PORT}",
                             "WARREN_TOKEN": (first.data / "admin.token").read_text().strip(),
-                            "WARREN_CA": str(shutil.copy(first.data / "ca.pem", directory))}
+                            "WARREN_CA": str(shutil.copy(first.data / "ca.pem", self.directory))}
 
-        self.site_key = directory / "site.key"
+        self.site_key = self.directory / "site.key"
         self.site_key.touch(0o600)
         self.site_key.write_text(run(WARREN, "site-key", "new"))
-        for customer, plan in PLANS.items():
-            self.cli("customers", "create", customer, f"--label=plan={plan}")
-
-        self.alertmanager = Alertmanager(directory / "alertmanager")
-        self.prometheus = Prometheus(directory / "prometheus", self.gateways, self.alertmanager)
 
     def start_gateway(self, name, host, settings):
         config = {"listen": f"{host}:{API_PORT}", "public_url": f"https://{host}:{API_PORT}", "store": self.store.url,
