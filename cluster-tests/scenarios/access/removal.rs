@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use warren_testkit::{GROUP, Site, caller, eventually, faults::relay::CloseMode, target};
+use warren_testkit::{GROUP, Process, Site, caller, eventually, faults::relay::CloseMode, target};
 
 mod clients;
 
@@ -30,6 +30,23 @@ struct SecondGateway {
     is_lingering: bool,
     /// It has lost the store, so all of its sessions end.
     is_isolated: bool,
+    /// Stops it before it loses the store. It starts again after the removal.
+    stop: Option<fn(&mut Process)>,
+}
+
+impl SecondGateway {
+    const fn restarted_without_store(stop: fn(&mut Process)) -> Self {
+        Self {
+            is_lingering: false,
+            is_isolated: true,
+            stop: Some(stop),
+        }
+    }
+}
+
+fn stop_cleanly(gateway: &mut Process) {
+    gateway.terminate();
+    gateway.wait(TIMEOUT);
 }
 
 const fn always(_: &Cell) -> bool {
@@ -169,14 +186,18 @@ fn removals() -> Vec<Removal> {
 #[test(heavy)]
 #[ignore = "needs curl, PostgreSQL, MariaDB, FreeTDS and OpenLDAP"]
 fn removed_access_ends_open_sessions_and_refuses_new_ones() {
-    run_matrix(|name| SecondGateway {
-        is_lingering: name == "delete the callers",
-        is_isolated: name == "remove the grants",
+    run_matrix(|name| match name {
+        "remove the grants" => SecondGateway::restarted_without_store(stop_cleanly),
+        _ => SecondGateway {
+            is_lingering: name == "delete the callers",
+            is_isolated: name == "rotate the callers",
+            stop: None,
+        },
     });
 }
 
 mod manual {
-    use super::{SecondGateway, run_matrix};
+    use super::{Process, SecondGateway, run_matrix, stop_cleanly};
 
     #[test(heavy)]
     #[ignore = "takes several minutes"]
@@ -184,6 +205,7 @@ mod manual {
         run_matrix(|_| SecondGateway {
             is_lingering: true,
             is_isolated: false,
+            stop: None,
         });
     }
 
@@ -193,6 +215,7 @@ mod manual {
         run_matrix(|_| SecondGateway {
             is_lingering: false,
             is_isolated: true,
+            stop: None,
         });
     }
 
@@ -202,7 +225,20 @@ mod manual {
         run_matrix(|_| SecondGateway {
             is_lingering: true,
             is_isolated: true,
+            stop: None,
         });
+    }
+
+    #[test(heavy)]
+    #[ignore = "takes several minutes"]
+    fn access_is_removed_at_a_gateway_that_was_stopped_cleanly() {
+        run_matrix(|_| SecondGateway::restarted_without_store(stop_cleanly));
+    }
+
+    #[test(heavy)]
+    #[ignore = "takes several minutes"]
+    fn access_is_removed_at_a_gateway_that_was_killed() {
+        run_matrix(|_| SecondGateway::restarted_without_store(Process::kill));
     }
 }
 
@@ -218,6 +254,9 @@ fn run_matrix(state_during: fn(&str) -> SecondGateway) {
         if second.is_lingering {
             fixture.hot_restart_second();
         }
+        if let Some(stop) = second.stop {
+            stop(&mut fixture.second.process);
+        }
         if second.is_isolated {
             fixture.store_relay.refuse_connections();
             fixture.store_relay.cut(CloseMode::Reset);
@@ -225,6 +264,9 @@ fn run_matrix(state_during: fn(&str) -> SecondGateway) {
         let is_isolated = |cell: &Cell| second.is_isolated && cell.gateway == 1;
         (removal.remove)(&fixture);
         let removed_at = Instant::now();
+        if second.stop.is_some() {
+            fixture.restart_second();
+        }
         for (cell, client) in Cell::all()
             .zip(&mut open)
             .filter(|(cell, _)| (removal.affects)(cell) || is_isolated(cell))

@@ -63,7 +63,7 @@ pub(super) struct Fixture {
     /// One for each gateway.
     connects: Vec<Process>,
     connect_addresses: Vec<[SocketAddr; ResourceType::ALL.len()]>,
-    second: ExtraGateway,
+    pub(super) second: ExtraGateway,
     /// The second gateway's path to the store.
     pub(super) store_relay: Relay,
     site: Site,
@@ -260,6 +260,10 @@ impl Fixture {
 
     pub(super) fn hot_restart_second(&self) {
         self.second.process.upgrade().unwrap();
+    }
+
+    pub(super) fn restart_second(&mut self) {
+        self.second.restart(&self.site);
     }
 
     /// Returns whether the second gateway accepts a valid token from a caller.
