@@ -307,12 +307,16 @@ impl World {
     }
 
     fn run_raft(&mut self, process: usize) {
+        // Random timeouts only keep voters apart. A lone one that waited for seconds would look lost.
+        let agent = &self.agents[process];
+        let is_only_voter = agent.disk.last.voters.iter().eq([&agent.id]);
+
         match self.agents[process].leader {
             Some((leader, _)) if leader == process => self.lead(process),
             Some((leader, _))
                 if self.is_leader(leader) && self.followers_of(leader).contains(&process) => {}
             Some(_) => self.agents[process].leader = None,
-            None if self.rng.random_bool(0.3) => self.campaign(process),
+            None if is_only_voter || self.rng.random_bool(0.3) => self.campaign(process),
             None => {}
         }
     }
