@@ -223,13 +223,20 @@ impl World {
             .iter()
             .any(|(kind, detail)| *kind != ConditionKind::ConfigConflict && detail.is_some());
         let config = &self.store.row.config;
+        // A resource that has lost its port in a merge gets another only when an operator saves it.
+        let mut serving = config.entries().filter(|entry| !entry.is_in_conflict);
+        let has_ports = serving.all(|entry| {
+            let resource = entry.setting.as_resource();
+            resource.is_none_or(|(_, known)| known.listen.port != 0)
+        });
+
         let is_settled = decision.config.version() == config.version()
             && !self.gateways[index].access.is_isolated
             && !self.store.row.awaits_report
             && decision.installed_revision == config.revision()
             && decision.voters.voters == self.store.row.site.membership.set.voters
             && decision.routable.keys().eq(tunnels.keys())
-            && config.resources().all(|(_, known)| known.listen.port != 0)
+            && has_ports
             && controller
                 .next_poll_ms(now)
                 .is_none_or(|delay_ms| delay_ms > 60_000);
