@@ -79,7 +79,8 @@ pub(crate) fn hide_credentials(message: &str) -> String {
 }
 
 fn hide_credential_in_word(word: &str) -> String {
-    const MIN_SECRET_LEN: usize = 32;
+    // The random part of a generated token.
+    const MIN_SECRET_LEN: usize = 28;
     for prefix in ["wrn_", "wsk_"] {
         if let Some((before, secret)) = word.split_once(prefix) {
             let after =
@@ -129,6 +130,13 @@ mod tests {
     fn timestamps_are_formatted_as_rfc_3339() {
         let time = SystemTime::UNIX_EPOCH + Duration::from_millis(1_700_000_000_250);
         assert_eq!(display_timestamp(time), "2023-11-14T22:13:20Z");
+    }
+
+    #[test]
+    fn token_of_the_shortest_length_is_hidden() {
+        let token = format!("wrn_{}", "a".repeat(28));
+        assert_eq!(hide_credentials(&format!("got `{token}`")), "got `wrn_…`");
+        assert_eq!(hide_credentials("starts with wrn_"), "starts with wrn_");
     }
 
     #[test]

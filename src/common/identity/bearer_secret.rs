@@ -8,12 +8,26 @@ use crate::random::random;
 /// Prefix of every secret, so that users and secret scanners can recognize a leaked one.
 pub const PREFIX: &str = "wrn_";
 
-/// Generates a 47-character secret: [`PREFIX`] followed by 256 random bits in URL-safe base64.
+/// What [`is_well_formed`] accepts, for error messages.
+pub const FORMAT: &str = "`wrn_` followed by 28 to 200 random letters, digits, `-` or `_`";
+
+/// Generates a 32-character secret: [`PREFIX`] followed by 168 random bits in URL-safe base64.
+///
+/// A longer one would not fit the password of a MySQL replica (`SOURCE_PASSWORD`).
 pub fn generate_secret() -> String {
-    format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(random::<32>()))
+    format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(random::<21>()))
 }
 
-/// Returns the hash to store. Unsalted SHA-256 is enough for 256 random bits. Never use this for
+/// Returns whether a secret that a user has chosen has the [`FORMAT`]. The store keeps only an
+/// unsalted hash, so it must be as long as a generated one.
+pub fn is_well_formed(secret: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    secret
+        .strip_prefix(PREFIX)
+        .is_some_and(|random| (28..=200).contains(&random.len()) && random.bytes().all(is_allowed))
+}
+
+/// Returns the hash to store. Unsalted SHA-256 is enough for 168 random bits. Never use this for
 /// passwords.
 pub fn hash_secret(secret: &str) -> [u8; 32] {
     let mut hash = [0; 32];
@@ -35,8 +49,8 @@ mod tests {
         let one = generate_secret();
         let other = generate_secret();
         assert_ne!(one, other);
-        assert_eq!(one.len(), 47);
-        assert!(one.starts_with(PREFIX));
+        assert_eq!(one.len(), 32);
+        assert!(is_well_formed(&one) && !is_well_formed(&one[..31]));
         assert!(matches_hash(&one, &hash_secret(&one)));
         assert!(!matches_hash(&other, &hash_secret(&one)));
         assert!(!matches_hash("", &hash_secret(&one)));

@@ -34,9 +34,6 @@ const DEFAULT_AUDIENCE: &str = "warren";
 /// Maximum number of ServiceAccount rules per group. Every enrollment may be checked against all
 /// rules.
 const MAX_SERVICE_ACCOUNTS: usize = 16;
-/// Length of a declared token after its prefix. The store keeps only an unsalted hash, so it must
-/// be random.
-const TOKEN_LENGTH: std::ops::RangeInclusive<usize> = 32..=200;
 
 /// The top-level keys that declare objects.
 const OBJECT_KEYS: [&str; 5] = ["customers", "groups", "callers", "users", "webhooks"];
@@ -580,13 +577,11 @@ fn read_token(
     values: &ExternalValues<'_>,
 ) -> Option<String> {
     let token = resolve(fields, "token", reference, values)?;
-    if !is_valid_token(&token) {
-        let prefix = bearer_secret::PREFIX;
-        let min = TOKEN_LENGTH.start();
-        let max = TOKEN_LENGTH.end();
-        let expected =
-            format!("`{prefix}` followed by {min} to {max} random letters, digits, `-` or `_`");
-        fields.report("token", format!("the token must be {expected}"));
+    if !bearer_secret::is_well_formed(&token) {
+        fields.report(
+            "token",
+            format!("the token must be {}", bearer_secret::FORMAT),
+        );
     }
     Some(token)
 }
@@ -602,17 +597,6 @@ fn parse_expiry(fields: &SectionReader<'_>, text: &str) -> Option<u64> {
         );
     }
     seconds
-}
-
-fn is_valid_token(token: &str) -> bool {
-    token
-        .strip_prefix(bearer_secret::PREFIX)
-        .is_some_and(|random| {
-            TOKEN_LENGTH.contains(&random.len())
-                && random
-                    .bytes()
-                    .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
-        })
 }
 
 /// Returns the value that `reference` stands for. No error quotes either, because both may be

@@ -130,7 +130,7 @@ pub struct GatewayConfig {
     #[serde(rename = "operator_key_file")]
     #[schemars(with = "PathBuf", extend("format" = "path"))]
     pub operator_key: OperatorKeySource,
-    /// File containing the token of the user `admin`: `wrn_` followed by 32 to 200 random
+    /// File containing the token of the user `admin`: `wrn_` followed by 28 to 200 random
     /// letters, digits, `-` or `_`. It is read at every start, and replaces any other token of
     /// that user. A token that was replaced or revoked earlier is ignored. By default, the
     /// first start generates `admin.token` in the data directory.

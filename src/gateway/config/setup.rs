@@ -108,8 +108,9 @@ pub enum SetupError {
     #[error("failed to write the admin token")]
     AdminToken(#[source] owner_only_file::KeyFileError),
     #[error(
-        "admin token file `{}` must contain `wrn_` followed by 32 to 200 random letters, digits, `-` or `_`",
-        path.display()
+        "admin token file `{}` must contain {}",
+        path.display(),
+        warren_identity::bearer_secret::FORMAT
     )]
     InvalidAdminToken { path: PathBuf },
     #[error("failed to save the gateway ID")]

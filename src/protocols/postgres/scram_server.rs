@@ -2,7 +2,7 @@
 //! token without sending it.
 //!
 //! All tokens share one salt. Salts protect against precomputed guesses, which are useless against
-//! 256 random bits. The gateway's challenge is therefore the same for known and unknown users.
+//! 168 random bits. The gateway's challenge is therefore the same for known and unknown users.
 
 use std::num::NonZeroU32;
 

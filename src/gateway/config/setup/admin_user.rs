@@ -52,15 +52,7 @@ pub(super) async fn create_initial_admin(
 pub(super) async fn set_admin_token(store: &Store, path: &Path) -> Result<(), SetupError> {
     let text = text_file::read(path).map_err(io_error("read admin token file", path))?;
     let token = text.trim();
-    let is_valid = token
-        .strip_prefix(bearer_secret::PREFIX)
-        .is_some_and(|random| {
-            (32..=200).contains(&random.len())
-                && random
-                    .bytes()
-                    .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
-        });
-    if !is_valid {
+    if !bearer_secret::is_well_formed(token) {
         return Err(SetupError::InvalidAdminToken {
             path: path.to_owned(),
         });
