@@ -7,4 +7,5 @@ pub(crate) mod postgres;
 mod postgres_sessions;
 mod scram;
 mod sqlserver;
+mod tls_records;
 mod unauthenticated;

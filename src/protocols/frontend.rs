@@ -67,6 +67,12 @@ pub trait Frontend: Debug + Send + Sync {
         &[]
     }
 
+    /// Returns the most data that the protocol's clients can take in one TLS record, in bytes, if
+    /// that is less than TLS allows.
+    fn max_tls_record_len(&self) -> Option<usize> {
+        None
+    }
+
     /// Authenticates a client and opens its session. Returns `None` if the client was rejected, has
     /// disconnected, or needs no session.
     ///

@@ -115,7 +115,13 @@ impl PostgresFixture {
         self.psql_at(self.address, password, extra, sql)
     }
 
-    fn psql_at(&self, addr: SocketAddr, password: &str, extra: &str, sql: &str) -> Command {
+    pub(super) fn psql_at(
+        &self,
+        addr: SocketAddr,
+        password: &str,
+        extra: &str,
+        sql: &str,
+    ) -> Command {
         let mut psql = Command::new(self.database.tool_path("psql"));
         let ca = self.site.ca_path();
         let conninfo = format!("host={} port={} user=etl", addr.ip(), addr.port());

@@ -67,6 +67,12 @@ impl Frontend for PostgresFrontend {
         &[ALPN]
     }
 
+    /// The size of a PostgreSQL server's send buffer. libpq's asynchronous API counts on it, and can
+    /// otherwise wait forever for data that has arrived.
+    fn max_tls_record_len(&self) -> Option<usize> {
+        Some(8_192)
+    }
+
     async fn handshake(
         &self,
         client: ClientConnection,

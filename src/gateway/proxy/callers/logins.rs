@@ -36,6 +36,8 @@ use greeting_cache::GreetingCache;
 
 /// Maximum number of query cancellations per second for one session. Bursts may be twice that.
 const CANCELS_PER_SECOND: u32 = 5;
+/// rustls counts this as part of a fragment (RFC 8446, section 5.1).
+const TLS_RECORD_HEADER_LEN: usize = 5;
 
 /// Runs the frontends of all login protocols.
 #[derive(Debug)]
@@ -75,6 +77,9 @@ impl LoginServer {
                 .iter()
                 .map(|id| id.as_bytes().to_vec())
                 .collect();
+            tls.max_fragment_size = frontend
+                .max_tls_record_len()
+                .map(|len| len + TLS_RECORD_HEADER_LEN);
             (
                 protocol,
                 ProtocolHandler {
