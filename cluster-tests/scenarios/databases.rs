@@ -1,6 +1,7 @@
 //! PostgreSQL, MySQL, SQL Server and LDAP resources.
 
 mod idle_clients;
+mod keepalives;
 pub(crate) mod ldap;
 pub(crate) mod mysql;
 pub(crate) mod postgres;

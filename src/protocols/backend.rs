@@ -159,6 +159,12 @@ pub trait BackendContext: Send + Sync {
     /// Stores the server's greeting, which gateways send to clients that have not authenticated
     /// yet.
     fn record_greeting(&self, greeting: Bytes);
+
+    /// Returns whether the server has recently refused a login that asked for TCP keepalives.
+    fn refuses_keepalives(&self) -> bool;
+
+    /// Records that the server has refused such a login, and accepted the same one without them.
+    fn record_refused_keepalives(&self);
 }
 
 /// The second half of a login that needs an exchange with the frontend, because the server speaks

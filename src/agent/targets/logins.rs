@@ -30,9 +30,11 @@ use warren_tunnel::{OpenResult, SessionStream};
 use crate::{CheckFailure, DialFailure, ProxySource, TargetDialer};
 
 mod greeting_cache;
+mod keepalive_refusals;
 mod policy_enforcement;
 
 use greeting_cache::GreetingCache;
+use keepalive_refusals::KeepaliveRefusals;
 pub(crate) use policy_enforcement::LoginContext;
 
 /// Performs logins and login health checks. Cheap to clone.
@@ -41,6 +43,7 @@ pub struct LoginClient {
     pub targets: TargetDialer,
     pub secrets: SecretStore,
     pub greetings: GreetingCache,
+    keepalive_refusals: KeepaliveRefusals,
 }
 
 /// The caller on whose behalf the agent logs in. The default stands for a health check.
@@ -217,6 +220,7 @@ impl LoginClient {
             targets,
             secrets,
             greetings: GreetingCache::default(),
+            keepalive_refusals: KeepaliveRefusals::default(),
         }
     }
 

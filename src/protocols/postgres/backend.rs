@@ -18,7 +18,7 @@ use warren_core::{config::TargetTls, secret_policy::AuthMethod};
 use warren_net::tls;
 
 use super::{
-    ALPN, FirstPacket, Startup, StartupError, TERMINATE, error::encode_fatal, message,
+    ALPN, FirstPacket, Startup, StartupError, TERMINATE, error::encode_fatal, keepalives, message,
     scram_client::ScramChallenge, writable,
 };
 use crate::{
@@ -51,6 +51,15 @@ const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 #[derive(Debug)]
 pub(crate) struct PostgresBackend;
 
+/// A session at the end of its start-up phase.
+struct StartedSession {
+    stream: TargetStream,
+    /// The messages to forward to the client.
+    response: Bytes,
+    /// Set if the server has ended the session after authentication.
+    error: Option<ServerError>,
+}
+
 #[async_trait]
 impl Backend for PostgresBackend {
     fn safest_auth_method(&self) -> AuthMethod {
@@ -80,13 +89,13 @@ impl Backend for PostgresBackend {
             FirstPacket::Startup(startup) => {
                 // A physical replication connection cannot run queries.
                 let needs_primary = agent.requires_writable() && !startup.is_replication();
-                let (stream, response) = start_session(socket, startup, agent).await?;
-                if needs_primary {
-                    return refuse_standby(stream, &response).await;
+                let mut session = start_with_keepalives(socket, startup, agent).await?;
+                if needs_primary && session.error.is_none() {
+                    session.stream = refuse_standby(session.stream).await?;
                 }
                 Ok(LoginOutcome::LoggedIn {
-                    stream: stream.into(),
-                    response,
+                    stream: session.stream.into(),
+                    response: session.response,
                 })
             }
             FirstPacket::CancelRequest(packet) => {
@@ -107,7 +116,7 @@ impl Backend for PostgresBackend {
     ) -> Result<(), LoginError> {
         let mut startup = Startup::new("warren");
         startup.set("application_name", "warren-probe");
-        let (mut stream, _) = start_session(socket, startup, agent).await?;
+        let (mut stream, _) = authenticate(socket, startup, agent).await?;
         let result = if agent.requires_writable() {
             check_writable(&mut stream).await
         } else {
@@ -133,30 +142,18 @@ async fn check_writable(stream: &mut TargetStream) -> Result<(), LoginError> {
     Ok(())
 }
 
-/// Completes a caller's start-up phase, and fails if the server is a standby. A server can restart
-/// as one between two health checks.
-async fn refuse_standby(
-    mut stream: TargetStream,
-    login_response: &[u8],
-) -> Result<LoginOutcome, LoginError> {
-    let startup = writable::read_response(&mut stream).await?;
-    if startup.error.is_none() {
-        match writable::query_boolean(&mut stream, writable::IS_STANDBY).await {
-            Ok(true) => {
-                terminate(stream).await;
-                return Err(LoginError::NotWritable);
-            }
-            // The caller's own settings can make the query fail, which must not count against the
-            // server.
-            Ok(false) | Err(LoginError::Other(_)) => {}
-            Err(error) => return Err(error),
+/// Fails if the server is a standby. A server can restart as one between two health checks.
+async fn refuse_standby(mut stream: TargetStream) -> Result<TargetStream, LoginError> {
+    match writable::query_boolean(&mut stream, writable::IS_STANDBY).await {
+        Ok(true) => {
+            terminate(stream).await;
+            Err(LoginError::NotWritable)
         }
+        // The caller's own settings can make the query fail, which must not count against the
+        // server.
+        Ok(false) | Err(LoginError::Other(_)) => Ok(stream),
+        Err(error) => Err(error),
     }
-    let response = [login_response, &startup.encoded].concat().into();
-    Ok(LoginOutcome::LoggedIn {
-        stream: stream.into(),
-        response,
-    })
 }
 
 /// Ends a session. The server logs connections that close without `Terminate`.
@@ -165,7 +162,55 @@ async fn terminate(mut stream: TargetStream) {
     let _ = stream.shutdown().await;
 }
 
+/// Starts a caller's session, with keepalives unless the server refuses them, as poolers do.
+async fn start_with_keepalives(
+    socket: TcpStream,
+    startup: Startup,
+    agent: &mut dyn BackendContext,
+) -> Result<StartedSession, LoginError> {
+    let request = keepalives::request_in(&startup).filter(|_| !agent.refuses_keepalives());
+    let Some(request) = request else {
+        return start_session(socket, startup, agent).await;
+    };
+
+    // Some servers refuse a setting before they authenticate, and others after.
+    let started = start_session(socket, request, agent).await;
+    let refusal = match &started {
+        Ok(session) => session.error.as_ref(),
+        Err(LoginError::Server(error)) => Some(error),
+        Err(_) => None,
+    };
+    if !refusal.is_some_and(|error| keepalives::may_have_caused(&error.code, &error.message)) {
+        return started;
+    }
+    drop(started);
+
+    // The error may also be due to one of the caller's own settings, and then it recurs.
+    let socket = agent.connect(agent.resource().target.clone()).await?;
+    let session = start_session(socket, startup, agent).await?;
+    if session.error.is_none() {
+        agent.record_refused_keepalives();
+    }
+    Ok(session)
+}
+
+/// Authenticates, and completes the start-up phase.
 async fn start_session(
+    socket: TcpStream,
+    startup: Startup,
+    agent: &mut dyn BackendContext,
+) -> Result<StartedSession, LoginError> {
+    let (mut stream, login_response) = authenticate(socket, startup, agent).await?;
+    let rest = writable::read_response(&mut stream).await?;
+
+    Ok(StartedSession {
+        stream,
+        response: [&login_response[..], &rest.encoded].concat().into(),
+        error: rest.error.as_ref().map(parse_error),
+    })
+}
+
+async fn authenticate(
     socket: TcpStream,
     startup: Startup,
     agent: &mut dyn BackendContext,

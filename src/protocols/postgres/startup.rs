@@ -126,6 +126,11 @@ impl Startup {
         Some(value)
     }
 
+    /// Returns the name of each parameter.
+    pub(super) fn names(&self) -> impl Iterator<Item = &[u8]> {
+        self.parameters.iter().map(|(name, _)| &name[..])
+    }
+
     /// Sets a parameter. `value` is truncated at its first NUL byte.
     pub fn set(&mut self, name: &str, value: impl AsRef<[u8]>) {
         let value = value

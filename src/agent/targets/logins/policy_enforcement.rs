@@ -411,6 +411,21 @@ impl BackendContext for LoginContext {
             .greetings
             .insert(&self.configured.target, greeting);
     }
+
+    fn refuses_keepalives(&self) -> bool {
+        self.logins
+            .keepalive_refusals
+            .contains(&self.current.target)
+    }
+
+    fn record_refused_keepalives(&self) {
+        let target = &self.current.target;
+        self.logins.keepalive_refusals.insert(target);
+        tracing::info!(
+            %target,
+            "the server refuses keepalive settings, so it needs its own to notice a dead agent"
+        );
+    }
 }
 
 /// Returns `None` if the server has answered the login, or the error is the agent's own.
