@@ -219,5 +219,7 @@ timeouts! {
         /// If a tunnel that breaks has received a session this recently, another may have been on
         /// its way.
         recent_session_window = Duration::from_secs(60),
+        /// How long the URL of a broken tunnel is dialed at first, before one that works is tried.
+        original_url_dial = Duration::from_secs(2),
     }
 }

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use hyper::{HeaderMap, header::HeaderValue};
 use tokio::time::sleep;
 use warren_core::{id::GatewayId, limits::backoff::Backoff};
+use warren_net::dial::DialError;
 
 use crate::{Bundles, Hello};
 
@@ -22,7 +23,8 @@ pub const RESUME_SLOT: u16 = u16::MAX;
 /// The HTTP status with which a gateway declines a request because of its [`GatewaySelector`].
 pub const MISDIRECTED: u16 = 421;
 
-/// The reason that comes with [`MISDIRECTED`] if the selected gateway has stopped its heartbeats.
+/// The reason that comes with [`MISDIRECTED`] if the selected gateway process is known to be gone.
+/// One that is only out of reach gets another reason.
 pub const GATEWAY_DOWN: &str = "gateway_down";
 /// The header with which a client asks for one generation of a gateway, by its number.
 pub const GENERATION_HEADER: &str = "warren-generation";
@@ -30,6 +32,8 @@ pub const GENERATION_HEADER: &str = "warren-generation";
 const HEADER: &str = "warren-gateway";
 /// Gives the client's regular reconnection, which may reach the same gateway, a head start.
 const MIN_RESUME_DELAY: Duration = Duration::from_millis(500);
+/// Limits the backoff on top of that, because waiting sessions hold locks at their targets.
+const MAX_RESUME_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Which gateway a client wants its tunnel to reach. The numbers are from
 /// [`crate::Hello::gateway_id`].
@@ -140,6 +144,21 @@ impl GatewaySelector {
     }
 }
 
+/// Whether a gateway has confirmed that the process which a dial selected is gone.
+pub fn is_gateway_down(error: &DialError) -> bool {
+    matches!(error, DialError::Rejected { status: MISDIRECTED, reason, .. } if reason == GATEWAY_DOWN)
+}
+
+/// Resets the sessions that wait for the sender of `gateway`, if the failure of a dial to it
+/// confirms that it is gone. Returns whether it does.
+pub fn reset_if_down(bundles: &Bundles, gateway: &Hello, error: &DialError) -> bool {
+    let is_down = is_gateway_down(error);
+    if is_down {
+        bundles.reset_parked_for_process(gateway, "the session's gateway is down");
+    }
+    is_down
+}
+
 /// Calls `run_tunnel`, with a backoff, while resource sessions wait for a tunnel to the sender of
 /// `gateway`. Their resume timeout bounds the retries. Of concurrent calls for one gateway, only
 /// one continues. Not cancel safe.
@@ -156,7 +175,8 @@ pub async fn resume_sessions<F: Future<Output = ()>>(
     let mut backoff = Backoff::FAST;
     let key = (gateway.gateway_id, gateway.generation);
     loop {
-        sleep(MIN_RESUME_DELAY + backoff.next_delay(rand::random())).await;
+        sleep(MIN_RESUME_DELAY + backoff.next_delay_capped(MAX_RESUME_BACKOFF, rand::random()))
+            .await;
         let is_wanted =
             std::mem::take(&mut may_have_missed_opens) || bundles.has_parked_resources(gateway);
         if !is_wanted || bundles.has_tunnel(gateway) || !bundles.resuming().insert(key) {

@@ -23,9 +23,11 @@ use std::{
             Ordering::{Relaxed, SeqCst},
         },
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
+use down_peers::DownPeers;
+use forward_throttle::ForwardThrottle;
 use parking_lot::{Mutex, RwLock};
 use rustls::ClientConfig;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -39,11 +41,11 @@ use warren_store::{Store, StoreState};
 use warren_tunnel::{Bundles, Config, Liveness, TunnelHandle, TunnelStatus};
 
 use crate::{handshake::SHUTDOWN_DETAIL, metrics, timeouts::PeeringTimeouts};
-use forward_throttle::ForwardThrottle;
 
 mod client;
 pub mod control_service;
 mod dialer;
+mod down_peers;
 mod forward_throttle;
 pub mod forwarded_api;
 pub mod forwarded_tunnel;
@@ -66,6 +68,8 @@ struct PeerGatewaysInner {
     tunnels: RwLock<BTreeMap<GatewayId, (u64, PeerGateway)>>,
     /// This gateway's own old processes, by generation.
     predecessors: RwLock<BTreeMap<u32, predecessors::Predecessor>>,
+    /// The generations of those that have exited.
+    exited_predecessors: RwLock<BTreeSet<u32>>,
     next_sequence: AtomicU64,
     throttle: ForwardThrottle,
     /// Incremented whenever a tunnel to a peer comes up.
@@ -75,6 +79,9 @@ struct PeerGatewaysInner {
     limits: RwLock<BTreeMap<GatewayId, PeerLimits>>,
     /// The session state of all outbound peer tunnels.
     bundles: OnceLock<Bundles>,
+    /// The same for the tunnels that peers have dialed.
+    inbound_bundles: OnceLock<Bundles>,
+    down: RwLock<DownPeers>,
     /// The URL of each peer that has a working tunnel or recent heartbeats.
     addresses: RwLock<BTreeMap<GatewayId, String>>,
     /// The public URLs of the same peers, or `None` until the store has listed them.
@@ -178,6 +185,28 @@ impl PeerGateways {
             .filter(|peer| is_usable(&peer.tunnel))
             .cloned()
             .collect()
+    }
+
+    /// Registers the sessions that peers forward to this gateway, so that they end with the peer.
+    pub fn track_inbound_sessions(&self, bundles: &Bundles) {
+        self.inner.inbound_bundles.get_or_init(|| bundles.clone());
+    }
+
+    fn is_down(&self, gateway: GatewayId) -> bool {
+        let down = self.inner.down.read();
+        down.confirmed(Instant::now()).any(|peer| peer == gateway)
+    }
+
+    /// Resets the sessions, in both directions, that wait for a tunnel to a peer that is down.
+    fn reset_sessions_of_down_peers(&self) {
+        let down = Vec::from_iter(self.inner.down.read().confirmed(Instant::now()));
+        let directions = [&self.inner.bundles, &self.inner.inbound_bundles];
+
+        for bundles in directions.into_iter().filter_map(OnceLock::get) {
+            for gateway in &down {
+                bundles.reset_parked_for_peer(gateway.number(), "the peer gateway is down");
+            }
+        }
     }
 
     pub fn throttle(&self) -> &ForwardThrottle {

@@ -95,17 +95,20 @@ impl PeerListener {
         budget: Budget,
         draining: CancellationToken,
     ) -> Arc<Self> {
+        let bundles = Bundles::with_side(
+            WebSocketSide::Server,
+            TunnelRole::Agent,
+            tunnel_config,
+            budget,
+        );
+        dispatcher.peers.track_inbound_sessions(&bundles);
+
         Arc::new(Self {
             own,
             responder,
             registry,
             dispatcher,
-            bundles: Bundles::with_side(
-                WebSocketSide::Server,
-                TunnelRole::Agent,
-                tunnel_config,
-                budget,
-            ),
+            bundles,
             connections: AtomicU64::new(0),
             tunnel_permits: Arc::new(Semaphore::new(MAX_TUNNELS)),
             tasks: TaskTracker::new(),

@@ -202,6 +202,7 @@ on_each_store![
     racing_writers_never_exceed_a_quota,
     racing_writers_never_share_a_port_or_name,
     gateways_are_listed_until_deregistered,
+    replaced_gateway_stays_known_as_stopped,
     one_of_concurrent_site_records_wins,
     contacts_are_listed_for_each_live_peer,
     only_changes_of_connected_agents_are_written,
@@ -1555,6 +1556,29 @@ async fn gateways_are_listed_until_deregistered(fixture: TestStore) {
             ..gateway(3, "")
         }
         .is_alive()
+    );
+}
+
+async fn replaced_gateway_stays_known_as_stopped(fixture: TestStore) {
+    let store = &fixture.store;
+    let gateway = |number| GatewayRecord {
+        id: GatewayId::from_random(number),
+        url: "https://gateway".to_owned(),
+        address: format!("10.0.0.{number}:443"),
+        version: "1".to_owned(),
+        heartbeat_age_s: 0,
+    };
+    store.gateways().heartbeat(&gateway(1)).await.unwrap();
+    let silence = db::sql("age", "UPDATE gateways SET last_seen_s = last_seen_s - 60");
+    silence.execute(&store.database).await.unwrap();
+
+    store.gateways().heartbeat(&gateway(2)).await.unwrap();
+    assert_eq!(store.gateways().list().await.unwrap().len(), 1);
+    assert_eq!(
+        Records::read_without_journal(store)
+            .await
+            .stopped_gateways(),
+        [(gateway(1).id, gateway(1).address)]
     );
 }
 

@@ -1,9 +1,12 @@
 //! The lifecycle of one tunnel, from dial to close.
 
-use std::{sync::atomic::Ordering::Relaxed, time::Instant};
+use std::{
+    sync::atomic::Ordering::Relaxed,
+    time::{Duration, Instant},
+};
 
 use hyper::header::{HeaderMap, HeaderValue};
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, time::timeout};
 use warren_agent_config::GatewayUrl;
 use warren_agent_reconnect::DisconnectReason;
 use warren_core::group::instance::INSTANCE_HEADER;
@@ -86,7 +89,7 @@ impl TunnelTask {
     pub(super) async fn run(self) {
         let (tls, observer) = self.context.tls.client_config(&self.gateway);
         let mut usage = TunnelUsage::default();
-        let (reason, detail) = match Box::pin(self.dial_and_serve(tls, &mut usage)).await {
+        let (reason, detail) = match Box::pin(self.dial_and_serve(tls, None, &mut usage)).await {
             Ok(closed) => (
                 disconnect_reason_for_close(closed.reason),
                 closed.to_string(),
@@ -131,15 +134,8 @@ impl TunnelTask {
                 && usage
                     .last_session
                     .is_some_and(|at| at.elapsed() < self.timeouts.recent_session_window);
-            let urls = self.context.gateways.proven_urls();
-            let mut turns = urls
-                .iter()
-                .position(|url| *url == self.gateway)
-                .unwrap_or(0)..;
-            let run_tunnel = || {
-                self.resume_task(gateway, &urls[turns.next().unwrap_or(0) % urls.len()])
-                    .run_to_resume(gateway)
-            };
+            let mut rounds = 0..;
+            let run_tunnel = || self.run_to_resume(gateway, rounds.next().unwrap_or(0));
             replica::resume_sessions(&self.context.bundles, gateway, was_busy, run_tunnel).await;
         }
     }
@@ -157,29 +153,77 @@ impl TunnelTask {
         }
     }
 
-    async fn run_to_resume(self, gateway: &Hello) {
+    /// Looks for the process that sent `gateway` at this tunnel's URL, and then at one other URL,
+    /// whose gateway forwards the tunnel or knows that the process is gone.
+    async fn run_to_resume(&self, gateway: &Hello, round: usize) {
         let TunnelContext {
-            bundles, draining, ..
+            bundles,
+            draining,
+            gateways,
+            ..
         } = &self.context;
         // Otherwise, the slots' next tunnel reaches the same process.
         let is_needed = may_have_replicas(gateway)
             || bundles.has_successor(gateway)
-            || bundles.has_handed_over();
-        if !is_needed || draining.is_cancelled() {
+            || bundles.has_handed_over()
+            || draining.is_cancelled();
+        if !is_needed {
             return;
         }
+
+        // A host that has died answers nothing, which must not hold up a URL that works.
+        let mut others = gateways.urls_in_use();
+        others.retain(|url| *url != self.gateway);
+        // The limit grows, because the URL may also be the only way to a process, and slow.
+        let dial_limit = self.timeouts.original_url_dial * round.max(1) as u32;
+        let dial_limit = (!others.is_empty()).then_some(dial_limit);
+        if self
+            .resume_task(gateway, &self.gateway)
+            .resume(gateway, dial_limit)
+            .await
+        {
+            return;
+        }
+
+        if others.is_empty() {
+            others = gateways.proven_urls();
+            others.retain(|url| *url != self.gateway);
+        }
+        if let Some(index) = round.checked_rem(others.len()) {
+            self.resume_task(gateway, &others[index])
+                .resume(gateway, None)
+                .await;
+        }
+    }
+
+    /// Runs a tunnel to the process that sent `gateway`. Returns whether that process was reached
+    /// or is known to be gone.
+    async fn resume(self, gateway: &Hello, dial_limit: Option<Duration>) -> bool {
         let (tls, observer) = self.context.tls.client_config(&self.gateway);
-        match Box::pin(self.dial_and_serve(tls, &mut TunnelUsage::default())).await {
-            Ok(closed) => tracing::info!(
-                detail = closed.to_string(),
-                "tunnel for resumed sessions closed"
-            ),
+        let mut usage = TunnelUsage::default();
+
+        match Box::pin(self.dial_and_serve(tls, dial_limit, &mut usage)).await {
+            Ok(closed) => {
+                tracing::info!(
+                    detail = closed.to_string(),
+                    "tunnel for resumed sessions closed"
+                );
+                usage.gateway.is_some()
+            }
+            Err(error) if replica::reset_if_down(&self.context.bundles, gateway, &error) => {
+                tracing::warn!(
+                    confirmed_by = %self.gateway,
+                    "closed the sessions of a gateway that is down"
+                );
+                true
+            }
             Err(error) => {
                 let cause = self.describe_dial_error(&error, &observer);
                 tracing::info!(
                     error = cause,
                     "failed to reach the gateway that holds waiting sessions"
                 );
+                false
             }
         }
     }
@@ -221,6 +265,7 @@ impl TunnelTask {
     async fn dial_and_serve(
         &self,
         tls: DialTls,
+        dial_limit: Option<Duration>,
         usage: &mut TunnelUsage,
     ) -> Result<TunnelClosed, DialError> {
         let TunnelContext {
@@ -231,7 +276,14 @@ impl TunnelTask {
         } = &self.context;
         let sequence = dial_count.fetch_add(1, Relaxed) + 1;
         let ca_revoked = self.context.identity.ca_revocations.subscribe();
-        let dialed = self.dial(tls, &self.selectors).await?;
+
+        let after = dial_limit.unwrap_or(Duration::MAX);
+        let dialed = timeout(after, self.dial(tls, &self.selectors)).await;
+        let dialed = dialed.map_err(|_| DialError::Timeout {
+            step: "connecting",
+            after,
+        })??;
+
         let mut hello = Hello::for_generation(*generation, sequence, self.hello_slot);
         if self.context.relay.is_some() {
             hello.features |= peer_relay::FEATURE;

@@ -224,6 +224,15 @@ impl Bundles {
             .sum()
     }
 
+    /// Like [`Self::reset_parked_for_peer`], for only the gateway process that sent `gateway`.
+    pub(crate) fn reset_parked_for_process(&self, gateway: &Hello, detail: &str) {
+        if let Some(shared) = self.find(gateway.gateway_id, gateway.process()) {
+            shared.update_bundle(|bundle| {
+                bundle.reset_parked(ResetReason::TunnelLost, detail, now())
+            });
+        }
+    }
+
     /// Whether any resource session is waiting for a new tunnel to the gateway process that sent
     /// `gateway`.
     pub fn has_parked_resources(&self, gateway: &Hello) -> bool {

@@ -5,7 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet, btree_map},
     error::Error,
     sync::{Arc, atomic::Ordering::Relaxed},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use hyper::{HeaderMap, header::HeaderValue};
@@ -30,7 +30,7 @@ use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Hello, TunnelClosed, TunnelHandle, TunnelRole,
     dial::{DialedStream, dial_with_server_name},
     echo::check_echo,
-    replica::{GatewaySelector, resume_sessions},
+    replica::{GatewaySelector, reset_if_down, resume_sessions},
     websocket::WebSocketSide,
 };
 
@@ -169,7 +169,7 @@ impl PeerConnector {
         self.dialer
             .peers
             .prune_peer_limits(&all.iter().map(|gateway| gateway.id).collect());
-        all.retain(|gateway| gateway.id.number() != own);
+        let own_record = all.extract_if(.., |one| one.id.number() == own).next();
         let mut listed: BTreeSet<PeerEndpoint> = all
             .iter()
             .map(|gateway| PeerEndpoint {
@@ -193,12 +193,23 @@ impl PeerConnector {
             for (kind, detail) in self.lost.update(&Vec::from_iter(lost), Instant::now()) {
                 conditions.set(kind, detail.as_deref());
             }
-            // A gateway that has lost both its tunnel and the store is not worth waiting for.
-            for gateway in all.extract_if(.., |one| !one.is_alive() && !has_tunnel(one.id)) {
-                self.dialer
-                    .bundles
-                    .reset_parked_for_peer(gateway.id.number(), "the peer gateway is down");
-            }
+
+            all.retain(|one| one.is_alive() || has_tunnel(one.id));
+            let is_silent =
+                |id: &GatewayId| !has_tunnel(*id) && all.iter().all(|one| one.id != *id);
+            let silent = listed
+                .iter()
+                .map(|endpoint| endpoint.gateway)
+                .filter(is_silent);
+            let own_age = own_record.map(|own| Duration::from_secs(own.heartbeat_age_s));
+
+            let peers = &self.dialer.peers;
+            peers
+                .inner
+                .down
+                .write()
+                .update(silent.collect(), own_age, Instant::now());
+            peers.reset_sessions_of_down_peers();
         }
         *self.dialer.peers.inner.public_urls.write() =
             Some(all.iter().map(|gateway| gateway.url.clone()).collect());
@@ -344,6 +355,9 @@ impl PeerGatewayDialer {
                     .await
             }
             Err(error) => {
+                if let Some(error) = error.downcast_ref() {
+                    reset_if_down(&self.bundles, process, error);
+                }
                 info!(%gateway, error = error_chain(&*error), "failed to reach the gateway that holds waiting sessions")
             }
         }

@@ -35,7 +35,7 @@ use warren_net::{dial::DialError, tls::TlsStream};
 use warren_tunnel::{
     accept_websocket::{self, PendingUpgrade, UpgradeError},
     dial::{DialedStream, configure_socket, congestion_control::select_bbr},
-    replica::GENERATION_HEADER,
+    replica::{GENERATION_HEADER, is_gateway_down},
 };
 
 use super::{PeerGateways, dialer::dial_peer};
@@ -50,8 +50,11 @@ const BUFFER_SIZE: usize = 64 << 10;
 /// Why a tunnel could not be forwarded.
 #[derive(Debug, Error)]
 pub enum ForwardTunnelError {
+    /// Clients give up their sessions on this, so it is never a guess.
     #[error("the gateway is not running")]
     NotRunning,
+    #[error("the gateway's address is not known")]
+    NoAddress,
     #[error("timed out connecting to the gateway")]
     Timeout,
     #[error(transparent)]
@@ -71,20 +74,28 @@ pub async fn forward_tunnel<B>(
     address: SocketAddr,
     certificate: Option<&CertificateDer<'static>>,
 ) -> Result<(Response<Body>, impl Future<Output = ()> + use<B>), ForwardTunnelError> {
+    if peers.is_down(gateway) {
+        return Err(ForwardTunnelError::NotRunning);
+    }
+
     let url = match predecessor {
         Some(generation) => peers.predecessor_url(generation),
         None => peers.inner.addresses.read().get(&gateway).cloned(),
     };
     let (url, tls) = url
         .zip(peers.inner.tls.get())
-        .ok_or(ForwardTunnelError::NotRunning)?;
+        .ok_or(ForwardTunnelError::NoAddress)?;
     let headers = forwarded_headers(request.headers(), address, certificate);
     let dialed = timeout(
         peers.inner.timeouts.forward_dial,
         Box::pin(dial_peer(gateway, &url, tls, headers)),
     )
     .await;
-    let peer = dialed.map_err(|_| ForwardTunnelError::Timeout)??;
+    let peer = match dialed.map_err(|_| ForwardTunnelError::Timeout)? {
+        Err(error) if is_gateway_down(&error) => return Err(ForwardTunnelError::NotRunning),
+        dialed => dialed?,
+    };
+
     let (response, upgrading) = accept_websocket::upgrade(request)?;
     let bbr = peers.inner.bbr.load(Relaxed);
     let close_timeout = peers.inner.timeouts.forward_close;

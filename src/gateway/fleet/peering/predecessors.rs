@@ -43,6 +43,11 @@ impl PeerGatewayDialer {
                 peer: None,
             },
         );
+        self.peers
+            .inner
+            .exited_predecessors
+            .write()
+            .remove(&generation);
         let _registration = Registration {
             peers: &self.peers,
             generation,
@@ -81,6 +86,23 @@ impl PeerGateways {
             .collect()
     }
 
+    /// Whether this gateway's process `generation` is known to have exited. `own` is the generation
+    /// of this process.
+    pub fn has_exited(&self, generation: u32, own: u32) -> bool {
+        // The successor knows of newer processes, and has taken over the links to older ones.
+        if self
+            .inner
+            .inbound_bundles
+            .get()
+            .is_none_or(Bundles::has_handed_over)
+        {
+            return false;
+        }
+
+        // Generations count from zero again after a restart.
+        generation > own || self.inner.exited_predecessors.read().contains(&generation)
+    }
+
     pub(super) fn predecessor_url(&self, generation: u32) -> Option<String> {
         Some(self.inner.predecessors.read().get(&generation)?.url.clone())
     }
@@ -88,12 +110,10 @@ impl PeerGateways {
 
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        let removed = self
-            .peers
-            .inner
-            .predecessors
-            .write()
-            .remove(&self.generation);
+        let inner = &self.peers.inner;
+        inner.exited_predecessors.write().insert(self.generation);
+
+        let removed = inner.predecessors.write().remove(&self.generation);
         if let Some(peer) = removed.and_then(|predecessor| predecessor.peer) {
             peer.tunnel.close(CloseReason::Shutdown, "no longer needed");
         }

@@ -20,7 +20,10 @@ use warren_net::sampled;
 use warren_tunnel::replica::{GATEWAY_DOWN, TunnelRoute, requested_generation};
 
 use super::{MainListener, MainPortClient};
-use crate::callers::{CallerRequestKind, Callers};
+use crate::{
+    callers::{CallerRequestKind, Callers},
+    peer_listener::PeerListener,
+};
 
 /// Who asks for a tunnel, even if another gateway process has forwarded the request.
 struct TunnelClient {
@@ -64,18 +67,10 @@ impl MainListener {
         } else if let Some(response) = self.apply_selector(request, &client).await {
             return response;
         }
-        let generation = requested_generation(request.headers());
-        if generation
-            .is_some_and(|generation| generation != self.peer_listener.registry.generation().number)
-            && self.is_authenticated(request.headers(), &client).await
-        {
-            let response = self
-                .forward(request, &client, self.peer_listener.own, generation)
-                .await;
-            return response.unwrap_or_else(|_| {
-                decline("the gateway process that had the sessions has exited")
-            });
+        if let Some(response) = self.apply_generation(request, &client).await {
+            return response;
         }
+
         let TunnelClient { info, gateway, .. } = client;
         if let Some(gateway) = &gateway {
             return self
@@ -117,13 +112,39 @@ impl MainListener {
         match self.forward(request, client, to, None).await {
             Ok(response) => Some(response),
             Err(_) if or_accept => None,
-            Err(ForwardTunnelError::NotRunning) => Some(text_response(
-                StatusCode::MISDIRECTED_REQUEST,
-                GATEWAY_DOWN,
-                &format!("gateway {to} is not running"),
-            )),
+            Err(ForwardTunnelError::NotRunning) => {
+                Some(confirm_down(&format!("gateway {to} is not running")))
+            }
             Err(_) => Some(decline(&format!("gateway {to} is not reachable"))),
         }
+    }
+
+    /// Forwards or declines a request that is meant for another process of this gateway.
+    async fn apply_generation(
+        &self,
+        request: &mut Request<Incoming>,
+        client: &TunnelClient,
+    ) -> Option<Response<Body>> {
+        let PeerListener {
+            own,
+            registry,
+            dispatcher,
+            ..
+        } = &*self.peer_listener;
+        let own_generation = registry.generation().number;
+        let generation = requested_generation(request.headers())?;
+        if generation == own_generation || !self.is_authenticated(request.headers(), client).await {
+            return None;
+        }
+
+        if dispatcher.peers.has_exited(generation, own_generation) {
+            return Some(confirm_down(
+                "the gateway process that had the sessions has exited",
+            ));
+        }
+        let forwarded = self.forward(request, client, *own, Some(generation)).await;
+        let text = "the gateway process that had the sessions is not reachable";
+        Some(forwarded.unwrap_or_else(|_| decline(text)))
     }
 
     async fn is_authenticated(&self, headers: &HeaderMap, client: &TunnelClient) -> bool {
@@ -177,4 +198,9 @@ impl MainListener {
 
 fn decline(text: &str) -> Response<Body> {
     text_response(StatusCode::MISDIRECTED_REQUEST, "wrong_gateway", text)
+}
+
+/// Tells the client to stop waiting for the gateway process that it asked for.
+fn confirm_down(text: &str) -> Response<Body> {
+    text_response(StatusCode::MISDIRECTED_REQUEST, GATEWAY_DOWN, text)
 }

@@ -25,8 +25,8 @@ struct StoppedGateway {
 }
 
 impl Records {
-    /// Lists the IDs and addresses of the gateways that were stopped cleanly, for as long as the
-    /// store keeps one that has crashed. Some may have started again.
+    /// Lists the IDs and addresses of the gateways that were stopped cleanly or replaced, for as long
+    /// as the store keeps one that has crashed. Some may have started again.
     pub fn stopped_gateways(&self) -> Vec<(GatewayId, String)> {
         let stopped = parse_stopped(self.setting(STOPPED_KEY).unwrap_or_default()).into_iter();
         let recent = stopped.filter(|gateway| now_s() < gateway.stopped_s + RETENTION_S);
@@ -66,13 +66,19 @@ impl GatewayRepository<'_> {
             .await?;
         let delete_replaced = format!(
             "DELETE FROM gateways WHERE NOT EXISTS (SELECT 1 FROM gateways WHERE id = $1) AND id IN \
-             (SELECT id FROM gateways WHERE last_seen_s < {now} - $2 ORDER BY last_seen_s LIMIT 1)"
+             (SELECT id FROM gateways WHERE last_seen_s < {now} - $2 ORDER BY last_seen_s LIMIT 1) \
+             RETURNING id, address"
         );
-        sql(op, delete_replaced)
+        let replaced = sql(op, delete_replaced)
             .bind(gateway.id)
             .bind(GatewayRecord::MAX_HEARTBEAT_AGE_S)
-            .execute(&mut tx)
+            .fetch_optional(&mut tx, |row| Ok((row.parse("id")?, row.text("address")?)))
             .await?;
+        // Peers can confirm that a gateway is down only while they know of it.
+        if let Some((id, address)) = replaced {
+            record_stop(&mut tx, id, address).await?;
+        }
+
         let query = format!(
             "INSERT INTO gateways (id, url, address, version, last_seen_s) VALUES ($1, $2, $3, $4, {now}) \
              ON CONFLICT (id) DO UPDATE SET url = excluded.url, address = excluded.address, \
