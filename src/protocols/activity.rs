@@ -7,17 +7,20 @@ use std::fmt::Debug;
 
 use bytes::Bytes;
 
-/// How many bytes of each message a tracker sees, including the header.
-const HEAD_LEN: usize = 32;
-
 /// Whether closing a session now would interrupt its client.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Activity {
-    /// A request, transaction or dump is in progress, tables are locked, or the stream could not be
-    /// parsed.
+    /// A request, transaction or dump is in progress, or tables are locked.
     Busy,
+    /// A replication connection that is not [`Self::Streaming`]. It never becomes idle.
+    Job,
     /// The last statement or transaction has completed.
     Idle,
+    /// The server streams changes, and the client can resume that on another connection.
+    Streaming,
+    /// The stream could not be parsed, and never will be.
+    Untracked,
 }
 
 /// What a client's next request on an idle session is for.
@@ -58,7 +61,7 @@ pub(crate) fn has_prefix(text: &[u8], prefix: &str) -> bool {
 /// A sans-I/O state machine that observes both directions of a session. It changes no bytes.
 ///
 /// Pass it each byte once, in order, and only if that byte is forwarded. Chunks may end anywhere.
-/// When in doubt, a tracker reports [`Activity::Busy`].
+/// When in doubt, a tracker reports [`Activity::Busy`] or [`Activity::Untracked`].
 pub trait ActivityTracker: Debug + Send {
     fn observe_client(&mut self, bytes: &[u8]);
 
@@ -77,9 +80,9 @@ pub trait ActivityTracker: Debug + Send {
 }
 
 /// Finds the length-prefixed messages in one direction of a stream, and skips their bodies without
-/// copying.
-#[derive(Debug, Default)]
-pub(crate) struct MessageScanner {
+/// copying. A tracker sees the first `HEAD_LEN` bytes of each message, including the header.
+#[derive(Debug)]
+pub(crate) struct MessageScanner<const HEAD_LEN: usize = 32> {
     /// The start of a message that has arrived in several chunks.
     head: [u8; HEAD_LEN],
     head_len: usize,
@@ -87,8 +90,18 @@ pub(crate) struct MessageScanner {
     remaining: usize,
 }
 
-impl MessageScanner {
-    /// Passes the first 32 bytes of each message, or all of a shorter one, to `on_message`.
+impl<const HEAD_LEN: usize> Default for MessageScanner<HEAD_LEN> {
+    fn default() -> Self {
+        Self {
+            head: [0; HEAD_LEN],
+            head_len: 0,
+            remaining: 0,
+        }
+    }
+}
+
+impl<const HEAD_LEN: usize> MessageScanner<HEAD_LEN> {
+    /// Passes the first `HEAD_LEN` bytes of each message, or all of a shorter one, to `on_message`.
     /// `message_len` returns a message's length including its header, which is `N` bytes long.
     ///
     /// Returns `None` as soon as either function does. The scanner is then of no further use.
@@ -147,8 +160,8 @@ pub(crate) mod testing {
         Server(Bytes, Activity),
     }
 
-    /// Checks the steps with several chunk sizes, and that the session is busy in the middle of
-    /// each.
+    /// Checks the steps with several chunk sizes, and that the session is not idle in the middle
+    /// of any.
     #[track_caller]
     pub(crate) fn assert_steps<T: ActivityTracker>(new_tracker: impl Fn() -> T, steps: &[Step]) {
         for chunk_len in [1, 3, 33, usize::MAX] {
@@ -159,7 +172,7 @@ pub(crate) mod testing {
                 let chunk_len = chunk_len.max(bytes.len() / 1_000);
                 for (index, chunk) in bytes.chunks(chunk_len).enumerate() {
                     assert!(
-                        index == 0 || tracker.activity() == Activity::Busy,
+                        index == 0 || tracker.activity() != Activity::Idle,
                         "within step {number}"
                     );
                     match step {

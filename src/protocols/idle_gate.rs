@@ -2,7 +2,8 @@
 //!
 //! The end of a transaction is no such moment. One call of an application is several exchanges, and
 //! pools skip validation for about a second after use. A session is closed when it is quiet, or in
-//! place of a ping. Only at the end of a drain is new work refused too.
+//! place of a ping. Only at the end of a drain is new work refused too. A replication stream has no
+//! such moments and needs none, so its session is simply reset.
 //!
 //! ```text
 //! client                        gate                          server
@@ -14,9 +15,10 @@
 //! therefore either answered by the server, or never reaches it.
 
 use std::{
-    future::poll_fn,
+    future::{pending, poll_fn},
     io::{self, IoSlice},
-    pin::{Pin, pin},
+    ops::ControlFlow,
+    pin::Pin,
     sync::Arc,
     task::{Context, Poll, Waker, ready},
     time::Duration,
@@ -29,6 +31,7 @@ use tokio::{
     net::TcpStream,
     time::{Instant, Sleep, sleep},
 };
+use warren_core::limits::retirement::RetirementStage;
 use warren_net::tls::SocketStream;
 use warren_tunnel::{SessionError, SessionStream, relay::RelayEndpoint};
 
@@ -65,10 +68,7 @@ struct GateState {
 
 #[derive(Debug)]
 enum GatePhase {
-    Open,
-    Retiring {
-        is_urgent: bool,
-    },
+    Open(RetirementStage),
     /// Holds what the server and the client have yet to be sent.
     Retired {
         quit: Bytes,
@@ -76,13 +76,25 @@ enum GatePhase {
     },
     /// The client has closed its side first.
     ClientClosed,
+    /// See [`GateOutcome::MustReset`].
+    Interrupted,
+}
+
+/// How a gate has ended its part in a session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum GateOutcome {
+    /// The gate or the client has closed the session.
+    Closed,
+    /// The session is a replication stream, which the caller must reset. A MySQL server would not
+    /// read a request to quit, and some clients notice a normal close only after a minute.
+    MustReset,
 }
 
 impl IdleGate {
     pub fn new(tracker: Box<dyn ActivityTracker>) -> Self {
         let state = GateState {
             tracker,
-            phase: GatePhase::Open,
+            phase: GatePhase::Open(RetirementStage::Keep),
             last_used: Instant::now(),
             reason: String::new(),
             reader: None,
@@ -90,27 +102,31 @@ impl IdleGate {
         Self(Arc::new(Mutex::new(state)))
     }
 
-    /// Closes the session at the first good moment, which may never come. Once `urgent` resolves, new
-    /// work is refused with an error that includes `reason`.
-    pub async fn retire(&self, reason: String, urgent: impl Future<Output = ()>) {
-        self.0.lock().reason = reason;
-        let mut urgent = pin!(urgent);
-        let mut is_urgent = false;
+    /// Closes the session at the first moment that `stage` allows, which may never come. A refusal
+    /// of new work includes `reason`. To change the stage, drop the future and call this again.
+    pub async fn retire(&self, stage: RetirementStage, reason: &str) -> GateOutcome {
         loop {
-            let Some(remaining) = self.0.lock().close_if_quiet(is_urgent, Instant::now()) else {
-                return;
-            };
-            tokio::select! {
-                () = sleep(remaining) => {}
-                () = &mut urgent, if !is_urgent => is_urgent = true,
+            let step = self.0.lock().close_if_quiet(stage, reason, Instant::now());
+            match step {
+                ControlFlow::Break(outcome) => return outcome,
+                ControlFlow::Continue(_) if stage == RetirementStage::Keep => pending().await,
+                ControlFlow::Continue(remaining) => sleep(remaining).await,
             }
         }
+    }
+
+    pub fn activity(&self) -> Activity {
+        self.0.lock().tracker.activity()
     }
 
     /// Returns the reason if the gate has closed the session.
     pub fn retirement_reason(&self) -> Option<String> {
         let state = self.0.lock();
-        matches!(state.phase, GatePhase::Retired { .. }).then(|| state.reason.clone())
+        matches!(
+            state.phase,
+            GatePhase::Retired { .. } | GatePhase::Interrupted
+        )
+        .then(|| state.reason.clone())
     }
 
     /// Returns up to `max_len` bytes to send to the server in place of the client's, which are
@@ -138,7 +154,7 @@ impl IdleGate {
         if matches!(state.phase, GatePhase::Retired { .. }) {
             return false;
         }
-        if bytes.is_empty() {
+        if bytes.is_empty() && matches!(state.phase, GatePhase::Open(_)) {
             state.phase = GatePhase::ClientClosed;
         }
         state.tracker.observe_client(bytes);
@@ -150,7 +166,7 @@ impl IdleGate {
     fn observe_server_bytes(&self, slices: &[IoSlice<'_>], mut len: usize) {
         let mut state = self.0.lock();
         // A notification does not show that the client is using the session.
-        if state.tracker.activity() == Activity::Busy {
+        if state.tracker.activity() != Activity::Idle {
             state.last_used = Instant::now();
         }
         for slice in slices {
@@ -170,42 +186,55 @@ impl IdleGate {
 }
 
 impl GateState {
-    /// Returns how soon the session can be quiet, or `None` if it is closed.
-    fn close_if_quiet(&mut self, is_urgent: bool, now: Instant) -> Option<Duration> {
-        if !matches!(self.phase, GatePhase::Open | GatePhase::Retiring { .. }) {
-            return None;
+    /// Sets the stage. Unless that ends the session, returns how soon it can be quiet.
+    fn close_if_quiet(
+        &mut self,
+        stage: RetirementStage,
+        reason: &str,
+        now: Instant,
+    ) -> ControlFlow<GateOutcome, Duration> {
+        if !matches!(self.phase, GatePhase::Open(_)) {
+            return ControlFlow::Break(GateOutcome::Closed);
         }
-        self.phase = GatePhase::Retiring { is_urgent };
-        let period = if is_urgent {
-            URGENT_QUIET_PERIOD
-        } else {
-            QUIET_PERIOD
+        self.phase = GatePhase::Open(stage);
+        reason.clone_into(&mut self.reason);
+
+        let period = match stage {
+            RetirementStage::Urgent => URGENT_QUIET_PERIOD,
+            _ => QUIET_PERIOD,
         };
-        if self.tracker.activity() == Activity::Busy {
-            return Some(period);
+        match self.tracker.activity() {
+            Activity::Streaming if stage >= RetirementStage::Streams => {
+                self.phase = GatePhase::Interrupted;
+                ControlFlow::Break(GateOutcome::MustReset)
+            }
+            Activity::Idle if now < self.last_used + period => {
+                ControlFlow::Continue(self.last_used + period - now)
+            }
+            Activity::Idle if stage >= RetirementStage::Quiet => {
+                // Some pools would take an error for the answer to their validation, and pass it on.
+                self.close(Bytes::new());
+                ControlFlow::Break(GateOutcome::Closed)
+            }
+            _ => ControlFlow::Continue(period),
         }
-        if now < self.last_used + period {
-            return Some(self.last_used + period - now);
-        }
-        // Some pools would take an error for the answer to their validation, and pass it on.
-        self.close(Bytes::new());
-        None
     }
 
     /// Closes the session if the client can do without an answer to `request`.
     fn close_in_place_of(&mut self, request: &[u8], now: Instant) {
-        let GatePhase::Retiring { is_urgent } = self.phase else {
+        let GatePhase::Open(stage) = self.phase else {
             return;
         };
-        if self.tracker.activity() == Activity::Busy {
+        if stage == RetirementStage::Keep || self.tracker.activity() != Activity::Idle {
             return;
         }
+
         match self.tracker.classify_request(request) {
             RequestKind::Ping => self.close(Bytes::new()),
             RequestKind::PossiblePing if now >= self.last_used + MIN_PAUSE_BEFORE_PING => {
                 self.close(Bytes::new())
             }
-            RequestKind::NewWork if is_urgent => {
+            RequestKind::NewWork if stage == RetirementStage::Urgent => {
                 let message = format!(
                     "closing the connection between transactions: {}",
                     self.reason

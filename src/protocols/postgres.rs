@@ -36,6 +36,7 @@ pub(crate) use backend::PostgresBackend;
 pub use backend::log_in;
 pub use client_exchange::{ClientLoginError, read_first_packet, request_password};
 pub(crate) use frontend::PostgresFrontend;
+pub use replication::ReplicationTracker;
 pub use scram_server::{SCRAM_USER_PREFIX, ScramProof, ScramVerifier, request_scram_proof};
 pub use startup::{FirstPacket, Startup, StartupError};
 pub use startup_response::{find_cancel_key, has_startup_ended};

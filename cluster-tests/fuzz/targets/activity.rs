@@ -38,7 +38,7 @@ fn check_mysql(input: &[u8]) -> bool {
     )
 }
 
-/// Returns whether the session ends up idle. `request` must make any session busy that is not.
+/// Returns whether the session ends up idle. `request` must end the idleness of any session.
 fn check_turns<T: ActivityTracker>(
     mut input: Input<'_>,
     new_tracker: impl Fn() -> T,
@@ -62,10 +62,10 @@ fn check_turns<T: ActivityTracker>(
         assert_eq!(whole.activity(), split.activity());
     }
     let activity = whole.activity();
-    if activity != Activity::Busy {
+    if activity == Activity::Idle {
         for byte in request {
             whole.observe_client(&[*byte]);
-            assert_eq!(whole.activity(), Activity::Busy);
+            assert_ne!(whole.activity(), Activity::Idle);
         }
     }
     activity == Activity::Idle

@@ -418,7 +418,7 @@ fn drain_waits_until_the_agent_has_no_sessions() {
             busy.code == 1 && busy.stderr.contains("timed out waiting"),
             "{busy:?}"
         );
-        busy.stderr.contains("1 open session").then_some(())
+        busy.stderr.contains("1 session remains").then_some(())
     });
     drop(session);
     assert!(drain("1m").assert_success().try_json().unwrap()["revision"].is_u64());

@@ -22,7 +22,9 @@ use crate::{
     },
 };
 
-const TIMEOUT: Duration = Duration::from_secs(25);
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// Takes longer than Warren needs to close a quiet session that is due.
+const SLOW_QUERY: &str = "SELECT 0 FROM pg_sleep(7)";
 /// What the clients print after a close without an error. The MySQL client's codes start at 2000.
 const POSTGRES_CLOSED: &str = "connection to server was lost";
 const MYSQL_CLOSED: &str = "ERROR 20";
@@ -131,7 +133,8 @@ fn start_two_gateways() -> (PostgresFixture, ExtraGateway) {
         &[PASSWORD; 2],
         &LaunchEnv::default(),
     );
-    let second = ExtraGateway::start(&fixture.site, 2, &shared);
+    let second_args = [&shared[..], &["--drain-timeout", "10s"]].concat();
+    let second = ExtraGateway::start(&fixture.site, 2, &second_args);
     eventually("the second gateway has opened the port", TIMEOUT, || {
         TcpStream::connect(address_at_gateway(2, fixture.address)).ok()
     });
@@ -179,7 +182,7 @@ fn shutdown_closes_forwarded_postgres_sessions_between_transactions() {
         .site
         .run_json(&["resources", "update", "shop", "--agents", "agent-0"]);
     let address = address_at_gateway(2, fixture.address);
-    let idle = open_on_first_agent(&fixture, address);
+    let mut idle = open_on_first_agent(&fixture, address);
     let mut busy = open_on_first_agent(&fixture, address);
     fixture
         .site
@@ -187,6 +190,9 @@ fn shutdown_closes_forwarded_postgres_sessions_between_transactions() {
     assert_eq!(busy.run("BEGIN"), "BEGIN");
 
     fixture.site.agents[0].process.terminate();
+    assert_eq!(busy.run(SLOW_QUERY), "0");
+    assert_eq!(idle.run("SELECT 2"), "2");
+
     wait_for_retired(&mut second.process, 1);
     assert_contains(&idle.finish(), POSTGRES_CLOSED);
     assert_eq!(busy.run("CREATE TABLE kept AS SELECT 7"), "SELECT 1");
@@ -199,6 +205,61 @@ fn shutdown_closes_forwarded_postgres_sessions_between_transactions() {
     second.process.terminate();
     assert!(second.process.wait(TIMEOUT).success());
     assert_contains(&last.finish(), POSTGRES_CLOSED);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn operator_drain_waits_for_jobs_and_resets_only_on_request() {
+    let mut fixture = PostgresFixture::new(&[PASSWORD; 2]);
+    let run = |fixture: &PostgresFixture, line: &str| {
+        fixture.site.run_json(&Vec::from_iter(line.split(' ')));
+    };
+    run(&fixture, "resources update shop --agents agent-0");
+    let mut quiet = open_on_first_agent(&fixture, fixture.address);
+    let mut busy = open_on_first_agent(&fixture, fixture.address);
+    run(&fixture, "resources update shop --agents agent-0,agent-1");
+    assert_eq!(busy.run("BEGIN"), "BEGIN");
+
+    // Neither the first half of a drain nor the end of a canceled one closes anything.
+    run(&fixture, "agents drain agent-0");
+    assert_eq!(busy.run(SLOW_QUERY), "0");
+    run(&fixture, "agents drain agent-0 --timeout 6s --reset-busy");
+    run(&fixture, "agents enable agent-0");
+    assert_eq!(busy.run(SLOW_QUERY), "0");
+    assert_eq!(quiet.run("SELECT 2"), "2");
+
+    let waited = fixture
+        .site
+        .run(&["agents", "drain", "agent-0", "--timeout", "2s", "--wait"]);
+    assert_eq!(waited.code, 1, "{waited:?}");
+    assert_contains(&waited.stderr, "etl");
+    wait_for_retired(&mut fixture.site.gateway, 1);
+    assert_contains(&quiet.finish(), POSTGRES_CLOSED);
+    assert_eq!(busy.run("SELECT 3"), "3");
+
+    run(
+        &fixture,
+        "agents drain agent-0 --reset-busy --timeout 2s --wait",
+    );
+    assert_contains(&busy.finish(), POSTGRES_CLOSED);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn crashed_gateway_frees_the_locks_of_the_sessions_that_it_forwarded() {
+    let (fixture, mut second) = start_two_gateways();
+    // Only the confirmation of the crash can end the wait in time.
+    let patient = ["resources", "update", "shop", "--resume-timeout", "5m"];
+    fixture.site.run_json(&patient);
+    let try_lock = "SELECT pg_try_advisory_lock(1)";
+    let mut holder = SqlShell::psql(&fixture, address_at_gateway(2, fixture.address));
+    assert_eq!(holder.run(try_lock), "t");
+    assert_eq!(fixture.query(try_lock), "f");
+
+    second.process.kill();
+    eventually("the lock is free", TIMEOUT, || {
+        (fixture.query(try_lock) == "t").then_some(())
+    });
 }
 
 #[test]
@@ -230,7 +291,7 @@ fn agent_drain_and_connect_shutdown_close_idle_mysql_and_http_connections() {
 
     fixture
         .site
-        .run_json(&["agents", "drain", &agent, "--force"]);
+        .run_json(&["agents", "drain", &agent, "--force", "--close-quiet"]);
     wait_for_retired(&mut fixture.site.gateway, 1);
     assert_contains(&idle.finish(), MYSQL_CLOSED);
     assert_eq!(busy.run("SELECT n FROM kept"), "7");
@@ -355,7 +416,7 @@ fn idle_sessions_survive_hot_restarts_until_an_operator_moves_them() {
         site.run_json(&[&["groups", "rebalance", GROUP], flags].concat())["count"].clone()
     };
     assert_eq!(rebalance(&[]), 0);
-    site.run_json(&["agents", "drain", "agent-1"]);
+    site.run_json(&["agents", "drain", "agent-1", "--close-quiet"]);
     eventually("the drained agent's sessions are closed", TIMEOUT, || {
         (open_count() == 2).then_some(())
     });

@@ -3033,6 +3033,22 @@ pub struct GetReadinessResponse {
 pub struct ReportStoreCurrentRequest {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportStoreCurrentResponse {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReportDrainsRequest {
+    /// Every agent that an operator is draining. Replaces the previous report.
+    #[prost(message, repeated, tag = "1")]
+    pub agents: ::prost::alloc::vec::Vec<DrainingAgent>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DrainingAgent {
+    #[prost(string, tag = "1")]
+    pub agent_id: ::prost::alloc::string::String,
+    /// The names of its group's resources that no other healthy agent serves.
+    #[prost(string, repeated, tag = "2")]
+    pub stranded_resources: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportDrainsResponse {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FindCancelTargetRequest {
     /// At most 1,024 bytes. A secret, which is never logged.
@@ -3219,6 +3235,32 @@ pub mod gateway_peer_client {
                 .insert(GrpcMethod::new("warren.v1.GatewayPeer", "ReportStoreCurrent"));
             self.inner.unary(req, path, codec).await
         }
+        /// Tells an old process which sessions of draining agents have nowhere to go. Only its successor knows which agents are
+        /// healthy.
+        pub async fn report_drains(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReportDrainsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReportDrainsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.GatewayPeer/ReportDrains",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.GatewayPeer", "ReportDrains"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Finds the open session that a cancel key belongs to, at the gateway or its old processes. If the key is that of a
         /// command call, this cancels the call. Fails with `NOT_FOUND` unless exactly one session has the key.
         pub async fn find_cancel_target(
@@ -3282,6 +3324,15 @@ pub mod gateway_peer_server {
             request: tonic::Request<super::ReportStoreCurrentRequest>,
         ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ReportStoreCurrentResponse>,
+            tonic::Status,
+        >> + Send;
+        /// Tells an old process which sessions of draining agents have nowhere to go. Only its successor knows which agents are
+        /// healthy.
+        fn report_drains(
+            &self,
+            request: tonic::Request<super::ReportDrainsRequest>,
+        ) -> impl Future<Output = std::result::Result<
+            tonic::Response<super::ReportDrainsResponse>,
             tonic::Status,
         >> + Send;
         /// Finds the open session that a cancel key belongs to, at the gateway or its old processes. If the key is that of a
@@ -3491,6 +3542,51 @@ pub mod gateway_peer_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReportStoreCurrentSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.GatewayPeer/ReportDrains" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReportDrainsSvc<T: GatewayPeer>(pub Arc<T>);
+                    impl<
+                        T: GatewayPeer,
+                    > tonic::server::UnaryService<super::ReportDrainsRequest>
+                    for ReportDrainsSvc<T> {
+                        type Response = super::ReportDrainsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReportDrainsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as GatewayPeer>::report_drains(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReportDrainsSvc(inner);
                         let codec = crate::codec::BoundedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -5621,6 +5717,9 @@ pub struct Agent {
     /// The operating system and CPU architecture that the agent reports, such as `linux/x86_64`. Empty if unknown.
     #[prost(string, tag = "16")]
     pub platform: ::prost::alloc::string::String,
+    /// Absent unless an operator is draining the agent.
+    #[prost(message, optional, tag = "17")]
+    pub drain: ::core::option::Option<AgentDrain>,
     /// The gateway URLs that the agent has dialed for its tunnels. An offline agent keeps its last ones.
     #[prost(string, repeated, tag = "80")]
     pub gateway_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
@@ -5721,6 +5820,29 @@ pub struct SetAgentAdminStateRequest {
     /// Apply the change even if this is the last available agent in the group.
     #[prost(bool, tag = "3")]
     pub force: bool,
+    /// The length of a drain, from 1 second to 7 days. The default is 2 hours. Without it, a drain that is in progress keeps
+    /// its schedule.
+    #[prost(message, optional, tag = "4")]
+    pub drain_timeout: ::core::option::Option<::prost_types::Duration>,
+    /// Close quiet sessions at once, instead of from the drain's halfway point.
+    #[prost(bool, tag = "5")]
+    pub close_quiet: bool,
+    /// Reset the sessions that are still open at the end of the drain.
+    #[prost(bool, tag = "6")]
+    pub reset_busy: bool,
+}
+/// The schedule of an operator's drain of an agent.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AgentDrain {
+    /// When quiet database sessions and replication streams begin to be closed.
+    #[prost(message, optional, tag = "1")]
+    pub close_quiet_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// When the drain ends. The agent gets no new sessions afterward either, until it is enabled.
+    #[prost(message, optional, tag = "2")]
+    pub end_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// Whether the sessions that are still open at the end are reset.
+    #[prost(bool, tag = "3")]
+    pub reset_busy: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetAgentWeightRequest {
@@ -6310,6 +6432,18 @@ pub struct Session {
     /// The likely fix for the outcome. Empty if there is nothing to fix, or no advice.
     #[prost(string, tag = "20")]
     pub advice: ::prost::alloc::string::String,
+    /// The type of the resource, such as `postgres`. Empty once the session has ended.
+    #[prost(string, tag = "21")]
+    pub resource_type: ::prost::alloc::string::String,
+    /// What an open session is doing, which decides how a drain treats it: `idle`, `busy`, `streaming` (replication),
+    /// `job` (replication that could not resume, such as a base backup), or `untracked` if Warren cannot tell. A drain
+    /// closes neither of the last two. For a forwarded database session, only the record of the first gateway has this.
+    #[prost(string, tag = "22")]
+    pub activity: ::prost::alloc::string::String,
+    /// Set for an open session whose agent is draining, if no other healthy agent serves its resource. The drain does not
+    /// close it meanwhile.
+    #[prost(bool, tag = "23")]
+    pub stranded: bool,
 }
 /// One attempt to open a session through an agent.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -10220,8 +10354,11 @@ pub mod agents_client {
         }
         /// Enable, drain or disable an agent
         ///
-        /// Sets whether an agent receives new sessions. A drain also closes its PostgreSQL and MySQL sessions once they are
-        /// quiet. Other sessions continue. Draining or disabling the last available agent in a group requires `force`.
+        /// Sets whether an agent receives new sessions. A drain touches no open session in its first half. It then closes
+        /// PostgreSQL and MySQL sessions once they are quiet or stream changes, if another agent serves their resource. Other
+        /// sessions continue. Enabling the agent cancels the drain.
+        ///
+        /// Draining or disabling the last available agent in a group requires `force`.
         pub async fn set_admin_state(
             &mut self,
             request: impl tonic::IntoRequest<super::SetAgentAdminStateRequest>,
@@ -10429,8 +10566,11 @@ pub mod agents_server {
         ) -> impl Future<Output = std::result::Result<tonic::Response<super::Agent>, tonic::Status>> + Send;
         /// Enable, drain or disable an agent
         ///
-        /// Sets whether an agent receives new sessions. A drain also closes its PostgreSQL and MySQL sessions once they are
-        /// quiet. Other sessions continue. Draining or disabling the last available agent in a group requires `force`.
+        /// Sets whether an agent receives new sessions. A drain touches no open session in its first half. It then closes
+        /// PostgreSQL and MySQL sessions once they are quiet or stream changes, if another agent serves their resource. Other
+        /// sessions continue. Enabling the agent cancels the drain.
+        ///
+        /// Draining or disabling the last available agent in a group requires `force`.
         fn set_admin_state(
             &self,
             request: tonic::Request<super::SetAgentAdminStateRequest>,

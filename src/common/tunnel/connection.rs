@@ -46,9 +46,9 @@ pub use first_read::FirstRead;
 pub use handle::{PeerDrain, TunnelClosed, TunnelHandle, TunnelStats, TunnelStatus};
 pub use handshake::NegotiatedTunnel;
 pub use open::{DelayedOpenError, IncomingSession, OpenError, PendingOpen};
-pub use retirement::RetirementHandle;
-pub use session_slot::SessionMeter;
+pub use retirement::{ProcessDrain, RetirementHandle, RetirementSignals};
 pub(crate) use session_slot::SessionSink;
+pub use session_slot::{RetirementRequest, SessionMeter};
 pub use stream::{SessionError, SessionResetter, SessionStream};
 use websocket_io::Transport;
 

@@ -11,6 +11,7 @@
 //! crate's `README.md`.
 
 use bytes::Bytes;
+use warren_core::limits::retirement::RetirementStage;
 
 mod codes;
 mod decode;
@@ -161,10 +162,11 @@ pub enum Frame {
     BulkAck {
         received: u64,
     } = 17,
-    /// Asks the peer to close a session between two transactions. A peer that cannot do that
-    /// ignores it.
+    /// Tells the peer when to close a session, in place of any earlier request. A peer that does
+    /// not track transactions ignores it.
     Retire {
         session: u64,
+        stage: RetirementStage,
         detail: String,
     } = 18,
     /// The sender has handed over to its successor, which new sessions should use. Open sessions

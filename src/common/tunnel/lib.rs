@@ -37,8 +37,9 @@ pub mod websocket;
 
 pub use connection::{
     Bundles, DelayedOpenError, Driver, FirstRead, IncomingSession, NegotiatedTunnel, OpenError,
-    PeerDrain, PendingOpen, RetirementHandle, SessionError, SessionMeter, SessionResetter,
-    SessionStream, TunnelClosed, TunnelHandle, TunnelStats, TunnelStatus, run,
+    PeerDrain, PendingOpen, ProcessDrain, RetirementHandle, RetirementRequest, RetirementSignals,
+    SessionError, SessionMeter, SessionResetter, SessionStream, TunnelClosed, TunnelHandle,
+    TunnelStats, TunnelStatus, run,
 };
 pub use frame::{
     CloseReason, Hello, OpenRequest, OpenResult, RELAYED_OPEN_TIMEOUT, ResetReason, SessionKind,

@@ -27,7 +27,14 @@ use std::{
     time::{Duration, Instant},
 };
 
+use bulk::{BulkLink, BulkRoute, BulkSenders};
 use bytes::Bytes;
+use event::BundleEvent;
+use in_flight_limit::InFlightLimit;
+use liveness::Keepalive;
+use session_entry::{Lane, SessionEntry, SessionPhase};
+use transmit::SendQueues;
+use warren_core::limits::retirement::RetirementStage;
 
 use crate::{
     dial::congestion_control::SenderPath,
@@ -38,12 +45,6 @@ use crate::{
     memory_budget::Budget,
     session::{CreditDue, SessionBuffers},
 };
-use bulk::{BulkLink, BulkRoute, BulkSenders};
-use event::BundleEvent;
-use in_flight_limit::InFlightLimit;
-use liveness::Keepalive;
-use session_entry::{Lane, SessionEntry, SessionPhase};
-use transmit::SendQueues;
 
 mod bulk;
 mod bundle;
@@ -776,11 +777,17 @@ impl Tunnel {
         }
     }
 
-    /// Asks the peer to close an open session between two transactions.
-    pub fn request_retirement(&mut self, id: u64, detail: &str) {
+    /// Lists the sessions that connect a caller to a target.
+    pub fn resource_session_ids(&self) -> Vec<u64> {
+        self.session_ids(|entry| entry.kind == SessionKind::Resource)
+    }
+
+    /// Tells the peer when to close an open session.
+    pub fn request_retirement(&mut self, id: u64, stage: RetirementStage, detail: &str) {
         if self.session_phase(id) == Some(SessionPhase::Open) {
             self.lanes.push_control(Frame::Retire {
                 session: id,
+                stage,
                 detail: detail.to_owned(),
             });
         }

@@ -926,7 +926,7 @@ async fn group_status_reflects_connected_agents() {
     let drain = SetAgentAdminStateRequest {
         agent: "first".into(),
         admin_state: AdminState::Draining.into(),
-        force: false,
+        ..Default::default()
     };
     let rejected = admin
         .agents()
@@ -1094,7 +1094,7 @@ async fn request_for_remote_group_is_forwarded_to_peer() {
     let drain = SetAgentAdminStateRequest {
         agent: site.agent.to_string(),
         admin_state: AdminState::Draining.into(),
-        force: false,
+        ..Default::default()
     };
     let rejected = admin.agents().set_admin_state(drain).await.unwrap_err();
     assert_eq!(

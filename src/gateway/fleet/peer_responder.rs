@@ -7,13 +7,14 @@ use warren_store::{Store, StoreError, clock};
 use crate::{
     peer_relay::PeerRelay,
     peering::{PeerGateways, store_isolation::has_store},
-    registry::Registry,
+    registry::{Registry, retirement::StrandedResources},
 };
 
 /// Serves the requests of peer gateways that are not about callers.
 #[derive(Debug, Clone)]
 pub struct PeerResponder {
     store: Store,
+    registry: Registry,
     peers: PeerGateways,
     pub relay: PeerRelay,
 }
@@ -21,9 +22,10 @@ pub struct PeerResponder {
 impl PeerResponder {
     pub fn new(store: Store, registry: Registry, peers: PeerGateways) -> Self {
         // A forwarded stream is not forwarded again, so this relay needs no peer gateways.
-        let relay = PeerRelay::new(registry, store.clone(), PeerGateways::default());
+        let relay = PeerRelay::new(registry.clone(), store.clone(), PeerGateways::default());
         Self {
             store,
+            registry,
             peers,
             relay,
         }
@@ -48,6 +50,18 @@ impl PeerResponder {
             has_store_time: !clock::is_skewed(),
             can_take_over: self.peers.can_take_over(),
         }
+    }
+
+    /// Records what this process's successor knows about drains.
+    pub fn record_drains(&self, report: v1::ReportDrainsRequest) {
+        let mut stranded = StrandedResources::new();
+        for agent in report.agents {
+            if let Ok(id) = agent.agent_id.parse() {
+                let names = agent.stranded_resources.iter();
+                stranded.insert(id, names.filter_map(|name| name.parse().ok()).collect());
+            }
+        }
+        self.registry.set_drains_at_successor(stranded);
     }
 
     /// Records that a peer, or this process's successor, has just shown that it has the store.

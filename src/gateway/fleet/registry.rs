@@ -119,6 +119,8 @@ struct RegistryInner {
     advertised_urls: RwLock<Vec<String>>,
     /// Canceled once this process routes no more sessions, because its successor does.
     lingering: CancellationToken,
+    /// What the successor has last reported.
+    drains_at_successor: RwLock<retirement::StrandedResources>,
     control_timeouts: ControlSessionTimeouts,
 }
 

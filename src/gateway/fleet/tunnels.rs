@@ -27,8 +27,10 @@ use warren_core::{
     limits::quota::{Quota, QuotaExceeded},
 };
 use warren_identity::{IdentityError, PeerIdentity};
-use warren_net::handover::MAX_LINGER_TIME;
-use warren_net::keyed_limiter::{KeyedLimiter, Permit};
+use warren_net::{
+    handover::MAX_LINGER_TIME,
+    keyed_limiter::{KeyedLimiter, Permit},
+};
 use warren_store::{AgentRecord, Store, StoreError, clock::now_s};
 use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Hello, TunnelClosed, TunnelHandle, TunnelRole,
@@ -381,8 +383,10 @@ impl AgentTunnels {
             }
             handle.close_when_idle(self.echo_interval).await;
         };
+        let group = self.registry.get_or_create_group(identity.group);
         let closed = tokio::select! {
             closed = handle.closed() => closed,
+            never = group.reset_at_end_of_drain(&tunnel) => match never {},
             closed = self.forward_status_changes(&tunnel) => closed,
             closed = self.monitor_tunnel(&tunnel, &identity) => closed,
             () = serving => handle.closed().await,

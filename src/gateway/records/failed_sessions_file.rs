@@ -111,6 +111,7 @@ mod tests {
             excluded,
         };
         SessionRecord {
+            activity: None,
             id,
             group: GroupId::from_random(1),
             resource: "db".parse().unwrap(),

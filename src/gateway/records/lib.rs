@@ -18,7 +18,14 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
+use history::SessionHistory;
+use live_record::ActiveSession;
 use parking_lot::{Mutex, RwLock};
+use rejected::RejectionLimits;
+use search::BATCH_SIZE;
+use traffic::{
+    CurrentCounts, EdgeKey, FailureSource, RecentFailure, TrafficHistory, TrafficSample,
+};
 use warren_core::{
     id::{GatewayId, GroupId},
     status::SessionEvent,
@@ -30,14 +37,6 @@ use warren_fleet::{
 };
 use warren_net::line_appender::LineAppender;
 use warren_store::repository::daily_usage::UnsavedUsage;
-
-use history::SessionHistory;
-use live_record::ActiveSession;
-use rejected::RejectionLimits;
-use search::BATCH_SIZE;
-use traffic::{
-    CurrentCounts, EdgeKey, FailureSource, RecentFailure, TrafficHistory, TrafficSample,
-};
 
 mod access_log;
 mod advice;
@@ -336,6 +335,7 @@ impl SessionLog {
             group: key.group,
             meters: meters.cloned(),
             meter: None,
+            gate: None,
             label,
             parent_span,
             bytes_before_reuse: (0, 0),

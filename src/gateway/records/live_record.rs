@@ -8,6 +8,7 @@ use warren_core::{
     trace::SpanId,
 };
 use warren_fleet::registry::session_meters::SessionMeters;
+use warren_protocols::idle_gate::IdleGate;
 use warren_tunnel::{OpenResult, SessionMeter};
 
 use super::{
@@ -29,6 +30,8 @@ pub(super) struct ActiveSession {
     /// The group's session metrics. `None` for a forwarded session, which the peer gateway counts.
     pub(super) meters: Option<Arc<SessionMeters>>,
     pub(super) meter: Option<Arc<SessionMeter>>,
+    /// Set for a session whose transactions this gateway tracks.
+    pub(super) gate: Option<IdleGate>,
     /// The group's name.
     pub(super) label: Arc<str>,
     /// The peer gateway's span, for a forwarded session.
@@ -112,6 +115,7 @@ impl ActiveSession {
             bytes_up,
             bytes_down,
             compressed_bytes: self.compressed_bytes(),
+            activity: self.gate.as_ref().map(IdleGate::activity),
             ..(*self.record).clone()
         }
     }

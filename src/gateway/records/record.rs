@@ -14,6 +14,7 @@ use warren_core::{
     status::ResponseClass,
 };
 use warren_fleet::{registry::CarriedSession, resource_key::ResourceKey};
+use warren_protocols::activity::Activity;
 
 use super::SessionOutcome;
 
@@ -47,6 +48,9 @@ pub struct SessionRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compressed_bytes: Option<NonZeroU64>,
     pub outcome: SessionOutcome,
+    /// What an open database session is doing. Only the gateway of its login knows that.
+    #[serde(skip)]
+    pub activity: Option<Activity>,
     /// The status of the response to an HTTP request, once the session has ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub http_status: Option<u16>,
@@ -115,6 +119,7 @@ impl SessionRecord {
             bytes_down: 0,
             compressed_bytes: None,
             outcome: SessionOutcome::Open,
+            activity: None,
             http_status: None,
             detail: String::new(),
             attempts: Vec::new(),

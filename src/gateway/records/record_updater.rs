@@ -14,6 +14,7 @@ use warren_core::{
     trace::TraceId,
 };
 use warren_net::{log_sampling::failed_session_sampler, sampled};
+use warren_protocols::idle_gate::IdleGate;
 use warren_tunnel::SessionMeter;
 
 use super::{
@@ -65,6 +66,11 @@ impl SessionRecorder {
     /// whatever the outcome.
     pub fn set_request_summary(&self, request: String) {
         self.update(|active| active.record.detail = request);
+    }
+
+    /// Lets the session's record show its activity.
+    pub fn set_gate(&self, gate: IdleGate) {
+        self.update(|active| active.gate = Some(gate));
     }
 
     pub fn set_http_status(&self, status: u16) {

@@ -16,6 +16,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use warren_core::limits::retirement::DrainPeriod;
 
 use crate::timeouts::StoreStateTimeouts;
 
@@ -38,6 +39,8 @@ pub enum StoreState {
     Isolated {
         cause: IsolationCause,
         since: Instant,
+        /// When the sessions that are still open are reset.
+        deadline: Instant,
         /// When the cause ended, if it has.
         recovered: Option<Instant>,
         is_drained: bool,
@@ -88,6 +91,7 @@ impl StoreState {
         let isolated = |cause, since, recovered| Self::Isolated {
             cause,
             since,
+            deadline: since + drain_timeout,
             recovered,
             is_drained: now - since >= drain_timeout,
         };
@@ -157,6 +161,20 @@ impl StoreState {
                 is_drained: true, ..
             } => Isolation::Drained,
         }
+    }
+
+    /// Returns the drain of an isolated gateway.
+    pub fn drain(self) -> Option<DrainPeriod> {
+        let Self::Isolated {
+            since, deadline, ..
+        } = self
+        else {
+            return None;
+        };
+        Some(DrainPeriod {
+            started: since.into_std(),
+            deadline: deadline.into_std(),
+        })
     }
 
     /// Returns why load balancers should avoid the gateway, if they should. That begins before its

@@ -7,12 +7,11 @@ use tokio::{
 };
 
 use super::*;
-use crate::postgres::PostgresTracker;
+use crate::postgres::{PostgresTracker, ReplicationTracker, Startup};
 
 const PING: &[u8] = b"Q\0\0\0\x06;\0";
 const QUERY: &[u8] = b"Q\0\0\0\x0binsert\0";
 const CLEANUP: &[u8] = b"Q\0\0\0\x0ereset all\0";
-const NEVER: Duration = Duration::from_secs(3_600);
 const EMPTY_RESULT: &[u8] = b"I\0\0\0\x04Z\0\0\0\x05I";
 const BEGUN: &[u8] = b"C\0\0\0\x05\0Z\0\0\0\x05T";
 const COMMITTED: &[u8] = b"C\0\0\0\x05\0Z\0\0\0\x05I";
@@ -42,10 +41,11 @@ impl GatedPipe {
         }
     }
 
-    async fn start_retiring(&self, urgent_after: Duration) {
+    async fn start_retiring(&self, stage: RetirementStage) -> JoinHandle<GateOutcome> {
         let gate = self.gate.clone();
-        tokio::spawn(async move { gate.retire("a test".to_owned(), sleep(urgent_after)).await });
+        let retiring = tokio::spawn(async move { gate.retire(stage, "a test").await });
         sleep(Duration::from_millis(1)).await;
+        retiring
     }
 
     async fn exchange(&mut self, request: &[u8], response: &[u8]) {
@@ -80,7 +80,7 @@ async fn assert_forwarded(from: &mut DuplexStream, to: &mut DuplexStream, bytes:
 #[tokio::test(start_paused = true)]
 async fn session_is_closed_without_an_error_once_it_is_quiet() {
     let mut pipe = GatedPipe::new();
-    pipe.start_retiring(NEVER).await;
+    pipe.start_retiring(RetirementStage::Quiet).await;
     pipe.exchange(QUERY, BEGUN).await;
     sleep(QUIET_PERIOD * 10).await;
     for _ in 0..100 {
@@ -93,7 +93,7 @@ async fn session_is_closed_without_an_error_once_it_is_quiet() {
 #[tokio::test(start_paused = true)]
 async fn session_is_closed_in_place_of_a_ping_unless_that_follows_a_commit() {
     let mut pipe = GatedPipe::new();
-    pipe.start_retiring(NEVER).await;
+    pipe.start_retiring(RetirementStage::Quiet).await;
     pipe.exchange(QUERY, COMMITTED).await;
     pipe.exchange(PING, EMPTY_RESULT).await;
     sleep(MIN_PAUSE_BEFORE_PING).await;
@@ -105,7 +105,7 @@ async fn session_is_closed_in_place_of_a_ping_unless_that_follows_a_commit() {
 async fn end_of_a_drain_refuses_new_work_but_not_the_cleanup_after_a_commit() {
     let mut pipe = GatedPipe::new();
     pipe.exchange(QUERY, BEGUN).await;
-    pipe.start_retiring(Duration::ZERO).await;
+    pipe.start_retiring(RetirementStage::Urgent).await;
     pipe.exchange(QUERY, COMMITTED).await;
     pipe.exchange(CLEANUP, COMMITTED).await;
     pipe.client.write_all(QUERY).await.unwrap();
@@ -120,8 +120,35 @@ async fn end_of_a_drain_refuses_new_work_but_not_the_cleanup_after_a_commit() {
 async fn unparsable_stream_passes_unchanged() {
     let mut pipe = GatedPipe::new();
     pipe.exchange(b"GET / HTTP/1.1", b"HTTP/1.1 200 OK").await;
-    pipe.start_retiring(Duration::ZERO).await;
+    pipe.start_retiring(RetirementStage::Urgent).await;
     pipe.exchange(QUERY, COMMITTED).await;
     pipe.exchange(QUERY, COMMITTED).await;
     assert_eq!(pipe.gate.retirement_reason(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn canceled_retirement_closes_nothing() {
+    let mut pipe = GatedPipe::new();
+    pipe.exchange(QUERY, BEGUN).await;
+    pipe.start_retiring(RetirementStage::Streams).await.abort();
+    pipe.start_retiring(RetirementStage::Keep).await;
+
+    pipe.exchange(QUERY, COMMITTED).await;
+    sleep(QUIET_PERIOD * 10).await;
+    pipe.exchange(PING, EMPTY_RESULT).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn stream_is_reset_only_if_it_can_resume_elsewhere() {
+    let mut tracker = ReplicationTracker::new(&Startup::new("app"));
+    tracker.observe_server(b"W\0\0\0\x04");
+    let gate = IdleGate::new(Box::new(tracker));
+
+    let kept = gate.retire(RetirementStage::Quiet, "a test");
+    timeout(QUIET_PERIOD * 10, kept).await.unwrap_err();
+    assert_eq!(gate.retirement_reason(), None);
+
+    let outcome = gate.retire(RetirementStage::Streams, "a test").await;
+    assert_eq!(outcome, GateOutcome::MustReset);
+    assert_eq!(gate.retirement_reason().unwrap(), "a test");
 }

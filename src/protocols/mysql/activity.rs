@@ -34,6 +34,8 @@ const COM_STATISTICS: u8 = 0x09;
 const COM_PROCESS_KILL: u8 = 0x0c;
 const COM_PING: u8 = 0x0e;
 const COM_CHANGE_USER: u8 = 0x11;
+const COM_BINLOG_DUMP: u8 = 0x12;
+const COM_REGISTER_SLAVE: u8 = 0x15;
 const COM_STMT_PREPARE: u8 = 0x16;
 const COM_STMT_EXECUTE: u8 = 0x17;
 const COM_STMT_SEND_LONG_DATA: u8 = 0x18;
@@ -41,9 +43,12 @@ const COM_STMT_CLOSE: u8 = 0x19;
 const COM_STMT_RESET: u8 = 0x1a;
 const COM_SET_OPTION: u8 = 0x1b;
 const COM_STMT_FETCH: u8 = 0x1c;
+const COM_BINLOG_DUMP_GTID: u8 = 0x1e;
 const COM_RESET_CONNECTION: u8 = 0x1f;
 /// MariaDB only.
 const COM_STMT_BULK_EXECUTE: u8 = 0xfa;
+
+const BINLOG_DUMP_NON_BLOCK: u16 = 1;
 
 const STATUS_IN_TRANS: u16 = 1;
 const STATUS_MORE_RESULTS_EXISTS: u16 = 1 << 3;
@@ -79,6 +84,21 @@ struct ExchangeState {
     /// The server's status shows neither of these.
     has_table_locks: bool,
     is_dump: bool,
+    replication: Replication,
+}
+
+/// How far a connection has come in reading the binary log ("Replication Protocol"). It never
+/// returns to other commands.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+enum Replication {
+    #[default]
+    None,
+    Registered,
+    /// It has asked for a stream without end.
+    Requested,
+    Streaming,
+    /// It has asked only for the log that exists, or was refused.
+    Finite,
 }
 
 /// A command, by the form of its response.
@@ -157,8 +177,14 @@ impl ActivityTracker for MysqlTracker {
 
     fn activity(&self) -> Activity {
         let Some(state) = &self.state else {
-            return Activity::Busy;
+            return Activity::Untracked;
         };
+        match state.replication {
+            Replication::None => {}
+            Replication::Streaming => return Activity::Streaming,
+            _ => return Activity::Job,
+        }
+
         if !self.client.is_between_messages()
             || !self.server.is_between_messages()
             || state.is_busy()
@@ -197,7 +223,30 @@ impl ExchangeState {
         let is_sending = self.is_client_continued || self.is_uploading || self.has_long_data;
         let is_receiving =
             self.is_server_continued || !self.unanswered.is_empty() || !self.cursors.is_empty();
-        is_sending || is_receiving || self.is_in_transaction || self.has_table_locks || self.is_dump
+        let is_job = self.has_table_locks || self.is_dump;
+        is_sending || is_receiving || self.is_in_transaction || is_job
+    }
+
+    const fn has_requested_binlog(&self) -> bool {
+        !matches!(
+            self.replication,
+            Replication::None | Replication::Registered
+        )
+    }
+
+    /// `fields` begins with the request's flags and server ID.
+    fn on_binlog_dump(&mut self, fields: &[u8]) -> Option<()> {
+        let mut reader = ByteReader(fields);
+        let flags = reader.read_array().map(u16::from_le_bytes)?;
+        let server_id = reader.read_array().map(u32::from_le_bytes)?;
+
+        // Servers also end the stream of a client that has no ID.
+        let is_finite = flags & BINLOG_DUMP_NON_BLOCK != 0 || server_id == 0;
+        self.replication = match is_finite {
+            true => Replication::Finite,
+            false => Replication::Requested,
+        };
+        Some(())
     }
 
     /// `text` is the start of a statement.
@@ -214,6 +263,10 @@ impl ExchangeState {
     fn on_client_packet(&mut self, head: &[u8]) -> Option<()> {
         let (header, payload) = head.split_first_chunk()?;
         if std::mem::replace(&mut self.is_client_continued, is_continued(header)) {
+            return Some(());
+        }
+        // A semisynchronous replica sends acknowledgments.
+        if self.has_requested_binlog() {
             return Some(());
         }
         if self.is_uploading {
@@ -255,6 +308,13 @@ impl ExchangeState {
                 Command::Simple
             }
             COM_STATISTICS => Command::Statistics,
+            COM_REGISTER_SLAVE => {
+                self.replication = Replication::Registered;
+                Command::Simple
+            }
+            // A position of four bytes comes first.
+            COM_BINLOG_DUMP => return self.on_binlog_dump(payload.get(5..)?),
+            COM_BINLOG_DUMP_GTID => return self.on_binlog_dump(payload.get(1..)?),
             // These two have no response.
             COM_STMT_CLOSE => return Some(()),
             COM_STMT_SEND_LONG_DATA => {
@@ -273,6 +333,17 @@ impl ExchangeState {
         if std::mem::replace(&mut self.is_server_continued, is_continued(header)) {
             return Some(());
         }
+        if self.has_requested_binlog() && self.unanswered.is_empty() {
+            // Each event follows an OK byte.
+            self.replication = match (self.replication, payload.first()) {
+                (Replication::Requested | Replication::Streaming, Some(0)) => {
+                    Replication::Streaming
+                }
+                _ => Replication::Finite,
+            };
+            return Some(());
+        }
+
         let command = *self.unanswered.front()?;
         // A row starts with this byte only if its first value fills the packet.
         let is_terminator = *payload.first()? == 0xfe && !self.is_server_continued;

@@ -1,7 +1,7 @@
 //! Tells when a PostgreSQL session is between transactions (PostgreSQL manual, "Message Flow").
 //!
 //! The server answers each `Query`, `FunctionCall` and `Sync` with one `ReadyForQuery`, which
-//! carries the transaction status. `COPY` and streaming replication run within one such exchange.
+//! carries the transaction status. `COPY` runs within one such exchange.
 
 use bytes::Bytes;
 
@@ -83,7 +83,7 @@ impl ActivityTracker for PostgresTracker {
 
     fn activity(&self) -> Activity {
         let Some(state) = &self.state else {
-            return Activity::Busy;
+            return Activity::Untracked;
         };
         let is_between_messages =
             self.client.is_between_messages() && self.server.is_between_messages();
@@ -193,7 +193,7 @@ impl ExchangeState {
 
 /// The length in a header counts itself, but not the type.
 #[inline]
-fn message_len(header: &[u8; 5]) -> Option<usize> {
+pub(super) fn message_len(header: &[u8; 5]) -> Option<usize> {
     let [_, length @ ..] = *header;
     let length = usize::try_from(i32::from_be_bytes(length)).ok()?;
     (length >= 4).then_some(length + 1)
@@ -204,7 +204,7 @@ mod tests {
     use super::*;
     use crate::{
         activity::{
-            Activity::{Busy, Idle},
+            Activity::{Busy, Idle, Untracked},
             testing::{Step, assert_steps},
         },
         postgres::message::encode,
@@ -328,17 +328,17 @@ mod tests {
 
     #[test]
     fn session_that_cannot_be_parsed_is_never_idle_again() {
-        let short = Step::Client(Bytes::from_static(b"Q\0\0\0\x03"), Busy);
+        let short = Step::Client(Bytes::from_static(b"Q\0\0\0\x03"), Untracked);
         for violation in [
             short,
-            client("?", Busy),
-            client("X", Busy),
-            server("?", Busy),
-            server("0", Busy),
+            client("?", Untracked),
+            client("X", Untracked),
+            server("?", Untracked),
+            server("0", Untracked),
         ] {
             assert_steps(
                 logged_in,
-                &[violation, client("Q", Busy), server("C0", Busy)],
+                &[violation, client("Q", Untracked), server("C0", Untracked)],
             );
         }
     }

@@ -13,7 +13,7 @@ use tokio_rustls::TlsAcceptor;
 use warren_net::tls::{TlsStream, channel_binding};
 
 use super::{
-    ALPN, PostgresTracker,
+    ALPN, PostgresTracker, ReplicationTracker,
     client_exchange::{ClientLoginError, read_first_packet, request_password},
     error::encode_rejection,
     scram_server::{SCRAM_USER_PREFIX, ScramProof, ScramVerifier, request_scram_proof},
@@ -307,9 +307,14 @@ async fn start_session(
             if let Some(key) = find_cancel_key(&response) {
                 session.register_cancel_key(key);
             }
-            let mut tracker = PostgresTracker::default();
+
+            let mut tracker: Box<dyn ActivityTracker> = match startup.is_replication() {
+                true => Box::new(ReplicationTracker::new(startup)),
+                false => Box::new(PostgresTracker::default()),
+            };
             tracker.observe_server(&response);
-            session.track_activity(Box::new(tracker));
+            session.track_activity(tracker);
+
             // If this fails, so does the copy that follows.
             let _ = client.write_all(&response).await;
             Some(session)

@@ -1,7 +1,5 @@
 //! `warren agents`: lists agents, reads their logs, and changes their admin state.
 
-use std::time::Duration;
-
 use clap::{Args, Subcommand};
 use warren_api::v1;
 use warren_client::{AdminClient, with_deadline};
@@ -9,7 +7,6 @@ use warren_terminal::{
     exit::CliError,
     output::{OutputFormat, PaginationArgs, confirm, print_stderr},
     timestamp::short_time,
-    value_parsers::parse_lifetime,
     views::is_agent_online,
 };
 
@@ -18,8 +15,8 @@ use super::{
     metadata_flags::{FilterArgs, MetadataArgs},
 };
 
+mod drain;
 mod logs;
-mod wait_drained;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AgentsCommand {
@@ -79,20 +76,14 @@ pub(crate) enum AgentsCommand {
         force: bool,
     },
     /// Stop routing new sessions to an agent and let its open sessions finish
-    Drain {
-        #[command(flatten)]
-        selector: AgentSelector,
-        /// Proceed even if this is the last healthy agent in its group
-        #[arg(long)]
-        force: bool,
-        /// Wait until the agent has no open sessions from any gateway
-        #[arg(long)]
-        wait: bool,
-        /// Stop waiting after this long and exit with code 1; the agent keeps draining [default: no
-        /// timeout]
-        #[arg(long, value_name = "DURATION", requires = "wait", value_parser = parse_lifetime)]
-        timeout: Option<Duration>,
-    },
+    ///
+    /// In its first half, a drain closes nothing, so that jobs can finish. It then closes PostgreSQL
+    /// and MySQL sessions that are quiet or stream changes, if another agent can take them.
+    /// `warren agents enable` cancels it.
+    #[command(
+        after_help = "Examples:\n  warren agents drain agent-1 --wait\n  warren agents drain agent-1 --close-quiet --timeout 5m --reset-busy --wait"
+    )]
+    Drain(drain::DrainArgs),
     /// Set an agent's share of new sessions
     Weight {
         #[command(flatten)]
@@ -204,15 +195,7 @@ pub(crate) async fn run(
         AgentsCommand::Disable { selector, force } => {
             set_admin_state(&api, selector, v1::AdminState::Disabled, force, format).await
         }
-        AgentsCommand::Drain {
-            selector,
-            force,
-            wait: true,
-            timeout,
-        } => drain_and_wait(&api, &selector, force, timeout, format).await,
-        AgentsCommand::Drain {
-            selector, force, ..
-        } => set_admin_state(&api, selector, v1::AdminState::Draining, force, format).await,
+        AgentsCommand::Drain(args) => drain::run(&api, args, format).await,
         AgentsCommand::Weight { selector, weight } => {
             let agent = selector.resolve_id(&api).await?;
             let request = v1::SetAgentWeightRequest { agent, weight };
@@ -245,39 +228,14 @@ async fn set_admin_state(
         agent,
         admin_state: state.into(),
         force,
+        ..Default::default()
     };
     let changed = with_deadline(api.agents().set_admin_state(request)).await?;
     let message = match state {
-        v1::AdminState::Draining => {
-            "is draining. It gets no new sessions, and its database sessions are closed once they are quiet."
-        }
         v1::AdminState::Disabled => "is disabled. No new sessions are routed to it.",
-        v1::AdminState::Enabled | v1::AdminState::Unspecified => "is enabled.",
+        _ => "is enabled.",
     };
     format.show_result(&changed, format_args!("Agent {} {message}", selector.agent))
-}
-
-async fn drain_and_wait(
-    api: &AdminClient,
-    selector: &AgentSelector,
-    force: bool,
-    timeout: Option<Duration>,
-    format: OutputFormat,
-) -> anyhow::Result<()> {
-    let agent = selector.resolve_id(api).await?;
-    let admin_state = v1::AdminState::Draining.into();
-    let request = v1::SetAgentAdminStateRequest {
-        agent: agent.clone(),
-        admin_state,
-        force,
-    };
-    let changed = with_deadline(api.agents().set_admin_state(request)).await?;
-    wait_drained::until_drained(api, &agent, &selector.agent, timeout).await?;
-    let message = format_args!(
-        "Agent {} is drained and has no open sessions.",
-        selector.agent
-    );
-    format.show_result(&changed, message)
 }
 
 async fn revoke(

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use strum::VariantArray;
+use warren_core::limits::retirement::RetirementStage;
 use warren_tunnel::{
     frame::{
         CloseReason, Frame, FrameType, Hello, MAX_CALLER_ADDRESS_LEN, MAX_CALLER_NAME_LEN,
@@ -192,6 +193,7 @@ fn one_of_each() -> Vec<Frame> {
         Frame::BulkAck { received: 10 },
         Frame::Retire {
             session: 1,
+            stage: RetirementStage::Quiet,
             detail: detail(),
         },
         Frame::Handover,

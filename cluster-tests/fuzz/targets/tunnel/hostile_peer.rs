@@ -8,6 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use strum::VariantArray;
+use warren_core::limits::retirement::RetirementStage;
 use warren_tunnel::{
     frame::{
         CloseReason, Frame, FrameDecoder, FrameType, OpenRequest, OpenResult, ResetReason,
@@ -279,7 +280,11 @@ impl Simulation {
             FrameType::BulkAck => Frame::BulkAck {
                 received: script.byte().into(),
             },
-            FrameType::Retire => Frame::Retire { session, detail },
+            FrameType::Retire => Frame::Retire {
+                session,
+                stage: RetirementStage::from_repr(script.byte() % 4).unwrap_or_default(),
+                detail,
+            },
             FrameType::Handover => Frame::Handover,
             FrameType::ResumeDone => Frame::ResumeDone {
                 connection_seq: script.pick(&[1, 2, 3, 4, u64::MAX]),

@@ -209,6 +209,7 @@ fn proposals() -> Vec<Proposal> {
                 admin_state: MemberAdminState::Draining,
                 weight: 50,
                 tier: 0,
+                drain: None,
             },
         )),
         install(Setting::Secret(name(), Some(secret.into()))),

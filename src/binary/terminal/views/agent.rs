@@ -68,6 +68,15 @@ impl View for v1::Agent {
         render_metadata(page, &self.display_name, &self.external_id, &self.labels);
         page.field("group", &self.group);
         page.field("status", self.status().label());
+        if let Some(drain) = self.drain {
+            page.field("closes quiet sessions", long_time(drain.close_quiet_time));
+            let end = if drain.reset_busy {
+                "resets all sessions"
+            } else {
+                "drain ends"
+            };
+            page.field(end, long_time(drain.end_time));
+        }
         page.field("routing labels", self.routing_labels.join(", "));
         page.field("tunnels", describe_tunnels(self.tunnels, &self.conditions));
         page.field("sessions", self.sessions);

@@ -56,6 +56,7 @@ impl View for v1::Session {
             );
         }
         page.field("outcome", describe_outcome(self));
+        page.field("activity", &self.activity);
         page.field("detail", &self.message);
         page.field("fix", &self.advice);
         page.field("trace ID", &self.trace_id);
@@ -79,6 +80,7 @@ fn describe_resource(session: &v1::Session) -> String {
 
 fn describe_outcome(session: &v1::Session) -> String {
     match session.http_status {
+        0 if session.activity == "streaming" => format!("{} (streaming)", session.outcome),
         0 => session.outcome.clone(),
         status => format!("{} (HTTP {status})", session.outcome),
     }

@@ -10,9 +10,11 @@ use std::{
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
+use warren_core::limits::retirement::DrainPeriod;
 
 use super::{
-    PeerDrain, SessionError, TunnelClosed, TunnelHandle, TunnelStatus, resume_timeout,
+    PeerDrain, ProcessDrain, RetirementRequest, SessionError, TunnelClosed, TunnelHandle,
+    TunnelStatus, resume_timeout,
     session_slot::{OpenState, SessionSink, SessionSlot},
 };
 use crate::{
@@ -71,7 +73,7 @@ pub(super) struct BundleState {
     pub(super) bulk_counts: Option<watch::Sender<BulkCounts>>,
     /// The drain with the earliest deadline that either side has announced. A process drains as a
     /// whole.
-    pub(super) drain: watch::Sender<Option<PeerDrain>>,
+    pub(super) drain: watch::Sender<Option<ProcessDrain>>,
     pub(super) fast_link: FastLinkDetector,
 }
 
@@ -272,10 +274,15 @@ impl BundleState {
     /// Records that either side drains until `deadline`, unless an earlier deadline is known.
     pub(super) fn record_drain(&self, deadline: Instant, detail: &str) {
         self.drain.send_if_modified(|known| {
-            let is_earlier = known.as_ref().is_none_or(|known| deadline < known.deadline);
+            let is_earlier = known
+                .as_ref()
+                .is_none_or(|known| deadline < known.period.deadline);
             if is_earlier {
-                *known = Some(PeerDrain {
-                    deadline,
+                let started = known
+                    .as_ref()
+                    .map_or_else(now, |known| known.period.started);
+                *known = Some(ProcessDrain {
+                    period: DrainPeriod { started, deadline },
                     detail: detail.to_owned(),
                 });
             }
@@ -461,12 +468,15 @@ impl BundleState {
                     slot.complete_open(OpenState::Reset, wakers);
                 }
             }
-            TunnelEvent::RetirementRequested { session, detail } => {
-                wakers.extend(
-                    self.slots
-                        .get_mut(&session)
-                        .and_then(|slot| slot.retire_for_peer(detail)),
-                );
+            TunnelEvent::RetirementRequested {
+                session,
+                stage,
+                detail,
+            } => {
+                if let Some(slot) = self.slots.get_mut(&session) {
+                    let at = now();
+                    wakers.extend(slot.retire(RetirementRequest { at, stage, detail }));
+                }
             }
             TunnelEvent::Resumed { .. } => metrics::record_resume(),
             // Handled by `handle_tunnel_event`.

@@ -9,10 +9,11 @@ use std::{
 };
 
 use tokio::sync::watch;
-use warren_core::net::tcp_stats::TunnelTcpStats;
+use warren_core::{limits::retirement::RetirementStage, net::tcp_stats::TunnelTcpStats};
 
 use super::{
-    IncomingSession, OpenError, PendingOpen, SessionError, SessionStream, TunnelSignals,
+    IncomingSession, OpenError, PendingOpen, RetirementRequest, SessionError, SessionStream,
+    TunnelSignals,
     bundle_state::{SharedBundle, now},
     session_slot::SessionSlot,
     stream::CompressedSession,
@@ -217,6 +218,19 @@ impl TunnelHandle {
         wakers.into_iter().for_each(std::task::Waker::wake);
     }
 
+    /// Resets the sessions on this tunnel that connect a caller to a target, and returns their number.
+    pub fn reset_resource_sessions(&self, reason: ResetReason, detail: &str) -> usize {
+        let state = self.shared.state.lock();
+        let tunnel = state.bundle.tunnel(self.signals.key);
+        let sessions = tunnel.map(Tunnel::resource_session_ids).unwrap_or_default();
+        drop(state);
+
+        for session in &sessions {
+            self.reset(*session, reason, detail);
+        }
+        sessions.len()
+    }
+
     /// Requests that a session be retired after `delay`; see
     /// [`RetirementHandle`](super::RetirementHandle). Returns `false` if the session has ended.
     pub fn retire(&self, session: u64, delay: Duration, detail: &str) -> bool {
@@ -224,7 +238,11 @@ impl TunnelHandle {
         let Some(slot) = state.slots.get_mut(&session) else {
             return false;
         };
-        let watcher = slot.retire_at(now() + delay, detail.to_owned());
+        let watcher = slot.retire(RetirementRequest {
+            at: now() + delay,
+            stage: RetirementStage::Streams,
+            detail: detail.to_owned(),
+        });
         drop(state);
         if let Some(watcher) = watcher {
             watcher.wake();

@@ -10,8 +10,9 @@ use std::{
 };
 
 use tokio::sync::oneshot;
+use warren_core::limits::retirement::RetirementStage;
 
-use super::{FirstRead, SessionError, bundle_state::now};
+use super::{FirstRead, SessionError};
 use crate::frame::OpenResult;
 
 /// Live byte counts of a session.
@@ -76,11 +77,11 @@ pub(super) struct SessionSlot {
 }
 
 /// When and why a session should be closed between transactions.
-#[derive(Debug, Clone)]
-pub(super) struct RetirementRequest {
-    pub(super) at: Instant,
-    pub(super) detail: String,
-    pub(super) is_urgent: bool,
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RetirementRequest {
+    pub at: Instant,
+    pub stage: RetirementStage,
+    pub detail: String,
 }
 
 /// The progress of the session's open.
@@ -104,24 +105,17 @@ impl SessionSlot {
         wakers.extend(self.reset_watcher.take());
     }
 
-    /// Stores a request to retire the session, unless it has one. Returns the task to wake.
-    pub(super) fn retire_at(&mut self, at: Instant, detail: String) -> Option<Waker> {
-        self.retirement.get_or_insert_with(|| {
-            Box::new(RetirementRequest {
-                at,
-                detail,
-                is_urgent: false,
-            })
-        });
-        self.retirement_watcher.take()
-    }
-
-    /// Like [`Self::retire_at`], for a `retire` frame.
-    pub(super) fn retire_for_peer(&mut self, detail: String) -> Option<Waker> {
-        if let Some(earlier) = &mut self.retirement {
-            earlier.is_urgent = true;
+    /// Stores a request to retire the session, unless it repeats the last one. Returns the task to
+    /// wake.
+    pub(super) fn retire(&mut self, request: RetirementRequest) -> Option<Waker> {
+        if let Some(last) = &self.retirement
+            && last.stage == request.stage
+        {
+            return None;
         }
-        self.retire_at(now(), detail)
+
+        self.retirement = Some(Box::new(request));
+        self.retirement_watcher.take()
     }
 
     pub(super) fn complete_open(&mut self, open_state: OpenState, wakers: &mut Vec<Waker>) {

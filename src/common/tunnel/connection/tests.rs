@@ -17,6 +17,7 @@ use tokio::{
     task::JoinHandle,
     time::{Instant, sleep, timeout},
 };
+use warren_core::limits::retirement::RetirementStage;
 
 use super::*;
 use crate::{
@@ -364,52 +365,42 @@ async fn drain_waits_for_a_parked_session_only_while_it_exists() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn distant_drain_retires_nothing_until_its_deadline_is_moved_up() {
+async fn both_ends_see_a_drain_whose_start_stays_when_its_deadline_is_moved_up() {
     let pair = tunnel_pair(64 * 1024);
     let (gateway_stream, agent_stream) = pair.open().await;
-    let handles = [
-        gateway_stream.retirement_handle(),
-        agent_stream.retirement_handle(),
-    ];
-    let waiting = handles.map(|handle| tokio::spawn(async move { handle.requested(1.0).await }));
-    assert!(
-        timeout(600 * SECOND, pair.agent.drain(3_600 * SECOND, "upgrade"))
-            .await
-            .is_err()
-    );
-    assert!(!waiting.iter().any(JoinHandle::is_finished));
-    assert!(
-        timeout(4 * SECOND, pair.agent.drain(30 * SECOND, "shutdown"))
-            .await
-            .is_err()
-    );
-    for task in waiting {
-        assert!(task.is_finished());
-        assert_eq!(task.await.unwrap(), "shutdown");
+    let distant = pair.agent.drain(3_600 * SECOND, "upgrade");
+    timeout(600 * SECOND, distant).await.unwrap_err();
+    let near = pair.agent.drain(30 * SECOND, "shutdown");
+    timeout(SECOND, near).await.unwrap_err();
+
+    for stream in [gateway_stream, agent_stream] {
+        let handle = stream.retirement_handle();
+        handle.changed(&RetirementSignals::default()).await;
+        let ProcessDrain { period, detail } = handle.signals().drain.unwrap();
+        assert_eq!(
+            (period.deadline - period.started).as_secs_f32().round(),
+            630.0
+        );
+        assert_eq!(detail, "shutdown");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn retire_frame_applies_to_one_session() {
+async fn retire_frame_applies_to_one_session_and_replaces_the_last() {
     let pair = tunnel_pair(64 * 1024);
     let (first, first_at_agent) = pair.open().await;
     let (second, _second_at_agent) = pair.open().await;
-    first_at_agent.retirement_handle().request_from_peer("why");
-    assert_eq!(
-        timeout(SECOND, first.retirement_handle().requested(0.0))
-            .await
-            .unwrap(),
-        "why"
-    );
-    assert!(
-        timeout(SECOND, second.retirement_handle().requested(0.0))
-            .await
-            .is_err()
-    );
     let handle = first.retirement_handle();
-    assert!(timeout(SECOND, handle.urgent()).await.is_err());
-    first_at_agent.retirement_handle().request_from_peer("why");
-    timeout(SECOND, handle.urgent()).await.unwrap();
+
+    for stage in [RetirementStage::Streams, RetirementStage::Keep] {
+        let seen = handle.signals();
+        first_at_agent
+            .retirement_handle()
+            .request_from_peer(stage, "why");
+        timeout(SECOND, handle.changed(&seen)).await.unwrap();
+        assert_eq!(handle.signals().request.unwrap().stage, stage);
+    }
+    assert_eq!(second.retirement_handle().signals().request, None);
 }
 
 #[tokio::test(start_paused = true)]

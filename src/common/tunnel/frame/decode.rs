@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
+use warren_core::limits::retirement::RetirementStage;
 
 use super::{
     CloseReason, Frame, FrameType, HEADER_LEN, MAX_CALLER_ADDRESS_LEN, MAX_DATA_LEN, MAX_NAME_LEN,
@@ -374,6 +375,8 @@ fn parse(head: &FrameHeader, payload: &[u8]) -> Result<Frame, DecodeError> {
         },
         FrameType::Retire => Frame::Retire {
             session,
+            // A stage of a later version must not close anything by mistake.
+            stage: RetirementStage::from_repr(f.u8("stage")?).unwrap_or_default(),
             detail: f.read_detail()?,
         },
         FrameType::Handover => Frame::Handover,

@@ -89,7 +89,10 @@ pub fn encode(frame: &Frame, out: &mut BytesMut) {
         }
         Frame::BulkDemand { connections } => out.put_u16(*connections),
         Frame::BulkAck { received } => out.put_u64(*received),
-        Frame::Retire { detail, .. } => put_detail(out, detail),
+        Frame::Retire { stage, detail, .. } => {
+            out.put_u8(*stage as u8);
+            put_detail(out, detail);
+        }
         Frame::Handover => {}
     }
     let length = (out.len() - start - HEADER_LEN) as u32;

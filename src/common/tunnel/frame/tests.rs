@@ -151,7 +151,11 @@ fn frame() -> impl Strategy<Value = Frame> {
         any::<u64>().prop_map(|connection_seq| Frame::ResumeDone { connection_seq }),
         any::<u16>().prop_map(|connections| Frame::BulkDemand { connections }),
         any::<u64>().prop_map(|received| Frame::BulkAck { received }),
-        (session(), detail()).prop_map(|(session, detail)| Frame::Retire { session, detail }),
+        (session(), 0..4_u8, detail()).prop_map(|(session, stage, detail)| Frame::Retire {
+            session,
+            stage: RetirementStage::from_repr(stage).unwrap(),
+            detail
+        }),
         Just(Frame::Handover),
     ]
 }
@@ -595,6 +599,7 @@ fn readme_frame_table_matches_encoder() {
         Frame::BulkAck { received: 0 },
         Frame::Retire {
             session,
+            stage: RetirementStage::Quiet,
             detail: String::new(),
         },
         Frame::Handover,

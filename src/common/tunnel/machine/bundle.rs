@@ -24,7 +24,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use warren_core::message_formatting::display_duration;
+use warren_core::{limits::retirement::RetirementStage, message_formatting::display_duration};
 
 use super::{
     Config, Liveness, OpenRejection, ProtocolError, RecvOutcome, SessionEntry, SessionIdHasher,
@@ -566,9 +566,9 @@ impl Bundle {
     }
 
     /// See [`Tunnel::request_retirement`]. Does nothing if the session is parked.
-    pub fn request_retirement(&mut self, id: u64, detail: &str) {
+    pub fn request_retirement(&mut self, id: u64, stage: RetirementStage, detail: &str) {
         if let SessionLocation::Attached(tunnel) = self.locate_session(id) {
-            tunnel.request_retirement(id, detail);
+            tunnel.request_retirement(id, stage, detail);
         }
     }
 

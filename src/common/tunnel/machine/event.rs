@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use warren_core::limits::retirement::RetirementStage;
+
 use crate::{
     frame::{CloseReason, DecodeError, Hello, OpenRequest, OpenResult, ResetReason, ResumePoint},
     session::SessionViolation,
@@ -35,8 +37,12 @@ pub enum TunnelEvent {
         detail: String,
         by_peer: bool,
     },
-    /// The peer has asked to close the session between two transactions.
-    RetirementRequested { session: u64, detail: String },
+    /// The peer has said when to close the session.
+    RetirementRequested {
+        session: u64,
+        stage: RetirementStage,
+        detail: String,
+    },
     /// The peer has been silent for [`Config::suspect_timeout`](super::Config::suspect_timeout).
     Suspect,
     /// A suspect peer has sent a frame.

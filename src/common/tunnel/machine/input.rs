@@ -135,10 +135,17 @@ impl Tunnel {
                 reason,
                 detail,
             } => self.receive_reset(session, reason, detail, now)?,
-            Frame::Retire { session, detail } => {
+            Frame::Retire {
+                session,
+                stage,
+                detail,
+            } => {
                 if self.sessions.contains_key(&session) {
-                    self.events
-                        .push_back(TunnelEvent::RetirementRequested { session, detail });
+                    self.events.push_back(TunnelEvent::RetirementRequested {
+                        session,
+                        stage,
+                        detail,
+                    });
                 }
             }
             Frame::Ping { nonce } => {
@@ -729,7 +736,7 @@ impl Tunnel {
         };
         // Set first, so that the resets below do not also emit `Drained`.
         drain.done = true;
-        let ids = self.session_ids(|entry| entry.kind == SessionKind::Resource);
+        let ids = self.resource_session_ids();
         for id in &ids {
             self.reset_session(*id, ResetReason::Draining, DRAIN_TIMEOUT_DETAIL);
         }

@@ -1,12 +1,14 @@
 //! The `Agents` service: inspects, configures, approves and revokes agents.
 
+use std::{ops::RangeInclusive, time::Duration};
+
 use tonic::{Code, Request, Response};
 use tracing::info;
 use warren_api::{
     convert::{self, string_or_empty},
     time,
     v1::{
-        Agent, AgentLog, ApproveAgentRequest, ApproveAgentResponse, ChangeResponse,
+        Agent, AgentDrain, AgentLog, ApproveAgentRequest, ApproveAgentResponse, ChangeResponse,
         ClearAgentCloneRequest, ClearAgentCloneResponse, GetAgentLogRequest, GetAgentRequest,
         ListAgentsRequest, ListAgentsResponse, RevokeAgentRequest, RevokeAgentResponse,
         SetAgentAdminStateRequest, SetAgentTierRequest, SetAgentWeightRequest, UpdateAgentRequest,
@@ -20,13 +22,15 @@ use warren_core::{
         state::{HealthState, MAX_TIER, MAX_WEIGHT, MemberAdminState},
     },
     id::{AgentId, Name},
+    limits::retirement::{DrainRequest, DrainSchedule},
     metadata::MetadataUpdate,
 };
 use warren_fleet::registry::RoutingTable;
 use warren_problem::{Problem, RpcResult};
 use warren_store::{
-    AgentRecord, ForgottenAgent, GroupRecord, Scope, Updated, audit_writer::group_entry,
-    clock::now_s,
+    AgentRecord, ForgottenAgent, GroupRecord, Scope, Updated,
+    audit_writer::group_entry,
+    clock::{now_ms, now_s},
 };
 use warren_tunnel::CloseReason;
 
@@ -42,6 +46,9 @@ mod log;
 
 use list::list_agents;
 use log::fetch_agent_log;
+
+const DRAIN_LENGTHS: RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_secs(7 * 86_400);
 
 impl Agents for AdminServices {
     async fn list(&self, request: Request<ListAgentsRequest>) -> RpcResult<ListAgentsResponse> {
@@ -160,6 +167,8 @@ async fn set_admin_state(
             "expected one of: enabled, draining, disabled",
         )
     })?;
+    let drain = parse_drain_request(&params, admin_state)?;
+
     let (agent, group) = find_unrevoked_agent(&api, &params.agent).await?;
     let is_guarded = admin_state != MemberAdminState::Enabled && !params.force;
     if is_guarded {
@@ -169,9 +178,40 @@ async fn set_admin_state(
         if is_guarded {
             check_not_last_member(&routing_table(&api, &group), config, agent.id)?;
         }
-        Ok(MemberSettings { admin_state, ..old })
+        Ok(MemberSettings {
+            admin_state,
+            drain: drain.map(|request| DrainSchedule::after_request(old.drain, request, now_ms())),
+            ..old
+        })
     })
     .await
+}
+
+/// Returns `None` unless the new state is a drain.
+fn parse_drain_request(
+    params: &SetAgentAdminStateRequest,
+    admin_state: MemberAdminState,
+) -> Result<Option<DrainRequest>, Problem> {
+    let length = params
+        .drain_timeout
+        .map(|it| Duration::from_micros(time::to_micros(Some(it))));
+    if length.is_some_and(|length| !DRAIN_LENGTHS.contains(&length)) {
+        let message = "must be between 1 second and 7 days";
+        return Err(Problem::invalid_field("drain_timeout", message));
+    }
+
+    if admin_state == MemberAdminState::Draining {
+        return Ok(Some(DrainRequest {
+            length,
+            closes_quiet: params.close_quiet,
+            resets_busy: params.reset_busy,
+        }));
+    }
+    if length.is_some() || params.close_quiet || params.reset_busy {
+        let message = "must be draining with drain_timeout, close_quiet or reset_busy";
+        return Err(Problem::invalid_field("admin_state", message));
+    }
+    Ok(None)
 }
 
 async fn set_weight(
@@ -461,7 +501,13 @@ fn agent_to_proto(api: &ScopedApi, overview: &GroupOverview, agent: &AgentRecord
         .flat_map(|member| &member.attributes.labels);
     let report = overview.report(agent.id);
     let address = api.context.registry.agent_address(agent.group, agent.id);
+    let drain = overview.table.config.member_settings(agent.id).drain;
     Agent {
+        drain: drain.map(|drain| AgentDrain {
+            close_quiet_time: time::from_millis(drain.close_quiet_ms),
+            end_time: time::from_millis(drain.end_ms),
+            reset_busy: drain.resets_busy,
+        }),
         remote_address: string_or_empty(address),
         platform: report
             .map(|report| report.self_report.platform.clone())

@@ -313,7 +313,13 @@ mod tests {
     #[test]
     fn fields_round_trip_with_proto_names() {
         let kind = input_descriptor("Agents/SetAdminState");
-        let input_json = json!({ "agent": "a1", "admin_state": "draining", "force": true });
+        let input_json = json!({
+            "agent": "a1",
+            "admin_state": "draining",
+            "force": true,
+            "close_quiet": true,
+            "reset_busy": false,
+        });
         let message = decode_request(&kind, fields(input_json.clone())).unwrap();
         assert_eq!(
             message
@@ -330,7 +336,13 @@ mod tests {
         .unwrap();
         assert_eq!(
             to_json(&long),
-            json!({ "agent": "", "admin_state": "draining", "force": false })
+            json!({
+                "agent": "",
+                "admin_state": "draining",
+                "force": false,
+                "close_quiet": false,
+                "reset_busy": false,
+            })
         );
         for invalid in [
             json!({ "agnet": "a1" }),

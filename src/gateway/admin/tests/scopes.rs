@@ -336,6 +336,7 @@ pub(super) fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
             agent,
             admin_state: AdminState::Draining.into(),
             force: true,
+            ..Default::default()
         }
         .encode_to_vec(),
         "Agents/SetWeight" => SetAgentWeightRequest { agent, weight: 7 }.encode_to_vec(),

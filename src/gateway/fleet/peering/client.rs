@@ -14,6 +14,7 @@ use warren_api::v1::{self, gateway_peer_client::GatewayPeerClient};
 use warren_tunnel::TunnelHandle;
 
 use super::{PeerGateway, control_service::ControlService};
+use crate::registry::retirement::StrandedResources;
 
 /// Timeout for a call that a peer answers from its memory or with one read of the store.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -46,6 +47,19 @@ impl PeerGateway {
         let mut client = self.client();
         let call = client.report_store_current(v1::ReportStoreCurrentRequest {});
         self.await_response(call).await;
+    }
+
+    pub(super) async fn report_drains(&self, stranded: StrandedResources) {
+        let mut request = v1::ReportDrainsRequest::default();
+        for (agent, resources) in stranded {
+            request.agents.push(v1::DrainingAgent {
+                agent_id: agent.to_string(),
+                stranded_resources: resources.iter().map(ToString::to_string).collect(),
+            });
+        }
+
+        let mut client = self.client();
+        self.await_response(client.report_drains(request)).await;
     }
 
     async fn get_readiness(&self) -> Option<v1::GetReadinessResponse> {

@@ -2,16 +2,19 @@
 //!
 //! Each of them listens on a loopback port. It is queried about its sessions like a peer gateway,
 //! and the tunnels on which those sessions resume are forwarded to it. It is never given a new
-//! session.
+//! session, and hears from no agent, so it is told what a drain may close.
 
 use std::convert::Infallible;
 
 use tokio::time::sleep;
 use tracing::debug;
-use warren_core::{id::GatewayId, message_formatting::error_chain};
-use warren_tunnel::{CloseReason, replica::GatewaySelector};
+use warren_core::{
+    id::GatewayId, limits::retirement::RECHECK_INTERVAL, message_formatting::error_chain,
+};
+use warren_tunnel::{Bundles, CloseReason, replica::GatewaySelector};
 
 use super::{PeerGateway, PeerGatewayDialer, PeerGateways, PeerLimits};
+use crate::registry::Registry;
 
 #[derive(Debug)]
 pub(super) struct Predecessor {
@@ -30,6 +33,7 @@ impl PeerGatewayDialer {
     /// Keeps a tunnel to the predecessor on the loopback `port`, until the future is dropped.
     pub async fn connect_predecessor(
         &self,
+        registry: &Registry,
         gateway: GatewayId,
         generation: u32,
         port: u16,
@@ -59,8 +63,11 @@ impl PeerGatewayDialer {
                     predecessors
                         .write()
                         .entry(generation)
-                        .and_modify(|known| known.peer = Some(peer));
-                    tunnel.closed().await;
+                        .and_modify(|known| known.peer = Some(peer.clone()));
+                    tokio::select! {
+                        _ = tunnel.closed() => {}
+                        never = report_drains(&peer, registry) => match never {},
+                    }
                 }
                 Err(error) => {
                     debug!(
@@ -72,6 +79,15 @@ impl PeerGatewayDialer {
             }
             sleep(self.timeouts().predecessor_retry_delay).await;
         }
+    }
+}
+
+async fn report_drains(predecessor: &PeerGateway, registry: &Registry) -> Infallible {
+    loop {
+        predecessor
+            .report_drains(registry.list_stranded_resources())
+            .await;
+        sleep(RECHECK_INTERVAL).await;
     }
 }
 

@@ -13,7 +13,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 use warren_api::v1;
-use warren_core::condition::ConditionKind;
+use warren_core::{condition::ConditionKind, limits::retirement::DrainPeriod};
 use warren_net::conditions::ProcessConditions;
 use warren_store::{Isolation, IsolationCause, Store, StoreEvidence, StoreState, clock};
 
@@ -26,7 +26,30 @@ pub const HAS_STORE_HEADER: HeaderName = HeaderName::from_static("warren-has-sto
 /// A view is fresh for this long after a read has begun.
 const MAX_VIEW_AGE: Duration = Duration::from_secs(2);
 
+/// Follows the drains of this gateway for isolation.
+#[derive(Debug)]
+pub struct IsolationDrains(watch::Receiver<StoreState>);
+
+impl IsolationDrains {
+    /// Returns the drain in progress, and its reason.
+    pub fn current(&mut self) -> Option<(DrainPeriod, &'static str)> {
+        let drain = self.0.borrow_and_update().drain()?;
+        Some((drain, ISOLATION_DETAIL))
+    }
+
+    /// Waits until a drain has begun or ended since the last call of [`Self::current`].
+    pub async fn changed(&mut self) {
+        if self.0.changed().await.is_err() {
+            std::future::pending().await
+        }
+    }
+}
+
 impl PeerGateways {
+    pub fn watch_isolation_drains(&self) -> IsolationDrains {
+        IsolationDrains(self.watch_store_state())
+    }
+
     /// Keeps the gateway's store state and its conditions up to date. Never returns.
     pub async fn follow_store_state(
         self,

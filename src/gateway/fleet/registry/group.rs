@@ -330,12 +330,13 @@ impl GroupEntry {
     pub(super) fn set_routing_inputs(&self, inputs: Arc<RoutingInputs>) {
         let mut state = self.state.lock();
         state.inputs = inputs;
+        let previous = state.table.clone();
         state.rebuild_table();
         let table = state.table.clone();
         if !Arc::ptr_eq(&self.policy().resources, &table.resources) {
             self.update_policy(|policy| policy.resources = table.resources.clone());
         }
-        self.announce_drain(&table);
+        self.announce_drains(&previous, &table);
         state
             .members
             .retain(|id, member| !member.tunnels.is_empty() || table.members.contains_key(id));

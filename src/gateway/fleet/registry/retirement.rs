@@ -4,26 +4,31 @@
 //! retires its own part of it.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
+    pin::pin,
     time::{Duration, Instant},
 };
 
-use tokio::time::sleep;
+use tokio::time::timeout;
+use tracing::info;
 use warren_balance::{Candidate, RoutingRequest, TunnelAvailability, count_excess_sessions};
 use warren_core::{
     config::{Policy, Protocol, Resource},
     group::state::MemberAdminState,
     id::{AgentId, GroupId, Name},
-    limits::retirement::delay_for_request,
+    limits::retirement::{DrainSchedule, delay_for_request},
 };
+pub use warren_store::clock::now_ms as store_time_ms;
+use warren_tunnel::ResetReason;
 
 use super::{
-    AgentUsage, CarriedSession, GroupEntry, Registry, RoutingTable, agent_usage::total_usage,
-    group::GroupEntryState,
+    AgentTunnel, AgentUsage, CarriedSession, GroupEntry, Registry, RoutingTable,
+    agent_usage::total_usage, group::GroupEntryState,
 };
 
-/// How often a session on a draining agent checks whether another agent has become available.
-const SUBSTITUTE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// For each agent that an operator is draining, the resources that no other healthy agent serves.
+pub(crate) type StrandedResources = BTreeMap<AgentId, BTreeSet<Name>>;
 
 /// Returns whether no agent of the group has more than its share of any resource that can be
 /// rebalanced.
@@ -93,53 +98,115 @@ pub fn rebalance(
     retired
 }
 
+impl Registry {
+    pub(crate) fn list_stranded_resources(&self) -> StrandedResources {
+        let groups = Vec::from_iter(self.inner.groups.read().values().cloned());
+
+        let mut stranded = StrandedResources::new();
+        for group in groups {
+            let table = group.state.lock().table.clone();
+            for (agent, member) in &table.members {
+                if member.drain.is_none() {
+                    continue;
+                }
+
+                let resources = table.resources.keys();
+                let resources = resources.filter(|name| group.is_stranded(self, name, *agent));
+                stranded.insert(*agent, resources.cloned().collect());
+            }
+        }
+        stranded
+    }
+
+    /// Records the result of [`Self::list_stranded_resources`] at this process's successor.
+    pub(crate) fn set_drains_at_successor(&self, stranded: StrandedResources) {
+        *self.inner.drains_at_successor.write() = stranded;
+    }
+}
+
 impl GroupEntry {
-    /// Waits until an operator drains `agent`, and another agent can serve `resource`. Without one,
-    /// the client could not reconnect. `jitter` is from 0 to 1.
-    pub async fn wait_until_drained_by_operator(
-        &self,
-        registry: &Registry,
-        agent: AgentId,
-        resource: &Name,
-        jitter: f64,
-    ) {
+    /// Returns the schedule of `agent`, if an operator is draining it.
+    pub fn operator_drain(&self, agent: AgentId) -> Option<DrainSchedule> {
+        self.state.lock().table.members.get(&agent)?.drain
+    }
+
+    /// Waits until [`Self::operator_drain`] differs from `seen`.
+    pub async fn operator_drain_changed(&self, agent: AgentId, seen: Option<DrainSchedule>) {
         loop {
             let announced = self.drain_announced.notified();
-            if !self.is_drained_by_operator(agent) {
-                announced.await;
-                continue;
-            }
-            sleep(delay_for_request(jitter)).await;
-            if self.is_drained_by_operator(agent)
-                && self.has_substitute(resource, registry.is_lingering())
-            {
+            if self.operator_drain(agent) != seen {
                 return;
             }
-            sleep(SUBSTITUTE_CHECK_INTERVAL).await;
+            announced.await;
         }
     }
 
-    /// Wakes the database sessions if the new `table` has an agent that an operator is draining.
-    pub(super) fn announce_drain(&self, table: &RoutingTable) {
-        let mut members = table.members.values();
-        if members.any(|member| member.admin_state == MemberAdminState::Draining) {
+    /// Returns whether a client of `resource` would have nowhere to go if the operator's drain of
+    /// `agent` closed its session.
+    pub fn is_stranded(&self, registry: &Registry, resource: &Name, agent: AgentId) -> bool {
+        if !registry.is_lingering() {
+            return !self.has_substitute(registry, resource, Some(agent));
+        }
+
+        // Until the successor has reported this drain, the other agents may all be down.
+        let drains = registry.inner.drains_at_successor.read();
+        drains
+            .get(&agent)
+            .is_none_or(|stranded| stranded.contains(resource))
+    }
+
+    /// Returns whether a client that reconnects to `resource` would find a healthy agent, other than
+    /// the `excluded` one.
+    pub fn has_substitute(
+        &self,
+        registry: &Registry,
+        resource: &Name,
+        excluded: Option<AgentId>,
+    ) -> bool {
+        let state = self.state.lock();
+        let agents: Vec<_> = if registry.is_lingering() {
+            // Only the successor knows which agents are healthy. A wrong guess costs a reconnect to
+            // the same agent, except in an operator's drain: see `is_stranded`.
+            enabled_agents(&state, resource)
+        } else {
+            let eligible = eligible_agents(&state, resource, Instant::now());
+            eligible.iter().map(|candidate| candidate.agent).collect()
+        };
+        agents.into_iter().any(|agent| Some(agent) != excluded)
+    }
+
+    /// Resets the sessions on `tunnel` at the end of each drain of its agent for which an operator has
+    /// asked for that.
+    pub(crate) async fn reset_at_end_of_drain(&self, tunnel: &AgentTunnel) -> Infallible {
+        loop {
+            let drain = self.operator_drain(tunnel.agent);
+            let mut changed = pin!(self.operator_drain_changed(tunnel.agent, drain));
+
+            if let Some(drain) = drain
+                && drain.resets_busy
+            {
+                let remaining = Duration::from_millis(drain.end_ms.saturating_sub(store_time_ms()));
+                if timeout(remaining, &mut changed).await.is_ok() {
+                    continue;
+                }
+
+                let detail = "session was still open at the end of the agent's drain";
+                let sessions = tunnel
+                    .handle
+                    .reset_resource_sessions(ResetReason::Draining, detail);
+                info!(agent = %tunnel.agent, sessions, "drain ended, resetting the remaining sessions");
+            }
+            changed.await;
+        }
+    }
+
+    /// Wakes the sessions if an operator has started, changed or canceled a drain.
+    pub(super) fn announce_drains(&self, old: &RoutingTable, new: &RoutingTable) {
+        let drain_in = |table: &RoutingTable, agent| table.members.get(agent)?.drain;
+        let mut agents = new.members.keys();
+        if agents.any(|agent| drain_in(old, agent) != drain_in(new, agent)) {
             self.drain_announced.notify_waiters();
         }
-    }
-
-    fn is_drained_by_operator(&self, agent: AgentId) -> bool {
-        let state = self.state.lock();
-        let member = state.table.members.get(&agent);
-        member.is_some_and(|member| member.admin_state == MemberAdminState::Draining)
-    }
-
-    fn has_substitute(&self, resource: &Name, is_lingering: bool) -> bool {
-        let state = self.state.lock();
-        if is_lingering {
-            // Only the successor knows which agents are healthy.
-            return has_enabled_agent(&state, resource);
-        }
-        !eligible_agents(&state, resource, Instant::now()).is_empty()
     }
 }
 
@@ -211,15 +278,17 @@ fn can_move(state: &GroupEntryState, session: &CarriedSession) -> bool {
     session.member.is_some() && known.is_some_and(|known| can_rebalance(&known.resource))
 }
 
-fn has_enabled_agent(state: &GroupEntryState, resource: &Name) -> bool {
+fn enabled_agents(state: &GroupEntryState, resource: &Name) -> Vec<AgentId> {
     let Some(known) = state.table.resources.get(resource) else {
-        return false;
+        return Vec::new();
+    };
+
+    let is_enabled = |agent: &AgentId| {
+        let member = state.table.members.get(agent);
+        member.is_some_and(|member| member.admin_state == MemberAdminState::Enabled)
     };
     let selected = state.table.selected_agents(resource, &known.resource);
-    let mut members = selected
-        .into_iter()
-        .filter_map(|agent| state.table.members.get(&agent));
-    members.any(|member| member.admin_state == MemberAdminState::Enabled)
+    selected.into_iter().filter(is_enabled).collect()
 }
 
 fn start_rebalancing(state: &mut GroupEntryState, now: Instant) {

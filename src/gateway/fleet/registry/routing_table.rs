@@ -20,6 +20,7 @@ use warren_core::{
         view::MembershipRole,
     },
     id::{AgentId, Name},
+    limits::retirement::DrainSchedule,
 };
 
 use super::RemoteAgent;
@@ -61,6 +62,7 @@ pub struct RoutedMember {
     pub name: String,
     pub peer_address: String,
     pub admin_state: MemberAdminState,
+    pub drain: Option<DrainSchedule>,
     pub weight: u16,
     pub tier: u8,
     pub health: HealthRecord,
@@ -218,6 +220,7 @@ impl RoutingTable {
         } = info.clone();
         let MemberSettings {
             admin_state,
+            drain,
             weight,
             tier,
         } = config.member_settings(id);
@@ -230,6 +233,7 @@ impl RoutingTable {
             name,
             peer_address,
             admin_state,
+            drain,
             weight,
             tier,
             health,

@@ -29,7 +29,9 @@ use hyper_util::{
     server::conn::auto,
 };
 use parking_lot::Mutex;
+use request_policy::find_request_policy;
 use rustls::ServerConfig;
+use s3::{reject_signature_for_other_port, verify_signature};
 use tokio::{
     net::TcpStream,
     time::{sleep, timeout},
@@ -42,8 +44,7 @@ use warren_access::{
 use warren_core::{
     config::Protocol,
     id::{AgentId, Tenant},
-    limits::preauth_admission::client_source_address,
-    limits::quota::Quota,
+    limits::{preauth_admission::client_source_address, quota::Quota},
 };
 use warren_fleet::{
     client::{
@@ -73,8 +74,6 @@ use warren_tunnel::RetirementHandle;
 use self::request_policy::RequestPolicy;
 use super::{CallerError, CallerServices};
 use crate::timeouts::HttpTimeouts;
-use request_policy::find_request_policy;
-use s3::{reject_signature_for_other_port, verify_signature};
 
 mod agent_error;
 mod agent_request;
@@ -460,7 +459,7 @@ impl HttpConnection {
         tokio::select! {
             () = self.services().draining.cancelled() => {}
             () = self.services().dispatcher.peers.isolated() => {}
-            Some(_) = OptionFuture::from(self.downstream.as_ref().map(|handle| handle.requested(0.0))) => {}
+            Some(()) = OptionFuture::from(self.downstream.as_ref().map(RetirementHandle::draining)) => {}
             Some(()) = OptionFuture::from(self.lease.as_ref().map(|lease| lease.credential.ended())) => {}
             () = self.wait_until_idle(self.frontend.timeouts.idle) => {}
         }

@@ -179,7 +179,7 @@ impl LoginServer {
         let mut sink = tokio::io::sink();
         tokio::select! {
             _ = timeout(LOGIN_TIMEOUT, tokio::io::copy(&mut client, &mut sink)) => {}
-            _ = downstream.requested(0.0) => drop(timeout(LOGIN_TIMEOUT, client.close_retired()).await),
+            () = downstream.draining() => drop(timeout(LOGIN_TIMEOUT, client.close_retired()).await),
         }
     }
 

@@ -227,7 +227,9 @@ impl Dispatcher {
         downstream: Option<RetirementHandle>,
     ) {
         let triggers = RetirementTriggers::new(self, &session.opened, &session.access, downstream);
-        session.retirement = Some(Retirement::spawn(tracker, triggers));
+        let retirement = Retirement::spawn(tracker, triggers, session.opened.session.resetter());
+        session.recorder.set_gate(retirement.gate.clone());
+        session.retirement = Some(retirement);
     }
 
     /// Records that `session` has ended with `error` before the result of its login arrived.

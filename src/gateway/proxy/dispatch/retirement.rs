@@ -1,23 +1,32 @@
 //! Collects the reasons to retire a database session, that is, to close it between two
-//! transactions.
+//! transactions. `warren_core::limits::retirement` decides when each applies.
 //!
 //! Only the gateway that the client has logged in to tracks its transactions. If that gateway has
 //! forwarded the session, the peer knows the agent, and passes its own reasons on over the tunnel.
 
-use std::{sync::Arc, time::Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use futures_util::future::OptionFuture;
-use tokio::time::sleep_until;
+use tokio::{sync::watch, time::sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 use warren_access::Access;
-use warren_core::{id::AgentId, limits::retirement::time_for_age};
-use warren_fleet::{
-    peering::{PeerGateways, store_isolation::ISOLATION_DETAIL},
-    registry::{GroupEntry, Registry},
+use warren_core::{
+    id::{AgentId, Name},
+    limits::retirement::{DrainSchedule, RetirementPlan, RetirementStage, time_for_age},
 };
-use warren_protocols::{activity::ActivityTracker, idle_gate::IdleGate};
+use warren_fleet::{
+    peering::store_isolation::IsolationDrains,
+    registry::{GroupEntry, Registry, policy::GroupPolicy, retirement::store_time_ms},
+};
+use warren_protocols::{
+    activity::ActivityTracker,
+    idle_gate::{GateOutcome, IdleGate},
+};
 use warren_records::SessionOutcome;
-use warren_tunnel::RetirementHandle;
+use warren_tunnel::{ResetReason, RetirementHandle, RetirementSignals, SessionResetter};
 
 use super::{Dispatcher, OpenedSession};
 
@@ -29,28 +38,57 @@ pub(super) struct Retirement {
     _task: AbortOnDropHandle<()>,
 }
 
-/// Everything that can call for retiring one session.
+/// Everything that can call for retiring one session, and what the last plan has seen of it.
 pub(super) struct RetirementTriggers {
     registry: Registry,
-    peers: PeerGateways,
     group: Arc<GroupEntry>,
-    access: Access,
+    resource: Name,
     /// `None` if the agent is at a peer gateway.
     agent: Option<AgentId>,
+    opened: Instant,
+    jitter: f64,
+
     /// The session toward the agent.
-    upstream: RetirementHandle,
+    upstream: TunnelTrigger,
     /// The session toward the caller, if that is on a tunnel.
-    downstream: Option<RetirementHandle>,
+    downstream: Option<TunnelTrigger>,
+    isolation: IsolationDrains,
+    operator_drain: Option<DrainSchedule>,
+    policy: watch::Receiver<Arc<GroupPolicy>>,
+    /// The resource's maximum age, and when the session reaches it.
+    max_age: Option<(Duration, Instant)>,
+}
+
+struct TunnelTrigger {
+    handle: RetirementHandle,
+    seen: RetirementSignals,
 }
 
 impl Retirement {
-    pub(super) fn spawn(tracker: Box<dyn ActivityTracker>, triggers: RetirementTriggers) -> Self {
+    /// `resetter` is that of the session toward the agent.
+    pub(super) fn spawn(
+        tracker: Box<dyn ActivityTracker>,
+        mut triggers: RetirementTriggers,
+        resetter: SessionResetter,
+    ) -> Self {
         let gate = IdleGate::new(tracker);
         let closing = gate.clone();
         let task = tokio::spawn(async move {
-            let reason = triggers.wait().await;
-            closing.retire(reason, triggers.wait_until_urgent()).await;
+            loop {
+                let plan = triggers.plan();
+                let outcome = tokio::select! {
+                    biased;
+                    outcome = closing.retire(plan.stage, &plan.reason) => outcome,
+                    () = triggers.changed(plan.next_check) => continue,
+                };
+
+                if outcome == GateOutcome::MustReset {
+                    resetter.reset(ResetReason::Draining, &plan.reason);
+                }
+                return;
+            }
         });
+
         Self {
             gate,
             _task: AbortOnDropHandle::new(task),
@@ -73,72 +111,139 @@ impl RetirementTriggers {
         access: &Access,
         downstream: Option<RetirementHandle>,
     ) -> Self {
+        let key = &access.request.key;
+        let group = dispatcher.registry.get_or_create_group(key.group);
+        let lease = opened.slot.lease.as_ref();
+
         Self {
             registry: dispatcher.registry.clone(),
-            peers: dispatcher.peers.clone(),
-            group: dispatcher
-                .registry
-                .get_or_create_group(access.request.key.group),
-            access: access.clone(),
-            agent: opened
-                .slot
-                .lease
-                .as_ref()
-                .and_then(|lease| Some(lease.tunnel.as_ref()?.agent)),
-            upstream: opened.session.retirement_handle(),
-            downstream,
+            policy: group.watch_policy(),
+            group,
+            resource: key.resource.clone(),
+            agent: lease.and_then(|lease| Some(lease.tunnel.as_ref()?.agent)),
+            opened: now(),
+            jitter: rand::random(),
+            upstream: TunnelTrigger::new(opened.session.retirement_handle()),
+            downstream: downstream.map(TunnelTrigger::new),
+            isolation: dispatcher.peers.watch_isolation_drains(),
+            operator_drain: None,
+            max_age: None,
         }
     }
 
-    /// Waits until the session should be retired, and returns the reason as a message.
-    pub(super) async fn wait(&self) -> String {
-        let jitter = rand::random();
-        let resource = &self.access.request.key.resource;
-        let downstream = self
-            .downstream
-            .as_ref()
-            .map(|handle| handle.requested(jitter));
-        let drained = self.agent.map(|agent| {
+    /// Reads every trigger, and returns what they call for now.
+    pub(super) fn plan(&mut self) -> RetirementPlan {
+        let isolation = self.isolation.current();
+        self.read_triggers();
+
+        let mut plan = RetirementPlan::new(now());
+        let jitter = self.jitter;
+        let has_substitute = |excluded| {
             self.group
-                .wait_until_drained_by_operator(&self.registry, agent, resource, jitter)
+                .has_substitute(&self.registry, &self.resource, excluded)
+        };
+        // A pool loses nothing if its connection is closed in vain, but a stream would be cut off.
+        let stage_if = |can_resume| match can_resume {
+            true => RetirementStage::Streams,
+            false => RetirementStage::Quiet,
+        };
+
+        // A gateway drains only once a peer can replace it. Another agent may lack this resource.
+        self.upstream.add_drain_to(&mut plan, jitter, || {
+            stage_if(self.agent.is_none() || has_substitute(None))
         });
-        tokio::select! {
-            reason = self.upstream.requested(jitter) => reason,
-            () = self.peers.isolated() => ISOLATION_DETAIL.to_owned(),
-            Some(reason) = OptionFuture::from(downstream) => reason,
-            Some(()) = OptionFuture::from(drained) => "agent is draining".to_owned(),
-            () = self.wait_for_max_age(jitter) => "session has reached its maximum age".to_owned(),
+        if let Some(downstream) = &self.downstream {
+            downstream.add_drain_to(&mut plan, jitter, || RetirementStage::Streams);
         }
-    }
-
-    /// Waits until a drain is about to reset the session. The other triggers have no deadline.
-    pub(super) async fn wait_until_urgent(&self) {
-        let downstream = self.downstream.as_ref().map(RetirementHandle::urgent);
-        tokio::select! {
-            () = self.upstream.urgent() => {}
-            Some(()) = OptionFuture::from(downstream) => {}
+        if let Some((drain, reason)) = isolation {
+            plan.add_process_drain(drain, jitter, reason, || RetirementStage::Streams);
         }
-    }
 
-    /// Follows changes to the resource's limit. The age counts from the call.
-    async fn wait_for_max_age(&self, jitter: f64) {
-        let opened = Instant::now();
-        let resource = &self.access.request.key.resource;
-        let mut policy = self.group.watch_policy();
-        loop {
-            let max_age = policy
-                .borrow_and_update()
-                .resources
-                .get(resource)
-                .and_then(|known| known.resource.max_session_age);
-            let due = max_age.map(|max_age| {
-                sleep_until(time_for_age(Instant::now(), opened, max_age, jitter).into())
+        // A peer has looked for another agent itself. A rebalance has not, and its request stands for
+        // as long as the session stays busy.
+        if let Some(request) = &self.upstream.seen.request {
+            plan.add(request.at, &request.detail, || match self.agent {
+                Some(agent) => stage_if(has_substitute(Some(agent))),
+                None => request.stage,
             });
-            tokio::select! {
-                Some(()) = OptionFuture::from(due) => return,
-                // This cannot fail, because the group holds the sender.
-                _ = policy.changed() => {}
-            }
+        }
+        if let (Some(drain), Some(agent)) = (self.operator_drain, self.agent) {
+            plan.add_operator_drain(drain, store_time_ms(), jitter, || {
+                !self
+                    .group
+                    .is_stranded(&self.registry, &self.resource, agent)
+            });
+        }
+        if let Some((_, due)) = self.max_age {
+            plan.add(due, "session has reached its maximum age", || {
+                stage_if(self.agent.is_some() && has_substitute(self.agent))
+            });
+        }
+        plan
+    }
+
+    /// Waits until a trigger has changed since the last plan, or until `next_check`.
+    pub(super) async fn changed(&mut self, next_check: Option<Instant>) {
+        let timer = next_check.map(|time| sleep_until(time.into()));
+        let downstream = self.downstream.as_ref().map(TunnelTrigger::changed);
+        let operator = self.agent.map(|agent| {
+            self.group
+                .operator_drain_changed(agent, self.operator_drain)
+        });
+
+        tokio::select! {
+            Some(()) = OptionFuture::from(timer) => {}
+            () = self.upstream.changed() => {}
+            Some(()) = OptionFuture::from(downstream) => {}
+            Some(()) = OptionFuture::from(operator) => {}
+            () = self.isolation.changed() => {}
+            // This cannot fail, because the group holds the sender.
+            _ = self.policy.changed() => {}
         }
     }
+
+    fn read_triggers(&mut self) {
+        for tunnel in self.downstream.iter_mut().chain([&mut self.upstream]) {
+            tunnel.seen = tunnel.handle.signals();
+        }
+        self.operator_drain = self
+            .agent
+            .and_then(|agent| self.group.operator_drain(agent));
+
+        let policy = self.policy.borrow_and_update().clone();
+        let known = policy.resources.get(&self.resource);
+        let limit = known.and_then(|known| known.resource.max_session_age);
+        // For a session that is already too old, the time counts from when the limit was set.
+        if limit != self.max_age.map(|(limit, _)| limit) {
+            self.max_age =
+                limit.map(|limit| (limit, time_for_age(now(), self.opened, limit, self.jitter)));
+        }
+    }
+}
+
+impl TunnelTrigger {
+    fn new(handle: RetirementHandle) -> Self {
+        let seen = RetirementSignals::default();
+        Self { handle, seen }
+    }
+
+    /// `drain_stage` applies in the second half of a drain.
+    fn add_drain_to(
+        &self,
+        plan: &mut RetirementPlan,
+        jitter: f64,
+        drain_stage: impl FnOnce() -> RetirementStage,
+    ) {
+        if let Some(drain) = &self.seen.drain {
+            plan.add_process_drain(drain.period, jitter, &drain.detail, drain_stage);
+        }
+    }
+
+    async fn changed(&self) {
+        self.handle.changed(&self.seen).await;
+    }
+}
+
+fn now() -> Instant {
+    tokio::time::Instant::now().into_std()
 }

@@ -3,12 +3,9 @@
 //! They are dispatched like local sessions, but are never forwarded again and never wait for an
 //! agent. The peer does the waiting, and asks again.
 
-use std::{
-    net::SocketAddr,
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::time::timeout;
 use tokio_util::task::{AbortOnDropHandle, task_tracker::TaskTrackerToken};
 use tracing::debug;
@@ -16,6 +13,7 @@ use warren_access::{Access, AccessRequest, Credential, EntryPoint, Principal};
 use warren_core::{
     config::Protocol,
     id::AgentId,
+    limits::retirement::{RECHECK_INTERVAL, RetirementStage},
     trace::{SpanId, TraceId},
 };
 use warren_records::{SessionFailure, SessionOutcome, SessionRecorder};
@@ -135,7 +133,7 @@ async fn serve_forwarded_session(
     match opened {
         Ok(opened) => {
             let origin = incoming.accept();
-            let retirement_reason = Arc::new(OnceLock::new());
+            let retirement_reason = Arc::new(Mutex::new(None));
             let _retiring = access
                 .request
                 .protocol
@@ -151,15 +149,7 @@ async fn serve_forwarded_session(
                 });
             let OpenedSession { session, slot } = opened;
             let (outcome, detail) = tokio::select! {
-                end = relay(origin, session) => match end {
-                    RelayOutcome::Finished => match retirement_reason.get() {
-                        Some(reason) => (SessionOutcome::Retired, reason.clone()),
-                        None => (SessionOutcome::Closed, String::new()),
-                    },
-                    RelayOutcome::FirstReset(reset) | RelayOutcome::SecondReset(reset) => {
-                        (SessionOutcome::Reset(reset.reason), reset.detail)
-                    }
-                },
+                end = relay(origin, session) => outcome_of_relay(end, retirement_reason.lock().take()),
                 denial = access.revoked() => (SessionOutcome::Reset(ResetReason::Revoked), denial.to_string()),
             };
             debug!(
@@ -186,16 +176,42 @@ fn reject_incoming(incoming: IncomingSession, recorder: SessionRecorder, error: 
     recorder.end(SessionOutcome::NotOpened(failure), detail);
 }
 
-/// Asks the gateway that has forwarded a session to retire it when that is due, and stores the
-/// reason in `sent`.
+/// `retirement_reason` is set if the first gateway has been asked to retire the session.
+fn outcome_of_relay(
+    end: RelayOutcome,
+    retirement_reason: Option<String>,
+) -> (SessionOutcome, String) {
+    match (end, retirement_reason) {
+        (RelayOutcome::Finished, Some(reason)) => (SessionOutcome::Retired, reason),
+        (RelayOutcome::Finished, None) => (SessionOutcome::Closed, String::new()),
+        // That is how it retires a replication stream.
+        (RelayOutcome::FirstReset(reset), Some(reason)) if reset.detail == reason => {
+            (SessionOutcome::Retired, reason)
+        }
+        (RelayOutcome::FirstReset(reset) | RelayOutcome::SecondReset(reset), _) => {
+            (SessionOutcome::Reset(reset.reason), reset.detail)
+        }
+    }
+}
+
+/// Tells the gateway that has forwarded a session when to retire it, and keeps the reason in `sent`.
 async fn request_retirement(
-    triggers: RetirementTriggers,
+    mut triggers: RetirementTriggers,
     origin: RetirementHandle,
-    sent: Arc<OnceLock<String>>,
+    sent: Arc<Mutex<Option<String>>>,
 ) {
-    let reason = triggers.wait().await;
-    let reason = sent.get_or_init(|| reason);
-    origin.request_from_peer(reason);
-    triggers.wait_until_urgent().await;
-    origin.request_from_peer(reason);
+    let mut plan = triggers.plan();
+    while plan.stage == RetirementStage::Keep {
+        triggers.changed(plan.next_check).await;
+        plan = triggers.plan();
+    }
+
+    // From now on, even a cancellation is repeated, because any one frame may be lost.
+    loop {
+        origin.request_from_peer(plan.stage, &plan.reason);
+        *sent.lock() = (plan.stage != RetirementStage::Keep).then_some(plan.reason);
+
+        let _ = timeout(RECHECK_INTERVAL, triggers.changed(plan.next_check)).await;
+        plan = triggers.plan();
+    }
 }

@@ -77,6 +77,14 @@ impl GatewayPeer for GatewayPeerService {
         Ok(Response::new(v1::ReportStoreCurrentResponse {}))
     }
 
+    async fn report_drains(
+        &self,
+        request: Request<v1::ReportDrainsRequest>,
+    ) -> Result<Response<v1::ReportDrainsResponse>, Status> {
+        self.responder.record_drains(request.into_inner());
+        Ok(Response::new(v1::ReportDrainsResponse {}))
+    }
+
     async fn find_cancel_target(
         &self,
         request: Request<v1::FindCancelTargetRequest>,

@@ -32,6 +32,7 @@ fn attempt(result: &'static str, after_ms: u64, number: Option<u64>) -> SessionA
 fn traced_session(outcome: SessionOutcome, attempts: Vec<SessionAttempt>) -> TracedSession {
     let opened = SystemTime::UNIX_EPOCH + Duration::from_secs(100);
     let record = SessionRecord {
+        activity: None,
         id: 3,
         group: GroupId::from_random(1),
         resource: "db".parse().unwrap(),

@@ -140,7 +140,7 @@ impl GatewayHandover {
         } = &*self.0;
         tokio::select! {
             result = count_predecessor_sessions(&components.dispatcher, link) => result,
-            never = Box::pin(dialer.connect_predecessor(components.record.id, generation, port)) => match never {},
+            never = Box::pin(dialer.connect_predecessor(&components.registry, components.record.id, generation, port)) => match never {},
         }
     }
 

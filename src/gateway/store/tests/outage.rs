@@ -310,6 +310,7 @@ async fn outage_file_grows_by_its_changes_and_survives_a_torn_write() {
     store.state().send_replace(StoreState::Isolated {
         cause: IsolationCause::Store,
         since: tokio::time::Instant::now(),
+        deadline: tokio::time::Instant::now(),
         recovered: None,
         is_drained: false,
     });

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::activity::{
-    Activity::{Busy, Idle},
+    Activity::{Busy, Idle, Job, Streaming, Untracked},
     testing::{Step, assert_steps},
 };
 
@@ -179,20 +179,49 @@ fn continuation_of_a_large_packet_is_not_parsed() {
 
 #[test]
 fn session_that_cannot_be_parsed_is_never_idle_again() {
-    let out_of_sequence = Step::Client(packets(1, &[QUERY]), Busy);
-    let binlog_dump = client(&[&[0x12]], Busy);
     for violation in [
-        out_of_sequence,
-        binlog_dump,
-        client(&[&[]], Busy),
-        server(&[&ok(AUTO)], Busy),
+        Step::Client(packets(1, &[QUERY]), Untracked),
+        client(&[&[COM_BINLOG_DUMP]], Untracked),
+        client(&[&[]], Untracked),
+        server(&[&ok(AUTO)], Untracked),
     ] {
-        assert_steps(logged_in, &[violation, query(), server(&[&ok(AUTO)], Busy)]);
+        let query = client(&[QUERY], Untracked);
+        assert_steps(
+            logged_in,
+            &[violation, query, server(&[&ok(AUTO)], Untracked)],
+        );
     }
     assert_eq!(
         MysqlTracker::new(capability::COMPRESS, &ok(AUTO)).activity(),
-        Busy
+        Untracked
     );
+}
+
+#[test]
+fn binlog_dump_streams_only_if_it_has_no_end() {
+    const EVENT: &[u8] = b"\0event";
+    let by_position = |flags, id| vec![COM_BINLOG_DUMP, 4, 0, 0, 0, flags, 0, id, 0, 0, 0];
+    let by_gtid = |flags, id| vec![COM_BINLOG_DUMP_GTID, flags, 0, id, 0, 0, 0];
+
+    for (request, response, expected) in [
+        (by_position(0, 7), EVENT, Streaming),
+        (by_gtid(4, 7), EVENT, Streaming),
+        (by_position(1, 7), EVENT, Job),
+        (by_gtid(1, 7), EVENT, Job),
+        (by_position(0, 0), EVENT, Job),
+        (by_position(0, 7), ERROR, Job),
+    ] {
+        assert_steps(
+            logged_in,
+            &[
+                client(&[&[COM_REGISTER_SLAVE, 7]], Job),
+                server(&[&ok(AUTO)], Job),
+                client(&[&request], Job),
+                server(&[response], expected),
+                client(&[b"\xefacknowledgment"], expected),
+            ],
+        );
+    }
 }
 
 #[test]

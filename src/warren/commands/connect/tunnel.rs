@@ -39,7 +39,7 @@ use warren_tunnel::{
     OpenResult, RELAYED_OPEN_TIMEOUT, ResetReason, SessionStream, TunnelHandle, TunnelRole,
     TunnelStatus,
     dial::{DialedStream, dial_with_headers},
-    replica::{GATEWAY_DOWN, GatewaySelector, resume_sessions},
+    replica::{GatewaySelector, reset_if_down, resume_sessions},
     splice::SpliceOutcome,
     websocket::WebSocketSide,
 };
@@ -465,13 +465,12 @@ impl ClientTunnelDialer {
     async fn run_tunnel_until_idle(&mut self, gateway: &Hello) {
         match Box::pin(self.dial(GatewaySelector::sender_of(gateway))).await {
             Ok(tunnel) => self.keep_until_idle(&tunnel).await,
-            Err(failure) if matches!(dial_error(&failure), Some(DialError::Rejected { reason, .. }) if reason == GATEWAY_DOWN) =>
-            {
-                self.bundles
-                    .reset_parked_for_peer(gateway.gateway_id, "the session's gateway is down");
-            }
             // Each session reports its own failure if it never resumes.
-            Err(_) => {}
+            Err(failure) => {
+                if let Some(error) = dial_error(&failure) {
+                    reset_if_down(&self.bundles, gateway, error);
+                }
+            }
         }
     }
 

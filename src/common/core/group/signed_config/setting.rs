@@ -1,6 +1,6 @@
 //! The things that operators set in a group. Each is edited and merged as a whole.
 
-use std::{fmt, sync::Arc};
+use std::{fmt, sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
@@ -9,6 +9,8 @@ use crate::{
     config::{GroupConfig, GroupDocument, ListenAddress, Resource},
     group::state::{DEFAULT_WEIGHT, MemberAdminState},
     id::{AgentId, Name},
+    limits::retirement::DrainSchedule,
+    message_formatting::display_duration,
     net::destination::{DestinationPattern, EgressRules},
 };
 
@@ -63,6 +65,9 @@ pub struct StoredSecret {
 #[serde(deny_unknown_fields)]
 pub struct MemberSettings {
     pub admin_state: MemberAdminState,
+    /// Set while the state is [`MemberAdminState::Draining`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drain: Option<DrainSchedule>,
     /// Share of new sessions, 1 ..= [`MAX_WEIGHT`](crate::group::state::MAX_WEIGHT).
     pub weight: u16,
     /// Sessions go to the first tier that has a usable member, starting with 0.
@@ -73,6 +78,7 @@ impl Default for MemberSettings {
     fn default() -> Self {
         Self {
             admin_state: MemberAdminState::Enabled,
+            drain: None,
             weight: DEFAULT_WEIGHT,
             tier: 0,
         }
@@ -167,6 +173,7 @@ impl Setting {
                     &old.admin_state.into_str(),
                     &new.admin_state.into_str(),
                 );
+                compare("drain", &describe_drain(old), &describe_drain(new));
                 compare("weight", &old.weight, &new.weight);
                 compare("tier", &old.tier, &new.tier);
             }
@@ -208,6 +215,22 @@ impl Setting {
         self.apply_to(&mut document);
         document.config
     }
+}
+
+fn describe_drain(settings: &MemberSettings) -> String {
+    let Some(drain) = settings.drain else {
+        return "none".to_owned();
+    };
+
+    let closing = Duration::from_millis(drain.end_ms.saturating_sub(drain.close_quiet_ms));
+    let end = match drain.resets_busy {
+        true => "resets the rest",
+        false => "resets nothing",
+    };
+    format!(
+        "closes quiet sessions in its last {}, and {end}",
+        display_duration(closing)
+    )
 }
 
 impl ResourceSetting {

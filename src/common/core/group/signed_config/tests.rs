@@ -193,6 +193,7 @@ fn conflict_fails_closed_after_any_number_of_edits() {
                 admin_state,
                 weight,
                 tier: 0,
+                drain: None,
             },
         )
     };

@@ -82,7 +82,7 @@ async function drainAgent(agent, refresh) {
   /** @param {boolean} force */
   const drain = async (force) => {
     await put(pathOf(agent, 'admin-state'), { admin_state: 'draining', force });
-    toast(t`${agent.name} accepts no new sessions. Its open sessions can finish.`);
+    toast(t`${agent.name} accepts no new sessions. Its open sessions can finish. In an hour, quiet database sessions are closed.`);
     await refresh();
   };
   await drain(false).catch((error) => {

@@ -9,9 +9,12 @@ use warren_api::{
 };
 use warren_balance::CandidateRecord;
 use warren_core::{
+    config::{Protocol, Resource},
     id::{AgentId, GatewayId, GroupId},
     trace::TraceId,
 };
+use warren_fleet::resource_key::ResourceKey;
+use warren_protocols::activity::Activity;
 use warren_records::{NO_GROUP, SessionRecord, advice_for_outcome};
 
 use crate::api::GatewayHandles;
@@ -29,7 +32,11 @@ impl GatewayHandles {
         } else {
             self.agent_names(record.group)
         };
+        let (resource_type, activity) = self.describe_open_session(&record).unwrap_or_default();
         let mut session = Session {
+            resource_type: resource_type.to_owned(),
+            activity: activity.to_owned(),
+            stranded: self.is_stranded(&record),
             compression_ratio: record.compression_ratio().unwrap_or_default(),
             group: group.map_or_else(|| record.group.to_string(), ToString::to_string),
             resource: record.resource.to_string(),
@@ -62,6 +69,40 @@ impl GatewayHandles {
             session.caller_address.clear();
         }
         self.identify_session(session, self.gateway)
+    }
+
+    /// Returns the resource's type and the session's activity, or `None` if either has ended.
+    fn describe_open_session(
+        &self,
+        record: &SessionRecord,
+    ) -> Option<(&'static str, &'static str)> {
+        if record.closed.is_some() {
+            return None;
+        }
+
+        let key = ResourceKey {
+            group: record.group,
+            resource: record.resource.clone(),
+        };
+        let resource_type = self.registry.with_resource(&key, Resource::resource_type)?;
+        let is_tracked = resource_type
+            .protocol()
+            .is_some_and(Protocol::tracks_transactions);
+        let activity = match record.activity {
+            Some(activity) => activity.into(),
+            None if is_tracked => "",
+            None => Activity::Untracked.into(),
+        };
+        Some((resource_type.as_str(), activity))
+    }
+
+    fn is_stranded(&self, record: &SessionRecord) -> bool {
+        let group = self.registry.get_group(record.group);
+        let (Some(group), Some(agent), None) = (group, record.member, &record.closed) else {
+            return false;
+        };
+        group.operator_drain(agent).is_some()
+            && group.is_stranded(&self.registry, &record.resource, agent)
     }
 
     /// Records that `gateway` has the session. If there are peers, appends `@GATEWAY` to an ID that

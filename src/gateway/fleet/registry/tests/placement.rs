@@ -38,6 +38,7 @@ fn any_agent() -> impl Strategy<Value = PlacedAgent> {
                     admin_state,
                     weight,
                     tier,
+                    drain: None,
                 },
                 is_target_down,
             },

@@ -1,14 +1,23 @@
-//! Tests of when an operator's drain retires sessions.
+//! Tests of what the registry knows about an operator's drain.
 
-use warren_core::group::{signed_config::MemberSettings, state::MemberAdminState};
+use warren_core::{
+    group::{signed_config::MemberSettings, state::MemberAdminState},
+    limits::retirement::{DrainRequest, DrainSchedule},
+};
 
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn operator_drain_retires_sessions_only_if_another_agent_can_take_them() {
+async fn drained_agent_is_no_substitute_and_enabling_it_wakes_its_sessions() {
     let registry = Registry::default();
+    let drain = Some(DrainSchedule::after_request(
+        None,
+        DrainRequest::default(),
+        0,
+    ));
     let settings = MemberSettings {
         admin_state: MemberAdminState::Draining,
+        drain,
         ..MemberSettings::default()
     };
     let group_seen_by = |member| {
@@ -16,18 +25,23 @@ async fn operator_drain_retires_sessions_only_if_another_agent_can_take_them() {
     };
     let first = connect_agent(&registry, 1, echo_handler).await;
     group_seen_by(1).report(&registry, &first.tunnel);
+
     let group = registry.get_or_create_group(test_group_id());
-    let db = name("db");
-    let drained = |agent| {
-        timeout(
-            TEST_TIMEOUT,
-            group.wait_until_drained_by_operator(&registry, test_agent_id(agent), &db, 0.5),
-        )
-    };
-    assert!(drained(1).await.is_err());
+    let has_substitute = |excluded| group.has_substitute(&registry, &name("db"), excluded);
+    assert_eq!(group.operator_drain(test_agent_id(1)), drain);
+    assert!(!has_substitute(None));
 
     let second = connect_agent(&registry, 2, echo_handler).await;
     group_seen_by(2).report(&registry, &second.tunnel);
-    assert!(drained(1).await.is_ok());
-    assert!(drained(2).await.is_err());
+    assert!(has_substitute(None));
+    assert!(!has_substitute(Some(test_agent_id(2))));
+
+    let enable = async {
+        let enabled = Setting::Agent(test_agent_id(1), MemberSettings::default());
+        let group = group_seen_by(1).with(vec![enabled]);
+        group.report(&registry, &first.tunnel);
+    };
+    let changed = group.operator_drain_changed(test_agent_id(1), drain);
+    let (woken, ()) = tokio::join!(biased; timeout(TEST_TIMEOUT, changed), enable);
+    woken.unwrap();
 }

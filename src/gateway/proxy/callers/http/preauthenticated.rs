@@ -9,10 +9,11 @@ use std::{sync::Arc, time::Duration};
 use bytes::{Bytes, BytesMut};
 use tokio::{
     io::{AsyncRead, AsyncReadExt},
-    time::timeout,
+    time::{sleep, timeout},
 };
 use tracing::debug;
 use warren_access::{Access, AccessRequest};
+use warren_core::limits::retirement::delay_for_request;
 use warren_net::tls::TlsStream;
 use warren_protocols::{frontend::TLS_HANDSHAKE, stream::ProxyStream};
 use warren_tunnel::{IncomingSession, RetirementHandle, accept_websocket::PendingUpgrade};
@@ -59,11 +60,16 @@ impl HttpFrontend {
     ) {
         let mut session = incoming.accept();
         let handle = session.retirement_handle();
+        let drained = async {
+            handle.draining().await;
+            // A request may be on its way.
+            sleep(delay_for_request(1.0)).await;
+        };
+
         let first_bytes = tokio::select! {
             biased;
             first_bytes = read_first_bytes(&mut session, Bytes::new(), self.timeouts.idle) => first_bytes,
-            // The latest time leaves room for a request that is on its way.
-            _ = handle.requested(1.0) => None,
+            () = drained => None,
         };
         let Some(first_bytes) = first_bytes else {
             return;
