@@ -25,6 +25,7 @@ mod tests;
 
 pub use codes::{CloseReason, OpenResult, ResetReason, ResumeResult, SessionKind};
 pub use decode::{DecodeError, FrameDecoder};
+pub(crate) use encode::encode_padding;
 pub use encode::{encode, encode_data_header};
 pub use hello::{Hello, VERSION};
 pub use open::{OpenRequest, RELAYED_OPEN_TIMEOUT};

@@ -32,6 +32,7 @@ use bytes::Bytes;
 use event::BundleEvent;
 use in_flight_limit::InFlightLimit;
 use liveness::Keepalive;
+use padding::Padding;
 use session_entry::{Lane, SessionEntry, SessionPhase};
 use transmit::SendQueues;
 use warren_core::limits::retirement::RetirementStage;
@@ -53,6 +54,7 @@ mod event;
 mod in_flight_limit;
 mod input;
 mod liveness;
+mod padding;
 mod queue_delay;
 mod session_entry;
 #[cfg(test)]
@@ -98,6 +100,7 @@ pub struct Tunnel {
     premature_resets: (Instant, u32),
     lanes: SendQueues,
     in_flight: InFlightLimit,
+    padding: Padding,
     frames_in: u64,
     events: VecDeque<TunnelEvent>,
     /// Whether sessions move to another tunnel when this one fails.
@@ -173,6 +176,7 @@ impl Tunnel {
             premature_resets: (now, 0),
             lanes: SendQueues::new(Frame::Hello(hello)),
             in_flight: InFlightLimit::default(),
+            padding: Padding::default(),
             frames_in: 0,
             events: VecDeque::new(),
             is_resumable: false,

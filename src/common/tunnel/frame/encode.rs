@@ -4,7 +4,8 @@ use bytes::{BufMut, BytesMut};
 
 use super::{
     Frame, FrameType, HEADER_LEN, MAX_CALLER_ADDRESS_LEN, MAX_CALLER_NAME_LEN, MAX_DETAIL_LEN,
-    MAX_NAME_LEN, MAX_PUBLIC_ID_LEN, OpenRequest, ResumePoint, extension_type_codes,
+    MAX_NAME_LEN, MAX_PUBLIC_ID_LEN, OpenRequest, ResumePoint, codes::SKIPPABLE,
+    extension_type_codes,
 };
 
 /// Appends one frame to `out`. Overlong text is truncated at a character boundary, so encoding
@@ -104,6 +105,14 @@ pub fn encode(frame: &Frame, out: &mut BytesMut) {
 pub fn encode_data_header(session: u64, offset: u64, len: usize, out: &mut BytesMut) {
     put_header(out, FrameType::Data, session, len as u32 + 8);
     out.put_u64(offset);
+}
+
+/// Appends a frame with a payload of `len` zeros, which every version skips.
+pub(crate) fn encode_padding(len: usize, out: &mut BytesMut) {
+    out.put_u8(SKIPPABLE);
+    out.put_bytes(0, 3);
+    out.put_u32(len as u32);
+    out.put_bytes(0, 8 + len);
 }
 
 /// Truncates `text` to at most `max` bytes, at a character boundary.

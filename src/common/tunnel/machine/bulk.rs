@@ -38,6 +38,9 @@ pub(super) enum Offload {
     /// The first bulk connection is being opened, and a proxy may buffer megabytes that cannot be
     /// taken back. One session uses the tunnel meanwhile, and the others wait.
     AllExcept(u64),
+    /// The first bulk connection is still slower than the tunnel. Senders stay, and it takes a
+    /// growing part of their data. Behind a proxy, only the given session stays.
+    WarmingUp(Option<u64>),
     All,
 }
 
@@ -146,14 +149,20 @@ impl BulkSenders {
     }
 
     pub(super) fn has_connections(&self) -> bool {
-        self.offload == Offload::All
+        matches!(self.offload, Offload::WarmingUp(_) | Offload::All)
     }
 
     pub(super) fn route(&self, id: u64, entry: &SessionEntry) -> BulkRoute {
-        let stays = !self.is_path_wide
-            || self.offload == Offload::None
-            || self.offload == Offload::AllExcept(id);
-        if stays || !is_bulk_sender(entry) || entry.session.send.sendable_len() == 0 {
+        let stays = match self.offload {
+            Offload::None | Offload::WarmingUp(None) => true,
+            Offload::AllExcept(first) | Offload::WarmingUp(Some(first)) => first == id,
+            Offload::All => false,
+        };
+        if stays
+            || !self.is_path_wide
+            || !is_bulk_sender(entry)
+            || entry.session.send.sendable_len() == 0
+        {
             BulkRoute::Tunnel
         } else if entry.phase == SessionPhase::Open {
             BulkRoute::BulkConnection
@@ -174,6 +183,13 @@ impl BulkSenders {
             .retain(|id, sender| std::mem::take(&mut sender.is_active) || has_backlog(*id));
         self.is_loaded = !self.senders.is_empty();
     }
+}
+
+/// Whether a session has data that a bulk connection could carry now.
+pub(super) fn may_leave_tunnel(entry: &SessionEntry) -> bool {
+    is_bulk_sender(entry)
+        && entry.phase == SessionPhase::Open
+        && entry.session.send.sendable_len() > 0
 }
 
 fn is_bulk_sender(entry: &SessionEntry) -> bool {

@@ -21,6 +21,9 @@ const INITIAL_LIMIT: u64 = 8 * 1024;
 const WIDE_LIMIT: u64 = 96 * 1024;
 /// The lowest limit on a wide path, in bytes.
 const MIN_WIDE_LIMIT: u64 = 32 * 1024;
+/// While the sender has little to send, the limit fades to this many bytes, which is a session's
+/// first window. The path may have become slower meanwhile.
+const IDLE_LIMIT: u64 = 256 * 1024;
 /// The data in one packet, in bytes. It is the lowest limit on a thin path.
 const PACKET_LEN: u64 = 1_300;
 /// A thin path's limit is at most this multiple of what has been in flight, because a shaper passes a
@@ -94,6 +97,11 @@ impl InFlightLimit {
         self.is_wide
     }
 
+    /// Whether the path has turned out to be slower than a new tunnel assumes.
+    pub(super) fn is_path_slow(&self) -> bool {
+        self.limit < INITIAL_LIMIT
+    }
+
     /// Whether pongs have confirmed everything that was sent.
     pub(super) fn is_empty(&self) -> bool {
         self.sent == self.confirmed
@@ -150,7 +158,7 @@ impl InFlightLimit {
             // Without a queue, the sender may just have had little to send, so the old limit only
             // fades.
             let remembered = if rtt <= horizon {
-                self.limit - self.limit / 8
+                (self.limit - self.limit / 8).max(self.limit.min(IDLE_LIMIT))
             } else {
                 0
             };
@@ -216,11 +224,14 @@ mod tests {
     #[test]
     fn limit_follows_the_delivery_rate() {
         let mut limit = wide_path();
+        assert_eq!(exchange(&mut limit, 100_000, RTT), 400_000);
         assert_eq!(
             exchange(&mut limit, 100, RTT),
-            140_000,
+            350_000,
             "an idle sender's limit fades"
         );
+        let faded = (0..50).map(|_| exchange(&mut limit, 0, RTT)).last();
+        assert_eq!(faded, Some(IDLE_LIMIT));
         assert_eq!(
             exchange(&mut limit, 70_000, RTT * 8),
             35_000,

@@ -18,9 +18,9 @@ use bytes::{Bytes, BytesMut};
 use super::{
     BulkLink, BulkRoute, BundleEvent, CreditDue, DrainNotice, Lane, MAX_SPARSE_BYTES,
     PACKET_PAYLOAD_SIZE, SessionPhase, Tunnel, TunnelPhase,
-    bulk::{Offload, Segment},
+    bulk::{MIN_WAN_RTT, Offload, Segment, may_leave_tunnel},
 };
-use crate::frame::{Frame, OpenResult, encode, encode_data_header};
+use crate::frame::{Frame, OpenResult, SessionKind, encode, encode_data_header, encode_padding};
 
 const MAX_BATCH_FRAMES: usize = 64;
 /// Minimum number of bytes that a bulk session may send in its turn. Smaller turns would cost the
@@ -183,8 +183,27 @@ impl Tunnel {
             self.in_flight.record_sent(sent, now);
             self.ping_to_confirm_data();
         }
+
+        let len = self.lanes.scratch.len() + out[first..].iter().map(Bytes::len).sum::<usize>();
+        if let Some(missing) = self.padding.finish_batch(len, now)
+            && self.needs_padding()
+        {
+            encode_padding(missing, &mut self.lanes.scratch);
+        }
+
         self.lanes.move_encoded_to(out);
         out[first..].iter().map(Bytes::len).sum()
+    }
+
+    /// On a short path, ProbeRTT costs nothing. On a slow one, padding costs more.
+    fn needs_padding(&self) -> bool {
+        let Some(rtt) = self.keepalive.min_rtt() else {
+            return false;
+        };
+        self.is_ready()
+            && rtt >= MIN_WAN_RTT
+            && self.bulk_senders.path.tolerates_loss(rtt)
+            && !self.in_flight.is_path_slow()
     }
 
     /// Adds a session to the send queue `lane`, if it has something to send and is not queued
@@ -251,6 +270,12 @@ impl Tunnel {
             };
             self.lanes.encode_frame(&frame);
             match (frame, &mut self.drain) {
+                (Frame::Open { session, .. } | Frame::OpenAck { session, .. }, _) => {
+                    let entry = self.sessions.get(&session);
+                    if entry.is_some_and(|entry| entry.kind == SessionKind::Resource) {
+                        self.padding.record_caller_traffic();
+                    }
+                }
                 (Frame::Close { .. }, _) => self.phase = TunnelPhase::Closed,
                 (Frame::Drain { .. }, Some(drain)) if drain.notice == DrainNotice::Queued => {
                     let next_nonce = self.keepalive.next_nonce();
@@ -401,6 +426,9 @@ impl Tunnel {
         }
         let count = entry.session.send.sendable_len().min(max).min(max_frame);
         if count > 0 {
+            if entry.kind == SessionKind::Resource {
+                self.padding.record_caller_traffic();
+            }
             self.lanes.frames += 1;
             encode_data_header(
                 id,
@@ -454,27 +482,39 @@ impl Tunnel {
         }
     }
 
-    /// Takes up to `max` bytes from the session whose turn it is on a bulk connection.
-    pub(super) fn next_segment(&mut self, max: usize) -> Option<Segment> {
-        while let Some(session) = self.bulk_senders.waiting.pop_front() {
-            let Some(entry) = self.sessions.get_mut(&session) else {
-                continue;
-            };
-            entry.lane = Lane::None;
-            let mut chunks = Vec::new();
-            let (offset, len) = entry.session.send.next_data(max, &mut chunks);
-            self.schedule_send(session, Lane::Bulk);
-            self.wake_writer(session);
-            if len > 0 {
-                return Some(Segment {
-                    session,
-                    offset,
-                    len,
-                    chunks,
-                });
-            }
+    /// Returns the session whose turn it is on a bulk connection. With `may_share`, that can be one
+    /// that also sends on this tunnel.
+    pub(super) fn next_bulk_sender(&self, may_share: bool) -> Option<u64> {
+        if let Some(session) = self.bulk_senders.waiting.front() {
+            return Some(*session);
         }
-        None
+        if !may_share || !self.bulk_senders.is_path_wide {
+            return None;
+        }
+
+        let mut staying = self.lanes.bulk.iter().copied();
+        staying.find(|id| self.sessions.get(id).is_some_and(may_leave_tunnel))
+    }
+
+    /// Takes up to `max` bytes from the result of [`Self::next_bulk_sender`].
+    pub(super) fn take_segment(&mut self, session: u64, max: usize) -> Option<Segment> {
+        let waiting = &mut self.bulk_senders.waiting;
+        let was_waiting = waiting.pop_front_if(|id| *id == session).is_some();
+        let entry = self.sessions.get_mut(&session)?;
+        if was_waiting {
+            entry.lane = Lane::None;
+        }
+
+        let mut chunks = Vec::new();
+        let (offset, len) = entry.session.send.next_data(max, &mut chunks);
+        self.schedule_send(session, Lane::Bulk);
+        self.wake_writer(session);
+        (len > 0).then_some(Segment {
+            session,
+            offset,
+            len,
+            chunks,
+        })
     }
 
     /// Sends a session's data again from `offset`, because a bulk connection may have lost it.

@@ -10,6 +10,9 @@ use crate::{frame::ResumePoint, memory_budget::Budget};
 /// At or above this RTT, windows grow in larger steps.
 const HIGH_RTT: Duration = Duration::from_millis(5);
 
+/// A window limits throughput if it is consumed in fewer round trips than this.
+const MAX_FILL_RTTS: u32 = 2;
+
 /// The window does not shrink below this many bytes while the budget is exhausted.
 const LOW_MEMORY_WINDOW: u32 = 64 * 1024;
 
@@ -42,6 +45,8 @@ pub(crate) struct RecvSide {
     /// The time and `consumed` offset at which the current throughput measurement began. If `None`,
     /// the next read starts one.
     measurement_start: Option<(Instant, u64)>,
+    /// The RTT at the last credit.
+    rtt: Option<Duration>,
     /// Set once the fin and all data before it have arrived.
     fin: Option<u64>,
     /// What has arrived beyond `received`.
@@ -201,6 +206,13 @@ impl RecvSide {
 
     pub(super) fn read(&mut self, max: usize, now: Instant) -> Option<Bytes> {
         let bytes = self.queue.pop(max)?;
+
+        // A measurement that has taken this long cannot grow the window. It must not hide a burst
+        // that follows a pause, such as a result on a pooled connection.
+        if let Some(rtt) = self.rtt {
+            self.measurement_start
+                .take_if(|(since, _)| now >= *since + rtt * MAX_FILL_RTTS);
+        }
         self.measurement_start.get_or_insert((now, self.consumed));
         self.consumed += bytes.len() as u64;
         Some(bytes)
@@ -342,6 +354,7 @@ impl RecvSide {
         max_window: u32,
         budget: &Budget,
     ) {
+        self.rtt = rtt;
         if budget.is_exhausted() {
             let before = self.window_growth();
             self.window = (self.window / 2).max(LOW_MEMORY_WINDOW.min(self.initial_window));
@@ -355,13 +368,20 @@ impl RecvSide {
         let Some((since, from)) = self.measurement_start else {
             return;
         };
-        if self.consumed - from < u64::from(self.window) {
+
+        // The last quarter of a window may get no credit of its own. Waiting for the data that
+        // follows it would cost a round trip.
+        let fraction = (self.consumed - from) as f64 / f64::from(self.window);
+        if fraction <= 0.75 {
             return;
         }
+
         // Start the next measurement with the next read, to exclude the wait for this credit.
         self.measurement_start = None;
-        let elapsed = now.saturating_duration_since(since);
-        let Some(rtt) = rtt.filter(|rtt| elapsed < *rtt * 2) else {
+        let elapsed = now
+            .saturating_duration_since(since)
+            .div_f64(fraction.min(1.0));
+        let Some(rtt) = rtt.filter(|rtt| elapsed < *rtt * MAX_FILL_RTTS) else {
             return;
         };
         for factor in [16, 8, 4, 2]

@@ -215,6 +215,31 @@ fn growth_factor_depends_on_window_drain_time() {
 }
 
 #[test]
+fn first_burst_grows_the_window_whatever_has_preceded_it() {
+    let rtt = Some(40 * MS);
+    for earlier_len in [0, 10] {
+        let mut session = SessionBuffers::new(0, 1000, Budget::new(1 << 20));
+        let mut now = Instant::now();
+        let mut receive = |len: usize, now: Instant| {
+            let offset = session.recv.received();
+            session
+                .handle_data(offset, Bytes::from(vec![0; len]))
+                .unwrap();
+            session.read(len, now);
+            session.next_credit(now, rtt, 1 << 20).1
+        };
+        if earlier_len > 0 {
+            receive(earlier_len, now);
+            now += 1_000 * MS;
+        }
+
+        // The remaining 100 bytes of the window are too few for a credit.
+        let windows = [0, 10, 20].map(|ms| receive(300, now + ms * MS));
+        assert_eq!(windows, [1000, 1000, 4000], "after {earlier_len} bytes");
+    }
+}
+
+#[test]
 fn window_growth_follows_memory_budget() {
     let budget = Budget::new(5000);
     let mut session = SessionBuffers::new(0, 1000, budget.clone());

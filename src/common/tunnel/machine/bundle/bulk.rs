@@ -6,6 +6,9 @@
 //! receiver reorders the data by offset. When a bulk connection ends, the data that it has not
 //! delivered is sent again.
 //!
+//! A new connection is in slow start, and the tunnel is not. Until it is warm, it gets only what it
+//! can deliver at once, and the tunnel carries the rest.
+//!
 //! Moving whole sessions instead would cost a round trip whenever one changed its behavior, and
 //! would strand data in the old socket. Bulk connections belong to the bundle, not to the gateway's
 //! registry, so routing, drains and resumption deal with tunnels alone.
@@ -68,7 +71,7 @@ pub(super) struct BulkPool {
     /// connections.
     delivered: Option<(Instant, u64)>,
     bytes_per_rtt: Option<u64>,
-    /// Set while this side sends on one connection with BBR.
+    /// Set while this side sends on bulk connections with BBR.
     queue_limit: Option<QueueLimit>,
     last_review: Instant,
     /// The tunnel that supplied the last segment.
@@ -98,6 +101,39 @@ impl BulkPool {
 
     pub(super) fn next_update(&self) -> Instant {
         self.last_review + UPDATE_INTERVAL
+    }
+
+    fn is_warming_up(&self) -> bool {
+        self.connections
+            .values()
+            .next()
+            .is_some_and(DeliveryWindow::is_cold)
+    }
+
+    /// Returns the length of the next segment that connection `key` may take.
+    fn room(&self, key: TunnelKey, is_supplement: bool) -> usize {
+        let window = &self.connections[&key];
+        let has_room = match &self.queue_limit {
+            // BBR keeps the socket's queue short by itself.
+            Some(limit) => self.bytes_in_flight() < limit.bytes(),
+            // The first connection must leave data for those that are still being opened.
+            None => self.demand <= 1 || window.has_room(),
+        };
+
+        if !has_room || window.is_full() {
+            0
+        } else if is_supplement && window.is_cold() {
+            window.segment_len().min(window.slow_start_room())
+        } else {
+            window.segment_len()
+        }
+    }
+
+    fn bytes_in_flight(&self) -> u64 {
+        self.connections
+            .values()
+            .map(DeliveryWindow::bytes_in_flight)
+            .sum()
     }
 }
 
@@ -145,6 +181,7 @@ impl Bundle {
         let Some(pool) = &mut self.bulk else {
             return Ok(());
         };
+        let was_warming_up = pool.is_warming_up();
         let Some(window) = pool.connections.get_mut(&key) else {
             return Ok(());
         };
@@ -169,6 +206,9 @@ impl Bundle {
         };
         if let Err(error) = &result {
             self.with_tunnel(key, now, |tunnel| tunnel.close_with_protocol_error(error));
+        }
+        if was_warming_up && self.bulk.as_ref().is_some_and(|pool| !pool.is_warming_up()) {
+            self.update_bulk(now);
         }
         result
     }
@@ -234,57 +274,74 @@ impl Bundle {
     pub(super) fn distribute_segments(&mut self, now: Option<Instant>) {
         let Some(pool) = &mut self.bulk else { return };
         pool.now = now.unwrap_or(pool.now);
-        let used = pool.demand.min(pool.connections.len()).max(1);
-        // Without BBR, the first connection must leave data for those that are still being opened.
-        let single_limit = (pool.demand <= 1).then(|| {
-            pool.queue_limit
-                .as_ref()
-                .map_or(u64::MAX, QueueLimit::bytes)
-        });
-        for (key, window) in pool.connections.iter_mut().take(used) {
-            loop {
-                let waiting = self.tunnels.iter().filter(|(_, tunnel)| {
-                    tunnel.carries_sessions() && !tunnel.bulk_senders.waiting.is_empty()
-                });
-                let next_source = waiting
-                    .map(|(key, _)| *key)
-                    .min_by_key(|key| (*key <= pool.last_source, *key));
-                let Some(source) = next_source else { return };
-                let Some(connection) = self.tunnels.get(key) else {
-                    break;
-                };
-                let is_writable = connection
-                    .bulk_link
-                    .as_ref()
-                    .is_some_and(|link| link.queued_len() < MAX_QUEUED_LEN);
-                if !is_writable || !window.has_room(single_limit) {
-                    break;
-                }
-                let max_frame = connection
-                    .peer()
-                    .map_or(0, |peer| peer.max_frame as usize)
-                    .min(MAX_DATA_LEN);
-                let len = window.segment_len().min(max_frame);
-                pool.last_source = source;
-                mark_modified(&mut self.modified, source);
-                let segment = self
-                    .tunnels
-                    .get_mut(&source)
-                    .and_then(|tunnel| tunnel.next_segment(len));
-                let link = self
-                    .tunnels
-                    .get_mut(key)
-                    .and_then(|connection| connection.bulk_link.as_mut());
-                if let Some((segment, link)) = segment.zip(link) {
-                    window.record_sent(segment.session, segment.offset, segment.len, pool.now);
-                    if let Some(limit) = &mut pool.queue_limit {
-                        limit.record_in_flight(window.bytes_in_flight());
-                    }
-                    link.push_segment(segment);
-                    mark_modified(&mut self.modified, *key);
-                }
-            }
+        let used = pool.demand.max(1);
+        let may_share = pool.is_warming_up();
+
+        for index in 0..used {
+            let Some(pool) = &self.bulk else { return };
+            let Some(key) = pool.connections.keys().nth(index).copied() else {
+                return;
+            };
+
+            // Without BBR, each connection serves senders that have no other.
+            let is_extra = index > 0 && pool.queue_limit.is_some();
+            while self.assign_segment(key, is_extra, may_share) {}
         }
+    }
+
+    /// Gives one segment to connection `key`. Returns `false` if it has no room, or nobody has data.
+    fn assign_segment(&mut self, key: TunnelKey, is_extra: bool, may_share: bool) -> bool {
+        let Some(pool) = &mut self.bulk else {
+            return false;
+        };
+        let carriers = self.tunnels.iter().filter(|(_, it)| it.carries_sessions());
+        let senders = carriers.filter_map(|(source, tunnel)| {
+            let is_shared = tunnel.bulk_senders.waiting.is_empty();
+            Some((*source, tunnel.next_bulk_sender(may_share)?, is_shared))
+        });
+        let next = senders.min_by_key(|(source, _, is_shared)| {
+            (*is_shared, *source <= pool.last_source, *source)
+        });
+        let Some((source, session, is_shared)) = next else {
+            return false;
+        };
+
+        let Some(connection) = self.tunnels.get(&key) else {
+            return false;
+        };
+        let link = connection.bulk_link.as_ref();
+        let max_frame = connection.peer().map_or(0, |peer| peer.max_frame as usize);
+        let len = pool
+            .room(key, is_extra || is_shared)
+            .min(max_frame)
+            .min(MAX_DATA_LEN);
+        if len == 0 || link.is_none_or(|link| link.queued_len() >= MAX_QUEUED_LEN) {
+            return false;
+        }
+
+        pool.last_source = source;
+        mark_modified(&mut self.modified, source);
+        let tunnel = self.tunnels.get_mut(&source);
+        let Some(segment) = tunnel.and_then(|tunnel| tunnel.take_segment(session, len)) else {
+            return true;
+        };
+
+        if let Some(window) = pool.connections.get_mut(&key) {
+            window.record_sent(segment.session, segment.offset, segment.len, pool.now);
+        }
+        let in_flight = pool.bytes_in_flight();
+        if let Some(limit) = &mut pool.queue_limit {
+            limit.record_in_flight(in_flight);
+        }
+        if let Some(link) = self
+            .tunnels
+            .get_mut(&key)
+            .and_then(|it| it.bulk_link.as_mut())
+        {
+            link.push_segment(segment);
+            mark_modified(&mut self.modified, key);
+        }
+        true
     }
 
     /// Adapts to a change in the connections or the load. Also due at [`BulkPool::next_update`].
@@ -315,7 +372,10 @@ impl Bundle {
             .min();
         let offload = if !pool.connections.is_empty() {
             pool.wait_deadline = None;
-            Offload::All
+            match pool.is_warming_up() {
+                true => Offload::WarmingUp(first_sender),
+                false => Offload::All,
+            }
         } else if let Some(first) = first_sender
             && now
                 < *pool

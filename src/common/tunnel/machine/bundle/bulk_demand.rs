@@ -7,6 +7,9 @@ const PEER_DEMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// TCP sends about this many bytes per round trip even under heavy loss. If a connection's share is
 /// smaller, the path is full, and more connections would only add timeouts.
 const MIN_BYTES_PER_RTT: u64 = 4 * 1024;
+/// One connection has at most its socket's send buffer in flight. Linux's default of 4 MiB holds
+/// somewhat more data than this many bytes.
+const MAX_BYTES_PER_RTT: u64 = 2 << 20;
 
 /// What this side is sending.
 #[derive(Debug, Clone, Copy)]
@@ -22,9 +25,16 @@ impl BulkLoad {
     /// With loss-based congestion control, each sender gets the connection that it would have
     /// without a tunnel. A few more make up for the time that it takes to open them.
     pub(super) fn connections(self) -> usize {
-        if self.senders == 0 || self.tolerates_loss {
-            return self.senders.min(1);
+        if self.senders == 0 {
+            return 0;
         }
+
+        // BBR fills the path with one connection, unless the send buffer is too small for it.
+        if self.tolerates_loss {
+            let full = self.bytes_per_rtt.unwrap_or(0) / MAX_BYTES_PER_RTT;
+            return usize::try_from(full + 1).unwrap_or(usize::MAX);
+        }
+
         let useful = self
             .bytes_per_rtt
             .map_or(u64::MAX, |bytes| 2 + bytes / MIN_BYTES_PER_RTT);
@@ -61,6 +71,8 @@ mod tests {
             (0, true, None, 0),
             (0, false, None, 0),
             (16, true, None, 1),
+            (1, true, Some(1_000_000), 1),
+            (1, true, Some(2_800_000), 2),
             (1, false, None, 2),
             (16, false, None, 19),
             (16, false, Some(400_000), 19),

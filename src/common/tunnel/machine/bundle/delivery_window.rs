@@ -19,6 +19,11 @@ const HORIZON_RTTS: u32 = 3;
 /// Data that is delivered without queueing raises the limit by this factor, since the path can
 /// carry more.
 const PROMPT_WEIGHT: u64 = 4;
+/// What TCP sends in its first round trip, less headers, in bytes (RFC 6928).
+const INITIAL_TCP_WINDOW: u64 = 13 * 1024;
+/// A connection is *cold* until it has carried data for this many round trips. Slow start has then
+/// reached about 1 MB.
+const WARM_UP_ROUNDS: u8 = 6;
 const MIN_SEGMENT_LEN: usize = PACKET_PAYLOAD_SIZE / 4;
 /// Bounds the memory that a peer can hold by not acknowledging.
 const MAX_SEGMENTS_IN_FLIGHT: usize = 8192;
@@ -31,6 +36,10 @@ pub(super) struct DeliveryWindow {
     /// The weighted number of bytes delivered in each recent interval, by the interval's start.
     recent: VecDeque<(Instant, u64)>,
     limit: u64,
+    /// The round trips in which data was delivered. The next ends when `delivered` exceeds
+    /// `round_start`.
+    rounds: u8,
+    round_start: u64,
     /// When data last crossed the connection in either direction.
     pub(super) last_used: Instant,
 }
@@ -54,14 +63,31 @@ impl DeliveryWindow {
             delivered: 0,
             recent,
             limit: MIN_LIMIT,
+            rounds: 0,
+            round_start: 0,
             last_used: now,
         }
     }
 
-    /// Whether the connection may take another segment. `other_limit`, in bytes, replaces its own.
-    pub(super) fn has_room(&self, other_limit: Option<u64>) -> bool {
-        self.in_flight.len() < MAX_SEGMENTS_IN_FLIGHT
-            && self.bytes_in_flight() < other_limit.unwrap_or(self.limit)
+    /// Whether the data in flight is less than the connection has been delivering.
+    pub(super) fn has_room(&self) -> bool {
+        self.bytes_in_flight() < self.limit
+    }
+
+    /// Whether the connection must take no more segments, whatever its limit.
+    pub(super) fn is_full(&self) -> bool {
+        self.in_flight.len() >= MAX_SEGMENTS_IN_FLIGHT
+    }
+
+    pub(super) fn is_cold(&self) -> bool {
+        self.rounds < WARM_UP_ROUNDS
+    }
+
+    /// The bytes that slow start can send at once. More would hold up the data that follows them on
+    /// another connection.
+    pub(super) fn slow_start_room(&self) -> usize {
+        let room = (INITIAL_TCP_WINDOW + self.delivered).saturating_sub(self.bytes_in_flight());
+        usize::try_from(room).unwrap_or(usize::MAX)
     }
 
     pub(super) fn bytes_in_flight(&self) -> u64 {
@@ -101,6 +127,11 @@ impl DeliveryWindow {
             });
         }
         let count = received - std::mem::replace(&mut self.delivered, received);
+        if received > self.round_start {
+            self.rounds = self.rounds.saturating_add(1);
+            self.round_start = self.sent;
+        }
+
         let is_prompt = self
             .in_flight
             .front()
@@ -157,7 +188,7 @@ mod tests {
         let start = Instant::now();
         let mut window = DeliveryWindow::new(start);
         window.record_sent(1, 0, 40_000, start);
-        assert!(!window.has_room(None) && window.has_room(Some(50_000)));
+        assert!(!window.has_room());
         assert_eq!(window.handle_ack(10_000, RTT, start + RTT), Ok(10_000));
         assert_eq!(
             window.limit,

@@ -1,4 +1,4 @@
-//! Limits the data in flight on a BBR connection while the path has a standing queue.
+//! Limits the data in flight on BBR connections while the path has a standing queue.
 //!
 //! One BBR flow keeps the queue short. Several flows, such as those of a site's agents, each
 //! overestimate their share and together fill the queue until it overflows: see Hock, Bless and

@@ -7,7 +7,8 @@ use bytes::Bytes;
 
 use super::pair::MachinePair;
 use crate::{
-    frame::{OpenRequest, OpenResult},
+    dial::congestion_control::SenderPath,
+    frame::{Frame, OpenRequest, OpenResult},
     machine::{Config, TunnelEvent},
 };
 
@@ -134,4 +135,59 @@ fn many_small_messages_do_not_starve_a_transfer() {
         pair.advance_time(Duration::from_millis(1));
     }
     assert_eq!(pair.agent.read(401, pair.now).len(), 200_000);
+}
+
+#[test]
+fn only_a_callers_first_bytes_with_bbr_are_padded_and_not_on_a_slow_link() {
+    for (bytes_per_second, uses_bbr, is_padded) in [
+        (10_000_000, true, true),
+        (10_000_000, false, false),
+        (4_000, true, false),
+    ] {
+        let mut pair = connect(bytes_per_second, 1);
+        let path = SenderPath {
+            uses_bbr,
+            tcp_rtt: None,
+        };
+        pair.agent.tunnel.set_sender_path(path);
+        if bytes_per_second < 100_000 {
+            pair.agent.send(1, Bytes::from_static(&DATA[..100_000]));
+        }
+        pair.advance_time(Duration::from_secs(60));
+
+        let batch_len = |pair: &mut MachinePair| {
+            pair.agent
+                .tunnel
+                .poll_transmit(pair.now, 1 << 16, &mut Vec::new())
+        };
+        pair.inject_to_agent(&Frame::Ping { nonce: 99 });
+        assert!(batch_len(&mut pair) < 100, "a pong");
+
+        pair.agent.send(1, Bytes::from_static(b"first"));
+        assert_eq!(
+            batch_len(&mut pair) >= 1_500,
+            is_padded,
+            "{bytes_per_second} B/s, BBR {uses_bbr}"
+        );
+
+        pair.agent.send(1, Bytes::from_static(b"second"));
+        assert!(batch_len(&mut pair) < 100);
+    }
+}
+
+#[test]
+fn peer_skips_padding() {
+    let mut pair = connect(10_000_000, 1);
+    let path = SenderPath {
+        uses_bbr: true,
+        tcp_rtt: None,
+    };
+    pair.agent.tunnel.set_sender_path(path);
+    pair.advance_time(Duration::from_secs(60));
+
+    for message in ["first", "second"] {
+        pair.agent.send(1, message);
+        pair.advance_time(Duration::from_secs(1));
+        assert_eq!(pair.gateway.read(1, pair.now), message.as_bytes());
+    }
 }

@@ -65,6 +65,16 @@ impl SimNetwork {
         }
     }
 
+    /// Sends on session `id` until the first bulk connection is warm.
+    fn warm_up(&mut self, side: usize, id: u64) {
+        const LEN: usize = 40_000;
+        for round in 0..10 {
+            assert_eq!(self.send(side, id, (round * LEN) as u64, LEN), LEN);
+            self.advance_time(200 * MS);
+            assert_eq!(self.read(1 - side, id).len(), LEN);
+        }
+    }
+
     fn counts(&self, side: usize) -> BulkCounts {
         self.hosts[side].bundle.bulk_counts()
     }
@@ -105,9 +115,10 @@ fn demand_depends_on_path_and_reaches_the_dialing_side() {
 #[test]
 fn small_messages_pass_a_stalled_transfer_and_idle_connections_close() {
     let mut net = network(LATENCY, 0);
-    net.establish(1..=2);
+    net.establish(1..=3);
     let bulk = net.dial_bulk(LATENCY);
     net.advance_time(100 * MS);
+    net.warm_up(AGENT, 3);
     net.links[bulk].pipes[AGENT].stall();
     let before = net.links[0].pipes[AGENT].arrived();
     net.send_all(AGENT, 1, 200_000);
@@ -135,6 +146,30 @@ fn small_messages_pass_a_stalled_transfer_and_idle_connections_close() {
         SIDES.map(|side| net.counts(side)),
         [BulkCounts::default(); 2]
     );
+}
+
+#[test]
+fn cold_connection_gets_only_what_slow_start_can_send() {
+    for side in SIDES {
+        let mut net = network(LATENCY, 0);
+        net.establish(1..=2);
+        let bulk = net.dial_bulk(LATENCY);
+        net.advance_time(100 * MS);
+        let bytes_on_bulk = |net: &mut SimNetwork, offset: u64| {
+            let before = net.links[bulk].pipes[side].arrived();
+            assert_eq!(net.send(side, 1, offset, 50_000), 50_000);
+            net.advance_time(LATENCY * 3 / 2);
+            assert_eq!(net.read(1 - side, 1).len(), 50_000);
+            net.links[bulk].pipes[side].arrived() - before
+        };
+
+        let cold = bytes_on_bulk(&mut net, 0);
+        assert!((10_000..14_000).contains(&cold), "{cold}");
+
+        net.advance_time(200 * MS);
+        net.warm_up(side, 2);
+        assert!(bytes_on_bulk(&mut net, 50_000) >= 50_000);
+    }
 }
 
 #[test]
