@@ -9,6 +9,7 @@
 
 use std::{
     collections::BTreeMap,
+    fmt::Write,
     time::{Duration, Instant, SystemTime},
 };
 
@@ -36,6 +37,8 @@ pub(super) struct EntryBudget {
     min_age: Duration,
     /// In bytes, by source.
     debts: BTreeMap<String, u64>,
+    /// The result of [`Self::select_debtor`]. It is reused, because each request needs it twice.
+    debtor: String,
     total_debt: u64,
     drained_at: Instant,
     /// The number of entries that were left out since the last gap entry, by source.
@@ -66,6 +69,7 @@ impl EntryBudget {
             bucket_bytes: capacity_bytes / 2,
             min_age,
             debts: BTreeMap::new(),
+            debtor: String::new(),
             total_debt: 0,
             drained_at: now,
             omitted: BTreeMap::new(),
@@ -92,8 +96,9 @@ impl EntryBudget {
 
     pub(super) fn has_room_for(&mut self, source: AuditSource<'_>, now: Instant) -> bool {
         self.drain(now);
+        self.select_debtor(source);
 
-        let debt = self.debts.get(&self.debtor(source)).copied().unwrap_or(0);
+        let debt = self.debts.get(&self.debtor).copied().unwrap_or(0);
         debt < self.free_bytes()
     }
 
@@ -104,7 +109,11 @@ impl EntryBudget {
     }
 
     pub(super) fn charge(&mut self, source: AuditSource<'_>, bytes: u64) {
-        *self.debts.entry(self.debtor(source)).or_default() += bytes;
+        self.select_debtor(source);
+        match self.debts.get_mut(&self.debtor) {
+            Some(debt) => *debt += bytes,
+            None => _ = self.debts.insert(self.debtor.clone(), bytes),
+        }
         self.total_debt += bytes;
     }
 
@@ -183,12 +192,17 @@ impl EntryBudget {
         self.bucket_bytes.saturating_sub(self.total_debt)
     }
 
-    fn debtor(&self, source: AuditSource<'_>) -> String {
-        let key = source_key(source);
-        if self.debts.len() >= MAX_DEBTORS && !self.debts.contains_key(&key) {
-            return OTHERS.to_owned();
+    fn select_debtor(&mut self, source: AuditSource<'_>) {
+        self.debtor.clear();
+        // Writing to a string cannot fail.
+        let _ = write!(self.debtor, "{source}");
+
+        if self.debtor.len() > MAX_SOURCE_BYTES {
+            self.debtor = source_key(source);
         }
-        key
+        if self.debts.len() >= MAX_DEBTORS && !self.debts.contains_key(&self.debtor) {
+            OTHERS.clone_into(&mut self.debtor);
+        }
     }
 }
 
