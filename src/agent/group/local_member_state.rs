@@ -277,6 +277,16 @@ impl LocalMember {
         RaftMembership::from_stored(&self.raft.metrics().borrow_watched().membership_config)
     }
 
+    /// Returns whether the membership has no other agent, not even a learner.
+    pub(crate) fn is_alone(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        metrics
+            .membership_config
+            .nodes()
+            .all(|(id, _)| *id == metrics.id)
+    }
+
     pub(crate) fn status(&self) -> RaftStatus {
         if self.stop.is_cancelled() {
             return RaftStatus::Stopped("shutting down".to_owned());

@@ -21,7 +21,7 @@ use openraft::{Config, SnapshotPolicy, async_runtime::WatchReceiver};
 use tokio::{
     sync::{Mutex, Semaphore, watch},
     task::JoinSet,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
 use warren_core::{
@@ -32,6 +32,7 @@ use warren_core::{
     limits::backoff::Backoff,
     message_formatting::error_chain,
 };
+use warren_net::tick::sleep_until_tick;
 
 use crate::{
     error::{BoxError, OpenLogError},
@@ -236,6 +237,7 @@ impl Supervisor {
         let member = running.member.clone();
         let mut metrics = member.raft.metrics();
         let mut applied = member.applied_state.clone();
+        let mut config = self.context.config.subscribe();
         let reason = loop {
             drop(metrics.borrow_and_update());
             applied.mark_unchanged();
@@ -248,28 +250,27 @@ impl Supervisor {
             if let Some(reason) = running.failure().or_else(|| self.needed_rewrite(&member)) {
                 break reason;
             }
-            let published = member.state();
-            let revision = published.revision;
+
+            let revision = member.state().revision;
+            let next_update = Instant::now() + self.timeouts.min_update_interval;
             self.publish_voters(&member);
             self.view.publish_running(&member);
+            switch_heartbeats(&member);
             compact_log(&member).await;
-            // An API request is waiting for the report of a new config.
-            let has_new_config = applied.wait_for(|applied| applied.state.revision != revision);
-            if timeout(self.timeouts.min_update_interval, has_new_config)
-                .await
-                .is_ok_and(|changed| changed.is_ok())
-            {
-                continue;
-            }
-            if !Arc::ptr_eq(&published, &member.state()) {
-                applied.mark_changed();
-            }
+
             tokio::select! {
                 () = self.shutdown.cancelled() => break StopReason::Shutdown,
                 // An error means that the Raft task has exited, which the next iteration detects.
                 _ = metrics.changed() => {}
                 _ = applied.changed() => {}
-                () = sleep(self.timeouts.refresh_interval) => {}
+                _ = config.changed() => continue,
+                () = sleep_until_tick(self.timeouts.refresh_interval) => continue,
+            }
+
+            // An API request is waiting for the report of a new config, so that is not delayed.
+            if Instant::now() < next_update {
+                let has_new_config = applied.wait_for(|applied| applied.state.revision != revision);
+                drop(timeout_at(next_update, has_new_config).await);
             }
         };
         match &reason {
@@ -537,6 +538,15 @@ impl RunningMember {
         if timeout(stop_timeout, self.writer.close()).await.is_err() {
             tracing::warn!("timed out closing the Raft log");
         }
+    }
+}
+
+/// Stops Raft's heartbeat timer while there is nobody to send heartbeats to.
+fn switch_heartbeats(member: &LocalMember) {
+    let config = member.raft.runtime_config();
+    let has_peers = !member.is_alone();
+    if config.is_heartbeat_enabled() != has_peers {
+        config.heartbeat(has_peers);
     }
 }
 

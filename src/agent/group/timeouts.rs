@@ -25,6 +25,8 @@ timeouts! {
         /// How long a member is cut off before it announces itself, and the delay between
         /// announcements. An election takes less.
         announce_interval = Duration::from_secs(2),
+        /// How often a member checks whether it is cut off.
+        cut_off_check_interval = Duration::from_millis(200),
         /// Timeout for announcing this member to all peers.
         announce = Duration::from_secs(20),
         /// How often a pending proposal checks who the leader is.
@@ -32,8 +34,9 @@ timeouts! {
         /// A follower gives the leader this much less time than it has itself, so that the leader's
         /// error arrives before the follower times out.
         response_margin = Duration::from_millis(20),
-        /// How often a member that has no reason to campaign checks again.
-        election_poll_interval = Duration::from_millis(100),
+        /// How often a member checks again whether it has a reason to campaign. The election timer
+        /// itself is exact.
+        election_poll_interval = Duration::from_millis(200),
         /// Keeps the election timer from spinning shortly before it expires.
         min_election_poll_interval = Duration::from_millis(5),
         /// Maximum delay between two election attempts. Long enough for disks that take a second to

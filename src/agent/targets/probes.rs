@@ -15,7 +15,7 @@ use std::{
 use tokio::{
     sync::{mpsc, watch},
     task::JoinSet,
-    time::{MissedTickBehavior, interval, sleep},
+    time::sleep,
 };
 use tokio_util::sync::CancellationToken;
 use warren_agent_config::ReloadableConfig;
@@ -36,7 +36,7 @@ use warren_core::{
     status::{target_health::CheckResult, target_usage::Occupancy},
 };
 use warren_group::Group;
-use warren_net::logins;
+use warren_net::{logins, tick::shared_interval};
 
 use crate::{
     BusyTargets, DialOutcome, TargetDialer,
@@ -161,8 +161,7 @@ impl HealthChecker {
             self.timeouts,
         ));
         reporting.spawn(resolve_unchecked_targets(self.prober.clone()));
-        let mut samples = interval(self.timeouts.session_sample_interval);
-        samples.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut samples = shared_interval(self.timeouts.session_sample_interval);
         let mut locks = self.prober.targets.locks.current.subscribe();
         let mut applied = None;
         let mut due = None;

@@ -35,7 +35,7 @@ timeouts! {
         report_batch_delay = Duration::from_secs(1),
         /// How often the open sessions are sampled. Shorter sessions may never be reported to the
         /// other agents.
-        session_sample_interval = Duration::from_millis(250),
+        session_sample_interval = Duration::from_millis(200),
         /// Timeout for one health report to the group.
         report = timeouts::PROPOSAL,
         /// How long a failed session marks a resource as suspect when its probes are disabled.

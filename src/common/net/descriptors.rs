@@ -11,10 +11,9 @@ use std::{
 };
 
 use socket2::{Domain, SockRef, Socket, Type};
-use tokio::time::sleep;
 use warren_core::condition::ConditionKind;
 
-use crate::conditions::ProcessConditions;
+use crate::{conditions::ProcessConditions, tick::sleep_until_tick};
 
 /// The reserve is a quarter of the limit, up to this many descriptors.
 const MAX_RESERVED: usize = 1_024;
@@ -64,7 +63,7 @@ pub async fn report_exhaustion(conditions: ProcessConditions, kind: ConditionKin
         let limit = open_file_limit().filter(|_| is_out || was_out);
         let detail = limit.map(|limit| format!("the open file limit is {limit}"));
         conditions.set(kind, detail.as_deref());
-        sleep(REPORT_INTERVAL).await;
+        sleep_until_tick(REPORT_INTERVAL).await;
     }
 }
 

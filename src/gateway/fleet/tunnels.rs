@@ -18,7 +18,7 @@ use axum::{
 };
 use identity_tracker::{IdentityAccess, IdentityTracker};
 use thiserror::Error;
-use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
+use tokio::time::{MissedTickBehavior, interval_at, timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{debug, info, warn};
 use warren_core::{
@@ -30,6 +30,7 @@ use warren_identity::{IdentityError, PeerIdentity};
 use warren_net::{
     handover::MAX_LINGER_TIME,
     keyed_limiter::{KeyedLimiter, Permit},
+    tick::next_tick,
 };
 use warren_store::{AgentRecord, Store, StoreError, clock::now_s};
 use warren_tunnel::{
@@ -58,6 +59,8 @@ mod link_tests;
 
 /// How many consecutive checks a tunnel without sessions skips, to save uplink traffic.
 const MAX_SKIPPED_ECHOES: u32 = 2;
+/// Echo checks start on the tick of the pings, so that they share their wakeups.
+const SHARED_TICK: Duration = Duration::from_millis(50);
 /// A tunnel is closed after this many consecutive failed echo checks, even if it still answers
 /// pings.
 const MAX_ECHO_FAILURES: u32 = 2;
@@ -454,8 +457,9 @@ impl AgentTunnels {
     /// sessions that it was opened to resume have ended.
     async fn monitor_tunnel(&self, tunnel: &AgentTunnel, identity: &PeerIdentity) -> TunnelClosed {
         let status = tunnel.handle.status();
-        let mut echoes = interval_at(Instant::now() + self.echo_interval, self.echo_interval);
-        echoes.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let first = next_tick(SHARED_TICK) + self.echo_interval;
+        let mut echoes = interval_at(first, self.echo_interval);
+        echoes.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let mut misses = 0;
         let mut skipped = 0;
         loop {
@@ -478,9 +482,10 @@ impl AgentTunnels {
                         warn!(agent = %identity.agent, tunnel = tunnel.id, misses, error = &error as &dyn Error, "tunnel echo check failed");
                     }
                 }
+                // Keeps the metrics current.
+                tunnel.handle.sample_tcp_stats();
             }
-            // Keeps the metrics current.
-            tunnel.handle.sample_tcp_stats();
+
             if misses >= MAX_ECHO_FAILURES {
                 tunnel
                     .handle

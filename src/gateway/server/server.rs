@@ -57,6 +57,7 @@ use warren_net::{
     handover::Generation,
     listener::Listener,
     preauth_pool::Pool,
+    tick,
 };
 use warren_ports::{
     Ingress, IngressContext, IngressError, bind,
@@ -685,6 +686,7 @@ impl GatewayComponents {
         // Tunnels between gateways have no bulk connections.
         let tunnel = warren_tunnel::Config {
             max_bulk_connections: warren_tunnel::MAX_BULK_CONNECTIONS,
+            ping_epoch: Some(tick::epoch().into_std()),
             ..tunnel
         };
         let callers_config = CallersConfig {

@@ -5,12 +5,13 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::Instant;
 use warren_core::{
     config::feature_level::FeatureLevel,
     group::state::{GroupCommand, GroupState, HealthChange, HealthState},
     id::AgentId,
 };
+use warren_net::tick::shared_interval;
 
 use crate::{
     local_member_state::LocalMember,
@@ -175,8 +176,7 @@ fn health_changes(
 
 /// Performs maintenance whenever this member is the leader, until the member stops.
 pub(crate) async fn run(member: Arc<LocalMember>) {
-    let mut tick = interval(member.timeouts.autopilot_interval);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut tick = shared_interval(member.timeouts.autopilot_interval);
     let mut caught_up = ConditionTimer::default();
     let mut dead = ConditionTimer::default();
     let mut health_committed_at = Instant::now();

@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Request};
 use warren_api::v1::{JoinRequest, join_response::Outcome};
 use warren_core::id::AgentId;
+use warren_net::tick::sleep_until_tick;
 
 use crate::{
     error::JoinError,
@@ -154,7 +155,7 @@ pub(crate) async fn announce_while_cut_off(member: Arc<LocalMember>) {
         }
         if member
             .stop
-            .run_until_cancelled(sleep(member.timeouts.join_retry_interval))
+            .run_until_cancelled(sleep_until_tick(member.timeouts.cut_off_check_interval))
             .await
             .is_none()
         {

@@ -20,8 +20,9 @@ use std::{
 
 use openraft::ServerState;
 use rand::Rng;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 use warren_core::id::AgentId;
+use warren_net::tick::next_tick;
 
 use crate::{
     local_member_state::{LocalMember, RaftStatus},
@@ -120,7 +121,11 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
         // A leader whose transfer has failed sends no heartbeats, and only openraft's own timer can
         // make it campaign again. That timer does nothing on any other leader.
         let has_lost_quorum = member.status() == RaftStatus::LeaderWithoutQuorum;
-        member.raft.runtime_config().elect(has_lost_quorum);
+        let config = member.raft.runtime_config();
+        // Setting a switch wakes Raft.
+        if config.is_elect_enabled() != has_lost_quorum {
+            config.elect(has_lost_quorum);
+        }
 
         let time_left = if is_leader {
             member.timeouts.election_poll_interval
@@ -137,10 +142,9 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
             last_attempt = Some(Instant::now());
             delay = ElectionDelay::random(member.timing, &mut rand::rng());
         }
-        let pause = sleep(time_left.clamp(
-            member.timeouts.min_election_poll_interval,
-            member.timeouts.election_poll_interval,
-        ));
+
+        let expiry = Instant::now() + time_left.max(member.timeouts.min_election_poll_interval);
+        let pause = sleep_until(expiry.min(next_tick(member.timeouts.election_poll_interval)));
         if member.stop.run_until_cancelled(pause).await.is_none() {
             return;
         }

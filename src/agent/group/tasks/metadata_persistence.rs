@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tokio::time::sleep;
+use warren_net::tick::sleep_until_tick;
 
 use crate::local_member_state::LocalMember;
 
@@ -28,7 +28,7 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
         }
         tokio::select! {
             Ok(()) = current.changed() => {}
-            () = sleep(member.timeouts.unsaved_trust_interval) => {}
+            () = sleep_until_tick(member.timeouts.unsaved_trust_interval) => {}
             () = member.stop.cancelled() => return,
         }
     }

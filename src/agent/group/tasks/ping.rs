@@ -3,11 +3,13 @@
 use std::{collections::BTreeSet, error::Error, io, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use openraft::async_runtime::WatchReceiver;
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Status};
 use warren_api::v1;
 use warren_core::id::AgentId;
+use warren_net::tick::sleep_until_tick;
 
 use crate::{
     local_member_state::{LocalMember, RaftStatus},
@@ -66,9 +68,20 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
                 }
             });
         }
+
+        member
+            .stop
+            .run_until_cancelled(wait_for_peers(&member))
+            .await;
     }
     pings.close();
     pings.wait().await;
+}
+
+/// Waits while the member is alone in its group, unless Raft stops.
+async fn wait_for_peers(member: &LocalMember) {
+    let mut metrics = member.raft.metrics();
+    while member.is_alone() && metrics.changed().await.is_ok() {}
 }
 
 /// Asks the gateway's voters for their epoch while the gateway reports a later one, until the
@@ -80,7 +93,7 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
 pub(crate) async fn confirm_later_epoch(member: Arc<LocalMember>) {
     while member
         .stop
-        .run_until_cancelled(sleep(member.timeouts.epoch_probe_interval))
+        .run_until_cancelled(sleep_until_tick(member.timeouts.epoch_probe_interval))
         .await
         .is_some()
     {

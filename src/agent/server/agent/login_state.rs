@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::{BoxFuture, join};
+use futures_util::future::{BoxFuture, join3};
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 use warren_core::{condition::ConditionKind, id::AgentId};
@@ -17,8 +17,10 @@ use warren_group::Group;
 use warren_identity::owner_only_file;
 use warren_net::{
     conditions::ProcessConditions,
+    directory_watch::DirectoryWatch,
     logins::{self, AccountKind, PeerExchange},
     offload, sampled,
+    tick::sleep_until_tick,
 };
 
 const STATE_FILE: &str = "agent.logins";
@@ -37,9 +39,14 @@ pub(super) async fn start(data_dir: &Path, conditions: ProcessConditions) -> Abo
         tracing::warn!(path = %path.display(), %error, "failed to read the counts of failed logins, starting over");
     }
 
-    let retry_path = data_dir.join(PROXY_RETRY_FILE);
+    let data_dir = data_dir.to_owned();
     AbortOnDropHandle::new(tokio::spawn(async move {
-        join(save_changes(path), update_status(retry_path, conditions)).await;
+        join3(
+            save_changes(path),
+            update_status(conditions),
+            follow_retry_requests(&data_dir),
+        )
+        .await;
     }))
 }
 
@@ -105,15 +112,21 @@ async fn save(path: PathBuf) -> io::Result<()> {
     written.map_err(io::Error::other)
 }
 
-async fn update_status(retry_path: PathBuf, conditions: ProcessConditions) {
+async fn update_status(conditions: ProcessConditions) {
     loop {
         let suspension = logins::describe_suspension();
         conditions.set(ConditionKind::LoginsSuspended, suspension.as_deref());
+        sleep_until_tick(STATUS_INTERVAL).await;
+    }
+}
 
-        let path = retry_path.clone();
+async fn follow_retry_requests(data_dir: &Path) {
+    let mut requests = DirectoryWatch::new(data_dir, STATUS_INTERVAL).await;
+    loop {
+        let path = data_dir.join(PROXY_RETRY_FILE);
         if offload!(fs::remove_file(path)).await.is_ok() {
             logins::request_attempts(AccountKind::Proxy, rand::random());
         }
-        sleep(STATUS_INTERVAL).await;
+        requests.changed().await;
     }
 }

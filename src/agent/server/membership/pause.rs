@@ -31,12 +31,12 @@ use warren_core::{
 };
 use warren_group::{Group, current_view};
 use warren_identity::owner_only_file;
-use warren_net::{conditions::ProcessConditions, offload};
+use warren_net::{conditions::ProcessConditions, directory_watch::DirectoryWatch, offload};
 
 use crate::identity::remove_if_present;
 
 const STATE_FILE: &str = "agent.pause";
-const REQUEST_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const REQUEST_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// What the site's admin asks the agent to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -132,11 +132,13 @@ impl PauseTask {
         let (notice_tx, notice) = watch::channel(self.state.ledger.notice().clone());
         let publishing = publish_whenever_needed(self.group.clone(), notice);
         let mut views = self.group.watch_view();
+        let mut requests = DirectoryWatch::new(&self.data_dir, REQUEST_POLL_INTERVAL).await;
         let following = async {
             loop {
                 let files = self.files_lock.clone().lock_owned().await;
                 let dir = self.data_dir.clone();
                 let request = offload!(PauseRequest::pending(&dir)).await;
+                let known = views.borrow_and_update().state.clone();
                 self.update(request);
                 let notice = self.state.ledger.notice();
                 if *notice_tx.borrow() != *notice {
@@ -144,10 +146,17 @@ impl PauseTask {
                 }
                 self.store_and_confirm(request).await;
                 drop(files);
-                let known = views.borrow_and_update().state.pause_notices.clone();
+
+                // A command creates its file before it removes the opposite one.
+                let must_retry = request.is_some() || self.state != self.stored;
+                let has_changed = |view: &Arc<GroupView>| {
+                    view.state.pause_notices != known.pause_notices
+                        || view.state.members != known.members
+                };
                 tokio::select! {
-                    () = sleep(REQUEST_POLL_INTERVAL) => {}
-                    Ok(_) = views.wait_for(|view| view.state.pause_notices != known) => {}
+                    () = requests.changed() => {}
+                    () = sleep(REQUEST_POLL_INTERVAL), if must_retry => {}
+                    Ok(_) = views.wait_for(has_changed) => {}
                 }
             }
         };

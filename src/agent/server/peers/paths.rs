@@ -8,17 +8,17 @@ use std::{
 
 use parking_lot::Mutex;
 use rustls::ClientConfig;
-use tokio::{sync::watch, time::sleep};
+use tokio::sync::watch;
 use warren_agent_records::metrics;
 use warren_core::{condition::ConditionKind, group::view::GroupView, id::AgentId};
 use warren_group::PeerChannel;
-use warren_net::conditions::ProcessConditions;
+use warren_net::{conditions::ProcessConditions, tick::sleep_until_tick};
 
 use super::{link::PeerLink, relay_endpoint::RelayEndpoint};
 
 /// Maximum number of links. Further peers are reached only directly.
 const MAX_LINKS: usize = 1_024;
-const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+const REPORT_INTERVAL: Duration = Duration::from_millis(400);
 
 /// The links by peer and address. A join request may try an address that is stale or false, which
 /// must not count against the peer's real one.
@@ -103,7 +103,7 @@ impl PeerPaths {
         loop {
             let current = view.borrow().clone();
             self.publish(&current, &conditions);
-            sleep(REPORT_INTERVAL).await;
+            sleep_until_tick(REPORT_INTERVAL).await;
         }
     }
 

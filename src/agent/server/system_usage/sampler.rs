@@ -1,17 +1,18 @@
 //! Periodically samples CPU, memory, file descriptor and disk usage. `warren-core` applies the
 //! thresholds.
 
-use std::{collections::VecDeque, path::PathBuf, time::Duration};
-
-use tokio::{
-    sync::watch,
-    task::spawn_blocking,
-    time::{MissedTickBehavior, interval},
+use std::{
+    collections::VecDeque,
+    path::PathBuf,
+    time::{Duration, Instant},
 };
+
+use tokio::{sync::watch, task::spawn_blocking};
 use warren_core::{
     group::state::HealthState,
     status::host_usage::{HostUsage, UsageMetric},
 };
+use warren_net::tick::shared_interval;
 
 use crate::system_usage;
 
@@ -27,6 +28,7 @@ pub(crate) struct UsageMonitor {
     usage: HostUsage,
     /// The host's busy and total CPU time at the latest samples, in milliseconds.
     cpu_samples: VecDeque<(u64, u64)>,
+    started: Instant,
     publisher: watch::Sender<HostUsage>,
 }
 
@@ -38,6 +40,7 @@ impl UsageMonitor {
                 data_dir,
                 usage: HostUsage::default(),
                 cpu_samples: VecDeque::new(),
+                started: Instant::now(),
                 publisher,
             },
             receiver,
@@ -45,8 +48,7 @@ impl UsageMonitor {
     }
 
     pub(crate) async fn run(mut self) {
-        let mut ticks = interval(SAMPLE_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = shared_interval(SAMPLE_INTERVAL);
         loop {
             ticks.tick().await;
             // Use a blocking thread, so that a hung network file system delays nothing else.
@@ -98,6 +100,11 @@ impl UsageMonitor {
             self.cpu_samples.pop_front();
         }
         let first = self.cpu_samples.front()?;
+
+        // The second tick can follow the first at once, while the agent is still busy starting.
+        if self.started.elapsed() < SAMPLE_INTERVAL / 2 {
+            return None;
+        }
         Some((
             latest.0.saturating_sub(first.0),
             latest.1.saturating_sub(first.1),

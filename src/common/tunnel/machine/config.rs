@@ -1,6 +1,6 @@
 //! Limits and timeouts of a tunnel.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::websocket::WebSocketSide;
 
@@ -71,6 +71,9 @@ pub struct Config {
     pub hello_timeout: Duration,
     /// Time between pings. Default 2 s.
     pub ping_interval: Duration,
+    /// Tunnels with the same epoch send their pings on a shared tick, so that a process with many
+    /// wakes less often. Default `None`.
+    pub ping_epoch: Option<Instant>,
     /// Silence after which the peer is suspect. Default 4 s.
     pub suspect_timeout: Duration,
     /// Silence after which the tunnel is closed. Default 8 s.
@@ -108,6 +111,7 @@ impl Default for Config {
             premature_resets_window: Duration::from_secs(10),
             hello_timeout: Duration::from_secs(5),
             ping_interval: Duration::from_secs(2),
+            ping_epoch: None,
             suspect_timeout: Duration::from_secs(4),
             dead_timeout: Duration::from_secs(8),
             open_grace: Duration::from_millis(1_500),

@@ -26,6 +26,10 @@ pub(super) const MAX_OUTSTANDING_PINGS: usize = 32;
 /// How long a minimum RTT sample stays valid, since network paths change.
 const MIN_RTT_WINDOW: Duration = Duration::from_secs(60);
 
+/// The tick of [`Config::ping_epoch`] is this fraction of the ping interval. With fewer ticks, the
+/// pings of thousands of tunnels would hold up their sessions.
+const TICKS_PER_PING: u32 = 40;
+
 /// Time between the pings of a side that defers to the peer's.
 const RTT_SAMPLE_INTERVAL: Duration = Duration::from_secs(20);
 /// How many pings a side sends before it defers. The first RTT samples are often too high.
@@ -43,6 +47,7 @@ const MAX_SLACK: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(super) struct Keepalive {
     ping_interval: Duration,
+    ping_epoch: Option<Instant>,
     suspect_timeout: Duration,
     dead_timeout: Duration,
     last_received: Instant,
@@ -64,6 +69,7 @@ impl Keepalive {
     pub(super) fn new(config: &Config, now: Instant) -> Self {
         Self {
             ping_interval: config.ping_interval,
+            ping_epoch: config.ping_epoch,
             suspect_timeout: config.suspect_timeout,
             dead_timeout: config.dead_timeout,
             last_received: now,
@@ -155,7 +161,7 @@ impl Keepalive {
         let next = self.next_ping?;
         if now >= next {
             self.ping_due = true;
-            self.next_ping = Some(now + self.ping_interval);
+            self.next_ping = Some(self.last_tick(now) + self.ping_interval);
         }
         let silence = self.time_since_last_frame(now).saturating_sub(self.slack());
         let liveness = match silence {
@@ -164,6 +170,15 @@ impl Keepalive {
             _ => Liveness::Alive,
         };
         (std::mem::replace(&mut self.liveness, liveness) != liveness).then_some(liveness)
+    }
+
+    fn last_tick(&self, now: Instant) -> Instant {
+        let Some(epoch) = self.ping_epoch else {
+            return now;
+        };
+        let tick_ns = (self.ping_interval / TICKS_PER_PING).as_nanos().max(1);
+        let late_ns = now.saturating_duration_since(epoch).as_nanos() % tick_ns;
+        now - Duration::from_nanos(late_ns as u64)
     }
 
     pub(super) fn time_since_last_frame(&self, now: Instant) -> Duration {
@@ -252,6 +267,26 @@ mod tests {
         assert_eq!(keepalive.liveness(), Liveness::Alive);
         assert_eq!(keepalive.handle_timeout(at(9)), Some(Liveness::Suspect));
         assert_eq!(keepalive.handle_timeout(at(13)), Some(Liveness::Dead));
+    }
+
+    #[test]
+    fn pings_move_to_the_shared_tick_and_keep_their_interval() {
+        let epoch = Instant::now();
+        let at = |ms: u64| epoch + Duration::from_millis(ms);
+        let config = Config {
+            ping_epoch: Some(epoch),
+            ..Config::default()
+        };
+
+        for start_ms in [101, 130, 149] {
+            let mut keepalive = Keepalive::new(&config, at(start_ms));
+            keepalive.start(at(start_ms));
+            for (now_ms, next_ms) in [(start_ms + 2_000, 4_100), (4_103, 6_100)] {
+                keepalive.handle_frame_received(at(now_ms));
+                keepalive.handle_timeout(at(now_ms));
+                assert_eq!(keepalive.poll_timeout(), Some(at(next_ms)));
+            }
+        }
     }
 
     #[test]
