@@ -3011,8 +3011,12 @@ pub mod peer_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RefreshViewRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RefreshViewRequest {
+    /// The rows that the caller has just committed, as JSON. A gateway that can apply them need not read the store.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub committed_rows: ::prost::bytes::Bytes,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RefreshViewResponse {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

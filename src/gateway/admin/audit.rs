@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use futures_util::future::BoxFuture;
 use warren_core::message_formatting::truncate;
-use warren_problem::Problem;
+use warren_problem::{IDEMPOTENCY_KEY_IN_USE, Problem};
 use warren_store::{
     AuditRecord, Store, UserRecord,
     audit_writer::{
@@ -54,6 +54,10 @@ impl ApiState {
                 recorder.has_attempted_commit() && problem.reason != "store_read_only";
             if recorder.has_commit() || is_in_doubt {
                 *problem = problem.clone().after_possible_change();
+            }
+            // The attempt that has the key has its entry too.
+            if problem.reason == IDEMPOTENCY_KEY_IN_USE && !recorder.has_commit() {
+                return result;
             }
             if !problem.maybe_applied {
                 self.audit_failure(from, user, action, subject, &problem.message)

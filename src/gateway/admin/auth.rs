@@ -29,7 +29,9 @@ use warren_fleet::{
 };
 use warren_identity::bearer_secret;
 use warren_problem::{Problem, missing_address_error};
-use warren_store::{LockTarget, Scope, TokenOwner, UserRecord, UserRole, UserToken, clock::now_s};
+use warren_store::{
+    CommittedRows, LockTarget, Scope, TokenOwner, UserRecord, UserRole, UserToken, clock::now_s,
+};
 
 use crate::{
     api_state::ApiState,
@@ -138,10 +140,12 @@ async fn authorize_and_serve(
     }
 }
 
-/// Responds once the change is in effect here, and at each peer gateway that has the store.
+/// Responds once the change is in effect here, and at each peer gateway that has the store. A
+/// response whose extensions have all of its [`CommittedRows`] saves the gateways a read.
 async fn serve_change(state: &ApiState, response: impl Future<Output = Response>) -> Response {
-    let response = response.await;
-    refresh_views(&state.context.peers, &state.context.store).await;
+    let mut response = response.await;
+    let rows = response.extensions_mut().remove::<CommittedRows>();
+    refresh_views(&state.context.peers, &state.context.store, rows.as_ref()).await;
     response
 }
 

@@ -31,6 +31,7 @@ pub(crate) enum ChangeKind {
 /// A change that has to claim an idempotency key.
 #[derive(Debug, Clone)]
 pub(crate) struct KeyedChange {
+    pub(crate) request: IdempotentRequest,
     pub(crate) claim: IdempotencyClaim,
     /// `None` on a peer gateway. The one that has forwarded the request saves the response.
     stager: Option<Arc<dyn ResponseStager>>,
@@ -50,6 +51,7 @@ impl KeyedChange {
         };
 
         Some(Self {
+            request: keyed,
             claim: IdempotencyClaim::new(keyed),
             stager: request.extensions().get().cloned(),
         })

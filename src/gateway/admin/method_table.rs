@@ -305,6 +305,10 @@ impl MethodSpec {
         self.concerns_sessions || self.method.ends_with("/Test")
     }
 
+    pub(crate) fn concerns_leases(&self) -> bool {
+        self.method.starts_with("Leases/")
+    }
+
     /// Returns the method's name in the audit log, such as `agents.set-weight`.
     pub(crate) fn audit_action(&self) -> String {
         let mut action = String::new();

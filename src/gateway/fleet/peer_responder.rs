@@ -2,11 +2,11 @@
 
 use warren_api::v1;
 use warren_core::id::GatewayId;
-use warren_store::{Store, StoreError, clock};
+use warren_store::{CommittedRows, Store, StoreError, clock};
 
 use crate::{
     peer_relay::PeerRelay,
-    peering::{PeerGateways, store_isolation::has_store},
+    peering::{PeerGateways, store_isolation::has_store, view_sync::refresh_own_view},
     registry::{Registry, retirement::StrandedResources},
 };
 
@@ -38,9 +38,10 @@ impl PeerResponder {
         Ok(found.await?.is_some())
     }
 
-    /// Reads the store's latest changes. Returns `false` if that takes too long.
-    pub async fn refresh_view(&self) -> bool {
-        self.store.view().try_refresh().await
+    /// Applies a peer's change. Returns `false` if that takes too long.
+    pub async fn refresh_view(&self, request: v1::RefreshViewRequest) -> bool {
+        let rows = CommittedRows::decode(&request.committed_rows);
+        refresh_own_view(&self.store, rows.as_ref()).await
     }
 
     /// Returns whether this gateway could serve in a peer's place.

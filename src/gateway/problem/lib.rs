@@ -29,6 +29,8 @@ const MAX_MESSAGE_BYTES: usize = 4_096;
 
 /// Reason code for a group that has no agent connected to this gateway.
 pub const NO_AGENT_AVAILABLE: &str = "no_agent_available";
+/// Reason code for a request whose idempotency key another attempt has claimed.
+pub const IDEMPOTENCY_KEY_IN_USE: &str = "idempotency_key_in_use";
 /// Reason code for a range of ports that is used up.
 pub const NO_PORT_AVAILABLE: &str = "no_port_available";
 /// Reason code for a customer that has reached one of its quotas.
@@ -195,7 +197,7 @@ impl From<StoreError> for Problem {
                 Self::failed_precondition("too_many_webhooks", message)
             }
             StoreError::IdempotencyKeyInUse => {
-                Self::new(Code::Aborted, "idempotency_key_in_use", message)
+                Self::new(Code::Aborted, IDEMPOTENCY_KEY_IN_USE, message)
             }
             StoreError::TokenRevoked => Self::invalid_field("token", message),
             StoreError::LastAdmin { .. } => Self::failed_precondition("last_admin", message),

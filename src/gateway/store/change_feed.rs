@@ -229,6 +229,18 @@ impl Subscription {
         }
     }
 
+    /// Returns a batch that is not from a read of the feed.
+    pub(crate) fn batch_of(&self, keys: BTreeMap<Table, BTreeSet<String>>) -> Changes {
+        Changes {
+            rows: ChangedRows {
+                is_reset: false,
+                keys,
+            },
+            read_at: None,
+            inbox: self.inbox.clone(),
+        }
+    }
+
     /// Takes the pending changes, of which there may be none.
     pub fn take(&self) -> Changes {
         // A read updates the time last, so the batch has at least what the time promises.
@@ -262,7 +274,7 @@ impl Changes {
     }
 
     /// Everything that was committed before this time is in this batch or in an earlier one. `None`
-    /// if the feed has never been read.
+    /// if the batch is not from a read of the feed.
     pub const fn read_at(&self) -> Option<Instant> {
         self.read_at
     }

@@ -67,7 +67,9 @@ pub use retention::log_purge;
 pub use revocation_journal::RevocationJournal;
 pub use state::{Isolation, IsolationCause, StoreEvidence, StoreState};
 use view::ViewState;
-pub use view::{Follower, Records, StoreCacheConfig, TokenOwner, View};
+pub use view::{
+    CallerChange, CommittedRows, Follower, Records, StoreCacheConfig, TokenOwner, View,
+};
 
 /// A handle to the store. Clones share one connection pool. A request works with a handle of its
 /// own, such as [`Self::audited`] returns.

@@ -21,6 +21,7 @@ mod concurrency;
 mod dedicated_ports;
 mod export_import;
 mod group_states;
+mod leases;
 mod metadata;
 mod outage;
 mod retention;
@@ -47,6 +48,7 @@ use group_states::{
     listen_address_has_one_resource_and_history_is_bounded, one_of_concurrent_commits_wins,
     one_of_concurrent_site_records_wins, only_changes_of_connected_agents_are_written,
 };
+use leases::lease_commits_with_its_port_entry_and_key_or_not_at_all;
 use metadata::{
     agents_start_with_the_metadata_of_their_token, external_ids_are_unique_per_owner,
     key_has_one_owner_at_a_time, resource_metadata_is_per_group,
@@ -160,6 +162,7 @@ on_each_store![
     dedicated_port_has_one_caller_and_is_quarantined,
     dedicated_ports_follow_their_caller,
     release_commits_with_its_key_or_not_at_all,
+    lease_commits_with_its_port_entry_and_key_or_not_at_all,
     deleted_resource_keeps_no_port_of_a_racing_caller,
     longest_quarantine_of_any_gateway_applies,
     resources_and_callers_cannot_take_each_others_ports,

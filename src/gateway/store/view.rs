@@ -7,8 +7,9 @@
 //! The [`Records`] are the gateway's only copy of the store. The registry and the ports are its
 //! [`Follower`]s, so one time says how current all of them are. A process that starts during an
 //! outage fills the records from the outage file, and runs the same followers. A lookup that misses
-//! waits for the next read of the feed.
+//! waits for the next read of the feed. A lease's [`CommittedRows`] reach the view ahead of the feed.
 
+mod committed_rows;
 mod outage_file;
 mod records;
 mod saver;
@@ -34,6 +35,7 @@ use crate::{
     clock::{host_time, now_s},
     timeouts::ViewTimeouts,
 };
+pub use committed_rows::{CallerChange, CommittedRows};
 pub use outage_file::StoreCacheConfig;
 pub use records::{Records, TokenOwner};
 use saver::Unsaved;
@@ -61,7 +63,11 @@ pub struct View<'a> {
 #[derive(Debug)]
 pub(crate) struct ViewState {
     changes: Subscription,
+    /// Held from the start of a read until its rows have been applied.
     updating: Arc<tokio::sync::Mutex<()>>,
+    /// Held while the records and their followers change. During a read, it collects the rows that
+    /// arrive, which the read may be too old to have.
+    applying: tokio::sync::Mutex<Option<Vec<CommittedRows>>>,
     repair: OnceLock<Box<dyn Follower>>,
     records: RwLock<Records>,
     followers: Mutex<Vec<Arc<dyn Follower>>>,
@@ -100,6 +106,7 @@ impl ViewState {
         Self {
             changes: feed.subscribe(<Table as strum::VariantArray>::VARIANTS),
             updating: Arc::default(),
+            applying: tokio::sync::Mutex::default(),
             repair: OnceLock::new(),
             records: RwLock::new(Records::new(journal)),
             followers: Mutex::default(),
@@ -301,30 +308,54 @@ impl View<'_> {
 
     /// The caller holds `updating`.
     fn apply_changes(&self) -> BoxFuture<'_, Result<()>> {
-        let Self { store, state } = *self;
         Box::pin(async move {
-            let changes = state.changes.take();
-            let is_from_file = changes.read_at().is_none() && state.read_time.lock().is_some();
-            if !is_from_file {
-                let update = Box::pin(self.read_update(&changes)).await?;
-                state.records.write().apply(&update);
-                if !changes.is_empty() {
-                    state.unsaved.lock().add(update, changes.is_reset());
-                }
-            }
-
-            let followers = state.followers.lock().clone();
-            for follower in followers {
-                follower.apply(store, &changes).await?;
-            }
-
-            if let Some(read_at) = changes.read_at() {
-                *state.read_time.lock() = Some(ReadTime::of(read_at));
-            }
-            state.is_stuck.store(false, Relaxed);
-            changes.finish();
-            Ok(())
+            let changes = self.state.changes.take();
+            let is_from_file = changes.read_at().is_none() && self.state.read_time.lock().is_some();
+            let update = match is_from_file {
+                true => Ok(Update::default()),
+                false => Box::pin(self.begin_update(&changes)).await,
+            };
+            self.finish_update(changes, update).await
         })
+    }
+
+    async fn begin_update(self, changes: &Changes) -> Result<Update> {
+        *self.state.applying.lock().await = Some(Vec::new());
+        self.read_update(changes).await
+    }
+
+    async fn finish_update(self, changes: Changes, update: Result<Update>) -> Result<()> {
+        let state = self.state;
+        let mut applying = state.applying.lock().await;
+        let overtaking = applying.take().unwrap_or_default();
+        let update = update?;
+
+        if !changes.is_empty() {
+            // No lookup may see the older rows in between.
+            let mut records = state.records.write();
+            records.apply(&update);
+            state.unsaved.lock().add(update, changes.is_reset());
+            for rows in &overtaking {
+                rows.apply_to(&mut records, &mut state.unsaved.lock());
+            }
+        }
+        self.notify_followers(&changes).await?;
+
+        if let Some(read_at) = changes.read_at() {
+            *state.read_time.lock() = Some(ReadTime::of(read_at));
+        }
+        state.is_stuck.store(false, Relaxed);
+        changes.finish();
+        Ok(())
+    }
+
+    /// The caller holds `applying`.
+    async fn notify_followers(self, changes: &Changes) -> Result<()> {
+        let followers = self.state.followers.lock().clone();
+        for follower in followers {
+            follower.apply(self.store, changes).await?;
+        }
+        Ok(())
     }
 
     /// Reads the new revocations into the journal, and returns the other rows that have changed.
@@ -332,7 +363,7 @@ impl View<'_> {
         let Self { store, state } = self;
         let revocations = store.revocations().read_changes(changes);
 
-        // Each lease waits for the view twice, so both reads usually share a round trip.
+        // Each change waits for the view, so both reads usually share a round trip.
         let mut early = None;
         if changes.is_reset() {
             revocations.await?;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use warren_core::id::{AgentId, CustomerId, GroupId, Name, TokenId};
 use warren_problem::Problem;
 use warren_store::{
-    AgentRecord, CallerRecord, CustomerRecord, CustomerRef, GroupRecord, Scope, StoreError,
-    TokenRecord, UserRecord, WebhookRecord, clock::format_timestamp,
+    AgentRecord, CallerRecord, CustomerRecord, CustomerRef, GroupRecord, ResourceGrant, Scope,
+    StoreError, TokenRecord, UserRecord, WebhookRecord, clock::format_timestamp,
 };
 
 use super::ScopedApi;
@@ -111,6 +111,27 @@ impl ScopedApi {
             groups.insert(group.id, group);
         }
         Ok(groups)
+    }
+
+    /// Like [`Self::find_groups_by_id`], for the group of a `GROUP-ID/RESOURCE` grant. Returns `None`
+    /// unless the view has the resource.
+    pub(crate) async fn find_cached_group(
+        &self,
+        grant: &str,
+    ) -> Result<Option<GroupRecord>, Problem> {
+        let Ok(ResourceGrant {
+            group,
+            resource: Some(resource),
+        }) = grant.parse()
+        else {
+            return Ok(None);
+        };
+        let Some((group, change)) = self.store.cached_group(group, &resource) else {
+            return Ok(None);
+        };
+
+        self.refresh_group(&group, Some(change)).await?;
+        Ok(Some(group))
     }
 
     /// Reads what a peer gateway may just have committed, unless this one has the latest `change`.

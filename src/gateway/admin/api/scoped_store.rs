@@ -124,6 +124,21 @@ impl ScopedStore {
         caller.filter(|caller| caller.is_lease && self.scope.contains(&caller.scope))
     }
 
+    /// Returns a group with its latest change, if the view is fresh and has `resource`.
+    pub(crate) fn cached_group(&self, id: GroupId, resource: &Name) -> Option<(GroupRecord, u64)> {
+        let view = self.store.view();
+        if view.is_stale() {
+            return None;
+        }
+
+        view.read(|records| {
+            let group = records
+                .group(id)
+                .filter(|it| self.scope.contains_group(it))?;
+            Some((group.clone(), records.change_with_resource(id, resource)?))
+        })
+    }
+
     pub(crate) fn customers(&self) -> Selection<'_, CustomerRecord> {
         self.store.select_customers(&self.scope)
     }

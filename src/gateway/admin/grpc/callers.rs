@@ -24,7 +24,8 @@ use warren_identity::bearer_secret;
 use warren_problem::{Problem, RpcResult};
 use warren_protocols::postgres::{SCRAM_USER_PREFIX, ScramVerifier};
 use warren_store::{
-    CallerRecord, Creator, DedicatedPort, GroupRecord, ResourceGrant, Scope, UserRole, clock::now_s,
+    CallerRecord, Creator, DedicatedPort, GroupRecord, PortRecord, ResourceGrant, Scope, Store,
+    UserRole, clock::now_s,
 };
 
 use super::AdminServices;
@@ -70,11 +71,11 @@ impl Callers for AdminServices {
         let page = page.fetch(api.store.callers().matching(&filter)).await?;
         let groups = granted_groups(&api, &page.entries).await?;
         let ports = visible_ports(&api, &page.entries).await?;
-        let ports_of = |caller: &CallerRecord| ports.get(&caller.id).map_or(&[][..], Vec::as_slice);
+        let held_by = |caller: &CallerRecord| ports.get(&caller.id).map_or(&[][..], Vec::as_slice);
         let callers = page
             .entries
             .iter()
-            .map(|caller| caller_to_proto(&api, caller, &groups, ports_of(caller)))
+            .map(|caller| caller_to_proto(&api, caller, &groups, held_by(caller)))
             .collect();
         Ok(Response::new(ListCallersResponse {
             callers,
@@ -123,7 +124,11 @@ async fn create_caller(
     let stage =
         |ports: &[DedicatedPort]| api.stage_response(&respond(ports), ChangeKind::Administration);
     let ports = save_new_caller(&api, &caller, &params.allow, &stage).await?;
-    Ok(respond(&ports))
+    Ok(respond(&ports_of(&ports)))
+}
+
+pub(super) fn ports_of(records: &[PortRecord]) -> Vec<DedicatedPort> {
+    records.iter().map(|record| record.port.clone()).collect()
 }
 
 pub(super) fn parse_caller_name(name: &str) -> Result<Name, Problem> {
@@ -170,7 +175,7 @@ pub(super) async fn save_new_caller(
     caller: &CallerRecord,
     grants: &[String],
     before_save: &(dyn Fn(&[DedicatedPort]) + Sync),
-) -> Result<Vec<DedicatedPort>, Problem> {
+) -> Result<Vec<PortRecord>, Problem> {
     api.audit.set_scope(&caller.scope);
     api.audit.record_new_value(format_args!(
         "caller {}, {}",
@@ -232,7 +237,7 @@ async fn update_caller(api: ScopedApi, params: UpdateCallerRequest) -> Result<Ca
         api.audit.record_new_value(format_args!("allow {grant}"));
     }
     let ports = save_caller(&api, Some(&previous), &caller, &|_| ()).await?;
-    Ok(caller_to_proto(&api, &caller, &groups, &ports))
+    Ok(caller_to_proto(&api, &caller, &groups, &ports_of(&ports)))
 }
 
 async fn rotate_caller(
@@ -265,7 +270,7 @@ async fn rotate_caller(
     let stage =
         |ports: &[DedicatedPort]| api.stage_response(&respond(ports), ChangeKind::Administration);
     let ports = save_caller(&api, Some(&previous), &caller, &stage).await?;
-    Ok(respond(&ports))
+    Ok(respond(&ports_of(&ports)))
 }
 
 async fn delete_caller(
@@ -274,17 +279,21 @@ async fn delete_caller(
 ) -> Result<DeleteCallerResponse, Problem> {
     let caller = api.find_caller(&params.caller).await?;
     warn_if_owned(&api, "caller", &caller.label(), caller.id).await?;
-    remove_caller(&api, &caller).await?;
+    let store = prepare_deletion(&api, &caller)?;
+    store.callers().delete(caller.id).await?;
     Ok(DeleteCallerResponse {})
 }
 
-/// Deletes `caller` with its audit entry.
-pub(super) async fn remove_caller(api: &ScopedApi, caller: &CallerRecord) -> Result<(), Problem> {
+/// Returns the handle that deletes `caller` with its audit entry.
+pub(super) fn prepare_deletion<'a>(
+    api: &'a ScopedApi,
+    caller: &CallerRecord,
+) -> Result<&'a Store, Problem> {
     api.audit.set_scope(&caller.scope);
     let store = api.store.checked_for_scope(&caller.scope)?;
     api.audit
         .record_old_value(format_args!("caller {}", caller.id));
-    Ok(store.callers().delete(caller.id).await?)
+    Ok(store)
 }
 
 /// Creates `caller`, or saves either its new token or its new grants. Returns its dedicated ports.
@@ -294,7 +303,7 @@ async fn save_caller(
     previous: Option<&CallerRecord>,
     caller: &CallerRecord,
     before_save: &(dyn Fn(&[DedicatedPort]) + Sync),
-) -> Result<Vec<DedicatedPort>, Problem> {
+) -> Result<Vec<PortRecord>, Problem> {
     let store = api.store.checked_for_scope(&caller.scope)?;
     if caller.dedicated_port.is_some() {
         if let Some(index) = caller
@@ -315,6 +324,7 @@ async fn save_caller(
     before_save(&[]);
     let callers = store.callers();
     match previous {
+        None if caller.is_lease => drop(store.create_lease(caller, None, 0).await?),
         None => callers.create(caller).await?,
         Some(previous) if previous.token_hash == caller.token_hash => {
             callers.update(caller).await?

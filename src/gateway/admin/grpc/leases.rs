@@ -1,29 +1,36 @@
 //! The `Leases` service: access to one resource for one execution.
 //!
 //! Leases are traffic rather than administration. Each call is one commit, which also holds its
-//! audit entry and its response, and those records have their own short retention.
+//! audit entry and its response, and those records have their own short retention. What it needs to
+//! know comes from the view, and the rows that it has written go straight to all gateways' views.
 
-use std::{slice, time::Duration};
+use std::{collections::BTreeMap, slice, time::Duration};
 
-use tonic::{Code, Request};
+use tonic::{Code, Request, Response};
 use warren_api::v1::{
     CallerToken, CreateLeaseRequest, ReleaseLeaseRequest, ReleaseLeaseResponse,
     leases_server::Leases,
 };
 use warren_core::{
     config::{LoginProtocol, ResourceType},
+    id::GroupId,
     limits::quota::Quota,
     status::SessionEvent,
 };
 use warren_fleet::metrics::count_lease_request;
-use warren_problem::{NO_PORT_AVAILABLE, Problem, QUOTA_EXCEEDED, RpcResult};
-use warren_store::{DedicatedPort, ResourceGrant};
+use warren_problem::{
+    IDEMPOTENCY_KEY_IN_USE, NO_PORT_AVAILABLE, Problem, QUOTA_EXCEEDED, RpcResult,
+};
+use warren_store::{
+    CallerChange, CallerRecord, CommittedRows, DedicatedPort, GroupRecord, IdempotencyState,
+    ResourceGrant, StoreError, clock::now_ms,
+};
 
 use super::{
     AdminServices,
     callers::{
         build_token_response, derive_scram_verifier, find_caller_scope, find_groups_granted_by_id,
-        new_caller, parse_caller_name, parse_grant, parse_port_sources, remove_caller,
+        new_caller, parse_caller_name, parse_grant, parse_port_sources, ports_of, prepare_deletion,
         save_new_caller,
     },
 };
@@ -32,6 +39,9 @@ use crate::{api::ScopedApi, keyed_change::ChangeKind, validate};
 /// A restore can bring back a released lease, whose revocation is kept only until it expires.
 const MAX_LEASE_LIFETIME: Duration = Duration::from_secs(86_400);
 
+/// A response, and the rows that its request has changed, if they are known.
+type WithRows<T> = (T, Option<CommittedRows>);
+
 impl Leases for AdminServices {
     async fn create(&self, mut request: Request<CreateLeaseRequest>) -> RpcResult<CallerToken> {
         // The audit entry needs the name too.
@@ -39,26 +49,70 @@ impl Leases for AdminServices {
         if name.is_empty() {
             *name = format!("lease-{:016x}", rand::random::<u64>());
         }
-        self.run_change(request, create_and_report, |params| params.name.clone())
-            .await
+
+        let change = self.run_change(request, create_and_report, |params| params.name.clone());
+        change.await.map(move_rows_to_extensions)
     }
 
     async fn release(
         &self,
         request: Request<ReleaseLeaseRequest>,
     ) -> RpcResult<ReleaseLeaseResponse> {
-        self.run_change(request, release_lease, |params| params.lease.clone())
-            .await
+        let release = |api, params| async move {
+            let result = release_lease(&api, params).await;
+            recognize_retry(&api, result).await
+        };
+        let change = self.run_change(request, release, |params| params.lease.clone());
+        change.await.map(move_rows_to_extensions)
     }
+}
+
+fn move_rows_to_extensions<T>(response: Response<WithRows<T>>) -> Response<T> {
+    let (metadata, (message, rows), mut extensions) = response.into_parts();
+    if let Some(rows) = rows {
+        extensions.insert(rows);
+    }
+    Response::from_parts(metadata, message, extensions)
+}
+
+/// Replaces an error that is due to an earlier attempt with the same idempotency key. Retries are
+/// rare, so nobody has looked up the key before.
+async fn recognize_retry<T>(api: &ScopedApi, result: Result<T, Problem>) -> Result<T, Problem> {
+    let (Err(problem), Some(keyed)) = (&result, &api.keyed) else {
+        return result;
+    };
+    if has_store_failed(problem) {
+        return result;
+    }
+
+    let keys = api
+        .store
+        .checked_for_scope(api.store.scope())?
+        .idempotency_keys();
+    match keys.get(&keyed.request, now_ms()).await? {
+        IdempotencyState::New => result,
+        _ => Err(StoreError::IdempotencyKeyInUse.into()),
+    }
+}
+
+fn has_store_failed(problem: &Problem) -> bool {
+    problem.reason.starts_with("store_")
 }
 
 /// Creates a lease, and reports the result for the gateway's status.
 async fn create_and_report(
     api: ScopedApi,
     params: CreateLeaseRequest,
-) -> Result<CallerToken, Problem> {
+) -> Result<WithRows<CallerToken>, Problem> {
     let has_port = params.dedicated_port;
-    let result = create_lease(&api, params).await;
+    let new = prepare_lease(&api, &params).await;
+    let grant = new.as_ref().ok().map(|new| new.grant.clone());
+    let result = async { save_lease(&api, new?, &params.resource).await }.await;
+    let result = recognize_retry(&api, result).await;
+
+    if let (Some(grant), Err(problem)) = (&grant, &result) {
+        report_exceeded_quota(&api, grant, problem);
+    }
 
     let health = api.context.registry.health();
     match &result {
@@ -66,6 +120,7 @@ async fn create_and_report(
             count_lease_request("ok");
             health.record_lease_result(has_port, Ok(()));
         }
+        Err(problem) if problem.reason == IDEMPOTENCY_KEY_IN_USE => {}
         Err(problem) if is_gateway_at_fault(problem) => {
             count_lease_request("failed");
             health.record_lease_result(has_port, Err(&problem.message));
@@ -94,7 +149,15 @@ fn report_exceeded_quota(api: &ScopedApi, grant: &ResourceGrant, problem: &Probl
     }
 }
 
-async fn create_lease(api: &ScopedApi, params: CreateLeaseRequest) -> Result<CallerToken, Problem> {
+/// A lease that has not been saved yet.
+struct NewLease {
+    record: CallerRecord,
+    token: String,
+    grant: ResourceGrant,
+    groups: BTreeMap<GroupId, GroupRecord>,
+}
+
+async fn prepare_lease(api: &ScopedApi, params: &CreateLeaseRequest) -> Result<NewLease, Problem> {
     let name = parse_caller_name(&params.name)?;
     // For other callers, no TTL means that the token never expires.
     if validate::duration_seconds("ttl", params.ttl, MAX_LEASE_LIFETIME)?.unwrap_or(0) == 0 {
@@ -104,35 +167,59 @@ async fn create_lease(api: &ScopedApi, params: CreateLeaseRequest) -> Result<Cal
         let message = "must name one resource, as GROUP/RESOURCE";
         return Err(Problem::invalid_field("resource", message));
     }
+
     let resources = slice::from_ref(&params.resource);
-    let mut groups = find_groups_granted_by_id(api, resources).await?;
+    let mut groups = match api.find_cached_group(&params.resource).await? {
+        Some(group) => BTreeMap::from([(group.id, group)]),
+        None => find_groups_granted_by_id(api, resources).await?,
+    };
     let scope = find_caller_scope(api, &params.customer, &groups).await?;
     let grant = parse_grant(api, "resource", &params.resource, &scope, &mut groups).await?;
-    let needs_verifier = may_be_postgres(api, &grant);
-    let (mut lease, token) = new_caller(api, name, scope, vec![grant.clone()], params.ttl)?;
-    lease.is_lease = true;
-    lease.dedicated_port = parse_port_sources(params.dedicated_port, &params.allowed_networks)?;
-    let report = |problem: &Problem| report_exceeded_quota(api, &grant, problem);
-    api.check_quota(Quota::Callers, 1)
-        .await
-        .inspect_err(report)?;
+
+    let (mut record, token) = new_caller(api, name, scope, vec![grant.clone()], params.ttl)?;
+    record.is_lease = true;
+    record.dedicated_port = parse_port_sources(params.dedicated_port, &params.allowed_networks)?;
+    Ok(NewLease {
+        record,
+        token,
+        grant,
+        groups,
+    })
+}
+
+/// `resource` is the grant as the request has it.
+async fn save_lease(
+    api: &ScopedApi,
+    new: NewLease,
+    resource: &String,
+) -> Result<WithRows<CallerToken>, Problem> {
+    let NewLease {
+        record: mut lease,
+        token,
+        grant,
+        groups,
+    } = new;
+    api.check_quota(Quota::Callers, 1).await?;
+
     // PBKDF2 would be the largest cost of any other lease.
-    if needs_verifier {
+    if may_be_postgres(api, &grant) {
         lease.scram_verifier = Some(derive_scram_verifier(api, &token).await?);
     }
+
     let respond =
         |ports: &[DedicatedPort]| build_token_response(api, &lease, &groups, ports, token.clone());
     let stage = |ports: &[DedicatedPort]| api.stage_response(&respond(ports), ChangeKind::Lease);
-    let ports = save_new_caller(api, &lease, resources, &stage)
-        .await
-        .inspect_err(report)?;
-    Ok(respond(&ports))
+    let ports = save_new_caller(api, &lease, slice::from_ref(resource), &stage).await?;
+
+    let response = respond(&ports_of(&ports));
+    let caller = Some(CallerChange::Created(lease));
+    Ok((response, Some(CommittedRows { caller, ports })))
 }
 
 async fn release_lease(
-    api: ScopedApi,
+    api: &ScopedApi,
     params: ReleaseLeaseRequest,
-) -> Result<ReleaseLeaseResponse, Problem> {
+) -> Result<WithRows<ReleaseLeaseResponse>, Problem> {
     let found = match api.store.cached_lease(&params.lease) {
         Some(lease) => Ok(lease),
         None => api.find_caller(&params.lease).await,
@@ -143,9 +230,10 @@ async fn release_lease(
         Err(problem) if problem.code != Code::NotFound => return Err(problem),
         _ => return Err(Problem::not_found("lease", &params.lease)),
     };
+
     api.stage_response(&ReleaseLeaseResponse {}, ChangeKind::Lease);
-    remove_caller(&api, &lease).await?;
-    Ok(ReleaseLeaseResponse {})
+    let rows = prepare_deletion(api, &lease)?.release_lease(&lease).await?;
+    Ok((ReleaseLeaseResponse {}, rows))
 }
 
 /// Also returns `true` for a resource that is not known yet.

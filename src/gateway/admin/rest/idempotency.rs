@@ -29,7 +29,7 @@ use tonic::Code;
 use tracing::warn;
 use warren_fleet::peering::view_sync::refresh_views;
 use warren_identity::{OperatorKey, bearer_secret::hash_secret};
-use warren_problem::Problem;
+use warren_problem::{IDEMPOTENCY_KEY_IN_USE, Problem};
 use warren_store::{
     IdempotencyClaim, IdempotencyState, IdempotentRequest, StoreError, UserRecord, clock::now_ms,
 };
@@ -41,7 +41,7 @@ use crate::{
     framing::{MAX_REQUEST_BYTES, unreadable_body_error},
     keyed_change::{ChangeKind, ResponseStager},
     limits::request_account::RequestAccount,
-    method_table::{MethodSpec, find_spec},
+    method_table::find_spec,
 };
 
 pub(super) const KEY_HEADER: &str = "Idempotency-Key";
@@ -68,6 +68,8 @@ impl KeyToClaim {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum KeyClaim {
     InTransaction,
+    /// The same, but the key is not looked up first. The method itself recognizes a retry.
+    InTransactionUnchecked,
     /// The request acts outside the store, so no transaction could claim the key. If the request
     /// fails without effect, it releases the key.
     BeforeRequest,
@@ -145,11 +147,12 @@ async fn run_or_replay(
     };
     let seal_key =
         OperatorKey::from_text(&format!("{SEAL_CONTEXT} {token}")).map_err(internal_error)?;
-    let claim = match find_spec(&operation.name).is_some_and(MethodSpec::acts_outside_store) {
-        true => KeyClaim::BeforeRequest,
-        false => KeyClaim::InTransaction,
+    let claim = match find_spec(&operation.name) {
+        Some(spec) if spec.acts_outside_store() => KeyClaim::BeforeRequest,
+        Some(spec) if spec.concerns_leases() => KeyClaim::InTransactionUnchecked,
+        _ => KeyClaim::InTransaction,
     };
-    if claim == KeyClaim::InTransaction {
+    if claim != KeyClaim::BeforeRequest {
         head.extensions.insert(KeyToClaim::new(&keyed)?);
     }
     head.extensions.insert(auth::Actor(user.clone()));
@@ -208,7 +211,9 @@ struct KeyedAttempt {
 impl KeyedAttempt {
     async fn run(self, request: Request, next: Next) -> Result<Response, Problem> {
         let keys = self.state.context.store.idempotency_keys();
-        if let Some(response) = self.replay().await? {
+        if self.claim != KeyClaim::InTransactionUnchecked
+            && let Some(response) = self.replay().await?
+        {
             return Ok(response);
         }
         if self.claim == KeyClaim::BeforeRequest {
@@ -239,7 +244,7 @@ impl KeyedAttempt {
                 );
             }
         } else if let Some(response) = self.replay().await? {
-            // A concurrent attempt has made the change, which may be why this one failed.
+            // Another attempt has made the change, which may be why this one failed.
             return Ok(response);
         }
         response.try_into_response()
@@ -253,7 +258,7 @@ impl KeyedAttempt {
             IdempotencyState::Completed(sealed) => {
                 // The attempt that has committed may still be waiting for the gateways' views.
                 let context = &self.state.context;
-                Box::pin(refresh_views(&context.peers, &context.store)).await;
+                Box::pin(refresh_views(&context.peers, &context.store, None)).await;
                 replay_response(&self.sealer.key, &sealed).map(Some)
             }
             IdempotencyState::Conflict => {
@@ -268,7 +273,7 @@ impl KeyedAttempt {
                 let message = "a request with this idempotency key is still in progress or finished without a saved response; retry later or check whether the change was applied";
                 Err(Problem {
                     maybe_applied: true,
-                    ..Problem::new(Code::Aborted, "idempotency_key_in_use", message)
+                    ..Problem::new(Code::Aborted, IDEMPOTENCY_KEY_IN_USE, message)
                 })
             }
         }

@@ -119,7 +119,13 @@ async fn lease_is_replayed_and_has_its_own_audit_log() {
         let response = gateway.handle_http(request.body(Body::from(body.to_string())).unwrap());
         assert!(response.await.status().is_success());
     }
-    send_rest(&gateway, admin, "DELETE /v1/leases/run-1", Value::Null).await;
+    for _attempt in 0..2 {
+        let request = hyper::Request::delete("/v1/leases/run-1")
+            .header("authorization", format!("Bearer {admin}"))
+            .header("idempotency-key", "release");
+        let response = gateway.handle_http(request.body(Body::empty()).unwrap());
+        assert!(response.await.status().is_success());
+    }
     let list = async |action: &str| {
         let action = Some(action.to_owned());
         let filter = AuditFilter {

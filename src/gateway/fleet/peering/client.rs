@@ -11,6 +11,7 @@ use tonic::{
 };
 use tracing::debug;
 use warren_api::v1::{self, gateway_peer_client::GatewayPeerClient};
+use warren_store::CommittedRows;
 use warren_tunnel::TunnelHandle;
 
 use super::{PeerGateway, control_service::ControlService};
@@ -36,10 +37,11 @@ impl PeerGateway {
         GatewayPeerClient::new(self.channel.clone())
     }
 
-    /// Returns whether the peer has read every change so far.
-    pub(super) async fn refresh_view(&self) -> bool {
+    /// Returns whether the peer has applied `rows`, or else has read every change so far.
+    pub(super) async fn refresh_view(&self, rows: Option<&CommittedRows>) -> bool {
+        let committed_rows = rows.map(CommittedRows::encode).unwrap_or_default().into();
         let mut client = self.client();
-        let call = client.refresh_view(v1::RefreshViewRequest {});
+        let call = client.refresh_view(v1::RefreshViewRequest { committed_rows });
         self.await_response(call).await.is_some()
     }
 

@@ -9,8 +9,8 @@ use warren_fleet::{
 };
 use warren_net::sampled;
 use warren_store::{
-    CallerRecord, DedicatedPort, PortHolder, PortOwner, PortRecord, PortSaveOutcome, QUARANTINE_S,
-    Store, clock::now_s,
+    CallerRecord, CommittedRows, DedicatedPort, PortHolder, PortOwner, PortRecord, PortSaveOutcome,
+    QUARANTINE_S, Store, clock::now_s,
 };
 
 use crate::{
@@ -30,7 +30,7 @@ impl Ingress {
     /// to save it, `before_save` gets the new ports, ordered by resource. `store` is the request's
     /// handle.
     ///
-    /// Returns all of its ports, which are bound here, and served once the view has them.
+    /// Returns all of its ports, which this gateway already serves.
     ///
     /// # Errors
     ///
@@ -41,7 +41,7 @@ impl Ingress {
         previous: Option<&CallerRecord>,
         caller: &CallerRecord,
         before_save: &(dyn Fn(&[DedicatedPort]) + Sync),
-    ) -> Result<Vec<DedicatedPort>, LeaseError> {
+    ) -> Result<Vec<PortRecord>, LeaseError> {
         let mut missing: BTreeSet<_> = caller
             .allow
             .iter()
@@ -66,7 +66,7 @@ impl Ingress {
             }
         }
         let claim = self.claim_ports(store, previous, caller, &missing, before_save);
-        let records = claim.await.inspect_err(|error| {
+        let mut records = claim.await.inspect_err(|error| {
             if matches!(
                 error,
                 LeaseError::Exhausted { .. }
@@ -77,10 +77,8 @@ impl Ingress {
                 sampled!(warn, caller = caller.label(), %error, "no dedicated port is available");
             }
         })?;
-        let held = records
-            .into_iter()
-            .filter(|record| matches!(record.holder, PortHolder::Caller(_)));
-        Ok(held.map(|record| record.port).collect())
+        records.retain(|record| matches!(record.holder, PortHolder::Caller(_)));
+        Ok(records)
     }
 
     async fn claim_ports(
@@ -112,23 +110,30 @@ impl Ingress {
                 reserved => reserved?,
             };
             before_save(&ports);
-            match store
-                .dedicated_ports()
-                .save_caller(previous, caller, &ports, quarantine_s)
-                .await?
-            {
-                PortSaveOutcome::Saved(records) => {
+            let outcome = if caller.is_lease {
+                store
+                    .create_lease(caller, ports.first(), quarantine_s)
+                    .await?
+            } else {
+                let repository = store.dedicated_ports();
+                repository
+                    .save_caller(previous, caller, &ports, quarantine_s)
+                    .await?
+            };
+
+            match outcome {
+                PortSaveOutcome::Saved(ports) => {
                     for _ in &reservations {
                         count_dedicated_port_event(DedicatedPortEvent::Leased);
                     }
-                    // The view opens the ports, with the sockets that are reserved until then. The
-                    // API waits for all gateways' views at once, so this does not wait for its own.
-                    let store = self.store.clone();
-                    self.tasks.spawn(async move {
-                        let _reservations = reservations;
-                        let _ = store.view().refresh().await;
-                    });
-                    return Ok(records);
+
+                    // The view opens the ports, with the sockets that are reserved until then.
+                    let rows = CommittedRows {
+                        caller: None,
+                        ports,
+                    };
+                    self.store.view().apply_committed(&rows).await;
+                    return Ok(rows.ports);
                 }
                 PortSaveOutcome::PortTaken(port) => {
                     count_dedicated_port_event(DedicatedPortEvent::Conflict);

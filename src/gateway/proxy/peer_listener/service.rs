@@ -50,12 +50,13 @@ impl GatewayPeerService {
 impl GatewayPeer for GatewayPeerService {
     async fn refresh_view(
         &self,
-        _: Request<v1::RefreshViewRequest>,
+        request: Request<v1::RefreshViewRequest>,
     ) -> Result<Response<v1::RefreshViewResponse>, Status> {
         // The read outlasts the peer's timeout, because only one that times out here lets the next
         // calls fail at once.
         let responder = self.responder.clone();
-        let refresh = tokio::spawn(async move { responder.refresh_view().await });
+        let refresh =
+            tokio::spawn(async move { responder.refresh_view(request.into_inner()).await });
         match refresh.await.unwrap_or(false) {
             true => Ok(Response::new(v1::RefreshViewResponse {})),
             false => Err(Status::unavailable("the gateway's store is unavailable")),

@@ -72,7 +72,7 @@ fn split_changes(changes: &[String]) -> Vec<String> {
     parts
 }
 
-fn insert_rows(tx: &Transaction, table: &str, entries: &[AuditRecord]) -> Statement {
+pub(super) fn insert_rows(tx: &Transaction, table: &str, entries: &[AuditRecord]) -> Statement {
     let mut rows = Vec::new();
     for entry in entries {
         let customer = entry.customer.map(|id| id.to_string());

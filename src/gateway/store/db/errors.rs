@@ -5,7 +5,7 @@ use std::io;
 use sqlx::sqlite::SqliteError;
 use warren_identity::owner_only_file;
 
-use super::{ACQUIRE_TIMEOUT, work_counter};
+use super::{ACQUIRE_TIMEOUT, postgres, work_counter};
 use crate::{StoreError, StoreLocation};
 
 /// The SQLSTATE codes besides class 08 that mean "unavailable": too many connections; a server that
@@ -18,8 +18,31 @@ const READ_ONLY_SQLSTATES: [&str; 2] = ["25006", "53100"];
 /// `SQLITE_READONLY`, `SQLITE_IOERR`, `SQLITE_FULL` and `SQLITE_CANTOPEN`. A full or read-only disk
 /// causes any of them, depending on which file SQLite touches first.
 const READ_ONLY_SQLITE_CODES: [u32; 4] = [8, 10, 13, 14];
+/// The SQLSTATE code that the schema's `abandon_statement` raises.
+const ABANDONED_SQLSTATE: &str = "WR001";
 
 impl StoreError {
+    /// Whether a [`SingleStatement`](super::SingleStatement) has rolled itself back.
+    pub(super) fn is_abandoned_statement(&self) -> bool {
+        let Self::Database { source, .. } = self else {
+            return false;
+        };
+        let code = source.as_database_error().and_then(|error| error.code());
+        code.is_some_and(|code| code == ABANDONED_SQLSTATE)
+    }
+
+    /// Whether PostgreSQL has reported that the statement failed, as after a lock timeout. An error
+    /// that ends the session may also follow a commit.
+    pub(super) fn is_rolled_back(&self) -> bool {
+        let source = match self {
+            Self::Database { source, .. } => Some(source),
+            Self::Unavailable { source, .. } => source.downcast_ref::<sqlx::Error>(),
+            _ => None,
+        };
+        let reported = source.and_then(sqlx::Error::as_database_error);
+        reported.is_some_and(|error| !postgres::ends_session(error))
+    }
+
     /// Whether the database refused a write because it is read-only or out of disk space.
     pub fn is_read_only(&self) -> bool {
         let Self::Unavailable { source, .. } = self else {
@@ -48,6 +71,10 @@ pub(crate) fn classify_error(operation: &'static str, source: sqlx::Error) -> St
         },
         source => StoreError::Database { operation, source },
     };
+    if error.is_abandoned_statement() {
+        return error;
+    }
+
     let reason = match error {
         StoreError::Unavailable { .. } => "unavailable",
         _ => "rejected",

@@ -52,17 +52,30 @@ impl IdempotencyClaim {
     }
 
     pub(crate) async fn claim_in(&self, tx: &mut Transaction) -> Result<()> {
-        let Some(key) = self.0.lock().clone() else {
+        let Some(claim) = self.statement() else {
             return Ok(());
         };
 
-        let claim = claim_statement(&key.request, key.response, now_ms(), key.retention_ms);
         if claim.execute_with_deferred(tx).await? == 0 {
             return Err(StoreError::IdempotencyKeyInUse);
         }
-
-        *self.0.lock() = None;
+        self.mark_claimed();
         Ok(())
+    }
+
+    /// Returns `None` if the key has been claimed already.
+    pub(super) fn statement(&self) -> Option<Statement> {
+        let key = self.0.lock().clone()?;
+        Some(claim_statement(
+            &key.request,
+            key.response,
+            now_ms(),
+            key.retention_ms,
+        ))
+    }
+
+    pub(super) fn mark_claimed(&self) {
+        *self.0.lock() = None;
     }
 }
 

@@ -222,7 +222,8 @@ impl managed::Manager for Connector {
         self.terminate_abandoned(&mut connection).await?;
         drop(replacing);
         let key: i64 = rand::random();
-        // A gateway that hangs in a transaction must not hold its locks forever.
+        // A gateway that hangs in a transaction must not hold its locks forever. A statement that
+        // commits by itself cannot choose its isolation level.
         //
         // A prepared statement keeps its plan until the table is analyzed again. A sequential scan
         // that was chosen for a small table would then slow down a burst of sign-ups or leases. The
@@ -231,7 +232,7 @@ impl managed::Manager for Connector {
         let limits = format!(
             "SET statement_timeout = {limit}; SET lock_timeout = {limit}; \
              SET idle_in_transaction_session_timeout = {}; SET enable_seqscan = off; SET jit = off; \
-             SELECT pg_advisory_lock_shared({key})",
+             SET default_transaction_isolation = 'read committed'; SELECT pg_advisory_lock_shared({key})",
             2 * limit
         );
         connection.execute(sqlx::AssertSqlSafe(limits)).await?;

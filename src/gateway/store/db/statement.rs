@@ -113,23 +113,40 @@ impl Statement {
         }
     }
 
-    /// Runs this write and the [deferred](Transaction::defer) ones, as one statement on PostgreSQL
-    /// (manual, "Data-Modifying Statements in WITH"). Returns the rows that this one has affected.
-    pub(crate) async fn execute_with_deferred(mut self, tx: &mut Transaction) -> Result<u64> {
+    /// Runs this write and the [deferred](Transaction::defer) ones, as one statement on PostgreSQL.
+    /// Returns the rows that this one has affected.
+    pub(crate) async fn execute_with_deferred(self, tx: &mut Transaction) -> Result<u64> {
+        let deferred = std::mem::take(&mut tx.deferred);
+        if !tx.database.is_sqlite() {
+            return self.with_writes(deferred).execute_in(tx).await;
+        }
+
+        for write in deferred {
+            write.execute_in(tx).await?;
+        }
+        self.execute_in(tx).await
+    }
+
+    /// Makes `writes` part of this statement, which can read their rows as `write_0`, `write_1` and
+    /// so on (PostgreSQL manual, "Data-Modifying Statements in WITH").
+    pub(super) fn with_writes(mut self, writes: Vec<Self>) -> Self {
         let mut clauses = Vec::new();
-        for write in std::mem::take(&mut tx.deferred) {
-            if tx.database.is_sqlite() {
-                write.execute_in(tx).await?;
-                continue;
-            }
+        for write in writes {
             let text = shift_parameters(&write.text, self.values.len());
             clauses.push(format!("write_{} AS ({text})", clauses.len()));
             self.values.extend(write.values);
         }
+
         if !clauses.is_empty() {
             self.text = format!("WITH {} {}", clauses.join(", "), self.text).into();
         }
-        self.execute_in(tx).await
+        self
+    }
+
+    /// Replaces the text with one that has the same parameters.
+    pub(super) fn map_text(mut self, rewrite: impl FnOnce(&str) -> String) -> Self {
+        self.text = rewrite(&self.text).into();
+        self
     }
 
     async fn execute_in(&self, tx: &mut Transaction) -> Result<u64> {

@@ -64,25 +64,36 @@ impl Transaction {
                 _ => self.context().audit.clone(),
             };
             let prepared = self.prepare_commit(recorder.as_ref()).await;
-            let (mut tx, entries) = self.continue_if_ok(prepared).await?;
-            let database = tx.database.clone();
-            let operation = tx.operation;
-            let revocations = std::mem::take(&mut tx.revocations);
-            // Release the connection first, so that others can write while this change waits for
-            // the disk.
-            tx.finish("COMMIT").await?;
-            if let Some(recorder) = recorder {
-                recorder.on_committed(&entries);
-            }
-            for entry in &entries {
-                database.copy_to_audit_file(entry);
-            }
-            if !revocations.is_empty() {
-                database.journal.add_committed(revocations);
-                database.journal.save().await;
-            }
-            database.finish_write(operation).await
+            let (tx, entries) = self.continue_if_ok(prepared).await?;
+            tx.finish_commit(recorder, entries).await
         })
+    }
+
+    /// Commits unless that has happened, and then records the change outside the database.
+    pub(super) async fn finish_commit(
+        mut self,
+        recorder: Option<AuditRecorder>,
+        entries: Vec<AuditRecord>,
+    ) -> Result<()> {
+        let database = self.database.clone();
+        let operation = self.operation;
+        let revocations = std::mem::take(&mut self.revocations);
+
+        // Release the connection first, so that others can write while this change waits for the
+        // disk.
+        self.finish("COMMIT").await?;
+
+        if let Some(recorder) = recorder {
+            recorder.on_committed(&entries);
+        }
+        for entry in &entries {
+            database.copy_to_audit_file(entry);
+        }
+        if !revocations.is_empty() {
+            database.journal.add_committed(revocations);
+            database.journal.save().await;
+        }
+        database.finish_write(operation).await
     }
 
     /// Runs the statements that end a transaction. Returns the audit entries that it has written.

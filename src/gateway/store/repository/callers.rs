@@ -11,6 +11,7 @@ use crate::{
 };
 
 pub mod dedicated_ports;
+mod leases;
 
 /// Selects callers together with the names of their customer and group.
 const SELECT: &str = "SELECT u.*, c.name AS customer_name, g.name AS group_name, o.id AS owner, o.name AS owner_name \
@@ -309,14 +310,14 @@ async fn insert(tx: &mut Transaction, caller: &CallerRecord) -> Result<()> {
 }
 
 /// Inserts nothing if the caller's scope was deleted.
-fn insert_row(caller: &CallerRecord, on_conflict: &str) -> Statement {
+fn insert_row(caller: &CallerRecord, clauses: &str) -> Statement {
     let (customer, group) = users::scope_columns(&caller.scope);
     let insert = "INSERT INTO callers (id, name, customer, group_id, allowed_resources, created_s, token_hash, expires_s, scram_verifier, \
                   creator_id, creator_name, dedicated_port, token_declared, sort_key, lease) \
                   SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15 \
                   WHERE ($3 IS NULL OR EXISTS (SELECT 1 FROM customers WHERE id = $3 AND deleted_s IS NULL)) \
                   AND ($4 IS NULL OR EXISTS (SELECT 1 FROM groups WHERE id = $4 AND deleted_s IS NULL))";
-    sql("create a caller", format!("{insert} {on_conflict}"))
+    sql("create a caller", format!("{insert} {clauses}"))
         .bind(caller.id)
         .bind(&caller.name)
         .bind(customer)

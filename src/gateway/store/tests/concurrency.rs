@@ -25,6 +25,13 @@ async fn race<T>(fixture: &TestStore, write: impl AsyncFn(&Store, u8) -> T) -> V
     join_all(writers.map(|(number, store)| write(store, number))).await
 }
 
+pub(super) async fn wait_for_blocked_lock(store: &Store) {
+    let text = "SELECT 1 FROM pg_locks WHERE NOT granted AND database = \
+         (SELECT oid FROM pg_database WHERE datname = current_database())";
+    let list = || db::sql("list locks", text).fetch_rows(&store.database);
+    while list().await.unwrap().is_empty() {}
+}
+
 pub(super) async fn racing_writers_never_share_a_port_or_name(fixture: TestStore) {
     let mut groups = Vec::new();
     for number in 1..=WRITERS {
@@ -154,20 +161,10 @@ async fn open_transaction_holds_up_only_its_own_tenant() {
         scope: Scope::from(&own),
         ..caller(1, &own, &["db"])
     };
-    let waiting = async {
-        let text = "SELECT 1 FROM pg_locks WHERE NOT granted AND database = \
-             (SELECT oid FROM pg_database WHERE datname = current_database())";
-        while db::sql("list locks", text)
-            .fetch_rows(&store.database)
-            .await
-            .unwrap()
-            .is_empty()
-        {}
-    };
     let mut create = std::pin::pin!(store.callers().create(&lease));
     tokio::select! {
         created = &mut create => panic!("it did not wait: {created:?}"),
-        () = waiting => {}
+        () = wait_for_blocked_lock(store) => {}
     }
     open.rollback().await.unwrap();
     create.await.unwrap();

@@ -227,6 +227,12 @@ impl Records {
         &self.group_states
     }
 
+    /// Returns a group's [`StoredGroup::change`], if its config has `resource`.
+    pub fn change_with_resource(&self, group: GroupId, resource: &Name) -> Option<u64> {
+        let stored = self.group_states.get(&group)?;
+        stored.config.resource(resource).map(|_| stored.change)
+    }
+
     /// Returns a group's config, which is empty if it has none.
     pub fn config(&self, group: GroupId) -> Arc<SignedConfig> {
         let stored = self.group_states.get(&group);
@@ -263,6 +269,10 @@ impl Records {
             .select(&self.ports)
             .map(|(_, it)| it.clone())
             .collect()
+    }
+
+    pub(super) fn port_version(&self, port: u16) -> Option<u64> {
+        self.ports.get(&port).map(|record| record.version)
     }
 
     pub(super) fn apply(&mut self, update: &Update) {

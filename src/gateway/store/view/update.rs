@@ -57,7 +57,7 @@ impl Update {
         let caller_ids = changes.keys(Table::Callers);
         let port_numbers = changes.keys(Table::Ports);
 
-        // Each lease waits for these two, so they share a round trip. More reads at once would only
+        // These two change most often, so they share a round trip. More reads at once would only
         // open more connections, and `try_join!` would close those of the reads that it cancels.
         let (callers, ports, others) = tokio::join!(
             store.callers().list_changed(&caller_ids),

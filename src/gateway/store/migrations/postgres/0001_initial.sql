@@ -566,3 +566,20 @@ $$;
 -- Only a restore deletes a revocation that has not expired.
 CREATE TRIGGER lost AFTER DELETE ON revoked_credentials FOR EACH ROW
     WHEN (OLD.expires_s IS NULL OR OLD.expires_s > extract(epoch FROM now()) + 1) EXECUTE FUNCTION record_reset();
+
+-- Takes the shared lock of a group's tenant, and returns the group's `change_id`, or NULL if it has been deleted. Unlike
+-- the statement that calls it, a volatile function sees what was committed while it waited.
+CREATE FUNCTION lock_group(wanted TEXT) RETURNS BIGINT LANGUAGE plpgsql VOLATILE AS $$
+BEGIN
+    PERFORM pg_advisory_xact_lock_shared(hashtextextended(coalesce(customer, id), 0)) FROM groups WHERE id = wanted;
+    RETURN (SELECT coalesce(s.change_id, 0) FROM groups g LEFT JOIN group_states s ON s.group_id = g.id
+        WHERE g.id = wanted AND g.deleted_s IS NULL);
+END
+$$;
+
+-- Rolls back a statement that is a transaction by itself.
+CREATE FUNCTION abandon_statement() RETURNS BOOLEAN LANGUAGE plpgsql VOLATILE AS $$
+BEGIN
+    RAISE 'a lease has met a conflict, which the gateway will handle' USING ERRCODE = 'WR001';
+END
+$$;

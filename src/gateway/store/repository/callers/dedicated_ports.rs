@@ -347,41 +347,17 @@ async fn save_in_transaction(
             changed = records;
         }
     }
-    let now = tx.unix_time_sql();
-    let first_version = version_floor(tx);
-    let version = next_version(tx);
-    let quarantine = longest_quarantine(tx, "$6");
-    let claim = format!(
-        "INSERT INTO ports (port, group_id, resource, caller, tenant, version) \
-         VALUES ($1, $2, $3, $4, coalesce((SELECT customer FROM groups WHERE id = $2), $2), {first_version}) \
-         ON CONFLICT (port, host) DO UPDATE SET group_id = $2, resource = $3, type = NULL, caller = $4, released_s = NULL, \
-         tenant = excluded.tenant, version = {version} \
-         WHERE ports.released_s <= {now} - CASE WHEN ports.type IS NOT NULL THEN {QUARANTINE_S} \
-         WHEN ports.group_id = $2 AND ports.resource = $3 THEN $5 ELSE {quarantine} END \
-         RETURNING {PORT_COLUMNS}, (SELECT e.entry FROM config_entries e WHERE e.group_id = $2 AND e.key = $7) AS entry"
-    );
+
     // Two transactions that claim the same ports in different orders would deadlock.
     let mut ports: Vec<_> = ports.iter().collect();
     ports.sort_by_key(|port| port.port);
     let kept = changed.len();
-    for DedicatedPort {
-        port,
-        group,
-        resource,
-    } in ports
-    {
-        let claimed = sql("claim a dedicated port", claim.clone())
-            .bind(*port)
-            .bind(*group)
-            .bind(resource)
-            .bind(caller.id)
-            .bind(MIN_REUSE_DELAY_S)
-            .bind(quarantine_s)
-            .bind(SettingKey::Resource(resource.clone()).to_string())
+    for port in ports {
+        let claimed = claim(tx, caller.id, port, quarantine_s)
             .fetch_optional(&mut *tx, |row| claimed_from_row(row, caller))
             .await?;
         let Some(claimed) = claimed else {
-            return Ok(PortSaveOutcome::PortTaken(*port));
+            return Ok(PortSaveOutcome::PortTaken(port.port));
         };
         changed.push(claimed);
     }
@@ -446,7 +422,38 @@ pub(super) async fn replace_caller(
     Ok(Some(records))
 }
 
-fn release(tx: &Transaction, condition: &str) -> Statement {
+/// Returns no row if the port is taken or in quarantine.
+pub(super) fn claim(
+    tx: &Transaction,
+    caller: CallerId,
+    port: &DedicatedPort,
+    quarantine_s: u64,
+) -> Statement {
+    let now = tx.unix_time_sql();
+    let first_version = version_floor(tx);
+    let version = next_version(tx);
+    let quarantine = longest_quarantine(tx, "$6");
+    let text = format!(
+        "INSERT INTO ports (port, group_id, resource, caller, tenant, version) \
+         VALUES ($1, $2, $3, $4, coalesce((SELECT customer FROM groups WHERE id = $2), $2), {first_version}) \
+         ON CONFLICT (port, host) DO UPDATE SET group_id = $2, resource = $3, type = NULL, caller = $4, released_s = NULL, \
+         tenant = excluded.tenant, version = {version} \
+         WHERE ports.released_s <= {now} - CASE WHEN ports.type IS NOT NULL THEN {QUARANTINE_S} \
+         WHEN ports.group_id = $2 AND ports.resource = $3 THEN $5 ELSE {quarantine} END \
+         RETURNING {PORT_COLUMNS}, (SELECT e.entry FROM config_entries e WHERE e.group_id = $2 AND e.key = $7) AS entry"
+    );
+
+    sql("claim a dedicated port", text)
+        .bind(port.port)
+        .bind(port.group)
+        .bind(&port.resource)
+        .bind(caller)
+        .bind(MIN_REUSE_DELAY_S)
+        .bind(quarantine_s)
+        .bind(SettingKey::Resource(port.resource.clone()).to_string())
+}
+
+pub(super) fn release(tx: &Transaction, condition: &str) -> Statement {
     let now = tx.unix_time_sql();
     let version = next_version(tx);
     let text = format!(
@@ -485,7 +492,7 @@ fn port_from_row(row: &DbRow) -> Result<DedicatedPort> {
     })
 }
 
-fn held_from_row(row: &DbRow, caller: CallerRecord) -> Result<PortRecord> {
+pub(super) fn held_from_row(row: &DbRow, caller: CallerRecord) -> Result<PortRecord> {
     Ok(PortRecord {
         port: port_from_row(row)?,
         holder: PortHolder::Caller(Box::new(caller)),
@@ -505,7 +512,7 @@ fn claimed_from_row(row: &DbRow, caller: &CallerRecord) -> Result<PortRecord> {
     }
 }
 
-fn released_from_row(row: &DbRow) -> Result<PortRecord> {
+pub(super) fn released_from_row(row: &DbRow) -> Result<PortRecord> {
     let at_s = row.number_optional("released_s")?.unwrap_or_default();
     Ok(PortRecord {
         port: port_from_row(row)?,
