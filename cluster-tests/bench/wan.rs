@@ -153,9 +153,12 @@ fn measure_setup(setup: &WanSetup, args: &WanArgs) -> Vec<Figure> {
     };
     setup.run(|path| {
         let mut figures = Vec::new();
-        for _ in 0..args.rounds {
+        for round in 0..args.rounds {
             for &direction in &args.way {
                 for workload in &args.workloads {
+                    if round > 0 && *workload == Workload::Answers {
+                        continue;
+                    }
                     for figure in workload.measure(path, direction, window) {
                         eprintln!(
                             "{}; {setup}; {}: {:.2}",

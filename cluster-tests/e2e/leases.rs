@@ -14,6 +14,8 @@ use std::{
 use warren_testkit::{Site, caller, http, rpc::RpcClient, target};
 
 pub(crate) mod closing;
+pub(crate) mod distant_store;
+mod rest_client;
 pub(crate) mod soak;
 
 const DEFAULT_LEASES: usize = 100_000;

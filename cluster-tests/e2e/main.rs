@@ -37,6 +37,7 @@ mod gateway_scaling;
 mod gray_failures;
 mod herd;
 mod idle;
+mod idle_wakeups;
 mod leases;
 mod logins;
 mod nginx;
@@ -46,9 +47,10 @@ mod sftp;
 mod slow_reader;
 mod thundering_herd;
 
-const TESTS: [(&str, fn()); 15] = [
+const TESTS: [(&str, fn()); 17] = [
     ("leases", leases::run_benchmark),
     ("lease_closing", leases::closing::run_benchmark),
+    ("distant_store", leases::distant_store::run_benchmark),
     ("noisy_neighbor", noisy_neighbor::run_benchmark),
     ("applications", applications::run_benchmark),
     ("logins", logins::run_benchmark),
@@ -60,6 +62,7 @@ const TESTS: [(&str, fn()); 15] = [
     ("nginx", nginx::run_benchmark),
     ("sftp", sftp::run_test),
     ("idle", idle::run_benchmark),
+    ("idle_wakeups", idle_wakeups::run_benchmark),
     ("postgres", postgres::run_test),
     ("connect_vs_port", connect_vs_port::run_benchmark),
 ];

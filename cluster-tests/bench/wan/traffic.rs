@@ -24,6 +24,10 @@ use crate::{load::Direction, wire::invalid_data};
 const ECHO: u8 = b'e';
 const UPLOAD: u8 = b'u';
 const DOWNLOAD: u8 = b'd';
+/// The target sends one answer, or receives one and confirms it with a byte.
+const SEND_ANSWER: u8 = b's';
+const RECEIVE_ANSWER: u8 = b'r';
+const ANSWER_LEN: usize = 1_000_000;
 /// A prime, so that a lost or repeated buffer shifts the pattern.
 const PATTERN_PERIOD: usize = 65_521;
 const MESSAGE_SIZE: usize = 64;
@@ -35,6 +39,9 @@ static PATTERN: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let byte = |index: usize| (index.wrapping_mul(2_654_435_761) >> 16) as u8;
     (0..PATTERN_PERIOD).map(byte).collect::<Vec<_>>().repeat(2)
 });
+
+static ANSWER: LazyLock<Vec<u8>> =
+    LazyLock::new(|| PATTERN.iter().copied().cycle().take(ANSWER_LEN).collect());
 
 /// A server in this process, which shares the state of each transfer with its caller.
 #[derive(Debug)]
@@ -97,9 +104,13 @@ fn serve(mut socket: TcpStream, transfers: &Mutex<Vec<Arc<TransferState>>>) -> i
     let mut kind = [0];
     let mut id = [0; 8];
     socket.read_exact(&mut kind)?;
-    if kind == [ECHO] {
-        return io::copy(&mut &socket, &mut &socket).map(drop);
+    match kind {
+        [ECHO] => return io::copy(&mut &socket, &mut &socket).map(drop),
+        [SEND_ANSWER] => return socket.write_all(&ANSWER),
+        [RECEIVE_ANSWER] => return read_answer(&mut socket).and_then(|()| socket.write_all(&[0])),
+        _ => {}
     }
+
     socket.read_exact(&mut id)?;
     let state = lock(transfers)[u64::from_be_bytes(id) as usize].clone();
     state.run_stream(Ok(socket), kind == [DOWNLOAD]);
@@ -158,6 +169,33 @@ impl Drop for Transfer {
             let _ = socket.shutdown(Shutdown::Both);
         }
     }
+}
+
+/// Returns the time from connecting until the caller has an answer, or the target's confirmation of
+/// one.
+pub(super) fn time_answer(address: SocketAddr, direction: Direction) -> Duration {
+    let upload = [&[RECEIVE_ANSWER][..], &ANSWER].concat();
+    let start = Instant::now();
+    let result = match direction {
+        Direction::Up => open_session(address, &upload).and_then(|mut it| it.read_exact(&mut [0])),
+        Direction::Down => {
+            open_session(address, &[SEND_ANSWER]).and_then(|mut it| read_answer(&mut it))
+        }
+    };
+
+    result.expect("the answer arrives");
+    start.elapsed()
+}
+
+fn read_answer(socket: &mut TcpStream) -> io::Result<()> {
+    let mut answer = vec![0; ANSWER_LEN];
+    socket.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+    socket.read_exact(&mut answer)?;
+
+    if answer != *ANSWER {
+        return Err(invalid_data("the answer is corrupt".into()));
+    }
+    Ok(())
 }
 
 /// Opens an echo session and waits for its first response.

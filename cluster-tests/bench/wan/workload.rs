@@ -12,7 +12,7 @@ use warren_testkit::{
 
 use super::{
     setup::CallerPath,
-    traffic::{Transfer, open_echo, time_requests},
+    traffic::{Transfer, open_echo, time_answer, time_requests},
 };
 use crate::load::Direction;
 
@@ -20,9 +20,14 @@ use crate::load::Direction;
 const BACKGROUND_STREAMS: usize = 4;
 /// Half of these sessions open before the bulk streams, and half after.
 const ECHO_SESSIONS: usize = 4;
+/// The number of answers after a tunnel's first, and the silence before each.
+const ANSWERS: u32 = 20;
+const SILENCE: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Workload {
+    /// Time for 1 MB after a silence. Runs only in the first round, and takes seven minutes
+    Answers,
     /// Latency of small requests beside four bulk streams
     Busy,
     /// Throughput of one stream
@@ -56,6 +61,7 @@ impl Workload {
         wait_until_idle(path.wan);
         let transfer = |address, streams| path.target.start_transfer(address, streams, direction);
         let values = path.as_caller(|| match self {
+            Self::Answers => measure_answers(path, direction),
             Self::Bulk1 => vec![(
                 "1 stream, MB/s",
                 window.rates([&transfer(path.address, 1)])[0],
@@ -90,6 +96,28 @@ impl Workload {
             })
             .collect()
     }
+}
+
+fn measure_answers(path: &CallerPath, direction: Direction) -> Vec<(&'static str, f64)> {
+    let time_ms = |number: u32| {
+        // The answers start at different times between two pings.
+        sleep(SILENCE + Duration::from_secs(2) * number / ANSWERS);
+        time_answer(path.address, direction).as_secs_f64() * 1e3
+    };
+    let first = time_ms(0);
+    let later = Vec::from_iter((1..=ANSWERS).map(time_ms));
+
+    vec![
+        ("first 1 MB, ms", first),
+        (
+            "1 MB after silence, mean ms",
+            later.iter().sum::<f64>() / f64::from(ANSWERS),
+        ),
+        (
+            "1 MB after silence, slowest ms",
+            later.into_iter().fold(0.0, f64::max),
+        ),
+    ]
 }
 
 fn measure_busy(
