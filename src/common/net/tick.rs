@@ -16,7 +16,10 @@ pub fn epoch() -> Instant {
 
 /// Returns the first tick of `period` after now.
 pub fn next_tick(period: Duration) -> Instant {
-    let (epoch, now) = (epoch(), Instant::now());
+    // The first call sets the epoch, which must not be later than `now`.
+    let epoch = epoch();
+    let now = Instant::now();
+
     let period_ns = period.as_nanos().max(1);
     let late_ns = now.saturating_duration_since(epoch).as_nanos() % period_ns;
     now + period - Duration::from_nanos(late_ns as u64)

@@ -168,8 +168,12 @@ async fn start_with_keepalives(
     startup: Startup,
     agent: &mut dyn BackendContext,
 ) -> Result<StartedSession, LoginError> {
-    let request = keepalives::request_in(&startup).filter(|_| !agent.refuses_keepalives());
-    let Some(request) = request else {
+    if agent.refuses_keepalives() {
+        return start_session(socket, startup, agent).await;
+    }
+
+    // A client that has chosen its own keepalives keeps them.
+    let Some(request) = keepalives::request_in(&startup) else {
         return start_session(socket, startup, agent).await;
     };
 

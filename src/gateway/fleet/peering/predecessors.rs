@@ -2,7 +2,7 @@
 //!
 //! Each of them listens on a loopback port. It is queried about its sessions like a peer gateway,
 //! and the tunnels on which those sessions resume are forwarded to it. It is never given a new
-//! session, and hears from no agent, so it is told what a drain may close.
+//! session. It receives no health reports, so this process sends it the state of each drain.
 
 use std::convert::Infallible;
 

@@ -138,7 +138,8 @@ async fn lease_sees_the_deletion_that_it_has_waited_for() {
     let delete = db::sql("delete", "UPDATE groups SET deleted_s = 1");
     delete.execute(&mut deletion).await.unwrap();
 
-    let (lease, port) = (lease(1, &site), port(1, &site, "db"));
+    let lease = lease(1, &site);
+    let port = port(1, &site, "db");
     let (created, ()) = tokio::join!(store.create_lease(&lease, Some(&port), 0), async {
         wait_for_blocked_lock(store).await;
         deletion.commit().await.unwrap();
@@ -162,7 +163,8 @@ async fn only_a_statement_without_an_answer_may_have_committed() {
         let lock = WriteLock::Exclusive(Owner::Group(site.id));
         let open = store.database.begin("wait", lock).await.unwrap();
         let recorder = audit_writer::AuditRecorder::new(audit_entry(1));
-        let (request, lease) = (store.recorded_by(&recorder), lease(1, &site));
+        let request = store.recorded_by(&recorder);
+        let lease = lease(1, &site);
 
         let (created, ()) = tokio::join!(request.create_lease(&lease, None, 0), async {
             wait_for_blocked_lock(store).await;
