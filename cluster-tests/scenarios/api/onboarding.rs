@@ -98,14 +98,23 @@ fn gateway_offers_its_own_binary_to_a_command_that_has_not_expired() {
     let refused = run_install_command(&site, &machine, &extended);
     assert!(refused.stderr.contains("403"), "{refused:?}");
     let expiring = linux_command(&create_token(&site, json!({ "ttl": "1s" })));
-    let url = expiring
-        .split([' ', '"'])
-        .find(|word| word.contains("/v1/downloads/"));
-    let head = format!("curl -fsSkI {}", url.unwrap());
-    eventually("the download key expires", TIMEOUT, || {
-        let output = run_install_command(&site, &machine, &head);
-        output.stderr.contains("403").then_some(())
+    eventually("the command says that it has expired", TIMEOUT, || {
+        let output = run_install_command(&site, &machine, &format!("{expiring} --help"));
+        output.stderr.contains("command has expired").then_some(())
     });
+
+    let closed = target::refusing().port();
+    let blocked = command.replace(
+        &format!(":{}/", site.listen_addr().port()),
+        &format!(":{closed}/"),
+    );
+    let unreachable = run_install_command(&site, &machine, &blocked);
+    assert!(
+        unreachable
+            .stderr
+            .contains("in the firewall, or set https_proxy"),
+        "{unreachable:?}"
+    );
 }
 
 fn wait_for_reason(site: &Site, reason: &str) -> Value {

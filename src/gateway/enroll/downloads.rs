@@ -105,7 +105,7 @@ async fn download(
     let Some(tenant) = tenant else {
         count_rejected_request("invalid_token");
         let message =
-            "the install command has expired or was revoked; create a new registration token\n";
+            "the install command has expired or was revoked; ask its sender for a new one\n";
         return Err((StatusCode::FORBIDDEN, message));
     };
     client.auth_state.mark_authenticated(Some(tenant));
@@ -113,7 +113,7 @@ async fn download(
     let permit = limiter.try_acquire(tenant).map_err(|_| busy)?;
     let not_found = (
         StatusCode::NOT_FOUND,
-        "this gateway does not have the binary; if it was upgraded, create a new registration token\n",
+        "this gateway does not have the binary; if it was upgraded, ask for a new install command\n",
     );
     let name: BinaryName = name.parse().map_err(|()| not_found)?;
     let dir = context.config.release_dir();

@@ -19,6 +19,10 @@ const SITE_KEY_PLACEHOLDER: &str = "<SITE_KEY>";
 const EGRESS_CHOICE: &str =
     "${WARREN_EGRESS_ALLOW:?set it to the destinations that the agent may connect to}";
 const EGRESS_INSTRUCTIONS: &str = " First set WARREN_EGRESS_ALLOW to the destinations that the agent may connect to, such as db.corp:5432,10.20.0.0/16.";
+/// The site cannot verify the gateway yet, so the checksum stands in for TLS verification.
+const CURL_OPTIONS: &str = "-sSk --connect-timeout 10 --retry 2 -w '%{http_code}'";
+const WRONG_CHECKSUM: &str =
+    "the download was changed on its way; exempt the gateway from TLS inspection";
 /// The name of the image in a release's archives, and the charts' default.
 const LOCAL_IMAGE: &str = "warren";
 const LOCAL_CHART: &str = "./helm/warren-agent";
@@ -77,6 +81,7 @@ pub fn build_install_commands(
         config: &config.install,
         request,
         url: url.to_string(),
+        address: format!("{host} on port {}", url.url.port()),
         download_url: format!("{}{}", url.url, request.download_path),
         version: config.install.version(),
     };
@@ -94,6 +99,8 @@ struct CommandBuilder<'a> {
     config: &'a InstallConfig,
     request: &'a InstallRequest<'a>,
     url: String,
+    /// The gateway's host and port, in words.
+    address: String,
     download_url: String,
     version: &'a str,
 }
@@ -123,18 +130,27 @@ impl CommandBuilder<'_> {
             "{}/warren-{}-linux-",
             self.download_url, self.version
         ));
+        let unreachable =
+            quote_posix(&self.unreachable_message("set https_proxy to a proxy that works"));
         let steps = [
+            r#"fail() { printf 'error: %s\n' "$1" >&2; exit 1; }"#,
             &format!(
-                r#"case $(uname -m) in {cases} *) echo "The gateway has no agent for $(uname -m)." >&2; false;; esac"#
+                r#"case $(uname -m) in {cases} *) fail "the gateway has no agent for $(uname -m)";; esac"#
             ),
-            "file=$(mktemp /usr/local/bin/.warren.XXXXXX)",
+            "command -v curl >/dev/null || fail 'install curl first'",
+            "file=$(mktemp /usr/local/bin/.warren.XXXXXX) || fail 'run this as root, with free space in /usr/local/bin'",
             r#"trap 'rm -f "$file"' EXIT"#,
-            &format!(r#"curl -fsSk --retry 3 -o "$file" {url}"$(uname -m)""#),
-            r#"echo "$sum  $file" | sha256sum -c >&2"#,
+            // With -f, curl would discard the gateway's explanation. Its code 23 is a write error.
+            &format!(
+                r#"code=$(curl {CURL_OPTIONS} -o "$file" {url}"$(uname -m)") || case $? in 23) fail 'free some disk space in /usr/local/bin';; *) fail {unreachable};; esac"#
+            ),
+            // The server is not verified, so its text must not control the terminal.
+            r#"[ "$code" = 200 ] || fail "HTTP $code: $(head -c 300 "$file" | tr -cd ' -~')""#,
+            &format!(r#"echo "$sum  $file" | sha256sum -c >/dev/null || fail '{WRONG_CHECKSUM}'"#),
             r#"chmod 700 "$file""#,
             &format!(r#"{secrets} "$file" agent install "$@""#),
         ];
-        let steps = steps.join(" && ");
+        let steps = steps.join("; ");
         (
             format!("install_warren() ({steps}); install_warren {arguments}"),
             "Run this in a root shell on a host with systemd and curl. It downloads the agent from the gateway, and verifies its checksum.".to_owned(),
@@ -257,17 +273,29 @@ impl CommandBuilder<'_> {
             );
         };
         let url = quote_powershell(&format!("{}/{name}", self.download_url));
+        let unreachable = quote_powershell(
+            &self.unreachable_message("set $env:https_proxy to a proxy that works"),
+        );
         let command = format!(
             "& {{ $ErrorActionPreference = 'Stop'; \
              $dir = (New-Item -ItemType Directory (Join-Path $env:TEMP (New-Guid))).FullName; \
-             try {{ $file = Join-Path $dir warren.exe; curl.exe -fsSk --retry 3 -o $file {url}; \
-             if ((Get-FileHash $file).Hash -ne '{sha256}') {{ throw 'The download has the wrong checksum.' }}; \
+             try {{ $file = Join-Path $dir warren.exe; $code = curl.exe {CURL_OPTIONS} -o $file {url}; \
+             if ($LASTEXITCODE) {{ throw {unreachable} }}; \
+             if ($code -ne '200') {{ throw ('HTTP ' + $code + ': ' + ((Get-Content -TotalCount 1 $file) -replace '[^ -~]')) }}; \
+             if ((Get-FileHash $file).Hash -ne '{sha256}') {{ throw '{WRONG_CHECKSUM}' }}; \
              {set}& $file {install} }} \
              finally {{ {unset}Remove-Item -Recurse $dir }} }} {arguments}"
         );
         (
             command,
             "Run this in PowerShell as an administrator.".to_owned(),
+        )
+    }
+
+    fn unreachable_message(&self, set_proxy: &str) -> String {
+        format!(
+            "cannot download the agent; allow connections to {} in the firewall, or {set_proxy}",
+            self.address
         )
     }
 
