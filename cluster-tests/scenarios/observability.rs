@@ -1,5 +1,6 @@
 //! Status, errors, logs, metrics, traces, alerts and webhooks.
 
+mod agent_status;
 mod conditions;
 mod doctor;
 mod error_messages;

@@ -103,7 +103,7 @@ pub(crate) enum CliCommand {
     Version(version::VersionArgs),
     /// Run a gateway, or install it as a system service
     Gateway(Box<GatewayCommand>),
-    /// Run, install or pause the agent on this host
+    /// Run, install, check or pause the agent on this host
     Agent(Box<AgentCommand>),
     /// Manage customers (the tenants that own groups)
     Customers(ApiCommand<customers::CustomersCommand>),
@@ -167,7 +167,8 @@ pub(crate) enum CliCommand {
     Context(contexts::ContextCommand),
     /// Diagnose connectivity from this machine to the gateway
     ///
-    /// Run this on the agent's machine with the same settings as the agent. It checks each hop and
+    /// Run this on the agent's machine. For an installed agent, it uses the service's user, config file
+    /// and environment; otherwise, give it the same settings as the agent. It checks each hop and
     /// reports the one that fails. It makes no changes, so it is safe to run before the agent's
     /// first start or while the agent is running.
     Doctor(Box<doctor::DoctorArgs>),

@@ -121,7 +121,7 @@ fn hostile_gateway_obtains_no_secret_outside_its_policy() {
     });
 
     let metrics = agent.process.address("metrics");
-    for path in ["/metrics", "/readyz", "/group", "/config"] {
+    for path in ["/metrics", "/readyz", "/status", "/group", "/config"] {
         let page = curl(&site, &[], [format!("http://{metrics}{path}")].into_iter());
         assert!(
             page.starts_with("HTTP/1.1 200") || path == "/readyz",

@@ -341,10 +341,7 @@ fn doctor_reports_revoked_agent_and_refusing_target() {
         answer.code == 1 && answer.stdout.contains("403"),
         "{answer:?}"
     );
-    assert!(
-        answer.stdout.contains("enroll with a new token"),
-        "{answer:?}"
-    );
+    assert!(answer.stdout.contains("new install command"), "{answer:?}");
 }
 
 #[test]

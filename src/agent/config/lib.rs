@@ -47,8 +47,10 @@ use warren_net::{
 };
 use warren_secrets::{SecretsConfig, VaultConfig};
 
+pub mod approved_targets;
 mod commands;
 mod folders;
+mod installed_agent;
 mod kubernetes_section;
 mod protected_paths;
 mod proxy;
@@ -59,6 +61,7 @@ mod secrets;
 mod tests;
 pub mod token_claims;
 
+pub use installed_agent::InstalledAgent;
 pub use kubernetes_section::{KubernetesConfig, PodName, PodNameError};
 pub use proxy::{ProxySettings, ProxyUrl};
 
@@ -236,6 +239,9 @@ pub struct ReloadableConfig {
     /// endpoints need an entry of their own in the allow list.
     #[serde(skip)]
     pub egress: EgressRules,
+    /// Where the allow list of `egress` comes from.
+    #[serde(skip)]
+    pub allow_list_source: AllowListSource,
     /// The addresses that this agent may use for other agents, if they differ from `egress`.
     #[serde(skip)]
     pub allowed_peers: Vec<DestinationPattern>,
@@ -323,6 +329,16 @@ struct AppSection {
     /// Port of the application on `app.host`.
     #[serde(with = "IntegerRange::<1, { u16::MAX as u64 }>")]
     port: u16,
+}
+
+/// Where an agent's egress allow list comes from, which decides where `warren agent allow` adds to it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AllowListSource {
+    #[default]
+    ConfigFile,
+    /// A flag, a variable or a default, followed by the [`approved_targets`].
+    Startup,
 }
 
 /// Who may view the agent's status page.
@@ -473,6 +489,11 @@ impl AgentConfig {
             reloadable: reloaded.reloadable,
             needs_restart,
         })
+    }
+
+    /// Returns the path of the config file, if there is one.
+    pub fn file(&self) -> Option<&Path> {
+        self.source.file.as_deref()
     }
 
     /// Returns the effective configuration as YAML that [`Self::load`] can read. The token and the

@@ -119,6 +119,11 @@ impl ProxySettings {
             .filter(|_| !self.no_proxy.iter().any(bypasses))
     }
 
+    /// Returns the proxy, unless all of `gateways` bypass it.
+    pub fn in_use(&self, gateways: &[GatewayUrl]) -> Option<&Proxy> {
+        gateways.iter().find_map(|url| self.proxy_for(url.target()))
+    }
+
     /// Logs how each gateway is reached.
     pub fn log_routes(&self, gateways: &[GatewayUrl]) {
         let source = self.source.as_deref().unwrap_or("default");

@@ -17,9 +17,9 @@ use warren_net::{
 use warren_secrets::{SecretSource, SecretsConfig, VaultConfig, load_site_key};
 
 use super::{
-    AgentConfig, ConfigOverrides, ConfigSource, EgressSection, GatewayUrl, MAX_TUNNELS,
-    QuickStartResource, ReloadableConfig, SiteKeyArgument, commands, folders, protected_paths,
-    secrets,
+    AgentConfig, AllowListSource, ConfigOverrides, ConfigSource, EgressSection, GatewayUrl,
+    MAX_TUNNELS, QuickStartResource, ReloadableConfig, SiteKeyArgument, approved_targets, commands,
+    folders, protected_paths, secrets,
 };
 
 /// Reads and validates the config. On a reload, `running` is the config that the agent started
@@ -180,6 +180,7 @@ fn apply_environment(
 ) {
     allow_only_quick_start_target(config);
     allow_only_loopback_for_local_gateways(config);
+    add_approved_targets(config, root);
     let overrides = &config.source.overrides;
     if overrides.require_egress_policy && config.reloadable.egress.allow.is_empty() {
         root.report("egress.allow", EgressRules::CHOICE_ADVICE);
@@ -264,6 +265,33 @@ fn allow_only_loopback_for_local_gateways(config: &mut AgentConfig) {
         allow.extend(["127.0.0.0/8", "::1"].into_iter().flat_map(str::parse));
         config.reloadable.egress_section.allow.clone_from(allow);
     }
+}
+
+/// Adds the site's approvals to an allow list that is not in the config file.
+fn add_approved_targets(config: &mut AgentConfig, root: &SectionReader<'_>) {
+    let is_overridden = config.source.overrides.keys.0.contains_key("egress.allow");
+    if root.has("egress.allow") && !is_overridden {
+        return;
+    }
+
+    let reloadable = &mut config.reloadable;
+    reloadable.allow_list_source = AllowListSource::Startup;
+    // Approvals extend the site's choice of a policy. They do not stand in for it.
+    if reloadable.egress.allow.is_empty() {
+        return;
+    }
+
+    match approved_targets::load(&config.data_dir) {
+        Ok(approved) => reloadable.egress.allow.extend(approved),
+        Err(error) => {
+            let path = approved_targets::path(&config.data_dir);
+            root.report(
+                "data_dir",
+                format!("failed to read `{}`: {error}", path.display()),
+            );
+        }
+    }
+    reloadable.egress_section.allow = reloadable.egress.allow.clone();
 }
 
 fn read_site_key(

@@ -136,15 +136,10 @@ impl DoctorReport {
         Self { checks, ok }
     }
 
-    /// Adds a failed check saying that the agent's service is not running. `state` is the service
-    /// manager's term for its state.
-    pub fn add_stopped_service_failure(&mut self, unit: &str, state: &str) -> &CheckResult {
-        let hint = format!(
-            "run `journalctl -u {unit}` to see why it stopped, then `systemctl start {unit}`"
-        );
+    /// Adds a failed check saying that the agent's service is not running.
+    pub fn add_stopped_service_failure(&mut self, message: &str, hint: &str) -> &CheckResult {
         self.ok = false;
-        self.checks
-            .push(CheckKind::Agent.failed(format!("{unit} is not running ({state})"), hint));
+        self.checks.push(CheckKind::Agent.failed(message, hint));
         &self.checks[self.checks.len() - 1]
     }
 

@@ -21,7 +21,7 @@ pub(super) use config_and_disk::{
 };
 pub(super) use gateway::{
     TlsObservation, auth_check, clock_skew_check, dns_check, proxy_connect_check,
-    proxy_settings_check, tcp_check, tls_check, websocket_check,
+    proxy_settings_check, suggest_proxy, tcp_check, tls_check, websocket_check,
 };
 pub(super) use identity::{EnrollmentState, TokenClaims, identity_check};
 
@@ -83,7 +83,9 @@ pub(super) fn target_check(result: Result<(), &DialFailure>) -> CheckResult {
         _ => "check this host's network interfaces, routes and firewall rules",
     };
     let message = match failure {
-        DialFailure::Denied { reason, .. } => format!("{failure} ({reason})"),
+        DialFailure::Denied { target, reason, .. } => {
+            format!("{target} is denied by the agent's egress policy: {reason}")
+        }
         _ => failure.to_string(),
     };
     CheckKind::Target.failed(message, hint)

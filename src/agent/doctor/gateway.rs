@@ -83,7 +83,10 @@ struct GatewayChecker<'a, 's> {
 }
 
 impl GatewayChecker<'_, '_> {
-    fn record(&mut self, check: CheckResult) {
+    fn record(&mut self, mut check: CheckResult) {
+        if self.config.proxy.proxy_for(self.gateway.target()).is_none() {
+            check = evaluate::suggest_proxy(check);
+        }
         self.runner.record(check.with_subject(self.gateway));
     }
 

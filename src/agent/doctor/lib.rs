@@ -12,7 +12,7 @@
 //!
 //! No check takes a lock, opens the Raft log, creates a tunnel or enrolls, so `doctor` never
 //! disturbs a running agent. The health of peers and resources comes from the running agent's
-//! metrics.
+//! status and metrics.
 
 #![allow(clippy::disallowed_methods, reason = "one-shot command")]
 
@@ -36,6 +36,7 @@ mod gateway;
 mod identity_and_ca;
 mod link;
 mod local_services;
+mod reachability;
 mod running_agent;
 mod secret;
 mod target;
@@ -45,7 +46,8 @@ pub use bbr::BbrSupport;
 pub use check_result::{CheckKind, CheckResult, CheckStatus, DoctorOutcome, DoctorReport};
 #[cfg(target_os = "linux")]
 pub use diagnostics_socket::DiagnosticsSocket;
-pub use running_agent::query_agent;
+pub use reachability::is_gateway_reachable;
+pub use running_agent::{query_agent, query_status};
 
 /// What a run of `doctor` may do.
 #[derive(Debug, Clone, Copy)]

@@ -1,5 +1,5 @@
-//! Queries the running agent's `/readyz` and `/metrics` endpoints, the only sources for the health
-//! of its peers and resources.
+//! Queries the running agent's status and metrics, the only sources for the health of its peers and
+//! resources.
 
 use std::{io, net::SocketAddr, path::Path};
 
@@ -10,6 +10,7 @@ use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
 };
+use warren_agent::{AgentStatus, Problem, ResourceHealth};
 use warren_agent_config::AgentConfig;
 use warren_agent_records::metrics;
 use warren_core::{
@@ -20,7 +21,7 @@ use warren_core::{
 use warren_group::metrics as group;
 use warren_tunnel::metrics as tunnel;
 
-use super::{CheckResult, CheckRunner, check_result::CheckKind, evaluate};
+use super::{CheckResult, CheckRunner, StepTimeout, check_result::CheckKind, evaluate};
 
 /// Maximum response size in bytes, enough for more than 1,000 resources.
 const MAX_RESPONSE_SIZE: usize = 4 << 20;
@@ -37,6 +38,8 @@ pub(super) struct AgentResponses {
     pub(super) readyz_body: String,
     /// The body of `/metrics`.
     pub(super) metrics: String,
+    /// `None` at a metrics address without a status page.
+    pub(super) status: Option<AgentStatus>,
 }
 
 /// Checks the running agent. `agent_id` is the ID stored in the data directory, if the agent is
@@ -46,46 +49,78 @@ pub(super) async fn check_running_agent(
     agent_id: Option<AgentId>,
     runner: &mut CheckRunner<'_>,
 ) {
-    let Some(agent_id) = agent_id else {
-        let reason = format!("the agent is not enrolled yet, so {NOT_CHECKED}");
-        return runner.record(CheckKind::Agent.skipped(reason));
-    };
-    let query = |path| query_agent(&config.data_dir, config.metrics, path);
-    let fetch = async {
-        let (readyz_status, readyz_body) = query("/readyz").await?;
-        let (_, metrics) = query("/metrics").await?;
-        io::Result::Ok(AgentResponses {
-            readyz_status,
-            readyz_body,
-            metrics,
-        })
-    };
-    match runner.run_step(runner.timeouts.step, fetch).await {
-        Ok(timed) => {
-            let checks = match &timed.result {
-                Ok(responses) => evaluate_responses(responses, agent_id),
-                Err(error) => vec![no_response_warning(error)],
-            };
-            let elapsed = timed.elapsed;
-            for (number, check) in checks.into_iter().enumerate() {
-                runner.record(if number == 0 {
-                    check.with_duration(elapsed)
-                } else {
-                    check
-                });
-            }
-        }
-        Err(super::StepTimeout::StepLimit { after }) => {
+    // Before enrollment, nothing would show that another agent has the metrics address.
+    let metrics_address = agent_id.and(config.metrics);
+    let fetch = fetch_responses(&config.data_dir, metrics_address);
+    let timed = match runner.run_step(runner.timeouts.step, fetch).await {
+        Ok(timed) => timed,
+        Err(StepTimeout::StepLimit { after }) => {
             // A stopped agent refuses the connection, so this one is running but cannot serve.
             let after = message_formatting::display_duration(after);
             let message = format!("no response from the agent within {after}; {NOT_CHECKED}");
-            runner.record(CheckKind::Agent.failed(
-                message,
-                "the agent is suspended or overloaded; check its log, then restart it",
-            ));
+            let hint = "the agent is suspended or overloaded; check its log, then restart it";
+            return runner.record(CheckKind::Agent.failed(message, hint));
         }
-        Err(timed_out) => runner.record(evaluate::timed_out_result(CheckKind::Agent, timed_out)),
+        Err(timed_out) => {
+            return runner.record(evaluate::timed_out_result(CheckKind::Agent, timed_out));
+        }
+    };
+
+    let responses = match (timed.result, agent_id) {
+        (Ok(responses), _) => responses,
+        (Err(error), Some(_)) => return runner.record(no_response_warning(&error)),
+        (Err(_), None) => {
+            let reason = format!("the agent is not enrolled yet, so {NOT_CHECKED}");
+            return runner.record(CheckKind::Agent.skipped(reason));
+        }
+    };
+
+    let mut checks = match agent_id {
+        Some(agent_id) => evaluate_responses(&responses, agent_id),
+        None => evaluate_conditions(&responses),
+    };
+    if let Some(first) = checks.first_mut() {
+        first.duration = Some(timed.elapsed);
     }
+    if let Some(status) = &responses.status {
+        let tested = config
+            .proxy
+            .in_use(&config.gateways)
+            .map(ToString::to_string);
+        checks.extend(compare_proxies(status.proxy.as_deref(), tested.as_deref()));
+    }
+    for check in checks {
+        runner.record(check);
+    }
+}
+
+async fn fetch_responses(
+    data_dir: &Path,
+    address: Option<SocketAddr>,
+) -> io::Result<AgentResponses> {
+    let (readyz_status, readyz_body) = query_agent(data_dir, address, "/readyz").await?;
+    let (_, metrics) = query_agent(data_dir, address, "/metrics").await?;
+    Ok(AgentResponses {
+        readyz_status,
+        readyz_body,
+        metrics,
+        status: query_status(data_dir, address).await.ok(),
+    })
+}
+
+/// Warns if the gateway checks have tested another route than the one that the agent uses.
+fn compare_proxies(in_use: Option<&str>, tested: Option<&str>) -> Option<CheckResult> {
+    if in_use == tested {
+        return None;
+    }
+
+    let message = format!(
+        "the running agent uses {}, but the checks above used {}",
+        in_use.unwrap_or("no proxy"),
+        tested.unwrap_or("no proxy")
+    );
+    let hint = "give the agent the one that works, with `warren agent install --force --proxy URL` or in its config file";
+    Some(CheckKind::Agent.warning(message, hint))
 }
 
 /// Reports an agent that does not respond. This is only a warning, because it may have been stopped
@@ -118,12 +153,11 @@ pub(super) fn evaluate_responses(
         ];
     }
     let conditions = ConditionSet::from_readiness_text(&responses.readyz_body);
-    let mut checks = Vec::from_iter(
-        conditions
-            .is_ready()
-            .then(|| evaluate_readiness(responses, samples)),
-    );
-    checks.extend(conditions.iter().filter_map(evaluate_condition));
+    let mut checks = Vec::new();
+    if conditions.is_ready() {
+        checks.push(evaluate_readiness(responses, samples));
+    }
+    checks.extend(evaluate_conditions(responses));
     // What a revoked agent last knew about its group no longer matters.
     if conditions.contains(ConditionKind::Revoked) {
         return checks;
@@ -136,8 +170,74 @@ pub(super) fn evaluate_responses(
             .filter_map(|(labels, rtt_s)| evaluate_tunnel(labels, rtt_s, samples)),
     );
     checks.push(evaluate_peers(samples, &conditions));
-    let resources = samples.samples_by_label(metrics::RESOURCE_HEALTH, "resource");
-    checks.extend(resources.filter_map(|(name, up)| evaluate_resource(name, up, samples)));
+
+    match &responses.status {
+        Some(status) => checks.extend(evaluate_resources(status)),
+        None => {
+            let resources = samples.samples_by_label(metrics::RESOURCE_HEALTH, "resource");
+            checks.extend(
+                resources.filter_map(|(name, up)| evaluate_resource_gauge(name, up, samples)),
+            );
+        }
+    }
+    checks
+}
+
+/// Derives a check for each of the agent's own conditions.
+fn evaluate_conditions(responses: &AgentResponses) -> Vec<CheckResult> {
+    let problems: &[Problem] = responses.status.as_ref().map_or(&[], |it| &it.problems);
+
+    let mut checks = Vec::new();
+    for condition in ConditionSet::from_readiness_text(&responses.readyz_body).iter() {
+        let kind = condition.kind;
+        let problem = problems.iter().find(|it| it.code == kind.code());
+        let hint = match problem {
+            // The agent's own advice for these is to run this command.
+            _ if kind.is_connection_failure() => {
+                "fix any failed check above, starting with the first; the agent keeps retrying"
+            }
+            Some(problem) => &problem.fix,
+            None => kind.advice(),
+        };
+        checks.extend(evaluate_condition(condition, hint));
+    }
+
+    // A blocked peer port is a condition only of the agents that cannot reach it.
+    for problem in problems {
+        let is_reported = checks
+            .iter()
+            .any(|it| it.message.starts_with(&problem.message));
+        if problem.kind() == Some(ConditionKind::PeerRelayed) && !is_reported {
+            checks.push(CheckKind::Agent.warning(&problem.message, &problem.fix));
+        }
+    }
+    checks
+}
+
+fn evaluate_resources(status: &AgentStatus) -> Vec<CheckResult> {
+    let mut checks = Vec::new();
+    for resource in status.group.iter().flat_map(|group| &group.resources) {
+        let mut problems = status.problems.iter();
+        let problem = problems.find(|it| it.resource.as_ref() == Some(&resource.name));
+
+        let check = match (resource.health, problem) {
+            (ResourceHealth::Healthy, _) => CheckKind::Target.passed("health checks are passing"),
+            (
+                health,
+                Some(Problem {
+                    message, code, fix, ..
+                }),
+            ) => {
+                let message = format!("{message} ({code})");
+                match health {
+                    ResourceHealth::Down => CheckKind::Target.failed(message, fix),
+                    _ => CheckKind::Target.warning(message, fix),
+                }
+            }
+            (_, None) => continue,
+        };
+        checks.push(check.with_subject(&resource.name));
+    }
     checks
 }
 
@@ -162,17 +262,17 @@ fn evaluate_readiness(responses: &AgentResponses, samples: MetricsText<'_>) -> C
 
 /// Converts one of the agent's conditions to a check result, unless the check of its peers covers
 /// it.
-fn evaluate_condition(condition: &Condition) -> Option<CheckResult> {
+fn evaluate_condition(condition: &Condition, hint: &str) -> Option<CheckResult> {
     let kind = condition.kind;
     let message = format!("{condition} ({})", kind.code());
     Some(match kind.severity() {
         _ if kind == ConditionKind::NoQuorum => return None,
-        _ if kind.stops_service() => CheckKind::Agent.failed(message, kind.advice()),
-        // A site admin who runs this expects the agent to serve.
-        Severity::Info if kind != ConditionKind::Paused => {
-            CheckKind::Agent.passed(message).with_hint(kind.advice())
+        _ if kind.stops_service() => CheckKind::Agent.failed(message, hint),
+        // A site admin who runs this expects the agent to serve, and can open the peer port.
+        Severity::Info if !matches!(kind, ConditionKind::Paused | ConditionKind::PeerRelayed) => {
+            CheckKind::Agent.passed(message).with_hint(hint)
         }
-        _ => CheckKind::Agent.warning(message, kind.advice()),
+        _ => CheckKind::Agent.warning(message, hint),
     })
 }
 
@@ -237,7 +337,7 @@ fn evaluate_peers(samples: MetricsText<'_>, conditions: &ConditionSet) -> CheckR
     if suspect + down > 0.0 {
         return CheckKind::Peers.warning(
             message,
-            "run `warren groups status` to see which agents are affected, and why",
+            "run `warren agent status` to see which agents are affected, and why",
         );
     }
     CheckKind::Peers.passed(message)
@@ -245,7 +345,7 @@ fn evaluate_peers(samples: MetricsText<'_>, conditions: &ConditionSet) -> CheckR
 
 /// Converts a resource's health gauge `up` to a check result. Returns `None` for a removed
 /// resource, whose gauge is NaN.
-fn evaluate_resource(name: &str, up: f64, samples: MetricsText<'_>) -> Option<CheckResult> {
+fn evaluate_resource_gauge(name: &str, up: f64, samples: MetricsText<'_>) -> Option<CheckResult> {
     let mut conditions = samples.samples(metrics::RESOURCE_CONDITION);
     let labels = conditions
         .find(|(labels, value)| *value >= 1.0 && find_label(labels, "resource") == Some(name));
@@ -313,6 +413,19 @@ fn find_label<'a>(labels: &'a str, label: &str) -> Option<&'a str> {
         false => labels.find(&format!(",{prefix}"))? + 1 + prefix.len(),
     };
     labels[at..].split('"').next()
+}
+
+/// Returns the status of the agent that uses `data_dir`. See [`query_agent`].
+pub async fn query_status(data_dir: &Path, metrics: Option<SocketAddr>) -> io::Result<AgentStatus> {
+    match query_agent(data_dir, metrics, "/status").await? {
+        (200, body) => Ok(serde_json::from_str(&body)?),
+        (code, body) => {
+            let reason = message_formatting::truncate(body.trim(), 200);
+            Err(io::Error::other(format!(
+                "it responded with status {code}: {reason}"
+            )))
+        }
+    }
 }
 
 /// Sends a GET request to the agent that uses `data_dir`, and returns the status and up to 4 MiB of

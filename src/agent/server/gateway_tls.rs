@@ -72,11 +72,8 @@ impl GatewayTls {
     }
 
     /// Creates a configuration that accepts any gateway. Use it only to download the CA
-    /// certificate.
-    pub(crate) fn unverified(
-        extra_cas: Option<Arc<TrustStore>>,
-        alpn: &[&str],
-    ) -> Result<Self, TlsError> {
+    /// certificate, or for a connection that carries nothing secret.
+    pub fn unverified(extra_cas: Option<Arc<TrustStore>>, alpn: &[&str]) -> Result<Self, TlsError> {
         let config = warren_net::tls::client_config(&CertVerification::None, alpn.first().copied());
         Ok(Self {
             config: Arc::new(config.map_err(|_| TlsError::NoRoots)?),

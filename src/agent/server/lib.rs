@@ -40,7 +40,10 @@ mod update;
 pub mod uplink;
 
 pub use agent::login_state::request_proxy_retry;
-pub use agent::status::{AgentInfo, LocalConfigStatus, LocalGroupStatus, StatusReader};
+pub use agent::status::{
+    AgentInfo, AgentStatus, EgressStatus, GroupSummary, LocalConfigStatus, LocalGroupStatus,
+    LocalMemberStatus, Problem, ResourceHealth, ResourceSummary, StatusReader, StatusSource,
+};
 pub use agent::{Agent, AgentHandover, StartError};
 pub use control_service::log_buffer::LogBuffer;
 pub use gateway_tls::{TLS_TERMINATED_MESSAGE, UNTRUSTED_CA_HINT};

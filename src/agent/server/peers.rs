@@ -6,6 +6,7 @@
 
 mod dial_backoff;
 mod dialer;
+mod inbound;
 mod link;
 mod listener;
 mod path_selector;
@@ -15,6 +16,7 @@ mod site_key_binding;
 mod stream;
 
 pub(crate) use dialer::TlsPeerDialer;
+pub(crate) use inbound::InboundConnections;
 pub(crate) use listener::PeerListener;
 pub(crate) use paths::PeerPaths;
 pub(crate) use relay_endpoint::RelayEndpoint;

@@ -12,7 +12,7 @@ use warren_agent_config::ReloadableConfig;
 use warren_core::net::destination::{DeniedNameCache, ResolvedNames};
 use warren_net::dial::system_lookup;
 
-use super::resolve::canonical_destination;
+use super::{SiteDenials, resolve::canonical_destination};
 
 /// Timeout for one DNS lookup.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -25,6 +25,7 @@ type Lookup = JoinHandle<io::Result<Vec<IpAddr>>>;
 pub struct EgressPolicy {
     config: watch::Receiver<Arc<ReloadableConfig>>,
     names: watch::Receiver<Arc<ResolvedNames>>,
+    pub denials: SiteDenials,
     _lookup_task: Arc<AbortOnDropHandle<()>>,
 }
 
@@ -44,6 +45,7 @@ impl EgressPolicy {
         Self {
             config,
             names,
+            denials: SiteDenials::default(),
             _lookup_task: Arc::new(AbortOnDropHandle::new(task)),
         }
     }

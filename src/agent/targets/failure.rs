@@ -5,12 +5,12 @@ use std::{io, net::IpAddr, time::Duration};
 
 use thiserror::Error;
 use warren_core::{
-    config::StatusRange,
-    message_formatting,
-    net::destination::{EgressDenial, Target},
+    config::StatusRange, message_formatting, net::destination::Target,
     status::target_health::CheckResult,
 };
 use warren_tunnel::OpenResult;
+
+use crate::DenialReason;
 
 /// The rule set that denied a destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
@@ -20,15 +20,6 @@ pub enum RuleSet {
     Group,
     /// The egress policy in the agent's config file.
     Site,
-}
-
-impl RuleSet {
-    const fn description(self) -> &'static str {
-        match self {
-            Self::Group => "the group's config",
-            Self::Site => "the agent's egress policy",
-        }
-    }
 }
 
 /// The agent could not connect to a target.
@@ -48,11 +39,11 @@ pub enum DialFailure {
     Dns { host: String, source: io::Error },
     /// Gateways see the message, so it depends on nothing in the site's network. `reason` is only for
     /// the site.
-    #[error("{target} is denied by {}{}", rule_set.description(), describe_doubt(target, *rule_set))]
+    #[error("{}", describe_denial(target, *rule_set))]
     Denied {
         target: Target,
         rule_set: RuleSet,
-        reason: String,
+        reason: DenialReason,
     },
     #[error(
         "{target} is denied because it is an agent's own peer or metrics port; use a different target"
@@ -133,19 +124,32 @@ impl DialFailure {
     }
 }
 
-fn describe_doubt(target: &Target, rule_set: RuleSet) -> &'static str {
-    match (rule_set, target.host().parse::<IpAddr>()) {
-        (RuleSet::Site, Err(_)) => ", or its name does not resolve",
-        _ => "",
+fn describe_denial(target: &Target, rule_set: RuleSet) -> String {
+    if rule_set == RuleSet::Group {
+        return format!("{target} is denied by the group's config");
     }
+
+    // No site should be talked into exposing its host's cloud credentials.
+    if target.is_metadata_address() {
+        return format!("{target} is denied by the agent's egress policy");
+    }
+
+    let doubt = match target.host().parse::<IpAddr>() {
+        Ok(_) => "",
+        Err(_) => ", or its name does not resolve",
+    };
+    let command = allow_command(target);
+    format!(
+        "{target} is denied by the agent's egress policy{doubt}; the site's admin can allow it with `{command}`"
+    )
 }
 
-pub(super) fn describe_denial(address: IpAddr, denial: &EgressDenial) -> String {
-    match denial {
-        EgressDenial::Denied(pattern) => format!("{address} matches the deny rule {pattern}"),
-        EgressDenial::MetadataEndpoint(_) => format!(
-            "{address} is a cloud metadata address, which is blocked unless listed in `egress.allow`"
-        ),
-        EgressDenial::NotListed => format!("{address} matches no allow rule"),
+/// Returns the command with which a site approves `target` on one agent's host.
+pub fn allow_command(target: &Target) -> String {
+    // A shell would expand the brackets of an IPv6 address. No target has other special characters.
+    if target.host().contains(':') {
+        format!("sudo warren agent allow '{target}'")
+    } else {
+        format!("sudo warren agent allow {target}")
     }
 }

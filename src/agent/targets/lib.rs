@@ -43,6 +43,7 @@ mod accounts;
 mod agent_port_guard;
 pub mod application_check;
 pub mod applications;
+mod denials;
 mod egress_policy;
 pub mod failover;
 mod failure;
@@ -60,8 +61,9 @@ mod source_address;
 mod target_states;
 mod timeouts;
 
+pub use denials::{DenialReason, SiteDenials};
 pub use egress_policy::EgressPolicy;
-pub use failure::{DialFailure, RuleSet};
+pub use failure::{DialFailure, RuleSet, allow_command};
 pub use open_connections::{ConnectionGuard, RemoteReports};
 pub use proxy_protocol::ProxySource;
 pub use resolve::CanonicalResolver;
@@ -146,6 +148,16 @@ impl TargetDialer {
             audit_log: None,
             timeouts: DialTimeouts::DEFAULT,
         }
+    }
+
+    /// Returns the reason, if the site's policy denied `target` when it was last tried.
+    pub fn site_denial(&self, target: &Target) -> Option<DenialReason> {
+        self.egress.denials.reason(target)
+    }
+
+    /// Returns whether an operator has locked the resource or its group.
+    pub fn is_locked(&self, resource: &Name) -> bool {
+        self.locks.current.borrow().covers(resource)
     }
 
     pub fn report_dns_failures_to(&mut self, conditions: ProcessConditions) {
@@ -354,7 +366,7 @@ impl TargetDialer {
             }) => {
                 self.audit(AuditEntry::ConnectionDenied {
                     target: target.clone(),
-                    reason: reason.clone(),
+                    reason: reason.to_string(),
                 });
                 Some(rule_set.into_str())
             }
@@ -403,9 +415,12 @@ impl TargetDialer {
             rule_set: RuleSet::Site,
             reason,
         };
-        let is_allowed = self.egress.config().egress.allows_by_name(target);
+        let config = self.egress.config();
+        let is_allowed = config.egress.allows_by_name(target);
         if is_allowed == Some(false) && host.parse::<IpAddr>().is_err() {
-            return Err(denied("its name and port are not allowed".to_owned()));
+            return Err(denied(DenialReason::Name(
+                config.egress.name_denial(target),
+            )));
         }
         self.resolver
             .resolve(host, deadline)
@@ -413,7 +428,7 @@ impl TargetDialer {
             .map_err(|source| {
                 // A name that has had an allowed address is no secret.
                 if is_allowed.is_none() && self.resolved.is_unresolved(target) {
-                    return denied(format!("failed to resolve `{host}`: {source}"));
+                    return denied(DenialReason::Dns(source.to_string()));
                 }
                 DialFailure::Dns {
                     host: host.to_owned(),
@@ -422,13 +437,31 @@ impl TargetDialer {
             })
     }
 
-    /// Resolves `target` to the addresses that all rules allow.
+    /// Resolves `target` to the addresses that all rules allow, and records a denial for the site.
     async fn resolve_allowed(
         &self,
         target: &Target,
         deadline: Instant,
     ) -> Result<Vec<SocketAddr>, DialFailure> {
         self.check_open()?;
+
+        let allowed = self.resolve_and_filter(target, deadline).await;
+        match &allowed {
+            Err(DialFailure::Denied {
+                rule_set: RuleSet::Site,
+                reason,
+                ..
+            }) => self.egress.denials.record(target, reason.clone()),
+            _ => self.egress.denials.forget(target),
+        }
+        allowed
+    }
+
+    async fn resolve_and_filter(
+        &self,
+        target: &Target,
+        deadline: Instant,
+    ) -> Result<Vec<SocketAddr>, DialFailure> {
         let mut addresses = self.resolve(target, deadline).await?;
         addresses.truncate(MAX_ADDRESSES);
         let (config, names) = self.egress.config_with_resolved_denied_names().await;
@@ -477,7 +510,7 @@ pub fn filter_allowed_addresses(
                 let denied = DialFailure::Denied {
                     target: target.clone(),
                     rule_set,
-                    reason: failure::describe_denial(address, &denial),
+                    reason: DenialReason::Address(address, denial),
                 };
                 first_denial = first_denial.or(Some(denied));
             }

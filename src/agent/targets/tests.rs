@@ -211,7 +211,9 @@ async fn egress_policy_overrides_group_rules_and_reloads() {
     assert_eq!(denied.open_result(), OpenResult::Denied);
     assert_eq!(
         denied.to_string(),
-        format!("{address} is denied by the agent's egress policy")
+        format!(
+            "{address} is denied by the agent's egress policy; the site's admin can allow it with `sudo warren agent allow {address}`"
+        )
     );
     fixture
         .live
@@ -239,7 +241,7 @@ async fn group_rules_and_egress_policy_must_both_allow() {
     );
     let denied = connect(&by_site).await.unwrap_err().to_string();
     assert!(
-        denied.ends_with("is denied by the agent's egress policy"),
+        denied.contains("is denied by the agent's egress policy;"),
         "{denied}"
     );
 }
@@ -257,10 +259,47 @@ async fn denial_is_the_same_whether_or_not_the_name_exists() {
             assert_eq!(
                 connect(&fixture).await.unwrap_err().to_string(),
                 format!(
-                    "{target} is denied by the agent's egress policy, or its name does not resolve"
+                    "{target} is denied by the agent's egress policy, or its name does not resolve; \
+                     the site's admin can allow it with `sudo warren agent allow {target}`"
                 )
             );
         }
+    }
+}
+
+#[tokio::test]
+async fn site_learns_whether_a_rule_or_dns_caused_a_denial() {
+    for (target, site, reason) in [
+        (
+            "localhost:1",
+            rules(&["db.corp"], &[]),
+            "its name matches no allow rule",
+        ),
+        (
+            "localhost:1",
+            rules(&["*"], &["localhost"]),
+            "its name matches the deny rule localhost",
+        ),
+        (
+            "127.0.0.1:1",
+            rules(&["192.0.2.1"], &[]),
+            "127.0.0.1 matches no allow rule",
+        ),
+        (
+            "no-such-host.invalid:1",
+            rules(&["192.0.2.1"], &[]),
+            "DNS lookup failed",
+        ),
+    ] {
+        let fixture = fixture(target, EgressRules::default(), site);
+        connect(&fixture).await.unwrap_err();
+
+        let found = fixture
+            .targets
+            .site_denial(&target.parse().unwrap())
+            .unwrap()
+            .to_string();
+        assert!(found.starts_with(reason), "{found}");
     }
 }
 
@@ -288,7 +327,7 @@ async fn denied_hostname_also_blocks_its_address() {
     );
     let denied = connect(&fixture).await.unwrap_err().to_string();
     assert!(
-        denied.ends_with("is denied by the agent's egress policy"),
+        denied.contains("is denied by the agent's egress policy;"),
         "{denied}"
     );
     // A hostname that does not resolve is denied only by name, and does not delay other dials.

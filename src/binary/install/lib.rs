@@ -2,6 +2,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
+pub mod installed_unit;
 pub mod secret_flags;
 #[cfg_attr(windows, path = "service/windows.rs")]
 pub mod service;

@@ -8,6 +8,7 @@
 //! | `flags`, `egress` | Command-line flags, and the prompt for an egress allow list |
 //! | `paths` | File, unit and user names of an installation |
 //! | `settings` | Merges new settings into the existing config file |
+//! | `shell_proxy` | Offers the shell's proxy if the gateway is reachable only through it |
 //! | `detect` | Inspects the host |
 //! | `existing_agent` | Refuses a command that is meant for another agent |
 //! | `plan`, `uninstall` | Compute the steps to install and to uninstall |
@@ -40,6 +41,7 @@ mod host_ops;
 mod paths;
 mod plan;
 mod settings;
+mod shell_proxy;
 mod systemd_unit;
 #[cfg(test)]
 mod tests;
@@ -85,7 +87,8 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
     let Installer { machine, paths } = &installer;
     let existing = installer.read_config()?;
     egress::require_choice(&mut args, existing.as_deref())?;
-    let settings = settings::merge_settings(paths, &args, existing.as_deref())?;
+    let mut settings = settings::merge_settings(paths, &args, existing.as_deref())?;
+    egress::refuse_replacement(&args, existing.as_deref())?;
     let token = args
         .site
         .token
@@ -93,9 +96,18 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
         .filter(|token| !token.is_empty())
         .map(RegistrationToken::from);
     let token = token.map(|token| read_token(&token)).transpose()?;
+    let host = HostState::detect(machine, paths, &settings.data_dir).await?;
+
+    // An agent that is ready has a route that works.
+    if !host.ready
+        && !args.selector.dry_run
+        && let Some(url) = shell_proxy::offer(&settings.text, &paths.unit()).await?
+    {
+        args.site.proxy = Some(url);
+        settings = settings::merge_settings(paths, &args, existing.as_deref())?;
+    }
+
     let data_dir = &settings.data_dir;
-    let host = HostState::detect(machine, paths, data_dir).await?;
-    warn_about_proxy_variable(&args, &settings.text);
     if args.re_enroll && !is_agent_data_dir(&machine.resolve_path(data_dir))? {
         let message = format!(
             "directory `{}` contains files that do not belong to an agent; empty the directory manually",
@@ -137,7 +149,8 @@ fn print_install_result(
     }
     let message = match ready {
         Some(ServiceReadyFile { id, group, .. }) => format!(
-            "Agent {id} is running in group {group}.\n  Config file: {}\n  Logs: journalctl -u {unit}\n  Status (from an admin machine): warren groups status {group}",
+            "Agent {id} is running in group {group}.\n  Status: sudo warren agent status{}\n  Config file: {}\n  Logs: journalctl -u {unit}",
+            paths.instance_flag(),
             paths.config().display()
         ),
         None => format!("Installed but not started. To start it, run: systemctl start {unit}"),
@@ -204,17 +217,4 @@ fn read_token(token: &RegistrationToken) -> anyhow::Result<String> {
 fn is_agent_data_dir(dir: &Path) -> anyhow::Result<bool> {
     warren_net::path_owner::as_owner(dir, || warren_agent::contains_only_agent_files(dir))
         .with_context(|| format!("failed to read `{}`", dir.display()))
-}
-
-fn warn_about_proxy_variable(args: &AgentInstallArgs, settings: &str) {
-    let variable = ["HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy"]
-        .into_iter()
-        .find(|name| std::env::var(name).is_ok_and(|value| !value.is_empty()));
-    let is_configured =
-        args.site.proxy.is_some() || settings.lines().any(|line| line.starts_with("proxy:"));
-    if let Some(variable) = variable.filter(|_| !is_configured) {
-        print_stderr(format_args!(
-            "warning: the service does not inherit {variable}; pass --proxy if the agent needs a proxy to reach the gateway"
-        ));
-    }
 }

@@ -14,6 +14,8 @@ pub mod hot_restart;
 pub mod metrics_server;
 mod process_limits;
 pub(crate) mod status_page;
+#[cfg(target_os = "linux")]
+mod systemd_status;
 
 pub use agent::{overrides_from_site_and_env, run as agent};
 pub use flags::{AgentArgs, GatewayArgs, GatewaySettings, SiteArgs};

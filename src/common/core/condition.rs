@@ -377,6 +377,14 @@ impl ConditionKind {
         Self::ALL.iter().copied().find(|kind| kind.code() == code)
     }
 
+    /// Returns whether this says that an agent cannot connect to a gateway.
+    pub const fn is_connection_failure(self) -> bool {
+        matches!(
+            self,
+            Self::NotEnrolled | Self::NoTunnel | Self::ProxyRejected
+        )
+    }
+
     /// Returns whether this condition causes `other`, whose advice would then mislead.
     fn causes(self, other: Self) -> bool {
         match self {

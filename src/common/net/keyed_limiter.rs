@@ -65,6 +65,11 @@ impl<K: Ord + Clone> KeyedLimiter<K> {
         self.0.lock().capacity
     }
 
+    /// Returns whether `key` holds any permit.
+    pub fn is_held_by(&self, key: &K) -> bool {
+        self.0.lock().by_key.contains_key(key)
+    }
+
     /// Acquires a permit for `key`.
     ///
     /// # Errors

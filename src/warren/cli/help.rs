@@ -75,6 +75,7 @@ pub(crate) fn with_sections(root: Command) -> Command {
             );
         }
     }
+    template.push_str("\nOn an agent's host, start with `sudo warren agent status`.");
     template.push_str("\nRun `warren <COMMAND> --help` for details on a command.\n");
     let _ = write!(
         template,

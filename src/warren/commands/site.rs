@@ -2,22 +2,44 @@
 
 #![allow(clippy::disallowed_methods, reason = "one-shot command")]
 
-use std::path::PathBuf;
-
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use warren_agent::PauseRequest;
-use warren_agent_config::DEFAULT_DATA_DIR;
 use warren_core::id::Name;
-use warren_terminal::output::OutputFormat;
+use warren_terminal::{output::OutputFormat, runtime::run_command};
 
 mod accept_folder;
+mod allow;
 mod audit;
 pub(crate) mod doctor;
+mod local_agent;
 mod pause;
 pub(crate) mod site_key;
+mod status;
+
+use local_agent::AgentSelector;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SiteCommand {
+    /// Show whether the agent on this host is connected, and what to do about each problem
+    ///
+    /// Also lists the other agents of its group, and each resource as this agent sees it. It needs no
+    /// login, and works while the gateway is unreachable.
+    #[command(after_help = "\
+Examples:
+  sudo warren agent status
+  docker exec warren-agent warren agent status --output json
+
+Exit codes: 0 connected and serving, 1 connected but something fails, 4 not connected or not running.")]
+    Status(AgentSelector),
+    /// Let the agent on this host connect to another target
+    ///
+    /// Adds the target to the agent's egress allow list, and applies it without a restart. Run this on
+    /// each agent's host. The gateway cannot change the list.
+    #[command(after_help = "\
+Examples:
+  sudo warren agent allow crm.corp:443
+  docker exec warren-agent warren agent allow 10.20.0.0/16")]
+    Allow(allow::AllowArgs),
     /// End all sessions through this agent's group, and refuse new ones until you resume
     ///
     /// Run this on the agent's host. The pause spreads to the other agents and outlasts restarts.
@@ -25,13 +47,13 @@ pub(crate) enum SiteCommand {
     #[command(
         after_help = "Examples:\n  sudo warren agent pause\n  docker exec warren-agent warren agent pause"
     )]
-    Pause(DataDirArg),
+    Pause(AgentSelector),
     /// End a pause
     ///
     /// Run this on the host of the agent that was paused, or of any agent that has the same site
     /// key. On any other agent, it resumes that agent only.
     #[command(after_help = "Examples:\n  sudo warren agent resume")]
-    Resume(DataDirArg),
+    Resume(AgentSelector),
     /// Switch the running agent to its current binary and config file without interrupting a
     /// session
     ///
@@ -62,48 +84,32 @@ pub(crate) enum SiteCommand {
         /// The folder's name in the agent's config file
         folder: Name,
         #[command(flatten)]
-        dir: DataDirArg,
+        agent: AgentSelector,
     },
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct DataDirArg {
-    /// The agent's data directory
-    #[arg(long, env = "WARREN_DATA_DIR", value_name = "DIR", default_value = DEFAULT_DATA_DIR)]
-    data_dir: PathBuf,
 }
 
 pub(crate) fn run(command: &SiteCommand, format: OutputFormat) -> anyhow::Result<()> {
     match command {
-        SiteCommand::Pause(dir)
-        | SiteCommand::Resume(dir)
-        | SiteCommand::Audit(audit::SearchArgs { dir, .. })
-        | SiteCommand::AcceptFolder { dir, .. } => {
-            warren_net::path_owner::become_owner(&dir.data_dir)?
-        }
-        // It has to find its data directory first.
-        #[cfg(unix)]
-        SiteCommand::Upgrade(_) => {}
-    }
-    match command {
-        SiteCommand::Pause(dir) => warren_terminal::runtime::run_command(pause::request(
+        SiteCommand::Status(agent) => status::show(agent, format),
+        SiteCommand::Allow(args) => allow::run(args, format),
+        SiteCommand::Pause(agent) => run_command(pause::request(
             PauseRequest::Pause,
-            &dir.data_dir,
+            &agent.enter_data_dir()?,
             format,
         )),
-        SiteCommand::Resume(dir) => warren_terminal::runtime::run_command(pause::request(
+        SiteCommand::Resume(agent) => run_command(pause::request(
             PauseRequest::Resume,
-            &dir.data_dir,
+            &agent.enter_data_dir()?,
             format,
         )),
         #[cfg(unix)]
         SiteCommand::Upgrade(args) => {
-            let default_dir = DEFAULT_DATA_DIR.as_ref();
+            let default_dir = warren_agent_config::DEFAULT_DATA_DIR.as_ref();
             warren_process::serve::hot_restart::command::run(args, "agent", default_dir, format)
         }
         SiteCommand::Audit(args) => audit::search(args, format),
-        SiteCommand::AcceptFolder { folder, dir } => {
-            accept_folder::accept(folder, &dir.data_dir, format)
+        SiteCommand::AcceptFolder { folder, agent } => {
+            accept_folder::accept(folder, &agent.enter_data_dir()?, format)
         }
     }
 }

@@ -26,6 +26,9 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 /// The resolution of the `Date` header.
 const DATE_RESOLUTION: Duration = Duration::from_secs(1);
 
+/// What to try if a direct connection to a gateway fails.
+const PROXY_HINT: &str = "if this network requires a proxy, test one with --proxy URL";
+
 /// Reports the proxy in use. `source` is the flag, variable or file that set it, and `ignored`
 /// lists unsupported `NO_PROXY` entries.
 pub(crate) fn proxy_settings_check(
@@ -49,6 +52,15 @@ pub(crate) fn proxy_settings_check(
             CheckKind::Proxy.warning(message, hint)
         }
     }
+}
+
+/// Adds the possibility of a missing proxy to a failed check of a direct connection.
+pub(crate) fn suggest_proxy(mut check: CheckResult) -> CheckResult {
+    let is_first_hop = matches!(check.name, CheckKind::Dns | CheckKind::Tcp);
+    if is_first_hop && let Some(hint) = &mut check.hint {
+        *hint = format!("{hint}; {PROXY_HINT}");
+    }
+    check
 }
 
 pub(crate) fn dns_check(host: &str, resolved: &io::Result<Vec<IpAddr>>) -> CheckResult {
@@ -86,7 +98,9 @@ pub(crate) fn tcp_check(
     };
     let hint = match error {
         DialError::Refused { .. } => {
-            format!("check that {first_hop} is running and that the address and port are correct")
+            format!(
+                "check that {first_hop} is running, that the address and port are correct, and that no firewall rejects the connection"
+            )
         }
         DialError::Timeout { .. } => {
             format!(
@@ -334,7 +348,7 @@ pub(crate) fn auth_check(
         }
         (401, true) => &gateway_tls::missing_client_cert_hint(gateway),
         (403, _) => {
-            "the gateway rejected this agent; stop the agent, clear its data directory, and enroll with a new token"
+            "the gateway no longer accepts this agent; to enroll it again, get a new install command and add --re-enroll to it"
         }
         (503, _) => {
             "the gateway is not accepting tunnels right now and may be restarting; try again, or check the gateway's log"

@@ -351,7 +351,7 @@ fn auth_check_distinguishes_gateway_from_other_servers() {
     );
     for (status, reason, enrolled, expected) in [
         (401, Some("no_certificate"), true, "exempt gw.example"),
-        (403, Some("revoked"), true, "new token"),
+        (403, Some("revoked"), true, "new install command"),
         (503, Some("stopping"), true, "not accepting tunnels"),
         (400, Some("invalid_upgrade"), false, "log"),
         (404, None, true, "did not come from a Warren gateway"),

@@ -14,6 +14,7 @@ fn check_statuses(readyz_status: u16, metrics: &str) -> Vec<(CheckKind, CheckSta
         readyz_status,
         readyz_body: "not ready: draining\n".into(),
         metrics: info + metrics,
+        status: None,
     };
     evaluate_responses(&responses, id)
         .into_iter()
@@ -80,7 +81,7 @@ fn stopped_raft_fails_the_peer_check() {
 #[test]
 fn conditions_become_checks_with_their_advice() {
     let id = AgentId::from_random(AGENT_ID);
-    let kinds = [ConditionKind::NoTunnel, ConditionKind::DiskUnwritable];
+    let kinds = [ConditionKind::NotJoined, ConditionKind::DiskUnwritable];
     let conditions: ConditionSet = kinds
         .into_iter()
         .map(|kind| Condition::new(kind, ""))
@@ -94,10 +95,11 @@ fn conditions_become_checks_with_their_advice() {
         readyz_status: 503,
         readyz_body: conditions.to_readiness_text(),
         metrics,
+        status: None,
     };
     let checks = evaluate_responses(&responses, id);
     let expected = [
-        (0, CheckStatus::Failed, ConditionKind::NoTunnel),
+        (0, CheckStatus::Failed, ConditionKind::NotJoined),
         (1, CheckStatus::Warn, ConditionKind::DiskUnwritable),
         (3, CheckStatus::Failed, ConditionKind::EgressDenied),
     ];

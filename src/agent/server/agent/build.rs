@@ -339,7 +339,7 @@ pub(super) async fn build(
         identity: identity.clone(),
         sessions: sessions.watch_open_count(),
         usage,
-        health: probe_channels.report,
+        health: probe_channels.report.clone(),
         expected_agents: expected_agents_tx,
         started_at: Instant::now(),
         prober: health_checker.prober(),
@@ -396,7 +396,9 @@ pub(super) async fn build(
         agent_id: info.id,
         timeouts: DecommissionTimeouts::DEFAULT,
     };
+    let listener = PeerListener::new(socket, relayed_streams, &identity)?;
     let status_reader = StatusReader {
+        inbound_peers: listener.inbound_connections(),
         info,
         gateways,
         view: group.watch_view(),
@@ -404,6 +406,8 @@ pub(super) async fn build(
         outage: uplink.watch_gateway_outage(),
         conditions: conditions.subscribe(),
         health_results: health_checker.watch_results(),
+        health_report: probe_channels.report,
+        targets: health_checker.prober().targets,
         sessions: sessions.clone(),
     };
     let handover = AgentHandover {
@@ -432,7 +436,7 @@ pub(super) async fn build(
             uplink.watch_gateway_outage(),
             expected_agents,
         ),
-        listener: PeerListener::new(socket, relayed_streams, &identity)?,
+        listener,
         peer_paths,
         uplink,
         renewed,

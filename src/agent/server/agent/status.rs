@@ -1,14 +1,17 @@
-//! The data behind the agent's local status page. It is available without a gateway and without
-//! quorum.
+//! What an agent shows its site, in `warren agent status` and on its status page. It is available
+//! without a gateway and without quorum.
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use warren_agent_config::{ReloadableConfig, StatusPageAccess};
-use warren_agent_targets::probes::HealthResults;
+use warren_agent_config::ReloadableConfig;
+use warren_agent_targets::{
+    TargetDialer,
+    probes::{HealthReport, HealthResults},
+};
 use warren_core::{
-    condition::{Condition, ConditionKind, ConditionScope, ConditionSet, Severity},
+    condition::{ConditionKind, ConditionScope, ConditionSet, Severity},
     group::{
         state::{HealthState, MemberAdminState, MemberRecord},
         view::GroupView,
@@ -19,9 +22,19 @@ use warren_core::{
 
 use crate::{
     gateway_list::GatewayList,
+    peers::InboundConnections,
     sessions::{SessionHandler, SessionLists},
     uplink::GatewayOutage,
 };
+
+mod agent_status;
+mod site_advice;
+mod source;
+
+pub use agent_status::{
+    AgentStatus, EgressStatus, GroupSummary, Problem, ResourceHealth, ResourceSummary,
+};
+pub use source::StatusSource;
 
 /// Maximum number of resources, and of open sessions, on the page.
 const MAX_LISTED: usize = 500;
@@ -47,7 +60,10 @@ pub struct StatusReader {
     pub(crate) config: watch::Receiver<Arc<ReloadableConfig>>,
     pub(crate) outage: watch::Receiver<Option<GatewayOutage>>,
     pub(crate) health_results: watch::Receiver<HealthResults>,
+    pub(crate) health_report: watch::Receiver<HealthReport>,
+    pub(crate) targets: TargetDialer,
     pub(crate) sessions: SessionHandler,
+    pub(crate) inbound_peers: InboundConnections,
     pub(crate) conditions: watch::Receiver<ConditionSet>,
 }
 
@@ -66,8 +82,6 @@ pub struct LocalGroupStatus {
     quorum: bool,
     leader: Option<String>,
     revision: u64,
-    /// Why this agent cannot serve or is degraded, as at `/readyz`.
-    conditions: Vec<LocalCondition>,
     agents: Vec<LocalMemberStatus>,
     /// The first [`MAX_LISTED`] resources, sorted by name.
     resources: Vec<LocalResourceStatus>,
@@ -79,35 +93,20 @@ pub struct LocalGroupStatus {
     secrets: Vec<String>,
 }
 
-#[derive(Debug, Serialize)]
-struct LocalCondition {
-    code: &'static str,
-    severity: &'static str,
-    message: String,
-    advice: &'static str,
-}
-
-impl From<&Condition> for LocalCondition {
-    fn from(condition: &Condition) -> Self {
-        let kind = condition.kind;
-        Self {
-            code: kind.code(),
-            severity: kind.severity().into_str(),
-            message: condition.to_string(),
-            advice: kind.advice(),
-        }
-    }
-}
-
-#[derive(Debug, Serialize)]
-struct LocalMemberStatus {
-    id: String,
-    name: String,
-    status: &'static str,
-    message: String,
-    role: &'static str,
-    weight: u16,
-    version: String,
+/// An agent of the group, as this one sees it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct LocalMemberStatus {
+    pub id: String,
+    pub name: String,
+    /// The `host:port` at which peers reach it.
+    pub peer_address: String,
+    pub status: String,
+    /// The reason for `status`. May be empty.
+    pub message: String,
+    /// `leader`, `voter`, `learner` or `none`.
+    pub role: String,
+    pub weight: u16,
+    pub version: String,
 }
 
 /// A resource and its health as seen by each agent.
@@ -148,39 +147,13 @@ struct LocalHistoryEntry {
 }
 
 impl StatusReader {
-    /// Returns who may view the status page.
-    pub fn page_access(&self) -> StatusPageAccess {
-        self.config.borrow().status_page
-    }
-
     /// Returns the status of the group, its resources and this agent's sessions.
     pub fn group_status(&self) -> LocalGroupStatus {
         let view = self.view.borrow().clone();
         let state = &view.state;
-        let conditions = self.conditions.borrow().clone();
         let gateway_outage = self.outage.borrow().clone();
-        let name = |id| state.members.get(id).map(|member| member.name.clone());
-        let agents = state.members.iter().map(|(id, member)| {
-            let (status, message) = member_status(&view, &conditions, *id, member);
-            let role = view.roles.get(id).map_or("none", |role| role.into_str());
-            LocalMemberStatus {
-                id: id.to_string(),
-                name: member.name.clone(),
-                status: status.as_str(),
-                message,
-                role: if view.leader == Some(*id) {
-                    "leader"
-                } else {
-                    role
-                },
-                weight: member.settings.weight,
-                version: if *id == view.me {
-                    warren_core::release::version().to_owned()
-                } else {
-                    member.version.clone()
-                },
-            }
-        });
+        let leader = view.leader.and_then(|id| state.members.get(&id));
+
         LocalGroupStatus {
             group: self.info.group_name.clone(),
             agent_id: self.info.id.to_string(),
@@ -198,14 +171,9 @@ impl StatusReader {
                 .collect(),
             gateway_outage,
             quorum: view.quorum,
-            leader: view.leader.as_ref().and_then(name),
+            leader: leader.map(|member| member.name.clone()),
             revision: state.revision,
-            conditions: conditions
-                .without_symptoms()
-                .iter()
-                .map(LocalCondition::from)
-                .collect(),
-            agents: agents.collect(),
+            agents: self.member_statuses(&view),
             resources: self.resource_statuses(&view),
             total_resources: state.config.resources.len(),
             sessions: self.sessions.list_open_and_recent_sessions(MAX_LISTED),
@@ -232,6 +200,36 @@ impl StatusReader {
             document: state.config.to_yaml(),
             history: history.collect(),
         }
+    }
+
+    fn member_statuses(&self, view: &GroupView) -> Vec<LocalMemberStatus> {
+        let conditions = self.conditions.borrow().clone();
+
+        let mut members = Vec::new();
+        for (id, member) in &view.state.members {
+            let (status, message) = member_status(view, &conditions, *id, member);
+            let role = match view.roles.get(id) {
+                _ if view.leader == Some(*id) => "leader",
+                Some(role) => role.into_str(),
+                None => "none",
+            };
+            let version = match *id == view.me {
+                true => warren_core::release::version(),
+                false => &member.version,
+            };
+
+            members.push(LocalMemberStatus {
+                id: id.to_string(),
+                name: member.name.clone(),
+                peer_address: member.peer_address.clone(),
+                status: status.as_str().to_owned(),
+                message,
+                role: role.to_owned(),
+                weight: member.settings.weight,
+                version: version.to_owned(),
+            });
+        }
+        members
     }
 
     fn resource_statuses(&self, view: &GroupView) -> Vec<LocalResourceStatus> {

@@ -9,7 +9,7 @@ use std::{
 
 use tokio::time::{Instant, timeout};
 use warren_agent_config::{AgentConfig, GatewayUrl, ProxySettings};
-use warren_agent_targets::{CanonicalResolver, EgressPolicy};
+use warren_agent_targets::{CanonicalResolver, DenialReason, EgressPolicy};
 use warren_core::net::destination::Target;
 use warren_net::{
     dial::{ConnectFuture, Connector, DialError, connect_first},
@@ -76,19 +76,39 @@ impl GatewayConnector {
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         let addresses = match self.resolver.resolve(target.host(), deadline).await {
             // Gateways see the error, which would distinguish a missing name from a denied one.
-            Err(_) if is_allowed != Some(true) => Vec::new(),
+            Err(error) if is_allowed != Some(true) => {
+                self.egress
+                    .denials
+                    .record(target, DenialReason::Dns(error.to_string()));
+                return Err(denied_error());
+            }
             resolved => resolved?,
         };
+
         let mut allowed = Vec::new();
-        for address in addresses.into_iter().take(MAX_ADDRESSES) {
+        for &address in addresses.iter().take(MAX_ADDRESSES) {
             if self.is_allowed(target, Some(address)).await {
                 allowed.push(SocketAddr::new(address, target.port()));
             }
         }
         if allowed.is_empty() {
+            if let Some(&address) = addresses.first() {
+                self.record_denial(target, address).await;
+            }
             return Err(denied_error());
         }
+
+        self.egress.denials.forget(target);
         connect_first(allowed).await.map(Transport::Tcp)
+    }
+
+    async fn record_denial(&self, target: &Target, address: IpAddr) {
+        let (config, names) = self.egress.config_with_resolved_denied_names().await;
+        if let Err(denial) = config.egress.check_site_policy(target, address, &names) {
+            self.egress
+                .denials
+                .record(target, DenialReason::Address(address, denial));
+        }
     }
 
     async fn is_allowed(&self, target: &Target, address: Option<IpAddr>) -> bool {

@@ -108,6 +108,7 @@ pub(crate) async fn enroll(
                 sleep(wait).await;
             }
             Err(error @ EnrollError::Request(GatewayRequestError::ProxyRejected { .. })) => {
+                conditions.raise(ConditionKind::NotEnrolled, &error.to_string());
                 let wait = Backoff::REJECTED.min;
                 tracing::error!(%error, retry_in = %message_formatting::display_duration(wait), "enrollment blocked by the proxy, retrying");
                 sleep(wait).await;

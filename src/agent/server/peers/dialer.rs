@@ -20,7 +20,7 @@ use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 use warren_agent_config::{DEFAULT_PEER_PORT, RELAY_ONLY_ADDRESS};
 use warren_agent_records::metrics;
-use warren_agent_targets::{CanonicalResolver, EgressPolicy, RuleSet};
+use warren_agent_targets::{CanonicalResolver, DenialReason, EgressPolicy, RuleSet};
 use warren_core::{id::AgentId, net::destination::Target};
 use warren_group::{PeerCaller, PeerChannel, PeerDialer};
 use warren_identity::{
@@ -209,22 +209,38 @@ impl TlsPeerDialerInner {
         let rules = config.egress.for_peers(&config.allowed_peers, self.port);
         let host = target.host();
         let deadline = tokio::time::Instant::now() + self.timeouts.connect;
-        let addresses = match rules.allows_by_name(target) {
-            Some(true) => self.resolver.resolve(host, deadline).await?,
-            Some(false) if host.parse::<IpAddr>().is_err() => Vec::new(),
-            // A DNS error would distinguish a missing name from a denied one.
-            _ => self
-                .resolver
-                .resolve(host, deadline)
-                .await
-                .unwrap_or_default(),
+        let denials = &self.egress.denials;
+
+        let by_name = rules.allows_by_name(target);
+        if by_name == Some(false) && host.parse::<IpAddr>().is_err() {
+            denials.record(target, DenialReason::Name(rules.name_denial(target)));
+            return Ok(Vec::new());
+        }
+
+        let addresses = match self.resolver.resolve(host, deadline).await {
+            // Gateways see the error, which would distinguish a missing name from a denied one.
+            Err(error) if by_name != Some(true) => {
+                denials.record(target, DenialReason::Dns(error.to_string()));
+                return Ok(Vec::new());
+            }
+            resolved => resolved?,
         };
-        Ok(addresses
-            .into_iter()
-            .take(MAX_ADDRESSES)
-            .filter(|&address| rules.check_site_policy(target, address, &names).is_ok())
-            .map(|address| SocketAddr::new(address, target.port()))
-            .collect())
+
+        let mut allowed = Vec::new();
+        let mut first_denial = None;
+        for address in addresses.into_iter().take(MAX_ADDRESSES) {
+            match rules.check_site_policy(target, address, &names) {
+                Ok(()) => allowed.push(SocketAddr::new(address, target.port())),
+                Err(denial) => {
+                    first_denial.get_or_insert(DenialReason::Address(address, denial));
+                }
+            }
+        }
+        match first_denial {
+            Some(reason) if allowed.is_empty() => denials.record(target, reason),
+            _ => denials.forget(target),
+        }
+        Ok(allowed)
     }
 
     /// Gateways can read the log and the error, so neither names a rule or a DNS result.

@@ -18,7 +18,7 @@ use warren_core::id::{AgentId, GroupId};
 use warren_group::{Group, PeerCaller};
 use warren_identity::{PeerIdentity, TlsError, tls};
 use warren_net::{
-    keyed_limiter::{KeyedLimiter, Permit},
+    keyed_limiter::Permit,
     listen,
     listen::accept_with_retry,
     listener::Listener,
@@ -27,7 +27,10 @@ use warren_net::{
 use warren_tunnel::SessionStream;
 
 use super::ALPN;
-use super::{relay_endpoint::RelayedStream, site_key_binding::SiteKeyBinding, stream::PeerStream};
+use super::{
+    InboundConnections, path_selector::PeerPath, relay_endpoint::RelayedStream,
+    site_key_binding::SiteKeyBinding, stream::PeerStream,
+};
 use crate::{
     identity::{AgentIdentity, CaRevocations, enrollment_client::error_chain},
     timeouts::PeerListenerTimeouts,
@@ -36,8 +39,6 @@ use crate::{
 /// Maximum number of concurrent handshakes. At the limit, the source with the most handshakes loses
 /// its oldest one.
 const MAX_HANDSHAKES: usize = 256;
-/// Maximum number of connections from one peer. It normally has one, or two while it reconnects.
-const MAX_CONNECTIONS_PER_AGENT: usize = 8;
 /// Maximum number of concurrent RPCs on one connection, enough for everything that a peer can have
 /// in flight.
 const MAX_CONCURRENT_RPCS: u32 = 300;
@@ -57,7 +58,7 @@ pub(crate) struct PeerListener {
     tls: Arc<ServerConfig>,
     ca_revocations: CaRevocations,
     group_id: GroupId,
-    limiter: KeyedLimiter<AgentId>,
+    inbound: InboundConnections,
     timeouts: PeerListenerTimeouts,
 }
 
@@ -96,9 +97,13 @@ impl PeerListener {
             tls,
             ca_revocations: identity.ca_revocations.clone(),
             group_id,
-            limiter: KeyedLimiter::default(),
+            inbound: InboundConnections::default(),
             timeouts: PeerListenerTimeouts::DEFAULT,
         })
+    }
+
+    pub(crate) fn inbound_connections(&self) -> InboundConnections {
+        self.inbound.clone()
     }
 
     /// Serves until `stop` is canceled, then aborts all connections. The port stays open for
@@ -185,12 +190,12 @@ impl PeerListener {
         let acceptor = TlsAcceptor::from(self.tls.clone());
         let ready = ready.clone();
         let group = self.group_id;
-        let limiter = self.limiter.clone();
+        let inbound = self.inbound.clone();
         let abort_on = [stop.clone(), self.ca_revocations.subscribe()];
         let limit = self.timeouts.handshake;
         tokio::spawn(async move {
             let handshake = tokio::select! {
-                result = timeout(limit, authenticate_peer(acceptor, socket, binding, group, limiter, abort_on)) => result,
+                result = timeout(limit, authenticate_peer(acceptor, socket, binding, group, inbound, abort_on)) => result,
                 () = ticket.evicted() => return record_rejection("handshake_evicted", from, "too many concurrent handshakes"),
             };
             drop(ticket);
@@ -214,12 +219,17 @@ async fn authenticate_peer(
     socket: PeerTransport,
     binding: Option<SiteKeyBinding>,
     group: GroupId,
-    limiter: KeyedLimiter<AgentId>,
+    inbound: InboundConnections,
     abort_on: [CancellationToken; 2],
 ) -> io::Result<InboundStream> {
-    if let Either::Left(socket) = &socket {
-        socket.set_nodelay(true)?;
-    }
+    let path = match &socket {
+        Either::Left(socket) => {
+            socket.set_nodelay(true)?;
+            PeerPath::Direct
+        }
+        Either::Right(_) => PeerPath::Relay,
+    };
+
     let mut stream = acceptor.accept(socket).await?;
     if let Some(binding) = binding {
         let proofs = binding.proofs(stream.get_ref().1, false)?;
@@ -232,9 +242,9 @@ async fn authenticate_peer(
         group: peer.group,
         agent: peer.agent,
     };
-    let permit = limiter.try_acquire_up_to(peer.agent, MAX_CONNECTIONS_PER_AGENT);
+    let permit = inbound.admit(peer.agent, path);
     let permit = permit
-        .map_err(|_| io::Error::other(format!("too many connections from {}", peer.agent)))?;
+        .ok_or_else(|| io::Error::other(format!("too many connections from {}", peer.agent)))?;
     Ok(PeerStream::new(stream, (caller, permit), abort_on))
 }
 

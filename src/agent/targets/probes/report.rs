@@ -12,6 +12,7 @@ use warren_core::{
     },
     id::Name,
     message_formatting::truncate,
+    net::destination::Target,
     status::target_usage::Occupancy,
 };
 
@@ -59,6 +60,19 @@ impl HealthReport {
                 .is_some_and(|health| health.status != HealthState::Up)
         });
         self.progress = results.progress.clone();
+    }
+
+    /// Returns the cause of a resource's latest failed check, while it is unhealthy.
+    pub fn cause_of(&self, resource: &Name) -> Option<ConditionKind> {
+        self.causes.get(resource).copied()
+    }
+
+    /// Returns the cause and the error message, if this one of a resource's targets fails.
+    pub fn failure_of(&self, resource: &Name, target: &Target) -> Option<(ConditionKind, &str)> {
+        let failure = self
+            .failing_targets
+            .get(&(resource.clone(), target.clone()))?;
+        Some((failure.cause, &failure.message))
     }
 
     /// Returns the resources that pass their health checks, or else those that fail them.

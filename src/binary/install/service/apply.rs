@@ -9,13 +9,14 @@ use std::{
 
 use anyhow::Context;
 use serde::Deserialize;
-use tokio::time::{Instant, sleep};
-use warren_agent_doctor::BbrSupport;
+use tokio::time::{Instant, sleep, timeout};
+use warren_agent_doctor::{BbrSupport, query_status};
 use warren_net::path_owner::{as_owner, as_parent_owner};
 use warren_terminal::{
     exit::{CliError, Exit},
     files::if_exists,
     output::print_stderr,
+    runtime::run_as_owner,
 };
 
 use super::{
@@ -30,6 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often to print the service's latest log line while waiting for it. A normal start takes less
 /// time.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Inspects and changes one installation on a machine.
 #[derive(Debug)]
@@ -194,9 +196,13 @@ impl Installer {
                     Some(3) => Exit::Refused,
                     _ => Exit::Failed,
                 };
-                let message = format!(
-                    "{unit} exited and will not be restarted (to change a setting, install again with --force)"
-                );
+                let advice = match exit {
+                    Exit::Refused if !self.paths.is_gateway => {
+                        "ask the gateway's operator for a new install command"
+                    }
+                    _ => "to change a setting, install again with --force",
+                };
+                let message = format!("{unit} exited and will not be restarted ({advice})");
                 let message = self.append_log_tail(message).await;
                 return Err(CliError::new(exit, message).into());
             }
@@ -205,7 +211,11 @@ impl Installer {
                     "{unit} is installed but not ready after {}s; the service will keep retrying (see `systemctl status {unit}`)",
                     wait.as_secs_f64()
                 );
-                return Err(CliError::unreachable(self.append_log_tail(message).await).into());
+                let message = match self.describe_problems() {
+                    Some(problems) => message + &problems,
+                    None => self.append_log_tail(message).await,
+                };
+                return Err(CliError::unreachable(message).into());
             }
             if Instant::now() > next_progress {
                 next_progress = Instant::now() + PROGRESS_INTERVAL;
@@ -239,6 +249,20 @@ impl Installer {
         Err(CliError::refused(message).into())
     }
 
+    /// Returns the problems that the running agent reports, each on its own lines with its fix.
+    fn describe_problems(&self) -> Option<String> {
+        let data_dir = self.machine.resolve_path(&self.data_dir().ok()?);
+        let status = run_as_owner(&data_dir, async || {
+            Ok(timeout(STATUS_TIMEOUT, query_status(&data_dir, None)).await??)
+        });
+
+        let mut text = String::new();
+        for problem in status.ok()?.problems {
+            text += &format!("\n  {}\n  fix: {}", problem.describe(), problem.fix);
+        }
+        (!text.is_empty()).then_some(text)
+    }
+
     async fn append_log_tail(&self, message: String) -> String {
         let unit = self.paths.unit();
         let lines = self.machine.journal_tail(&unit).await;
@@ -255,7 +279,7 @@ fn permanent_failure_hint(lines: &[String]) -> Option<&'static str> {
     let log_contains = |needle| lines.iter().any(|line| line.contains(needle));
     if log_contains(warren_agent::REVOKED_MESSAGE) {
         return Some(
-            "this agent was revoked; to enroll it as a new agent, run `warren agent install --re-enroll --token @FILE`",
+            "this agent was revoked; to enroll it as a new agent, run a new install command with --re-enroll at its end, or `warren agent install --re-enroll --token @FILE`",
         );
     }
     if log_contains(warren_agent::TLS_TERMINATED_MESSAGE) {

@@ -4,7 +4,7 @@ use std::io::{self, BufRead, IsTerminal};
 
 use serde_json::Value;
 use warren_core::net::destination::{DestinationPattern, EgressRules};
-use warren_terminal::{exit::CliError, output::print_stderr};
+use warren_terminal::{exit::CliError, files::shell_quote, output::print_stderr};
 
 use super::{flags::AgentInstallArgs, settings};
 
@@ -48,6 +48,50 @@ pub(super) fn require_choice(
         .map(ToString::to_string)
         .collect();
     Ok(())
+}
+
+/// Without `--force`, fails if `--egress-allow` differs from the installed list. The general advice
+/// for a conflict is `--force`, which would drop the targets that the flag does not repeat.
+#[cfg_attr(
+    windows,
+    expect(dead_code, reason = "`agent allow` cannot reload a Windows service")
+)]
+pub(super) fn refuse_replacement(
+    args: &AgentInstallArgs,
+    existing: Option<&str>,
+) -> anyhow::Result<()> {
+    let given = &args.site.egress_allow;
+    if args.force || given.is_empty() {
+        return Ok(());
+    }
+
+    let settings = Value::Object(settings::parse_mapping(
+        "config",
+        existing.unwrap_or_default(),
+    )?);
+    let Ok(installed) = serde_json::from_value::<Vec<String>>(settings["egress"]["allow"].clone())
+    else {
+        return Ok(());
+    };
+    if installed == *given {
+        return Ok(());
+    }
+
+    let added = given.iter().filter(|pattern| !installed.contains(pattern));
+    let added: Vec<_> = added.map(|pattern| shell_quote(pattern)).collect();
+    let advice = match &args.selector.instance {
+        _ if added.is_empty() => "to keep that list, leave out --egress-allow".to_owned(),
+        Some(name) => format!(
+            "to add to it, run `warren agent allow {} --instance {name}`",
+            added.join(" ")
+        ),
+        None => format!("to add to it, run `warren agent allow {}`", added.join(" ")),
+    };
+    let message = format!(
+        "an agent is already installed with another allow list ({}); {advice}; to replace it, use --force",
+        installed.join(", ")
+    );
+    Err(CliError::refused(message).into())
 }
 
 /// Returns whether the YAML `text` sets `key`, which is a JSON pointer. Invalid text counts,

@@ -57,6 +57,14 @@ impl InstallPaths {
             .map_or_else(|| "agent".to_owned(), |name| format!("agent-{name}"))
     }
 
+    /// Returns the flag that selects this agent in other commands, with a leading space, if it needs one.
+    pub(super) fn instance_flag(&self) -> String {
+        match &self.instance {
+            Some(name) => format!(" --instance {name}"),
+            None => String::new(),
+        }
+    }
+
     pub(super) fn unit(&self) -> String {
         format!("warren-{}.service", self.label())
     }

@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde_json::json;
 use tokio::{sync::watch, time::timeout};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
-use warren_agent::{Agent, AgentInfo, LogBuffer, UplinkStatus};
+use warren_agent::{Agent, AgentInfo, LogBuffer, StatusSource, UplinkStatus};
 use warren_agent_config::{AgentConfig, ConfigOverrides, ProxyUrl, ReloadableConfig};
 use warren_core::condition::ConditionKind;
 use warren_net::{
@@ -26,8 +26,7 @@ use super::{
 use crate::{
     serve::{
         metrics_server::{MetricsServer, MetricsState},
-        process_limits,
-        status_page::{self, StatusSource},
+        process_limits, status_page,
     },
     telemetry::{Telemetry, otlp},
 };
@@ -55,7 +54,13 @@ pub fn run(args: &AgentArgs) -> anyhow::Result<()> {
         args.config.as_deref().map_or(Ok(()), become_owner)?;
         Ok(AgentConfig::load(args.config.as_deref(), overrides(args))?)
     };
-    hot_restart::run_detached(load_config, |config| run_with_config(args, config))
+    let result = hot_restart::run_detached(load_config, |config| run_with_config(args, config));
+
+    #[cfg(target_os = "linux")]
+    if let Err(error) = &result {
+        super::systemd_status::publish_failure(error);
+    }
+    result
 }
 
 fn run_with_config(args: &AgentArgs, config: AgentConfig) -> anyhow::Result<()> {
@@ -120,7 +125,7 @@ async fn serve(
     }
     let conditions = ProcessConditions::default();
     conditions.raise(ConditionKind::NoTunnel, "the agent is starting");
-    let site = StatusSource::default();
+    let site = StatusSource::new(&config, conditions.subscribe());
     let metrics_state = MetricsState {
         telemetry: telemetry.clone(),
         conditions: conditions.subscribe(),
@@ -152,6 +157,8 @@ async fn serve(
         site.clone(),
         logs.clone(),
     )?;
+    #[cfg(target_os = "linux")]
+    let _systemd_status_task = super::systemd_status::publish(site.clone(), restart.status());
     // Enrollment may wait for a gateway or an approval for as long as it takes, which must not hold
     // up a boot.
     restart.notify_started();
@@ -172,8 +179,7 @@ async fn serve(
         swept.cancel();
         stop_agent.cancel();
     }));
-    // This cannot fail, because nothing else sets the cell.
-    let _ = site.set(agent.status_reader());
+    site.attach(agent.status_reader());
     let exporter = exporter
         .map(|exporter| exporter.start("warren-agent", otlp_attributes(agent.info(), &agent_name)));
     let _filter_task =

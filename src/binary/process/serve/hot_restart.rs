@@ -320,7 +320,7 @@ impl Server {
 }
 
 /// Does nothing unless systemd runs this process with `Type=notify`.
-fn notify_service_manager(state: NotifyState<'_>) {
+pub(super) fn notify_service_manager(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
         tracing::warn!(%error, "failed to notify systemd");
     }

@@ -102,7 +102,7 @@ impl MetricsServer {
 }
 
 /// Runs `task` from when this process has taken over until a successor replaces it.
-fn spawn_while_in_charge(
+pub(super) fn spawn_while_in_charge(
     restart: RestartStatus,
     task: impl Future<Output = ()> + Send + 'static,
 ) -> AbortOnDropHandle<()> {

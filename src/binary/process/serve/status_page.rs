@@ -4,10 +4,7 @@
 //! The page is served over plain HTTP on the metrics address, and reuses the console's scripts and
 //! styles.
 
-use std::{
-    net::{IpAddr, SocketAddr},
-    sync::{Arc, OnceLock},
-};
+use std::net::{IpAddr, SocketAddr};
 
 use axum::{
     Extension, Json, Router,
@@ -17,15 +14,12 @@ use axum::{
     response::{IntoResponse, Response},
     routing::get,
 };
-use warren_agent::StatusReader;
+use warren_agent::StatusSource;
 use warren_agent_config::StatusPageAccess;
 use warren_gateway::console::{asset_route, file_route};
 
 const PAGE: &str = include_str!("status_page/index.html");
 const SCRIPT: &str = include_str!("status_page/site.js");
-
-/// The source of the page's data, set once the agent has started.
-pub(crate) type StatusSource = Arc<OnceLock<StatusReader>>;
 
 /// The remote address of a request.
 #[derive(Debug, Clone, Copy)]
@@ -42,41 +36,52 @@ pub(crate) fn router(site: StatusSource) -> Router {
         .route("/languages.js", asset_route("languages.js"))
         .route("/style.css", asset_route("style.css"))
         .route("/icon.svg", asset_route("icon.svg"))
-        .route(
-            "/group",
-            get(async |Extension(agent): Extension<StatusReader>| Json(agent.group_status())),
-        )
-        .route(
-            "/config",
-            get(async |Extension(agent): Extension<StatusReader>| Json(agent.config_status())),
-        )
+        .merge(data_router(site.clone()))
         .layer(from_fn_with_state(site, check_access))
+}
+
+/// Returns the routes for the agent's status as JSON. They do not check access.
+pub(crate) fn data_router(site: StatusSource) -> Router {
+    const STARTING: (StatusCode, &str) =
+        (StatusCode::SERVICE_UNAVAILABLE, "the agent is starting\n");
+
+    let status = async |State(site): State<StatusSource>| Json(site.status());
+    let group = async |State(site): State<StatusSource>| {
+        site.reader()
+            .map(|agent| Json(agent.group_status()))
+            .ok_or(STARTING)
+    };
+    let config = async |State(site): State<StatusSource>| {
+        site.reader()
+            .map(|agent| Json(agent.config_status()))
+            .ok_or(STARTING)
+    };
+    Router::new()
+        .route("/status", get(status))
+        .route("/group", get(group))
+        .route("/config", get(config))
+        .with_state(site)
 }
 
 async fn check_access(
     State(site): State<StatusSource>,
     Extension(ClientAddr(peer)): Extension<ClientAddr>,
-    mut request: Request,
+    request: Request,
     next: Next,
 ) -> Response {
-    let Some(reader) = site.get().cloned() else {
-        return (StatusCode::SERVICE_UNAVAILABLE, "the agent is starting\n").into_response();
-    };
+    let access = site.page_access();
     let host = request
         .headers()
         .get(header::HOST)
         .and_then(|host| host.to_str().ok());
-    if let Some(reason) = denial_reason(reader.page_access(), peer.ip(), host.unwrap_or_default()) {
-        let is_off = matches!(reader.page_access(), StatusPageAccess::Off);
-        let status = if is_off {
-            StatusCode::NOT_FOUND
-        } else {
-            StatusCode::FORBIDDEN
-        };
-        return (status, reason).into_response();
+
+    match denial_reason(access, peer.ip(), host.unwrap_or_default()) {
+        None => next.run(request).await,
+        Some(reason) if access == StatusPageAccess::Off => {
+            (StatusCode::NOT_FOUND, reason).into_response()
+        }
+        Some(reason) => (StatusCode::FORBIDDEN, reason).into_response(),
     }
-    request.extensions_mut().insert(reader);
-    next.run(request).await
 }
 
 fn denial_reason(page: StatusPageAccess, peer: IpAddr, host: &str) -> Option<&'static str> {

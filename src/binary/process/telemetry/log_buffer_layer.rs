@@ -4,9 +4,16 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tracing::Subscriber;
-use tracing_subscriber::{EnvFilter, Layer, fmt, registry::LookupSpan, reload};
+use tracing::{Level, Subscriber};
+use tracing_subscriber::{
+    EnvFilter, Layer,
+    filter::{FilterExt, filter_fn},
+    fmt,
+    registry::LookupSpan,
+    reload,
+};
 use warren_agent::LogBuffer;
+use warren_agent_records::SITE_ONLY_LOG;
 
 use super::parse_filter;
 
@@ -71,5 +78,11 @@ pub(super) fn build_layer<S: Subscriber + for<'a> LookupSpan<'a>>(
         .with_ansi(false)
         .with_writer(move || buffer.clone())
         .log_internal_errors(false);
-    (layer.with_filter(filter_layer).boxed(), control)
+    // Without a level hint, the pair of filters would enable every level.
+    let may_leave_site =
+        filter_fn(|event| event.target() != SITE_ONLY_LOG).with_max_level_hint(Level::TRACE);
+    (
+        layer.with_filter(filter_layer.and(may_leave_site)).boxed(),
+        control,
+    )
 }

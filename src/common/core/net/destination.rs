@@ -103,6 +103,12 @@ impl Target {
         self.port
     }
 
+    /// Returns whether the host is a link-local or cloud metadata address, written as one.
+    pub fn is_metadata_address(&self) -> bool {
+        let address = self.host().parse();
+        address.is_ok_and(|ip| metadata_endpoints::find_metadata_network(ip).is_some())
+    }
+
     /// Whether the host refers to a different machine on each agent, as `localhost` does.
     pub fn is_host_relative(&self) -> bool {
         const NAMES: [&str; 7] = [
@@ -204,6 +210,15 @@ impl DestinationPattern {
     /// Whether the pattern names a port or a port range, rather than matching every port.
     pub fn restricts_port(&self) -> bool {
         self.ports != ALL_PORTS
+    }
+
+    /// Returns whether this entry of an allow list would lift the block of a metadata address.
+    pub fn unblocks_metadata(&self) -> bool {
+        let HostPattern::Net(net) = &self.host else {
+            return false;
+        };
+        metadata_endpoints::find_metadata_network(net.addr())
+            .is_some_and(|blocked| self.is_within(&blocked))
     }
 
     /// Whether the pattern's host name has a final dot, or `None` if the pattern has no host name.
@@ -391,6 +406,15 @@ impl EgressRules {
             None
         } else {
             Some(false)
+        }
+    }
+
+    /// Returns the reason for a target that [`Self::allows_by_name`] refuses.
+    pub fn name_denial(&self, target: &Target) -> EgressDenial {
+        let mut deny = self.deny.iter();
+        match deny.find(|pattern| pattern.matches(&target.host, None, target.port)) {
+            Some(pattern) => EgressDenial::Denied(pattern.clone()),
+            None => EgressDenial::NotListed,
         }
     }
 

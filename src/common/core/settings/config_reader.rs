@@ -277,10 +277,19 @@ pub fn parse_yaml(origin: &str, text: &str) -> Result<Value, ConfigError> {
         let message = error
             .without_snippet()
             .render_with_formatter(&serde_saphyr::UserMessageFormatter);
-        ConfigError::for_document(
-            origin,
-            format_args!("invalid YAML: {}", truncate(&message, MAX_MESSAGE_BYTES)),
-        )
+        let message = truncate(&message, MAX_MESSAGE_BYTES);
+
+        // YAML reads a leading `*` as an alias, which few people who write a wildcard expect.
+        let line = error.location().map_or(0, |at| at.line() as usize);
+        let line = text.lines().nth(line.saturating_sub(1)).unwrap_or_default();
+        let mut words = line.split([' ', '\t', '[', ']', ',']);
+        let advice = match words
+            .any(|word| word == "*" || word.starts_with("*.") || word.starts_with("*:"))
+        {
+            true => "; put a value that starts with * in quotes, as in '*'",
+            false => "",
+        };
+        ConfigError::for_document(origin, format_args!("invalid YAML: {message}{advice}"))
     })
 }
 

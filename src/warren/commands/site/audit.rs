@@ -18,7 +18,7 @@ use warren_terminal::{
     value_parsers::parse_since,
 };
 
-use super::DataDirArg;
+use super::AgentSelector;
 
 const EVENTS: [&str; 22] = [
     "session_opened",
@@ -48,7 +48,7 @@ const EVENTS: [&str; 22] = [
 #[derive(Debug, Args)]
 pub(crate) struct SearchArgs {
     #[command(flatten)]
-    pub(super) dir: DataDirArg,
+    agent: AgentSelector,
     /// Show only entries since this time, such as 7d (7 days ago) or 2027-01-31T08:00:00Z
     #[arg(long, value_name = "TIME", value_parser = parse_since)]
     since: Option<Timestamp>,
@@ -76,7 +76,7 @@ struct LogEntry {
 }
 
 pub(super) fn search(args: &SearchArgs, format: OutputFormat) -> anyhow::Result<()> {
-    let dir = &args.dir.data_dir;
+    let dir = &args.agent.enter_data_dir()?;
     let mut files = Vec::new();
     for file in AuditFile::ALL {
         let copies = open_copies(file, dir)

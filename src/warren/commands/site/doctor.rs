@@ -1,46 +1,50 @@
 //! `warren doctor`: runs an agent's diagnostic checks and prints the results.
 
 use std::{
+    io,
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use clap::Args;
-use tokio::{process::Command, time::timeout};
 use warren_agent_config::{AgentConfig, DEFAULT_DATA_DIR};
 use warren_agent_doctor::{
     CheckKind, CheckResult, CheckStatus, DoctorOptions, DoctorOutcome, DoctorReport,
     invalid_config_report, run_doctor,
 };
-use warren_core::{id::Name, settings::config_reader::parse_yaml};
+use warren_core::{
+    id::Name,
+    settings::config_reader::{ConfigError, parse_yaml},
+};
+use warren_install::installed_unit::UnitStatus;
+use warren_net::path_owner::{as_owner, become_owner};
 use warren_process::serve::{SiteArgs, overrides_from_site_and_env};
 use warren_terminal::{
     exit::{CliError, Exit},
-    output::{self, OutputFormat, TextPage, View, print_stderr},
+    output::{self, OutputFormat, TextPage, View},
     runtime::{run_as_owner, run_command_without_joining},
     value_parsers::parse_nonzero_timeout,
 };
 
-mod bundle;
+use super::local_agent::{AgentSelector, unit_of};
 
-/// Where `warren agent install` writes `agent.yaml`, or `agent-NAME.yaml` for an instance.
-const CONFIG_DIR: &str = "/etc/warren";
-/// Timeout for `systemctl`, which can hang on an unhealthy machine.
-const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(3);
+mod bundle;
+#[cfg(target_os = "linux")]
+mod service_environment;
 
 /// Diagnoses an agent's host and its connection to the gateway. Changes nothing, except that a
 /// successful login to the proxy makes the agent retry a suspended password.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  warren doctor --config /etc/warren/agent.yaml
+  sudo warren doctor
   warren doctor --throughput
   warren doctor --bundle
   warren doctor --data-dir /var/lib/warren/agent --gateway https://gateway.example.com --ca ca.pem --token @site-1.jwt
 
 Exit codes: 0 no check failed (warnings are allowed), 1 a check failed, 2 invalid config, 4 gateway unreachable.")]
 pub(crate) struct DoctorArgs {
-    /// Agent config file [default: /etc/warren/agent.yaml; no default if --gateway or --data-dir is
+    /// Agent config file [default: that of the installed service, unless --gateway or --data-dir is
     /// set]
     #[arg(long, env = "WARREN_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
@@ -63,17 +67,24 @@ pub(crate) struct DoctorArgs {
 }
 
 pub(crate) fn run(args: DoctorArgs, format: OutputFormat) -> anyhow::Result<()> {
-    let file = args.config.clone().or_else(|| default_config_path(&args));
+    let file = select_config_file(&args)?;
+    let unit = file.as_deref().and_then(unit_of);
+
+    #[cfg(target_os = "linux")]
+    if let (Some(file), Some(unit)) = (&file, &unit) {
+        service_environment::enter(unit, file)?;
+    }
+
     // Whoever controls the config file chooses the files that it names.
-    file.as_deref()
-        .map_or(Ok(()), warren_net::path_owner::become_owner)?;
+    file.as_deref().map_or(Ok(()), become_owner)?;
     // Do not wait for a thread that is still blocked on a DNS lookup.
-    run_command_without_joining(diagnose(args, file, format))
+    run_command_without_joining(diagnose(args, file, unit, format))
 }
 
 async fn diagnose(
     args: DoctorArgs,
     file: Option<PathBuf>,
+    unit: Option<String>,
     format: OutputFormat,
 ) -> anyhow::Result<()> {
     let bundle_path = args.bundle.clone().flatten();
@@ -88,12 +99,11 @@ async fn diagnose(
             print_error = output::print(&page.finish()).err();
         }
     };
-    let unit = file.as_deref().and_then(installed_unit);
     let options = DoctorOptions {
         total_timeout: args.timeout,
         test_throughput: args.throughput,
     };
-    let config = AgentConfig::load(file.as_deref(), overrides_from_site_and_env(&args.site));
+    let config = load_config(&args, file.as_deref(), unit.is_some())?;
     let mut report = match &config {
         Ok(config) => run_as_owner(&config.data_dir, async || {
             Ok(run_doctor(config, options, &mut print_check).await)
@@ -105,9 +115,10 @@ async fn diagnose(
         }
     };
     if let Some(unit) = &unit
-        && let Some(state) = stopped_unit_state(unit).await
+        && let Some(service) = UnitStatus::read(unit).await
+        && let Some(stopped) = service.explain_stop()
     {
-        print_check(report.add_stopped_service_failure(unit, &state));
+        print_check(report.add_stopped_service_failure(&stopped.message, &stopped.fix));
     }
     if prints_report && !format.is_table() {
         print_error = format.show(&ReportView(&report)).err();
@@ -134,38 +145,31 @@ async fn diagnose(
     print_error.map_or(Ok(()), Err)
 }
 
-/// Returns systemd's state for `unit` if it is `inactive` or `failed`.
-async fn stopped_unit_state(unit: &str) -> Option<String> {
-    let command = Command::new("systemctl")
-        .args(["is-active", unit])
-        .kill_on_drop(true)
-        .output();
-    let output = timeout(SYSTEMCTL_TIMEOUT, command).await.ok()?.ok()?;
-    let state = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-    matches!(&*state, "inactive" | "failed").then_some(state)
-}
-
-/// Returns the installed agent's config file, unless the flags describe a different agent.
-fn default_config_path(args: &DoctorArgs) -> Option<PathBuf> {
-    if let Some(name) = &args.instance {
-        return Some(Path::new(CONFIG_DIR).join(format!("agent-{name}.yaml")));
+/// Returns the given config file, or the installed agent's unless the flags describe another agent.
+fn select_config_file(args: &DoctorArgs) -> Result<Option<PathBuf>, CliError> {
+    if args.instance.is_none() && !args.site.gateways.is_empty() {
+        return Ok(args.config.clone());
     }
-    let file = Path::new(CONFIG_DIR).join("agent.yaml");
-    let use_default =
-        args.site.gateways.is_empty() && args.site.data_dir.is_none() && file.exists();
-    use_default.then(|| {
-        print_stderr(format_args!("Using config file {}", file.display()));
-        file
-    })
+
+    let selector = AgentSelector {
+        instance: args.instance.clone(),
+        config: args.config.clone(),
+        data_dir: args.site.data_dir.clone(),
+    };
+    selector.config_file()
 }
 
-/// Returns the systemd unit that the installer pairs with this config file.
-fn installed_unit(file: &Path) -> Option<String> {
-    let name = file.strip_prefix(CONFIG_DIR).ok()?.to_str()?;
-    let label = name.strip_suffix(".yaml")?;
-    let unit = format!("warren-{label}.service");
-    let has_unit = Path::new("/etc/systemd/system").join(&unit).exists();
-    (label == "agent" || label.starts_with("agent-") && has_unit).then_some(unit)
+/// Loads the config. For a service, does so as its user, who may be unable to read what root can.
+fn load_config(
+    args: &DoctorArgs,
+    file: Option<&Path>,
+    is_service: bool,
+) -> io::Result<Result<AgentConfig, ConfigError>> {
+    let load = || AgentConfig::load(file, overrides_from_site_and_env(&args.site));
+    match load() {
+        Ok(config) if is_service => as_owner(&config.data_dir, || Ok(load())),
+        loaded => Ok(loaded),
+    }
 }
 
 /// Returns the data directory of an invalid config, unless its file cannot be parsed.

@@ -72,6 +72,16 @@ pub fn run(
     format.show_result(&upgrade, message)
 }
 
+/// Makes the agent that uses `data_dir` read its config again, as SIGHUP does. Returns `false` if no
+/// agent has finished starting there. Root must call this as the owner of the directory.
+pub fn request_reload(data_dir: &Path) -> anyhow::Result<bool> {
+    let Some(pid) = find_holder(data_dir, "agent")? else {
+        return Ok(false);
+    };
+    kill_process(pid, Signal::HUP).context("failed to signal the agent; run this as root")?;
+    Ok(true)
+}
+
 /// Returns `None` if a hot restart that was already in progress has replaced the process.
 async fn request(pid: Pid, data_dir: &Path, role: &str) -> anyhow::Result<Option<Upgrade>> {
     let requested_ms = now_ms();

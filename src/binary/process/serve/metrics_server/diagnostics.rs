@@ -1,17 +1,17 @@
-//! Serves the metrics endpoints, the agent's status and its log to `warren doctor`.
+//! Serves the metrics endpoints, the agent's status and its log to `warren agent status` and `warren doctor`.
 
 use std::{path::Path, time::Duration};
 
-use axum::{Json, Router, http::StatusCode, routing::get};
+use axum::{Router, routing::get};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
-use warren_agent::LogBuffer;
+use warren_agent::{LogBuffer, StatusSource};
 use warren_agent_doctor::DiagnosticsSocket;
 use warren_core::timeouts;
 use warren_net::listen::accept_with_retry;
 
 use super::{MetricsState, router, serve_connection, spawn_while_in_charge};
-use crate::serve::{hot_restart::RestartStatus, status_page::StatusSource};
+use crate::serve::{hot_restart::RestartStatus, status_page};
 
 /// Connections are served one at a time, each for at most this long.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,14 +24,10 @@ pub(crate) fn serve(
     logs: LogBuffer,
 ) -> std::io::Result<AbortOnDropHandle<()>> {
     let socket = DiagnosticsSocket::of(data_dir)?;
-    let status = move || async move {
-        let status = site.get().map(|agent| Json(agent.group_status()));
-        status.ok_or(StatusCode::SERVICE_UNAVAILABLE)
-    };
     let log = move || async move { logs.lines_after(0, usize::MAX).0.join("\n") };
     let restart = state.restart.clone();
     let router = router(state)
-        .route("/group", get(status))
+        .merge(status_page::data_router(site))
         .route("/log", get(log));
     let accepting = accept_loop(socket, router, restart.clone());
     Ok(spawn_while_in_charge(restart, accepting))

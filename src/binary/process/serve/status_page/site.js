@@ -5,9 +5,9 @@ import { healthMatrix, sessionRows, healthCell } from './tables.js';
 import { t } from './i18n.js';
 
 /**
- * @template {'group' | 'config'} Url
+ * @template {'status' | 'group' | 'config'} Url
  * @param {Url} url
- * @returns {Promise<{group: StatusPage.Group, config: StatusPage.Config}[Url]>}
+ * @returns {Promise<{status: StatusPage.Summary, group: StatusPage.Group, config: StatusPage.Config}[Url]>}
  */
 async function get(url) {
   const signal = AbortSignal.timeout(10_000);
@@ -24,6 +24,20 @@ const colored = (kind, text) => el('span', { class: `badge ${kind}` }, text);
 const section = (title, ...content) => el('section', {}, el('h2', {}, title), ...content);
 const title = el('h1', {}, t`Agent status`);
 
+// The same facts as at the top of `warren agent status`.
+/** @param {StatusPage.Summary} status */
+function summarySection({ summary, problems, proxy, egress }) {
+  const describe = (/** @type {StatusPage.Problem} */ { severity, resource, message, fix }) => el('li', {},
+    el('div', { class: severity === 'info' ? '' : 'problem' }, resource && el('strong', {}, `${resource}: `), message),
+    el('div', {}, t`Fix: ${fix}`));
+  return section(t`Summary`,
+    el('p', {}, summary),
+    problems.length > 0 && el('ul', {}, ...problems.map(describe)),
+    el('p', { class: 'soft' }, proxy ? t`Proxy: ${proxy}` : t`No proxy`),
+    el('p', { class: 'soft' }, t`Allowed targets: ${egress.allow.join(', ')}`),
+    egress.deny.length > 0 && el('p', { class: 'soft' }, t`Denied targets: ${egress.deny.join(', ')}`));
+}
+
 /** @param {StatusPage.Group} status */
 function gatewaySection({ gateway_outage: outage, gateways, gateway_urls: inUse }) {
   const names = el('p', { class: 'soft' }, (outage ? gateways : inUse).join(', '));
@@ -35,10 +49,9 @@ function gatewaySection({ gateway_outage: outage, gateways, gateway_urls: inUse 
 }
 
 /** @param {StatusPage.Group} status */
-function groupSection({ quorum, leader, revision, conditions }) {
+function groupSection({ quorum, leader, revision }) {
   return section(t`Group`,
     el('p', {}, ...(quorum ? [colored('good', t`Has quorum`)] : [colored('warn', t`No quorum`), ' ', t`The configuration cannot be changed until quorum is restored.`])),
-    ...conditions.map(({ severity, message, advice }) => el('p', { class: severity === 'info' ? 'soft' : 'problem' }, `${message}; ${advice}`)),
     el('p', { class: 'soft' }, leader ? t`Revision ${revision}, leader: ${leader}` : t`Revision ${revision}, no leader`));
 }
 
@@ -46,6 +59,7 @@ function groupSection({ quorum, leader, revision, conditions }) {
 const agentsSection = (status) => section(t`Agents`, table(t`Agents`, [
   [t`Name`, (agent) => (agent.id === status.agent_id ? el('strong', {}, agent.name) : agent.name)],
   [t`Status`, (agent) => [badge(agent.status), el('div', { class: 'soft' }, agent.message)]],
+  [t`Peer address`, (agent) => el('code', {}, agent.peer_address)],
   [t`Raft role`, (agent) => agent.role],
   [t`Weight`, (agent) => agent.weight, 'number'],
   [t`Version`, (agent) => agent.version],
@@ -104,13 +118,21 @@ function configContent({ revision, document: text, history }) {
   ];
 }
 
+// An agent has no group until it has enrolled.
+async function load() {
+  const summary = await get('status');
+  return { summary, status: summary.group && await get('group') };
+}
+
 /** @type {View} */
-const state = polledView(() => get('group'), (status) => {
+const state = polledView(load, ({ summary, status }) => {
+  if (!status) return [summarySection(summary)];
+
   status.agents.sort((a, b) => a.name.localeCompare(b.name));
   const self = status.agents.find((agent) => agent.id === status.agent_id);
   title.textContent = self ? t`${self.name} in group ${status.group}` : status.group;
   document.title = `${status.group} · Warren`;
-  return [gatewaySection(status), groupSection(status), agentsSection(status), resourcesSection(status), ...healthByAgent(status), sessionsSection(status, self), secretsSection(status)];
+  return [summarySection(summary), gatewaySection(status), groupSection(status), agentsSection(status), resourcesSection(status), ...healthByAgent(status), sessionsSection(status, self), secretsSection(status)];
 });
 state.className = 'parts';
 

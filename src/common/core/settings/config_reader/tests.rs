@@ -283,3 +283,16 @@ fn durations_round_trip_with_units() {
         assert_eq!(parse_duration(text), None, "{text}");
     }
 }
+
+#[test]
+fn unquoted_wildcard_gets_advice() {
+    for (text, has_advice) in [
+        ("egress: {allow: [*]}", true),
+        ("egress:\n  allow:\n    - *.corp:443\n", true),
+        ("egress: {allow: [*missing]}", false),
+        ("a: ['*']\nb: [", false),
+    ] {
+        let error = parse_yaml("file", text).unwrap_err().to_string();
+        assert_eq!(error.contains("in quotes"), has_advice, "{error}");
+    }
+}
