@@ -91,9 +91,9 @@ pub trait Backend: Debug + Send + Sync {
     /// # Errors
     ///
     /// Fails like [`Self::log_in`]. A server error that concerns neither the password nor the
-    /// account counts as healthy. If the agent [requires a writable
-    /// server](BackendContext::requires_writable), every error counts, and a read-only server is
-    /// [`LoginError::NotWritable`].
+    /// account counts as healthy, unless the agent [requires a
+    /// session](BackendContext::requires_session). If it [requires a writable
+    /// server](BackendContext::requires_writable), a read-only one is [`LoginError::NotWritable`].
     async fn probe(
         &self,
         socket: TcpStream,
@@ -108,6 +108,9 @@ pub trait BackendContext: Send + Sync {
     fn is_read_only(&self) -> bool {
         false
     }
+
+    /// Returns whether a probe must get as far as a caller's session would.
+    fn requires_session(&self) -> bool;
 
     /// Returns whether the resource's health check requires a server that accepts writes.
     fn requires_writable(&self) -> bool;
@@ -155,6 +158,14 @@ pub trait BackendContext: Send + Sync {
         &mut self,
         error: ServerError,
     ) -> Result<TcpStream, LoginError>;
+
+    /// Records that the server accepted the password, and opens a connection for a login to another
+    /// database. That login counts as an attempt of its own.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::connect`].
+    async fn reconnect_after_login(&mut self) -> Result<TcpStream, LoginError>;
 
     /// Stores the server's greeting, which gateways send to clients that have not authenticated
     /// yet.

@@ -27,6 +27,7 @@ use hyper::{
 };
 use warren_tunnel::OpenResult;
 
+mod allowed_origins;
 mod auth_header_token;
 mod browser_policy;
 mod cookie_isolation;
@@ -38,6 +39,7 @@ mod request_rewrite;
 mod response_head_limit;
 mod untrusted_headers;
 
+pub use allowed_origins::{answer_preflight, is_from_allowed_origin};
 pub use auth_header_token::parse_token;
 pub use browser_policy::{BrowserPolicy, BrowserRefusal, CredentialKind, sandbox_response};
 pub use cookie_isolation::CookieScope;

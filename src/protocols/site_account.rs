@@ -87,7 +87,7 @@ impl<const N: usize> Password for [u8; N] {
 
 /// The error returned when a secret's policy forbids sending the secret to a recipient.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("secret `{secret}` is not allowed to be sent to {recipient}: {rule}{}", describe_certificate(.certificate.as_deref()))]
+#[error("secret `{secret}` is not allowed to be sent to {recipient}: {}", describe_refusal(.rule, .certificate.as_deref()))]
 pub struct SecretNotAllowed {
     pub secret: Name,
     /// The target or OAuth token URL to which the secret would have been sent.
@@ -97,10 +97,17 @@ pub struct SecretNotAllowed {
     pub certificate: Option<Box<TlsFailure>>,
 }
 
-fn describe_certificate(failure: Option<&TlsFailure>) -> String {
-    failure
-        .map(|failure| format!(": {failure}"))
-        .unwrap_or_default()
+fn describe_refusal(rule: &PolicyRefusal, certificate: Option<&TlsFailure>) -> String {
+    match certificate {
+        // The usual advice is a pin, which would fail after the server's next restart.
+        Some(failure) if failure.is_sql_server_fallback() => format!(
+            "{failure}, and SQL Server replaces it at every restart; install a certificate on the server and \
+             set the policy's `server_ca`, or lower `min_tls` to `require`, which gives the password to whoever \
+             answers at that address"
+        ),
+        Some(failure) => format!("{rule}: {failure}"),
+        None => rule.to_string(),
+    }
 }
 
 /// Requirements for authenticating the server.

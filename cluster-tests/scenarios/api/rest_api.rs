@@ -71,3 +71,56 @@ fn resource_can_be_created_used_and_deleted_with_curl() {
         ("404", &json!("unknown_resource"))
     );
 }
+
+#[test]
+#[ignore = "needs curl"]
+fn dry_run_gives_the_errors_of_a_change_and_changes_nothing() {
+    let site = Site::with_agents(1);
+    site.create_resource("echo", target::echo());
+    let dry_run = |method: &str, path: &str, body: Value| {
+        let args = ["--request", method, "--data", &body.to_string()];
+        let (status, problem) = curl(&site, &args, &format!("/v1/{path}?dry_run=true"));
+        format!(
+            "{status} {}",
+            problem["reason"].as_str().unwrap_or_default()
+        )
+    };
+    let create_resource = |name: &str, target: &str| {
+        dry_run(
+            "POST",
+            "groups/site/resources",
+            json!({ "name": name, "target": target }),
+        )
+    };
+
+    assert_eq!(create_resource("new", "db:1"), "412 dry_run");
+    assert!(create_resource("new", "no port").starts_with("400 "));
+    assert!(create_resource("echo", "db:1").starts_with("409 "));
+    let update = json!({ "target": "db:1" });
+    assert_eq!(
+        dry_run("PATCH", "groups/site/resources/echo", update),
+        "412 dry_run"
+    );
+    assert_eq!(
+        dry_run("POST", "customers", json!({ "name": "acme" })),
+        "412 dry_run"
+    );
+    assert_eq!(
+        dry_run("POST", "groups", json!({ "name": "plant" })),
+        "412 dry_run"
+    );
+
+    let path = "/v1/groups/site/resources/echo?dry_run=true";
+    assert_eq!(curl(&site, &["--request", "DELETE"], path).0, "412");
+
+    // An operation without dry runs must not take the request for a real one.
+    let test = dry_run("POST", "groups/site/resources/echo/test", json!({}));
+    assert!(test.starts_with("400 "), "{test}");
+
+    let resources = site.run_list(&["resources", "list"]);
+    assert_eq!(resources.as_array().unwrap().len(), 1, "{resources}");
+    assert_ne!(resources[0]["target"], "db:1");
+    for path in ["/v1/customers/acme", "/v1/groups/plant"] {
+        assert_eq!(curl(&site, &[], path).0, "404");
+    }
+}

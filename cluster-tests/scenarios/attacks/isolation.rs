@@ -1,9 +1,9 @@
 //! Customers that share a gateway cannot use each other's browser sessions or host names.
 
-use std::{fs, time::Duration};
+use std::{fs, process::Command, time::Duration};
 
 use warren_testkit::{
-    AgentProcess, ExtraGateway, Postgres, Site, eventually,
+    AgentProcess, CliOutput, ExtraGateway, Postgres, Site, eventually,
     requirements::{Requirement, require},
     servers::http_app,
     warren,
@@ -59,7 +59,7 @@ fn pages_cannot_use_a_browser_session_of_another_resource() {
     let two_customers = browser_test_command("isolation.mjs");
     let site = Site::builder().gateway_args(&["--domain", DOMAIN]).start();
     site.run(&["groups", "delete", "site"]).assert_success();
-    let attack = |mut script: std::process::Command, attacker: &str| {
+    let attack = |mut script: Command, attacker: &str| {
         script
             .arg(warren().get_program())
             .arg(site.listen_addr().port().to_string())
@@ -312,4 +312,34 @@ fn session_cookie_is_bound_to_its_origin_client_and_token_on_every_gateway() {
                 .then_some(())
         });
     }
+}
+
+#[test(heavy)]
+#[ignore = "needs Node.js, Chromium and OpenSSL"]
+fn saml_login_and_cors_work_only_from_allowed_origins() {
+    let mut script = browser_test_command("cross_origin.mjs");
+    require(&[Requirement::Program("openssl")]);
+    let mut site = Site::builder()
+        .gateway_args(&["--domain", "apps.example.com"])
+        .start();
+    site.add_agent("agent-1", &[]);
+    site.wait_for_members(1);
+
+    let (key, certificate) = (site.path("idp.key"), site.path("idp.crt"));
+    let mut openssl = Command::new("openssl");
+    openssl.args("req -x509 -newkey rsa:2048 -nodes -subj /CN=idp".split(' '));
+    openssl
+        .arg("-keyout")
+        .arg(&key)
+        .arg("-out")
+        .arg(&certificate);
+    CliOutput::from(openssl.output().unwrap()).assert_success();
+
+    script
+        .arg(warren().get_program())
+        .args([key, certificate])
+        .env("WARREN_API", site.url())
+        .env("WARREN_CA", site.ca_path())
+        .env("WARREN_TOKEN", site.admin_token());
+    CliOutput::from(script.output().unwrap()).assert_success();
 }

@@ -31,13 +31,12 @@ fn sessions_get_keepalives_unless_the_client_has_chosen_its_own() {
     assert_eq!(fixture.query("SHOW tcp_keepalives_idle"), "10");
 }
 
-#[test]
-#[ignore = "needs PostgreSQL and PgBouncer"]
-fn pooler_that_refuses_keepalives_is_asked_once() {
-    let database = Postgres::start(&["listen_addresses=127.0.0.1"]);
-    database.sql("CREATE ROLE app LOGIN");
-    let pooler = PgBouncer::start(&database, "app", PASSWORD);
-
+/// Starts a site with a resource for `pooler`. Returns the site, and a function that runs psql with
+/// some options and a query.
+pub(super) fn site_with_pooler(
+    database: &Postgres,
+    pooler: &PgBouncer,
+) -> (Site, impl Fn(&str, &str) -> Result<String, String>) {
     let mut site = Site::builder().start();
     let [secret, config] = ["secret", "agent.yaml"].map(|name| site.path(name));
     let source = format!(
@@ -54,12 +53,27 @@ fn pooler_that_refuses_keepalives_is_asked_once() {
     let address = site.create_resource_with("shop", pooler.address(), &["--postgres", login]);
     let caller = site.run_json(&["callers", "create", "etl", "--allow", "site/shop"]);
 
-    for _ in 0..3 {
-        let mut psql = Command::new(database.tool_path("psql"));
+    let psql = database.tool_path("psql");
+    let query = move |options: &str, sql: &str| {
+        let mut psql = Command::new(&psql);
         psql.env("PGPASSWORD", caller["token"].as_str().unwrap())
-            .args(["-X", "-At", "-c", "SELECT 1"])
-            .arg(format!("host=127.0.0.1 port={} user=etl", address.port()));
-        assert_eq!(stdout_or_stderr(&psql.output().unwrap()).unwrap(), "1");
+            .args(["-X", "-At", "-c", sql])
+            .arg(format!("host=127.0.0.1 port={} {options}", address.port()));
+        stdout_or_stderr(&psql.output().unwrap())
+    };
+    (site, query)
+}
+
+#[test]
+#[ignore = "needs PostgreSQL and PgBouncer"]
+fn pooler_that_refuses_keepalives_is_asked_once() {
+    let database = Postgres::start(&["listen_addresses=127.0.0.1"]);
+    database.sql("CREATE ROLE app LOGIN");
+    let pooler = PgBouncer::start(&database, "app", PASSWORD);
+    let (_site, query) = site_with_pooler(&database, &pooler);
+
+    for _ in 0..3 {
+        assert_eq!(query("user=etl", "SELECT 1").unwrap(), "1");
     }
 
     let log = pooler.log();

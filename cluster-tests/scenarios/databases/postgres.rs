@@ -12,7 +12,9 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 use warren_core::config::{ResourceType, resource_hostname::Domain};
-use warren_testkit::{LaunchEnv, Postgres, Site, assert_holds, eventually, target};
+use warren_testkit::{
+    CliOutput, LaunchEnv, PgBouncer, Postgres, Site, assert_holds, eventually, target,
+};
 
 pub(crate) const PASSWORD: &str = "only-the-site-knows-this";
 /// The resource's hostname at the gateway.
@@ -682,5 +684,87 @@ fn failed_optional_tls_handshake_names_the_setting() {
     assert!(
         error.contains("TLS handshake with the target failed") && error.contains("`tls=off`"),
         "{error}"
+    );
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn database_named_like_the_user_is_used_if_it_exists() {
+    let fixture = PostgresFixture::new(&[PASSWORD]);
+    fixture.database.sql("CREATE DATABASE billing OWNER app");
+    let connect = |options| {
+        let mut psql = fixture.psql(&fixture.token, options, "SELECT current_database()");
+        CliOutput::from(psql.output().unwrap()).assert_success()
+    };
+
+    assert_eq!(connect("user=billing dbname=billing").stdout, "billing\n");
+
+    // A client that is given no database sends the same as one that names its user.
+    let unnamed = connect("user=etl");
+    assert_eq!(unnamed.stdout, "shop\n");
+    assert!(
+        unnamed.stderr.contains(r#"there is no database "etl""#),
+        "{unnamed:?}"
+    );
+
+    // It then gets the errors of the default database too.
+    fixture
+        .database
+        .sql("ALTER DATABASE shop CONNECTION LIMIT 0");
+    let refused = fixture
+        .psql(&fixture.token, "", "SELECT 1")
+        .output()
+        .unwrap();
+    let error = stdout_or_stderr(&refused).unwrap_err();
+    assert!(error.contains("too many connections"), "{error}");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL and PgBouncer"]
+fn pooler_decides_whether_a_database_named_like_the_user_exists() {
+    let database = Postgres::start(&["listen_addresses=127.0.0.1"]);
+    database.sql("CREATE ROLE app LOGIN");
+    database.sql("CREATE DATABASE billing_prod");
+    let alias = format!(
+        "[databases]\nbilling = host=127.0.0.1 port={} dbname=billing_prod",
+        database.port()
+    );
+    let pooler = PgBouncer::start_with(&database, "app", PASSWORD, &alias);
+    let (_site, query) = super::keepalives::site_with_pooler(&database, &pooler);
+
+    for (options, expected) in [
+        ("user=billing dbname=billing", "billing_prod"),
+        ("user=etl", "postgres"),
+        // The server has this one, but the pooler does not.
+        ("user=billing_prod", "postgres"),
+    ] {
+        assert_eq!(
+            query(options, "SELECT current_database()").unwrap(),
+            expected
+        );
+    }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn resource_test_fails_where_a_session_would() {
+    let fixture = PostgresFixture::new(&[PASSWORD]);
+    let test = || fixture.site.run(&["resources", "test", "shop"]);
+    test().assert_success();
+
+    fixture
+        .database
+        .sql("ALTER DATABASE shop CONNECTION LIMIT 0");
+    let full = test();
+    assert!(
+        full.code != 0 && full.stdout.contains("too many connections"),
+        "{full:?}"
+    );
+
+    fixture.database.sql("DROP DATABASE shop WITH (FORCE)");
+    let missing = test();
+    assert!(
+        missing.code != 0 && missing.stdout.contains("does not exist"),
+        "{missing:?}"
     );
 }

@@ -242,6 +242,23 @@ fn sql_server_logins_avoid_agent_with_wrong_password() {
     });
 }
 
+/// Drivers retry error 40613, which is meant for a database that is briefly unavailable.
+#[test]
+#[ignore = "needs FreeTDS"]
+fn rejected_site_password_is_not_reported_as_transient() {
+    let fixture = SqlServerFixture::new(SqlServer::start("app", PASSWORD), &["wrong"]);
+
+    for _ in 0..3 {
+        let error = fixture
+            .query(&fixture.token, "shop", "SELECT 'x'")
+            .unwrap_err();
+        assert!(
+            error.contains("18456") && !error.contains("40613"),
+            "{error}"
+        );
+    }
+}
+
 #[test]
 #[ignore = "needs FreeTDS"]
 fn sql_server_login_fails_over_after_agent_crash() {

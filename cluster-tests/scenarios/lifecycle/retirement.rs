@@ -58,7 +58,7 @@ impl SqlShell {
         psql.env("PGPASSWORD", &fixture.token)
             .args(["-X", "-At", "-v", "VERBOSITY=verbose"]);
         psql.arg(format!(
-            "host={} port={} user=etl",
+            "host={} port={} user=etl dbname=shop",
             address.ip(),
             address.port()
         ));

@@ -2,19 +2,24 @@
 
 use std::{
     fs,
-    io::{self, Read, Write},
+    io::{self, BufRead, BufReader, Read, Write},
     net::{SocketAddr, TcpListener, TcpStream},
     sync::mpsc,
     thread,
     time::Duration,
 };
 
+use hyper::{Response, server::conn::http2, service::service_fn};
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::{Value, json};
 use warren_testkit::{
     GROUP, Site, assert_holds, caller, eventually, servers::http_app, target, uninterrupted,
 };
 
-use crate::databases::mysql::{self, MysqlFixture};
+use crate::{
+    databases::mysql::{self, MysqlFixture},
+    resources::http_resources::curl,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(40);
 
@@ -191,6 +196,93 @@ fn test_resource(site: &Site, name: &str) -> String {
         results[0]["result"].as_str().unwrap(),
         results[0]["message"].as_str().unwrap()
     )
+}
+
+/// Starts an application that lets the user `app` with the password `right` use paths with `prefix`.
+fn application_with_login(prefix: &'static str) -> SocketAddr {
+    target::serve(move |mut socket| {
+        let lines = BufReader::new(&socket).lines().map_while(Result::ok);
+        let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+        let has_password = head.iter().any(|line| line.ends_with("YXBwOnJpZ2h0"));
+        let status = match has_password && head[0].starts_with(&format!("GET {prefix}")) {
+            true => "200 OK",
+            false => "401 Unauthorized\r\nWWW-Authenticate: Basic realm=app",
+        };
+        write!(
+            socket,
+            "HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"
+        )
+    })
+}
+
+/// Starts a server that speaks only HTTP/2, as gRPC servers do.
+fn http2_server() -> SocketAddr {
+    target::serve(|socket| {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        let respond = service_fn(async |_| io::Result::Ok(Response::new(String::new())));
+        runtime.block_on(async {
+            socket.set_nonblocking(true)?;
+            let stream = TokioIo::new(tokio::net::TcpStream::from_std(socket)?);
+            let connection =
+                http2::Builder::new(TokioExecutor::new()).serve_connection(stream, respond);
+            connection.await.map_err(io::Error::other)
+        })
+    })
+}
+
+#[test]
+fn test_of_an_http_resource_makes_the_request_that_a_caller_would() {
+    let mut site = Site::builder().start();
+    site.add_agent("agent-1", &["--site-key", &site.site_key()]);
+    site.wait_for_members(1);
+
+    for (password, expected) in [("right", "ok: "), ("wrong", "login_failed: ")] {
+        let target = application_with_login("/").to_string();
+        let policy = ["--for", &target, "--min-tls", "none"];
+        site.set_secret(password, password, &policy)
+            .assert_success();
+        let login = format!("user=app,password=secret:{password}");
+        site.create_resource_with(password, target, &["--http", &login]);
+
+        let result = test_resource(&site, password);
+        assert!(result.starts_with(expected), "{result}");
+    }
+
+    for (name, target, is_ok) in [
+        ("grpc", http2_server(), true),
+        ("ssh", target::greeter("SSH-2.0-x\r\n"), false),
+    ] {
+        site.create_resource_with(name, target, &["--http", "on"]);
+        let result = test_resource(&site, name);
+        assert_eq!(result.starts_with("ok: "), is_ok, "{result}");
+    }
+}
+
+#[test]
+#[ignore = "needs curl"]
+fn tests_do_not_suspend_a_password_that_works_for_other_paths() {
+    let mut site = Site::builder().start();
+    site.add_agent("agent-1", &["--site-key", &site.site_key()]);
+    site.wait_for_members(1);
+    let target = application_with_login("/api").to_string();
+    let policy = ["--for", &target, "--min-tls", "none"];
+    site.set_secret("erp", "right", &policy).assert_success();
+    let address =
+        site.create_resource_with("erp", target, &["--http", "user=app,password=secret:erp"]);
+
+    let token = format!("Warren-Token: {}", site.create_caller("etl", &["site/erp"]));
+    let call_api = || {
+        let response = curl(&site, &["-H", &token, &format!("https://{address}/api")]);
+        assert!(response.contains(" 200"), "{response}");
+    };
+    call_api();
+    for _ in 0..8 {
+        let result = test_resource(&site, "erp");
+        assert!(result.contains("valid for other paths"), "{result}");
+    }
+    call_api();
 }
 
 #[test]

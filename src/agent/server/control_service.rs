@@ -446,10 +446,7 @@ impl Control for ControlService {
             .record_request("check_resource", Some(name.clone()));
         let start = Instant::now();
         let test = request.get_ref();
-        let testing = self
-            .context
-            .prober
-            .test_by_name(&name, test.test_id, test.requires_response);
+        let testing = self.context.prober.test_by_name(&name, test.test_id);
         let (result, detail) = match testing.await {
             Ok(failures) if failures.is_empty() => (OpenResult::Ok, String::new()),
             Ok(failures) => {

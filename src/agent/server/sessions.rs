@@ -579,6 +579,7 @@ impl SessionHandler {
                 name: request.open.caller_name.clone(),
                 proxy_source,
                 requires_writable: one.application_check == Some(ApplicationCheck::Writable),
+                requires_session: true,
             };
             login = Some(self.0.logins.prepare(target, caller, time_limit).await?);
         }

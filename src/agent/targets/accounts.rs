@@ -132,9 +132,8 @@ pub(crate) fn handshakes(target: &Target, client: String) -> Account {
     })
 }
 
-/// Allows one attempt with each suspended account of `resource`, for an operator's test. Returns
-/// whether any was suspended.
-pub(crate) fn request_attempts(resource: &Resource, test_id: u64) -> bool {
+/// Allows one attempt with each suspended account of `resource`, for an operator's test.
+pub(crate) fn request_attempts(resource: &Resource, test_id: u64) {
     // The resource's secrets may come from there.
     logins::request_attempts(AccountKind::Vault, test_id);
 
@@ -153,9 +152,7 @@ pub(crate) fn request_attempts(resource: &Resource, test_id: u64) -> bool {
         }
     }
 
-    let mut was_suspended = false;
     for account in accounts {
-        was_suspended |= account.request_attempt(test_id);
+        account.request_attempt(test_id);
     }
-    was_suspended
 }

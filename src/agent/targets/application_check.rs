@@ -90,6 +90,7 @@ impl ApplicationChecker<'_> {
                     name: String::new(),
                     proxy_source,
                     requires_writable: true,
+                    requires_session: true,
                 };
                 self.logins.probe(server, caller, time_limit).await
             }

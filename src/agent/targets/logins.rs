@@ -16,7 +16,7 @@ use warren_core::{
 };
 use warren_net::{
     logins::{FailureKind, LoginSuspended},
-    tls::ClientCertificateError,
+    tls::{ClientCertificateError, TargetTlsError, TlsFailure},
 };
 use warren_protocols::{
     backend::{LoginOutcome, abort_login},
@@ -54,6 +54,9 @@ pub struct LoginCaller {
     pub proxy_source: Option<ProxySource>,
     /// Whether the server must accept writes.
     pub requires_writable: bool,
+    /// Whether every refusal is a failure. For routing, a server that is full or lacks the default
+    /// database is still up.
+    pub requires_session: bool,
 }
 
 /// A login that has progressed far enough for the agent to accept its session.
@@ -152,6 +155,7 @@ impl LoginFailure {
             Self::HandshakesSuspended { source, .. } if source.kind == FailureKind::NotAllowed => {
                 OpenResult::SecretNotAllowed
             }
+            _ if self.is_interrupted_login() => OpenResult::LoginUnavailable,
             Self::Secret(_)
             | Self::Rejected { .. }
             | Self::Suspended { .. }
@@ -164,6 +168,23 @@ impl LoginFailure {
             }
             Self::InvalidPreface(_) => OpenResult::Internal,
             Self::Timeout { .. } => OpenResult::Timeout,
+        }
+    }
+
+    /// Returns whether the login may work again without anyone's help, as after a server's restart.
+    const fn is_interrupted_login(&self) -> bool {
+        match self {
+            Self::Secret(error) => matches!(error, SecretError::Unreadable { .. }),
+            Self::HandshakesSuspended { source, .. } => {
+                matches!(source.kind, FailureKind::Abandoned)
+            }
+            Self::Login { source, .. } => match source {
+                LoginError::Tls(error) | LoginError::OptionalTls(error) => {
+                    matches!(error, TargetTlsError::Handshake(TlsFailure::Closed))
+                }
+                source => matches!(source, LoginError::Io(_)),
+            },
+            _ => false,
         }
     }
 
@@ -254,7 +275,7 @@ impl LoginClient {
         caller: LoginCaller,
         time_limit: Duration,
     ) -> Result<(), LoginFailure> {
-        let requires_writable = caller.requires_writable;
+        let requires_session = caller.requires_session;
         let context = *self.prepare(resource, caller, time_limit).await?;
         context.precheck_password().await?;
         let socket = context.dial(&resource.target).await?;
@@ -264,11 +285,10 @@ impl LoginClient {
             Err(error) if error.cause != ErrorCause::Other => {
                 Err(login.context.login_rejected_failure(error))
             }
-            Err(error) if requires_writable => Err(LoginFailure::Login {
+            Err(error) if requires_session => Err(LoginFailure::Login {
                 target: resource.target.to_string(),
                 source: LoginError::Server(error),
             }),
-            // A server that is full or lacks the database is still up.
             _ => Ok(()),
         }
     }

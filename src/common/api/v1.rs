@@ -850,9 +850,6 @@ pub struct ProbeRequest {
     /// A random number that is the same for all agents in one test. While logins are suspended, only one of them fails a login.
     #[prost(uint64, tag = "2")]
     pub test_id: u64,
-    /// Sessions open, but get no usable response. An HTTP resource then passes only if it answers a request.
-    #[prost(bool, tag = "3")]
-    pub requires_response: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProbeResponse {
@@ -4526,6 +4523,11 @@ pub struct HttpSettings {
     /// The credentials that agents add to each request. Set exactly one method.
     #[prost(message, optional, tag = "5")]
     pub auth: ::core::option::Option<HttpAuth>,
+    /// Other origins whose pages may send requests to the application, such as `<https://login.example.com`> for a
+    /// SAML identity provider. By default, there are none. For an identity provider that hides its origin,
+    /// `null:/PATH` allows every page to submit a form to that one path. At most 16.
+    #[prost(string, repeated, tag = "6")]
+    pub allowed_origins: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// How agents authenticate to an HTTP application.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4700,6 +4702,12 @@ pub struct Resource {
     /// Reject the request unless the group's config is at this revision.
     #[prost(uint64, optional, tag = "7")]
     pub expected_revision: ::core::option::Option<u64>,
+    /// Succeed even if the group is offline or has no quorum. The change is saved, and the agents follow when they can.
+    #[prost(bool, optional, tag = "63")]
+    pub allow_pending: ::core::option::Option<bool>,
+    /// In a dry run of a creation, the resource of the group that would be deleted first.
+    #[prost(string, optional, tag = "64")]
+    pub replaces: ::core::option::Option<::prost::alloc::string::String>,
     /// The load balancing policy. Defaults to `active_standby` for a folder, and otherwise to `p2c`.
     #[prost(enumeration = "BalancingPolicy", tag = "8")]
     pub policy: i32,
@@ -5110,6 +5118,9 @@ pub struct Customer {
     /// The limit of each quota, whether it is set for this customer or inherited from the gateway.
     #[prost(message, repeated, tag = "5")]
     pub quotas: ::prost::alloc::vec::Vec<QuotaLimit>,
+    /// The most severe state of the customer's groups, or `awaiting_setup` if it has none.
+    #[prost(enumeration = "ServiceState", tag = "6")]
+    pub state: i32,
     /// A name to show to users. Empty if there is none.
     #[prost(string, tag = "70")]
     pub display_name: ::prost::alloc::string::String,
@@ -5159,6 +5170,12 @@ pub struct ListCustomersRequest {
     /// The `next_page_token` of the previous response. Omit it to get the first page.
     #[prost(string, tag = "2")]
     pub page_token: ::prost::alloc::string::String,
+    /// Return only customers in this state.
+    #[prost(enumeration = "ServiceState", tag = "3")]
+    pub state: i32,
+    /// Return only customers that are down, degraded or at risk.
+    #[prost(bool, tag = "4")]
+    pub unhealthy: bool,
     /// Return only customers whose name or display name contains this string.
     #[prost(string, tag = "70")]
     pub search: ::prost::alloc::string::String,
@@ -5766,6 +5783,9 @@ pub struct ListAgentsRequest {
     /// Return only the agents of the groups with these IDs.
     #[prost(string, repeated, tag = "7")]
     pub group_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Return only agents with this status.
+    #[prost(enumeration = "AgentStatus", tag = "8")]
+    pub status: i32,
     /// Return only results with exactly this external ID.
     #[prost(string, tag = "71")]
     pub external_id: ::prost::alloc::string::String,
@@ -5946,6 +5966,12 @@ pub struct ListResourcesRequest {
     /// The `next_page_token` of the previous response. Omit it to get the first page.
     #[prost(string, tag = "4")]
     pub page_token: ::prost::alloc::string::String,
+    /// Return only resources in this state.
+    #[prost(enumeration = "ServiceState", tag = "5")]
+    pub state: i32,
+    /// Return only resources that are down, degraded or at risk.
+    #[prost(bool, tag = "6")]
+    pub unhealthy: bool,
     /// Return only results with exactly this external ID.
     #[prost(string, tag = "71")]
     pub external_id: ::prost::alloc::string::String,
@@ -6018,6 +6044,7 @@ pub struct ProbeResult {
     #[prost(string, tag = "2")]
     pub agent_name: ::prost::alloc::string::String,
     /// `ok`, or an error code such as `refused` or `timeout`. `no_tunnel` means that the agent is not connected to this gateway.
+    /// If only the gateway would refuse a session, this is the resource's `reason`, such as `port_unavailable`.
     #[prost(string, tag = "3")]
     pub result: ::prost::alloc::string::String,
     /// A description of the error. On success, it describes the targets that failed, if there are any.

@@ -11,6 +11,7 @@ use crate::{
 };
 
 mod agent_selector;
+mod allowed_origin;
 mod application_check;
 mod document;
 pub mod feature_level;
@@ -31,6 +32,7 @@ pub use agent_selector::{
     AgentAttributes, AgentLabel, AgentLabelError, AgentRef, AgentSelector, MAX_LABELS,
     MAX_SELECTED_AGENTS, QuickStartDeclaration,
 };
+pub use allowed_origin::{AllowedOrigin, AllowedOriginError};
 pub use application_check::{
     ApplicationCheck, ApplicationCheckError, CheckBytes, CheckPath, HttpCheck, SendExpectCheck,
     StatusRange,

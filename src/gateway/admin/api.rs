@@ -21,6 +21,7 @@ use crate::{
     audit::user_entry,
     auth::Actor,
     context::AdminContext,
+    dry_run,
     keyed_change::{ChangeKind, KeyedChange},
     limits::request_account::RequestAccount,
     method_table::MethodSpec,
@@ -58,6 +59,8 @@ pub(crate) struct ScopedApi {
     pub(crate) account: RequestAccount,
     /// Set if the request has an idempotency key.
     pub(crate) keyed: Option<KeyedChange>,
+    /// See [`crate::dry_run`].
+    pub(crate) is_dry_run: bool,
 }
 
 /// The gateway components that handlers may use directly. The store and the session log are missing
@@ -114,6 +117,7 @@ impl ScopedApi {
             fanout: None,
             account: RequestAccount::default(),
             keyed: None,
+            is_dry_run: false,
         }
     }
 
@@ -128,6 +132,7 @@ impl ScopedApi {
             .get::<ClientInfo>()
             .ok_or_else(missing_address_error)?;
         let keyed = KeyedChange::from_request(request, user.id);
+        let is_dry_run = dry_run::is_requested(request)?;
 
         let api = Self::new(context, &user);
         let store = api.store.map(|store| {
@@ -144,6 +149,9 @@ impl ScopedApi {
             {
                 store = store.removing_access();
             }
+            if is_dry_run {
+                store = store.dry_run();
+            }
             store
         });
 
@@ -152,6 +160,7 @@ impl ScopedApi {
             fanout: extensions.get().cloned(),
             account: RequestAccount::of(extensions),
             keyed,
+            is_dry_run,
             ..api
         })
     }

@@ -10,7 +10,8 @@ use warren_api::{WARNING_HEADER, v1};
 use warren_problem::{Problem, RpcResult};
 
 use crate::{
-    api::ScopedApi, api_state::ApiState, framing::MAX_REQUEST_BYTES, method_table::MethodSpec,
+    api::ScopedApi, api_state::ApiState, dry_run, framing::MAX_REQUEST_BYTES,
+    method_table::MethodSpec,
 };
 
 mod agents;
@@ -127,6 +128,11 @@ impl AdminServices {
         let state = self.state.clone();
         let account = api.account.clone();
         let task = async move {
+            // There is nothing to audit. A request that would change nothing reaches no commit.
+            if api.is_dry_run {
+                return change.await.and(Err(dry_run::passed()));
+            }
+
             let action = spec.audit_action();
             let result = Box::pin(state.run_audited(&api, &action, &subject, change)).await;
             if api.keyed.is_some_and(|keyed| keyed.claim.may_be_claimed()) {

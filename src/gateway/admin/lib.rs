@@ -24,6 +24,7 @@ mod audit;
 mod auth;
 pub mod console;
 mod context;
+mod dry_run;
 mod forward;
 mod framing;
 mod grpc;

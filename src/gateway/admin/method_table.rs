@@ -27,6 +27,9 @@ pub(crate) struct MethodSpec {
     pub(crate) is_mutating: bool,
     /// Whether the method only takes access away, which gives it a reserve beyond the quotas.
     pub(crate) removes_access: bool,
+    /// Whether a request can be a dry run. That takes a method which has no effect before its first
+    /// commit, and which has made all its checks by then.
+    pub(crate) has_dry_run: bool,
 }
 
 /// The kind of object that a request names, which determines the gateway that handles it. The
@@ -41,20 +44,30 @@ pub(crate) enum RoutingTarget {
 }
 
 pub(crate) static METHODS: [MethodSpec; 84] = [
-    admin_method("Customers/Create").with_min_scope(ScopeLevel::All),
-    viewer_method("Customers/List"),
-    viewer_method("Customers/Get"),
+    admin_method("Customers/Create")
+        .with_dry_run()
+        .with_min_scope(ScopeLevel::All),
+    viewer_method("Customers/List").with_fanout(),
+    viewer_method("Customers/Get").with_fanout(),
     viewer_method("Customers/GetUsage"),
-    admin_method("Customers/Update").with_min_scope(ScopeLevel::All),
-    admin_method("Customers/Delete").with_min_scope(ScopeLevel::All),
-    admin_method("Groups/Create").with_min_scope(ScopeLevel::Customer),
+    admin_method("Customers/Update")
+        .with_dry_run()
+        .with_min_scope(ScopeLevel::All),
+    admin_method("Customers/Delete")
+        .with_dry_run()
+        .with_min_scope(ScopeLevel::All),
+    admin_method("Groups/Create")
+        .with_dry_run()
+        .with_min_scope(ScopeLevel::Customer),
     viewer_method("Groups/List").with_fanout(),
     viewer_method("Groups/Get").routed_by(RoutingTarget::Group),
     // With group scope, a user could probe the external IDs of the customer's other groups.
     operator_method("Groups/Update")
+        .with_dry_run()
         .with_min_scope(ScopeLevel::Customer)
         .routed_by(RoutingTarget::Group),
     admin_method("Groups/Delete")
+        .with_dry_run()
         .with_min_scope(ScopeLevel::Customer)
         .removing_access(),
     viewer_method("Groups/GetStatus").routed_by(RoutingTarget::Group),
@@ -76,24 +89,30 @@ pub(crate) static METHODS: [MethodSpec; 84] = [
     admin_method("Agents/Revoke")
         .routed_by(RoutingTarget::Agent)
         .removing_access(),
-    operator_method("Resources/Create").routed_by(RoutingTarget::Group),
+    operator_method("Resources/Create")
+        .with_dry_run()
+        .routed_by(RoutingTarget::Group),
     viewer_method("Resources/List")
         .routed_by(RoutingTarget::Group)
         .with_fanout(),
     viewer_method("Resources/Get").routed_by(RoutingTarget::Group),
     operator_method("Resources/Update")
+        .with_dry_run()
         .routed_by(RoutingTarget::Group)
         .counting_sessions(),
     operator_method("Resources/Delete")
+        .with_dry_run()
         .routed_by(RoutingTarget::Group)
         .removing_access(),
     operator_method("Resources/Test")
         .routed_by(RoutingTarget::Group)
         .read_only(),
-    admin_method("Tokens/Create"),
+    admin_method("Tokens/Create").with_dry_run(),
     viewer_method("Tokens/List"),
     admin_method("Tokens/Rotate").removing_access(),
-    admin_method("Tokens/Revoke").removing_access(),
+    admin_method("Tokens/Revoke")
+        .with_dry_run()
+        .removing_access(),
     viewer_method("Config/Get").routed_by(RoutingTarget::Group),
     operator_method("Config/Set")
         .routed_by(RoutingTarget::Group)
@@ -123,19 +142,23 @@ pub(crate) static METHODS: [MethodSpec; 84] = [
     viewer_method("Gateways/List")
         .with_min_scope(ScopeLevel::All)
         .with_fanout(),
-    admin_method("Users/Create"),
+    admin_method("Users/Create").with_dry_run(),
     viewer_method("Users/List"),
     viewer_method("Users/Get"),
     admin_method("Users/Renew"),
-    admin_method("Users/Delete").removing_access(),
+    admin_method("Users/Delete")
+        .with_dry_run()
+        .removing_access(),
     viewer_method("Users/Whoami"),
     viewer_method("Users/SignOut"),
-    operator_method("Callers/Create"),
-    operator_method("Callers/Update"),
+    operator_method("Callers/Create").with_dry_run(),
+    operator_method("Callers/Update").with_dry_run(),
     operator_method("Callers/Rotate").removing_access(),
     viewer_method("Callers/List"),
     viewer_method("Callers/Get"),
-    operator_method("Callers/Delete").removing_access(),
+    operator_method("Callers/Delete")
+        .with_dry_run()
+        .removing_access(),
     operator_method("Leases/Create"),
     operator_method("Leases/Release").removing_access(),
     operator_method("Locks/Create").removing_access(),
@@ -150,7 +173,9 @@ pub(crate) static METHODS: [MethodSpec; 84] = [
     admin_method("Updates/SetVersion").with_min_scope(ScopeLevel::All),
     viewer_method("Notifications/List").with_min_scope(ScopeLevel::All),
     admin_method("Notifications/Test").with_min_scope(ScopeLevel::All),
-    admin_method("Webhooks/Create").with_min_scope(ScopeLevel::Customer),
+    admin_method("Webhooks/Create")
+        .with_dry_run()
+        .with_min_scope(ScopeLevel::Customer),
     // A URL may contain a secret, so even reading takes an admin.
     admin_method("Webhooks/List")
         .with_min_scope(ScopeLevel::Customer)
@@ -158,8 +183,11 @@ pub(crate) static METHODS: [MethodSpec; 84] = [
     admin_method("Webhooks/Get")
         .with_min_scope(ScopeLevel::Customer)
         .read_only(),
-    admin_method("Webhooks/Update").with_min_scope(ScopeLevel::Customer),
+    admin_method("Webhooks/Update")
+        .with_dry_run()
+        .with_min_scope(ScopeLevel::Customer),
     admin_method("Webhooks/Delete")
+        .with_dry_run()
         .with_min_scope(ScopeLevel::Customer)
         .removing_access(),
     admin_method("Webhooks/Rotate").with_min_scope(ScopeLevel::Customer),
@@ -187,6 +215,7 @@ const fn viewer_method(method: &'static str) -> MethodSpec {
         counts_sessions: false,
         is_mutating: false,
         removes_access: false,
+        has_dry_run: false,
     }
 }
 
@@ -250,6 +279,13 @@ impl MethodSpec {
     pub(crate) const fn with_reserve_if(self, has_reserve: bool) -> Self {
         Self {
             removes_access: self.removes_access && has_reserve,
+            ..self
+        }
+    }
+
+    const fn with_dry_run(self) -> Self {
+        Self {
+            has_dry_run: true,
             ..self
         }
     }

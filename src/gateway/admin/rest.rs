@@ -43,7 +43,7 @@ use warren_problem::{
 
 use crate::{
     api_state::ApiState,
-    console,
+    console, dry_run,
     framing::{
         FRAME_HEADER_BYTES, MAX_REQUEST_BYTES, MAX_RESPONSE_BYTES, encode_frame,
         unreadable_body_error,
@@ -151,13 +151,19 @@ async fn transcode(
     let (mut head, body) = request.into_parts();
     let account = RequestAccount::of(&head.extensions);
     let is_conditional = head.headers.contains_key(IF_MATCH);
+    let (is_dry_run, query) =
+        dry_run::take_from_query(&operation.name, head.uri.query().unwrap_or_default());
     let rest_request = RestRequest {
         path_params,
-        query: head.uri.query().unwrap_or_default().to_owned(),
+        query,
         if_match: head.headers.get(IF_MATCH).cloned(),
         body,
     };
     head.headers = grpc_headers(&head);
+    if is_dry_run {
+        head.headers
+            .insert(dry_run::HEADER, HeaderValue::from_static("true"));
+    }
     head.method = Method::POST;
     head.uri = operation.grpc_path.clone();
     head.version = Version::HTTP_2;

@@ -946,7 +946,11 @@ impl GroupController {
     }
 
     /// Checks that the group can install a config through this gateway now.
-    pub(crate) fn check_quorum(&self) -> Result<(), EditError> {
+    ///
+    /// # Errors
+    ///
+    /// Returns why it cannot.
+    pub fn check_quorum(&self) -> Result<(), EditError> {
         let members =
             || reports(&self.surroundings.local).filter(|(agent, _)| self.is_member(*agent));
         let voters = &self.site.membership.set.voters;

@@ -170,12 +170,7 @@ impl Edit {
             self.on_committed(base);
             return None;
         };
-        self.needs = next
-            .changes_from(base)
-            .map(|entry| entry.setting.required_level())
-            .max()
-            .unwrap_or_default();
-        if let Err(error) = check_limits(base, &next).and(self.check_conflicts(base, &next)) {
+        if let Err(error) = self.check_revision(base, &next) {
             self.phase = Phase::Done(Err(error));
             return None;
         }
@@ -187,6 +182,41 @@ impl Edit {
             next: Arc::new(next),
             conflicts: Vec::new(),
         })
+    }
+
+    /// Makes the checks of [`Self::propose`], without proposing anything.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the changes would be refused.
+    pub fn check(
+        &mut self,
+        controller: &GroupController,
+        base: &SignedConfig,
+        settings: Vec<Setting>,
+        author: &str,
+        now: Now,
+    ) -> Result<(), EditError> {
+        let Some(next) = base.edit(settings, controller.revision_input(author, now)) else {
+            return Ok(());
+        };
+        self.check_revision(base, &next)?;
+        self.check_level(controller)
+    }
+
+    /// Checks the limits and conflicts of `next`, and records the feature level that it needs.
+    fn check_revision(
+        &mut self,
+        base: &SignedConfig,
+        next: &SignedConfig,
+    ) -> Result<(), EditError> {
+        self.needs = next
+            .changes_from(base)
+            .map(|entry| entry.setting.required_level())
+            .max()
+            .unwrap_or_default();
+        check_limits(base, next)?;
+        self.check_conflicts(base, next)
     }
 
     pub fn on_saved(

@@ -12,7 +12,7 @@ use serde_json::json;
 use tonic::{Code, Status};
 use warren_fleet::client::info::REASON_HEADER;
 
-use crate::{FIELD_KEY, MAYBE_APPLIED_KEY, Problem};
+use crate::{DRY_RUN, FIELD_KEY, MAYBE_APPLIED_KEY, Problem};
 
 const PROBLEM_JSON: HeaderValue = HeaderValue::from_static("application/problem+json");
 
@@ -34,6 +34,7 @@ pub fn from_status(status: Status, is_conditional: bool) -> Response {
         .unwrap_or_default();
     let code = match status.code() {
         _ if reason == "revision_conflict" && is_conditional => StatusCode::PRECONDITION_FAILED,
+        _ if reason == DRY_RUN => StatusCode::PRECONDITION_FAILED,
         _ if reason == METHOD_NOT_ALLOWED => StatusCode::METHOD_NOT_ALLOWED,
         // Unlike other failed preconditions, this one is temporary.
         _ if reason == "no_quorum" => StatusCode::SERVICE_UNAVAILABLE,

@@ -31,6 +31,8 @@ const MAX_MESSAGE_BYTES: usize = 4_096;
 pub const NO_AGENT_AVAILABLE: &str = "no_agent_available";
 /// Reason code for a request whose idempotency key another attempt has claimed.
 pub const IDEMPOTENCY_KEY_IN_USE: &str = "idempotency_key_in_use";
+/// The reason code of a dry run that has found nothing wrong.
+pub const DRY_RUN: &str = "dry_run";
 /// Reason code for a range of ports that is used up.
 pub const NO_PORT_AVAILABLE: &str = "no_port_available";
 /// Reason code for a customer that has reached one of its quotas.
@@ -199,6 +201,7 @@ impl From<StoreError> for Problem {
             StoreError::IdempotencyKeyInUse => {
                 Self::new(Code::Aborted, IDEMPOTENCY_KEY_IN_USE, message)
             }
+            StoreError::DryRun => Self::failed_precondition(DRY_RUN, message),
             StoreError::TokenRevoked => Self::invalid_field("token", message),
             StoreError::LastAdmin { .. } => Self::failed_precondition("last_admin", message),
             failed if failed.is_read_only() => {

@@ -13,6 +13,9 @@ pub fn advice_for_outcome(code: &str) -> &'static str {
         }
         "unreachable" => "check the target's address, and that the agents have a route to it",
         "login_failed" => "check the account, its password and the resource's TLS settings",
+        "login_unavailable" => {
+            "retry; if it keeps failing, check the target's log and the source of the secret"
+        }
         "secret_not_allowed" => {
             "set the secret again with a policy that allows this target, or correct the resource"
         }

@@ -192,6 +192,7 @@ impl Database {
     pub(crate) fn unaudited(&self) -> Self {
         let mut db = self.clone();
         db.context.audit = None;
+        db.context.is_dry_run = false;
         db
     }
 
@@ -344,9 +345,10 @@ impl Database {
         })
     }
 
-    /// Begins a write of one statement, which commits by itself unless it needs an audit entry.
+    /// Begins a write of one statement, which commits by itself unless it needs an audit entry or
+    /// is a dry run.
     async fn begin_single(&self, operation: &'static str) -> Result<Transaction> {
-        if self.context.audit.is_some() {
+        if self.context.audit.is_some() || self.context.is_dry_run {
             return self.begin(operation, WriteLock::None).await;
         }
         let guard = self.acquire_for_write(operation).await?;

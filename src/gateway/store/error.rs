@@ -22,6 +22,9 @@ pub enum StoreError {
     LastAdmin { name: String },
     #[error("the token has been revoked and cannot be used again; generate a new one")]
     TokenRevoked,
+    /// The change would have been committed. See [`Store::dry_run`](crate::Store::dry_run).
+    #[error("the request is valid, and nothing was changed because this is a dry run")]
+    DryRun,
     #[error("another request has used the idempotency key")]
     IdempotencyKeyInUse,
     #[error("too many webhooks: the limit is {limit} per customer, and {limit} for all groups")]

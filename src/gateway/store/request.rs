@@ -24,6 +24,7 @@ pub(crate) struct RequestContext {
     pub(crate) account: Option<TenantAccount>,
     pub(crate) idempotency: Option<IdempotencyClaim>,
     pub(crate) removes_access: bool,
+    pub(crate) is_dry_run: bool,
 }
 
 impl RequestContext {
@@ -77,6 +78,13 @@ impl Store {
     #[must_use]
     pub fn removing_access(&self) -> Self {
         self.with_context(|context| context.removes_access = true)
+    }
+
+    /// Returns a handle whose transactions make all their checks, and then roll back and fail with
+    /// [`DryRun`](crate::StoreError::DryRun). The error keeps whatever follows a commit from running.
+    #[must_use]
+    pub fn dry_run(&self) -> Self {
+        self.with_context(|context| context.is_dry_run = true)
     }
 
     /// Returns a handle whose first audited change also claims an idempotency key, or else fails

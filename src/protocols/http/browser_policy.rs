@@ -53,7 +53,9 @@ pub enum BrowserRefusal {
     )]
     #[strum(serialize = "hostname_required")]
     HostNameRequired,
-    #[error("cross-origin request rejected; non-browser clients should send a bearer token")]
+    #[error(
+        "cross-origin request rejected; add the page's origin to the resource's allowed origins, or send a bearer token"
+    )]
     #[strum(serialize = "origin_not_allowed")]
     CrossOrigin,
 }
@@ -108,9 +110,7 @@ impl OriginRewriter {
         let changes_state = !method.is_safe() || headers.contains_key(header::UPGRADE);
         // Other pages may link to a private response, but not embed it or read it through the
         // application's CORS headers.
-        let is_link = headers
-            .get(FETCH_DEST)
-            .is_some_and(|destination| destination == "document");
+        let is_link = is_top_level_navigation(headers);
         let is_private_read = (is_ambient || policy.is_protected) && !is_link;
         if (changes_state || is_private_read) && self.is_cross_origin(headers) {
             return Err(BrowserRefusal::CrossOrigin);
@@ -135,6 +135,13 @@ impl OriginRewriter {
                 .iter()
                 .any(|site| site != "same-origin" && site != "none")
     }
+}
+
+/// Returns whether the response replaces the page that triggered the request, as with a link.
+pub(super) fn is_top_level_navigation(headers: &HeaderMap) -> bool {
+    headers
+        .get(FETCH_DEST)
+        .is_some_and(|destination| destination == "document")
 }
 
 /// Makes browsers render a response in an opaque origin, without scripts or forms (CSP Level 3,

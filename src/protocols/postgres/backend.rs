@@ -6,20 +6,30 @@ use std::io;
 use async_trait::async_trait;
 use aws_lc_rs::constant_time;
 use bytes::{Bytes, BytesMut};
-use postgres_protocol::authentication::{
-    md5_hash,
-    sasl::{SCRAM_SHA_256, SCRAM_SHA_256_PLUS},
+use postgres_protocol::{
+    authentication::{
+        md5_hash,
+        sasl::{SCRAM_SHA_256, SCRAM_SHA_256_PLUS},
+    },
+    escape::escape_literal,
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
 };
-use warren_core::{config::TargetTls, secret_policy::AuthMethod};
+use warren_core::{
+    config::{TargetTls, resource_in_user},
+    secret_policy::AuthMethod,
+};
 use warren_net::tls;
 
 use super::{
-    ALPN, FirstPacket, Startup, StartupError, TERMINATE, error::encode_fatal, keepalives, message,
-    scram_client::ScramChallenge, writable,
+    ALPN, FirstPacket, SCRAM_USER_PREFIX, Startup, StartupError, TERMINATE,
+    error::{encode_fatal, encode_notice},
+    keepalives, message,
+    scram_client::ScramChallenge,
+    startup_response::find_cancel_key,
+    writable,
 };
 use crate::{
     backend::{Backend, BackendContext, LoginOutcome},
@@ -60,6 +70,19 @@ struct StartedSession {
     error: Option<ServerError>,
 }
 
+impl StartedSession {
+    /// Adds an encoded notice before the final `ReadyForQuery`, unless the session has failed.
+    fn with_notice(mut self, notice: &[u8]) -> Self {
+        const READY_FOR_QUERY_LEN: usize = 6;
+        if self.error.is_none() {
+            let at = self.response.len().saturating_sub(READY_FOR_QUERY_LEN);
+            let (head, ready) = self.response.split_at(at);
+            self.response = [head, notice, ready].concat().into();
+        }
+        self
+    }
+}
+
 #[async_trait]
 impl Backend for PostgresBackend {
     fn safest_auth_method(&self) -> AuthMethod {
@@ -89,7 +112,7 @@ impl Backend for PostgresBackend {
             FirstPacket::Startup(startup) => {
                 // A physical replication connection cannot run queries.
                 let needs_primary = agent.requires_writable() && !startup.is_replication();
-                let mut session = start_with_keepalives(socket, startup, agent).await?;
+                let mut session = start_in_intended_database(socket, startup, agent).await?;
                 if needs_primary && session.error.is_none() {
                     session.stream = refuse_standby(session.stream).await?;
                 }
@@ -119,11 +142,25 @@ impl Backend for PostgresBackend {
         let (mut stream, _) = authenticate(socket, startup, agent).await?;
         let result = if agent.requires_writable() {
             check_writable(&mut stream).await
+        } else if agent.requires_session() {
+            check_session_starts(&mut stream).await
         } else {
             Ok(())
         };
         terminate(stream).await;
         result
+    }
+}
+
+/// Completes the start-up phase. Only then does the server open the database and apply its limits.
+async fn check_session_starts(stream: &mut TargetStream) -> Result<(), LoginError> {
+    match writable::read_response(stream).await?.error {
+        // The password has been accepted, whatever the error's code says.
+        Some(error) => Err(LoginError::Server(ServerError {
+            cause: ErrorCause::Other,
+            ..parse_error(&error)
+        })),
+        None => Ok(()),
     }
 }
 
@@ -162,6 +199,105 @@ async fn terminate(mut stream: TargetStream) {
     let _ = stream.shutdown().await;
 }
 
+/// Starts a caller's session. A client that is given no database sends its user name instead, so
+/// `user=billing dbname=billing` may or may not mean that database. It does if the server has one.
+async fn start_in_intended_database(
+    socket: TcpStream,
+    startup: Startup,
+    agent: &mut dyn BackendContext,
+) -> Result<StartedSession, LoginError> {
+    let default = agent
+        .resource()
+        .default_database()
+        .unwrap_or_default()
+        .to_owned();
+    let name = match ambiguous_database(&startup) {
+        Some(name) if name != default => name.to_owned(),
+        _ => return start_with_keepalives(socket, startup, agent).await,
+    };
+
+    let notice = encode_notice(&format!(
+        "there is no database \"{name}\", so this session uses the resource's default, \"{default}\""
+    ));
+
+    // Most such clients mean the default. Trying the name first would log an error at the server for
+    // each of their connections.
+    let mut session = start_with_keepalives(socket, startup.clone(), agent).await?;
+    let failed_session = if session.error.is_some() {
+        Some(session)
+    } else if lacks_database(&mut session, &name).await {
+        return Ok(session.with_notice(&notice));
+    } else {
+        terminate(session.stream).await;
+        None
+    };
+
+    // The site's account replaces the user anyway. Without it, the database is no longer ambiguous.
+    let mut literal = startup.clone();
+    literal.set("user", "");
+    let socket = agent.reconnect_after_login().await?;
+    let started = start_with_keepalives(socket, literal, agent).await;
+    if !refusal_in(&started).is_some_and(is_unknown_database) {
+        return started;
+    }
+    drop(started);
+
+    // The client has meant the default after all.
+    if let Some(session) = failed_session {
+        return Ok(session);
+    }
+    let socket = agent.connect(agent.resource().target.clone()).await?;
+    let session = start_with_keepalives(socket, startup, agent).await?;
+    Ok(session.with_notice(&notice))
+}
+
+/// Returns whether a login to the database `name` is sure to fail.
+async fn lacks_database(session: &mut StartedSession, name: &str) -> bool {
+    let Some(pid) = find_cancel_key(&session.response).and_then(<[u8]>::first_chunk) else {
+        return false;
+    };
+
+    // A pooler has database names of its own. It shows by its invented process ID.
+    let query = format!(
+        "SELECT pg_catalog.pg_backend_pid() = {} AND NOT EXISTS \
+         (SELECT 1 FROM pg_catalog.pg_database WHERE datname = {})",
+        i32::from_be_bytes(*pid),
+        escape_literal(name)
+    );
+    matches!(
+        writable::query_boolean(&mut session.stream, &query).await,
+        Ok(true)
+    )
+}
+
+fn is_unknown_database(error: &ServerError) -> bool {
+    // The second is PgBouncer's, whose code says nothing.
+    error.code == "3D000" || error.message.starts_with("no such database")
+}
+
+/// Returns the server's error. Some servers refuse a session before they authenticate, and others after.
+fn refusal_in(started: &Result<StartedSession, LoginError>) -> Option<&ServerError> {
+    match started {
+        Ok(session) => session.error.as_ref(),
+        Err(LoginError::Server(error)) => Some(error),
+        Err(_) => None,
+    }
+}
+
+/// Returns the database in `startup` if it has the user's name, and the client may have meant it.
+fn ambiguous_database(startup: &Startup) -> Option<&str> {
+    let user = startup.get("user").filter(|user| !user.is_empty())?;
+
+    // These names exist only for the gateway.
+    let is_for_gateway = user.starts_with(SCRAM_USER_PREFIX) || resource_in_user(user).is_some();
+    // Physical replication uses no database, and cannot run queries.
+    let is_physical = startup.is_replication() && startup.get("replication") != Some("database");
+    if is_for_gateway || is_physical {
+        return None;
+    }
+    startup.get("database").filter(|database| *database == user)
+}
+
 /// Starts a caller's session, with keepalives unless the server refuses them, as poolers do.
 async fn start_with_keepalives(
     socket: TcpStream,
@@ -177,13 +313,8 @@ async fn start_with_keepalives(
         return start_session(socket, startup, agent).await;
     };
 
-    // Some servers refuse a setting before they authenticate, and others after.
     let started = start_session(socket, request, agent).await;
-    let refusal = match &started {
-        Ok(session) => session.error.as_ref(),
-        Err(LoginError::Server(error)) => Some(error),
-        Err(_) => None,
-    };
+    let refusal = refusal_in(&started);
     if !refusal.is_some_and(|error| keepalives::may_have_caused(&error.code, &error.message)) {
         return started;
     }

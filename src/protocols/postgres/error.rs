@@ -28,3 +28,9 @@ pub(super) fn encode_fatal(sqlstate: &str, text: &str) -> Bytes {
     let fields = format!("SFATAL\0VFATAL\0C{sqlstate}\0M{text}\0\0");
     message::encode(b'E', &[fields.as_bytes()])
 }
+
+/// Encodes a `NoticeResponse`, which interactive clients print and drivers log.
+pub(super) fn encode_notice(text: &str) -> Bytes {
+    let fields = format!("SNOTICE\0VNOTICE\0C00000\0M{text}\0\0");
+    message::encode(b'N', &[fields.as_bytes()])
+}

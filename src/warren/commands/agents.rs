@@ -148,7 +148,7 @@ pub(crate) async fn run(
                 page_token,
                 exclude_revoked,
                 version: agent_version.unwrap_or_default(),
-                group_ids: Vec::new(),
+                ..Default::default()
             };
             let response = with_deadline(api.agents().list(request)).await?;
             PaginationArgs::print_next_page_hint(&response.next_page_token);

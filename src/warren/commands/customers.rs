@@ -119,6 +119,7 @@ pub(crate) async fn run(
                 labels: filter.labels,
                 page_size: limit,
                 page_token,
+                ..Default::default()
             };
             let response = with_deadline(customers.list(request)).await?;
             PaginationArgs::print_next_page_hint(&response.next_page_token);

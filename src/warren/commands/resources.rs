@@ -170,7 +170,8 @@ struct ResourceFlags {
     /// Proxy HTTP requests: `on`, or settings such as tls=ca:corp-ca,bearer=secret:erp
     ///
     /// Connection settings: tls=on|off|ca:SECRET|pin:SHA256, host=NAME, preserve_host=on,
-    /// client_certificate=secret:NAME.
+    /// client_certificate=secret:NAME. To accept browser requests from another origin, such as a SAML
+    /// identity provider, add origin=https://HOST (repeatable).
     ///
     /// To authenticate to the application, choose one method. For a password, set user and
     /// password=secret:NAME (add ntlm=on for NTLM). For a bearer token, set bearer=secret:NAME. For
@@ -353,7 +354,12 @@ fn test_failure(results: &[v1::ProbeResult]) -> Option<&'static str> {
     let outcomes: Vec<_> = results.iter().map(|probe| probe.result.as_str()).collect();
     if outcomes.contains(&"ok") {
         None
-    } else if outcomes.contains(&"login_failed") || outcomes.contains(&"secret_not_allowed") {
+    } else if outcomes.iter().any(|it| {
+        matches!(
+            *it,
+            "login_failed" | "login_unavailable" | "secret_not_allowed"
+        )
+    }) {
         Some("failed to log in to resource")
     } else if outcomes.is_empty() {
         Some("no agent matches the agent selector of resource")
@@ -396,6 +402,7 @@ pub(crate) async fn run(
                 labels: filter.labels,
                 page_size: limit,
                 page_token,
+                ..Default::default()
             };
             let response = with_deadline(resources.list(request)).await?;
             PaginationArgs::print_next_page_hint(&response.next_page_token);

@@ -235,7 +235,6 @@ impl Gateway {
     /// Requests a health check, and returns the agent's report.
     pub(super) async fn probe(&self, resource: &str) -> String {
         let request = v1::ProbeRequest {
-            requires_response: true,
             resource: resource.to_owned(),
             test_id: 0,
         };

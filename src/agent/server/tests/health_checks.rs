@@ -146,7 +146,7 @@ async fn passing_test_counts_as_a_health_check() {
     let _listener = TcpListener::bind(address).await.unwrap();
     for _ in 0..warren_core::status::target_health::HEALTHY_THRESHOLD {
         prober
-            .test_by_name(&"db".parse().unwrap(), 0, false)
+            .test_by_name(&"db".parse().unwrap(), 0)
             .await
             .unwrap();
     }

@@ -9,14 +9,14 @@
 use std::time::Duration;
 
 use hyper::{
-    Request, StatusCode,
+    Request, StatusCode, Version,
     header::{self, HeaderValue},
     http::request,
 };
 use parking_lot::Mutex;
 use tokio::{net::TcpStream, time::timeout};
 use warren_core::{
-    config::{HostHeader, HttpCheck, HttpConfig, HttpTls},
+    config::{ApplicationCheck, HttpCheck, HttpConfig, HttpTls},
     net::destination::Target,
 };
 use warren_net::{logins::LoginAttempt, tls::TlsFailure};
@@ -30,15 +30,6 @@ use crate::{CheckFailure, accounts::SiteCredential, logins::LoginFailure};
 
 const USER_AGENT: &str = "warren-health-check";
 const CLOSE: HeaderValue = HeaderValue::from_static("close");
-
-/// What a 401 for a check's login means.
-#[derive(Debug, Clone, Copy)]
-enum CheckRole {
-    /// The site has chosen the path, so the password is wrong.
-    Decides,
-    /// The account may not be allowed to use the path.
-    ActsAsCaller,
-}
 
 impl ApplicationClient {
     /// Runs `check` against an HTTP resource, if the policies of its secrets would allow a caller's
@@ -82,51 +73,82 @@ impl ApplicationClient {
         // A check speaks HTTP/1.1, whatever the session does.
         let target = &application.key.target;
         let application = self.build_application("", target, &application.http, false);
-        let confirmed =
-            self.log_in_if_in_doubt(&application, check, CheckRole::Decides, time_limit);
+        let confirmed = self.log_in_if_in_doubt(&application, check, time_limit);
         matches!(confirmed.await, Ok(true))
     }
 
-    /// Tries a password that is in doubt on the application's root, at an operator's request. If
-    /// that needs no login, the next caller's request gets the attempt.
-    pub(crate) async fn test_password(
+    /// Makes a request as a caller would, at an operator's request: for the path of the resource's
+    /// `own_check`, or else for the root. If that needs no login, a password that is in doubt is left
+    /// to the next caller's request.
+    pub(crate) async fn test_request(
         &self,
         target: &Target,
         http: &HttpConfig,
+        own_check: Option<&ApplicationCheck>,
         time_limit: Duration,
     ) -> Result<(), LoginFailure> {
-        let application = self.build_application("", target, http, false);
-        let check = HttpCheck::root();
-        let tested =
-            self.log_in_if_in_doubt(&application, &check, CheckRole::ActsAsCaller, time_limit);
-        match tested.await {
-            // The secret's policy need not allow this path.
-            Ok(_) | Err(LoginFailure::NotAllowed(_)) => Ok(()),
-            Err(failure) => Err(failure),
+        // The resource's own check has covered everything but the login.
+        if own_check.is_some() && http.credentials.is_none() {
+            return Ok(());
         }
-    }
 
-    /// Requests the application's root without logging in, at an operator's request. Fails if there
-    /// is no response, or one that says that the application is unavailable.
-    pub(crate) async fn test_response(
-        &self,
-        target: &Target,
-        http: &HttpConfig,
-        time_limit: Duration,
-    ) -> Result<(), LoginFailure> {
         let application = self.build_application("", target, http, false);
         let secrets = self.read_secrets(&application).await?;
-        let check = HttpCheck::root();
-        match self
+        let check = match own_check {
+            Some(ApplicationCheck::Http(check)) => check.clone(),
+            _ => HttpCheck::root(),
+        };
+        let mut response = self
             .send_anonymously(&application, &secrets, &check, time_limit)
-            .await
+            .await;
+
+        // A gRPC server speaks only HTTP/2, and so do its callers.
+        if let Err(LoginFailure::Check {
+            source: CheckFailure::InvalidHttp,
+            ..
+        }) = response
         {
+            let http2 = self.build_application("", target, http, true);
+            if self
+                .send_anonymously(&http2, &secrets, &check, time_limit)
+                .await
+                .is_ok()
+            {
+                return Ok(());
+            }
+        }
+
+        if let Ok(StatusCode::UNAUTHORIZED) = response
+            && let Some(login) = application.login(&secrets)
+        {
+            let attempt = login.account.begin(login.as_request(), &login.credential);
+            let mut attempt = attempt.await.map_err(LoginFailure::suspended(target))?;
+            // The account may lack access to just this path. Tests must not suspend a working password.
+            if !attempt.is_trial() {
+                attempt.ignore_failure();
+            }
+
+            response = self
+                .send_with_login(&application, secrets, attempt, &check, time_limit)
+                .await;
+            if let Ok(StatusCode::UNAUTHORIZED) = response {
+                let message = format!(
+                    "the application rejected the credentials for {} with status 401; if they are only \
+                     valid for other paths, set the path of the resource's health check to one of those",
+                    check.path.as_str()
+                );
+                return Err(login_failure(target, &message));
+            }
+        }
+
+        match response {
+            // The secret's policy need not allow this path.
+            Err(LoginFailure::NotAllowed(_)) => Ok(()),
+            Ok(_) | Err(LoginFailure::Check { .. }) if own_check.is_some() => Ok(()),
             Ok(status) if matches!(status.as_u16(), 502..=504) => {
                 expect_status(target, status, &check)
             }
-            // The secret's policy need not allow this path.
-            Ok(_) | Err(LoginFailure::NotAllowed(_)) => Ok(()),
-            Err(failure) => Err(failure),
+            response => response.map(drop),
         }
     }
 
@@ -135,7 +157,6 @@ impl ApplicationClient {
         &self,
         application: &Application,
         check: &HttpCheck,
-        role: CheckRole,
         time_limit: Duration,
     ) -> Result<bool, LoginFailure> {
         let target = &application.key.target;
@@ -151,11 +172,7 @@ impl ApplicationClient {
             return Ok(false);
         }
 
-        let kind = match role {
-            CheckRole::Decides => login.as_check(),
-            CheckRole::ActsAsCaller => login.as_request(),
-        };
-        let attempt = login.account.begin(kind, &login.credential);
+        let attempt = login.account.begin(login.as_check(), &login.credential);
         let attempt = attempt.await.map_err(LoginFailure::suspended(target))?;
         // Another request's check has settled it meanwhile.
         if !attempt.is_trial() {
@@ -181,8 +198,20 @@ impl ApplicationClient {
         let target = &application.key.target;
         let authority = &application.key.authority;
         let mut head = build_request(target, authority, check)?;
-        head.headers.insert(header::CONNECTION, CLOSE);
         secrets.check_request(target, &head, false)?;
+        if application.key.is_http2 {
+            let scheme = if application.key.tls == HttpTls::Off {
+                "http"
+            } else {
+                "https"
+            };
+            let uri = format!("{scheme}://{authority}{}", head.uri).parse();
+            head.uri = uri.map_err(|_| login_failure(target, "invalid request URI"))?;
+            head.version = Version::HTTP_2;
+            head.headers.remove(header::HOST);
+        } else {
+            head.headers.insert(header::CONNECTION, CLOSE);
+        }
 
         let stream = self
             .connect_application(application, secrets, time_limit)
@@ -269,9 +298,7 @@ pub(crate) async fn check_plain_http(
 ) -> Result<(), LoginFailure> {
     let http = HttpConfig {
         tls: Some(HttpTls::Off),
-        host: HostHeader::Target,
-        client_certificate: None,
-        credentials: None,
+        ..HttpConfig::default()
     };
     let mut head = build_request(target, &http.authority_for(target), check)?;
     head.headers.insert(header::CONNECTION, CLOSE);
@@ -298,8 +325,9 @@ async fn send_request(
     head: request::Parts,
     time_limit: Duration,
 ) -> Result<StatusCode, LoginFailure> {
+    let is_http2 = head.version == Version::HTTP_2;
     let exchange = async {
-        let mut connection = UpstreamConnection::handshake(stream, false, None).await?;
+        let mut connection = UpstreamConnection::handshake(stream, is_http2, None).await?;
         let response = connection
             .send(Request::from_parts(head, full_body("")))
             .await?;

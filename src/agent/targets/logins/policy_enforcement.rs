@@ -395,10 +395,22 @@ impl BackendContext for LoginContext {
         Ok(self.retry_with_other_password(error).await?)
     }
 
+    async fn reconnect_after_login(&mut self) -> Result<TcpStream, LoginError> {
+        if let Some(attempt) = self.attempt.take() {
+            attempt.record(Outcome::Accepted);
+        }
+        self.password = None;
+        self.connect(self.current.target.clone()).await
+    }
+
     fn is_read_only(&self) -> bool {
         self.password
             .as_ref()
             .is_none_or(|password| password.limits().read_only)
+    }
+
+    fn requires_session(&self) -> bool {
+        self.caller.requires_session
     }
 
     fn requires_writable(&self) -> bool {

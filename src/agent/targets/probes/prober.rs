@@ -50,36 +50,28 @@ pub struct Prober {
 }
 
 impl Prober {
-    /// Like [`Self::probe_by_name`], at an operator's request. A pass counts as a periodic check,
-    /// so that a port does not stay closed after a test has said that its target works.
+    /// Like [`Self::probe_by_name`], at an operator's request, and then does what a caller's session
+    /// would. A pass counts as a periodic check, so that a port does not stay closed after a test has
+    /// said that its target works.
     ///
     /// It makes a real attempt even while logins are suspended. All agents get the same `test_id`.
-    /// With `requires_response`, an HTTP resource must also answer a request.
     pub async fn test_by_name(
         &self,
         name: &Name,
         test_id: u64,
-        requires_response: bool,
     ) -> Result<Vec<LoginFailure>, LoginFailure> {
         let resource = self.targets.selected_resource(name)?;
-        let was_suspended = request_attempts(&resource, test_id);
+        request_attempts(&resource, test_id);
         let failures = Box::pin(self.probe_by_name(name)).await?;
 
-        // An HTTP resource's usual check may not log in.
-        if was_suspended && let ResourceKind::Http(target, http) = &resource.kind {
-            let time_limit = self.config.borrow().health_check.timeout;
-            Box::pin(self.applications.test_password(target, http, time_limit)).await?;
+        // This is a step of its own, because its failure must not move sessions to another target.
+        let mut targets = resource.targets();
+        let in_use =
+            targets.find(|target| !self.targets.states.is_failing(name, &resource, target));
+        if let Some(target) = in_use {
+            Box::pin(self.act_as_caller(&resource.with_only_target(target))).await?;
         }
-
-        // Nor does it send a request. With failing targets, the first one may not be in use.
-        if requires_response
-            && resource.application_check.is_none()
-            && failures.is_empty()
-            && let ResourceKind::Http(target, http) = &resource.kind
-        {
-            let time_limit = self.config.borrow().health_check.timeout;
-            Box::pin(self.applications.test_response(target, http, time_limit)).await?;
-        }
+        drop(targets);
 
         let Resource { kind, probe, .. } = resource;
         if probe != HealthCheckMode::Off {
@@ -94,6 +86,31 @@ impl Prober {
             });
         }
         Ok(failures)
+    }
+
+    /// Fails where a health check passes but a session would not, as with a missing database.
+    async fn act_as_caller(&self, resource: &Resource) -> Result<(), LoginFailure> {
+        let time_limit = self.config.borrow().health_check.timeout;
+        match &resource.kind {
+            ResourceKind::Login(server) => {
+                let caller = LoginCaller {
+                    proxy_source: resource.proxy_protocol.then_some(ProxySource::HealthCheck),
+                    requires_session: true,
+                    ..LoginCaller::default()
+                };
+                self.logins.probe(server, caller, time_limit).await
+            }
+            ResourceKind::Http(target, http) => {
+                let own_check = resource.application_check.as_ref();
+                let request = Box::pin(
+                    self.applications
+                        .test_request(target, http, own_check, time_limit),
+                );
+                unless_mysql(&self.targets, resource, request).await
+            }
+            // Their health checks already do all that a session needs.
+            ResourceKind::Tcp(_) | ResourceKind::Folder(_) | ResourceKind::Commands(_) => Ok(()),
+        }
     }
 
     /// Checks each of the resource's targets. If any passes, returns the failures of the others.

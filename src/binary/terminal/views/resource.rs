@@ -141,6 +141,7 @@ fn render_target(page: &mut TextPage, spec: &ResourceSpec) {
         };
         page.field("target TLS", or_empty(&http.tls.as_ref().map(describe_tls)));
         page.field("host header", host);
+        page.field("allowed origins", http.allowed_origins.join(", "));
         page.field(
             "client certificate",
             describe_secret(&http.client_certificate),

@@ -81,7 +81,7 @@ resources:
   sqlserver: {target: 'a:1', sqlserver: {user: u, password: {secret: p}}, health_check: {disabled: true}}
   http: {type: http, target: 'a:1'}
   basic: {target: 'a:1', http: {host: h, auth: {basic: {user: u, password: {secret: p}}}}}
-  ntlm: {target: 'a:1', http: {preserve_host: true, auth: {ntlm: {user: u, password: {secret: p}}}}}
+  ntlm: {target: 'a:1', http: {preserve_host: true, allowed_origins: ['https://a'], auth: {ntlm: {user: u, password: {secret: p}}}}}
   bearer: {target: 'a:443', http: {client_certificate: {secret: c}, auth: {bearer: {token: {secret: p}}}}}
   header: {target: 'a:1', http: {tls: verify, auth: {header: {name: x-key, value: {secret: p}}}}}
   oauth:

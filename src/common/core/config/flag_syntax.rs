@@ -16,7 +16,7 @@ use super::{
 };
 
 const HTTP_KEYS: &str = "tls, host, preserve_host, client_certificate, user, password, ntlm, bearer, header, value, \
-                         token_url, client_id, client_secret, scope";
+                         token_url, client_id, client_secret, scope, origin";
 const HEALTH_CHECK_KEYS: &str = "path, status, send, expect, writable";
 
 /// Why the value of a settings flag is invalid.
@@ -129,7 +129,7 @@ impl FromStr for HttpConfig {
         let mut seen = Vec::new();
         for pair in text.split(',').filter(|_| text != "on") {
             let pair = KeyValue::parse(pair)?;
-            if pair.key != "scope" {
+            if !matches!(pair.key, "scope" | "origin") {
                 pair.reject_duplicate(&mut seen)?;
             }
             match pair.key {
@@ -154,6 +154,7 @@ impl FromStr for HttpConfig {
                     oauth_spec_mut(&mut auth).client_secret = Some(pair.parse_secret()?)
                 }
                 "scope" => oauth_spec_mut(&mut auth).scopes.extend(pair.to_text()),
+                "origin" => spec.allowed_origins.extend(pair.to_text()),
                 _ => return Err(pair.unknown_key_error(HTTP_KEYS)),
             }
         }

@@ -2,7 +2,7 @@
 
 use thiserror::Error;
 
-use super::{login::AccountName, oauth::OAuthConfig};
+use super::{AllowedOrigin, login::AccountName, oauth::OAuthConfig};
 use crate::{id::Name, net::destination::Target};
 
 /// Target ports on which TLS is enabled by default.
@@ -29,6 +29,8 @@ pub struct HttpConfig {
     pub client_certificate: Option<Name>,
     /// The credentials that agents add to each request.
     pub credentials: Option<HttpCredentials>,
+    /// The exceptions to the gateway's refusal of cross-origin requests.
+    pub allowed_origins: Vec<AllowedOrigin>,
 }
 
 /// Whether agents use TLS to an application, and how they verify its certificate.

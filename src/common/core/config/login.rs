@@ -55,6 +55,11 @@ pub enum AccountNameError {
     Name,
     #[error("must be 1 to {MAX_ATTRIBUTE_LIST_LEN} bytes long, with no control characters")]
     AttributeList,
+    #[error(
+        "a name with a backslash is a Windows account, and only SQL Server authentication is supported; create a \
+         SQL login for the agent"
+    )]
+    WindowsAccount,
 }
 
 impl AccountName {
@@ -63,6 +68,11 @@ impl AccountName {
         protocol: LoginProtocol,
         text: &str,
     ) -> Result<Self, AccountNameError> {
+        // The server would take it for a SQL login, and no SQL login can have such a name.
+        if protocol == LoginProtocol::Sqlserver && text.contains('\\') {
+            return Err(AccountNameError::WindowsAccount);
+        }
+
         if protocol.info().user_attributes.is_empty() {
             return text.parse();
         }

@@ -121,7 +121,8 @@ impl FeatureLevel {
     pub(crate) const CLIENT_CERTIFICATE: Self = Self(10);
     pub(crate) const SESSION_AGE: Self = Self(14);
     pub(crate) const COMPRESSION: Self = Self(15);
-    pub(crate) const NEWEST_RESOURCE_SETTING: Self = Self::COMPRESSION;
+    pub(crate) const ALLOWED_ORIGINS: Self = Self(16);
+    pub(crate) const NEWEST_RESOURCE_SETTING: Self = Self::ALLOWED_ORIGINS;
 }
 
 impl Resource {
@@ -244,6 +245,9 @@ impl Resource {
         let has_options =
             !self.probe.is_default() || !self.when_down.is_refuse() || self.proxy_protocol;
         match &self.kind {
+            ResourceKind::Http(_, http) if !http.allowed_origins.is_empty() => {
+                FeatureLevel::ALLOWED_ORIGINS
+            }
             _ if self.compression.is_on() => FeatureLevel::COMPRESSION,
             _ if self.max_session_age.is_some() => FeatureLevel::SESSION_AGE,
             _ if self.application_check.is_some() => FeatureLevel::APPLICATION_CHECKS,

@@ -88,6 +88,7 @@ specs! {
         preserve_host: bool,
         client_certificate: Option<SecretSpec>,
         auth: Option<AuthSpec>,
+        allowed_origins: Vec<String>,
     }
     /// The settings of `folder` and `commands`.
     NameSpec {
@@ -269,6 +270,11 @@ impl From<&HttpConfig> for HttpSpec {
             preserve_host: http.host == HostHeader::Preserve,
             client_certificate: http.client_certificate.as_ref().map(Into::into),
             auth: http.credentials.as_ref().map(Into::into),
+            allowed_origins: http
+                .allowed_origins
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
         }
     }
 }

@@ -60,6 +60,7 @@ pub struct LoginAttempt<C> {
     account: Account,
     attempt: Attempt<AnyCredential>,
     has_fallen_back: bool,
+    counts_failure: bool,
     claim: Option<HeldClaim>,
     /// Held to make this process's other attempts wait.
     turn: Option<OwnedMutexGuard<()>>,
@@ -208,6 +209,7 @@ impl Account {
             account: self.clone(),
             attempt,
             has_fallen_back: false,
+            counts_failure: true,
             claim: None,
             turn: None,
         }
@@ -481,8 +483,16 @@ impl<C: Credential + Clone> LoginAttempt<C> {
         self.attempt.trial.is_some()
     }
 
+    /// Keeps a failure of this attempt from counting toward a suspension.
+    pub const fn ignore_failure(&mut self) {
+        self.counts_failure = false;
+    }
+
     pub fn record(&self, outcome: Outcome) {
         let is_failure = matches!(outcome, Outcome::Failed(..));
+        if is_failure && !self.counts_failure {
+            return;
+        }
         if outcome == Outcome::Accepted && self.attempt.is_previous {
             self.report_use_of_previous();
         }

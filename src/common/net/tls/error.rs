@@ -155,8 +155,17 @@ impl TlsFailure {
         }
     }
 
-    const fn resource_advice(&self) -> &'static str {
+    /// Returns whether this is the certificate that SQL Server generates at each start if it has none.
+    pub fn is_sql_server_fallback(&self) -> bool {
+        matches!(self, Self::SelfSigned(subject) if subject.contains("SSL_Self_Signed_Fallback"))
+    }
+
+    fn resource_advice(&self) -> &'static str {
         match self {
+            _ if self.is_sql_server_fallback() => {
+                "; SQL Server replaces this certificate at every restart, so install a certificate of your own \
+                 on it, or use `tls=require`, which does not verify the server"
+            }
             Self::UnknownIssuer
             | Self::UntrustedIssuer(_)
             | Self::SelfSigned(_)

@@ -90,6 +90,9 @@ open_codes! {
         MaxSessions = 12,
         /// The agent did not answer. Unlike after a rejection, early data may have reached the target.
         AgentTimeout = 13,
+        /// The target closed the connection during the login, or a secret's source failed. Unlike
+        /// after `LoginFailed`, a retry may succeed.
+        LoginUnavailable = 14,
     }
 }
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 
 use tonic::Code;
 use warren_control::{
-    EditMode, EditOutcome,
+    EditMode, EditOutcome, GroupController,
     runtime::{Editor, EditorStep, PortPolicy},
 };
 use warren_core::{
@@ -20,8 +20,11 @@ use warren_problem::Problem;
 use warren_store::{GroupRecord, OwnedKey, Scope, UserRecord, UserRole};
 
 use super::{
-    ScopedApi, group_agent_status::refine_no_agent_error, owner_warning::warn_if_part_is_owned,
+    ScopedApi,
+    group_agent_status::{refine_no_agent_error, routing_table},
+    owner_warning::warn_if_part_is_owned,
 };
+use crate::dry_run;
 
 /// Decides on the changes to a config. It is called again if another gateway commits first.
 type Changes<'a> = &'a (dyn Fn(&SignedConfig) -> Result<Vec<Setting>, Problem> + Sync);
@@ -55,6 +58,26 @@ impl<'a> ConfigEditor<'a> {
             mode: EditMode::Deferred,
             ..self
         }
+    }
+
+    /// If `is_allowed` and the group cannot install a change now, makes the edit succeed once it is
+    /// committed, with a warning.
+    pub(crate) fn deferred_if_offline(self, is_allowed: bool) -> Self {
+        let handle = self.api.context.control.group(self.group.id);
+        if !is_allowed || handle.read(GroupController::check_quorum).is_ok() {
+            return self;
+        }
+
+        // A group that has never had an agent is not offline, and its resources say that they wait.
+        if !routing_table(self.api, self.group).members.is_empty() {
+            self.api.warning.get_or_init(|| {
+                format!(
+                    "group `{}` is offline or has no quorum; the change is saved, and takes effect when the group returns",
+                    self.group.label()
+                )
+            });
+        }
+        self.deferred()
     }
 
     /// Makes the edit fail unless the config is at this revision.
@@ -108,6 +131,10 @@ impl<'a> ConfigEditor<'a> {
                 is_required: self.requires_ports,
             };
             let author = self.api.user.label();
+            if self.api.is_dry_run {
+                editor.check(&base, settings, ports, &author).await?;
+                return Err(dry_run::passed());
+            }
             editor
                 .commit(store, &base, settings, ports, &author)
                 .await?;

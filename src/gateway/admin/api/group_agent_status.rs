@@ -44,7 +44,7 @@ pub(crate) struct GroupOverview {
 /// The reason code for a group that has no enrolled agents.
 const NO_AGENTS: &str = "no_agents";
 /// How many groups are evaluated before yielding, so that a long list does not stall sessions.
-pub(super) const GROUPS_PER_YIELD: usize = 64;
+pub(crate) const GROUPS_PER_YIELD: usize = 64;
 
 /// Loads the agents of all `groups` with one store query, and evaluates each group's health.
 pub(crate) async fn load_overviews(

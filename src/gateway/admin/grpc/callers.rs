@@ -110,12 +110,16 @@ async fn create_caller(
     api: ScopedApi,
     params: CreateCallerRequest,
 ) -> Result<CallerToken, Problem> {
+    // These come first, so that a dry run checks them before the granted resources exist.
     let name = parse_caller_name(&params.name)?;
+    let dedicated_port = parse_port_sources(params.dedicated_port, &params.allowed_networks)?;
+    caller_token_expiry(&api, params.ttl, None, now_s())?;
+
     let mut groups = find_groups_granted_by_id(&api, &params.allow).await?;
     let scope = find_caller_scope(&api, &params.customer, &groups).await?;
     let allow = parse_grants(&api, &params.allow, &scope, &mut groups).await?;
     let (mut caller, token) = new_caller(&api, name, scope, allow, params.ttl)?;
-    caller.dedicated_port = parse_port_sources(params.dedicated_port, &params.allowed_networks)?;
+    caller.dedicated_port = dedicated_port;
     api.check_quota(Quota::Callers, 1).await?;
     caller.scram_verifier = Some(derive_scram_verifier(&api, &token).await?);
     let respond = |ports: &[DedicatedPort]| {

@@ -1,6 +1,6 @@
 //! The `Customers` service: manages the tenants that own groups.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{collections::BTreeMap, slice};
 
 use tonic::{Request, Response};
 use warren_api::{
@@ -8,7 +8,8 @@ use warren_api::{
     v1::{
         CreateCustomerRequest, Customer, CustomerUsage, DailyUsage, DeleteCustomerRequest,
         DeleteCustomerResponse, GetCustomerRequest, GetCustomerUsageRequest, ListCustomersRequest,
-        ListCustomersResponse, QuotaLimit, UpdateCustomerRequest, customers_server::Customers,
+        ListCustomersResponse, QuotaLimit, ServiceState, UpdateCustomerRequest,
+        customers_server::Customers,
     },
 };
 use warren_core::{
@@ -25,14 +26,20 @@ use warren_store::{
 
 use super::AdminServices;
 use crate::{
-    api::{ScopedApi, owner_warning::warn_if_owned, pagination::PageRequest},
+    api::{
+        ScopedApi,
+        group_summary::{StateFilter, assess_groups, severity_rank},
+        owner_warning::warn_if_owned,
+        pagination::PageRequest,
+        scoped_store::ListedGroup,
+    },
     validate,
 };
 
 const DEFAULT_USAGE_DAYS: u32 = 30;
 
-/// The names of each customer's groups.
-type GroupNames = BTreeMap<CustomerId, BTreeSet<String>>;
+/// The state of each customer's groups, by name.
+type GroupStates = BTreeMap<CustomerId, BTreeMap<String, ServiceState>>;
 
 impl Customers for AdminServices {
     async fn create(&self, request: Request<CreateCustomerRequest>) -> RpcResult<Customer> {
@@ -45,29 +52,15 @@ impl Customers for AdminServices {
         request: Request<ListCustomersRequest>,
     ) -> RpcResult<ListCustomersResponse> {
         let api = self.scoped_api(&request)?;
-        let params = request.get_ref();
-        let page = PageRequest::parse("customers", params.page_size, &params.page_token)?;
-        let filter = MetadataFilter::parse(&params.search, &params.external_id, &params.labels)
-            .map_err(Problem::from)?;
-        let page = page.fetch(api.store.customers().matching(&filter)).await?;
-        let ids: Vec<_> = page.entries.iter().map(|customer| customer.id).collect();
-        let groups = group_names(&api, &ids).await?;
-        let customers = page
-            .entries
-            .into_iter()
-            .map(|customer| customer_to_proto(&api, customer, &groups))
-            .collect();
-        Ok(Response::new(ListCustomersResponse {
-            customers,
-            next_page_token: page.next_page_token,
-            total_size: page.total_size,
-        }))
+        Ok(Response::new(
+            list_customers(&api, request.into_inner()).await?,
+        ))
     }
 
     async fn get(&self, request: Request<GetCustomerRequest>) -> RpcResult<Customer> {
         let api = self.scoped_api(&request)?;
         let customer = api.find_customer(&request.into_inner().customer).await?;
-        let groups = group_names(&api, &[customer.id]).await?;
+        let groups = summarize_groups(&api, slice::from_ref(&customer)).await?;
         Ok(Response::new(customer_to_proto(&api, customer, &groups)))
     }
 
@@ -91,6 +84,43 @@ impl Customers for AdminServices {
         self.run_change(request, delete_customer, |params| params.customer.clone())
             .await
     }
+}
+
+async fn list_customers(
+    api: &ScopedApi,
+    request: ListCustomersRequest,
+) -> Result<ListCustomersResponse, Problem> {
+    let page = PageRequest::parse("customers", request.page_size, &request.page_token)?;
+    let filter = MetadataFilter::parse(&request.search, &request.external_id, &request.labels)?;
+    let states = StateFilter {
+        state: request.state(),
+        unhealthy: request.unhealthy,
+    };
+
+    let selection = api.store.customers().matching(&filter);
+    let (page, groups) = if states.is_empty() {
+        let page = page.fetch(selection).await?;
+        let groups = summarize_groups(api, &page.entries).await?;
+        (page, groups)
+    } else {
+        // State is not in the store, so every customer has to be assessed.
+        let mut customers = selection.all().await?;
+        let groups = summarize_groups(api, &customers).await?;
+        customers.retain(|customer| states.matches(state_of(&groups, customer.id)));
+        (
+            page.take(customers, |customer| customer.name.to_string()),
+            groups,
+        )
+    };
+
+    let customers = page.entries.into_iter();
+    Ok(ListCustomersResponse {
+        customers: customers
+            .map(|customer| customer_to_proto(api, customer, &groups))
+            .collect(),
+        next_page_token: page.next_page_token,
+        total_size: page.total_size,
+    })
 }
 
 async fn create_customer(
@@ -118,16 +148,17 @@ async fn create_customer(
         .customers()
         .create(&customer)
         .await?;
-    Ok(customer_to_proto(&api, customer, &GroupNames::new()))
+    Ok(customer_to_proto(&api, customer, &GroupStates::new()))
 }
 
 async fn update_customer(
     api: ScopedApi,
     params: UpdateCustomerRequest,
 ) -> Result<Customer, Problem> {
-    let CustomerRecord { id, name, .. } = api.find_customer(&params.customer).await?;
-    warn_if_owned(&api, "customer", name.as_str(), id).await?;
-    let groups = group_names(&api, &[id]).await?;
+    let customer = api.find_customer(&params.customer).await?;
+    let id = customer.id;
+    warn_if_owned(&api, "customer", customer.name.as_str(), id).await?;
+    let groups = summarize_groups(&api, &[customer]).await?;
     let update = MetadataUpdate::new(
         params.display_name.as_deref(),
         params.external_id.as_deref(),
@@ -193,17 +224,35 @@ async fn load_usage(
     })
 }
 
-async fn group_names(api: &ScopedApi, customers: &[CustomerId]) -> Result<GroupNames, Problem> {
-    let mut names = GroupNames::new();
-    for group in api.store.groups().find_by_customers(customers).await? {
+async fn summarize_groups(
+    api: &ScopedApi,
+    customers: &[CustomerRecord],
+) -> Result<GroupStates, Problem> {
+    let ids: Vec<_> = customers.iter().map(|customer| customer.id).collect();
+    let groups = api.store.groups().find_by_customers(&ids).await?;
+
+    // Peer gateways then report only this customer's groups.
+    let only_customer = match ids[..] {
+        [id] => id.to_string(),
+        _ => String::new(),
+    };
+    let listed = groups.iter().map(ListedGroup::from).collect();
+    let assessed = assess_groups(api, &only_customer, listed).await;
+
+    let mut summary = GroupStates::new();
+    for (group, assessed) in groups.into_iter().zip(assessed) {
         if let Some(customer) = group.customer {
-            names
-                .entry(customer.id)
-                .or_default()
-                .insert(group.name.to_string());
+            let of_customer = summary.entry(customer.id).or_default();
+            of_customer.insert(group.name.to_string(), assessed.state);
         }
     }
-    Ok(names)
+    Ok(summary)
+}
+
+fn state_of(groups: &GroupStates, customer: CustomerId) -> ServiceState {
+    let states = groups.get(&customer).into_iter().flat_map(BTreeMap::values);
+    let worst = states.copied().min_by_key(|state| severity_rank(*state));
+    worst.unwrap_or(ServiceState::AwaitingSetup)
 }
 
 fn parse_quotas(limits: &[QuotaLimit]) -> Result<Quotas, Problem> {
@@ -222,7 +271,7 @@ fn parse_quotas(limits: &[QuotaLimit]) -> Result<Quotas, Problem> {
     Ok(quotas)
 }
 
-fn customer_to_proto(api: &ScopedApi, customer: CustomerRecord, groups: &GroupNames) -> Customer {
+fn customer_to_proto(api: &ScopedApi, customer: CustomerRecord, groups: &GroupStates) -> Customer {
     let defaults = api.context.registry.quotas().defaults();
     Customer {
         id: customer.id.to_string(),
@@ -231,9 +280,10 @@ fn customer_to_proto(api: &ScopedApi, customer: CustomerRecord, groups: &GroupNa
         groups: groups
             .get(&customer.id)
             .into_iter()
-            .flatten()
+            .flat_map(BTreeMap::keys)
             .cloned()
             .collect(),
+        state: state_of(groups, customer.id).into(),
         quotas: Quota::ALL
             .iter()
             .map(|quota| QuotaLimit {

@@ -133,7 +133,6 @@ impl Groups for AdminServices {
 }
 
 async fn create_group(api: ScopedApi, params: CreateGroupRequest) -> Result<Group, Problem> {
-    let customer = api.find_new_owner(&params.customer).await?;
     let id = GroupId::from_random(rand::random());
     let name = validate::parse_new_name::<GroupId>(&params.name)?;
     let metadata = MetadataUpdate::new(
@@ -143,6 +142,9 @@ async fn create_group(api: ScopedApi, params: CreateGroupRequest) -> Result<Grou
     )
     .to_metadata()?;
     let expected_agents = check_expected_agents(params.expected_agents)?;
+
+    // The owner comes last, so that a dry run checks the rest before the owner exists.
+    let customer = api.find_new_owner(&params.customer).await?;
     let group = GroupRecord {
         metadata,
         expected_agents,

@@ -26,7 +26,7 @@ use warren_core::{
     status::StateReason,
     status::target_usage::device_warning,
 };
-use warren_fleet::registry::RoutedResource;
+use warren_fleet::registry::{GroupHealthReport, RoutedResource};
 use warren_gateway_config::config::IngressConfig;
 use warren_problem::{Problem, RpcResult};
 use warren_store::GroupRecord;
@@ -58,6 +58,7 @@ use probe::test_resource;
 
 /// Maximum length of a description, in bytes.
 pub(crate) const MAX_DESCRIPTION_BYTES: usize = 1_000;
+const REPLACES_MISUSED: &str = "allowed only in a dry run of a creation";
 const PENDING_WARNING: &str = "the resource takes effect when the group's first agent joins";
 
 impl Resources for AdminServices {
@@ -136,19 +137,25 @@ async fn delete_resource(
 }
 
 async fn create_resource(api: ScopedApi, request: v1::Resource) -> Result<v1::Resource, Problem> {
+    // What does not depend on the group comes first, so that a dry run checks it before the group exists.
     reject_status_fields(&request)?;
-    let group = api.find_group(&request.group).await?;
     let name: Name = validate::parse_field("name", &request.name)?;
+    let replaced = parse_replaced(&api, &request)?;
     let settings = validate_spec(request.to_spec()?)?;
-    if routing_table(&api, &group).resources.contains_key(&name) {
-        return Err(Problem::resource_exists(name.as_str()));
-    }
+    let listen = check_new_address(&api, &request, &settings)?;
     let metadata = MetadataUpdate::new(
         Some(request.display_name()),
         Some(request.external_id()),
         &request.labels,
     )
     .to_metadata()?;
+
+    let group = api.find_group(&request.group).await?;
+    let keeps_name = replaced.as_ref() == Some(&name);
+    if !keeps_name && routing_table(&api, &group).resources.contains_key(&name) {
+        return Err(Problem::resource_exists(name.as_str()));
+    }
+
     // An earlier resource of this name may have left its metadata behind.
     let stale = api
         .store
@@ -158,39 +165,28 @@ async fn create_resource(api: ScopedApi, request: v1::Resource) -> Result<v1::Re
         .clone();
     let update = (stale != metadata).then(|| stale.update_to(&metadata));
     if let Some(update) = &update {
-        check_resource_metadata(&api, &group, &name, update).await?;
+        // A replaced resource gives up its external ID.
+        let holder = replaced.as_ref().unwrap_or(&name);
+        check_resource_metadata(&api, &group, holder, update).await?;
     }
-    let host = api.context.config.ingress.host;
-    let listen = parse_listen(request.listen(), &api.context.config.ingress)?.unwrap_or_default();
-    if listen != ListenAddress::default() {
-        check_listen_allowed(
-            &api.context.config.ingress,
-            &api.user,
-            listen.with_default_host(host),
-        )?;
-    }
+
     let changes = |config: &SignedConfig| {
-        if config.resource(&name).is_some() {
+        if !keeps_name && config.resource(&name).is_some() {
             return Err(Problem::resource_exists(name.as_str()));
         }
-        check_access_choice(
-            None,
-            Exposure {
-                resource: &settings,
-                listen: Some(listen.with_default_host(host)),
-            },
-            host,
-        )?;
-        Ok(vec![Setting::resource(
-            name.clone(),
-            settings.clone(),
-            listen,
-        )])
+
+        let mut changes = vec![Setting::resource(name.clone(), settings.clone(), listen)];
+        if !keeps_name && let Some(replaced) = &replaced {
+            changes.push(Setting::Resource(replaced.clone(), None));
+        }
+        Ok(changes)
     };
     let editor = ConfigEditor::new(&api, &group)
+        .deferred_if_offline(request.allow_pending())
         .expecting(request.expected_revision)
         .requiring_ports(true);
     let outcome = editor.run(&changes).await;
+
     // An unconfirmed resource is committed, and takes effect later.
     if let Some(update) = update.filter(|_| api.audit.has_commit()) {
         update_resource_metadata(&api, &group, &name, &update).await?;
@@ -202,6 +198,37 @@ async fn create_resource(api: ScopedApi, request: v1::Resource) -> Result<v1::Re
         config_revision: config.revision(),
         ..described
     })
+}
+
+fn parse_replaced(api: &ScopedApi, request: &v1::Resource) -> Result<Option<Name>, Problem> {
+    if request.replaces().is_empty() {
+        return Ok(None);
+    }
+    if !api.is_dry_run {
+        return Err(Problem::invalid_field("replaces", REPLACES_MISUSED));
+    }
+    validate::parse_field("replaces", request.replaces()).map(Some)
+}
+
+/// Returns the address of a new resource, if the user may choose it and it exposes nothing by accident.
+fn check_new_address(
+    api: &ScopedApi,
+    request: &v1::Resource,
+    resource: &Resource,
+) -> Result<ListenAddress, Problem> {
+    let ingress = &api.context.config.ingress;
+    let listen = parse_listen(request.listen(), ingress)?.unwrap_or_default();
+    let address = listen.with_default_host(ingress.host);
+    if listen != ListenAddress::default() {
+        check_listen_allowed(ingress, &api.user, address)?;
+    }
+
+    let exposure = Exposure {
+        resource,
+        listen: Some(address),
+    };
+    check_access_choice(None, exposure, ingress.host)?;
+    Ok(listen)
 }
 
 /// Describes a resource once all agents have probed it, or after a timeout.
@@ -231,6 +258,9 @@ async fn describe_after_first_probe(
 /// Updates the requested fields of a resource, and describes it as of that revision.
 async fn update_resource(api: ScopedApi, request: v1::Resource) -> Result<v1::Resource, Problem> {
     reject_status_fields(&request)?;
+    if !request.replaces().is_empty() {
+        return Err(Problem::invalid_field("replaces", REPLACES_MISUSED));
+    }
     let name: Name = validate::parse_field("name", &request.name)?;
     let group = api.find_group(&request.group).await?;
     let metadata = Some(MetadataUpdate::new(
@@ -252,7 +282,9 @@ async fn update_resource(api: ScopedApi, request: v1::Resource) -> Result<v1::Re
         // Metadata needs no quorum.
         check_revision(&config, request.expected_revision)?;
     } else {
-        let editor = ConfigEditor::new(&api, &group).expecting(request.expected_revision);
+        let editor = ConfigEditor::new(&api, &group)
+            .deferred_if_offline(request.allow_pending())
+            .expecting(request.expected_revision);
         let is_moved = !request.listen().is_empty();
         config = editor.requiring_ports(is_moved).run(&changes).await?.config;
     }
@@ -418,13 +450,8 @@ pub(crate) fn resource_to_proto(
     let config = &api.context.config;
     let own_port = listen.map(|listen| (config.host_for_port(listen.ip()), listen.port()));
     let host = resource_host_name(api, &overview.group, name, resource).or(own_port);
-    let evaluation = &overview.health.evaluation;
-    let status = evaluation.resources.get(name);
-    let reason = match status {
-        Some(status) => status.reason,
-        None if evaluation.group.state().is_intended() => evaluation.group,
-        None => StateReason::NotChecked,
-    };
+    let status = overview.health.evaluation.resources.get(name);
+    let reason = resource_reason(&overview.health, name);
     v1::Resource {
         state: v1::ServiceState::from(reason.state()).into(),
         severity: v1::Severity::from(reason.severity()).into(),
@@ -453,6 +480,16 @@ pub(crate) fn resource_to_proto(
         conditions: overview.resource_conditions(name),
         config_revision: overview.table.revision,
         ..settings_to_proto(resource)
+    }
+}
+
+/// Returns why a resource is in its state.
+fn resource_reason(health: &GroupHealthReport, name: &Name) -> StateReason {
+    let evaluation = &health.evaluation;
+    match evaluation.resources.get(name) {
+        Some(status) => status.reason,
+        None if evaluation.group.state().is_intended() => evaluation.group,
+        None => StateReason::NotChecked,
     }
 }
 

@@ -114,8 +114,6 @@ async fn create_token(
     api: ScopedApi,
     request: CreateTokenRequest,
 ) -> Result<CreateTokenResponse, Problem> {
-    let group = api.find_group(&request.group).await?;
-    check_customer_owns_group(&request, &group)?;
     let lifetime = match validate::duration_seconds("ttl", request.ttl, MAX_TOKEN_LIFETIME)? {
         // A container needs its token every time it is recreated.
         None | Some(0) if request.ephemeral => MAX_TOKEN_LIFETIME,
@@ -129,6 +127,10 @@ async fn create_token(
     )
     .to_metadata()
     .map_err(|error| Problem::invalid_field(&format!("agent_{}", error.field), error.message))?;
+
+    // The owner comes last, so that a dry run checks the rest before the owner exists.
+    let group = api.find_group(&request.group).await?;
+    check_customer_owns_group(&request, &group)?;
     let store = api.store.checked_for_group(&group)?;
     api.check_quota(Quota::Tokens, 1).await?;
     let members_offline = api

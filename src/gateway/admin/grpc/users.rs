@@ -133,7 +133,6 @@ async fn create_user(
     params: CreateUserRequest,
 ) -> Result<CreateUserResponse, Problem> {
     let limit_s = own_expiry(&api).await?;
-    let scope = resolve_new_user_scope(&api, &params).await?;
     let ttl = validate::duration_seconds("ttl", params.ttl, MAX_TOKEN_LIFETIME)?;
     let (secret, token) = generate_token(limit_s, ttl, None)?;
     let user = UserRecord {
@@ -149,7 +148,8 @@ async fn create_user(
                 return Err(Problem::invalid_field("role", message));
             }
         },
-        scope,
+        // The owner comes last, so that a dry run checks the rest before the owner exists.
+        scope: resolve_new_user_scope(&api, &params).await?,
         created_s: token.created_s,
         token,
         previous_token: None,

@@ -131,16 +131,16 @@ async fn create_webhook(
     api: ScopedApi,
     params: CreateWebhookRequest,
 ) -> Result<WebhookSecret, Problem> {
-    let customer = api.find_new_owner(&params.customer).await?;
     let id = WebhookId::from_random(rand::random());
     let secret = generate_secret(&api, id)?;
     let webhook = WebhookRecord {
         id,
         name: None,
-        customer,
         url: encrypt_url(&api, id, &params.url)?,
         event_types: parse_event_types(params.event_types)?,
         description: parse_description(params.description)?,
+        // The owner comes last, so that a dry run checks the rest before the owner exists.
+        customer: api.find_new_owner(&params.customer).await?,
         paused: false,
         created_s: now_s(),
         secret: secret.encrypted,

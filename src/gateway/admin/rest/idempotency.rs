@@ -116,10 +116,17 @@ pub(super) async fn idempotency_middleware(
     request: Request,
     next: Next,
 ) -> Response {
+    // A dry run must not use up the key of the real request.
+    let query = request.uri().query().unwrap_or_default();
+    let (is_dry_run, _) = crate::dry_run::take_from_query(&operation.name, query);
+    if is_dry_run || operation.http_method.is_safe() {
+        return next.run(request).await;
+    }
+
     let key = request
         .headers()
         .get(KEY_HEADER)
-        .filter(|key| !key.is_empty() && !operation.http_method.is_safe());
+        .filter(|key| !key.is_empty());
     let Some(key) = key.map(|key| hash_secret(&STANDARD.encode(key))) else {
         return next.run(request).await;
     };

@@ -10,7 +10,7 @@ use super::{
     json::{DURATION, MAX_INTEGER, TIMESTAMP, enum_names},
     operations::{INPUT_ONLY, RestOperation, has_behavior, leading_comment, request_fields},
 };
-use crate::method_table;
+use crate::{dry_run, method_table};
 
 const DESCRIPTION: &str = "The Warren admin API. Authenticate with the header `Authorization: Bearer TOKEN`.\n\n\
     You can refer to groups, customers and agents by name or by ID. In a URL path, encode a slash in a name as `%2F`.\n\n\
@@ -137,6 +137,14 @@ fn parameter_objects(op: &RestOperation, service: &str) -> Vec<Value> {
             parameter["example"] = examples::for_parameter(service, field.name());
         }
         parameters.push(parameter);
+    }
+    if method_table::find_spec(&op.name).is_some_and(|spec| spec.has_dry_run) {
+        parameters.push(json!({
+            "name": dry_run::PARAMETER,
+            "in": "query",
+            "description": "Check the request without changing anything. If it would succeed, the response has status 412 and the reason `dry_run`.",
+            "schema": { "type": "boolean" },
+        }));
     }
     if op.input.get_field_by_name(EXPECTED_REVISION).is_some() {
         parameters.push(json!({
@@ -296,8 +304,9 @@ fn field_schema(field: &FieldDescriptor) -> Value {
         Kind::Double | Kind::Float => json!({ "type": "number" }),
         Kind::Uint32 => json!({ "type": "integer", "minimum": 0, "maximum": u32::MAX }),
         Kind::Enum(kind) => schema_ref(kind.name()),
-        Kind::Message(_) if field.is_map() => {
-            json!({ "type": "object", "additionalProperties": { "type": "string" } })
+        Kind::Message(entry) if field.is_map() => {
+            let values = field_schema(&entry.map_entry_value_field());
+            json!({ "type": "object", "additionalProperties": values })
         }
         Kind::Message(kind) => match kind.full_name() {
             TIMESTAMP => json!({ "type": "string", "format": "date-time" }),
@@ -361,7 +370,7 @@ mod tests {
         let update = &paths["/v1/groups/{group}/resources/{name}"]["patch"];
         assert_eq!(
             update["parameters"].as_array().unwrap().len(),
-            4,
+            5,
             "{update}"
         );
         assert!(update["responses"]["200"]["headers"]["ETag"].is_object());
@@ -444,6 +453,8 @@ mod tests {
             schemas["Group"]["properties"]["labels"]["additionalProperties"],
             json!({ "type": "string" })
         );
+        let counts = &schemas["UpdateStatus"]["properties"]["agent_counts"];
+        assert_eq!(counts["additionalProperties"]["type"], "integer");
         assert!(schemas["LabelsEntry"].is_null());
         for (message, fields) in ALWAYS_SET {
             let required = schemas[message.trim_end_matches("Response")]["required"]

@@ -79,7 +79,6 @@ pub async fn probe_resource(
     registry: &Registry,
     group: GroupId,
     resource: &Name,
-    requires_response: bool,
 ) -> Vec<(AgentId, v1::ProbeResponse)> {
     let started = Instant::now();
     let mut controls =
@@ -91,7 +90,6 @@ pub async fn probe_resource(
         let request = v1::ProbeRequest {
             resource: resource.to_string(),
             test_id,
-            requires_response,
         };
         let (result, detail) =
             match timeout_at(started + AGENT_REQUEST_TIMEOUT, client.probe(request)).await {

@@ -164,6 +164,30 @@ impl<'a> Editor<'a> {
         Ok(true)
     }
 
+    /// Makes the checks of [`Self::commit`], and leaves no trace. The edit must not be used afterward.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a port is unavailable, or the changes would be refused.
+    pub async fn check(
+        &mut self,
+        base: &SignedConfig,
+        mut settings: Vec<Setting>,
+        ports: PortPolicy,
+        author: &str,
+    ) -> Result<(), CommitError> {
+        let handle = self.handle;
+        let ingress = &handle.services.ingress;
+        drop(
+            ingress
+                .reserve_ports(handle.id, base, &mut settings, ports)
+                .await?,
+        );
+
+        let now = handle.services.now();
+        Ok(handle.read(|controller| self.edit.check(controller, base, settings, author, now))?)
+    }
+
     /// Returns the audit line with the address of the one resource that an edit creates or deletes.
     fn describe_address(&self, base: &SignedConfig, settings: &[Setting]) -> Option<String> {
         let (sign, listen) = match settings {

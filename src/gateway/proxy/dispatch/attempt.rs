@@ -177,7 +177,12 @@ impl AttemptError {
         };
         matches!(
             result,
-            R::Refused | R::Timeout | R::DnsFailed | R::Unreachable | R::LoginFailed
+            R::Refused
+                | R::Timeout
+                | R::DnsFailed
+                | R::Unreachable
+                | R::LoginFailed
+                | R::LoginUnavailable
         )
     }
 
@@ -220,7 +225,9 @@ fn describe_open_result(result: OpenResult, peer: &str) -> String {
         OpenResult::Draining => format!("{peer} is not accepting new sessions"),
         OpenResult::Unknown => format!("resource not available on {peer}"),
         OpenResult::Unreachable => format!("target unreachable from {peer}"),
-        OpenResult::LoginFailed => format!("login to the target failed on {peer}"),
+        OpenResult::LoginFailed | OpenResult::LoginUnavailable => {
+            format!("login to the target failed on {peer}")
+        }
         OpenResult::SecretNotAllowed => format!("a secret's policy refused the login on {peer}"),
         OpenResult::Ok | OpenResult::Internal | OpenResult::Other(_) => {
             format!("session failed on {peer}")

@@ -20,10 +20,11 @@ pub(crate) struct SingleStatement {
 
 impl SingleStatement {
     /// Returns `None` for SQLite, which has no round trips to save, and for a request that has to
-    /// stay within a quota.
+    /// stay within a quota or is a dry run.
     pub(crate) async fn begin(db: &Database, operation: &'static str) -> Result<Option<Self>> {
         let account = db.context.account.as_ref();
-        if db.is_sqlite() || account.is_some_and(|account| !account.checks().is_empty()) {
+        let has_quota = account.is_some_and(|account| !account.checks().is_empty());
+        if db.is_sqlite() || has_quota || db.context.is_dry_run {
             return Ok(None);
         }
 

@@ -8,7 +8,7 @@ use super::{
     quota_check::QuotaCheck, sql,
 };
 use crate::{
-    AuditRecord, Result, Revocation, RevocationJournal, audit_writer::AuditRecorder,
+    AuditRecord, Result, Revocation, RevocationJournal, StoreError, audit_writer::AuditRecorder,
     request::RequestContext,
 };
 
@@ -59,6 +59,12 @@ impl Transaction {
     /// [`crate::StoreError::IdempotencyKeyInUse`] instead if the request must not make the change.
     pub(crate) fn commit(mut self) -> BoxFuture<'static, Result<()>> {
         Box::pin(async move {
+            if self.context().is_dry_run {
+                let checked = self.prepare_commit(None).await;
+                let (tx, _) = self.continue_if_ok(checked).await?;
+                return tx.rollback().await.and(Err(StoreError::DryRun));
+            }
+
             let recorder = match self.changed_rows {
                 0 => None,
                 _ => self.context().audit.clone(),

@@ -439,3 +439,26 @@ fn invalid_application_check_is_reported_with_its_field_and_line() {
         assert!(error.contains("line 7: "), "{error}");
     }
 }
+
+#[test]
+fn account_names_that_cannot_log_in_are_rejected() {
+    let account = |user| format!("{{user: '{user}', password: {{secret: db}}}}");
+    let login =
+        |protocol, user| parse(&format!("{{target: 'a:1', {protocol}: {}}}", account(user)));
+    let http = |scheme, user| {
+        parse(&format!(
+            "{{target: 'a:1', http: {{auth: {{{scheme}: {}}}}}}}",
+            account(user)
+        ))
+    };
+
+    let error = login("sqlserver", r"CORP\app").unwrap_err();
+    assert!(error.contains("Windows account"), "{error}");
+    let error = http("basic", "a:b").unwrap_err();
+    assert!(error.contains("colon"), "{error}");
+
+    login("sqlserver", "app@server").unwrap();
+    login("postgres", r"CORP\app").unwrap();
+    http("basic", r"CORP\app").unwrap();
+    http("ntlm", r"CORP\app").unwrap();
+}

@@ -8,6 +8,7 @@ use super::{
     AgentsSpec, AuthSpec, CallerAccess, HealthCheckSpec, HttpSpec, Interval, LoginSpec, NameSpec,
     OAuthSpec, PasswordSpec, SecretSpec, TlsMode, TlsSpec,
 };
+use crate::config::allowed_origin::MAX_ALLOWED_ORIGINS;
 use crate::{
     config::{
         AgentSelector, ApplicationCheck, DatabaseUse, HealthCheckMode, HostHeader, HttpCheck,
@@ -462,11 +463,23 @@ impl SpecValidator {
             .client_certificate
             .and_then(|spec| self.validate_secret_ref("client_certificate", Some(spec)));
         let credentials = spec.auth.and_then(|auth| self.validate_auth(auth));
+
+        self.reject_if(
+            spec.allowed_origins.len() > MAX_ALLOWED_ORIGINS,
+            "allowed_origins",
+            format_args!("must have at most {MAX_ALLOWED_ORIGINS} entries"),
+        );
+        let origins = spec.allowed_origins.iter().take(MAX_ALLOWED_ORIGINS);
+        let allowed_origins = origins
+            .filter_map(|origin| self.check("allowed_origins", origin.parse()))
+            .collect();
+
         HttpConfig {
             tls,
             host: host.unwrap_or_default(),
             client_certificate,
             credentials,
+            allowed_origins,
         }
     }
 
@@ -478,6 +491,12 @@ impl SpecValidator {
         match (spec.basic, spec.ntlm, spec.bearer, spec.header, spec.oauth) {
             (Some(basic), None, None, None, None) => {
                 let (user, password) = self.in_field("auth.basic", |this| account(this, basic))?;
+                // The server would read the rest of the name as the password (RFC 7617, section 2).
+                self.reject_if(
+                    user.as_str().contains(':'),
+                    "auth.basic.user",
+                    "must not contain a colon",
+                );
                 Some(HttpCredentials::Basic { user, password })
             }
             (None, Some(ntlm), None, None, None) => {

@@ -146,6 +146,7 @@ function advancedFields({ type, input, secret }, hasTarget) {
       input('preserve_host', t`Forward the caller’s Host header`),
       conditional((values) => !values.preserve_host, input('host', t`Host header`, t`Defaults to the target’s host.`)),
       secret('client_certificate', t`Client certificate secret`, t`For mTLS to the application.`),
+      input('allowed_origins', t`Allowed origins`, t`Other sites whose pages may send requests, such as https://login.example.com for SAML.`),
     ],
     input('policy', t`Load balancing`, '', { options: policies }),
     input('agent_names', t`Agents`, t`The names of the agents that serve this resource. By default, all do.`),

@@ -55,6 +55,7 @@ export function initialValues(resource) {
     tls_pin: settings.tls?.pin,
     host: settings.host,
     preserve_host: Boolean(settings.preserve_host),
+    allowed_origins: settings.allowed_origins?.join(', '),
     client_certificate: settings.client_certificate?.secret,
     callers: resource.callers,
     allowed_networks: resource.allowed_networks?.join(', '),
@@ -164,6 +165,7 @@ function typeSettings(values) {
     tls,
     host: (!values.preserve_host && values.host) || undefined,
     preserve_host: values.preserve_host || undefined,
+    allowed_origins: splitList(values.allowed_origins),
     client_certificate: secretRef(values.client_certificate),
     auth: values.auth ? { [values.auth]: credentials[values.auth] } : undefined,
   };

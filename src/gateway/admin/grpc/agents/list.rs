@@ -1,11 +1,11 @@
-//! Lists agents. Status is computed only for the groups on the requested page.
+//! Lists agents. Unless it is a filter, status is computed only for the groups on the requested page.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use warren_api::v1::{Agent, ListAgentsRequest, ListAgentsResponse};
+use warren_api::v1::{Agent, AgentStatus, ListAgentsRequest, ListAgentsResponse};
 use warren_core::metadata::MetadataFilter;
 use warren_problem::Problem;
-use warren_store::{GroupRecord, Scope};
+use warren_store::{AgentRecord, GroupRecord, Scope};
 
 use super::agent_to_proto;
 use crate::{
@@ -22,8 +22,7 @@ pub(super) async fn list_agents(
     api: &ScopedApi,
     request: ListAgentsRequest,
 ) -> Result<ListAgentsResponse, Problem> {
-    // For a single group, the forwarding middleware has already tried the peer gateways.
-    let fanout = api.fanout.as_ref().filter(|_| request.group.is_empty());
+    let status = request.status();
     let page = PageRequest::parse("agents", request.page_size, &request.page_token)?;
     let filter = MetadataFilter::parse(&request.search, &request.external_id, &request.labels)?;
     let mut agents = api
@@ -38,12 +37,39 @@ pub(super) async fn list_agents(
     if request.exclude_revoked {
         agents = agents.unrevoked();
     }
-    if let Some(version) = validate::text_filter("version", request.version)? {
+    if let Some(version) = validate::text_filter("version", request.version.clone())? {
         agents = agents.with_version(&version);
     }
-    let page = page.fetch(agents).await?;
 
-    let ids: Vec<_> = page.entries.iter().map(|agent| agent.group).collect();
+    if status == AgentStatus::Unspecified {
+        let page = page.fetch(agents).await?;
+        return Ok(ListAgentsResponse {
+            agents: describe_agents(api, &request, &page.entries).await?,
+            next_page_token: page.next_page_token,
+            total_size: page.total_size,
+        });
+    }
+
+    let mut matching = describe_agents(api, &request, &agents.all().await?).await?;
+    matching.retain(|agent| agent.status() == status);
+    let page = page.take(matching, |agent| {
+        format!("{},{},{}", agent.group, agent.name, agent.id)
+    });
+    Ok(ListAgentsResponse {
+        agents: page.entries,
+        next_page_token: page.next_page_token,
+        total_size: page.total_size,
+    })
+}
+
+/// Describes `records` in the same order, each as a gateway that is connected to its group sees it.
+async fn describe_agents(
+    api: &ScopedApi,
+    request: &ListAgentsRequest,
+    records: &[AgentRecord],
+) -> Result<Vec<Agent>, Problem> {
+    let ids: BTreeSet<_> = records.iter().map(|agent| agent.group).collect();
+    let ids = Vec::from_iter(ids);
     let groups: Vec<_> = api.store.groups_by_id(&ids).await?.into_values().collect();
     let remote: Vec<_> = groups
         .iter()
@@ -59,7 +85,11 @@ pub(super) async fn list_agents(
         let agents = overview.agents.iter();
         of_groups.extend(agents.map(|agent| agent_to_proto(api, &overview, agent)));
     }
-    if let Some(fanout) = fanout.filter(|_| !remote.is_empty()) {
+    // For a single group, the forwarding middleware has already tried the peer gateways.
+    if let Some(fanout) = &api.fanout
+        && request.group.is_empty()
+        && !remote.is_empty()
+    {
         let merge = |_, peer: ListAgentsResponse| {
             merge_peer_agents(&mut of_groups, peer.agents, &mut remote)
         };
@@ -69,15 +99,10 @@ pub(super) async fn list_agents(
 
     let by_id = of_groups.into_iter().map(|agent| (agent.id.clone(), agent));
     let mut by_id: BTreeMap<_, _> = by_id.collect();
-    let agents = page
-        .entries
+    let agents = records
         .iter()
         .filter_map(|agent| by_id.remove(&agent.id.to_string()));
-    Ok(ListAgentsResponse {
-        agents: agents.collect(),
-        next_page_token: page.next_page_token,
-        total_size: page.total_size,
-    })
+    Ok(agents.collect())
 }
 
 /// Replaces the agents of those `remote` groups to which the peer has a tunnel with the peer's

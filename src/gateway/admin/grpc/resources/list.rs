@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tokio::task::yield_now;
 use warren_api::v1::{ListResourcesRequest, ListResourcesResponse, Resource};
 use warren_core::{
     id::Name,
@@ -10,12 +11,16 @@ use warren_core::{
     status::StateReason,
 };
 use warren_problem::Problem;
-use warren_store::Scope;
+use warren_store::{Scope, clock::now_ms};
 
-use super::resource_to_proto;
+use super::{resource_reason, resource_to_proto};
 use crate::api::{
-    ScopedApi, config_editor::read_config, group_agent_status::load_overviews,
-    pagination::PageRequest, scoped_store::ListedGroup,
+    ScopedApi,
+    config_editor::read_config,
+    group_agent_status::{GROUPS_PER_YIELD, load_overviews},
+    group_summary::StateFilter,
+    pagination::PageRequest,
+    scoped_store::ListedGroup,
 };
 
 pub(super) async fn list_resources(
@@ -40,7 +45,11 @@ pub(super) async fn list_resources(
         read_config(api, &group).await?;
         owner = Scope::from(&group);
     }
-    let matching = find_resources(api, &owner, &filter).await?;
+    let states = StateFilter {
+        state: request.state(),
+        unhealthy: request.unhealthy,
+    };
+    let matching = find_resources(api, &owner, &filter, states).await?;
     let page = page.take(matching, |(group, name)| {
         format!("{}{name}", group.sort_key())
     });
@@ -118,11 +127,12 @@ async fn ask_peers_for_health(
     api.query_available_peers(fanout, request, merge).await;
 }
 
-/// Returns the resources within `owner` that match `filter`, in no particular order.
+/// Returns the resources within `owner` that match both filters, in no particular order.
 async fn find_resources(
     api: &ScopedApi,
     owner: &Scope,
     filter: &MetadataFilter,
+    states: StateFilter,
 ) -> Result<Vec<(ListedGroup, Name)>, Problem> {
     let unfiltered = MetadataFilter::default();
     let mut by_metadata = BTreeSet::new();
@@ -136,20 +146,31 @@ async fn find_resources(
             .await?;
         by_metadata.extend(rows.into_iter().map(|(group, name, _)| (group, name)));
     }
+
+    let registry = &api.context.registry;
     let mut found = Vec::new();
-    for group in api.store.list_groups(owner, &unfiltered).await? {
-        for name in api
-            .context
-            .registry
-            .routing_table(group.id)
-            .resources
-            .keys()
-        {
-            if filter.matches(name.as_str(), &Metadata::default())
-                || by_metadata.contains(&(group.id, name.clone()))
-            {
-                found.push((group.clone(), name.clone()));
-            }
+    for (index, group) in api
+        .store
+        .list_groups(owner, &unfiltered)
+        .await?
+        .into_iter()
+        .enumerate()
+    {
+        let table = registry.routing_table(group.id);
+        let mut names: Vec<_> = table.resources.keys().collect();
+        names.retain(|name| {
+            filter.matches(name.as_str(), &Metadata::default())
+                || by_metadata.contains(&(group.id, (*name).clone()))
+        });
+
+        if !states.is_empty() && !names.is_empty() {
+            let health = registry.health().evaluate_health(group.id, now_ms());
+            names.retain(|name| states.matches(resource_reason(&health, name).state().into()));
+        }
+        found.extend(names.into_iter().map(|name| (group.clone(), name.clone())));
+
+        if index % GROUPS_PER_YIELD == 0 {
+            yield_now().await;
         }
     }
     Ok(found)

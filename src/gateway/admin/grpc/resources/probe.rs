@@ -4,7 +4,9 @@ use std::{collections::BTreeMap, time::Duration};
 
 use warren_api::v1::{ProbeResult, TestResourceRequest, TestResourceResponse};
 use warren_control::runtime::probe_resource;
-use warren_core::{condition::ConditionKind, id::Name, message_formatting::truncate};
+use warren_core::{
+    condition::ConditionKind, id::Name, message_formatting::truncate, status::StateReason,
+};
 use warren_problem::Problem;
 use warren_records::advice_for_outcome;
 use warren_store::clock::now_ms;
@@ -29,20 +31,8 @@ pub(crate) async fn test_resource(
         return Err(Problem::not_found("resource", name.as_str()));
     }
 
-    // A connection alone does not show that failing requests work again.
-    let health = api
-        .context
-        .registry
-        .health()
-        .evaluate_health(group.id, now_ms());
-    let status = health.evaluation.resources.get(&name);
-    let requires_response =
-        status.is_some_and(|status| status.conditions.contains(ConditionKind::SessionsFailing));
-    let mut probes: BTreeMap<_, _> =
-        probe_resource(&api.context.registry, group.id, &name, requires_response)
-            .await
-            .into_iter()
-            .collect();
+    let probes = probe_resource(&api.context.registry, group.id, &name).await;
+    let mut probes: BTreeMap<_, _> = probes.into_iter().collect();
     let has_passed = probes
         .iter()
         .any(|(id, probe)| probe.result == OpenResult::Ok.as_str() && view.selects(*id, &name));
@@ -96,7 +86,35 @@ pub(crate) async fn test_resource(
                 duration,
             }
         });
-    Ok(TestResourceResponse {
-        results: results.collect(),
-    })
+    let mut results: Vec<_> = results.collect();
+
+    let health = api
+        .context
+        .registry
+        .health()
+        .evaluate_health(group.id, now_ms());
+    if let Some(status) = health.evaluation.resources.get(&name) {
+        for result in &mut results {
+            apply_gateway_refusal(result, status.reason);
+        }
+    }
+    Ok(TestResourceResponse { results })
+}
+
+/// Fails a result that has passed at the agent, if the gateway would not let a session get that far.
+fn apply_gateway_refusal(result: &mut ProbeResult, reason: StateReason) {
+    let cause = match reason {
+        StateReason::Locked => ConditionKind::ResourceLocked,
+        StateReason::Disabled => ConditionKind::AllAgentsDrained,
+        StateReason::ConfigConflict => ConditionKind::ConfigConflict,
+        StateReason::PortUnavailable => ConditionKind::PortUnavailable,
+        _ => return,
+    };
+    if result.result != OpenResult::Ok.as_str() {
+        return;
+    }
+
+    result.result = reason.as_str().to_owned();
+    result.message = format!("the target works, but callers cannot reach it: {reason}");
+    result.advice = cause.advice().to_owned();
 }

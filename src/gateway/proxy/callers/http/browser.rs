@@ -19,7 +19,10 @@ use warren_core::limits::preauth_admission::client_source_address;
 use warren_fleet::{client::error_response::rejection_response, metrics::count_rejected_request};
 use warren_identity::BrowserSession;
 use warren_net::sampled;
-use warren_protocols::http::{BrowserPolicy, CookieScope, CredentialKind, Origin};
+use warren_protocols::http::{
+    BrowserPolicy, BrowserRefusal, CookieScope, CredentialKind, Origin, answer_preflight,
+    is_from_allowed_origin,
+};
 
 use super::{HttpConnection, RequestPolicy};
 
@@ -70,7 +73,8 @@ impl HttpConnection {
         (host != own).then(|| self.reject(StatusCode::MISDIRECTED_REQUEST, "host_mismatch", text))
     }
 
-    /// Refuses a request that a browser may have sent on behalf of another origin.
+    /// Refuses a request that a browser may have sent on behalf of another origin, unless the resource
+    /// allows that origin. Also answers such an origin's preflight request, if it cannot be forwarded.
     pub(super) fn enforce_browser_policy<B>(
         &self,
         request: &Request<B>,
@@ -99,7 +103,21 @@ impl HttpConnection {
             .rewriter
             .check_browser(request.method(), request.headers(), credential, rules)
             .err()?;
-        Some(self.reject(refusal.status(), refusal.reason(), &refusal.to_string()))
+
+        let is_excepted = refusal == BrowserRefusal::CrossOrigin
+            && is_from_allowed_origin(request, &policy.allowed_origins);
+        if !is_excepted {
+            return Some(self.reject(refusal.status(), refusal.reason(), &refusal.to_string()));
+        }
+
+        // The application answers every preflight request that needs no token to reach it.
+        if !policy.requires_token || self.is_preauthenticated {
+            return None;
+        }
+        let mut response = Response::new(Body::empty());
+        *response.headers_mut() = answer_preflight(request, &policy.allowed_origins)?;
+        *response.status_mut() = StatusCode::NO_CONTENT;
+        Some(response)
     }
 
     /// Returns the session in the request's cookie, if the cookie is valid here.

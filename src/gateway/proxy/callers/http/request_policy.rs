@@ -6,7 +6,7 @@
 use std::sync::{Arc, Weak};
 
 use axum::http::uri::Authority;
-use warren_core::config::{Resource, ResourceKind};
+use warren_core::config::{AllowedOrigin, Resource, ResourceKind};
 use warren_fleet::registry::policy::GroupPolicy;
 use warren_protocols::http::{Origin, OriginRewriter};
 
@@ -30,6 +30,7 @@ pub(super) struct RequestPolicy {
     pub(super) has_commands: bool,
     /// Whether agents add credentials to each request.
     pub(super) has_credentials: bool,
+    pub(super) allowed_origins: Vec<AllowedOrigin>,
 }
 
 /// Everything that a policy depends on, and that can change while a connection lasts.
@@ -108,6 +109,10 @@ fn build_policy(
     let has_commands = matches!(resource.kind, ResourceKind::Commands(_));
     let has_credentials =
         matches!(&resource.kind, ResourceKind::Http(_, http) if http.credentials.is_some());
+    let allowed_origins = match &resource.kind {
+        ResourceKind::Http(_, http) => http.allowed_origins.clone(),
+        _ => Vec::new(),
+    };
     let is_privileged = resource.uses_site_privileges();
     let requires_token = if connection.lease.is_some() {
         is_privileged
@@ -125,5 +130,6 @@ fn build_policy(
         is_folder,
         has_commands,
         has_credentials,
+        allowed_origins,
     })
 }

@@ -167,6 +167,10 @@ fn rejection_for_open_failure(error: OpenFailure) -> Rejection {
         SessionFailure::AgentRejected(OpenResult::Denied)
         | SessionFailure::CallerDenied
         | SessionFailure::Rejected(_) => RejectionKind::Forbidden,
+        // Someone has to repair these. Drivers would retry, and then hide the reason behind a timeout.
+        SessionFailure::AgentRejected(OpenResult::LoginFailed | OpenResult::SecretNotAllowed) => {
+            RejectionKind::Forbidden
+        }
         _ => RejectionKind::Unavailable,
     };
     Rejection {
