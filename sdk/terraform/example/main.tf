@@ -1,4 +1,12 @@
-# Onboards a customer with one site and one PostgreSQL database.
+# Onboards a customer with one site and one PostgreSQL database. It needs `warren` in PATH, and two files, whose
+# contents never enter the state:
+#
+#   warren site-key new > site.key
+#   printf %s 'THE DATABASE PASSWORD' > orders-db.password
+#
+# After `tofu apply`, this prints the command to run at the site:
+#
+#   tofu output -raw install_command | sed "s/<SITE_KEY>/$(cat site.key)/"
 terraform {
   required_providers {
     warren = { source = "terraform.local/warren/warren" }
@@ -29,14 +37,29 @@ resource "warren_registration_token" "plant" {
   group    = warren_group.plant.qualified_name
   ttl      = "72h"
   max_uses = 3
+  # The install command then has a place for the site key.
+  site_key_placeholder = true
+}
+
+# Seals the password with the site key, so that only the site's agents can read it.
+resource "terraform_data" "orders_password" {
+  triggers_replace = [warren_group.plant.id, var.database]
+
+  provisioner "local-exec" {
+    command = "warren secrets set orders-db --group \"$GROUP\" --for \"$DATABASE\" --site-key site.key --from-file orders-db.password"
+    environment = {
+      GROUP    = warren_group.plant.qualified_name
+      DATABASE = var.database
+    }
+  }
 }
 
 resource "warren_resource" "orders" {
-  group  = warren_group.plant.qualified_name
-  name   = "orders"
-  target = var.database
-  # The site has the password, under this name.
-  postgres = { user = "app", password = { secret = "orders-db" }, database = "shop" }
+  group      = warren_group.plant.qualified_name
+  name       = "orders"
+  target     = var.database
+  postgres   = { user = "app", password = { secret = "orders-db" }, database = "shop" }
+  depends_on = [terraform_data.orders_password]
 }
 
 resource "warren_caller" "etl" {

@@ -21,10 +21,8 @@ const (
 	immutable
 	// If it is omitted, the gateway chooses a value, which then stays.
 	assigned
-	// Only the gateway sets it, and no update changes it.
+	// Only the gateway sets it.
 	output
-	// Only the gateway sets it, and an update may change it.
-	volatile
 	// The gateway returns it only once, or never, so the state has the only copy.
 	unreadable
 	// It controls the provider, and is not sent.
@@ -45,6 +43,8 @@ type attribute struct {
 	reset any
 	// Reports whether a configured value means the same as the one in the state.
 	isEquivalent func(configured, current string) bool
+	// The attributes whose update may change this output.
+	changesWith []string
 }
 
 // field declares the attribute for a property of parent. A number or Boolean defaults to its zero value.
@@ -74,6 +74,11 @@ func (a attribute) withReset(value any) attribute {
 	return a
 }
 
+func (a attribute) changingWith(names ...string) attribute {
+	a.changesWith = names
+	return a
+}
+
 // describedAs replaces a description that is about the API's partial updates.
 func (a attribute) describedAs(description string) attribute {
 	a.schema.Description = description
@@ -83,7 +88,7 @@ func (a attribute) describedAs(description string) attribute {
 // has reports whether the attribute has any of the traits.
 func (a attribute) has(traits trait) bool { return a.traits&traits != 0 }
 
-func (a attribute) isInput() bool { return !a.has(output | volatile) }
+func (a attribute) isInput() bool { return !a.has(output) }
 
 // unsetValue returns what an update sends if the attribute is null.
 func (a attribute) unsetValue() any {
@@ -103,7 +108,7 @@ func (a attribute) plan(config values, current *tftypes.Value) tftypes.Value {
 		}
 		return configured
 	}
-	if a.has(assigned | output | volatile) {
+	if a.has(assigned | output) {
 		if current == nil {
 			return unknown(configured.Type())
 		}
@@ -135,7 +140,7 @@ func (a attribute) toSchema() schema.Attribute {
 }
 
 func toSchema(s api.Schema, traits trait, hasDefault bool) schema.Attribute {
-	isOutput := traits&(output|volatile) != 0
+	isOutput := traits&output != 0
 	isRequired := traits&required != 0
 	isOptional := !isRequired && !isOutput
 	isComputed := isOutput || hasDefault
@@ -147,7 +152,7 @@ func toSchema(s api.Schema, traits trait, hasDefault bool) schema.Attribute {
 	nested := func(parent api.Schema) map[string]schema.Attribute {
 		attributes := map[string]schema.Attribute{}
 		for name := range parent.Properties {
-			inner := traits & (output | volatile)
+			inner := traits & output
 			if !isOutput && slices.Contains(parent.Required, name) {
 				inner = required
 			}

@@ -31,6 +31,9 @@ const (
 // object is a decoded JSON object.
 type object = map[string]any
 
+// dryRunKey marks a context whose requests only ask whether they would succeed.
+type dryRunKey struct{}
+
 // apiError is an error response of the gateway (RFC 9457).
 type apiError struct{ api.Problem }
 
@@ -70,8 +73,14 @@ func newClient(url, token, caFile string) (*api.Client, error) {
 	retrying.Logger = nil
 	retrying.ErrorHandler = retryablehttp.PassthroughErrorHandler
 
-	addHeaders := func(_ context.Context, request *http.Request) error {
+	addHeaders := func(ctx context.Context, request *http.Request) error {
 		request.Header.Set("Authorization", "Bearer "+token)
+		if ctx.Value(dryRunKey{}) != nil {
+			query := request.URL.Query()
+			query.Set("dry_run", "true")
+			request.URL.RawQuery = query.Encode()
+			return nil
+		}
 		// A retry must not create a second credential, whose token nobody would know.
 		if request.Method != http.MethodGet {
 			request.Header.Set("Idempotency-Key", rand.Text())
@@ -113,7 +122,7 @@ func (c call) decode(response *http.Response, err error) (object, error) {
 	}
 	defer response.Body.Close()
 	if warning := response.Header.Get("Warren-Warning"); warning != "" {
-		c.diagnostics.AddWarning("Object is also managed by a setup file", warning)
+		c.diagnostics.AddWarning("Warning from the gateway", warning)
 	}
 	decoder := json.NewDecoder(io.LimitReader(response.Body, maxResponseBytes))
 	if response.StatusCode >= http.StatusMultipleChoices {

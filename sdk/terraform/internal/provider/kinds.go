@@ -120,7 +120,7 @@ func resourceAttributes() []attribute {
 		field(body, "max_session_age", 0).withReset("none"),
 		field(body, "bandwidth", 0).withReset("none"),
 		field(body, "resume_timeout", 0).withReset("default"),
-		field(answer, "host", volatile),
+		field(answer, "host", output).changingWith("listen", "callers", "allowed_networks", "http"),
 		resourceType, policy, callers, listen,
 	)
 	for _, name := range resourceTypes {
@@ -140,11 +140,13 @@ func resourceKind() kind {
 	return kind{
 		name: "resource",
 		description: "A private service that a group's agents connect to. Its settings name secrets, and never hold their values. " +
-			"Creating or changing it needs a group that has quorum, or has never had an agent. Import it as `GROUP/NAME` or `CUSTOMER/GROUP/NAME`.",
+			"If its group is offline, a change is saved with a warning, and takes effect when the group returns. Import it as `GROUP/NAME` or `CUSTOMER/GROUP/NAME`.",
 		attributes: resourceAttributes(),
 		create: func(c call, body object) (object, error) {
 			group := body["group"].(string)
 			delete(body, "group")
+			// One offline site must not fail a change to the whole fleet.
+			body["allow_pending"] = true
 			return convert(c.decode(c.ResourcesCreateWithBody(c.ctx, group, nil, jsonType, encode(body))))
 		},
 		read: func(c call, state object) (object, error) {
@@ -173,6 +175,7 @@ func resourceKind() kind {
 			if body["listen"] == state["listen"] {
 				delete(body, "listen")
 			}
+			body["allow_pending"] = true
 			group, name := splitLast(idOf(state))
 			return convert(c.decode(c.ResourcesUpdateWithBody(c.ctx, group, name, nil, jsonType, encode(body))))
 		},
@@ -268,7 +271,7 @@ func callerKind() kind {
 			ttlAttribute("By default, it lasts as long as the gateway allows."),
 			field(body, "dedicated_port", immutable),
 			field(body, "allowed_networks", immutable|unordered),
-			field(answer, "dedicated_ports", volatile|sensitive),
+			field(answer, "dedicated_ports", output|sensitive).changingWith("allow"),
 			field(answer, "create_time", output),
 			field(answer, "expire_time", output),
 			text("token", "The caller's token. It becomes null if the token is rotated outside Terraform.", secret),

@@ -1,6 +1,7 @@
 // Package provider manages Warren's objects through the gateway's REST API.
 //
-// kinds.go lists each kind of object and its attributes. resource.go has the lifecycle that they all share.
+// kinds.go lists each kind of object and its attributes. resource.go has the lifecycle that they all share, and
+// plan_check.go asks the gateway whether a plan would succeed.
 package provider
 
 import (
@@ -13,9 +14,17 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/provider/schema"
 	"github.com/hashicorp/terraform-plugin-framework/resource"
 	"github.com/hashicorp/terraform-plugin-framework/types"
+
+	"terraform-provider-warren/internal/api"
 )
 
 type warrenProvider struct{ version string }
+
+// configuredProvider is what the objects of one provider block share.
+type configuredProvider struct {
+	client *api.Client
+	ledger *ledger
+}
 
 // New returns a constructor of the provider.
 func New(version string) func() provider.Provider {
@@ -67,7 +76,7 @@ func (p *warrenProvider) Configure(ctx context.Context, req provider.ConfigureRe
 		resp.Diagnostics.AddError("Invalid Warren provider configuration", err.Error())
 		return
 	}
-	resp.ResourceData = client
+	resp.ResourceData = &configuredProvider{client, newLedger()}
 }
 
 func (p *warrenProvider) Resources(context.Context) (constructors []func() resource.Resource) {

@@ -12,6 +12,7 @@ import (
 	"errors"
 	"io"
 	"reflect"
+	"slices"
 	"strings"
 
 	"github.com/hashicorp/terraform-plugin-framework/diag"
@@ -19,8 +20,6 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/resource"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
 	"github.com/hashicorp/terraform-plugin-go/tftypes"
-
-	"terraform-provider-warren/internal/api"
 )
 
 const lastAnswerKey = "last_answer"
@@ -46,11 +45,13 @@ var attributesByReason = map[string][]string{
 	"address_in_use":    {"listen"},
 	"would_remove_auth": {"callers"},
 	"listen_denied":     {"listen"},
+	"group_has_agents":  {"force_destroy"},
 }
 
 type objectResource struct {
 	kind
-	client *api.Client
+	// Nil until the provider's configuration is known.
+	provider *configuredProvider
 }
 
 type privateState interface {
@@ -75,50 +76,97 @@ func (r *objectResource) Schema(_ context.Context, _ resource.SchemaRequest, res
 }
 
 func (r *objectResource) Configure(_ context.Context, req resource.ConfigureRequest, _ *resource.ConfigureResponse) {
-	r.client, _ = req.ProviderData.(*api.Client)
+	r.provider, _ = req.ProviderData.(*configuredProvider)
 }
 
 func (r *objectResource) ImportState(ctx context.Context, req resource.ImportStateRequest, resp *resource.ImportStateResponse) {
 	resource.ImportStatePassthroughID(ctx, path.Root("id"), req, resp)
 }
 
-func (r *objectResource) ModifyPlan(_ context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
-	if req.Plan.Raw.IsNull() {
-		return
+func (r *objectResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
+	if !req.Plan.Raw.IsNull() {
+		r.plan(req, resp)
 	}
+	if r.provider != nil {
+		r.checkPlan(ctx, req, resp)
+	}
+}
+
+// plan fills in defaults, and decides between an update and a replacement.
+func (r *objectResource) plan(req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
 	config, state, plan := attributesOf(req.Config.Raw), attributesOf(req.State.Raw), values{}
-	isUpdated := false
+	var changed []string
 	for _, a := range r.attributes {
 		current, exists := state[a.name]
 		if !exists {
 			plan[a.name] = a.plan(config, nil)
 			continue
 		}
-		planned := a.plan(config, &current)
-		plan[a.name] = planned
-		isUpdated = isUpdated || !planned.Equal(current)
-		if a.has(immutable) && !planned.Equal(current) {
+		plan[a.name] = a.plan(config, &current)
+		if plan[a.name].Equal(current) {
+			continue
+		}
+		changed = append(changed, a.name)
+		if a.has(immutable) {
 			resp.RequiresReplace.Append(path.Root(a.name))
 		}
 	}
+
 	for _, a := range r.attributes {
-		if isUpdated && a.has(volatile) {
+		if slices.ContainsFunc(a.changesWith, func(name string) bool { return slices.Contains(changed, name) }) {
 			plan[a.name] = unknown(plan[a.name].Type())
 		}
 	}
 	resp.Plan.Raw = tftypes.NewValue(req.Plan.Raw.Type(), plan)
 }
 
-func (r *objectResource) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
-	plan, body := attributesOf(req.Plan.Raw), object{}
-	for _, a := range r.attributes {
-		if value := toJSON(plan[a.name]); a.isInput() && !a.has(local) && value != nil {
-			body[a.name] = value
+// checkPlan fails the plan if the gateway would refuse one of its requests for this object.
+func (r *objectResource) checkPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
+	check := planCheck{r, ctx, &resp.Diagnostics, attributesOf(req.Config.Raw)}
+	ledger := r.provider.ledger
+	state, _ := toJSON(req.State.Raw).(object)
+	planned, _ := toJSON(resp.Plan.Raw).(object)
+	ledger.recordReleases(state, planned)
+
+	switch {
+	case planned == nil:
+		check.checkDelete(state)
+
+	case state == nil:
+		ledger.recordCreation(r.name, planned["name"])
+		// Terraform plans a replacement twice: as an update, and then as a creation with the old private state.
+		lastAnswer, _ := req.Private.GetKey(ctx, lastAnswerKey)
+		old := ledger.find(r.name, planned, unplanned)
+		if lastAnswer != nil {
+			// Only with -replace has the first plan kept the object.
+			if old = ledger.find(r.name, planned, kept); old == nil {
+				return
+			}
+		}
+		if old != nil {
+			check.checkDelete(old)
+		}
+		check.checkCreate(old)
+
+	case len(resp.RequiresReplace) > 0:
+		ledger.record(r.name, state, replaced)
+		check.checkDelete(state)
+		check.checkCreate(state)
+
+	default:
+		ledger.record(r.name, state, kept)
+		if !resp.Plan.Raw.Equal(req.State.Raw) {
+			check.checkUpdate(attributesOf(resp.Plan.Raw), state)
 		}
 	}
+}
+
+func (r *objectResource) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
+	plan := attributesOf(req.Plan.Raw)
+	body := r.createBody(plan)
 	answer, err := r.run(ctx, &resp.Diagnostics, func(c call) (object, error) { return r.create(c, body) })
 	if err != nil {
-		r.report(&resp.Diagnostics, "create", err)
+		r.report(&resp.Diagnostics, "Failed to create", err)
 		return
 	}
 	resp.State.Raw = tftypes.NewValue(req.Plan.Raw.Type(), completed(plan, answer))
@@ -132,7 +180,7 @@ func (r *objectResource) Read(ctx context.Context, req resource.ReadRequest, res
 		return
 	}
 	if err != nil {
-		r.report(&resp.Diagnostics, "read", err)
+		r.report(&resp.Diagnostics, "Failed to read", err)
 		return
 	}
 	saved, diagnostics := req.Private.GetKey(ctx, lastAnswerKey)
@@ -153,6 +201,7 @@ func (r *objectResource) Read(ctx context.Context, req resource.ReadRequest, res
 		}
 	}
 	resp.State.Raw = tftypes.NewValue(req.State.Raw.Type(), state)
+	r.provider.ledger.record(r.name, toJSON(resp.State.Raw).(object), unplanned)
 	resp.Diagnostics.Append(r.remember(ctx, resp.Private, answer)...)
 }
 
@@ -165,7 +214,7 @@ func (r *objectResource) Update(ctx context.Context, req resource.UpdateRequest,
 		return r.update(c, state, r.updateBody(plan, state))
 	})
 	if err != nil {
-		r.report(&resp.Diagnostics, "update", err)
+		r.report(&resp.Diagnostics, "Failed to update", err)
 		return
 	}
 	resp.State.Raw = tftypes.NewValue(req.Plan.Raw.Type(), completed(plan, answer))
@@ -175,8 +224,18 @@ func (r *objectResource) Update(ctx context.Context, req resource.UpdateRequest,
 func (r *objectResource) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
 	_, err := r.run(ctx, &resp.Diagnostics, func(c call) (object, error) { return r.delete(c, toJSON(req.State.Raw).(object)) })
 	if err != nil && !errors.Is(err, errGone) {
-		r.report(&resp.Diagnostics, "delete", err)
+		r.report(&resp.Diagnostics, "Failed to delete", err)
 	}
+}
+
+func (r *objectResource) createBody(plan values) object {
+	body := object{}
+	for _, a := range r.attributes {
+		if value := toJSON(plan[a.name]); a.isInput() && !a.has(local) && value != nil {
+			body[a.name] = value
+		}
+	}
+	return body
 }
 
 // updateBody sets every mutable attribute, because the API keeps what an update omits.
@@ -237,53 +296,58 @@ func (r *objectResource) remember(ctx context.Context, private privateState, ans
 }
 
 func (r *objectResource) run(ctx context.Context, diagnostics *diag.Diagnostics, operation func(call) (object, error)) (object, error) {
-	if r.client == nil {
+	if r.provider == nil {
 		return nil, errors.New("the provider's configuration depends on values that are not known yet; apply those first")
 	}
-	return operation(call{r.client, ctx, diagnostics})
+	return operation(call{r.provider.client, ctx, diagnostics})
 }
 
-// report adds an error, at the attribute that has caused it if the gateway says which.
-func (r *objectResource) report(diagnostics *diag.Diagnostics, verb string, err error) {
-	summary := "Failed to " + verb + " the " + strings.ReplaceAll(r.name, "_", " ")
+// report adds an error, at the attribute that has caused it if the gateway says which. The kind's name follows action.
+func (r *objectResource) report(diagnostics *diag.Diagnostics, action string, err error) {
+	summary := action + " the " + strings.ReplaceAll(r.name, "_", " ")
 	detail := err.Error()
 	var problem *apiError
 	if !errors.As(err, &problem) {
 		diagnostics.AddError(summary, detail)
 		return
 	}
+
 	if problem.MaybeApplied {
 		detail += "\n\nThe change may have been made. If the object now exists but is not in the state, import it."
 	}
+	if problem.Reason == "group_has_agents" {
+		detail += "\n\nA new name or customer also deletes the group. To allow that, first apply `force_destroy = true`."
+	}
+	if at, ok := r.locate(problem); ok {
+		diagnostics.AddAttributeError(at, summary, detail)
+	} else {
+		diagnostics.AddError(summary, detail)
+	}
+}
+
+// locate returns the attribute that a refusal is about.
+func (r *objectResource) locate(problem *apiError) (path.Path, bool) {
 	candidates := attributesByReason[problem.Reason]
 	if problem.Field != nil {
 		candidates = append([]string{*problem.Field}, candidates...)
 	}
 	for _, candidate := range candidates {
 		if at, ok := r.pathOf(candidate); ok {
-			diagnostics.AddAttributeError(at, summary, detail)
-			return
+			return at, true
 		}
 	}
-	diagnostics.AddError(summary, detail)
+	return path.Empty(), false
 }
 
-// pathOf converts a field such as `postgres.tls.pin` or `allow[0]`. It stops at a collection.
+// pathOf returns the top-level attribute of a field such as `postgres.tls.pin` or `allow[0]`. For a nested path,
+// Terraform would point at the whole resource instead. The gateway's message has the full name.
 func (r *objectResource) pathOf(field string) (path.Path, bool) {
 	field, _, _ = strings.Cut(field, "[")
-	names := strings.Split(field, ".")
+	name, _, _ := strings.Cut(field, ".")
 	for _, a := range r.attributes {
-		if a.name != names[0] {
-			continue
+		if a.name == name {
+			return path.Root(name), true
 		}
-		at, parent := path.Root(a.name), a.schema
-		for _, name := range names[1:] {
-			if _, ok := parent.Properties[name]; !ok {
-				break
-			}
-			at, parent = at.AtName(name), parent.Field(name)
-		}
-		return at, true
 	}
 	return path.Empty(), false
 }
