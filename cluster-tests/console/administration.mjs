@@ -98,6 +98,8 @@ async function manageCustomers() {
   await dialog().getByText('Expected KEY=VALUE').waitFor();
   await input('Labels').fill('plan=gold\nregion=eu');
   await submitAndClose();
+  await heading('acme').waitFor();
+  await visit('customers', 'Customers');
   await row('acme').getByText(SCRIPT).waitFor();
 
   await choose('acme', 'Edit');

@@ -121,7 +121,8 @@ interface Problem {
 
 /** The responses of the agent's status page, which are not in the OpenAPI document. See the agent's status.rs. */
 declare namespace StatusPage {
-  type Agent = Record<'id' | 'name' | 'status' | 'message' | 'role' | 'version', string> & { weight: number };
+  type Agent = Record<'id' | 'name' | 'peer_address' | 'status' | 'message' | 'role' | 'version', string> & { weight: number };
+  type Problem = Record<'code' | 'severity' | 'message' | 'fix', string> & { resource: string | null };
   type Health = { health: string; message: string };
   type Resource = { name: string; description: string; target: string; agent_health: Record<string, Health> };
 
@@ -138,6 +139,14 @@ declare namespace StatusPage {
     bytes_to_caller: number;
   }
 
+  interface Summary {
+    summary: string;
+    proxy: string | null;
+    egress: { allow: string[]; deny: string[] };
+    group: object | null;
+    problems: Problem[];
+  }
+
   interface Group {
     group: string;
     agent_id: string;
@@ -147,7 +156,6 @@ declare namespace StatusPage {
     quorum: boolean;
     leader: string | null;
     revision: number;
-    conditions: Record<'code' | 'severity' | 'message' | 'advice', string>[];
     agents: Agent[];
     resources: Resource[];
     total_resources: number;

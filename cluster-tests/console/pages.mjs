@@ -63,6 +63,7 @@ const { listen } = await api('POST', 'groups/site/resources', { name: LONG_NAME,
 await api('POST', 'groups/site/resources', { name: 'gone', target: refusing, ...common, external_id: '' });
 await api('POST', 'users', { name: LONG_NAME, role: 'viewer' });
 await api('POST', 'callers', { name: LONG_NAME, allow: [`site/${LONG_NAME}`] });
+await api('POST', 'locks', { kind: 'customer', target: LONG_NAME, reason: HOSTILE });
 const { webhook } = await api('POST', 'webhooks', { url: 'https://hooks.invalid/', description: HOSTILE });
 const held = await openEchoSession(listen.split(':').at(-1));
 // Open sessions are listed newest first.
@@ -100,6 +101,7 @@ for (const [range, tick] of [['1 hour', /^\d\d:(00|15|30|45)$/], ['24 hours', /^
 // Each route, and whether it shows the hostile text.
 const ROUTES = {
   '': true,
+  'search?search=www': true,
   groups: true,
   [`groups/${LONG_NAME}%2F${LONG_NAME}`]: true,
   'groups/site': true,
@@ -115,14 +117,17 @@ const ROUTES = {
   agents: true,
   'agents/agent-1': true,
   'agents/agent-1/log': true,
+  resources: true,
   sessions: false,
   [`sessions/${session.trace_id}`]: false,
   callers: false,
   customers: true,
   [`customers/${LONG_NAME}`]: true,
+  locks: true,
   users: false,
   tokens: false,
   gateways: false,
+  updates: false,
   webhooks: true,
   [`webhooks/${webhook.id}`]: true,
   notifications: false,

@@ -17,9 +17,9 @@ export async function createGroup() {
   await click(main, 'Create customer');
   await fill(dialog, { Name: 'acme' });
   await closeWith('Create');
-  await follow(page, 'Groups');
+  await main.getByText('No groups yet').waitFor();
   await click(main, 'Create group');
-  await fill(dialog, { Name: 'plant', Customer: ['acme'], 'Expected agents': '3' });
+  await fill(dialog, { Name: 'plant', 'Expected agents': '3' });
   await closeWith('Create');
   await main.getByRole('heading', { name: 'acme/plant' }).waitFor();
 }

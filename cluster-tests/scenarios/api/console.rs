@@ -72,6 +72,47 @@ fn console_shares_sign_in_between_tabs_and_explains_sessions() {
     );
 }
 
+#[test(heavy)]
+#[ignore = "needs Node.js and Chromium"]
+fn console_finds_locks_and_unlocks_one_of_a_thousand_customers() {
+    const GROUP: &str = "northwind-traders/plant";
+    let mut browser = browser_test_command("incident.mjs");
+    let site = Site::builder().start();
+    site.run_json(&["customers", "create", "northwind-traders"]);
+    site.run_json(&[
+        "groups",
+        "create",
+        "plant",
+        "--customer",
+        "northwind-traders",
+    ]);
+    let mut agent = site.start_agent("plant-1", &site.create_token_for(GROUP, &[]), &[]);
+    agent.process.wait_ready();
+    for (name, target) in [("orders", target::echo()), ("gone", target::refusing())] {
+        let target = target.to_string();
+        site.run(&[
+            "resources",
+            "create",
+            name,
+            "--group",
+            GROUP,
+            "--target",
+            &target,
+        ]);
+    }
+
+    let mut script = browser
+        .args([site.url(), site.admin_token()])
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    for line in BufReader::new(script.stdout.take().unwrap()).lines() {
+        assert_eq!(line.unwrap(), "kill the agent");
+        agent.process.kill();
+    }
+    assert!(script.wait().unwrap().success());
+}
+
 /// Returns a command that runs `script`, a browser test in `console/`.
 pub(crate) fn browser_test_command(script: &str) -> Command {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");

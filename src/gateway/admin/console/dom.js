@@ -63,7 +63,7 @@ export function table(caption, columns, rows, empty) {
 const BADGE_KINDS = {
   good: ['Healthy', 'Active', 'open', 'ok'],
   warn: ['At risk', 'Degraded', 'Draining', 'Awaiting approval'],
-  neutral: ['closed', 'Disabled', 'Paused', 'Awaiting setup', 'Revoked'],
+  neutral: ['closed', 'Disabled', 'Paused', 'Locked', 'Awaiting setup', 'Revoked'],
 };
 
 // Returns the color of a state such as "At risk": `good`, `warn`, `bad` or `neutral`.

@@ -2,6 +2,7 @@
 
 import { actionButton, el, sentenceCase } from './dom.js';
 import { icon } from './ui/icons.js';
+import { go } from './router.js';
 import { can, whoami } from './user.js';
 import { t, translate } from './i18n.js';
 
@@ -10,15 +11,23 @@ import { t, translate } from './i18n.js';
 // Each section has a title and links. Each link is [path, label, whether the user may open it].
 /** @returns {[title: string, links: SidebarLink[]][]} */
 const sections = () => [
-  ['', [['', t`Overview`], ['groups', t`Groups`], ['agents', t`Agents`], ['sessions', t`Sessions`]]],
+  ['', [
+    ['', t`Overview`],
+    ['groups', t`Groups`],
+    ['agents', t`Agents`],
+    ['resources', t`All resources`],
+    ['sessions', t`Sessions`],
+  ]],
   [t`Access`, [
     ['callers', t`Callers`],
     ['tokens', t`Registration tokens`],
     ['users', t`Users`],
     ['customers', t`Customers`, can('viewer', 'customer')],
+    ['locks', t`Locks`],
   ]],
   [t`System`, [
     ['gateways', t`Gateways`, can('viewer', 'global')],
+    ['updates', t`Updates`, can('viewer', 'global')],
     ['webhooks', t`Webhooks`, can('admin', 'customer')],
     ['notifications', t`Notifications`, can('viewer', 'global')],
     ['audit', t`Audit log`],
@@ -43,6 +52,7 @@ export function sidebarContent(current, onSignOut) {
     el('a', { class: 'brand', href: '#/' }, el('img', { src: 'icon.svg', alt: '', width: 26, height: 26 }), 'Warren'),
     el('button', { type: 'button', class: 'ghost fold', 'aria-label': t`Menu`, 'aria-expanded': 'false', onclick },
       icon('menu')),
+    searchBox(),
     el('nav', { 'aria-label': t`Main` },
       sections().map(([title, links]) => [title && el('p', {}, title), links.map(link)])),
     el('div', { class: 'account' },
@@ -50,4 +60,14 @@ export function sidebarContent(current, onSignOut) {
         el('small', {}, translate(sentenceCase(user.role)), ' · ', user.group || user.customer || t`Global`)),
       actionButton(t`Sign out`, onSignOut)),
   ];
+}
+
+function searchBox() {
+  const input = el('input', { type: 'search', placeholder: t`Find anything`, 'aria-label': t`Find anything` });
+  /** @param {Event} event */
+  const onsubmit = (event) => {
+    event.preventDefault();
+    go('search', { search: input.value.trim() });
+  };
+  return el('form', { role: 'search', onsubmit }, input);
 }

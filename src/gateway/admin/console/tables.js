@@ -23,6 +23,7 @@ const OUTCOMES = {
   dns_failed: 'DNS lookup failed',
   denied: 'Denied by egress policy',
   login_failed: 'Database login failed',
+  login_unavailable: 'Database login unavailable',
   secret_not_allowed: 'Secret not allowed',
   busy: 'Agent at capacity',
   agent_timeout: 'Agent not responding',

@@ -7,6 +7,7 @@ import { closeButton, openDialog } from '../ui/dialog.js';
 import { actionButton, el, relativeTime, table } from '../dom.js';
 import { filterBar } from '../ui/forms.js';
 import { card, emptyState, facts, pageHeader } from '../ui/layout.js';
+import { lock } from './lock-actions.js';
 import { menu } from '../ui/menu.js';
 import { pagedList } from '../ui/paged-list.js';
 import { href } from '../router.js';
@@ -34,6 +35,7 @@ export function show() {
       { label: t`View sessions`, href: href('sessions', { view: 'history', caller: caller.name }) },
       ...(can('operator') && !caller.lease ? [
         { label: t`Edit resources`, onSelect: () => editCaller(caller, list.refresh) },
+        { label: t`Lock`, danger: true, onSelect: () => lock('caller', caller.name) },
         { label: t`Rotate token`, danger: true, onSelect: () => rotateCaller(caller, list.refresh) },
       ] : []),
       ...(can('operator') ? [

@@ -1,10 +1,12 @@
-// A customer's page: its groups, the most severe first, and its daily usage.
+// A customer's page: its groups, the most severe first, its availability and its daily usage.
 
 import { encodePath } from '../api.js';
-import { el, formatBytes, table } from '../dom.js';
-import { groupTable } from '../groups/group-table.js';
-import { card, facts, linkButton, pageHeader } from '../ui/layout.js';
+import { availabilityView } from './availability.js';
+import { el, formatBytes, stateBadge, table } from '../dom.js';
+import { createGroupButton, groupTable } from '../groups/group-table.js';
+import { card, emptyState, facts, linkButton, pageHeader } from '../ui/layout.js';
 import { liveView } from '../live.js';
+import { findLock, lockButton, lockNote } from './lock-actions.js';
 import { metadataFacts } from '../ui/metadata.js';
 import { unreachableNote } from '../groups/problems.js';
 import { sparkline, stat } from '../ui/rates.js';
@@ -18,24 +20,39 @@ const DAYS = 30;
 /** @param {string} name */
 export function show(name) {
   /** @param {Read} read */
-  const load = (read) => Promise.all([
-    read(encodePath('customers', name)),
-    read('overview', { customer: name, page_size: MAX_GROUPS }),
-    read(encodePath('customers', name, 'usage'), { days: DAYS }),
-  ]);
+  const load = async (read) => {
+    const customer = await read(encodePath('customers', name));
+    const [overview, { days }, lock] = await Promise.all([
+      read('overview', { customer: name, page_size: MAX_GROUPS }),
+      read(encodePath('customers', name, 'usage'), { days: DAYS }),
+      findLock(read, 'customer', customer.name),
+    ]);
+    return { customer, overview, days, lock };
+  };
   const crumbs = [[t`Customers`, '#/customers']];
-  return liveView(load, ([customer, overview, { days }]) => [
+
+  /** @type {View} */
+  const summary = liveView(load, ({ customer, overview, days, lock }) => [
     pageHeader(customer.name, {
       crumbs,
+      status: stateBadge(lock ? 'locked' : customer.state),
       description: customer.display_name,
-      actions: linkButton(t`View agents`, href('agents', { customer: customer.name })),
+      actions: [
+        linkButton(t`View agents`, href('agents', { customer: customer.name })),
+        linkButton(t`View resources`, href('resources', { customer: customer.name })),
+        lockButton('customer', customer.name, lock, summary.refresh),
+      ],
     }),
+    lockNote(lock),
     unreachableNote(overview.unreachable),
     usageStats(overview, days),
     groupsCard(customer, overview),
+  ], pageHeader(name, { crumbs }));
+  const details = liveView(load, ({ customer, days }) => [
     usageCard(days),
     card(t`Details`, facts([[t`ID`, el('code', {}, customer.id)], ...metadataFacts(customer)])),
-  ], pageHeader(name, { crumbs }));
+  ]);
+  return [summary, availabilityView(name), details];
 }
 
 /** @param {Api.Overview} overview @param {Api.DailyUsage[]} days */
@@ -52,8 +69,11 @@ function usageStats({ online_agents: online, agents }, days) {
 /** @param {Api.Customer} customer @param {Api.Overview} overview */
 function groupsCard({ name }, { groups, total_size: total }) {
   const all = total > groups.length && el('a', { href: href('groups', { customer: name }) }, t`View all ${total}`);
-  return card({ title: t`Groups`, actions: all },
-    groupTable(groups, t`This customer has no groups.`, { hasDetails: true }));
+  const empty = emptyState(t`No groups yet`,
+    t`Create a group for each of the customer’s sites. Its page then gives you the agent’s install command.`,
+    createGroupButton(name));
+  return card({ title: t`Groups`, actions: total > 0 && [all, createGroupButton(name, 'quiet')] },
+    groupTable(groups, empty, { hasDetails: true }));
 }
 
 /** @param {Api.DailyUsage[]} days */

@@ -5,10 +5,14 @@ import { filterBar } from '../ui/forms.js';
 import { card, emptyState, pageHeader } from '../ui/layout.js';
 import { pagedList } from '../ui/paged-list.js';
 import { href, query } from '../router.js';
+import { statusFilter } from '../ui/state-filter.js';
 import { t } from '../i18n.js';
 
+const STATUSES =
+  ['no_response', 'degraded', 'awaiting_approval', 'draining', 'disabled', 'paused', 'active', 'awaiting_setup', 'revoked'];
+
 /** @param {PageQuery} query */
-const filters = ({ search, version, customer }) => ({ search, version, customer });
+const filters = ({ search, status, version, customer }) => ({ search, status, version, customer });
 
 /** @param {Api.Agent} agent */
 function lastSeen({ tunnels, conditions, last_seen_time: time }) {
@@ -18,14 +22,17 @@ function lastSeen({ tunnels, conditions, last_seen_time: time }) {
 
 // Shows the page.
 export function show() {
-  const list = pagedList('agents', (values) => ({ ...filters(values), exclude_revoked: true }), agentTable);
+  /** @param {PageQuery} values */
+  const parameters = (values) => ({ ...filters(values), exclude_revoked: !values.status });
+  const list = pagedList('agents', parameters, agentTable);
   const { customer } = query();
   return [
     pageHeader(customer ? t`Agents of ${customer}` : t`Agents`, {
       crumbs: customer ? [[t`All agents`, '#/agents']] : [],
       description: t`An agent runs at a site, and connects sessions to the services there.`,
     }),
-    card('', filterBar([['search', t`Search`], ['version', t`Version`]], list.restart), list),
+    card('', filterBar([['search', t`Search`], statusFilter('status', STATUSES), ['version', t`Version`]], list.restart),
+      list),
   ];
 }
 
@@ -38,6 +45,7 @@ function agentTable({ agents, total_size: total }) {
         [el('a', { href: href('agents', agent.id) }, agent.name), el('div', { class: 'soft' }, agent.display_name)]],
       [t`Group`, ({ group }) => el('a', { href: href('groups', group) }, group)],
       [t`Status`, ({ status }) => stateBadge(status)],
+      [t`Address`, ({ remote_address: address }) => address && el('code', {}, address)],
       [t`Version`, ({ version }) => version],
       [t`Platform`, ({ platform }) => platform],
       [t`Last seen`, lastSeen],

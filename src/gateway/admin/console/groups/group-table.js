@@ -37,13 +37,15 @@ export function groupTable(activities, empty, { hasDetails = false } = {}) {
 export const noGroups = () => emptyState(t`No groups yet`,
   t`A group is the set of agents at one site. Create a group, add an agent to it, and then add the services to reach.`);
 
-// The button that creates a group, if the user may.
-export const createGroupButton = () =>
-  can('admin', 'customer') && actionButton(t`Create group`, createGroup, { kind: 'primary' });
+// The button that creates a group, if the user may. Without an `owner`, the dialog offers a choice of customers.
+/** @param {string} [owner] */
+export const createGroupButton = (owner, kind = 'primary') =>
+  can('admin', 'customer') && actionButton(t`Create group`, () => createGroup(owner), { kind });
 
-async function createGroup() {
+/** @param {string} [owner] */
+async function createGroup(owner) {
   const [{ formDialog }, { expectedAgentsField }, customers] =
-    await Promise.all([import('../ui/dialog.js'), import('../ui/metadata.js'), customerOptions()]);
+    await Promise.all([import('../ui/dialog.js'), import('../ui/metadata.js'), owner ? [] : customerOptions()]);
   formDialog(t`Create group`, [
     ['name', t`Name`, t`Lowercase letters, digits, hyphens, underscores and periods. For example, site-1`,
       { required: true }],
@@ -52,7 +54,7 @@ async function createGroup() {
     ['display_name', t`Display name`],
     expectedAgentsField(),
   ], t`Create`, async (values) => {
-    const customer = values.customer || undefined;
+    const customer = values.customer || owner;
     const { id } = await post('groups', { ...values, customer, expected_agents: Number(values.expected_agents) });
     go('groups', id);
   });

@@ -7,6 +7,7 @@ import { readGroup } from './group-data.js';
 import { groupName } from './group-table.js';
 import { card, emptyState, linkButton, pageHeader, tabLinks } from '../ui/layout.js';
 import { liveView } from '../live.js';
+import { findLock, lockButton, lockNote } from '../access/lock-actions.js';
 import { peerLinks } from './peer-links.js';
 import { failuresCard, problemsCard, statusProblems, unreachableNote } from './problems.js';
 import { href } from '../router.js';
@@ -41,12 +42,17 @@ export async function show(id, tab = '') {
   const body = await content(group);
   const path = encodePath('groups', group.id);
   /** @param {Read} read */
-  const load = (read) => Promise.all([read(path), read(`${path}/status`)]);
-  return [liveView(load, ([latest, status]) => header(latest, tab, status), header(group, tab)), body];
+  const load = (read) => Promise.all([read(path), read(`${path}/status`), findLock(read, 'group', groupName(group))]);
+  /** @type {View} */
+  const top = liveView(load, ([latest, status, lock]) => [
+    header(latest, tab, status, lockButton('group', groupName(group), lock, top.refresh)),
+    lockNote(lock),
+  ], header(group, tab));
+  return [top, body];
 }
 
-/** @param {Api.Group} group @param {string} current @param {Api.GroupStatus} [status] */
-function header(group, current, status) {
+/** @param {Api.Group} group @param {string} current @param {Api.GroupStatus} [status] @param {Child} [lockAction] */
+function header(group, current, status, lockAction) {
   /** @type {Record<string, number | undefined>} */
   const counts = { agents: status?.members.length, resources: status?.resources.length };
   const addAgent = async () => (await import('../agents/add-agent.js')).addAgent(group);
@@ -60,6 +66,7 @@ function header(group, current, status) {
       description:
         [group.display_name, group.agents > 0 && online, !isListed && group.message].filter(Boolean).join(' · '),
       actions: [
+        lockAction,
         can('admin') && actionButton(t`Add agent`, addAgent, { kind: group.agents ? 'quiet' : 'primary' }),
         can('operator') &&
           linkButton(t`Add resource`, href('groups', group.id, 'add-resource'), group.agents ? 'primary' : 'quiet'),

@@ -1,6 +1,6 @@
 // The page that lists groups, the most severe first.
 
-import { el, stateLabel } from '../dom.js';
+import { el } from '../dom.js';
 import { filterBar } from '../ui/forms.js';
 import { createGroupButton, groupTable, noGroups } from './group-table.js';
 import { card, pageHeader } from '../ui/layout.js';
@@ -8,9 +8,8 @@ import { pagedList } from '../ui/paged-list.js';
 import { unreachableNote } from './problems.js';
 import { currentRange } from '../ui/rates.js';
 import { query } from '../router.js';
-import { t, translate } from '../i18n.js';
-
-const STATES = ['down', 'degraded', 'at_risk', 'unknown', 'paused', 'locked', 'disabled', 'healthy', 'awaiting_setup'];
+import { stateFilters } from '../ui/state-filter.js';
+import { t } from '../i18n.js';
 
 /** @param {PageQuery} query */
 const filters = ({ search, customer, unhealthy, state }) => ({ search, customer, unhealthy, state });
@@ -34,11 +33,7 @@ export function show() {
       description: t`A group is the set of agents that serve one site.`,
       actions: createGroupButton(),
     }),
-    filterBar([
-      ['search', t`Search`],
-      ['state', t`Status`, { options: [['', t`All`], ...STATES.map((state) => [state, translate(stateLabel(state))])] }],
-      ['unhealthy', t`Unhealthy only`, { type: 'checkbox' }],
-    ], list.restart),
+    filterBar([['search', t`Search`], ...stateFilters()], list.restart),
     card('', list),
   ];
 }

@@ -5,6 +5,7 @@ import { closeButton, confirmDialog, openDialog } from '../ui/dialog.js';
 import { actionButton, el, formatMillis, table } from '../dom.js';
 import { adviceText } from '../groups/problems.js';
 import { callout, richText, toast } from '../ui/layout.js';
+import { lock } from '../access/lock-actions.js';
 import { href } from '../router.js';
 import { outcomeBadge } from '../tables.js';
 import { can } from '../user.js';
@@ -19,6 +20,8 @@ export function resourceActions(group, resource, refresh) {
   return can('operator') ? [
     { label: t`Test connection`, onSelect: () => testResource(group, resource) },
     { label: t`Edit`, href: href('groups', group.id, 'resources', resource.name, 'edit') },
+    resource.state === 'locked' ? { label: t`View locks`, href: href('locks') } :
+      { label: t`Lock`, onSelect: () => lock('resource', `${resource.group}/${resource.name}`), danger: true },
     { label: t`Delete`, onSelect: () => deleteResource(group, resource, refresh), danger: true },
   ] : [];
 }

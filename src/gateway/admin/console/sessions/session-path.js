@@ -11,7 +11,7 @@ const FAILURES_BY_HOP = [
   ['revoked', 'token_expired', 'caller_stalled'],
   ['session_limit', 'stopping', 'store_unavailable', 'tunnel_limit', 'dedicated_port_unverified', 'terminated'],
   ['no_agent_available', 'agent_timeout', 'tunnel_lost', 'peer_restarted', 'busy', 'max_sessions', 'draining'],
-  ['refused', 'timeout', 'unreachable', 'dns_failed', 'login_failed', 'target_reset', 'port_closed'],
+  ['refused', 'timeout', 'unreachable', 'dns_failed', 'login_failed', 'login_unavailable', 'target_reset', 'port_closed'],
 ];
 
 /** @param {Api.Session} session */

@@ -31,7 +31,7 @@ const TEXT_FILTERS = [['group', t`Group`], ['resource', t`Resource`], ['agent', 
 const COMMON_OUTCOMES = [
   'closed', 'caller_disconnected', 'token_expired', 'invalid_token', 'resource_not_allowed', 'caller_denied',
   'no_agent_available', 'tunnel_lost', 'denied', 'secret_not_allowed', 'dns_failed', 'refused', 'timeout',
-  'unreachable', 'login_failed', 'target_reset', 'terminated',
+  'unreachable', 'login_failed', 'login_unavailable', 'target_reset', 'terminated',
 ];
 /** @type {Record<string, {label: string, parameters: QueryParams, empty: string}>} */
 const VIEWS = {
