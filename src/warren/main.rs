@@ -6,7 +6,7 @@
 //! | `commands` | Admin and site commands, which call the API through `warren_client` |
 //! | `exit_mapping` | The mapping from errors to exit codes |
 //!
-//! The crates in `src/binary` have the rest: running a gateway or an agent, the installers, the demo
+//! The crates in `src/cli` have the rest: running a gateway or an agent, the installers, the demo
 //! and terminal output.
 //!
 //! Commands return their errors, and only `main` prints them.

@@ -2,7 +2,7 @@
 //!
 //! In a hot restart, the running process starts its *successor* and hands over to it. The old
 //! process then *lingers* as a *predecessor* until its sessions have ended.
-//! `src/binary/process/serve/hot_restart.rs` runs the handover.
+//! `src/cli/process/serve/hot_restart.rs` runs the handover.
 
 use std::{
     io,

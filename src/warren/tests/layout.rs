@@ -13,16 +13,16 @@ const LAYERS: [&str; 4] = [
      gateway/apply gateway/admin gateway/server",
     "agent/reconnect agent/group agent/secrets agent/files agent/exec agent/config agent/records \
      agent/targets agent/server agent/doctor",
-    "binary/terminal binary/client binary/process binary/install binary/demo warren",
+    "cli/terminal cli/client cli/process cli/install cli/demo warren",
 ];
 const SHARED: usize = 0;
-const BINARY: usize = 3;
+const CLI: usize = 3;
 
 /// Gateway and agent crates never depend on each other.
 fn usable_roles(role: usize) -> &'static [&'static str] {
     match role {
         SHARED => &[],
-        BINARY => &LAYERS[..BINARY],
+        CLI => &LAYERS[..CLI],
         _ => &LAYERS[..=SHARED],
     }
 }
