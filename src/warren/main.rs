@@ -61,7 +61,7 @@ fn main() -> ExitCode {
     let exit = exit_mapping::exit_code_of(&error);
     if exit != Exit::Success {
         output::print_stderr(format_args!("error: {error:#}"));
-        if let Some(note) = warren_net::path_owner::explain(&format!("{error:#}")) {
+        if let Some(note) = warren_fs::path_owner::explain(&format!("{error:#}")) {
             output::print_stderr(format_args!("note: {note}"));
         }
     }

@@ -11,8 +11,8 @@ use std::{
 };
 
 use warren_core::net::destination::DestinationPattern;
+use warren_fs::text_file;
 use warren_identity::owner_only_file::write_private;
-use warren_net::text_file;
 
 /// Returns the path of the file, which has one pattern on each line.
 pub fn path(data_dir: &Path) -> PathBuf {

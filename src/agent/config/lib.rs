@@ -39,12 +39,10 @@ use warren_core::{
 };
 use warren_exec::CommandSet;
 use warren_files::FolderConfig;
+use warren_fs::text_file;
 use warren_group::RaftProfile;
 use warren_identity::CaFingerprint;
-use warren_net::{
-    kubernetes::{ConfigMapName, KubernetesApi},
-    text_file,
-};
+use warren_net::kubernetes::{ConfigMapName, KubernetesApi};
 use warren_secrets::{SecretsConfig, VaultConfig};
 
 pub mod approved_targets;

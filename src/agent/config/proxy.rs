@@ -9,11 +9,9 @@ use warren_core::{
     net::destination::{DestinationPattern, Target},
     settings::config_reader::SectionReader,
 };
+use warren_fs::text_file;
 use warren_identity::TrustStore;
-use warren_net::{
-    dial::{Connector, Direct, Proxy, ProxyUrlError, ViaProxy, proxy_env},
-    text_file,
-};
+use warren_net::dial::{Connector, Direct, Proxy, ProxyUrlError, ViaProxy, proxy_env};
 
 use super::{ConfigOverrides, GatewayUrl};
 

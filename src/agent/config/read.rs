@@ -9,11 +9,9 @@ use warren_core::{
     net::destination::{EgressRules, MAX_DENIED_NAMES, Target},
     settings::config_reader::{ConfigError, SectionReader},
 };
+use warren_fs::text_file;
 use warren_identity::{SiteKey, tls::check_ca_file};
-use warren_net::{
-    kubernetes::{DEFAULT_SERVICE_ACCOUNT_DIR, KubernetesApi},
-    text_file,
-};
+use warren_net::kubernetes::{DEFAULT_SERVICE_ACCOUNT_DIR, KubernetesApi};
 use warren_secrets::{SecretSource, SecretsConfig, VaultConfig, load_site_key};
 
 use super::{

@@ -13,7 +13,7 @@ use warren_core::{
     },
     settings::config_reader::SectionReader,
 };
-use warren_net::text_file;
+use warren_fs::text_file;
 use warren_secrets::{LocalSecret, SecretSource};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -239,7 +239,7 @@ fn read_marker(dir: &Dir) -> io::Result<Option<String>> {
 }
 
 fn inode_digest(dir: &Dir) -> io::Result<Option<u64>> {
-    let created = warren_net::creation_time::of_file(&dir.try_clone()?.into_std_file())
+    let created = warren_fs::creation_time::of_file(&dir.try_clone()?.into_std_file())
         .and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
     #[cfg(unix)]
     let inode = cap_std::fs::MetadataExt::ino(&dir.dir_metadata()?);

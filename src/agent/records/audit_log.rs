@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use warren_agent_config::AuditLogConfig;
 use warren_core::limits::keyed_rate_limit::RateLimit;
-use warren_net::line_appender::{
+use warren_fs::line_appender::{
     AppenderOptions, Gap, LineAppender, LineResult, LogRotation, rotated_path,
 };
 

@@ -12,8 +12,9 @@ use std::{
 use thiserror::Error;
 use tokio::{process::Command, time::timeout};
 use warren_core::settings::text_file::decode_secret;
+use warren_fs::text_file;
 use warren_identity::{SiteKey, SiteKeyError, permissions};
-use warren_net::{offload, text_file};
+use warren_net::offload;
 use zeroize::Zeroizing;
 
 use crate::config::SecretSource;

@@ -24,6 +24,7 @@
 
 pub mod agent;
 mod control_service;
+mod directory_watch;
 pub mod gateway_list;
 pub mod gateway_tls;
 pub mod identity;

@@ -234,7 +234,7 @@ pub fn resolve_token(text: &str) -> Result<String, CliError> {
         }
         return Ok(text.trim().to_owned());
     };
-    let content = warren_net::text_file::read(path).map_err(|error| {
+    let content = warren_fs::text_file::read(path).map_err(|error| {
         // With a shared store, only the gateway that started first has this file.
         let hint = if path.ends_with("admin.token") && error.kind() == std::io::ErrorKind::NotFound
         {

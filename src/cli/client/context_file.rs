@@ -12,8 +12,8 @@ use std::{
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 use warren_core::settings::config_reader::{ConfigError, KeyOverrides};
+use warren_fs::text_file;
 use warren_identity::owner_only_file;
-use warren_net::text_file;
 use warren_terminal::{
     exit::{CliError, OrUsage},
     files::if_exists,

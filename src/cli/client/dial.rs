@@ -7,10 +7,10 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tonic::transport::Uri;
 use tower::util::BoxCloneSyncService;
+use warren_fs::text_file;
 use warren_identity::tls::{self, TrustStore};
 use warren_net::{
     dial::{Connector, DialError, Direct, Proxy, ViaProxy, proxy_env},
-    text_file,
     tls::{TlsFailure, TlsStream, with_self_signed_roots},
 };
 use warren_terminal::exit::{CliError, OrUsage};

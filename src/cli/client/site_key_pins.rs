@@ -12,8 +12,8 @@ use std::{collections::BTreeMap, fs, path::PathBuf};
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
+use warren_fs::text_file;
 use warren_identity::owner_only_file;
-use warren_net::text_file;
 use warren_terminal::{exit::OrUsage, files::if_exists};
 
 use crate::context_file;

@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, process::Stdio, time::Duration};
 
 use tokio::{process::Command, time::timeout};
-use warren_net::text_file;
+use warren_fs::text_file;
 
 /// Timeout for `systemctl`, which can hang on an unhealthy machine.
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(3);

@@ -215,6 +215,6 @@ fn read_token(token: &RegistrationToken) -> anyhow::Result<String> {
 /// Returns whether `dir` holds only an agent's files, so that a mistyped path never deletes other
 /// data.
 fn is_agent_data_dir(dir: &Path) -> anyhow::Result<bool> {
-    warren_net::path_owner::as_owner(dir, || warren_agent::contains_only_agent_files(dir))
+    warren_fs::path_owner::as_owner(dir, || warren_agent::contains_only_agent_files(dir))
         .with_context(|| format!("failed to read `{}`", dir.display()))
 }

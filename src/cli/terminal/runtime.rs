@@ -45,5 +45,5 @@ pub fn run_as_owner<T: Send>(
     path: &std::path::Path,
     work: impl AsyncFnOnce() -> anyhow::Result<T> + Send,
 ) -> anyhow::Result<T> {
-    warren_net::path_owner::as_owner(path, || run_command_without_joining(work()))
+    warren_fs::path_owner::as_owner(path, || run_command_without_joining(work()))
 }

@@ -486,7 +486,7 @@ impl ServerTrust<'_> {
             }
             Self::CaFile(Some(path)) => {
                 let file = path.to_path_buf();
-                let pem = crate::offload!(crate::text_file::read(file)).await;
+                let pem = crate::offload!(warren_fs::text_file::read(file)).await;
                 CertVerification::Roots(pem.map_err(|error| HttpError::CaFile {
                     path: path.to_owned(),
                     cause: error.to_string(),

@@ -6,26 +6,21 @@
 
 pub mod blocking;
 pub mod conditions;
-pub mod creation_time;
 pub mod descriptors;
 pub mod dial;
-pub mod directory_watch;
 pub mod drain;
 pub mod handover;
 pub mod http_client;
 pub mod keepalive;
 pub mod keyed_limiter;
 pub mod kubernetes;
-pub mod line_appender;
 pub mod listen;
 pub mod listener;
 pub mod log_sampling;
 pub mod logins;
-pub mod path_owner;
 pub mod poll_on_wake;
 pub mod preauth_pool;
 pub mod tcp_info;
-pub mod text_file;
 pub mod tick;
 mod timeouts;
 pub mod tls;

@@ -8,12 +8,13 @@ use hyper::{
     header::{CONTENT_TYPE, RETRY_AFTER},
     http::request,
 };
+use warren_fs::text_file;
 use warren_gateway_config::config::notify::{
     WebhookConfig, WebhookFormat, WebhookUrl, WebhookUrlSource,
 };
 use warren_net::{
     http_client::{self, HttpResponse, ProxySelection, ServerTrust},
-    offload, text_file,
+    offload,
 };
 use warren_store::{EventRecord, clock::now_s};
 

@@ -6,7 +6,7 @@ use std::{env, fs::File, io, path::Path};
 use serde_json::Value;
 use warren_api::v1::ExternalValue;
 use warren_core::settings::config_reader::parse_yaml;
-use warren_net::text_file;
+use warren_fs::text_file;
 
 /// Maximum size of a token or key file, in bytes.
 const MAX_VALUE_BYTES: u64 = 64 << 10;

@@ -33,11 +33,9 @@ use warren_core::{
         threads::{ThreadCount, ThreadCountSchema},
     },
 };
+use warren_fs::text_file;
 use warren_identity::{OperatorKey, tls::check_ca_file};
-use warren_net::{
-    kubernetes::{ConfigMapName, DEFAULT_SERVICE_ACCOUNT_DIR, KubernetesApi},
-    text_file,
-};
+use warren_net::kubernetes::{ConfigMapName, DEFAULT_SERVICE_ACCOUNT_DIR, KubernetesApi};
 pub use warren_store::StoreLocation;
 
 mod acme;

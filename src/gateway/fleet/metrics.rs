@@ -8,8 +8,8 @@ use warren_core::metric_description::{
     MetricKind::{Counter, Gauge, Histogram},
     metric,
 };
+use warren_fs::line_appender::LineResult;
 use warren_identity::bearer_secret::hash_secret;
-use warren_net::line_appender::LineResult;
 
 /// Histogram buckets, ranging from a loopback round trip to the longest timeout.
 pub const BUCKETS_SECONDS: [f64; 16] = [

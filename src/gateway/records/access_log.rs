@@ -10,8 +10,8 @@ use warren_core::{
     trace::TraceId,
 };
 use warren_fleet::metrics::count_access_log_entries;
+use warren_fs::line_appender::{AppenderOptions, LineAppender, LineResult, LogRotation};
 use warren_gateway_config::config::AccessLogTarget;
-use warren_net::line_appender::{AppenderOptions, LineAppender, LineResult, LogRotation};
 
 use super::live_record::ActiveSession;
 

@@ -8,7 +8,7 @@ use std::{
 };
 
 use tracing::warn;
-use warren_net::line_appender::{AppenderOptions, LineAppender, LogRotation, rotated_path};
+use warren_fs::line_appender::{AppenderOptions, LineAppender, LogRotation, rotated_path};
 
 use super::SessionRecord;
 

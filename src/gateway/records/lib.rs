@@ -35,7 +35,7 @@ use warren_fleet::{
     registry::{Registry, session_meters::SessionMeters},
     resource_key::ResourceKey,
 };
-use warren_net::line_appender::LineAppender;
+use warren_fs::line_appender::LineAppender;
 use warren_store::repository::daily_usage::UnsavedUsage;
 
 mod access_log;

@@ -17,7 +17,8 @@ use tokio::{
     sync::{Notify, OwnedSemaphorePermit, watch},
     time::timeout,
 };
-use warren_net::{block_in_place, line_appender::LineAppender};
+use warren_fs::line_appender::LineAppender;
+use warren_net::block_in_place;
 
 use crate::{
     AuditRecord, Result, RevocationJournal, StoreError, StoreHealth, StoreLocation,
@@ -423,7 +424,7 @@ impl Database {
             return None;
         };
         let path = pool.connect_options().get_filename().to_owned();
-        warren_net::offload!(warren_net::creation_time::of_path(&path)).await
+        warren_net::offload!(warren_fs::creation_time::of_path(&path)).await
     }
 
     /// Waits until this process has written to the database since the last call.

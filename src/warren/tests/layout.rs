@@ -7,7 +7,7 @@ use super::repo_root;
 /// The crates of each role, by directory. A crate may depend only on earlier ones of its list, and
 /// on the roles that [`usable_roles`] names.
 const LAYERS: [&str; 4] = [
-    "common/core common/api common/identity common/net common/tunnel protocols",
+    "common/core common/api common/identity common/fs common/net common/tunnel protocols",
     "gateway/store gateway/config gateway/balance gateway/fleet gateway/records gateway/access \
      gateway/ports gateway/proxy gateway/control gateway/alerting gateway/problem gateway/enroll \
      gateway/apply gateway/admin gateway/server",

@@ -26,6 +26,7 @@ use warren_agent_targets::{
     probes::HealthChecker,
 };
 use warren_core::{condition::ConditionKind, trace::Tracer};
+use warren_fs::text_file;
 use warren_group::{Group, OpenLogError, Options};
 use warren_identity::{TlsError, TrustStore};
 use warren_net::{
@@ -33,7 +34,6 @@ use warren_net::{
     dial::inherit_dns_answers,
     handover::{Generation, ReleasedState},
     listener::Listener,
-    text_file,
 };
 use warren_secrets::{SealedCounters, SealedSecrets, SecretStore};
 use warren_tunnel::{Budget, Bundles, Config as TunnelConfig, MAX_BULK_CONNECTIONS, TunnelRole};

@@ -17,11 +17,12 @@ use warren_group::Group;
 use warren_identity::owner_only_file;
 use warren_net::{
     conditions::ProcessConditions,
-    directory_watch::DirectoryWatch,
     logins::{self, AccountKind, PeerExchange},
     offload, sampled,
     tick::sleep_until_tick,
 };
+
+use crate::directory_watch::DirectoryWatch;
 
 const STATE_FILE: &str = "agent.logins";
 /// An empty file with which `warren doctor` says that the proxy has accepted the password.

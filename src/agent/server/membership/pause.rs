@@ -31,8 +31,9 @@ use warren_core::{
 };
 use warren_group::{Group, current_view};
 use warren_identity::owner_only_file;
-use warren_net::{conditions::ProcessConditions, directory_watch::DirectoryWatch, offload};
+use warren_net::{conditions::ProcessConditions, offload};
 
+use crate::directory_watch::DirectoryWatch;
 use crate::identity::remove_if_present;
 
 const STATE_FILE: &str = "agent.pause";

@@ -11,7 +11,7 @@ use anyhow::Context;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep, timeout};
 use warren_agent_doctor::{BbrSupport, query_status};
-use warren_net::path_owner::{as_owner, as_parent_owner};
+use warren_fs::path_owner::{as_owner, as_parent_owner};
 use warren_terminal::{
     exit::{CliError, Exit},
     files::if_exists,

@@ -211,7 +211,7 @@ pub(super) fn read_file(path: &Path) -> anyhow::Result<Option<ExistingFile>> {
     let nonblocking = OFlags::NONBLOCK.bits().cast_signed();
     let mut options = fs::OpenOptions::new();
     options.read(true).custom_flags(nonblocking);
-    let opened = warren_net::path_owner::as_parent_owner(path, |path| options.open(path));
+    let opened = warren_fs::path_owner::as_parent_owner(path, |path| options.open(path));
     let Some(file) = if_exists(opened).with_context(context)? else {
         return Ok(None);
     };

@@ -14,7 +14,7 @@ pub(super) fn require_choice(
     args: &mut AgentInstallArgs,
     existing: Option<&str>,
 ) -> anyhow::Result<()> {
-    let given = args.config.as_deref().map(warren_net::text_file::read);
+    let given = args.config.as_deref().map(warren_fs::text_file::read);
     // The next step reports a file that cannot be read.
     let Ok(given) = given.transpose() else {
         return Ok(());

@@ -9,11 +9,11 @@ use anyhow::Context;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::{Map, Value};
+use warren_fs::text_file;
 use warren_gateway::{
     GatewayConfig,
     config::{GatewayOverrides, StoreLocation},
 };
-use warren_net::text_file;
 use warren_process::serve::{GatewaySettings, gateway_overrides};
 use warren_terminal::{
     exit::CliError,

@@ -12,7 +12,7 @@ use std::{
 use anyhow::Context;
 use rustix::fs::OFlags;
 use tokio::{process::Command, time::timeout};
-use warren_net::path_owner::{NOBODY, find_owner};
+use warren_fs::path_owner::{NOBODY, find_owner};
 use warren_terminal::{exit::CliError, files::absolute};
 
 /// Timeout for any command. The slowest one stops an agent, which includes its drain.
@@ -284,7 +284,7 @@ impl Machine {
         mode: u32,
         owner: FileOwner,
     ) -> anyhow::Result<()> {
-        let dir = warren_net::path_owner::as_parent_owner(self.resolve_path(path), |path| {
+        let dir = warren_fs::path_owner::as_parent_owner(self.resolve_path(path), |path| {
             fs::create_dir_all(path)?;
             let no_follow = (OFlags::NOFOLLOW | OFlags::DIRECTORY).bits().cast_signed();
             let mut options = fs::OpenOptions::new();

@@ -10,8 +10,8 @@ use schemars::{JsonSchema, generate::SchemaSettings};
 use serde_json::{Map, Value, json};
 use warren_agent_config::{AgentConfig, ConfigOverrides, ReloadableConfig};
 use warren_core::settings::config_reader::{ConfigError, KeyOverrides, parse_yaml};
+use warren_fs::text_file;
 use warren_gateway::config::AccessLogTarget;
-use warren_net::text_file;
 use warren_terminal::{exit::CliError, files::absolute};
 use zeroize::Zeroizing;
 

@@ -243,6 +243,6 @@ fn print_dry_run(steps: &[WindowsStep], paths: &InstallPaths) -> anyhow::Result<
 }
 
 fn read_text(path: &Path) -> anyhow::Result<Option<String>> {
-    if_exists(warren_net::text_file::read(path))
+    if_exists(warren_fs::text_file::read(path))
         .with_context(|| format!("failed to read `{}`", path.display()))
 }

@@ -9,10 +9,8 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use warren_agent::{Agent, AgentInfo, LogBuffer, StatusSource, UplinkStatus};
 use warren_agent_config::{AgentConfig, ConfigOverrides, ProxyUrl, ReloadableConfig};
 use warren_core::condition::ConditionKind;
-use warren_net::{
-    conditions::ProcessConditions, dial::proxy_env, drain::ReadinessProbes, offload,
-    path_owner::become_owner,
-};
+use warren_fs::path_owner::become_owner;
+use warren_net::{conditions::ProcessConditions, dial::proxy_env, drain::ReadinessProbes, offload};
 use warren_terminal::{
     output, ready_file, runtime, signals::ShutdownSignals, value_parsers::nonempty_env_var,
 };

@@ -8,14 +8,12 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use warren_core::condition::{Condition, ConditionKind, ConditionSet};
+use warren_fs::path_owner::{become_owner, find_owner};
 use warren_gateway::{
     Gateway, GatewayConfig, GatewayInfo,
     config::{GatewayOverrides, StoreLocation},
 };
-use warren_net::{
-    drain::ReadinessProbes,
-    path_owner::{become_owner, find_owner},
-};
+use warren_net::drain::ReadinessProbes;
 use warren_terminal::{
     exit::CliError,
     files::absolute,

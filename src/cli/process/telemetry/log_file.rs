@@ -11,7 +11,8 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use warren_net::{line_appender::is_younger_than, log_sampling::LogSampler};
+use warren_fs::line_appender::is_younger_than;
+use warren_net::log_sampling::LogSampler;
 
 /// At this size the log is renamed to `FILE.1`, replacing the previous backup.
 const MAX_LOG_BYTES: u64 = 16 * 1024 * 1024;

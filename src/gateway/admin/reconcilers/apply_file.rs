@@ -22,7 +22,7 @@ use warren_api::{enum_names::ApiEnum, v1::ApplyRequest};
 use warren_apply::{default_owner, list_external_sources, read_external_values};
 use warren_core::{condition::ConditionKind, group::timing::millis, limits::backoff::Backoff};
 use warren_fleet::metrics::set_setup_file_applied;
-use warren_net::text_file;
+use warren_fs::text_file;
 use warren_problem::Problem;
 use warren_store::clock::now_ms;
 

@@ -10,8 +10,8 @@ use std::{
 use rand::Rng;
 use tracing::{info, warn};
 use warren_core::id::{Name, UserId};
+use warren_fs::text_file;
 use warren_identity::{bearer_secret, owner_only_file};
-use warren_net::text_file;
 use warren_store::{
     Scope, Store, StoreError, StoreLocation, UserRecord, UserRole, UserToken, audit_writer,
     clock::now_s,

@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use rustls::{client::verify_server_name, pki_types::ServerName, server::ParsedCertificate};
 use thiserror::Error;
 use warren_core::message_formatting::display_timestamp;
+use warren_fs::text_file;
 use warren_identity::{SwappableKey, TlsError, Validity};
-use warren_net::text_file;
 
 use crate::config::CertificateFiles;
 

@@ -5,7 +5,7 @@ use std::{io, path::Path, time::SystemTime};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use warren_core::id::GatewayId;
-use warren_net::line_appender::{AppenderOptions, Gap, LineAppender, LineResult, LogRotation};
+use warren_fs::line_appender::{AppenderOptions, Gap, LineAppender, LineResult, LogRotation};
 
 use super::{AuditDropReason, count_dropped_entries};
 use crate::{AuditRecord, Store};

@@ -33,7 +33,7 @@ pub(crate) fn run(args: &CaArgs) -> anyhow::Result<()> {
             path.display()
         )
     };
-    let pem = warren_net::text_file::read(&path).with_context(missing)?;
+    let pem = warren_fs::text_file::read(&path).with_context(missing)?;
     if !args.fingerprint {
         return output::print(&pem);
     }

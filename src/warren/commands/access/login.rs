@@ -14,7 +14,7 @@ use warren_client::{
     context_file::{self, ContextFile, SavedContext},
     resolve_token,
 };
-use warren_net::text_file;
+use warren_fs::text_file;
 use warren_terminal::{
     exit::CliError,
     files::absolute,

@@ -11,7 +11,7 @@ use warren_core::{
     config::{GroupConfig, GroupDocument},
     settings::config_reader::{ConfigError, parse_yaml},
 };
-use warren_net::text_file;
+use warren_fs::text_file;
 use warren_terminal::exit::{CliError, OrUsage};
 
 /// Maximum size of a document, in bytes. The gateway has the same limit.

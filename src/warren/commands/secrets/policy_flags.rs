@@ -11,7 +11,7 @@ use warren_core::{
         VirtualHost,
     },
 };
-use warren_net::text_file;
+use warren_fs::text_file;
 use warren_terminal::exit::{CliError, OrUsage};
 
 #[derive(Debug, Args)]

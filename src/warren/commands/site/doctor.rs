@@ -16,8 +16,8 @@ use warren_core::{
     id::Name,
     settings::config_reader::{ConfigError, parse_yaml},
 };
+use warren_fs::path_owner::{as_owner, become_owner};
 use warren_install::installed_unit::UnitStatus;
-use warren_net::path_owner::{as_owner, become_owner};
 use warren_process::serve::{SiteArgs, overrides_from_site_and_env};
 use warren_terminal::{
     exit::{CliError, Exit},
@@ -174,7 +174,7 @@ fn load_config(
 
 /// Returns the data directory of an invalid config, unless its file cannot be parsed.
 fn find_data_dir(file: Option<&Path>) -> Option<PathBuf> {
-    let text = file.map(warren_net::text_file::read).transpose().ok()?;
+    let text = file.map(warren_fs::text_file::read).transpose().ok()?;
     let settings = parse_yaml("", &text.unwrap_or_default()).ok()?;
     Some(
         settings["data_dir"]

@@ -14,7 +14,7 @@ use warren_agent::AgentStatus;
 use warren_agent_config::{DEFAULT_DATA_DIR, InstalledAgent};
 use warren_agent_doctor::query_status;
 use warren_core::{id::Name, settings::config_reader::parse_yaml};
-use warren_net::{path_owner::become_owner, text_file};
+use warren_fs::{path_owner::become_owner, text_file};
 use warren_terminal::{exit::CliError, files::absolute, value_parsers::nonempty_env_var};
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);

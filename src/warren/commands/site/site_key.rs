@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use serde::Serialize;
+use warren_fs::text_file;
 use warren_identity::SiteKey;
-use warren_net::text_file;
 use warren_terminal::{
     exit::{CliError, OrUsage},
     output::{OutputFormat, print, print_stderr},

@@ -59,14 +59,14 @@ impl View for GatewayDoctorReport {
 
 pub(super) async fn run(args: &GatewayDoctorArgs, format: OutputFormat) -> anyhow::Result<()> {
     // Whoever controls the config file chooses the files that it names. This thread reads them.
-    warren_net::path_owner::become_owner(&args.config)?;
+    warren_fs::path_owner::become_owner(&args.config)?;
     let config = GatewayConfig::load(Some(&args.config), &Default::default())?;
     print_warnings(&config);
     let own_ca = (!config.has_public_certificate()).then(|| config.data_dir.join("ca.pem"));
     let trust = match args.ca.clone().or(own_ca) {
         Some(path) => {
             let unreadable = || format!("failed to read CA certificate `{}`", path.display());
-            CertVerification::Roots(warren_net::text_file::read(&path).with_context(unreadable)?)
+            CertVerification::Roots(warren_fs::text_file::read(&path).with_context(unreadable)?)
         }
         None => CertVerification::SystemRoots,
     };

@@ -11,13 +11,13 @@ use std::{
 
 use anyhow::Context;
 use serde::Serialize;
+use warren_fs::text_file;
 use warren_gateway::store::import_export::{export_store, import_store};
 use warren_gateway::{
     config::StoreLocation,
     store::{RestoreSign, RowCounts, Store, StoreExport, clock::now_s},
 };
 use warren_identity::{owner_only_file, permissions};
-use warren_net::text_file;
 use warren_terminal::{
     exit::{CliError, OrUsage},
     output::{OutputFormat, print_stderr},

@@ -150,8 +150,7 @@ fn find_data_dir(args: &UpgradeArgs) -> Result<Option<PathBuf>, CliError> {
         return Ok(args.data_dir.clone());
     };
     let unreadable = || CliError::usage(format!("failed to read config file `{}`", path.display()));
-    let text =
-        warren_net::text_file::read(path).map_err(|error| unreadable().with_source(error))?;
+    let text = warren_fs::text_file::read(path).map_err(|error| unreadable().with_source(error))?;
     // The parser's own message would quote the file, which may hold a token.
     let invalid = |_| unreadable().with_source("it is not valid YAML; check it with --dump-config");
     let setting: Option<DataDirSetting> = serde_saphyr::from_str(&text).map_err(invalid)?;

@@ -23,7 +23,7 @@ use serde_json::Value;
 use warren_agent::{admit_release_start, find_current_release};
 use warren_agent_config::DEFAULT_DATA_DIR;
 use warren_core::settings::config_reader::parse_yaml;
-use warren_net::path_owner::find_owner;
+use warren_fs::path_owner::find_owner;
 use warren_terminal::output;
 
 use super::{ENVIRONMENT_VARIABLE, old_process::find_program};
@@ -61,7 +61,7 @@ pub(in crate::serve) fn run_current_release(args: &AgentArgs) -> anyhow::Result<
 #[allow(clippy::disallowed_methods, reason = "runs before serving")]
 fn exec_current_release(args: &AgentArgs, is_hot_restart: bool) -> anyhow::Result<()> {
     // The file may have keys that only the release knows, so this does not validate it.
-    let text = args.config.as_deref().map(warren_net::text_file::read);
+    let text = args.config.as_deref().map(warren_fs::text_file::read);
     let text = text.and_then(Result::ok).unwrap_or_default();
     let mut settings = parse_yaml("", &text).unwrap_or_default();
     args.site.keys().apply_to(&mut settings);

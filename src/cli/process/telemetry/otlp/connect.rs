@@ -11,10 +11,8 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::transport::{Channel, Endpoint, Uri};
 use warren_core::net::destination::Target;
-use warren_net::{
-    text_file,
-    tls::{CertVerification, TlsFailure, client_config},
-};
+use warren_fs::text_file;
+use warren_net::tls::{CertVerification, TlsFailure, client_config};
 
 use super::settings::CollectorSettings;
 

@@ -9,7 +9,7 @@ use std::{
 use anyhow::Context;
 use serde_json::Value;
 use warren_core::{net::destination::DestinationPattern, settings::config_reader::parse_yaml};
-use warren_net::text_file;
+use warren_fs::text_file;
 use warren_terminal::exit::CliError;
 use yaml_edit::{ScalarValue, YamlFile};
 

@@ -17,8 +17,8 @@ use tokio::{process::Command, task::spawn_blocking, time::timeout};
 use warren_agent_config::AgentConfig;
 use warren_agent_doctor::{DoctorReport, query_agent};
 use warren_core::{release, settings::config_reader::ConfigError};
+use warren_fs::path_owner::as_owner;
 use warren_identity::permissions;
-use warren_net::path_owner::as_owner;
 use warren_terminal::output::print_stderr;
 
 mod redact;

@@ -3,8 +3,7 @@
 use std::{path::Path, time::Duration};
 
 use tokio::time::{Instant, sleep_until};
-
-use crate::tick::sleep_until_tick;
+use warren_net::tick::sleep_until_tick;
 
 /// Notifications do not cover a file that another host creates on a network file system.
 const BACKUP_INTERVAL: Duration = Duration::from_secs(5);
@@ -12,7 +11,7 @@ const BACKUP_INTERVAL: Duration = Duration::from_secs(5);
 /// Tells when a directory may have a new file. It uses inotify on Linux, and polls elsewhere and if
 /// the user has run out of inotify instances.
 #[derive(Debug)]
-pub struct DirectoryWatch {
+pub(crate) struct DirectoryWatch {
     notifications: Option<system::Notifications>,
     poll_interval: Duration,
     /// The end of the pause after a notification.
@@ -21,7 +20,7 @@ pub struct DirectoryWatch {
 
 impl DirectoryWatch {
     /// Starts watching. Look at the directory afterward, so that no file is missed.
-    pub async fn new(directory: &Path, poll_interval: Duration) -> Self {
+    pub(crate) async fn new(directory: &Path, poll_interval: Duration) -> Self {
         let notifications = system::Notifications::subscribe(directory).await;
         if let Err(error) = &notifications {
             tracing::debug!(%error, "failed to watch the data directory, polling it instead");
@@ -35,7 +34,7 @@ impl DirectoryWatch {
     }
 
     /// Waits until a file may have been created since the last call. Cancel safe.
-    pub async fn changed(&mut self) {
+    pub(crate) async fn changed(&mut self) {
         let Some(notifications) = &mut self.notifications else {
             return sleep_until_tick(self.poll_interval).await;
         };
@@ -77,7 +76,7 @@ mod system {
                 io::Result::Ok(inotify)
             };
 
-            let inotify = crate::offload!(subscribe()).await?;
+            let inotify = warren_net::offload!(subscribe()).await?;
             pipe::Receiver::from_owned_fd_unchecked(inotify).map(Self)
         }
 
