@@ -206,10 +206,11 @@ pub fn abort_login(session: &SessionStream, result: OpenResult, cause: &str) {
 
 /// Returns the result and the cause if `reset` comes from [`abort_login`].
 pub fn parse_aborted_login(reset: &SessionError) -> Option<(OpenResult, &str)> {
-    let (code, cause) = reset
-        .detail
-        .split_once(": ")
-        .filter(|_| reset.reason == ResetReason::TargetReset)?;
+    if reset.reason != ResetReason::TargetReset {
+        return None;
+    }
+
+    let (code, cause) = reset.detail.split_once(": ")?;
     let mut failures = OpenResult::ALL
         .iter()
         .filter(|result| **result != OpenResult::Ok);

@@ -316,9 +316,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for GatedStream<S> {
             // Until it gets EOF, the client takes the connection for a healthy one.
             ready!(this.poll_close_client(cx));
             let stream = Pin::new(&mut this.stream);
-            let Some(gate) = this.gate.as_ref().filter(|_| out.remaining() > 0) else {
-                return stream.poll_read(cx, out);
+            let gate = match this.gate.as_ref() {
+                Some(gate) if out.remaining() > 0 => gate,
+                _ => return stream.poll_read(cx, out),
             };
+
             if let Some(quit) = gate.take_quit(cx, out.remaining()) {
                 out.put_slice(&quit);
                 return Poll::Ready(Ok(()));

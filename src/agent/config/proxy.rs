@@ -110,11 +110,15 @@ impl ProxySettings {
 
     /// Returns the proxy to use for `gateway`, if any.
     pub fn proxy_for(&self, gateway: &Target) -> Option<&Proxy> {
-        let bypasses =
-            |pattern: &DestinationPattern| pattern.matches(gateway.host(), None, gateway.port());
-        self.proxy
-            .as_ref()
-            .filter(|_| !self.no_proxy.iter().any(bypasses))
+        let proxy = self.proxy.as_ref()?;
+
+        for pattern in &self.no_proxy {
+            if pattern.matches(gateway.host(), None, gateway.port()) {
+                return None;
+            }
+        }
+
+        Some(proxy)
     }
 
     /// Returns the proxy, unless all of `gateways` bypass it.

@@ -230,13 +230,13 @@ fn apply_environment(
 /// Limits a quick-start agent to its own target, unless the site has written an allow list.
 fn allow_only_quick_start_target(config: &mut AgentConfig) {
     let reloadable = &mut config.reloadable;
-    let Some(app) = config
-        .app
-        .as_ref()
-        .filter(|_| reloadable.egress.allow.is_empty())
-    else {
+    if !reloadable.egress.allow.is_empty() {
+        return;
+    }
+    let Some(app) = &config.app else {
         return;
     };
+
     match app.target.to_string().parse() {
         Ok(pattern) => reloadable.egress.allow.push(pattern),
         Err(_) => reloadable.egress.deny.extend("*".parse().ok()),

@@ -46,11 +46,12 @@ pub(super) async fn check_gateway(
     let Some(socket) = checker.check_connect().await else {
         return;
     };
-    let address = socket
-        .socket()
-        .peer_addr()
-        .ok()
-        .filter(|_| config.proxy.proxy_for(gateway.target()).is_none());
+
+    let address = match socket.socket().peer_addr() {
+        Ok(address) if config.proxy.proxy_for(gateway.target()).is_none() => Some(address),
+        _ => None,
+    };
+
     let stream = checker.check_tls(socket).await;
     let has_tls = stream.is_some();
     if let Some(stream) = stream {

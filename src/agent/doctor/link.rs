@@ -82,11 +82,11 @@ impl<'a> LinkTester<'a> {
             let full_size = join_all(
                 (0..FULL_SIZE_PROBES).map(|_| self.probe(connector, self.timeouts.full_size_probe)),
             );
-            let connectors: Vec<SmallSegments> = match address.filter(|_| cfg!(unix)) {
-                Some(address) => CANDIDATE_MTUS
+            let connectors: Vec<SmallSegments> = match address {
+                Some(address) if cfg!(unix) => CANDIDATE_MTUS
                     .map(|mtu| SmallSegments { address, mtu })
                     .into(),
-                None => Vec::new(),
+                _ => Vec::new(),
             };
             let small = join_all(
                 connectors

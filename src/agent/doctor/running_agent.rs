@@ -281,7 +281,12 @@ fn evaluate_condition(condition: &Condition, hint: &str) -> Option<CheckResult> 
 fn evaluate_tunnel(labels: &str, rtt_s: f64, samples: MetricsText<'_>) -> Option<CheckResult> {
     /// With fewer segments than this, the share of retransmissions is mostly chance.
     const MIN_SEGMENTS: f64 = 5_000.0;
-    let name = find_label(labels, "tunnel").filter(|_| rtt_s.is_finite())?;
+
+    if !rtt_s.is_finite() {
+        return None;
+    }
+
+    let name = find_label(labels, "tunnel")?;
     let algorithm = find_label(labels, "congestion_control")?;
     let total = |metric| {
         samples

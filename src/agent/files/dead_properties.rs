@@ -70,7 +70,7 @@ pub(crate) fn patch(
             .take()
             .and_then(|xml| String::from_utf8(xml).ok());
         properties.retain(|property| !property.has_same_name(&changed));
-        if let Some(xml) = xml.filter(|_| is_set) {
+        if is_set && let Some(xml) = xml {
             let DavProp {
                 namespace,
                 name,

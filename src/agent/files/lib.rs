@@ -426,10 +426,12 @@ impl FolderHandler {
     /// Serves one WebDAV or S3 request. `name` is the folder's key in the agent's config file,
     /// which S3 clients may use as the bucket name. Failures are reported in the response.
     pub async fn handle(&self, name: &str, request: Request<Incoming>) -> FolderResponse {
-        let bucket = request.headers().get(BUCKET_HEADER).cloned();
-        if let Some(bucket) = bucket.filter(|_| request.uri().path().starts_with(PATH_PREFIX)) {
+        if request.uri().path().starts_with(PATH_PREFIX)
+            && let Some(bucket) = request.headers().get(BUCKET_HEADER).cloned()
+        {
             return s3::handle_request(self, [bucket.as_bytes(), name.as_bytes()], request).await;
         }
+
         Box::pin(webdav::handle_request(self, request)).await
     }
 }

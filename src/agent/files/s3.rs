@@ -413,11 +413,11 @@ async fn list_objects(fs: &FolderFs, request: &S3Request) -> S3Result {
     }
     result.add_element("MaxKeys", max);
     result.add_element("IsTruncated", page.is_truncated);
-    let last = page
-        .entries
-        .last()
-        .map(|(key, _)| key.clone())
-        .filter(|_| page.is_truncated);
+
+    let last = match page.entries.last() {
+        Some((key, _)) if page.is_truncated => Some(key.clone()),
+        _ => None,
+    };
     if is_v2 {
         result.add_element("KeyCount", page.entries.len());
         if !token.is_empty() {

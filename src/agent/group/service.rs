@@ -849,10 +849,11 @@ async fn receive_snapshot(
     chunk_timeout: Duration,
 ) -> Result<Bytes, Status> {
     let wrong = |what: &str| Status::invalid_argument(format!("invalid snapshot: {what}"));
-    let size = usize::try_from(first.size)
-        .ok()
-        .filter(|_| first.size <= MAX_SNAPSHOT_BYTES);
-    let size = size.ok_or_else(|| Status::resource_exhausted("snapshot is too large"))?;
+    let size = match usize::try_from(first.size) {
+        Ok(size) if first.size <= MAX_SNAPSHOT_BYTES => size,
+        _ => return Err(Status::resource_exhausted("snapshot is too large")),
+    };
+
     // Grow the buffer as data arrives, instead of trusting the declared size.
     let mut data = BytesMut::with_capacity(size.min(SNAPSHOT_CHUNK_BYTES));
     data.extend_from_slice(&first.data);

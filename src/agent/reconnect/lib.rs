@@ -399,7 +399,12 @@ impl<U: Clone + PartialEq> Uplink<U> {
             .slots
             .iter()
             .filter(|slot| !(self.stopped && slot.is_waiting()));
-        let rebalance_at = self.rebalance_at.filter(|_| !self.stopped);
+        let rebalance_at = if self.stopped {
+            None
+        } else {
+            self.rebalance_at
+        };
+
         waits
             .filter_map(TunnelSlot::deadline)
             .chain(rebalance_at)

@@ -162,11 +162,19 @@ impl Secret {
             SecretChannel::Tls { .. } => (Transport::UnverifiedTls, None),
             SecretChannel::Handshake(VerifiesServer(())) => (Transport::VerifiedTls, None),
         };
-        self.check_policy(purpose, transport)
-            .map_err(|refusal| SecretNotAllowed {
-                certificate: certificate.filter(|_| refusal.rule == PolicyRefusal::TlsUnverified),
+
+        if let Err(refusal) = self.check_policy(purpose, transport) {
+            let certificate = if refusal.rule == PolicyRefusal::TlsUnverified {
+                certificate
+            } else {
+                None
+            };
+            return Err(SecretNotAllowed {
+                certificate,
                 ..refusal
-            })?;
+            });
+        }
+
         self.report(purpose.recipient, Ok(&purpose.usage));
         Ok(self.value.bytes.as_slice())
     }
@@ -205,10 +213,9 @@ impl Secret {
         enforces_read_only: bool,
     ) -> Result<(), SecretNotAllowed> {
         // A user name that came with the password is the site's own choice.
-        let decision = self
-            .policy
-            .limits
-            .check_login(user.filter(|_| self.user().is_none()), enforces_read_only);
+        let user = if self.user().is_some() { None } else { user };
+
+        let decision = self.policy.limits.check_login(user, enforces_read_only);
         decision.map_err(|rule| self.record_refusal(Recipient::Server(target), rule))
     }
 

@@ -288,10 +288,9 @@ impl HealthChecker {
     fn publish_failing_targets(&self) {
         let view = self.view.borrow().clone();
         let resources = &view.state.config.resources;
-        let find_resource = |name: &Name| {
-            resources
-                .get(name)
-                .filter(|_| view.state.selects(view.me, name))
+        let find_resource = |name: &Name| match resources.get(name) {
+            Some(resource) if view.state.selects(view.me, name) => Some(resource),
+            _ => None,
         };
         let Some(mut failing) = self.prober.targets.states.take_update(find_resource) else {
             return;

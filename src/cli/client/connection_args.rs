@@ -195,7 +195,11 @@ impl ConnectionConfig {
         };
         let saved = ContextFile::load_default().ok()?.contexts.remove(name)?;
         // Never send a saved token to a gateway other than the one it was saved for.
-        let source = saved.token.filter(|_| saved.api == self.api)?;
+        if saved.api != self.api {
+            return None;
+        }
+
+        let source = saved.token?;
         if source.starts_with('@') {
             reread_token_file(&source)
         } else {

@@ -109,7 +109,13 @@ pub fn path() -> Result<PathBuf, CliError> {
             .map(PathBuf::from)
     };
     let dir = variable("XDG_CONFIG_HOME")
-        .or_else(|| variable("APPDATA").filter(|_| cfg!(windows)))
+        .or_else(|| {
+            if cfg!(windows) {
+                variable("APPDATA")
+            } else {
+                None
+            }
+        })
         .or_else(|| variable("HOME").map(|home| home.join(".config")));
     let dir = dir.ok_or_else(|| {
         CliError::usage(

@@ -59,9 +59,11 @@ impl From<Status> for RpcError {
             .and_then(|value| value.to_str().ok());
         let reason = reason.unwrap_or_default().to_owned();
         // The outer layers of a transport error only repeat its root cause, in debug format.
-        let cause = successors(status.source(), |&error| error.source())
-            .last()
-            .filter(|_| reason.is_empty());
+        let cause = if reason.is_empty() {
+            successors(status.source(), |&error| error.source()).last()
+        } else {
+            None
+        };
         let message = match (cause, status.message()) {
             (Some(cause), _) if cause.is::<TimeoutExpired>() => {
                 "the gateway did not respond".to_owned()

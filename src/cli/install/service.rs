@@ -183,12 +183,12 @@ async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Re
         agent,
         left,
     };
-    let message = match agent.filter(|_| !left) {
+    let message = match agent {
         _ if plan.changes.is_empty() => format!("{unit} is not installed. No changes made."),
-        Some(id) => format!(
+        Some(id) if !left => format!(
             "Uninstalled. Agent {id} still belongs to its group. To remove it permanently, run `warren agents revoke {id}` from an admin machine."
         ),
-        None => "Uninstalled.".to_owned(),
+        _ => "Uninstalled.".to_owned(),
     };
     format.show_result(&view, message)
 }

@@ -284,9 +284,13 @@ impl LineFile {
     #[allow(clippy::disallowed_methods, reason = "blocking API")]
     fn sync(&mut self) {
         let lines = std::mem::take(&mut self.unsynced_lines);
-        let Some(file) = self.file.as_ref().filter(|_| lines > 0) else {
+        if lines == 0 {
+            return;
+        }
+        let Some(file) = self.file.as_ref() else {
             return;
         };
+
         // A pipe, a terminal and some file systems cannot be synced.
         if file.metadata().is_ok_and(|file| file.is_file())
             && let Err(error) = file.sync_data()

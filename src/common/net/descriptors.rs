@@ -60,7 +60,12 @@ pub async fn report_exhaustion(conditions: ProcessConditions, kind: ConditionKin
     loop {
         let is_out = check_available().is_err();
         let was_out = HAS_RUN_OUT.swap(false, Relaxed);
-        let limit = open_file_limit().filter(|_| is_out || was_out);
+        let limit = if is_out || was_out {
+            open_file_limit()
+        } else {
+            None
+        };
+
         let detail = limit.map(|limit| format!("the open file limit is {limit}"));
         conditions.set(kind, detail.as_deref());
         sleep_until_tick(REPORT_INTERVAL).await;

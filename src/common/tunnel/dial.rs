@@ -284,10 +284,11 @@ impl TunnelUrl {
             url: url.to_owned(),
         };
         let uri: Uri = url.parse().map_err(|_| invalid_url())?;
-        let authority = uri
-            .authority()
-            .filter(|_| matches!(uri.scheme_str(), Some("https" | "wss")))
-            .ok_or_else(invalid_url)?;
+        if !matches!(uri.scheme_str(), Some("https" | "wss")) {
+            return Err(invalid_url());
+        }
+
+        let authority = uri.authority().ok_or_else(invalid_url)?;
         let host = authority
             .host()
             .trim_start_matches('[')

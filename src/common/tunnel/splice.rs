@@ -314,7 +314,10 @@ fn poll_write_all(
         if left == 0 {
             return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
         }
-        while let Some(chunk) = chunks.front_mut().filter(|_| left > 0) {
+
+        while left > 0
+            && let Some(chunk) = chunks.front_mut()
+        {
             if chunk.len() > left {
                 chunk.advance(left);
                 break;

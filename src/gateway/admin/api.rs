@@ -199,9 +199,13 @@ impl ScopedApi {
     /// each pass this check, so the store repeats it in the request's transactions.
     pub(crate) async fn check_quota(&self, quota: Quota, amount: u64) -> Result<(), Problem> {
         let scope = self.store.scope();
-        let Some(tenant) = scope.tenant().filter(|_| amount > 0) else {
+        let Some(tenant) = scope.tenant() else {
             return Ok(());
         };
+        if amount == 0 {
+            return Ok(());
+        }
+
         let limit = self.context.registry.quotas().limit(tenant, quota);
         let usage = self.store.checked_for_scope(scope)?.usage();
         usage.enforce(quota, limit);

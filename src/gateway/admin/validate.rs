@@ -33,11 +33,10 @@ pub(crate) fn duration_seconds(
     max: Duration,
 ) -> Result<Option<u64>, Problem> {
     let Some(value) = value else { return Ok(None) };
-    let Some(seconds) = u64::try_from(value.seconds)
-        .ok()
-        .filter(|_| value.nanos >= 0)
-    else {
-        return Err(Problem::invalid_field(field, "must not be negative"));
+
+    let seconds = match u64::try_from(value.seconds) {
+        Ok(seconds) if value.nanos >= 0 => seconds,
+        _ => return Err(Problem::invalid_field(field, "must not be negative")),
     };
     if value.nanos != 0 {
         return Err(Problem::invalid_field(

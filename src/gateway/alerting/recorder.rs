@@ -389,14 +389,13 @@ fn build_event(
         }
         Subject::Resource(name) => {
             let id = format!("{}/{name}", subjects.group.id);
-            let remembered = || {
-                reported
-                    .resource_metadata
-                    .get(name)
-                    .filter(|_| change.kind == RESOURCE_DELETED)
-                    .cloned()
+            let metadata = match resources.get(name) {
+                Some(metadata) => Some(metadata.clone()),
+                None if change.kind == RESOURCE_DELETED => {
+                    reported.resource_metadata.get(name).cloned()
+                }
+                None => None,
             };
-            let metadata = resources.get(name).cloned().or_else(remembered);
             data.resource = Some(EventSubject {
                 id: id.clone(),
                 name: name.to_string(),

@@ -69,6 +69,10 @@ pub(crate) fn source_of(reference: &Value) -> Option<String> {
         .filter(|map| map.len() == 1)?
         .iter()
         .next()?;
-    let name = name.as_str().filter(|_| kind == "file" || kind == "env")?;
+    if kind != "file" && kind != "env" {
+        return None;
+    }
+
+    let name = name.as_str()?;
     Some(format!("{kind}:{name}"))
 }

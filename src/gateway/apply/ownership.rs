@@ -74,8 +74,10 @@ impl<'a> Ownership<'a> {
 
     /// Makes the file the owner of `key`. Reports a conflict at `path` if it has another one.
     pub(crate) fn declare(&mut self, path: &str, key: OwnedKey) {
-        let other = self.records.get(&key).filter(|_| !self.owns(&key));
-        if let Some(other) = other.filter(|other| !self.may_take_from(other)) {
+        if let Some(other) = self.records.get(&key)
+            && !self.owns(&key)
+            && !self.may_take_from(other)
+        {
             let name = &other.name;
             let advice = if self.is_outranked_by(other) {
                 "only a user with global scope can take it over".to_owned()

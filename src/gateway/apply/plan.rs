@@ -886,7 +886,12 @@ impl Planner<'_> {
         {
             let old = before.resources.get(name);
             let new = after.resources.get(name);
-            let mut diff = diff_lines(old.filter(|_| old != new), new.filter(|_| old != new));
+            let mut diff = if old == new {
+                Vec::new()
+            } else {
+                diff_lines(old, new)
+            };
+
             let held = group.listen.get(name).copied();
             let wanted = declared
                 .listen
@@ -1162,7 +1167,11 @@ impl Planner<'_> {
                     continue;
                 }
                 // The port of another resource is quarantined for everyone but global users.
-                let previous = holders.first().filter(|_| self.user.scope == Scope::All);
+                let previous = if self.user.scope == Scope::All {
+                    holders.first()
+                } else {
+                    None
+                };
                 let previous_owner =
                     previous.map(|(owner, resource)| (owner.id, Name::clone(resource)));
                 let Some(known) = resources.get(name) else {
@@ -1274,10 +1283,10 @@ impl Planner<'_> {
             self.problems.report(format!("{path}.expires_at"), message);
         }
         // Applying a document again must not extend a token beyond the maximum lifetime.
-        let capped_s = existing
-            .as_ref()
-            .filter(|_| max.is_some() && new_hash.is_none())
-            .and_then(|it| it.expires_s);
+        let capped_s = match existing.as_ref() {
+            Some(caller) if max.is_some() && new_hash.is_none() => caller.expires_s,
+            _ => None,
+        };
         let expires_s = cap_expiry(declared.expires_s.or(capped_s), max, self.now_s);
         let held = existing.as_ref().map_or(&[][..], |caller| &caller.allow);
         let allow = self.resolve_grants(draft, declared, &scope, held);
@@ -1310,7 +1319,11 @@ impl Planner<'_> {
             record.creator = Some(Creator::from(self.user));
         }
 
-        let token = declared.token.clone().filter(|_| new_hash.is_some());
+        let token = if new_hash.is_some() {
+            declared.token.clone()
+        } else {
+            None
+        };
         self.add_caller_steps(draft, path, existing, record, token);
     }
 

@@ -273,9 +273,11 @@ impl Balancer {
         // member flap would take the whole group out of service.
         let can_suppress = self.can_eject(agent, 1, now);
         let past = self.disconnected.get(&agent);
-        let suppressed_until = past
-            .and_then(|past| past.flaps.suppressed_until(now))
-            .filter(|_| can_suppress);
+        let suppressed_until = match past {
+            Some(past) if can_suppress => past.flaps.suppressed_until(now),
+            _ => None,
+        };
+
         // The trip count survives, so that reconnecting does not shorten the next ejection.
         let breaker = past
             .map(|past| past.breaker.after_restart())
@@ -374,10 +376,9 @@ impl Balancer {
             }
             // A session that a peer gateway has sent to one member has already taken its turn
             // there.
-            if let Some(turns) = self
-                .turns
-                .get_mut(request.resource)
-                .filter(|_| candidates.len() > 1 && !has_affinity)
+            if candidates.len() > 1
+                && !has_affinity
+                && let Some(turns) = self.turns.get_mut(request.resource)
             {
                 turns.take_turn(*first);
             }
@@ -445,10 +446,11 @@ impl Balancer {
         if !control.is_usable_as_control() {
             control = ranking::rank_candidates(self, request, candidates, &[suspect], random, now);
         }
-        let paths = self
-            .paths
-            .get_mut(request.resource)
-            .filter(|_| control.is_usable_as_control());
+        if !control.is_usable_as_control() {
+            return usual;
+        }
+
+        let paths = self.paths.get_mut(request.resource);
         match paths.and_then(|paths| paths.assign(suspect, is_pinned, random.next_unit_f64(), now))
         {
             None => usual,

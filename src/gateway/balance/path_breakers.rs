@@ -390,9 +390,13 @@ impl Path {
 
     fn is_suspicious(&self, is_pinned: bool) -> bool {
         // A member whose breaker has tripped is judged by its trial session instead.
-        let Some(run) = self.run.filter(|_| !self.breaker.is_tripped()) else {
+        if self.breaker.is_tripped() {
+            return false;
+        }
+        let Some(run) = self.run else {
             return false;
         };
+
         // The callers that are pinned to a member may fail more often than the others.
         let (min_length, rate) = if is_pinned {
             (MIN_PINNED_RUN, run.own_rate.max(run.resource_rate))

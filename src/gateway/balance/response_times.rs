@@ -139,15 +139,16 @@ impl ResponseTimes {
             .slow_run
             .filter(|run| run.length >= MIN_SLOW_RESPONSES && member.is_recent(now))?;
         let settled = run.started + MIN_SLOW_PERIOD;
+        if member.sampled_at < settled {
+            return None;
+        }
+
         let is_witness = |peer: &&MemberTimes| {
             peer.sampled_at >= settled
                 && peer.slow_rate.powf(run.length.into()) < MAX_SLOW_RUN_PROBABILITY
                 && peer.median * SLOW_FACTOR < run.fastest.as_secs_f64()
         };
-        let peer = self
-            .recent_peers(agent, now)
-            .find(is_witness)
-            .filter(|_| member.sampled_at >= settled)?;
+        let peer = self.recent_peers(agent, now).find(is_witness)?;
         Some(SlowEvidence {
             responses: run.length,
             fastest: run.fastest,

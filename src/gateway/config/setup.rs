@@ -347,8 +347,8 @@ fn load_operator_key(
 fn create_data_dir(path: &Path) -> Result<(), SetupError> {
     permissions::create_private_dir(path).map_err(io_error("create directory", path))?;
     let metadata = fs::metadata(path).map_err(io_error("read the permissions of", path))?;
-    if let Some(mode) =
-        permissions::insecure_mode(&metadata).filter(|_| !permissions::is_fs_group_dir(&metadata))
+    if let Some(mode) = permissions::insecure_mode(&metadata)
+        && !permissions::is_fs_group_dir(&metadata)
     {
         // Only warn, because some volumes do not allow a stricter mode. Secret files have mode 0600
         // anyway.

@@ -338,10 +338,14 @@ impl GroupController {
     }
 
     pub fn on_site_saved(&mut self, write: &SiteWrite, was_saved: bool) {
-        let Some(stored) = self.stored.as_mut().filter(|_| was_saved) else {
-            self.is_stored_stale = true;
-            return;
+        let stored = match self.stored.as_mut() {
+            Some(stored) if was_saved => stored,
+            _ => {
+                self.is_stored_stale = true;
+                return;
+            }
         };
+
         stored.site.clone_from(&write.site);
         stored.site_version = write.version + 1;
         stored.awaits_report = write.awaits_report;
@@ -358,10 +362,14 @@ impl GroupController {
         self.is_stored_stale |= !has_succeeded;
         // Compare with the config from before the read. A commit that finished during the read may
         // be missing from the result, and is no sign of a restore.
-        let expected = self.version_before_load.take().filter(|_| has_succeeded);
-        if let Some((version, stored)) = expected.zip(self.stored.as_ref()) {
+        let expected = self.version_before_load.take();
+        if has_succeeded
+            && let Some(version) = expected
+            && let Some(stored) = &self.stored
+        {
             self.is_store_behind = self.diverged.is_some() || !stored.config.follows(version);
         }
+
         // A taken address backs off like a failure. Otherwise, the repair would be retried in a
         // tight loop for as long as it waits for the port.
         if has_succeeded && self.taken_addresses.is_empty() {
@@ -596,16 +604,17 @@ impl GroupController {
             .filter(|(agent, _)| voters.contains(agent))
             .count()
             >= majority(&voters);
-        let by_one = self
-            .working_members()
-            .filter(has_config)
-            .map(|(_, report)| report.replicated_config)
-            .max();
+        let by_one = if can_majority_report {
+            None
+        } else {
+            self.working_members()
+                .filter(has_config)
+                .map(|(_, report)| report.replicated_config)
+                .max()
+        };
+
         let by_store = Some(self.site.installed).filter(|version| self.config.follows(*version));
-        let latest = by_majority
-            .max(by_one.filter(|_| !can_majority_report))
-            .max(by_store)
-            .unwrap_or_default();
+        let latest = by_majority.max(by_one).max(by_store).unwrap_or_default();
         self.installed = self.installed.max(latest.revision);
         self.site.installed = self.site.installed.max(latest);
     }
@@ -643,10 +652,11 @@ impl GroupController {
     pub fn poll(&mut self, now: Now) -> Vec<Task> {
         let evidence = self.evidence();
         // A second grant would supersede the one on offer while its seed is starting the epoch.
-        let recovery = self
-            .recovery
-            .check(&evidence, now.ms)
-            .filter(|_| self.offered_grant(&evidence, now).is_none());
+        let mut recovery = self.recovery.check(&evidence, now.ms);
+        if recovery.is_some() && self.offered_grant(&evidence, now).is_some() {
+            recovery = None;
+        }
+
         let mut tasks = self.next_fetches(now);
         tasks.extend(self.next_store_task(recovery, now));
         tasks.extend(self.next_install(now));
@@ -690,14 +700,15 @@ impl GroupController {
     pub fn decision(&self, now: Now) -> RoutingInputs {
         let routed = self.routed_membership();
         let routable = self.links.iter().filter(|(_, link)| link.is_routable);
-        let stored = self
-            .stored
-            .iter()
-            .map(|stored| &stored.config)
-            .filter(|_| !self.is_saved());
+        let stored = match &self.stored {
+            Some(stored) if !self.is_saved() => Some(&stored.config),
+            _ => None,
+        };
+
         // Until the merge is committed, this config may grant access that the other one has
         // withdrawn. The affected resources fail closed.
         let outdated = stored
+            .into_iter()
             .chain(&self.diverged)
             .flat_map(|other| self.config.outdated_by(other));
         let in_conflict = self.conflicts.iter().filter_map(|key| match key {
@@ -1004,10 +1015,13 @@ impl GroupController {
     }
 
     fn next_fetches(&mut self, now: Now) -> Vec<Task> {
-        let mut tasks = Vec::new();
         // Only one diverged config is kept, so fetching pauses until it has been merged.
-        for (agent, report) in reports(&self.surroundings.local).filter(|_| self.diverged.is_none())
-        {
+        if self.diverged.is_some() {
+            return Vec::new();
+        }
+
+        let mut tasks = Vec::new();
+        for (agent, report) in reports(&self.surroundings.local) {
             let Some(version) = self.unknown_config(report) else {
                 continue;
             };

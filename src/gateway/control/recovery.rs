@@ -70,10 +70,16 @@ impl RecoveryTimer {
         let delay_ms = millis(Timing::current().grant_delay);
         // After a stall of this process, the agents and the other gateways only seem to be lost.
         let was_stalled = now_ms - std::mem::replace(&mut self.last_check_ms, now_ms) > delay_ms;
-        let running = self.running.take().filter(|_| !was_stalled);
+        let running = self.running.take();
+        let running = if was_stalled { None } else { running };
+
         // Unless every gateway has answered, a voter that seems lost may be connected to another
         // one. Returning here also resets the timer, because `running` was taken.
-        let (seed, reason) = evidence.automatic_seed().filter(|_| evidence.is_complete)?;
+        if !evidence.is_complete {
+            return None;
+        }
+
+        let (seed, reason) = evidence.automatic_seed()?;
         let position = evidence.site.membership.set.position();
         // A position that advances shows that a majority still applies entries, so the delay starts
         // over.

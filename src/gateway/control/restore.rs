@@ -21,7 +21,11 @@ impl GroupController {
         let age = self.config().revision().saturating_sub(lost.revision());
         let is_evidence =
             self.is_store_behind && !self.is_retired(lost) && age < MAX_BRANCHES as u64 / 2;
-        lost.head().filter(|_| is_evidence).map(|head| head.at_ms)
+        if !is_evidence {
+            return None;
+        }
+
+        lost.head().map(|head| head.at_ms)
     }
 
     /// Returns the write that gives a store which went back in time everything that this gateway

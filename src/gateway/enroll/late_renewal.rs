@@ -102,8 +102,11 @@ impl EnrollmentService {
             self.store.agents().waive_approval(agent.id).await?;
         }
         let is_unrecorded = serial_sequence(&claimed.serial) > serial_sequence(&agent.serial);
-        let presented =
-            Some(claimed).filter(|_| !is_being_adopted && (is_genuine || !is_unrecorded));
+        let presented = if !is_being_adopted && (is_genuine || !is_unrecorded) {
+            Some(claimed)
+        } else {
+            None
+        };
         if self.tracker.observe(&agent, instance, presented).await == IdentityAccess::Refused {
             return Err(cloned_error(agent.id));
         }

@@ -102,9 +102,13 @@ impl PortChecker {
             .range(ResourceKey::range_of_group(id))
             .map(|(key, _)| key.clone())
             .collect();
-        let Some(group) = group.filter(|_| !keys.is_empty()) else {
+        if keys.is_empty() {
+            return;
+        }
+        let Some(group) = group else {
             return;
         };
+
         let mut check = GroupPortCheck {
             version,
             ..GroupPortCheck::default()

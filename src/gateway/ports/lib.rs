@@ -441,12 +441,13 @@ impl Ingress {
             .resources()
             .filter(|(name, _)| self.address(group, name).is_none())
         {
-            let Some(address) = self
-                .wanted_address(config, name)
-                .filter(|_| !self.stop.is_cancelled())
-            else {
+            let Some(address) = self.wanted_address(config, name) else {
                 continue;
             };
+            if self.stop.is_cancelled() {
+                continue;
+            }
+
             let key = ResourceKey {
                 group,
                 resource: name.clone(),

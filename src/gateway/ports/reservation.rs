@@ -161,7 +161,7 @@ impl Ingress {
             }
             let is_optional = policy.is_optional(requested);
             // Searching the range again for each further resource would find nothing either.
-            if let Some(error) = shortage.as_ref().filter(|_| is_optional) {
+            if is_optional && let Some(error) = shortage.as_ref() {
                 self.report_missing_port(group, name, error);
                 continue;
             }

@@ -300,7 +300,11 @@ async fn groups_of_one_customer_share_port_quota() {
         GroupId::from_random(3),
     ];
     for (number, id) in (1..).zip(groups) {
-        let customer = Some(owner.clone()).filter(|_| number < 3);
+        let customer = if number < 3 {
+            Some(owner.clone())
+        } else {
+            None
+        };
         let record = GroupRecord::new(id, name(&format!("g{number}")), customer, 1);
         fixture.registry.directory().set_group_record(&record);
     }

@@ -366,12 +366,13 @@ impl Callers {
             Err(error) => Err(error),
         };
         result.unwrap_or_else(|error| {
-            let host = request
-                .uri()
-                .host()
-                .filter(|_| kind == CallerRequestKind::Connect);
-            let key =
-                host.and_then(|host| self.services.resolver.resolve_for_rejection_record(host));
+            let key = match request.uri().host() {
+                Some(host) if kind == CallerRequestKind::Connect => {
+                    self.services.resolver.resolve_for_rejection_record(host)
+                }
+                _ => None,
+            };
+
             let context = self
                 .services
                 .report_http_rejection(&error, client.address, key.as_ref());

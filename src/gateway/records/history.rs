@@ -95,10 +95,11 @@ impl RecordBuffer {
         self.next_position += 1;
         self.records.insert(position, record);
         self.update_positions(tenant, |positions| positions.push_back(position));
-        let &(_, largest) = self
-            .by_count
-            .last()
-            .filter(|_| self.records.len() > capacity)?;
+        if self.records.len() <= capacity {
+            return None;
+        }
+
+        let &(_, largest) = self.by_count.last()?;
         let oldest = self.update_positions(largest, VecDeque::pop_front)?;
         self.records.remove(&oldest)
     }

@@ -238,13 +238,14 @@ impl SessionRecorder {
         // Sessions that fail during shutdown would push out the failures that operators look for.
         let should_persist =
             outcome.is_failure() && !is_rejection && !self.log.shutting_down.load(Relaxed);
-        let failed_log = self.log.failed_log.as_ref().filter(|_| should_persist);
-        let failed_log = failed_log.map(|failed_log| {
-            (
+        let failed_log = match self.log.failed_log.as_ref() {
+            Some(failed_log) if should_persist => Some((
                 failed_log,
                 failed_sessions_file::truncate_candidates(&active.record),
-            )
-        });
+            )),
+            _ => None,
+        };
+
         let failure = outcome.is_failure().then(|| {
             let record = &active.record;
             let caller = record.caller_name.clone().filter(|name| !name.is_empty());

@@ -159,13 +159,13 @@ impl<'a> SessionSearch<'a> {
             cursor = cursor.failures_only();
         }
         for _ in 0..BATCH_SIZE {
-            let Some(record) = log
-                .history
-                .next_older(&mut cursor)
-                .filter(|_| !self.has_enough())
-            else {
+            let Some(record) = log.history.next_older(&mut cursor) else {
                 return SearchPhase::Done;
             };
+            if self.has_enough() {
+                return SearchPhase::Done;
+            }
+
             if self.filter.matches(record) && !self.open.contains(&record.id) {
                 self.add_match(record, record.is_counted_by_peer, || record.clone());
             }

@@ -158,7 +158,9 @@ pub fn sanitize_credentialed_request(
             headers.insert(FORWARDED_PROTO, proto);
         }
     }
-    if let Some(length) = body_length.filter(|_| has_body || was_framed) {
+    if (has_body || was_framed)
+        && let Some(length) = body_length
+    {
         headers.insert(header::CONTENT_LENGTH, length.into());
     }
     if route.is_http2 {
@@ -206,12 +208,14 @@ fn requested_host(head: &request::Parts) -> Option<&str> {
     if let Some(authority) = head.uri.authority() {
         return Some(authority.as_str());
     }
+
     let mut hosts = head.headers.get_all(header::HOST).iter();
-    hosts
-        .next()
-        .filter(|_| hosts.next().is_none())?
-        .to_str()
-        .ok()
+    let host = hosts.next()?;
+    if hosts.next().is_some() {
+        return None;
+    }
+
+    host.to_str().ok()
 }
 
 fn allowed_upgrade_header(headers: &HeaderMap) -> Option<HeaderValue> {

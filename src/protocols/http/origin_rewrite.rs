@@ -279,9 +279,14 @@ impl OriginRewriter {
         {
             return None;
         }
+
         let location = str::from_utf8(headers.get(header::LOCATION)?.as_bytes()).ok()?;
         let is_same_path = self.to_relative_url(location)? == uri.path_and_query()?.as_str();
-        self.other_origin(location).filter(|_| is_same_path)
+        if !is_same_path {
+            return None;
+        }
+
+        self.other_origin(location)
     }
 
     /// Replaces the application's absolute URLs in `Location` and `Content-Location` with paths.

@@ -32,11 +32,11 @@ impl OriginRewriter {
     /// Removes hop-by-hop and untrusted headers, identifies the caller, and replaces the public
     /// origin with the upstream one.
     pub fn rewrite_request(&self, head: &mut request::Parts, caller: ForwardedCaller<'_>) {
-        let upgrade = head
-            .headers
-            .get(header::UPGRADE)
-            .filter(|_| is_upgrade_request(&head.headers))
-            .cloned();
+        let upgrade = if is_upgrade_request(&head.headers) {
+            head.headers.get(header::UPGRADE).cloned()
+        } else {
+            None
+        };
         let is_http2 = requires_http2(head);
         let is_waiting = expects_continue(head);
         let accepts_trailers = contains_token(&head.headers, &header::TE, "trailers");

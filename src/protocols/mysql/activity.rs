@@ -137,13 +137,15 @@ impl MysqlTracker {
     pub fn new(flags: u32, ok_payload: &[u8]) -> Self {
         let is_supported =
             flags & (capability::ANY_COMPRESSION | capability::OPTIONAL_RESULTSET_METADATA) == 0;
-        let state = parse_ok_status(ok_payload)
-            .filter(|_| is_supported)
-            .map(|status| ExchangeState {
+        let state = match parse_ok_status(ok_payload) {
+            Some(status) if is_supported => Some(ExchangeState {
                 has_eof_packets: flags & capability::DEPRECATE_EOF == 0,
                 is_in_transaction: status & STATUS_IN_TRANS != 0,
                 ..ExchangeState::default()
-            });
+            }),
+            _ => None,
+        };
+
         Self {
             client: MessageScanner::default(),
             server: MessageScanner::default(),
@@ -291,9 +293,8 @@ impl ExchangeState {
             COM_STMT_EXECUTE => {
                 self.has_long_data = false;
                 let cursor_type = reader.read_u8()? & 0b111;
-                Command::Statement {
-                    cursor: statement.filter(|_| cursor_type != 0),
-                }
+                let cursor = if cursor_type == 0 { None } else { statement };
+                Command::Statement { cursor }
             }
             COM_STMT_FETCH => Command::Fetch { cursor: statement },
             COM_FIELD_LIST => Command::Fetch { cursor: None },

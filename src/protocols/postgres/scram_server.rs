@@ -163,16 +163,20 @@ pub async fn request_scram_proof(
     let (binding, rest) = client_final
         .split_once(',')
         .ok_or(ClientLoginError::ExpectedScram)?;
+    if rest != nonce {
+        return Err(ClientLoginError::ExpectedScram);
+    }
+
     let proof = BASE64_STANDARD
         .decode(proof)
         .ok()
-        .and_then(|proof| proof.try_into().ok());
-    let proof = proof
-        .filter(|_| rest == nonce)
+        .and_then(|proof| proof.try_into().ok())
         .ok_or(ClientLoginError::ExpectedScram)?;
-    let binding_data = channel_binding
-        .filter(|_| header.starts_with(GS2_TLS_SERVER_END_POINT))
-        .unwrap_or_default();
+
+    let binding_data: &[u8] = match channel_binding {
+        Some(data) if header.starts_with(GS2_TLS_SERVER_END_POINT) => data,
+        _ => &[],
+    };
     if binding
         != format!(
             "c={}",

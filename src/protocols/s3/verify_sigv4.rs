@@ -230,10 +230,15 @@ impl Signature {
             .ok()
             .and_then(|time| time.to_zoned(TimeZone::UTC).ok())
             .map(|time| time.timestamp());
-        let time = time.filter(|_| self.scope.get(..8) == self.time.get(..8));
-        let time = time.ok_or(SignatureError::Malformed(
-            "X-Amz-Date is invalid or does not match the date in Credential",
-        ))?;
+        let time = match time {
+            Some(time) if self.scope.get(..8) == self.time.get(..8) => time,
+            _ => {
+                return Err(SignatureError::Malformed(
+                    "X-Amz-Date is invalid or does not match the date in Credential",
+                ));
+            }
+        };
+
         let now = Timestamp::try_from(now).unwrap_or(Timestamp::MAX);
         let age_s = now.as_second().saturating_sub(time.as_second());
         let skew_s = MAX_CLOCK_SKEW.as_secs() as i64;

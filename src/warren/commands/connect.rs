@@ -207,11 +207,10 @@ fn select_resources<'a>(
             return Err(CliError::usage(message));
         }
         // With `--proxy` and no named resources, open no local ports.
-        return Ok(allowed
-            .endpoints
-            .iter()
-            .filter(|_| args.proxy.is_none())
-            .collect());
+        if args.proxy.is_some() {
+            return Ok(Vec::new());
+        }
+        return Ok(allowed.endpoints.iter().collect());
     }
     args.resources
         .iter()

@@ -68,10 +68,10 @@ pub(crate) async fn run(args: VersionArgs, format: OutputFormat) -> anyhow::Resu
         gateway,
     };
     format.show(&versions)?;
-    if let Some(error) = versions
-        .gateway
-        .and_then(|gateway| gateway.error)
-        .filter(|_| format.is_table())
+
+    if format.is_table()
+        && let Some(gateway) = versions.gateway
+        && let Some(error) = gateway.error
     {
         print_stderr(format_args!("warning: {error}"));
     }

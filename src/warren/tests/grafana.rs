@@ -42,7 +42,9 @@ fn panels_have_description_and_matching_unit() {
             let unit = panel["fieldConfig"]["defaults"]["unit"].as_str().unwrap();
             for target in panel["targets"].as_array().unwrap() {
                 let expr = target["expr"].as_str().unwrap();
-                if let Some(expected) = expected_unit(expr).filter(|_| panel["type"] != "table") {
+                if let Some(expected) = expected_unit(expr)
+                    && panel["type"] != "table"
+                {
                     assert_eq!(unit, expected, "{location}: {expr}");
                 }
             }

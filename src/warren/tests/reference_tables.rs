@@ -164,12 +164,10 @@ fn flag_table(command: &Command, parent: Option<&Command>) -> String {
         let Some(long) = argument.get_long().filter(|long| !is_inherited(long)) else {
             continue;
         };
-        let value = argument
-            .get_value_names()
-            .filter(|_| argument.get_action().takes_values());
-        let value = value
-            .map(|names| format!(" {}", names[0]))
-            .unwrap_or_default();
+        let value = match argument.get_value_names() {
+            Some(names) if argument.get_action().takes_values() => format!(" {}", names[0]),
+            _ => String::new(),
+        };
         let environment = argument
             .get_env()
             .map(|name| format!("`{}`", name.display()))

@@ -105,12 +105,13 @@ impl Placement {
     /// the mount table does not prove the opposite, because systemd's `ReadWritePaths` binds a
     /// directory onto itself.
     fn is_beneath(&self, mount_point: &Path) -> bool {
-        let Some(parent) = mount_point
-            .parent()
-            .filter(|_| self.path.starts_with(mount_point))
-        else {
+        if !self.path.starts_with(mount_point) {
+            return false;
+        }
+        let Some(parent) = mount_point.parent() else {
             return false;
         };
+
         let above = self
             .table
             .iter()

@@ -325,11 +325,10 @@ async fn etag_if_already_completed(
     let id = id.to_owned();
     let read = move |dir: &Dir, path: &Path| {
         let is_same_upload = ObjectMetadata::read(dir, path).upload == id;
-        Ok(file_or_dir_metadata(dir, path)
-            .ok()
-            .filter(|_| is_same_upload)
-            .as_ref()
-            .map(etag_of))
+        match file_or_dir_metadata(dir, path) {
+            Ok(metadata) if is_same_upload => Ok(Some(etag_of(&metadata))),
+            _ => Ok(None),
+        }
     };
     Ok(fs.run_blocking_at(key_to_path(key)?.path, read).await?)
 }
@@ -451,7 +450,7 @@ pub(super) async fn list_uploads(fs: &FolderFs, request: &S3Request) -> S3Result
     };
     result.add_element("MaxUploads", max);
     result.add_element("IsTruncated", is_truncated);
-    if let Some((key, id, _)) = uploads.last().filter(|_| is_truncated) {
+    if is_truncated && let Some((key, id, _)) = uploads.last() {
         result.add_element("NextKeyMarker", name(key));
         result.add_element("NextUploadIdMarker", id);
     }

@@ -74,12 +74,14 @@ impl NameCache {
     ) -> Result<Vec<String>, S3Error> {
         let cached = self.find(query);
         let seen_at = cached.as_ref().map_or(query.now, |cached| cached.seen_at);
-        let names = cached
-            .and_then(|cached| cached.names)
-            .filter(|_| query.is_resumed);
-        if let Some(batch) = names.and_then(|names| names.batch(query.from)) {
+        let names = cached.and_then(|cached| cached.names);
+        if query.is_resumed
+            && let Some(names) = names
+            && let Some(batch) = names.batch(query.from)
+        {
             return Ok(batch);
         }
+
         // From then on, any change gets a new timestamp. The file server's clock does not matter.
         let is_settled = query.now - seen_at >= TIMESTAMP_RESOLUTION;
         if query.is_resumed

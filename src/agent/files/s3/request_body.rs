@@ -38,11 +38,14 @@ struct Checksum {
 impl S3Body {
     pub(super) fn new(headers: &HeaderMap, body: Incoming) -> Self {
         let (checksums, is_chunked) = declared_checksums(headers);
-        let length = headers
-            .get("x-amz-decoded-content-length")
-            .filter(|_| is_chunked);
+        let length = if is_chunked {
+            headers.get("x-amz-decoded-content-length")
+        } else {
+            None
+        };
         let declared_length = length.and_then(|length| length.to_str().ok()?.trim().parse().ok());
         let chunks = is_chunked.then(AwsChunkedDecoder::default);
+
         Self {
             body,
             buffer: BytesMut::new(),

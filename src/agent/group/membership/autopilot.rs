@@ -87,9 +87,12 @@ fn next_maintenance_task(
             // Demote first, so that there are never more than `MAX_VOTERS`. A later round promotes
             // the learner.
             Some(_) => dead.map(MaintenanceTask::Demote),
-            None => dead
-                .filter(|_| demotion_improves_fault_tolerance(membership.voters.len(), live))
-                .map(MaintenanceTask::Demote),
+            None => match dead {
+                Some(dead) if demotion_improves_fault_tolerance(membership.voters.len(), live) => {
+                    Some(MaintenanceTask::Demote(dead))
+                }
+                _ => None,
+            },
         }
     };
     // Removal comes last, because it may have to wait for another voter.

@@ -212,9 +212,8 @@ async fn try_all_peers(
         let reply = send_join_request(member, peer, &address, forward, deadline).await;
         // If the leader that a follower named is unavailable, ask that follower again, so that it
         // can forward a new agent's request. Doing so only once keeps the round from looping.
-        if let Some(follower) = redirected_by
-            .take()
-            .filter(|_| matches!(reply, JoinReply::Unavailable(_)))
+        if let Some(follower) = redirected_by.take()
+            && matches!(reply, JoinReply::Unavailable(_))
         {
             queue.extend((!unreachable_leader).then_some(follower));
             unreachable_leader = true;

@@ -58,8 +58,9 @@ fn final_state(
     let AppliedState {
         state, membership, ..
     } = replayed;
-    match fallback.filter(|_| !has_caught_up) {
-        Some(fallback) => (fallback, RaftMembership::default()),
-        None => (state, RaftMembership::from_stored(&membership)),
+
+    match fallback {
+        Some(fallback) if !has_caught_up => (fallback, RaftMembership::default()),
+        _ => (state, RaftMembership::from_stored(&membership)),
     }
 }

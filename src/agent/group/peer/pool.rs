@@ -91,11 +91,11 @@ impl PeerPool {
             }
             pooled.channel = None;
         }
-        let address = pooled
-            .announced_address
-            .as_deref()
-            .filter(|_| !pooled.prefers_listed)
-            .unwrap_or(address);
+
+        let address = match pooled.announced_address.as_deref() {
+            Some(announced) if !pooled.prefers_listed => announced,
+            _ => address,
+        };
         let channel = pooled
             .channel
             .get_or_insert_with(|| self.dialer.channel(peer, address));
@@ -138,11 +138,12 @@ impl PeerPool {
     pub(crate) fn update_address(&self, peer: AgentId, address: &str) {
         let mut peers = self.peers.lock();
         let pooled = peers.entry(peer).or_default();
-        let announced = pooled
-            .announced_address
-            .as_deref()
-            .filter(|_| !pooled.prefers_listed);
-        if announced.or(pooled.listed_address.as_deref()) != Some(address) {
+        let current = match pooled.announced_address.as_deref() {
+            Some(announced) if !pooled.prefers_listed => Some(announced),
+            _ => pooled.listed_address.as_deref(),
+        };
+
+        if current != Some(address) {
             tracing::info!(%peer, address, "peer address changed");
             pooled.announced_address = Some(address.to_owned());
             pooled.prefers_listed = false;

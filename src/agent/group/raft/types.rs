@@ -88,13 +88,17 @@ pub(crate) fn describe_log(
     last: Option<LogId>,
     membership: &StoredMembership,
 ) -> RaftReport {
-    let admitted = is_admitted(me, log_id, resync_term, last, membership);
-    let voters = membership.voter_ids().filter(|_| admitted);
+    let voters = if is_admitted(me, log_id, resync_term, last, membership) {
+        membership.voter_ids().filter_map(agent_id).collect()
+    } else {
+        BTreeSet::new()
+    };
+
     RaftReport {
         log_id,
         last_log_term: last.map_or(0, |last| last.leader_id.term),
         last_log_index: last.map_or(0, |last| last.index),
-        voters: voters.filter_map(agent_id).collect(),
+        voters,
         ..RaftReport::default()
     }
 }

@@ -122,9 +122,13 @@ impl LogStore {
     ) -> bool {
         let cache = self.cache.lock();
         let is_current = cache.vote.is_none_or(|own| *vote >= own);
-        let Some(committed) = cache.committed.max(cache.purged).filter(|_| is_current) else {
+        if !is_current {
+            return false;
+        }
+        let Some(committed) = cache.committed.max(cache.purged) else {
             return false;
         };
+
         entries.into_iter().any(|theirs| {
             let own = cache
                 .entries

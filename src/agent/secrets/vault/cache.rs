@@ -179,10 +179,10 @@ impl PathCache {
         let secret = SecretValue::from(trim_and_validate(value.as_bytes().to_vec())?);
         // A dynamic credential always includes its username, which no resource can know in advance.
         let is_account = reference.field.is_none() || lease.is_some();
-        Ok(match fields.get("username").filter(|_| is_account) {
-            Some(user) => secret.with_user(user),
-            None => secret,
-        })
+        match fields.get("username") {
+            Some(user) if is_account => Ok(secret.with_user(user)),
+            _ => Ok(secret),
+        }
     }
 
     /// Returns why nothing is cached, for a lookup that began at `started`.

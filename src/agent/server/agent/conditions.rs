@@ -70,9 +70,12 @@ impl ConditionTask {
     /// Updates the conditions. Never returns.
     pub(super) async fn run(mut self) {
         loop {
-            let due = self
-                .no_quorum_at
-                .filter(|_| !self.raised.contains(ConditionKind::NoQuorum));
+            let due = if self.raised.contains(ConditionKind::NoQuorum) {
+                None
+            } else {
+                self.no_quorum_at
+            };
+
             tokio::select! {
                 () = sleep_until_deadline(due) => {}
                 () = sleep_until_deadline(self.catch_up_deadline) => {}

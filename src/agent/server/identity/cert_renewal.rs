@@ -95,10 +95,7 @@ impl RenewalTask {
         let mut checked_at = tokio::time::Instant::now();
         while let Some(schedule) = self.compute_renewal_schedule() {
             let mut is_rejected = false;
-            while let Some(wait) = schedule
-                .time_until_due(SystemTime::now())
-                .filter(|_| !is_rejected)
-            {
+            while !is_rejected && let Some(wait) = schedule.time_until_due(SystemTime::now()) {
                 is_rejected = sleep_unless_rejected(
                     wait.min(self.identity.timeouts.clock_check_interval),
                     &mut rejections,

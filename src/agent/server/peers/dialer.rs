@@ -70,10 +70,12 @@ impl TlsPeerDialer {
     ) -> Result<Self, TlsError> {
         let certificate = identity.certificate.clone();
         let roots = identity.peer_cas.clone();
-        let own_address = own_address
-            .parse::<Target>()
-            .ok()
-            .filter(|_| own_address != RELAY_ONLY_ADDRESS);
+        let own_address = if own_address == RELAY_ONLY_ADDRESS {
+            None
+        } else {
+            own_address.parse::<Target>().ok()
+        };
+
         let inner = Arc::new(TlsPeerDialerInner {
             tls: tls::peer_client_config(
                 certificate.clone(),

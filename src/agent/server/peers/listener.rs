@@ -67,7 +67,9 @@ impl PeerListener {
     /// keeps its address.
     pub(crate) fn bind(address: SocketAddr, previous_port: Option<u16>) -> io::Result<Listener> {
         let bind = |address| Listener::bind("peer", address, |_| Ok(()));
-        if let Some(port) = previous_port.filter(|_| address.port() == 0) {
+        if address.port() == 0
+            && let Some(port) = previous_port
+        {
             match bind(SocketAddr::new(address.ip(), port)) {
                 Ok(socket) => return Ok(socket),
                 Err(error) => {

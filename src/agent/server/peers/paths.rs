@@ -112,7 +112,9 @@ impl PeerPaths {
         let mut unapproved = None;
         for ((peer, _), link) in self.links.lock().iter() {
             let status = link.status();
-            if let Some(member) = view.state.members.get(peer).filter(|_| status.is_relayed) {
+            if status.is_relayed
+                && let Some(member) = view.state.members.get(peer)
+            {
                 relayed.insert(
                     *peer,
                     format!("to {} ({})", member.name, status.direct_error),

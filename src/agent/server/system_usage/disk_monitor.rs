@@ -72,16 +72,22 @@ impl DiskMonitor {
                     .identity
                     .save_certificate()
                     .and_then(|()| self.data_dir.save_instance(&self.instance));
-                saved
-                    .err()
-                    .filter(|_| descriptors::check_available().is_ok())
-                    .map(|error| error_chain(&error))
+                match saved {
+                    Err(error) if descriptors::check_available().is_ok() => {
+                        Some(error_chain(&error))
+                    }
+                    _ => None,
+                }
             }
             Err(error) if descriptors::is_exhausted(error) => return None,
             Err(error) => Some(error.to_string()),
         };
         self.conditions
             .set(ConditionKind::DiskUnwritable, error.as_deref());
-        written.ok().filter(|_| error.is_none())
+
+        if error.is_some() {
+            return None;
+        }
+        written.ok()
     }
 }

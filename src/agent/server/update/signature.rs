@@ -36,13 +36,15 @@ pub(super) fn check_claims<'a>(
     version: &Version,
     signature: &str,
 ) -> Result<(&'a PublicKey, Signature), SignatureError> {
-    let signature = Signature::decode(signature)
-        .ok()
-        .filter(|_| signature.len() <= MAX_SIGNATURE_BYTES)
-        .ok_or(SignatureError::Unsigned)?;
+    if signature.len() > MAX_SIGNATURE_BYTES {
+        return Err(SignatureError::Unsigned);
+    }
+    let signature = Signature::decode(signature).map_err(|_| SignatureError::Unsigned)?;
+
     let mut keys = keys.iter().map(|pinned| &pinned.key);
     let key = keys.find(|key| key.verify_stream(&signature).is_ok());
     let key = key.ok_or(SignatureError::UnknownKey)?;
+
     let name = BinaryName::for_own_platform(version.clone());
     let expected = format!("file:{name}");
     let mut fields = signature.trusted_comment().split('\t');

@@ -232,12 +232,9 @@ async fn parse_token_response(
             _ => Err(error),
         };
     };
-    match access_token
-        .map(String::into_bytes)
-        .map(Zeroizing::new)
-        .filter(|_| status.is_success())
-    {
-        Some(token) => {
+
+    match access_token.map(String::into_bytes).map(Zeroizing::new) {
+        Some(token) if status.is_success() => {
             let seconds = match &expires_in {
                 Some(Value::String(text)) => text.trim().parse().ok(),
                 Some(value) => value.as_f64(),
@@ -249,7 +246,7 @@ async fn parse_token_response(
                 ttl.unwrap_or(DEFAULT_TTL),
             ))
         }
-        None => {
+        _ => {
             let rejection =
                 OAuthTokenError::Rejected(describe_token_rejection(status, error.as_deref()));
             if status == StatusCode::UNAUTHORIZED

@@ -195,7 +195,11 @@ impl HttpSessionProxy {
                 return SpliceOutcome::Session(reset);
             }
             // hyper calls the errors of a response body and of the service "user" errors.
-            let cause = std::error::Error::source(&error).filter(|_| error.is_user());
+            let cause = if error.is_user() {
+                std::error::Error::source(&error)
+            } else {
+                None
+            };
             if cause.is_some_and(<dyn std::error::Error>::is::<StaleSession>) {
                 session.close_gracefully().await;
                 return SpliceOutcome::Finished;
@@ -415,13 +419,15 @@ impl HttpSessionProxy {
             }
             Err(error) => matches!(error, RequestError::Upstream(_)),
         };
-        if let Some(application) = self.upstream.application().filter(|_| was_closed) {
+        if was_closed && let Some(application) = self.upstream.application() {
             self.applications.pool.clear(&application.key);
             if was_recently_used {
                 self.applications.pool.record_early_close(&application.key);
             }
         }
-        let (response, connection) = match retry_head.filter(|_| was_closed) {
+
+        let retry_head = if was_closed { retry_head } else { None };
+        let (response, connection) = match retry_head {
             None => (result?, connection),
             Some(head) => {
                 let mut connection = self.reconnect(secrets).await?;

@@ -102,20 +102,19 @@ impl ProbeScheduler {
         let is_selected = |name: &Name| view.state.selects(view.me, name);
         let before = self.resources.len();
         let mut removed = Vec::new();
-        self.resources.retain(|name, state| {
-            match resources.get(name).filter(|_| is_selected(name)) {
-                Some(resource) => {
+        self.resources
+            .retain(|name, state| match resources.get(name) {
+                Some(resource) if is_selected(name) => {
                     resource.kind == state.kind
                         && resource.fallback_targets == state.fallback_targets
                         && resource.application_check == state.application_check
                         && secret_updated_ms(resource, view) == state.secret_updated_ms
                 }
-                None => {
+                _ => {
                     removed.push(name.clone());
                     false
                 }
-            }
-        });
+            });
         let dropped = self.resources.len() < before;
         for (name, resource) in resources.iter().filter(|(name, _)| is_selected(name)) {
             let state = self
@@ -142,7 +141,11 @@ impl ProbeScheduler {
             let before = std::mem::replace(&mut state.probe, probe);
             if before != probe {
                 state.is_evaluated &= before != HealthCheckMode::Off;
-                state.due = Some(now).filter(|_| probe != HealthCheckMode::Off);
+                state.due = if probe == HealthCheckMode::Off {
+                    None
+                } else {
+                    Some(now)
+                };
                 state.expires_at = state.due.map(|due| due + self.timeouts.min_result_ttl);
                 if probe == HealthCheckMode::Off {
                     // The results of earlier probes no longer count.

@@ -132,7 +132,7 @@ impl HostState {
         host.has_left =
             read_file(&machine.resolve_path(&data_dir.join(LEFT_GROUP_MARKER)))?.is_some();
         if let Some(file) = read_file(&machine.resolve_path(&data_dir.join("agent.json")))?
-            .filter(|_| !host.has_left)
+            && !host.has_left
         {
             host.enrolled = true;
             if let Ok(AgentIdFile { agent, group }) = serde_json::from_slice(&file.content) {

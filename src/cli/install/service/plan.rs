@@ -129,7 +129,11 @@ pub(super) fn plan_install(
         plan.changes.push(format!("enabled {}", paths.unit()));
     }
     // An agent that is ready is already enrolled and needs no token.
-    let token = options.token.as_ref().filter(|_| !host.ready);
+    let token = if host.ready {
+        None
+    } else {
+        options.token.as_ref()
+    };
     if let Some(token) = token {
         let path = paths.token();
         let content = FileContent::Secret(format!("{token}\n"));

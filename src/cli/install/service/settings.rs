@@ -105,11 +105,17 @@ pub(super) fn merge_settings(
             return Err(CliError::usage(message).into());
         }
     }
+
+    let original_ca = if ca.is_some() {
+        args.site.ca.as_ref()
+    } else {
+        None
+    };
     let originals = ConfigOverrides {
         site_key: args.site.site_key.clone(),
         ..ConfigOverrides::default()
     }
-    .with(json!({"ca": args.site.ca.as_ref().filter(|_| ca.is_some())}));
+    .with(json!({"ca": original_ca}));
     let checked = validate(&merged, originals)?
         .map_err(|error| locate_errors(error, file.as_ref(), &origin, existing, flags))?;
     if args

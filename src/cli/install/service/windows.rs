@@ -73,9 +73,13 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
         .map(|token| RegistrationToken::from(token).read())
         .transpose();
     let token = token.context("failed to read the token")?;
-    let enrolled = read_agent_ids(&settings.data_dir)?
-        .filter(|_| !settings.data_dir.join("left-group").exists());
+
+    let enrolled = match read_agent_ids(&settings.data_dir)? {
+        Some(ids) if !settings.data_dir.join("left-group").exists() => Some(ids),
+        _ => None,
+    };
     existing_agent::check_token_group(token.as_deref(), enrolled.map(|ids| ids.group))?;
+
     let installed_key = read_text(&paths.site_key())?;
     let new_key = settings.site_key.as_deref().map(String::as_str);
     let replaces_key =
@@ -159,7 +163,9 @@ async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Re
     let data_dir = settings::data_dir(&paths, &settings)?;
     let agent = read_agent_ids(&data_dir)?.map(|ids| ids.agent);
     let mut steps = Vec::new();
-    if let Some(id) = agent.clone().filter(|_| args.leave) {
+    if args.leave
+        && let Some(id) = agent.clone()
+    {
         steps.push(WindowsStep::Write(
             data_dir.join(LEAVE_REQUEST_FILE),
             Vec::new(),
@@ -198,11 +204,12 @@ async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Re
     }
     .apply(&steps)
     .await?;
-    let message = match agent.as_deref().filter(|_| !args.leave) {
-        Some(id) => format!(
+
+    let message = match agent.as_deref() {
+        Some(id) if !args.leave => format!(
             "Uninstalled. Agent {id} still belongs to its group. To remove it permanently, run `warren agents revoke {id}` from an admin machine."
         ),
-        None => "Uninstalled.".to_owned(),
+        _ => "Uninstalled.".to_owned(),
     };
     format.show_result(
         &WindowsInstallOutput {

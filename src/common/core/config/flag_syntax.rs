@@ -127,7 +127,12 @@ impl FromStr for HttpConfig {
         let mut auth = AuthSpec::default();
         let mut is_ntlm = false;
         let mut seen = Vec::new();
-        for pair in text.split(',').filter(|_| text != "on") {
+        let pairs: Vec<&str> = match text {
+            "on" => Vec::new(),
+            _ => text.split(',').collect(),
+        };
+
+        for pair in pairs {
             let pair = KeyValue::parse(pair)?;
             if !matches!(pair.key, "scope" | "origin") {
                 pair.reject_duplicate(&mut seen)?;

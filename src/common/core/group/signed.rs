@@ -122,9 +122,11 @@ impl<T: Statement> FromStr for Signed<T> {
 
     fn from_str(text: &str) -> Result<Self, MalformedStatement> {
         let parse = || {
-            let (signature, json) = text
-                .split_once(' ')
-                .filter(|_| text.len() <= T::MAX_BYTES)?;
+            if text.len() > T::MAX_BYTES {
+                return None;
+            }
+
+            let (signature, json) = text.split_once(' ')?;
             let statement = serde_json::from_str(json).ok()?;
             Some(SignedParts {
                 statement,

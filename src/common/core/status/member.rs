@@ -266,7 +266,7 @@ fn out_of_service(observed: &MemberObservations) -> Option<(MemberStatus, Condit
     }
     let peers = observed.reachability;
     let is_gone = !is_connected && peers.reachable_from <= peers.exit_reports;
-    if let Some(successor) = observed.successor.filter(|_| is_gone) {
+    if is_gone && let Some(successor) = observed.successor {
         let kind = if observed.is_removal_automatic {
             BeingReplaced
         } else {
@@ -274,13 +274,11 @@ fn out_of_service(observed: &MemberObservations) -> Option<(MemberStatus, Condit
         };
         return with(MemberStatus::NoResponse, kind, &successor.to_string());
     }
-    if let Some(pause) = observed
-        .reported
-        .get(ConditionKind::Paused)
-        .filter(|_| is_connected)
-    {
+
+    if is_connected && let Some(pause) = observed.reported.get(ConditionKind::Paused) {
         return Some((MemberStatus::Paused, pause.clone()));
     }
+
     match observed.admin_state {
         None if is_connected => with(
             MemberStatus::AwaitingSetup,

@@ -30,9 +30,11 @@ pub fn is_unrecorded_serial(serial: &str) -> bool {
 }
 
 fn high_half(serial: &str) -> Option<u64> {
-    let high = serial
-        .get(..SERIAL_BYTES)
-        .filter(|_| serial.len() == 2 * SERIAL_BYTES)?;
+    if serial.len() != 2 * SERIAL_BYTES {
+        return None;
+    }
+
+    let high = serial.get(..SERIAL_BYTES)?;
     u64::from_str_radix(high, 16).ok()
 }
 

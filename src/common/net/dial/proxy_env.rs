@@ -11,11 +11,14 @@ pub fn proxy_url() -> Option<(&'static str, String)> {
 /// Like [`proxy_url`], but `None` if `NO_PROXY` lists this server.
 pub fn proxy_url_for(host: &str, port: u16) -> Option<(&'static str, String)> {
     let (bypass, _) = parse_no_proxy(&no_proxy().unwrap_or_default());
-    proxy_url().filter(|_| {
-        !bypass
-            .iter()
-            .any(|pattern| pattern.matches(host, None, port))
-    })
+    if bypass
+        .iter()
+        .any(|pattern| pattern.matches(host, None, port))
+    {
+        return None;
+    }
+
+    proxy_url()
 }
 
 /// The value of `NO_PROXY` or `no_proxy`.

@@ -57,7 +57,9 @@ fn transfer(
         while !wire.is_empty() {
             let is_compressed = matches!(to.expected, Expected::Zstd(_));
             let part = to.decode(&mut wire).unwrap();
-            compressed.extend(part.iter().filter(|_| is_compressed));
+            if is_compressed {
+                compressed.extend(part.iter());
+            }
             received.extend(part);
         }
     }

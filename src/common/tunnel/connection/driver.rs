@@ -507,7 +507,11 @@ impl<S> Drop for Driver<S> {
         state.dispatch_events(key, &mut self.deferred);
         // Bulk connections come and go with the load, so their end is not reported.
         let is_bulk = state.bundle.tunnel(key).is_some_and(Tunnel::is_bulk);
-        let closed = state.closed(key).cloned().filter(|_| !is_bulk);
+        let closed = if is_bulk {
+            None
+        } else {
+            state.closed(key).cloned()
+        };
         state.remove_closed_tunnel(key);
         state.bundle.handle_driver_stopped(key);
         drop(state);

@@ -96,7 +96,9 @@ async fn exchange_hellos<S: AsyncRead + AsyncWrite + Unpin>(
         if let Err(error) = read_result {
             tunnel.close_with_protocol_error(&error);
         }
-        if let Some(peer) = tunnel.peer().copied().filter(|_| tunnel.is_ready()) {
+        if tunnel.is_ready()
+            && let Some(&peer) = tunnel.peer()
+        {
             return Ok(peer);
         }
         if tunnel.is_ended() {

@@ -244,7 +244,11 @@ impl SessionStream {
     pub(crate) fn set_sink(&self, sink: Option<Weak<dyn SessionSink>>) {
         let mut state = self.shared.state.lock();
         let slot = state.slots.entry(self.session).or_default();
-        slot.sink = sink.filter(|_| self.compressed.is_none());
+        slot.sink = if self.compressed.is_some() {
+            None
+        } else {
+            sink
+        };
     }
 
     /// The session's byte counters, which outlive the stream.

@@ -53,9 +53,11 @@ fn middlebox_status(status: StatusCode, headers: &HeaderMap) -> Option<StatusCod
     }
     // Envoy translates its own errors to gRPC. The gateway gives a reason whenever it denies a
     // request.
-    let code = headers
-        .get("grpc-status")
-        .filter(|_| !headers.contains_key(REASON_HEADER))?;
+    if headers.contains_key(REASON_HEADER) {
+        return None;
+    }
+
+    let code = headers.get("grpc-status")?;
     match Code::from_bytes(code.as_bytes()) {
         Code::Unauthenticated => Some(StatusCode::UNAUTHORIZED),
         Code::PermissionDenied => Some(StatusCode::FORBIDDEN),

@@ -141,11 +141,11 @@ impl BulkSenders {
     /// the path.
     pub(super) fn first_behind_proxy(&self) -> Option<u64> {
         let is_direct = self.base_rtt.is_some_and(|rtt| self.path.is_direct(rtt));
-        self.senders
-            .keys()
-            .next()
-            .copied()
-            .filter(|_| self.is_loaded && !is_direct)
+        if !self.is_loaded || is_direct {
+            return None;
+        }
+
+        self.senders.keys().next().copied()
     }
 
     pub(super) fn has_connections(&self) -> bool {

@@ -156,10 +156,8 @@ impl Tunnel {
             }
             Frame::Pong { nonce, clock_us } => {
                 self.confirm_drain(nonce);
-                if let Some(rtt) = self
-                    .keepalive
-                    .handle_pong(nonce, now)
-                    .filter(|_| !self.is_bulk())
+                if let Some(rtt) = self.keepalive.handle_pong(nonce, now)
+                    && !self.is_bulk()
                 {
                     self.in_flight
                         .handle_pong(nonce, rtt, self.keepalive.min_rtt().unwrap_or(rtt));

@@ -291,10 +291,13 @@ impl Tunnel {
     /// On a bulk connection, encodes the acknowledgment and the segments that the bundle has
     /// assigned to it.
     fn transmit_segments(&mut self, now: Instant, max_bytes: usize, out: &mut Vec<Bytes>) {
-        let is_ready = self.is_ready();
-        let Some(link) = self.bulk_link.as_mut().filter(|_| is_ready) else {
+        if !self.is_ready() {
+            return;
+        }
+        let Some(link) = self.bulk_link.as_mut() else {
             return;
         };
+
         if let Some(received) = link.poll_ack(self.keepalive.min_rtt(), now) {
             self.lanes.encode_frame(&Frame::BulkAck { received });
         }

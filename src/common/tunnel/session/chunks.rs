@@ -48,7 +48,11 @@ impl ChunkQueue {
         if self.sealed.is_empty() {
             self.seal_tail();
         }
-        let front = self.sealed.front_mut().filter(|_| max > 0)?;
+        if max == 0 {
+            return None;
+        }
+
+        let front = self.sealed.front_mut()?;
         let chunk = if front.len() <= max {
             self.sealed.pop_front()?
         } else {
@@ -71,7 +75,10 @@ impl ChunkQueue {
     pub(super) fn drop_front(&mut self, mut count: usize) {
         debug_assert!(count <= self.len);
         self.len -= count;
-        while let Some(front) = self.sealed.front_mut().filter(|_| count > 0) {
+
+        while count > 0
+            && let Some(front) = self.sealed.front_mut()
+        {
             if front.len() > count {
                 front.advance(count);
                 return;

@@ -357,7 +357,11 @@ impl GroupOverview {
         let replicated = view.and_then(|view| view.members.get(&id));
 
         let remote = self.remote_agent(id);
-        let report = self.report(id).filter(|_| remote.is_none());
+        let report = match remote {
+            Some(_) => None,
+            None => self.report(id),
+        };
+
         // Prefer the enrolled name, which lists and commands also use.
         let name = record.map(|record| record.name.to_string());
         let version = replicated
@@ -419,10 +423,10 @@ impl GroupOverview {
                 .observed_agent(id)
                 .and_then(AgentObservation::rtt)
                 .map(time::duration),
-            outbound_tcp: report
-                .filter(|_| self.tunnel_count(id) > 0)
-                .map(|report| report.self_report.tcp_stats.clone())
-                .unwrap_or_default(),
+            outbound_tcp: match report {
+                Some(report) if self.tunnel_count(id) > 0 => report.self_report.tcp_stats.clone(),
+                _ => Vec::new(),
+            },
             inbound_tcp: Vec::new(),
             gateway_urls: self.gateway_urls(id),
             problems: view
@@ -510,13 +514,13 @@ fn unhealthy_resources(view: &RoutingTable, id: AgentId) -> Vec<ResourceHealth> 
 fn collect_resource_errors(view: &RoutingTable) -> BTreeMap<Name, Vec<String>> {
     let mut errors = BTreeMap::<_, Vec<_>>::new();
     for ((member, resource), health) in &view.resource_health {
-        let Some(agent) = view
-            .members
-            .get(member)
-            .filter(|_| health.status != HealthState::Up)
-        else {
+        if health.status == HealthState::Up {
+            continue;
+        }
+        let Some(agent) = view.members.get(member) else {
             continue;
         };
+
         let reason = if health.detail.is_empty() {
             health.status.into_str()
         } else {

@@ -126,9 +126,14 @@ pub(crate) async fn assess_groups(
             online_agents: summary.online_agents,
         });
     }
-    let Some(fanout) = api.fanout.as_ref().filter(|_| !remote.is_empty()) else {
+
+    if remote.is_empty() {
+        return all;
+    }
+    let Some(fanout) = api.fanout.as_ref() else {
         return all;
     };
+
     let request = GetOverviewRequest {
         customer: customer.to_owned(),
         connected_only: true,

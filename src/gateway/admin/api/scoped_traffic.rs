@@ -38,10 +38,11 @@ impl<'a> ScopedTraffic<'a> {
 
     /// Returns the rejections of callers that named no known resource, if the scope is global.
     pub(crate) fn failures_without_group(&self) -> &[RecentFailure] {
-        let history = self
-            .history
-            .group(NO_GROUP)
-            .filter(|_| *self.scope == Scope::All);
+        if *self.scope != Scope::All {
+            return &[];
+        }
+
+        let history = self.history.group(NO_GROUP);
         history.map(GroupHistory::failures).unwrap_or_default()
     }
 

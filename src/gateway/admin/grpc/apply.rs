@@ -756,15 +756,18 @@ async fn carry_out(
             | Operation::UpdateResourceMetadata(..)
             | Operation::SetConfig { .. }
     );
-    for change in changes.iter().filter(|_| !records_own_diff) {
-        for (sign, value) in change.diff.iter().filter_map(|line| line.split_once(' ')) {
-            api.audit.record_line(format!(
-                "{sign} {} {} {value}",
-                change.kind().json_name(),
-                change.name
-            ));
+    if !records_own_diff {
+        for change in changes.iter() {
+            for (sign, value) in change.diff.iter().filter_map(|line| line.split_once(' ')) {
+                api.audit.record_line(format!(
+                    "{sign} {} {} {value}",
+                    change.kind().json_name(),
+                    change.name
+                ));
+            }
         }
     }
+
     match &*operation {
         Operation::Claim(owner, keys) => {
             if let Some(customer) = owner.customer {

@@ -61,10 +61,13 @@ impl Audit for AdminServices {
             bytes += entry.size_bytes();
             bytes <= MAX_PAGE_BYTES
         });
-        let last = entries
-            .last()
-            .filter(|_| found == page_size || entries.len() < found);
-        let next_page_token = last.map(|last| last.number.to_string()).unwrap_or_default();
+
+        let may_have_more = found == page_size || entries.len() < found;
+        let next_page_token = match entries.last() {
+            Some(last) if may_have_more => last.number.to_string(),
+            _ => String::new(),
+        };
+
         let mentioned: Vec<_> = entries.iter().flat_map(mentioned_agents).collect();
         let agents = api
             .store
@@ -104,14 +107,22 @@ fn names_by_id(
         "" => entry.group_name.clone(),
         customer => format!("{customer}/{}", entry.group_name),
     };
-    let customer = entry.customer.filter(|_| !entry.customer_name.is_empty());
-    let group = entry.group.filter(|_| !entry.group_name.is_empty());
-    mentioned_agents(entry)
+
+    let mut names: Vec<_> = mentioned_agents(entry)
         .filter_map(|id| agents.get(&id))
         .map(|agent| (agent.id.to_string(), agent.name.to_string()))
-        .chain(customer.map(|id| (id.to_string(), entry.customer_name.clone())))
-        .chain(group.map(|id| (id.to_string(), group_label)))
-        .collect()
+        .collect();
+    if let Some(id) = entry.customer
+        && !entry.customer_name.is_empty()
+    {
+        names.push((id.to_string(), entry.customer_name.clone()));
+    }
+    if let Some(id) = entry.group
+        && !entry.group_name.is_empty()
+    {
+        names.push((id.to_string(), group_label));
+    }
+    names
 }
 
 fn mentioned_agents(entry: &AuditRecord) -> impl Iterator<Item = AgentId> {

@@ -188,7 +188,9 @@ async fn create_resource(api: ScopedApi, request: v1::Resource) -> Result<v1::Re
     let outcome = editor.run(&changes).await;
 
     // An unconfirmed resource is committed, and takes effect later.
-    if let Some(update) = update.filter(|_| api.audit.has_commit()) {
+    if let Some(update) = update
+        && api.audit.has_commit()
+    {
         update_resource_metadata(&api, &group, &name, &update).await?;
     }
     let config = outcome?.config;

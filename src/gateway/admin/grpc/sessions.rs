@@ -192,8 +192,9 @@ impl Sessions for AdminServices {
                     id: id.clone().unwrap_or_else(|| params.id.clone()),
                 };
                 let on_response = |_, TerminateSessionResponse {}| terminated = true;
+                let at = if id.is_none() { at } else { None };
                 failures = api
-                    .query_peer_or_all(fanout, &request, at.filter(|_| id.is_none()), on_response)
+                    .query_peer_or_all(fanout, &request, at, on_response)
                     .await?;
             }
             if terminated {

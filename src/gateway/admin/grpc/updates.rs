@@ -69,7 +69,11 @@ async fn set_version(
     deleted.retain(|id| !existing.contains_key(id));
     let change = |rollout: &mut Rollout| {
         rollout.groups.retain(|id, _| !deleted.contains(id));
-        let groups = Some(&groups[..]).filter(|_| !request.all_groups);
+        let groups = if request.all_groups {
+            None
+        } else {
+            Some(&groups[..])
+        };
         rollout.set_version(groups, version.as_ref())
     };
     let action = version

@@ -229,7 +229,9 @@ impl KeyedAttempt {
         let response = next.run(request).await;
         let staged_bytes = *self.sealer.staged_bytes.lock();
         // The transaction has saved the response too.
-        if let Some(bytes) = staged_bytes.filter(|_| response.status().is_success()) {
+        if let Some(bytes) = staged_bytes
+            && response.status().is_success()
+        {
             self.state.charge_audit_bytes(&self.user, bytes);
             return Ok(response);
         }

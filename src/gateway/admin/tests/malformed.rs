@@ -263,14 +263,13 @@ async fn error_names_each_invalid_parameter() {
                     rejects(format!("{name}=1&{name}=1"), name, "must not be repeated").await;
                 }
                 // Every query value is a valid string.
-                for InvalidInput { value, text, .. } in field_cases(&field, name)
-                    .into_iter()
-                    .filter(|_| field.kind() != Kind::String)
-                {
-                    let value = value
-                        .as_str()
-                        .map_or_else(|| value.to_string(), str::to_owned);
-                    rejects(format!("{name}={value}"), name, &text).await;
+                if field.kind() != Kind::String {
+                    for InvalidInput { value, text, .. } in field_cases(&field, name) {
+                        let value = value
+                            .as_str()
+                            .map_or_else(|| value.to_string(), str::to_owned);
+                        rejects(format!("{name}={value}"), name, &text).await;
+                    }
                 }
                 assert_rejected(
                     &gateway,

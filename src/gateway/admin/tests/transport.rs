@@ -37,9 +37,12 @@ impl Transport {
         let (path, body) = to_rest_request(operation, &message);
         let request = format!("{} {path}", operation.http_method);
         let (.., json) = send_rest(gateway, token, &request, body).await;
-        let reason = json["reason"]
-            .as_str()
-            .filter(|_| json["maybe_applied"].is_boolean());
+
+        let reason = if json["maybe_applied"].is_boolean() {
+            json["reason"].as_str()
+        } else {
+            None
+        };
         RawResponse {
             reason: reason.unwrap_or_default().to_owned(),
             text: json.to_string(),

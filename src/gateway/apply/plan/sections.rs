@@ -94,12 +94,13 @@ impl ObjectSections {
         let is_skipped = |group| self.get(group).is_some_and(|it| skipped.contains(it));
         let mut missing = Vec::new();
         caller.allow.retain(|grant| {
-            let label = self
-                .new_groups
-                .get(&grant.group)
-                .filter(|_| is_skipped(grant.group));
-            missing.extend(label.map(|label| format!("+ allow {label}/")));
-            label.is_none()
+            if let Some(label) = self.new_groups.get(&grant.group)
+                && is_skipped(grant.group)
+            {
+                missing.push(format!("+ allow {label}/"));
+                return false;
+            }
+            true
         });
         for change in &mut step.changes {
             change

@@ -145,12 +145,14 @@ impl<'a> Editor<'a> {
         if let CommitResult::AddressesTaken(names) = &result {
             self.port_attempts += 1;
             let taken = names.iter().find_map(|name| write.next.resource(name));
-            return match taken.filter(|_| self.port_attempts >= MAX_PORT_ATTEMPTS) {
-                Some(taken) => Err(IngressError::InUse {
-                    address: ingress.local_address(taken.listen),
+            return match taken {
+                Some(taken) if self.port_attempts >= MAX_PORT_ATTEMPTS => {
+                    Err(IngressError::InUse {
+                        address: ingress.local_address(taken.listen),
+                    }
+                    .into())
                 }
-                .into()),
-                None => Ok(false),
+                _ => Ok(false),
             };
         }
         drop(reservations);

@@ -181,15 +181,16 @@ impl GroupHandle {
     ) -> Result<Option<EpochGrant>, StoreError> {
         let epochs = |site: &SiteRecord| (site.membership.set.epoch, site.granted_epoch());
         let write = self.update(|controller, now| {
-            controller
-                .grant(seed, reason, now)
-                .filter(|_| epochs(controller.site()) == epochs(&evidence.site))
+            let write = controller.grant(seed, reason, now)?;
+            if epochs(controller.site()) != epochs(&evidence.site) {
+                return None;
+            }
+            Some(write)
         });
         let Some(write) = write else { return Ok(None) };
-        if let Some(grant) = write
-            .grant
-            .as_ref()
-            .filter(|_| reason == GrantReason::Admin)
+
+        if reason == GrantReason::Admin
+            && let Some(grant) = &write.grant
         {
             let line = format!("+ epoch {}, only voter {seed}", grant.epoch);
             store.amend_audit_entry(|entry| entry.changes.push(line));
@@ -429,7 +430,8 @@ impl GroupHandle {
             .group_states()
             .replace_site(self.id, write.version, &site, write.awaits_report)
             .await?;
-        if let Some(grant) = write.grant.as_ref().filter(|_| was_saved) {
+
+        if was_saved && let Some(grant) = &write.grant {
             audit::report_grant(grant);
         }
         self.update(|controller, _| controller.on_site_saved(write, was_saved));

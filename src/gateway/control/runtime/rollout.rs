@@ -361,9 +361,10 @@ impl RolloutTask {
 /// Returns what `agent` says about updates, if it is connected to this gateway.
 fn update_report(observed: &GroupObservation, agent: AgentId) -> Option<&v1::UpdateReport> {
     let seen = observed.members.get(&agent)?;
-    let snapshot = seen
-        .snapshot
-        .as_ref()
-        .filter(|_| !seen.tunnels.is_empty())?;
+    if seen.tunnels.is_empty() {
+        return None;
+    }
+
+    let snapshot = seen.snapshot.as_ref()?;
     snapshot.self_report.update.as_ref()
 }

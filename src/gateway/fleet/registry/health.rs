@@ -406,7 +406,11 @@ fn member_observations(
     remote: Option<&RemoteAgent>,
 ) -> MemberObservations {
     // What a remote agent reported over an earlier tunnel to this gateway is out of date.
-    let seen = members.get(&id).filter(|_| remote.is_none());
+    let seen = match remote {
+        Some(_) => None,
+        None => members.get(&id),
+    };
+
     let member = view.and_then(|view| view.members.get(&id));
     let tunnels = seen.map_or(remote.is_some().into(), |seen| {
         count_u32(seen.tunnels.iter())

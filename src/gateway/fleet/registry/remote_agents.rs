@@ -310,8 +310,11 @@ impl GroupEntryState {
     }
 
     pub(super) fn remote_agent(&self, agent: AgentId, now: Instant) -> Option<&RemoteAgent> {
-        let reported = self.remote_agents.get(&agent);
-        reported.filter(|_| self.has_recent_peer_reports(now))
+        if !self.has_recent_peer_reports(now) {
+            return None;
+        }
+
+        self.remote_agents.get(&agent)
     }
 
     pub(super) fn recent_remote_agents(

@@ -276,11 +276,11 @@ impl GroupEntryState {
             return RouteResult::NoAgent(plan);
         };
         let is_remote = self.is_tried_at_peers(agent, request, policy, now);
-        let tunnel = self
-            .members
-            .get(&agent)
-            .filter(|_| !is_remote)
-            .and_then(AgentEntry::best_tunnel);
+        let tunnel = if is_remote {
+            None
+        } else {
+            self.members.get(&agent).and_then(AgentEntry::best_tunnel)
+        };
         if tunnel.is_none() && !is_remote {
             return RouteResult::NoAgent(plan);
         }
@@ -311,7 +311,11 @@ impl GroupEntryState {
             resume_timeout: known.resource.resume_timeout,
             has_compression: known.resource.compression.is_on(),
             // The gateway that has the tunnel paces the session.
-            shapers: self.pacing.shapers_for(resource).filter(|_| !is_remote),
+            shapers: if is_remote {
+                None
+            } else {
+                self.pacing.shapers_for(resource)
+            },
         }))
     }
 

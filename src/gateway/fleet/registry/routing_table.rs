@@ -95,10 +95,10 @@ impl RoutedResource {
     /// is the old one.
     pub(super) fn serving(&self, installed: Revision) -> &Resource {
         let is_old_serving = self.required_revision(installed) < self.target_revision;
-        self.replaced
-            .as_deref()
-            .filter(|_| is_old_serving)
-            .unwrap_or(&self.resource)
+        match self.replaced.as_deref() {
+            Some(replaced) if is_old_serving => replaced,
+            _ => &self.resource,
+        }
     }
 
     pub fn has_targets(&self, targets: &[String]) -> bool {
@@ -327,8 +327,12 @@ impl RoutingTable {
         });
         let count = with_quorum.clone().count();
         self.quorum = count > 0 && count * 2 >= witnesses.len();
-        self.leader =
-            most_frequent(with_quorum.filter_map(|own| own.leader)).filter(|_| self.quorum);
+        self.leader = if self.quorum {
+            most_frequent(with_quorum.filter_map(|own| own.leader))
+        } else {
+            None
+        };
+
         let terms = witnesses
             .iter()
             .filter(|own| own.leader == self.leader)

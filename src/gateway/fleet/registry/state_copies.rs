@@ -78,8 +78,13 @@ impl AgentObservation {
         let was_online = self.tunnels.iter().any(|tunnel| {
             tunnel.liveness == Liveness::Alive && tunnel.since.elapsed() >= MIN_WITNESS_UPTIME
         });
-        let lost = report.lost_peers.iter().filter(|_| was_online);
-        lost.chain(&report.exited_peers).copied().collect()
+
+        let mut dead = BTreeSet::new();
+        if was_online {
+            dead.extend(&report.lost_peers);
+        }
+        dead.extend(&report.exited_peers);
+        dead
     }
 
     /// Returns the number of tunnels that accept new sessions.

@@ -573,7 +573,8 @@ impl HttpConnection {
         if is_by_signature && let Some(response) = reject_signature_for_other_port(self, host) {
             return response;
         }
-        let presented = presented.filter(|_| !is_by_signature);
+
+        let presented = if is_by_signature { None } else { presented };
         let session = self.read_session_cookie(request.headers(), origin);
         let is_basic = presented
             .as_ref()
@@ -676,10 +677,13 @@ impl HttpConnection {
             let text = "the Destination header names another server; files can be copied and moved only within a folder";
             return rejection_response(StatusCode::BAD_GATEWAY, "invalid_request", text);
         }
-        let signed_in = authenticated.as_ref().filter(|_| is_basic);
-        let cookie = signed_in.and_then(|caller| {
-            self.issue_session_cookie(caller.principal().token_hash, session, origin)
-        });
+
+        let cookie = match authenticated.as_ref() {
+            Some(caller) if is_basic => {
+                self.issue_session_cookie(caller.principal().token_hash, session, origin)
+            }
+            _ => None,
+        };
         let is_served_by_agent = policy.is_folder || policy.has_commands;
         let is_index = policy.is_folder && !is_s3 && request.uri().path().ends_with('/');
         access.credential = authenticated;

@@ -165,9 +165,11 @@ impl Dispatcher {
             .lease
             .as_ref()
             .and_then(|lease| lease.tunnel.as_deref());
-        let route = tunnel
-            .zip(revision.filter(|_| may_pool))
-            .map(|(tunnel, revision)| SessionRoute::new(tunnel, revision));
+        let route = match (tunnel, revision) {
+            (Some(tunnel), Some(revision)) if may_pool => Some(SessionRoute::new(tunnel, revision)),
+            _ => None,
+        };
+
         let CallerSession {
             opened: OpenedSession { session, slot },
             recorder,

@@ -205,7 +205,11 @@ impl CancelKeys {
     fn get(&self, key: &Bytes) -> Option<CancelTarget> {
         let targets = self.targets.lock();
         let mut matches = targets.range((key.clone(), 0)..=(key.clone(), u64::MAX));
-        let (_, entry) = matches.next().filter(|_| matches.next().is_none())?;
+        let (_, entry) = matches.next()?;
+        if matches.next().is_some() {
+            return None;
+        }
+
         entry.found.cancel();
         Some(entry.target.clone())
     }

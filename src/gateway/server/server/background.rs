@@ -151,7 +151,7 @@ pub(super) async fn watch_ca(components: GatewayComponents, stop: CancellationTo
             setup::advance_rotation(store, authority).await
         };
         let error: Option<SetupError> = reloaded.await.err();
-        if let Some(error) = error.as_ref().filter(|_| !failed) {
+        if !failed && let Some(error) = &error {
             warn!(
                 error = error as &dyn Error,
                 "failed to reload the certificate authority; the previous one remains in use"

@@ -155,7 +155,11 @@ impl Transaction {
 
     /// Takes another lock. To avoid deadlocks, a tenant's lock must come before a named one.
     pub(crate) async fn lock(&mut self, lock: WriteLock) -> Result<()> {
-        match lock.to_sql().filter(|_| !self.database.is_sqlite()) {
+        if self.database.is_sqlite() {
+            return Ok(());
+        }
+
+        match lock.to_sql() {
             Some(text) => self.guard.execute_raw(self.operation, &text).await,
             None => Ok(()),
         }

@@ -76,7 +76,11 @@ impl Revocation {
         let mut lost = Vec::new();
         if after.is_none_or(|after| after.token_hash != before.token_hash) {
             // A setup file can declare the same token again, with a new expiration time.
-            let expires_s = before.expires_s.filter(|_| !before.is_token_declared);
+            let expires_s = if before.is_token_declared {
+                None
+            } else {
+                before.expires_s
+            };
             lost.push(Self::new(
                 Credential::Token(before.token_hash),
                 expires_s,

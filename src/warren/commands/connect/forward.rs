@@ -46,7 +46,12 @@ pub(super) async fn listen_and_forward(
 ) -> Result<SocketAddr, CliError> {
     // Do not reuse the port of a loopback target: if the agent runs on this machine, the target
     // needs it.
-    let preferred_port = Some(endpoint.port).filter(|_| !endpoint.target_is_loopback);
+    let preferred_port = if endpoint.target_is_loopback {
+        None
+    } else {
+        Some(endpoint.port)
+    };
+
     let (listeners, local_addr) = match listen {
         Some(address) => bind_with_both_loopbacks(address).await.or_usage(format!(
             "failed to listen on {address} (choose another address with --listen)"

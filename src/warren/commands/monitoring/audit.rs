@@ -72,10 +72,9 @@ pub(crate) async fn run(
     };
     let response = with_deadline(command.api.connect().await?.audit().list(request)).await?;
     let is_full = u32::try_from(response.entries.len()).is_ok_and(|count| count >= args.limit);
-    if let Some(last) = response
-        .entries
-        .last()
-        .filter(|_| is_full && format.is_table())
+    if is_full
+        && format.is_table()
+        && let Some(last) = response.entries.last()
     {
         print_stderr(format_args!(
             "To see older entries, add --before {}",

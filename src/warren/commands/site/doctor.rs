@@ -240,16 +240,13 @@ impl CheckLayout {
             _ => check.message.clone(),
         };
         // The message of the disk latency check already contains its duration.
-        if let Some(duration) = check
-            .duration
-            .filter(|_| check.name != CheckKind::DiskLatency)
+        if check.name != CheckKind::DiskLatency
+            && let Some(duration) = check.duration
         {
             text.push_str(&format!(" ({:.1} ms)", duration.as_secs_f64() * 1_000.0));
         }
-        if let Some(hint) = check
-            .hint
-            .as_ref()
-            .filter(|_| check.status != CheckStatus::Ok)
+        if check.status != CheckStatus::Ok
+            && let Some(hint) = &check.hint
         {
             text.push_str(&format!("\nhint: {hint}"));
         }

@@ -253,7 +253,9 @@ impl SimHost {
         let mut sent = None;
         loop {
             let update = self.site.gateway.trust_update(self.agent());
-            if let Some(update) = update.as_ref().filter(|_| update != sent) {
+            if update != sent
+                && let Some(update) = &update
+            {
                 // An update that cannot be saved is in effect all the same.
                 let _ = group.update_trust(update).await;
             }

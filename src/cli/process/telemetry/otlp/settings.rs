@@ -38,9 +38,13 @@ impl CollectorSettings {
         let is_off = variable("OTEL_SDK_DISABLED")
             .is_some_and(|it| it.eq_ignore_ascii_case("true"))
             || variable("OTEL_TRACES_EXPORTER").is_some_and(|it| it.eq_ignore_ascii_case("none"));
-        let Some(endpoint) = option("ENDPOINT").filter(|_| !is_off) else {
+        if is_off {
+            return Ok(None);
+        }
+        let Some(endpoint) = option("ENDPOINT") else {
             return Ok(None);
         };
+
         ensure!(
             option("PROTOCOL").is_none_or(|protocol| protocol.eq_ignore_ascii_case("grpc")),
             "OTEL_EXPORTER_OTLP_PROTOCOL: only `grpc` is supported"

@@ -74,9 +74,10 @@ impl SpecValidator {
         validate: impl FnOnce(&mut Self) -> Option<T>,
     ) -> Result<T, SpecError> {
         let mut validator = Self::default();
-        validate(&mut validator)
-            .filter(|_| validator.errors.is_empty())
-            .ok_or(SpecError(validator.errors))
+        match validate(&mut validator) {
+            Some(value) if validator.errors.is_empty() => Ok(value),
+            _ => Err(SpecError(validator.errors)),
+        }
     }
 
     fn reject<T>(&mut self, key: &str, message: impl fmt::Display) -> Option<T> {

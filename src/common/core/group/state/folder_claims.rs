@@ -80,7 +80,10 @@ impl GroupState {
                 _ => _ = self.folder_claims.remove(index),
             }
         }
-        if let Some(identity) = identity.filter(|_| self.has_resource_for_folder(folder)) {
+
+        if let Some(identity) = identity
+            && self.has_resource_for_folder(folder)
+        {
             self.folder_claims.push(FolderClaim {
                 member,
                 folder: folder.clone(),

@@ -150,7 +150,11 @@ fn parse_auth_schemes(value: &[u8]) -> impl Iterator<Item = &str> {
         let is_parameter =
             word.contains(&b'=') || words.next().is_some_and(|next| next.starts_with(b"="));
         let is_scheme = !is_parameter && word.len() <= 32 && word.iter().all(u8::is_ascii_graphic);
-        std::str::from_utf8(word).ok().filter(|_| is_scheme)
+        if !is_scheme {
+            return None;
+        }
+
+        std::str::from_utf8(word).ok()
     })
 }
 

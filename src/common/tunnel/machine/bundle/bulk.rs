@@ -420,9 +420,13 @@ impl Bundle {
                 .session_carriers()
                 .any(|tunnel| tunnel.bulk_senders.count() > 0);
         pool.last_review = now;
-        let measured = pool.delivered.filter(|_| is_busy);
-        let measured =
-            measured.map(|(since, bytes)| ((now - since).div_duration_f64(pool.rtt), bytes));
+
+        let measured = match pool.delivered {
+            Some((since, bytes)) if is_busy => {
+                Some(((now - since).div_duration_f64(pool.rtt), bytes))
+            }
+            _ => None,
+        };
         if measured.is_none_or(|(rtts, _)| rtts >= MEASUREMENT_RTTS) {
             pool.bytes_per_rtt = measured.map(|(rtts, bytes)| (bytes as f64 / rtts) as u64);
             pool.delivered = is_busy.then_some((now, 0));

@@ -65,7 +65,7 @@ impl Bundle {
         for (id, entry) in resumable {
             self.session_tunnels.remove(&id);
             let must_reset = entry.forbids_delay() && reason == CloseReason::ConnectionLost;
-            let other = other.filter(|_| !must_reset);
+            let other = if must_reset { None } else { other };
             let timeout = entry.resume_timeout.unwrap_or(self.config.resume_timeout);
             let wait = match self.role {
                 // The tunnel was replaced on purpose, so the session can move without a stall.

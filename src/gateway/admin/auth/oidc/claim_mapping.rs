@@ -25,7 +25,12 @@ impl SsoIdentity {
     /// Returns `None` if `sub` is missing.
     pub(super) fn from_claims(claims: &Claims, config: &OidcConfig) -> Option<Self> {
         let subject = string_claim(claims, "sub")?;
-        let email = string_claim(claims, "email").filter(|_| !is_unverified(claims, "email"));
+        let email = if is_unverified(claims, "email") {
+            None
+        } else {
+            string_claim(claims, "email")
+        };
+
         let name = email
             .or_else(|| string_claim(claims, "preferred_username"))
             .unwrap_or(subject);

@@ -74,11 +74,12 @@ pub(super) async fn send(
 ) -> Result<(StatusCode, Value), ProviderRequestError> {
     let invalid = || ProviderRequestError::InvalidUrl(sanitize(provider_request.url));
     let uri: Uri = provider_request.url.parse().map_err(|_| invalid())?;
-    let authority = uri
-        .authority()
-        .filter(|_| uri.scheme_str() == Some("https"))
-        .ok_or_else(invalid)?;
+    if uri.scheme_str() != Some("https") {
+        return Err(invalid());
+    }
+    let authority = uri.authority().ok_or_else(invalid)?;
     let at = authority.to_string();
+
     let method = if provider_request.form.is_some() {
         Method::POST
     } else {

@@ -117,8 +117,8 @@ fn shared_endpoint(
     resource: &Resource,
 ) -> (Option<(String, u16)>, Auth) {
     // Plain TCP clients do not use TLS by default, which a host name requires.
-    if let Some(host) =
-        resource_host_name(api, group, name, resource).filter(|_| resource.protocol().is_some())
+    if let Some(host) = resource_host_name(api, group, name, resource)
+        && resource.protocol().is_some()
     {
         // A host name requires a token, unless the gateway trusts the resource's allowed source
         // networks.

@@ -61,7 +61,9 @@ pub(super) async fn list_groups(
         ..Default::default()
     };
     let mut remote: BTreeSet<_> = remote.iter().map(ToString::to_string).collect();
-    if let Some(fanout) = api.fanout.as_ref().filter(|_| !remote.is_empty()) {
+    if let Some(fanout) = api.fanout.as_ref()
+        && !remote.is_empty()
+    {
         let merge = |_, peer: ListGroupsResponse| {
             merge_peer_groups(&mut list.groups, peer.groups, &mut remote)
         };

@@ -95,7 +95,7 @@ pub(super) fn add_values(own: &mut Vec<f64>, peer: &[f64], offset: isize) {
     }
     // A peer that is about to start the last step is assumed to keep its rate, so that the chart
     // has no dip.
-    let assumed = peer.last().filter(|_| offset == -1);
+    let assumed = if offset == -1 { peer.last() } else { None };
     for (index, value) in peer.iter().chain(assumed).enumerate() {
         if let Some(sum) = index
             .checked_add_signed(offset)

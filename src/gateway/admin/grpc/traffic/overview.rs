@@ -172,19 +172,20 @@ fn local_totals(api: &ScopedApi, all: &[AssessedGroup], request: &GetOverviewReq
         .iter()
         .for_each(|(_, history)| current += history.current());
     let is_unfiltered = request.customer.is_empty() && request.search.is_empty();
-    let steps = match traffic.total().filter(|_| is_unfiltered) {
-        Some(total) => convert::sum_steps([total], range, &timeline),
-        None => convert::sum_steps(
+    let steps = match traffic.total() {
+        Some(total) if is_unfiltered => convert::sum_steps([total], range, &timeline),
+        _ => convert::sum_steps(
             histories.iter().map(|(_, history)| history.total()),
             range,
             &timeline,
         ),
     };
 
-    let ungrouped = traffic
-        .failures_without_group()
-        .iter()
-        .filter(|_| is_unfiltered);
+    let ungrouped = if is_unfiltered {
+        traffic.failures_without_group()
+    } else {
+        &[]
+    };
     // The newest failures are all in the groups that failed last.
     let failing = histories
         .iter()
@@ -196,7 +197,7 @@ fn local_totals(api: &ScopedApi, all: &[AssessedGroup], request: &GetOverviewReq
                 .iter()
                 .map(move |failure| (Some(*group), failure))
         })
-        .chain(ungrouped.map(|failure| (None, failure)));
+        .chain(ungrouped.iter().map(|failure| (None, failure)));
     let failures = keep_newest(failures.map(|entry| (entry.1.last_ms, entry)));
     Overview {
         rates: Some(convert::rates(current, traffic.current_window_s())),

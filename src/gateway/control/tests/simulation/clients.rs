@@ -153,10 +153,11 @@ impl World {
     fn choose_change(&mut self, base: &SignedConfig) -> Setting {
         let unique = self.oracle.next_value();
         let resource = Resource::new(format!("db:{unique}").parse().unwrap());
-        let existing = base
-            .resources()
-            .choose(&mut self.rng)
-            .filter(|_| base.resources().count() > 3 || self.rng.random_bool(0.5));
+
+        let mut existing = base.resources().choose(&mut self.rng);
+        if existing.is_some() && base.resources().count() <= 3 && !self.rng.random_bool(0.5) {
+            existing = None;
+        }
         let Some((name, known)) = existing else {
             let port = if self.rng.random_bool(0.2) { 0 } else { unique };
             return Setting::resource(

@@ -468,9 +468,11 @@ impl World {
         self.respond(gateway, 1..40, move |world| {
             let tunnel = world.gateways[gateway.index].tunnels.get(&agent);
             let is_silent = tunnel.is_some_and(|tunnel| tunnel.silent_since_ms.is_some());
-            let process = tunnel
-                .and_then(|tunnel| tunnel.process)
-                .filter(|_| !is_silent);
+            let process = match tunnel {
+                Some(tunnel) if !is_silent => tunnel.process,
+                _ => None,
+            };
+
             let response = process.map(|process| request(world, process));
             let delay_ms = if is_silent {
                 AGENT_TIMEOUT_MS..AGENT_TIMEOUT_MS + 1

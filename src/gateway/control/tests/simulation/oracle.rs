@@ -71,9 +71,11 @@ impl ObservedEdit {
             self.outcome,
             Some(Outcome::Acknowledged(_) | Outcome::Pending)
         );
-        self.setting
-            .as_ref()
-            .filter(|_| has_succeeded && !self.is_excused)
+        if !has_succeeded || self.is_excused {
+            return None;
+        }
+
+        self.setting.as_ref()
     }
 }
 
@@ -244,15 +246,15 @@ impl Oracle {
             require(is_kept, || {
                 format!("edit {number} is lost: {:?}", edit.setting)
             })?;
-            let refused = edit
-                .setting
-                .as_ref()
-                .filter(|_| edit.outcome == Some(Outcome::Refused));
-            let has_effect = refused
-                .is_some_and(|setting| setting.as_resource().is_some() && known.contains(setting));
-            require(!has_effect, || {
-                format!("edit {number} was refused, and has taken effect")
-            })?;
+
+            if edit.outcome == Some(Outcome::Refused)
+                && let Some(setting) = &edit.setting
+            {
+                let has_effect = setting.as_resource().is_some() && known.contains(setting);
+                require(!has_effect, || {
+                    format!("edit {number} was refused, and has taken effect")
+                })?;
+            }
         }
         Ok(())
     }

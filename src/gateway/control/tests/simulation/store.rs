@@ -48,7 +48,10 @@ impl World {
         self.after(latency.clone(), move |world| {
             let is_reachable = !world.store.is_down && !world.gateways[from.index].is_cut_off;
             let is_lost = world.store.is_slow && world.rng.random_bool(0.1);
-            let response = is_reachable.then(|| request(world)).filter(|_| !is_lost);
+
+            // A request takes effect even if its response is lost.
+            let response = is_reachable.then(|| request(world));
+            let response = if is_lost { None } else { response };
             world.respond(from, latency, move |world| on_response(world, response));
         });
     }

@@ -42,13 +42,13 @@ pub(super) fn collect_failing_targets(
             let Ok(name) = reported.resource.parse::<Name>() else {
                 continue;
             };
-            let Some(known) = view
-                .resources
-                .get(&name)
-                .filter(|_| view.selects(*id, &name))
-            else {
+            let Some(known) = view.resources.get(&name) else {
                 continue;
             };
+            if !view.selects(*id, &name) {
+                continue;
+            }
+
             if known
                 .resource
                 .targets()

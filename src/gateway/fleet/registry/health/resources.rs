@@ -81,10 +81,12 @@ impl ResourceEvaluator<'_> {
         let facts = self.facts;
         let down_targets = describe_down_targets(&failing_targets);
         // Callers do not use a port that is closed on purpose.
-        let port_error = facts
-            .port_errors
-            .get(name)
-            .filter(|_| !known.resource.is_port_closed());
+        let port_error = if known.resource.is_port_closed() {
+            None
+        } else {
+            facts.port_errors.get(name)
+        };
+
         let key = SettingKey::Resource(name.clone());
         let mut observed = ResourceObservations {
             group_outage: self.group.outage(),

@@ -95,11 +95,14 @@ fn apply(
     }
     // An agent lists no URL before its first tunnel is verified.
     let urls = &snapshot.self_report.gateway_urls;
-    let version = snapshot.running_version().filter(|_| !urls.is_empty());
-    let details = version.map(|version| AgentDetails {
-        version: version.to_owned(),
-        gateway_urls: urls.clone(),
-    });
+    let details = match snapshot.running_version() {
+        Some(version) if !urls.is_empty() => Some(AgentDetails {
+            version: version.to_owned(),
+            gateway_urls: urls.clone(),
+        }),
+        _ => None,
+    };
+
     let skew = describe_clock_skew(snapshot.self_report.time_ms, now_ms());
     let subject = ConditionSubject::Agent(tunnel.agent);
     registry.health().set_condition(

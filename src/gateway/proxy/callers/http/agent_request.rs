@@ -210,7 +210,9 @@ impl HttpConnection {
             (response.status() == StatusCode::SWITCHING_PROTOCOLS).then(|| on(&mut response));
         let (mut head, reply) = response.into_parts();
         policy.rewriter.rewrite_response(&mut head);
-        head.headers.extend(close.filter(|_| application.is_none()));
+        if application.is_none() {
+            head.headers.extend(close);
+        }
         if policy.has_commands {
             command_outcome::record_command_result(
                 &mut head.headers,

@@ -30,11 +30,11 @@ impl PresentedToken {
             let values: Vec<HeaderValue> = headers.get_all(&name).iter().cloned().collect();
             headers.remove(&name);
             for value in values {
-                let raw_value = value
-                    .to_str()
-                    .ok()
-                    .filter(|_| name == TOKEN_HEADER)
-                    .map(str::to_owned);
+                let raw_value = if name == TOKEN_HEADER {
+                    value.to_str().ok().map(str::to_owned)
+                } else {
+                    None
+                };
                 let token = parse_token(&value)
                     .or(raw_value)
                     .filter(|token| token.starts_with(bearer_secret::PREFIX));

@@ -10,9 +10,13 @@ pub(super) fn has_foreign_destination(headers: &HeaderMap, host: &str) -> bool {
         return false;
     };
     let url = String::from_utf8_lossy(url.as_bytes());
-    let Some((scheme, rest)) = url.split_once("://").filter(|_| !url.starts_with('/')) else {
+    if url.starts_with('/') {
+        return false;
+    }
+    let Some((scheme, rest)) = url.split_once("://") else {
         return false;
     };
+
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
     let authority = authority.rsplit('@').next().unwrap_or_default();
     let is_tls = scheme.eq_ignore_ascii_case("https");

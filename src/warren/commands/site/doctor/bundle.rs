@@ -132,9 +132,12 @@ impl BundleSources<'_> {
     }
 
     async fn query_agent(&self, path: &str) -> anyhow::Result<String> {
-        let metrics = self.config.as_ref().ok().and_then(|config| config.metrics);
         // Another agent may have the metrics address, so use it only where there is no socket.
-        let metrics = metrics.filter(|_| !cfg!(target_os = "linux"));
+        let metrics = match &self.config {
+            Ok(config) if !cfg!(target_os = "linux") => config.metrics,
+            _ => None,
+        };
+
         let response = query_agent(self.data_dir()?, metrics, path).await;
         let (status, body) = response.context("no response from the agent")?;
         ensure!(

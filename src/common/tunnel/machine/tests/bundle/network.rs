@@ -292,8 +292,9 @@ impl SimNetwork {
                 if matches!(end.stage, LinkStage::Stopped) {
                     continue;
                 }
-                let reads = !matches!(end.stage, LinkStage::Negotiated(..));
-                due.extend(link.pipes[1 - side].next_arrival().filter(|_| reads));
+                if !matches!(end.stage, LinkStage::Negotiated(..)) {
+                    due.extend(link.pipes[1 - side].next_arrival());
+                }
                 due.extend(end.detects_loss_at);
                 due.extend(end.stop_deadline);
                 match &end.stage {

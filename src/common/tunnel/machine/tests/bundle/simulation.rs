@@ -215,7 +215,11 @@ impl BundleSimulation {
         let later = |rng: &mut StdRng| {
             let ms =
                 [0, 0, rng.random_range(0..300), rng.random_range(0..9000)][rng.random_range(0..4)];
-            Some(Duration::from_millis(ms)).filter(|_| rng.random_bool(0.8))
+            if rng.random_bool(0.8) {
+                Some(Duration::from_millis(ms))
+            } else {
+                None
+            }
         };
         match self.rng.random_range(0..20) {
             0..8 => {
