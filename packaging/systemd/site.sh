@@ -1,4 +1,5 @@
 # shellcheck shell=bash
+# shellcheck disable=SC2154 # `machines` is from machines.sh, and `hosts` from the test.
 # Connects the machines of machines.sh through a router, and starts databases on them. Source this file after that one.
 
 # append MACHINE FILE
