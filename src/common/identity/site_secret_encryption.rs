@@ -8,7 +8,9 @@
 use std::{fmt, str::FromStr};
 
 use aws_lc_rs::{
-    agreement, digest, hkdf, hmac,
+    agreement, digest,
+    error::Unspecified,
+    hkdf, hmac,
     signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey},
 };
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -72,11 +74,18 @@ pub enum SiteKeyError {
     EncryptionFailed,
 }
 
-/// The private key that a site's agents share. It decrypts the site's secrets.
+/// The secret that a site's agents share. Each purpose has its own key, which HKDF (RFC 5869) derives
+/// from that secret, so that no use of one can reveal anything about another.
 pub struct SiteKey {
+    /// Decrypts the site's secrets.
     private: HpkePrivateKey,
     public: SitePublicKey,
+    pause_key: KeyBytes,
+    peer_key: KeyBytes,
+    possession_key: Ed25519KeyPair,
 }
+
+type KeyBytes = Zeroizing<[u8; KEY_BYTES]>;
 
 /// The public half of a [`SiteKey`], which encrypts secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -115,24 +124,24 @@ impl SiteKey {
         if text.starts_with(PUBLIC_PREFIX) {
             return Err(SiteKeyError::NotPrivate);
         }
-        let salt = hkdf::Salt::new(hkdf::HKDF_SHA256, b"warren site key 1");
-        let mut bytes = Zeroizing::new([0; KEY_BYTES]);
-        salt.extract(text.as_bytes())
-            .expand(&[b"x25519"], hkdf::HKDF_SHA256)
-            .and_then(|okm| okm.fill(&mut *bytes))
-            .map_err(|_| SiteKeyError::EncryptionFailed)?;
-        let key = agreement::PrivateKey::from_private_key(&agreement::X25519, &*bytes);
-        let public = key
-            .map_err(|_| SiteKeyError::EncryptionFailed)?
-            .compute_public_key();
-        let public = public
-            .map_err(|_| SiteKeyError::EncryptionFailed)?
-            .as_ref()
-            .try_into();
-        let public = SitePublicKey(public.map_err(|_| SiteKeyError::EncryptionFailed)?);
+
+        Self::derive(text).map_err(|Unspecified| SiteKeyError::EncryptionFailed)
+    }
+
+    fn derive(text: &str) -> Result<Self, Unspecified> {
+        let secret =
+            hkdf::Salt::new(hkdf::HKDF_SHA256, b"warren site key 1").extract(text.as_bytes());
+
+        let private = expand(&secret, "x25519")?;
+        let public = agreement::PrivateKey::from_private_key(&agreement::X25519, &*private)?
+            .compute_public_key()?;
+
         Ok(Self {
-            private: HpkePrivateKey::from(bytes.to_vec()),
-            public,
+            private: HpkePrivateKey::from(private.to_vec()),
+            public: SitePublicKey(public.as_ref().try_into()?),
+            pause_key: expand(&secret, "pause")?,
+            peer_key: expand(&secret, "peer")?,
+            possession_key: Ed25519KeyPair::from_seed_unchecked(&*expand(&secret, "ed25519")?)?,
         })
     }
 
@@ -143,36 +152,23 @@ impl SiteKey {
     /// Derives the key that ends the pause with this nonce, so that any agent of the site can
     /// resume.
     pub fn derive_pause_key(&self, group: GroupId, nonce: &str) -> String {
-        hex::encode(self.derive(&format!("warren pause 1 {group} {nonce}")))
+        hex_mac(&self.pause_key, &format!("{group} {nonce}"))
     }
 
     /// Proves that `agent` has this key: an Ed25519 public key that is derived from it, then a
     /// signature of the ID (RFC 8032). [`verify_site_key_proof`] checks the result.
     pub fn prove_possession(&self, agent: AgentId) -> Vec<u8> {
-        let Ok(pair) = Ed25519KeyPair::from_seed_unchecked(self.derive("warren proof 1").as_ref())
-        else {
-            return Vec::new();
-        };
-        [
-            pair.public_key().as_ref(),
-            pair.sign(agent.to_string().as_bytes()).as_ref(),
-        ]
-        .concat()
+        let public_key = self.possession_key.public_key();
+        let signature = self.possession_key.sign(agent.to_string().as_bytes());
+        [public_key.as_ref(), signature.as_ref()].concat()
     }
 
     /// Proves to a peer that this agent has this key, on the TLS connection that has exported
     /// `binding` (RFC 8446, section 7.5).
     pub fn prove_to_peer(&self, is_client: bool, binding: &[u8]) -> String {
-        hex::encode(self.derive(&format!(
-            "warren peer 1 {is_client} {}",
-            hex::encode(binding)
-        )))
-    }
-
-    fn derive(&self, purpose: &str) -> hmac::Tag {
-        hmac::sign(
-            &hmac::Key::new(hmac::HMAC_SHA256, self.private.secret_bytes()),
-            purpose.as_bytes(),
+        hex_mac(
+            &self.peer_key,
+            &format!("{is_client} {}", hex::encode(binding)),
         )
     }
 
@@ -263,6 +259,19 @@ pub fn verify_site_key_proof(proof: &[u8], agent: AgentId) -> Option<String> {
         .verify(agent.to_string().as_bytes(), signature)
         .ok()?;
     Some(hex::encode(key))
+}
+
+fn expand(secret: &hkdf::Prk, purpose: &str) -> Result<KeyBytes, Unspecified> {
+    let mut key = Zeroizing::new([0; KEY_BYTES]);
+    secret
+        .expand(&[purpose.as_bytes()], hkdf::HKDF_SHA256)?
+        .fill(&mut *key)?;
+    Ok(key)
+}
+
+fn hex_mac(key: &KeyBytes, message: &str) -> String {
+    let key = hmac::Key::new(hmac::HMAC_SHA256, &**key);
+    hex::encode(hmac::sign(&key, message.as_bytes()))
 }
 
 fn associated_data(header: &str, secret_path: &str) -> Vec<u8> {
@@ -506,5 +515,27 @@ mod tests {
         );
         assert!("wsk_AAAA".parse::<SitePublicKey>().is_err());
         assert!(!format!("{key:?}").contains(text));
+    }
+
+    /// Agents of different versions must derive the same keys. The values are from another
+    /// implementation of HKDF, HMAC and Ed25519.
+    #[test]
+    fn derived_keys_match_known_answers() {
+        let key = SiteKey::from_text("0123456789abcdef0123456789abcdef").unwrap();
+        let group = "grp-n5wqaahkx0".parse().unwrap();
+        let agent = AgentId::from_random(1);
+
+        assert_eq!(
+            key.derive_pause_key(group, "nonce"),
+            "ee7f9b9450386e7b817476a4e4a3b2810565d228c1c9e5e4cb256a0dcfb38823"
+        );
+        assert_eq!(
+            key.prove_to_peer(true, &[1]),
+            "d23cf8e5b30eaa26ca6fc3f5d60510985a71cbefaceb6399fb851f21ee590e9a"
+        );
+        assert_eq!(
+            verify_site_key_proof(&key.prove_possession(agent), agent).unwrap(),
+            "313f8a4265be7b67dbd03987b08b75d3eef8e7b212b8af4f8f6042381e2a5e71"
+        );
     }
 }
