@@ -13,6 +13,8 @@
 //! That process may be the original restored from a backup, which nothing distinguishes from a
 //! copy.
 
+use std::iter;
+
 use warren_core::group::instance::AgentInstance;
 use warren_identity::ca::serial_sequence;
 use warren_store::AgentRecord;
@@ -70,135 +72,235 @@ pub(super) fn classify_identity(
     presented: &PresentedIdentity,
     now_s: u64,
 ) -> IdentityDecision {
-    let history = &agent.history;
-    let boot_id = presented
-        .instance
-        .as_ref()
-        .map_or(history.boot_id, |instance| instance.boot_id);
-    let serial = presented
-        .serial
-        .as_deref()
-        .filter(|serial| serial_sequence(serial).is_some());
-    let is_same_process = boot_id == history.boot_id;
-    // The nearest known ancestor decides which line a process belongs to.
-    let known_ancestor = presented.instance.as_ref().and_then(|instance| {
-        let mut line = [instance.boot_id]
-            .into_iter()
-            .chain(instance.ancestors.iter().copied());
-        line.find(|id| *id != 0 && [history.boot_id, history.other_boot_id].contains(id))
-    });
-    let is_other_copy = known_ancestor.is_some_and(|id| id != history.boot_id)
-        || serial == Some(history.other_serial.as_str());
-    let is_continuation = history.boot_id == 0
-        || presented
-            .instance
-            .as_ref()
-            .is_none_or(|instance| instance.may_descend_from(history.boot_id));
-    let unless_incumbent = |access| {
-        if presented.incumbent.is_some() {
-            IdentityAccess::Refused
-        } else {
-            access
-        }
-    };
-    let unchanged = |access| IdentityDecision {
-        access,
-        record: agent.clone(),
-        anomaly: None,
-    };
+    let claim = Claim::new(agent, presented, now_s);
 
-    let has_outlived_successor = presented.is_established && boot_id == history.previous_boot_id;
-
-    let mut record = agent.clone();
     if agent.cloned_s.is_some() {
-        // A process whose ancestor is still running is a copy of it.
-        let is_senior_running = presented.incumbent.is_some_and(|incumbent| {
-            incumbent == history.boot_id
-                || presented
-                    .instance
-                    .as_ref()
-                    .is_some_and(|instance| instance.descends_from(incumbent))
+        return claim.rank_among_clones();
+    }
+
+    // A request that the previous process sent just before a restart would look like a restore.
+    if claim.is_delayed_request() {
+        return claim.unchanged(match presented.incumbent {
+            Some(_) => IdentityAccess::Refused,
+            None => IdentityAccess::Holder,
         });
-        let access = if !is_other_copy
-            && !is_senior_running
-            && (is_continuation || has_outlived_successor)
-        {
-            if has_outlived_successor {
-                record.history.other_boot_id = history.boot_id;
-            }
-            set_process(&mut record, boot_id, now_s);
-            IdentityAccess::Holder
-        } else if presented.incumbent.is_some() || presented.is_holder_online {
-            return unchanged(IdentityAccess::Refused);
-        } else {
-            IdentityAccess::Secondary
-        };
-        set_certificate(&mut record, serial, now_s);
-        return IdentityDecision {
-            access,
-            record,
-            anomaly: None,
-        };
     }
-    let is_delayed = boot_id < history.boot_id && now_s < history.boot_s + PREVIOUS_PROCESS_GRACE_S;
-    if is_delayed && !presented.is_established {
-        return unchanged(unless_incumbent(IdentityAccess::Holder));
-    }
-    if is_other_copy || has_outlived_successor {
-        // This line was there first, so it keeps the identity.
-        record.cloned_s = Some(now_s);
-        (record.history.other_boot_id, record.history.other_serial) = match is_same_process {
-            true => (0, agent.last_credential.clone()),
-            false => (history.boot_id, String::new()),
-        };
-        set_process(&mut record, boot_id, now_s);
-        set_certificate(&mut record, serial, now_s);
-        return IdentityDecision {
-            access: IdentityAccess::Holder,
-            record,
-            anomaly: Some(IdentityAnomaly::Cloned),
-        };
+
+    // These two are the only proofs of a clone.
+    if claim.is_other_copy() || claim.has_outlived_successor() {
+        return claim.flag_returned_line();
     }
     if let Some(incumbent) = presented.incumbent {
-        record.cloned_s = Some(now_s);
-        record.history.other_boot_id = boot_id;
-        record.history.other_serial = String::new();
-        set_process(&mut record, incumbent, now_s);
-        return IdentityDecision {
+        return claim.flag_concurrent_process(incumbent);
+    }
+
+    // A request that was sent just before a renewal would look like a restore too.
+    if claim.has_just_renewed() {
+        return claim.unchanged(IdentityAccess::Holder);
+    }
+
+    claim.accept()
+}
+
+/// A process's claim to an identity, beside what the store knows about that identity.
+struct Claim<'a> {
+    agent: &'a AgentRecord,
+    presented: &'a PresentedIdentity,
+    /// A client that is not a running agent counts as the recorded process.
+    boot_id: u64,
+    /// `None` also for a serial that has no place in the sequence.
+    serial: Option<&'a str>,
+    now_s: u64,
+}
+
+/// What the claim shows.
+impl<'a> Claim<'a> {
+    fn new(agent: &'a AgentRecord, presented: &'a PresentedIdentity, now_s: u64) -> Self {
+        let boot_id = match &presented.instance {
+            Some(instance) => instance.boot_id,
+            None => agent.history.boot_id,
+        };
+        let serial = presented.serial.as_deref();
+
+        Self {
+            agent,
+            presented,
+            boot_id,
+            serial: serial.filter(|serial| serial_sequence(serial).is_some()),
+            now_s,
+        }
+    }
+
+    fn is_recorded_process(&self) -> bool {
+        self.boot_id == self.agent.history.boot_id
+    }
+
+    /// Returns whether the process is the recorded one, or may have been started after it.
+    fn continues_line(&self) -> bool {
+        let recorded = self.agent.history.boot_id;
+        match &self.presented.instance {
+            Some(instance) if recorded != 0 => instance.may_descend_from(recorded),
+            _ => true,
+        }
+    }
+
+    /// Returns whether the process, or its certificate, belongs to the line that was abandoned.
+    fn is_other_copy(&self) -> bool {
+        let history = &self.agent.history;
+        if self.serial == Some(history.other_serial.as_str()) {
+            return true;
+        }
+        let Some(instance) = &self.presented.instance else {
+            return false;
+        };
+
+        // The nearest known ancestor decides which line a process belongs to.
+        let mut line = iter::once(&instance.boot_id).chain(&instance.ancestors);
+        let known = [history.boot_id, history.other_boot_id];
+        line.find(|id| **id != 0 && known.contains(id))
+            .is_some_and(|id| *id != history.boot_id)
+    }
+
+    /// Returns whether the process still answers, although another has been recorded after it.
+    fn has_outlived_successor(&self) -> bool {
+        self.presented.is_established && self.boot_id == self.agent.history.previous_boot_id
+    }
+
+    /// Returns whether the recorded process or an ancestor is still running, so that this is a copy.
+    fn is_senior_running(&self) -> bool {
+        let Some(incumbent) = self.presented.incumbent else {
+            return false;
+        };
+
+        let instance = self.presented.instance.as_ref();
+        incumbent == self.agent.history.boot_id
+            || instance.is_some_and(|instance| instance.descends_from(incumbent))
+    }
+
+    fn is_delayed_request(&self) -> bool {
+        let history = &self.agent.history;
+        !self.presented.is_established
+            && self.boot_id < history.boot_id
+            && self.now_s < history.boot_s + PREVIOUS_PROCESS_GRACE_S
+    }
+
+    fn has_older_certificate(&self) -> bool {
+        let latest = serial_sequence(&self.agent.last_credential);
+        self.serial
+            .is_some_and(|serial| serial_sequence(serial) < latest)
+    }
+
+    fn has_just_renewed(&self) -> bool {
+        self.has_older_certificate()
+            && self.is_recorded_process()
+            && self.now_s < self.agent.last_credential_s + PREVIOUS_CERTIFICATE_GRACE_S
+    }
+}
+
+/// The possible decisions.
+impl Claim<'_> {
+    fn unchanged(&self, access: IdentityAccess) -> IdentityDecision {
+        IdentityDecision {
+            access,
+            record: self.agent.clone(),
+            anomaly: None,
+        }
+    }
+
+    /// Records the process and its certificate as the latest.
+    fn make_holder(
+        &self,
+        mut record: AgentRecord,
+        anomaly: Option<IdentityAnomaly>,
+    ) -> IdentityDecision {
+        set_process(&mut record, self.boot_id, self.now_s);
+        set_certificate(&mut record, self.serial, self.now_s);
+        IdentityDecision {
+            access: IdentityAccess::Holder,
+            record,
+            anomaly,
+        }
+    }
+
+    /// Decides for an agent that is already flagged as cloned.
+    fn rank_among_clones(&self) -> IdentityDecision {
+        let mut record = self.agent.clone();
+
+        let is_in_line = self.continues_line() || self.has_outlived_successor();
+        if is_in_line && !self.is_other_copy() && !self.is_senior_running() {
+            if self.has_outlived_successor() {
+                record.history.other_boot_id = record.history.boot_id;
+            }
+            return self.make_holder(record, None);
+        }
+
+        if self.presented.incumbent.is_some() || self.presented.is_holder_online {
+            return self.unchanged(IdentityAccess::Refused);
+        }
+
+        // The only process that is left may be the original, restored from a backup.
+        set_certificate(&mut record, self.serial, self.now_s);
+        IdentityDecision {
+            access: IdentityAccess::Secondary,
+            record,
+            anomaly: None,
+        }
+    }
+
+    /// An abandoned line has returned. It was there first, so it keeps the identity.
+    fn flag_returned_line(&self) -> IdentityDecision {
+        let mut record = self.agent.clone();
+        record.cloned_s = Some(self.now_s);
+
+        // If the boot IDs are equal, only the certificate tells the lines apart.
+        let history = &mut record.history;
+        if self.is_recorded_process() {
+            history.other_boot_id = 0;
+            history.other_serial.clone_from(&self.agent.last_credential);
+        } else {
+            history.other_boot_id = history.boot_id;
+            history.other_serial.clear();
+        }
+
+        self.make_holder(record, Some(IdentityAnomaly::Cloned))
+    }
+
+    /// Two processes answer at once. The one that is already connected keeps the identity.
+    fn flag_concurrent_process(&self, incumbent: u64) -> IdentityDecision {
+        let mut record = self.agent.clone();
+        record.cloned_s = Some(self.now_s);
+        record.history.other_boot_id = self.boot_id;
+        record.history.other_serial.clear();
+        set_process(&mut record, incumbent, self.now_s);
+
+        IdentityDecision {
             access: IdentityAccess::Refused,
             record,
             anomaly: Some(IdentityAnomaly::Cloned),
-        };
+        }
     }
-    let has_older_certificate = serial
-        .is_some_and(|serial| serial_sequence(serial) < serial_sequence(&agent.last_credential));
-    if has_older_certificate
-        && is_same_process
-        && now_s < agent.last_credential_s + PREVIOUS_CERTIFICATE_GRACE_S
-    {
-        return unchanged(IdentityAccess::Holder);
-    }
-    // If an established process is unknown, it is the store that has missed something.
-    let has_older_process = !is_continuation && !presented.is_established;
-    if has_older_process {
-        record.history.other_boot_id = history.boot_id;
-    }
-    if has_older_certificate {
-        record
-            .history
-            .other_serial
-            .clone_from(&agent.last_credential);
-    }
-    let anomaly = (has_older_process || has_older_certificate).then_some(IdentityAnomaly::Restored);
-    if anomaly.is_some() {
-        record.history.restored_s = Some(now_s);
-    }
-    set_process(&mut record, boot_id, now_s);
-    set_certificate(&mut record, serial, now_s);
-    IdentityDecision {
-        access: IdentityAccess::Holder,
-        record,
-        anomaly,
+
+    /// Accepts the process. If it has gone back in time, remembers the line that it abandons, whose
+    /// return would prove a clone.
+    fn accept(&self) -> IdentityDecision {
+        let mut record = self.agent.clone();
+        let history = &mut record.history;
+        let mut anomaly = None;
+
+        // If an established process is unknown, it is the store that has missed something.
+        if !self.continues_line() && !self.presented.is_established {
+            history.other_boot_id = history.boot_id;
+            anomaly = Some(IdentityAnomaly::Restored);
+        }
+        if self.has_older_certificate() {
+            history.other_serial.clone_from(&self.agent.last_credential);
+            anomaly = Some(IdentityAnomaly::Restored);
+        }
+        if anomaly.is_some() {
+            history.restored_s = Some(self.now_s);
+        }
+
+        self.make_holder(record, anomaly)
     }
 }
 
