@@ -1,7 +1,7 @@
 //! Serves WebDAV requests (RFC 4918) through dav-server, adding request validation and descriptive
 //! errors.
 
-use std::{io, sync::Arc};
+use std::{io, sync::Arc, time::SystemTime};
 
 use bytes::Bytes;
 use dav_server::{DavConfig, body::Body as DavBody, davpath::DavPath, fs::FsError};
@@ -36,155 +36,231 @@ const OC_MTIME: HeaderName = HeaderName::from_static("x-oc-mtime");
 /// The bytes in `Destination` that dav-server would drop, or take for a slash.
 const ESCAPED_IN_DESTINATION: &AsciiSet = &CONTROLS.add(b'\\');
 
+/// A request that fails with this status and message.
+#[derive(Debug)]
+struct Refusal(StatusCode, String);
+
+impl Refusal {
+    fn new(status: StatusCode, message: impl ToString) -> Self {
+        Self(status, message.to_string())
+    }
+}
+
 pub(crate) async fn handle_request(
     handler: &FolderHandler,
-    mut request: Request<Incoming>,
+    request: Request<Incoming>,
 ) -> FolderResponse {
-    if !normalize_copy_headers(request.headers_mut()) {
-        return error_response(
-            StatusCode::BAD_REQUEST,
-            "the Overwrite header must be T or F",
-        );
+    match serve(handler, request).await {
+        Ok(response) => response,
+        Err(Refusal(status, message)) => error_response(status, &message),
     }
-    let FolderHandler { dav, fs } = handler;
-    let caller = request
-        .headers()
-        .get(CALLER_HEADER)
-        .and_then(|name| name.to_str().ok())
-        .unwrap_or_default();
-    let locks = RequestLocks::new(fs.dir.clone(), fs.shared.clone(), caller);
-    let mut files = FolderFs {
-        locks: locks.clone(),
-        upload_error: Arc::default(),
-        ..fs.clone()
-    };
-    let upload_error = files.upload_error.clone();
-    let mtime = request
-        .headers()
-        .get(OC_MTIME)
-        .filter(|_| request.method() == Method::PUT);
-    let upload_mtime = mtime.and_then(|mtime| modified_time::parse_unix_time(mtime.to_str().ok()?));
-    if mtime.is_some() && upload_mtime.is_none() {
-        return error_response(
-            StatusCode::BAD_REQUEST,
-            "X-OC-Mtime must be a number of seconds since 1970",
-        );
-    }
-    files.upload_mtime = upload_mtime;
-    files.upload_checksums = ChecksumVerifier::from_headers(request.headers());
-    // dav-server would report an unreadable directory as empty.
+}
+
+async fn serve(
+    handler: &FolderHandler,
+    mut request: Request<Incoming>,
+) -> Result<FolderResponse, Refusal> {
+    normalize_copy_headers(request.headers_mut())?;
+    let method = request.method().clone();
+
+    let mut files = files_for_request(&handler.fs, &request)?;
     if let Some(path) = listed_path(&request) {
-        match files.list_dir(&path).await {
-            Ok(entries) => {
-                let listing = PropfindListing {
-                    entries,
-                    ..PropfindListing::default()
-                };
-                files.listing = Some(Arc::new(Mutex::new(listing)));
-            }
-            // The path may be a file.
-            Err(FsError::NotFound) => {}
-            Err(FsError::Forbidden) => {
-                return error_response(
-                    StatusCode::FORBIDDEN,
-                    "failed to list the directory: permission denied",
-                );
-            }
-            Err(_) => {
-                return error_response(
-                    StatusCode::INTERNAL_SERVER_ERROR,
-                    "failed to list the directory",
-                );
-            }
-        }
+        files.listing = read_listing(&files, &path).await?;
     }
-    let is_listing = files.listing.is_some();
-    let copy_move = match (copy_move_kind(&request), DavPath::new(request.uri().path())) {
-        (Some(kind), Ok(source)) => Some(CopyMoveFs::new(files.clone(), source, kind)),
-        (Some(_), Err(_)) => return error_response(StatusCode::BAD_REQUEST, "invalid path"),
-        (None, _) => None,
-    };
-    let config = DavConfig::new().locksystem(Box::new(locks.clone()));
+    let copy_move = copy_move_for_request(&files, &request)?;
+
+    let config = DavConfig::new().locksystem(Box::new(files.locks.clone()));
     let config = match &copy_move {
         Some(copy_move) => config.filesystem(Box::new(copy_move.clone())),
-        None => config.filesystem(Box::new(files)),
+        None => config.filesystem(Box::new(files.clone())),
     };
-    let method = request.method().clone();
-    let response = match *request.method() {
+
+    let response = match method {
         Method::PUT if !request.headers().contains_key(header::CONTENT_RANGE) => {
-            let mut response = dav.handle_with(config, request).await;
-            let stored = response.headers().get(header::LAST_MODIFIED);
-            if upload_mtime
-                .zip(stored)
-                .is_some_and(|(time, stored)| *stored == httpdate::fmt_http_date(time))
-            {
-                response
-                    .headers_mut()
-                    .insert(OC_MTIME, HeaderValue::from_static("accepted"));
-            }
-            response
+            let response = handler.dav.handle_with(config, request).await;
+            confirm_mtime(response, files.upload_mtime)
         }
         // A partial update cannot be atomic.
         Method::PUT | Method::PATCH => {
-            return error_response(
-                StatusCode::NOT_IMPLEMENTED,
-                "partial updates are not supported; upload the entire file",
-            );
+            let message = "partial updates are not supported; upload the entire file";
+            return Err(Refusal::new(StatusCode::NOT_IMPLEMENTED, message));
         }
-        // For all other methods, the body is XML or empty.
-        _ => {
-            let (head, body) = request.into_parts();
-            let Ok(text) = Limited::new(body, MAX_XML_SIZE)
-                .collect()
-                .await
-                .map(Collected::to_bytes)
-            else {
-                return error_response(StatusCode::PAYLOAD_TOO_LARGE, "request body is too large");
-            };
-            if may_have_doctype(&text) || is_too_deep(&text) {
-                return error_response(
-                    StatusCode::BAD_REQUEST,
-                    "the request body must be UTF-8 XML, must not contain a DOCTYPE and must not be nested too deeply",
-                );
-            }
-            let with_times = (head.method == "PROPPATCH")
-                .then(|| modified_time::to_private_namespace(&text))
-                .flatten();
-            let has_times = with_times.is_some();
-            let request =
-                Request::from_parts(head, Full::new(with_times.map_or(text, Bytes::from)));
-            let (head, mut body) = dav.handle_with(config, request).await.into_parts();
-            if has_times {
-                let text = body
-                    .collect()
-                    .await
-                    .map(Collected::to_bytes)
-                    .unwrap_or_default();
-                body = DavBody::from(modified_time::restore_namespaces(&text));
-            }
-            Response::from_parts(head, body)
-        }
+        _ => serve_xml_request(handler, config, request).await?,
     };
-    if let Some(error) = copy_move.and_then(|copy_move| copy_move.error()) {
-        return error_response(error.status(), &error.to_string());
+
+    check_for_errors(&files, copy_move.as_ref(), &method, response.status())?;
+    if files.listing.is_some() && response.status().is_success() {
+        return Ok(join_chunks(response));
     }
-    if let Some(error) = upload_error.get() {
+    Ok(response.map(BodyExt::boxed_unsync))
+}
+
+/// Returns the folder with the request's caller, modification time and checksums.
+fn files_for_request(folder: &FolderFs, request: &Request<Incoming>) -> Result<FolderFs, Refusal> {
+    let headers = request.headers();
+    let caller = headers
+        .get(CALLER_HEADER)
+        .and_then(|name| name.to_str().ok());
+
+    Ok(FolderFs {
+        locks: RequestLocks::new(
+            folder.dir.clone(),
+            folder.shared.clone(),
+            caller.unwrap_or_default(),
+        ),
+        upload_mtime: requested_mtime(request)?,
+        upload_checksums: ChecksumVerifier::from_headers(headers),
+        upload_error: Arc::default(),
+        ..folder.clone()
+    })
+}
+
+fn requested_mtime(request: &Request<Incoming>) -> Result<Option<SystemTime>, Refusal> {
+    if request.method() != Method::PUT {
+        return Ok(None);
+    }
+    let Some(value) = request.headers().get(OC_MTIME) else {
+        return Ok(None);
+    };
+
+    match value.to_str().ok().and_then(modified_time::parse_unix_time) {
+        Some(time) => Ok(Some(time)),
+        None => Err(Refusal::new(
+            StatusCode::BAD_REQUEST,
+            "X-OC-Mtime must be a number of seconds since 1970",
+        )),
+    }
+}
+
+/// Tells the client if the file has got the time that it `requested`.
+fn confirm_mtime(
+    mut response: Response<DavBody>,
+    requested: Option<SystemTime>,
+) -> Response<DavBody> {
+    if let Some(time) = requested
+        && let Some(stored) = response.headers().get(header::LAST_MODIFIED)
+        && *stored == httpdate::fmt_http_date(time)
+    {
+        let accepted = HeaderValue::from_static("accepted");
+        response.headers_mut().insert(OC_MTIME, accepted);
+    }
+    response
+}
+
+/// Reads a directory in advance, because dav-server would report an unreadable one as empty. Returns
+/// `None` if `path` is not a directory.
+async fn read_listing(
+    files: &FolderFs,
+    path: &DavPath,
+) -> Result<Option<Arc<Mutex<PropfindListing>>>, Refusal> {
+    match files.list_dir(path).await {
+        Ok(entries) => {
+            let listing = PropfindListing {
+                entries,
+                ..PropfindListing::default()
+            };
+            Ok(Some(Arc::new(Mutex::new(listing))))
+        }
+        Err(FsError::NotFound) => Ok(None),
+        Err(FsError::Forbidden) => Err(Refusal::new(
+            StatusCode::FORBIDDEN,
+            "failed to list the directory: permission denied",
+        )),
+        Err(_) => Err(Refusal::new(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            "failed to list the directory",
+        )),
+    }
+}
+
+/// Returns `None` unless the request is a `COPY` or a `MOVE`.
+fn copy_move_for_request(
+    files: &FolderFs,
+    request: &Request<Incoming>,
+) -> Result<Option<CopyMoveFs>, Refusal> {
+    let Some(kind) = copy_move_kind(request) else {
+        return Ok(None);
+    };
+
+    match DavPath::new(request.uri().path()) {
+        Ok(source) => Ok(Some(CopyMoveFs::new(files.clone(), source, kind))),
+        Err(_) => Err(Refusal::new(StatusCode::BAD_REQUEST, "invalid path")),
+    }
+}
+
+/// Serves any method but `PUT`. Its body is XML, or empty.
+async fn serve_xml_request(
+    handler: &FolderHandler,
+    config: DavConfig,
+    request: Request<Incoming>,
+) -> Result<Response<DavBody>, Refusal> {
+    let (head, body) = request.into_parts();
+    let text = read_xml(body).await?;
+
+    if head.method == "PROPPATCH"
+        && let Some(rewritten) = modified_time::to_private_namespace(&text)
+    {
+        let request = Request::from_parts(head, Full::new(Bytes::from(rewritten)));
+        let (head, body) = handler.dav.handle_with(config, request).await.into_parts();
+
+        let text = body
+            .collect()
+            .await
+            .map(Collected::to_bytes)
+            .unwrap_or_default();
+        let body = DavBody::from(modified_time::restore_namespaces(&text));
+        return Ok(Response::from_parts(head, body));
+    }
+
+    let request = Request::from_parts(head, Full::new(text));
+    Ok(handler.dav.handle_with(config, request).await)
+}
+
+async fn read_xml(body: Incoming) -> Result<Bytes, Refusal> {
+    let Ok(collected) = Limited::new(body, MAX_XML_SIZE).collect().await else {
+        return Err(Refusal::new(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            "request body is too large",
+        ));
+    };
+
+    let text = collected.to_bytes();
+    if may_have_doctype(&text) || is_too_deep(&text) {
+        let message = "the request body must be UTF-8 XML, must not contain a DOCTYPE and must not be nested too deeply";
+        return Err(Refusal::new(StatusCode::BAD_REQUEST, message));
+    }
+    Ok(text)
+}
+
+/// Fails with the reason for an error. dav-server passes on only a `status`, so the file system and
+/// the locks have kept their own errors.
+fn check_for_errors(
+    files: &FolderFs,
+    copy_move: Option<&CopyMoveFs>,
+    method: &Method,
+    status: StatusCode,
+) -> Result<(), Refusal> {
+    if let Some(error) = copy_move.and_then(CopyMoveFs::error) {
+        return Err(Refusal::new(error.status(), error));
+    }
+
+    if let Some(error) = files.upload_error.get() {
         let status = match error {
             UploadError::Overwrite(_) => StatusCode::FORBIDDEN,
             UploadError::ChecksumMismatch(_) => StatusCode::BAD_REQUEST,
         };
-        return error_response(status, &error.to_string());
+        return Err(Refusal::new(status, error));
     }
-    match locks.error().filter(|_| !response.status().is_success()) {
-        Some(error) => error_response(
-            error.status().unwrap_or(response.status()),
-            &error.to_string(),
-        ),
-        None => match describe_status(response.status(), &method) {
-            Some(message) => error_response(response.status(), message),
-            None if is_listing && response.status().is_success() => join_chunks(response),
-            None => response.map(BodyExt::boxed_unsync),
-        },
+
+    if !status.is_success()
+        && let Some(error) = files.locks.error()
+    {
+        return Err(Refusal::new(error.status().unwrap_or(status), error));
+    }
+
+    match describe_status(status, method) {
+        Some(message) => Err(Refusal::new(status, message)),
+        None => Ok(()),
     }
 }
 
@@ -215,9 +291,9 @@ fn describe_status(status: StatusCode, method: &Method) -> Option<&'static str> 
     }
 }
 
-/// Rewrites `Destination` and `Overwrite` so that dav-server reads them correctly. Returns `false`
-/// if `Overwrite` is invalid, which it would take for `T`.
-fn normalize_copy_headers(headers: &mut HeaderMap) -> bool {
+/// Rewrites `Destination` and `Overwrite` so that dav-server reads them correctly. Fails if
+/// `Overwrite` is invalid, which it would take for `T`.
+fn normalize_copy_headers(headers: &mut HeaderMap) -> Result<(), Refusal> {
     if let Some(destination) = headers.get_mut("destination")
         && let Ok(escaped) = percent_encode(destination.as_bytes(), ESCAPED_IN_DESTINATION)
             .to_string()
@@ -225,28 +301,31 @@ fn normalize_copy_headers(headers: &mut HeaderMap) -> bool {
     {
         *destination = escaped;
     }
+
     let Some(overwrite) = headers.get("overwrite") else {
-        return true;
+        return Ok(());
     };
     let overwrite = match overwrite.as_bytes() {
         b"T" | b"t" => "T",
         b"F" | b"f" => "F",
-        _ => return false,
+        _ => {
+            return Err(Refusal::new(
+                StatusCode::BAD_REQUEST,
+                "the Overwrite header must be T or F",
+            ));
+        }
     };
     headers.insert("overwrite", HeaderValue::from_static(overwrite));
-    true
+    Ok(())
 }
 
 /// Returns the path of a `PROPFIND` that lists one directory.
 fn listed_path(request: &Request<Incoming>) -> Option<DavPath> {
-    let is_listing = request.method() == "PROPFIND"
-        && request
-            .headers()
-            .get("depth")
-            .is_none_or(|depth| depth == "1");
-    DavPath::new(request.uri().path())
-        .ok()
-        .filter(|_| is_listing)
+    let depth = request.headers().get("depth");
+    if request.method() != "PROPFIND" || depth.is_some_and(|depth| depth != "1") {
+        return None;
+    }
+    DavPath::new(request.uri().path()).ok()
 }
 
 /// The operation of a `COPY` or `MOVE` request. `None` for other methods.
