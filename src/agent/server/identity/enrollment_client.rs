@@ -30,6 +30,8 @@ use crate::{
 const REASON_KEY: &str = "warren-reason";
 /// Reason code: the agent has been revoked.
 pub(crate) const REVOKED: &str = "revoked";
+/// Reason code: another process holds this identity.
+const IDENTITY_CLONED: &str = "identity_cloned";
 /// Reason code: an operator must approve the agent first.
 const AWAITING_APPROVAL: &str = "awaiting_approval";
 /// The ALPN protocols of connections to the Enrollment service. gRPC requires HTTP/2.
@@ -55,6 +57,18 @@ pub enum GatewayRequestError {
     /// cause.
     #[error("cannot reach {gateway}: {cause}")]
     ProxyRejected { gateway: String, cause: String },
+}
+
+impl GatewayRequestError {
+    /// Returns whether a gateway has said that this agent is revoked.
+    pub(crate) fn is_revoked(&self) -> bool {
+        matches!(self, Self::Rejected { reason, .. } if reason == REVOKED)
+    }
+
+    /// Returns whether a gateway has said that another process holds this identity.
+    pub(crate) fn is_cloned(&self) -> bool {
+        matches!(self, Self::Rejected { reason, .. } if reason == IDENTITY_CLONED)
+    }
 }
 
 /// Calls the Enrollment service, failing over between gateways.
@@ -173,7 +187,7 @@ impl FailoverClient {
             };
             tracing::debug!(%gateway, %error, "gateway request failed");
             match error {
-                GatewayRequestError::Rejected { ref reason, .. } if reason == REVOKED => {
+                _ if error.is_revoked() => {
                     return Err(error);
                 }
                 // The other gateways would answer the same.

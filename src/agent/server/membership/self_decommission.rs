@@ -11,6 +11,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use thiserror::Error;
 use tokio::time::{Instant, sleep, timeout};
 use warren_agent_config::KubernetesConfig;
 use warren_api::v1;
@@ -57,6 +58,15 @@ enum LeaveOutcome {
     Undecided,
 }
 
+/// No gateway has confirmed that this agent is revoked.
+#[derive(Debug, Error)]
+enum RevocationError {
+    #[error(transparent)]
+    Request(GatewayRequestError),
+    #[error("request timed out after {}", message_formatting::display_duration(*.0))]
+    Timeout(Duration),
+}
+
 /// Returns why this stopping agent must leave its group. Returns `None` if it need not, or if that
 /// cannot be determined.
 pub(crate) async fn reason_to_leave(
@@ -76,6 +86,7 @@ pub(crate) async fn reason_to_leave(
             );
         }
     }
+
     let kubernetes = kubernetes?;
     match statefulset_scaledown_check::is_pod_scaled_down(kubernetes).await {
         Ok(is_removed) => is_removed.then_some(LeaveReason::ScaleDown),
@@ -94,37 +105,45 @@ impl Decommission {
         if reason == LeaveReason::Uninstall && self.is_copy().await {
             return tracing::warn!(agent = %self.agent_id, "not leaving the group, because another host is using this identity; uninstall this copy without leaving, and delete its data directory");
         }
+
         let is_member = !is_revoked && self.group.has_log();
         let outcome = if is_member {
             self.leave_group().await
         } else {
             LeaveOutcome::Removed
         };
-        match outcome {
-            LeaveOutcome::Removed => {
-                self.mark_left_group();
-                match self.request_revocation().await {
-                    None => {
-                        tracing::info!(agent = %self.agent_id, "left the group and will enroll as a new agent on next start")
-                    }
-                    Some(error) => {
-                        tracing::warn!(agent = %self.agent_id, error, "left the group but failed to notify a gateway; revoke this agent manually")
-                    }
-                }
-            }
-            LeaveOutcome::Undecided if reason == LeaveReason::ScaleDown => {
-                match self.request_revocation().await {
-                    None => {
-                        self.mark_left_group();
-                        tracing::info!(agent = %self.agent_id, "revoked this agent, which the gateway will remove from the group");
-                    }
-                    Some(error) => {
-                        tracing::warn!(agent = %self.agent_id, error, "failed to notify a gateway; revoke this agent manually");
-                    }
-                }
-            }
-            LeaveOutcome::Undecided | LeaveOutcome::Refused => {}
+
+        match (outcome, reason) {
+            (LeaveOutcome::Removed, _) => self.finish_after_removal().await,
+            // The pod is deleted anyway, and would otherwise stay a voter that never returns.
+            (LeaveOutcome::Undecided, LeaveReason::ScaleDown) => self.leave_through_gateway().await,
+            (LeaveOutcome::Undecided, LeaveReason::Uninstall) | (LeaveOutcome::Refused, _) => {}
         }
+    }
+
+    async fn finish_after_removal(&self) {
+        // The group has banned the ID, so it is of no more use even if no gateway responds.
+        self.mark_left_group();
+
+        match self.request_revocation().await {
+            Ok(()) => {
+                tracing::info!(agent = %self.agent_id, "left the group and will enroll as a new agent on next start");
+            }
+            Err(error) => {
+                tracing::warn!(agent = %self.agent_id, error = error.to_string(), "left the group but failed to notify a gateway; revoke this agent manually");
+            }
+        }
+    }
+
+    async fn leave_through_gateway(&self) {
+        // Without the revocation, the identity is still a member's, and must be kept.
+        if let Err(error) = self.request_revocation().await {
+            tracing::warn!(agent = %self.agent_id, error = error.to_string(), "failed to notify a gateway; revoke this agent manually");
+            return;
+        }
+
+        self.mark_left_group();
+        tracing::info!(agent = %self.agent_id, "revoked this agent, which the gateway will remove from the group");
     }
 
     /// Returns whether a gateway says that another process holds this identity. The group cannot
@@ -136,7 +155,7 @@ impl Decommission {
                 |mut client| async move { client.confirm(v1::ConfirmRequest {}).await },
             );
         let result = timeout(self.timeouts.gateway_request, request).await;
-        matches!(result, Ok(Err(GatewayRequestError::Rejected { reason, .. })) if reason == "identity_cloned")
+        matches!(result, Ok(Err(error)) if error.is_cloned())
     }
 
     fn mark_left_group(&self) {
@@ -146,20 +165,17 @@ impl Decommission {
         }
     }
 
-    /// Asks a gateway to revoke this agent. Returns the error message if that fails.
-    async fn request_revocation(&self) -> Option<String> {
+    async fn request_revocation(&self) -> Result<(), RevocationError> {
         let request = self
             .enrollment_client
             .call_any_gateway(|mut client| async move { client.leave(v1::LeaveRequest {}).await });
+
         match timeout(self.timeouts.gateway_request, request).await {
-            Ok(Ok(_)) => None,
+            Ok(Ok(_)) => Ok(()),
             // An earlier request succeeded, but its response was lost.
-            Ok(Err(GatewayRequestError::Rejected { reason, .. })) if reason == "revoked" => None,
-            Ok(Err(error)) => Some(error.to_string()),
-            Err(_) => Some(format!(
-                "request timed out after {}",
-                message_formatting::display_duration(self.timeouts.gateway_request)
-            )),
+            Ok(Err(error)) if error.is_revoked() => Ok(()),
+            Ok(Err(error)) => Err(RevocationError::Request(error)),
+            Err(_) => Err(RevocationError::Timeout(self.timeouts.gateway_request)),
         }
     }
 
@@ -181,6 +197,7 @@ impl Decommission {
                 }
                 Err(error) => (LeaveOutcome::Undecided, error.to_string()),
             };
+
             if Instant::now() + self.timeouts.retry_delay + self.timeouts.leave_request > deadline {
                 tracing::warn!(agent = %self.agent_id, error, "failed to leave the group, giving up");
                 return outcome;
