@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 use warren_agent_config::AgentConfig;
-use warren_agent_targets::{EgressPolicy, TargetDialer};
+use warren_agent_targets::{EgressPolicy, SiteControls, TargetDialer};
 use warren_core::{group::view::GroupView, id::AgentId};
 
 use super::{CheckRunner, check_result::CheckKind, evaluate};
@@ -16,8 +16,12 @@ pub(super) async fn check_quick_start_target(config: &AgentConfig, runner: &mut 
     let (_view, view) = watch::channel(Arc::new(empty_view));
     let (_live, live) = watch::channel(Arc::new(config.reloadable.clone()));
     let listeners = config.metrics.into_iter().chain(config.peer_listen.0);
-    let mut targets = TargetDialer::new(view, EgressPolicy::new(live));
-    targets.listeners = listeners.collect();
+    let site = SiteControls {
+        listeners: listeners.collect(),
+        ..SiteControls::egress_only(EgressPolicy::new(live))
+    };
+    let targets = TargetDialer::new(view, site);
+
     let time_limit = config.reloadable.dial_timeout;
     let probe = targets.probe(&app.target, time_limit);
     let check = match runner

@@ -270,7 +270,7 @@ struct ControlService {
 
 impl Drop for ControlService {
     fn drop(&mut self) {
-        self.context.prober.targets.locks.report(self.id, None);
+        self.context.prober.targets.locks().report(self.id, None);
     }
 }
 
@@ -369,7 +369,7 @@ impl Control for ControlService {
         self.context
             .prober
             .targets
-            .locks
+            .locks()
             .report(self.id, Some(locks));
         self.context
             .expected_agents

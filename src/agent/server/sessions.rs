@@ -213,7 +213,7 @@ impl SessionHandler {
         let mut view = self.0.view.clone();
         let mut config = self.0.config.clone();
         let mut denied_names = self.0.targets.watch_denied_names();
-        let mut is_paused = self.0.targets.is_paused.clone();
+        let mut is_paused = self.0.targets.watch_pause();
         loop {
             let version = view.borrow_and_update().state.signed_config.version();
             self.0.rules_changed.send_replace(());
@@ -240,7 +240,7 @@ impl SessionHandler {
         let site = self.0.config.borrow().clone();
         let denied_names = self.0.targets.watch_denied_names().borrow().clone();
         let secret_policy = &|name: &Name| self.0.logins.secrets.unverified_policy(name);
-        let is_paused = *self.0.targets.is_paused.borrow();
+        let is_paused = self.0.targets.is_paused();
         decide(CurrentRules {
             is_paused,
             group: &group,
@@ -436,7 +436,7 @@ impl SessionHandler {
             .parse()
             .map_err(|_| DialFailure::UnknownResource(request.name.clone()))?;
         // A gateway that opens a session knows of no lock, so its removal may be on the way.
-        let mut locks = self.0.targets.locks.current.subscribe();
+        let mut locks = self.0.targets.locks().current.subscribe();
         drop(
             timeout(
                 REVISION_WAIT_TIMEOUT,

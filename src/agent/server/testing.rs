@@ -16,8 +16,8 @@ use tokio_util::sync::CancellationToken;
 use warren_agent_config::{AgentConfig, ConfigOverrides, HealthCheckConfig, ReloadableConfig};
 use warren_agent_records::audit_log::AuditLog;
 use warren_agent_targets::{
-    EgressPolicy, TargetDialer, applications::ApplicationClient, local_services::LocalServices,
-    logins::LoginClient, probes::HealthChecker,
+    EgressPolicy, SiteControls, TargetDialer, applications::ApplicationClient,
+    local_services::LocalServices, logins::LoginClient, probes::HealthChecker,
 };
 use warren_core::{
     config::Resource,
@@ -202,7 +202,10 @@ impl TestMember {
         let flags = json!({"gateways": ["https://gateway.invalid"], "data_dir": data_dir.path(), "name": "a"});
         let agent_config = AgentConfig::load(None, ConfigOverrides::default().with(flags)).unwrap();
         let (_, config) = watch::channel(Arc::new(permissive_config()));
-        let targets = TargetDialer::new(self.group.watch_view(), EgressPolicy::new(config.clone()));
+        let targets = TargetDialer::new(
+            self.group.watch_view(),
+            SiteControls::egress_only(EgressPolicy::new(config.clone())),
+        );
         let secrets = SecretStore::new(
             ReloadableConfig::secrets_reader(config.clone()),
             self.sealed_secrets(),

@@ -42,7 +42,7 @@ impl TargetDialer {
             peer_listeners.extend(resolved.into_iter().map(|ip| SocketAddr::new(ip, port)));
         }
         for &address in addresses {
-            let mut listeners = self.listeners.iter().chain(&peer_listeners);
+            let mut listeners = self.site.listeners.iter().chain(&peer_listeners);
             if listeners.any(|listener| {
                 reaches_listener(SocketAddr::new(address, port), *listener, is_local)
             }) {

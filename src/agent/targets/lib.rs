@@ -106,58 +106,86 @@ impl Hash for DialRules {
     }
 }
 
-/// Dials targets under the current rules. Cheap to clone.
+/// Everything at the site that restricts or records what is dialed.
 #[derive(Debug, Clone)]
-pub struct TargetDialer {
-    view: watch::Receiver<Arc<GroupView>>,
-    egress: EgressPolicy,
-    resolver: CanonicalResolver,
+pub struct SiteControls {
+    pub egress: EgressPolicy,
     /// The addresses on which this agent listens. They are never dialed.
     pub listeners: Arc<[SocketAddr]>,
     /// Takes the place of the group's record of this agent, which may be stale or lost.
     pub own: Option<Arc<OwnDeclaration>>,
     /// While the site is paused, nothing is dialed or served.
     pub is_paused: watch::Receiver<bool>,
+    pub locks: locks::ReportedLocks,
+    /// `None` if the site itself connects.
+    pub audit_log: Option<AuditLog>,
+}
+
+impl SiteControls {
+    /// For connections that the site itself makes, as `doctor` does. Nothing pauses, locks or audits
+    /// those.
+    pub fn egress_only(egress: EgressPolicy) -> Self {
+        Self {
+            egress,
+            listeners: Arc::default(),
+            own: None,
+            is_paused: watch::channel(false).1,
+            locks: locks::ReportedLocks::default(),
+            audit_log: None,
+        }
+    }
+}
+
+/// Dials targets under the current rules. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct TargetDialer {
+    view: watch::Receiver<Arc<GroupView>>,
+    site: SiteControls,
+    resolver: CanonicalResolver,
     pub states: TargetStates,
     pub connections: OpenConnections,
     pub(crate) resolved: ResolvedTargets,
     /// Receives dial outcomes for resources whose probes are disabled.
     pub outcomes: Option<mpsc::Sender<DialOutcome>>,
     pub purpose: DialPurpose,
-    pub locks: locks::ReportedLocks,
-    /// `None` if the site itself connects, as `doctor` does.
-    pub audit_log: Option<AuditLog>,
     timeouts: DialTimeouts,
 }
 
 impl TargetDialer {
-    pub fn new(view: watch::Receiver<Arc<GroupView>>, egress: EgressPolicy) -> Self {
+    pub fn new(view: watch::Receiver<Arc<GroupView>>, site: SiteControls) -> Self {
         Self {
             view,
-            egress,
+            site,
             resolver: CanonicalResolver::new(MAX_CONCURRENT_LOOKUPS),
-            listeners: Arc::default(),
-            own: None,
-            is_paused: watch::channel(false).1,
             states: TargetStates::default(),
             connections: OpenConnections::default(),
             resolved: ResolvedTargets::default(),
             outcomes: None,
             purpose: DialPurpose::HealthCheck,
-            locks: locks::ReportedLocks::default(),
-            audit_log: None,
             timeouts: DialTimeouts::DEFAULT,
         }
     }
 
+    pub fn is_paused(&self) -> bool {
+        *self.site.is_paused.borrow()
+    }
+
+    pub fn watch_pause(&self) -> watch::Receiver<bool> {
+        self.site.is_paused.clone()
+    }
+
+    pub const fn locks(&self) -> &locks::ReportedLocks {
+        &self.site.locks
+    }
+
     /// Returns the reason, if the site's policy denied `target` when it was last tried.
     pub fn site_denial(&self, target: &Target) -> Option<DenialReason> {
-        self.egress.denials.reason(target)
+        self.site.egress.denials.reason(target)
     }
 
     /// Returns whether an operator has locked the resource or its group.
     pub fn is_locked(&self, resource: &Name) -> bool {
-        self.locks.current.borrow().covers(resource)
+        self.site.locks.current.borrow().covers(resource)
     }
 
     pub fn report_dns_failures_to(&mut self, conditions: ProcessConditions) {
@@ -166,9 +194,9 @@ impl TargetDialer {
 
     /// Fails while the whole site is paused or locked.
     fn check_open(&self) -> Result<(), DialFailure> {
-        if *self.is_paused.borrow() {
+        if *self.site.is_paused.borrow() {
             Err(DialFailure::Paused)
-        } else if self.locks.current.borrow().group {
+        } else if self.site.locks.current.borrow().group {
             Err(DialFailure::Locked)
         } else {
             Ok(())
@@ -177,14 +205,14 @@ impl TargetDialer {
 
     /// Fails if the site requires an audit entry, and the log has no room for one from `source`.
     pub fn check_auditable(&self, source: AuditSource<'_>) -> Result<(), DialFailure> {
-        match &self.audit_log {
+        match &self.site.audit_log {
             Some(log) if log.refuses(source) => Err(DialFailure::Unaudited),
             _ => Ok(()),
         }
     }
 
     fn audit(&self, entry: AuditEntry) {
-        if let Some(log) = &self.audit_log {
+        if let Some(log) = &self.site.audit_log {
             log.record(entry);
         }
     }
@@ -203,13 +231,13 @@ impl TargetDialer {
         read: impl FnOnce(&Resource) -> T,
     ) -> Result<T, DialFailure> {
         self.check_open()?;
-        if self.locks.current.borrow().covers(name) {
+        if self.site.locks.current.borrow().covers(name) {
             return Err(DialFailure::Locked);
         }
         let view = self.view.borrow();
         let resource = view.state.config.resources.get(name);
         let resource = resource.ok_or_else(|| DialFailure::UnknownResource(name.to_string()))?;
-        let is_selected = match self.own.as_deref() {
+        let is_selected = match self.site.own.as_deref() {
             Some(own) => resource
                 .agents
                 .rank(name, view.me, &own.name, &own.attributes)
@@ -230,13 +258,13 @@ impl TargetDialer {
 
     /// Subscribes to the addresses of the hostnames that the egress policy denies.
     pub fn watch_denied_names(&self) -> watch::Receiver<Arc<ResolvedNames>> {
-        self.egress.watch_denied_names()
+        self.site.egress.watch_denied_names()
     }
 
     pub(crate) fn dial_rules(&self) -> DialRules {
         DialRules {
             revision: self.view.borrow().state.revision,
-            site_config: self.egress.config(),
+            site_config: self.site.egress.config(),
         }
     }
 
@@ -300,7 +328,7 @@ impl TargetDialer {
         let socket = self
             .resolve_and_connect(target, time_limit, TcpSocket::connect)
             .await?;
-        let dead_peer_timeout = self.egress.config().dead_peer_timeout;
+        let dead_peer_timeout = self.site.egress.config().dead_peer_timeout;
         set_nodelay_and_keepalive(&socket, dead_peer_timeout).map_err(|source| {
             DialFailure::Internal {
                 target: target.clone(),
@@ -382,7 +410,7 @@ impl TargetDialer {
             target: target.clone(),
             purpose: self.purpose,
         });
-        let config = self.egress.config();
+        let config = self.site.egress.config();
         let connecting = connect_first_with(allowed, |address| {
             let socket = source_address::socket_for(address, &config.source_addresses);
             let connecting = socket.and_then(|socket| {
@@ -415,7 +443,7 @@ impl TargetDialer {
             rule_set: RuleSet::Site,
             reason,
         };
-        let config = self.egress.config();
+        let config = self.site.egress.config();
         let is_allowed = config.egress.allows_by_name(target);
         if is_allowed == Some(false) && host.parse::<IpAddr>().is_err() {
             return Err(denied(DenialReason::Name(
@@ -451,8 +479,8 @@ impl TargetDialer {
                 rule_set: RuleSet::Site,
                 reason,
                 ..
-            }) => self.egress.denials.record(target, reason.clone()),
-            _ => self.egress.denials.forget(target),
+            }) => self.site.egress.denials.record(target, reason.clone()),
+            _ => self.site.egress.denials.forget(target),
         }
         allowed
     }
@@ -464,7 +492,7 @@ impl TargetDialer {
     ) -> Result<Vec<SocketAddr>, DialFailure> {
         let mut addresses = self.resolve(target, deadline).await?;
         addresses.truncate(MAX_ADDRESSES);
-        let (config, names) = self.egress.config_with_resolved_denied_names().await;
+        let (config, names) = self.site.egress.config_with_resolved_denied_names().await;
         let view = self.view.borrow().clone();
         let addresses = filter_allowed_addresses(
             target,

@@ -162,7 +162,7 @@ impl HealthChecker {
         ));
         reporting.spawn(resolve_unchecked_targets(self.prober.clone()));
         let mut samples = shared_interval(self.timeouts.session_sample_interval);
-        let mut locks = self.prober.targets.locks.current.subscribe();
+        let mut locks = self.prober.targets.locks().current.subscribe();
         let mut applied = None;
         let mut due = None;
         let mut is_idle = false;
@@ -227,7 +227,7 @@ impl HealthChecker {
                     self.forget_deleted_secrets();
                     self.scheduler.make_all_due(Instant::now());
                 }
-                Ok(()) = self.prober.targets.is_paused.changed() => self.scheduler.make_all_due(Instant::now()),
+                Ok(()) = self.prober.targets.site.is_paused.changed() => self.scheduler.make_all_due(Instant::now()),
                 Ok(()) = locks.changed() => {}
                 () = sleep_until_deadline(due) => {}
             }

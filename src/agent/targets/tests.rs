@@ -68,7 +68,7 @@ fn fixture(target: &str, group: EgressRules, egress: EgressRules) -> TargetFixtu
     let (view_tx, view) = watch::channel(Arc::new(view));
     let (live_tx, live) = watch::channel(Arc::new(live(egress)));
     TargetFixture {
-        targets: TargetDialer::new(view, EgressPolicy::new(live)),
+        targets: TargetDialer::new(view, SiteControls::egress_only(EgressPolicy::new(live))),
         _view: view_tx,
         live: live_tx,
     }
@@ -133,7 +133,7 @@ async fn own_listeners_are_denied_even_if_the_egress_policy_allows_them() {
             EgressRules::default(),
             allowed,
         );
-        fixture.targets.listeners = [wildcard].into();
+        fixture.targets.site.listeners = [wildcard].into();
         let failure = connect(&fixture).await.unwrap_err();
         assert!(
             matches!(failure, DialFailure::AgentListener { .. }),

@@ -21,21 +21,28 @@ use warren_agent_records::{
     metrics,
 };
 use warren_agent_targets::{
-    EgressPolicy, OwnDeclaration, TargetDialer, applications::ApplicationClient,
-    local_services::LocalServices, locks::ReportedLocks, logins::LoginClient,
-    probes::HealthChecker,
+    EgressPolicy, OwnDeclaration, SiteControls, TargetDialer,
+    applications::ApplicationClient,
+    local_services::LocalServices,
+    locks::ReportedLocks,
+    logins::LoginClient,
+    probes::{HealthChecker, HealthReport},
 };
-use warren_core::{condition::ConditionKind, trace::Tracer};
+use warren_core::{
+    condition::ConditionKind,
+    group::{instance::AgentInstance, state::Revision},
+    trace::Tracer,
+};
 use warren_fs::text_file;
 use warren_group::{Group, OpenLogError, Options};
 use warren_identity::{TlsError, TrustStore};
 use warren_net::{
     conditions::ProcessConditions,
-    dial::inherit_dns_answers,
+    dial::{Connector, inherit_dns_answers},
     handover::{Generation, ReleasedState},
     listener::Listener,
 };
-use warren_secrets::{SealedCounters, SealedSecrets, SecretStore};
+use warren_secrets::{SealedCounters, SealedSecrets, SecretStore, VaultClient};
 use warren_tunnel::{Budget, Bundles, Config as TunnelConfig, MAX_BULK_CONNECTIONS, TunnelRole};
 
 use super::{Agent, AgentHandover, BackgroundTasks, Phase, conditions::ConditionTask, login_state};
@@ -129,22 +136,16 @@ pub(super) async fn build(
     let released = released.unwrap_or_default();
     inherit_dns_answers(&released.dns_answers);
 
-    let data_dir = DataDir::open(&config.data_dir)?;
-    if let Some(previous_id) = data_dir.delete_identity_if_left_group()? {
-        tracing::info!(
-            previous_agent = previous_id,
-            "enrolling with a new ID because this agent has left its group"
-        );
-    }
-    // Discard a stale leave request, which was meant for an earlier shutdown.
-    warn_if_not_saved(data_dir.take_leave_request(SystemTime::now()));
+    let data_dir = open_data_dir(&config)?;
     config.proxy.log_routes(&config.gateways);
     let extra_ca = load_extra_ca(&config)?;
+
     // Bind before enrolling, so that a fatal port conflict does not use up the token.
     let (socket, peer_bound) = bind_peer_listener(&config, &data_dir, &conditions)?.unzip();
     let login_state = login_state::start(&config.data_dir, conditions.clone()).await;
     let identity =
         Arc::new(load_or_enroll(&config, &data_dir, extra_ca.as_ref(), &conditions).await?);
+
     let (peer_address, address_detector) =
         initial_peer_address(&config, &data_dir, peer_bound).await;
     let info = AgentInfo {
@@ -164,6 +165,7 @@ pub(super) async fn build(
     let peer_paths = PeerPaths::new(relay.clone());
     let dialer = TlsPeerDialer::new(&identity, egress.clone(), &info.peer_address)?
         .with_paths(peer_paths.clone());
+
     let (update_progress, updates) = UpdateProgress::load(
         &config.data_dir,
         config.update_obstacle,
@@ -171,101 +173,32 @@ pub(super) async fn build(
     );
     let group = open_group(&config, &info, dialer, update_progress.is_on_trial.clone()).await?;
     login_state::share_with(&group);
-    let audit_log =
-        AuditLog::open(&config.data_dir, &config.audit_log).map_err(StartError::AuditLog)?;
+
     let initial_config = group.watch_view().borrow().state.signed_config.clone();
-    audit_log.record(AuditEntry::AgentStarted {
-        version: warren_core::release::version(),
-        revision: initial_config.revision(),
-        egress: config.reloadable.egress.clone(),
-    });
-    let stored_pause = PauseState::load(&config.data_dir).map_err(StartError::Pause)?;
-    let mut pause = PauseTask {
-        data_dir: config.data_dir.clone(),
-        name: config.name.clone(),
-        group_id: info.group,
-        group: group.clone(),
-        config: live.subscribe(),
-        conditions: conditions.clone(),
-        audit_log: audit_log.clone(),
-        is_paused: watch::Sender::new(false),
-        state: stored_pause.clone(),
-        stored: stored_pause,
-        applied: None,
-        files_lock: Arc::default(),
+    let audit_log = open_audit_log(&config, initial_config.revision())?;
+
+    let shared = Shared {
+        config: &config,
+        live: &live,
+        info: &info,
+        group: &group,
+        conditions: &conditions,
+        audit_log: &audit_log,
     };
-    // Before anything is dialed or served.
-    pause.update(PauseRequest::pending(&config.data_dir));
-    let mut targets = TargetDialer::new(group.watch_view(), egress.clone());
-    targets.listeners = config.metrics_bound.into_iter().chain(peer_bound).collect();
-    targets.report_dns_failures_to(conditions.clone());
-    targets.is_paused = pause.is_paused.subscribe();
-    targets.audit_log = Some(audit_log.clone());
-    targets.locks = ReportedLocks::load(&config.data_dir);
-    let locks = targets.locks.current.subscribe();
-    targets.own = Some(Arc::new(OwnDeclaration {
-        name: config.name.clone(),
-        attributes: config.attributes(),
-    }));
-    let limits = SessionLimits {
-        sessions: config.limits.sessions,
-        pending_dials: MAX_PENDING_DIALS,
-    };
-    let sealed_counters = SealedCounters::load(config.data_dir.join("secrets.counters")).await;
-    let sealed_secrets = SealedSecrets {
-        counters: sealed_counters.clone(),
-        group: info.group,
-        view: group.watch_view(),
-    };
-    let secrets = SecretStore::new(
-        ReloadableConfig::secrets_reader(live.subscribe()),
-        sealed_secrets,
-    );
-    let secret_log = audit_log.clone();
-    let secrets = secrets.with_observer(move |event| secret_log.record(event.into()));
-    let vault_client = secrets.vault_client.clone();
-    let mut logins = LoginClient::new(targets.clone(), secrets.clone());
-    let services = LocalServices::new(live.subscribe(), &config.data_dir, group.clone());
-    let mut applications = ApplicationClient::new(targets.clone(), secrets, services);
-    let (health_checker, probe_channels) = HealthChecker::new(
-        group.clone(),
-        targets.clone(),
-        logins.clone(),
-        applications.clone(),
-        live.subscribe(),
-    );
-    targets.outcomes = Some(probe_channels.dial_outcomes);
-    for dialer in [&mut targets, &mut logins.targets, &mut applications.targets] {
-        dialer.purpose = DialPurpose::Session;
-    }
-    let sessions = SessionHandler::new(
-        targets,
-        logins,
-        applications,
-        group.watch_view(),
-        live.subscribe(),
-        limits,
-        SessionRecorders {
-            tracer,
-            audit_log: audit_log.clone(),
-        },
-    );
-    let bandwidth = BandwidthTask {
-        shapers: sessions.shapers(),
-        group: group.clone(),
-        view: group.watch_view(),
-        config: live.subscribe(),
-        timeouts: BandwidthTimeouts::DEFAULT,
-    };
-    let tls = |client_cert, alpn| {
-        GatewayTls::new(
-            identity.gateway_cas.clone(),
-            extra_ca.clone(),
-            client_cert,
-            alpn,
-        )
-    };
-    let client_cert = || Some(identity.certificate.clone());
+
+    // The pause must be in effect before anything can be dialed or served.
+    let pause = shared.load_pause()?;
+    let targets = shared.target_dialer(egress.clone(), &pause, peer_bound);
+    let locks = targets.locks().current.subscribe();
+    let DataPath {
+        sessions,
+        health_checker,
+        health_report,
+        vault_client,
+        sealed_counters,
+    } = shared.data_path(targets, tracer).await;
+
+    // After a hot restart, gateways must take this process for the one that it replaces.
     let instance = match inherited_generation {
         Some(generation) => {
             sessions.set_on_hold(true);
@@ -274,10 +207,54 @@ pub(super) async fn build(
         }
         None => data_dir.next_instance(SystemTime::now(), rand::random()),
     };
-    let number = inherited_generation.map_or(0, |generation| generation.number);
     let generation = Generation {
         boot_id: instance.boot_id,
-        number,
+        number: inherited_generation.map_or(0, |generation| generation.number),
+    };
+
+    let GatewayAccess {
+        gateways,
+        connector,
+        tunnel_tls,
+        client,
+        client_without_certificate,
+    } = GatewayAccess::new(&config, &identity, extra_ca, &instance, egress)?;
+    let bundles = tunnel_bundles(&config);
+
+    let (renewed_tx, renewed) = mpsc::channel(1);
+    let (certificate_rejected, rejections) = watch::channel(());
+    let renewal = RenewalTask {
+        identity: identity.clone(),
+        client: client.clone(),
+        late_client: client_without_certificate,
+        token: config.token.clone(),
+        name: config.name.clone(),
+        rejections,
+        conditions: conditions.clone(),
+        renewed: renewed_tx,
+        swept: CancellationToken::new(),
+    };
+
+    let (restarts, restart_requests) = mpsc::channel(1);
+    let update = UpdateTask {
+        state: update_progress,
+        restarts,
+        config: live.subscribe(),
+        config_file: config.clone(),
+        shaper: sessions.shapers().inbound(),
+        view: group.watch_view(),
+        health: health_report.clone(),
+        conditions: conditions.clone(),
+        audit_log: audit_log.clone(),
+        timeouts: UpdateTimeouts::DEFAULT,
+    };
+
+    let bandwidth = BandwidthTask {
+        shapers: sessions.shapers(),
+        group: group.clone(),
+        view: group.watch_view(),
+        config: live.subscribe(),
+        timeouts: BandwidthTimeouts::DEFAULT,
     };
     let disk_monitor = DiskMonitor {
         data_dir: data_dir.clone(),
@@ -287,59 +264,15 @@ pub(super) async fn build(
         conditions: conditions.clone(),
         timeouts: DiskTimeouts::DEFAULT,
     };
-    let connector = config
-        .proxy
-        .connector(extra_ca.iter().chain([&identity.gateway_cas]));
-    let connector = GatewayConnector::wrap(connector, &config, egress);
-    let gateways = GatewayList::load(&config);
-    let failover = |tls| {
-        FailoverClient::new(config.gateways.clone(), connector.clone(), tls)
-            .with_instance(&instance)
-            .with_learned_urls(&gateways)
-            .with_ca_revocations(&identity.ca_revocations)
-    };
-    let client = failover(tls(client_cert(), enrollment_client::ALPN)?);
-    let (renewed_tx, renewed) = mpsc::channel(1);
-    let (certificate_rejected, rejections) = watch::channel(());
-    let tunnel_config = TunnelConfig {
-        resume_timeout: config.resume_timeout,
-        bbr: config.bbr,
-        max_bulk_connections: MAX_BULK_CONNECTIONS,
-        ..TunnelConfig::default()
-    };
-    let bundles = Bundles::new(TunnelRole::Agent, tunnel_config, Budget::default());
-    let renewal = RenewalTask {
-        identity: identity.clone(),
-        client: client.clone(),
-        late_client: failover(tls(None, enrollment_client::ALPN)?),
-        token: config.token.clone(),
-        name: config.name.clone(),
-        rejections,
-        conditions: conditions.clone(),
-        renewed: renewed_tx,
-        swept: CancellationToken::new(),
-    };
+
     let (usage_monitor, usage) = UsageMonitor::new(config.data_dir.clone());
     let (expected_agents_tx, expected_agents) = watch::channel(0);
-    let (restarts, restart_requests) = mpsc::channel(1);
-    let update = UpdateTask {
-        state: update_progress,
-        restarts,
-        config: live.subscribe(),
-        config_file: config.clone(),
-        shaper: sessions.shapers().inbound(),
-        view: group.watch_view(),
-        health: probe_channels.report.clone(),
-        conditions: conditions.clone(),
-        audit_log: audit_log.clone(),
-        timeouts: UpdateTimeouts::DEFAULT,
-    };
     let control = ControlContext {
         group: group.clone(),
         identity: identity.clone(),
         sessions: sessions.watch_open_count(),
         usage,
-        health: probe_channels.report.clone(),
+        health: health_report.clone(),
         expected_agents: expected_agents_tx,
         started_at: Instant::now(),
         prober: health_checker.prober(),
@@ -354,10 +287,11 @@ pub(super) async fn build(
         config: live.subscribe(),
         timeouts: ControlServiceTimeouts::DEFAULT,
     };
+
     let tunnel_context = TunnelContext {
         gateways: gateways.clone(),
         connector,
-        tls: tls(client_cert(), uplink::ALPN)?,
+        tls: tunnel_tls,
         sessions: sessions.clone(),
         control,
         relay,
@@ -371,6 +305,7 @@ pub(super) async fn build(
     };
     let (uplink, tunnels, uplink_status) =
         Uplink::new(tunnel_context, config.tunnels..=config.max_tunnels);
+
     let membership = MembershipTask {
         group: group.clone(),
         enrollment_client: client.clone(),
@@ -396,6 +331,7 @@ pub(super) async fn build(
         agent_id: info.id,
         timeouts: DecommissionTimeouts::DEFAULT,
     };
+
     let listener = PeerListener::new(socket, relayed_streams, &identity)?;
     let status_reader = StatusReader {
         inbound_peers: listener.inbound_connections(),
@@ -406,17 +342,18 @@ pub(super) async fn build(
         outage: uplink.watch_gateway_outage(),
         conditions: conditions.subscribe(),
         health_results: health_checker.watch_results(),
-        health_report: probe_channels.report,
+        health_report,
         targets: health_checker.prober().targets,
         sessions: sessions.clone(),
     };
+
+    let phase = match inherited_generation {
+        Some(_) => Phase::Starting,
+        None => Phase::Owner,
+    };
     let handover = AgentHandover {
         generation,
-        phase: watch::Sender::new(if inherited_generation.is_some() {
-            Phase::Starting
-        } else {
-            Phase::Owner
-        }),
+        phase: watch::Sender::new(phase),
         group: group.clone(),
         identity: identity.clone(),
         sessions,
@@ -428,6 +365,7 @@ pub(super) async fn build(
         restart_requests: Arc::new(restart_requests.into()),
         timeouts: &HandoverTimeouts::DEFAULT,
     };
+
     let background = BackgroundTasks {
         condition_task: ConditionTask::new(
             conditions,
@@ -466,6 +404,221 @@ pub(super) async fn build(
         background,
         timeouts: ShutdownTimeouts::DEFAULT,
     })
+}
+
+/// What most components are built from.
+struct Shared<'a> {
+    config: &'a AgentConfig,
+    live: &'a watch::Sender<Arc<ReloadableConfig>>,
+    info: &'a AgentInfo,
+    group: &'a Group,
+    conditions: &'a ProcessConditions,
+    audit_log: &'a AuditLog,
+}
+
+/// The components that connect to targets.
+struct DataPath {
+    sessions: SessionHandler,
+    health_checker: HealthChecker,
+    health_report: watch::Receiver<HealthReport>,
+    vault_client: VaultClient,
+    sealed_counters: SealedCounters,
+}
+
+impl Shared<'_> {
+    /// Loads the saved pause, and applies any request that was made while the agent was stopped.
+    fn load_pause(&self) -> Result<PauseTask, StartError> {
+        let data_dir = &self.config.data_dir;
+        let stored = PauseState::load(data_dir).map_err(StartError::Pause)?;
+
+        let mut pause = PauseTask {
+            data_dir: data_dir.clone(),
+            name: self.config.name.clone(),
+            group_id: self.info.group,
+            group: self.group.clone(),
+            config: self.live.subscribe(),
+            conditions: self.conditions.clone(),
+            audit_log: self.audit_log.clone(),
+            is_paused: watch::Sender::new(false),
+            state: stored.clone(),
+            stored,
+            applied: None,
+            files_lock: Arc::default(),
+        };
+        pause.update(PauseRequest::pending(data_dir));
+        Ok(pause)
+    }
+
+    fn target_dialer(
+        &self,
+        egress: EgressPolicy,
+        pause: &PauseTask,
+        peer_bound: Option<SocketAddr>,
+    ) -> TargetDialer {
+        let config = self.config;
+        let own = OwnDeclaration {
+            name: config.name.clone(),
+            attributes: config.attributes(),
+        };
+        let site = SiteControls {
+            egress,
+            listeners: config.metrics_bound.into_iter().chain(peer_bound).collect(),
+            own: Some(Arc::new(own)),
+            is_paused: pause.is_paused.subscribe(),
+            locks: ReportedLocks::load(&config.data_dir),
+            audit_log: Some(self.audit_log.clone()),
+        };
+
+        let mut targets = TargetDialer::new(self.group.watch_view(), site);
+        targets.report_dns_failures_to(self.conditions.clone());
+        targets
+    }
+
+    fn secret_store(&self, counters: SealedCounters) -> SecretStore {
+        let local = ReloadableConfig::secrets_reader(self.live.subscribe());
+        let sealed = SealedSecrets {
+            counters,
+            group: self.info.group,
+            view: self.group.watch_view(),
+        };
+
+        let audit_log = self.audit_log.clone();
+        SecretStore::new(local, sealed).with_observer(move |event| audit_log.record(event.into()))
+    }
+
+    async fn data_path(&self, mut targets: TargetDialer, tracer: Tracer) -> DataPath {
+        let data_dir = &self.config.data_dir;
+        let sealed_counters = SealedCounters::load(data_dir.join("secrets.counters")).await;
+        let secrets = self.secret_store(sealed_counters.clone());
+        let vault_client = secrets.vault_client.clone();
+
+        let mut logins = LoginClient::new(targets.clone(), secrets.clone());
+        let services = LocalServices::new(self.live.subscribe(), data_dir, self.group.clone());
+        let mut applications = ApplicationClient::new(targets.clone(), secrets, services);
+        let (health_checker, probe_channels) = HealthChecker::new(
+            self.group.clone(),
+            targets.clone(),
+            logins.clone(),
+            applications.clone(),
+            self.live.subscribe(),
+        );
+
+        // The health checker has its copies. These ones dial for sessions, and are audited as such.
+        targets.outcomes = Some(probe_channels.dial_outcomes);
+        for dialer in [&mut targets, &mut logins.targets, &mut applications.targets] {
+            dialer.purpose = DialPurpose::Session;
+        }
+
+        let limits = SessionLimits {
+            sessions: self.config.limits.sessions,
+            pending_dials: MAX_PENDING_DIALS,
+        };
+        let recorders = SessionRecorders {
+            tracer,
+            audit_log: self.audit_log.clone(),
+        };
+        let sessions = SessionHandler::new(
+            targets,
+            logins,
+            applications,
+            self.group.watch_view(),
+            self.live.subscribe(),
+            limits,
+            recorders,
+        );
+
+        DataPath {
+            sessions,
+            health_checker,
+            health_report: probe_channels.report,
+            vault_client,
+            sealed_counters,
+        }
+    }
+}
+
+/// The means to reach gateways.
+struct GatewayAccess {
+    gateways: GatewayList,
+    connector: Arc<dyn Connector>,
+    tunnel_tls: GatewayTls,
+    client: FailoverClient,
+    /// For the renewal of an expired certificate, which would fail the handshake.
+    client_without_certificate: FailoverClient,
+}
+
+impl GatewayAccess {
+    fn new(
+        config: &AgentConfig,
+        identity: &AgentIdentity,
+        extra_ca: Option<Arc<TrustStore>>,
+        instance: &AgentInstance,
+        egress: EgressPolicy,
+    ) -> Result<Self, TlsError> {
+        let cas = &identity.gateway_cas;
+        let connector = config.proxy.connector(extra_ca.iter().chain([cas]));
+        let connector = GatewayConnector::wrap(connector, config, egress);
+        let gateways = GatewayList::load(config);
+
+        let enrollment_client = |certificate| {
+            let tls = GatewayTls::new(
+                cas.clone(),
+                extra_ca.clone(),
+                certificate,
+                enrollment_client::ALPN,
+            )?;
+            let client = FailoverClient::new(config.gateways.clone(), connector.clone(), tls)
+                .with_instance(instance)
+                .with_learned_urls(&gateways)
+                .with_ca_revocations(&identity.ca_revocations);
+            Ok::<_, TlsError>(client)
+        };
+
+        let certificate = Some(identity.certificate.clone());
+        Ok(Self {
+            client: enrollment_client(certificate.clone())?,
+            client_without_certificate: enrollment_client(None)?,
+            tunnel_tls: GatewayTls::new(cas.clone(), extra_ca, certificate, uplink::ALPN)?,
+            gateways,
+            connector,
+        })
+    }
+}
+
+fn open_data_dir(config: &AgentConfig) -> Result<DataDir, StartError> {
+    let data_dir = DataDir::open(&config.data_dir)?;
+    if let Some(previous_id) = data_dir.delete_identity_if_left_group()? {
+        tracing::info!(
+            previous_agent = previous_id,
+            "enrolling with a new ID because this agent has left its group"
+        );
+    }
+
+    // Discard a stale leave request, which was meant for an earlier shutdown.
+    warn_if_not_saved(data_dir.take_leave_request(SystemTime::now()));
+    Ok(data_dir)
+}
+
+/// Opens the audit log, and records the rules with which the agent starts.
+fn open_audit_log(config: &AgentConfig, revision: Revision) -> Result<AuditLog, StartError> {
+    let audit_log =
+        AuditLog::open(&config.data_dir, &config.audit_log).map_err(StartError::AuditLog)?;
+    audit_log.record(AuditEntry::AgentStarted {
+        version: warren_core::release::version(),
+        revision,
+        egress: config.reloadable.egress.clone(),
+    });
+    Ok(audit_log)
+}
+
+fn tunnel_bundles(config: &AgentConfig) -> Bundles {
+    let tunnel_config = TunnelConfig {
+        resume_timeout: config.resume_timeout,
+        bbr: config.bbr,
+        max_bulk_connections: MAX_BULK_CONNECTIONS,
+        ..TunnelConfig::default()
+    };
+    Bundles::new(TunnelRole::Agent, tunnel_config, Budget::default())
 }
 
 /// Publishes the metrics that identify this agent, so that monitoring sees it before it has a

@@ -1,7 +1,7 @@
 //! Tests of session handling over an in-memory tunnel.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use warren_agent_targets::{EgressPolicy, local_services::LocalServices};
+use warren_agent_targets::{EgressPolicy, SiteControls, local_services::LocalServices};
 use warren_core::{
     config::LoginTarget,
     trace::{Span, SpanId, SpanSink},
@@ -60,7 +60,10 @@ fn serve_sessions(
     tracer: Tracer,
 ) -> TestAgent {
     let (live_tx, live) = watch::channel(Arc::new(permissive_config()));
-    let targets = TargetDialer::new(member.group.watch_view(), EgressPolicy::new(live.clone()));
+    let targets = TargetDialer::new(
+        member.group.watch_view(),
+        SiteControls::egress_only(EgressPolicy::new(live.clone())),
+    );
     let secrets = SecretStore::new(
         ReloadableConfig::secrets_reader(live.clone()),
         member.sealed_secrets(),

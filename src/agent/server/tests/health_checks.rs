@@ -6,7 +6,7 @@ use tokio::{net::TcpListener, sync::watch, time::timeout};
 use tokio_util::sync::CancellationToken;
 use warren_agent_config::{HealthCheckConfig, ReloadableConfig};
 use warren_agent_targets::{
-    EgressPolicy, TargetDialer,
+    EgressPolicy, SiteControls, TargetDialer,
     applications::ApplicationClient,
     local_services::LocalServices,
     logins::LoginClient,
@@ -36,7 +36,10 @@ fn new_checker(
     member: &TestMember,
     live: watch::Receiver<Arc<ReloadableConfig>>,
 ) -> (HealthChecker, HealthCheckerChannels) {
-    let targets = TargetDialer::new(member.group.watch_view(), EgressPolicy::new(live.clone()));
+    let targets = TargetDialer::new(
+        member.group.watch_view(),
+        SiteControls::egress_only(EgressPolicy::new(live.clone())),
+    );
     let secrets = SecretStore::new(
         ReloadableConfig::secrets_reader(live.clone()),
         member.sealed_secrets(),

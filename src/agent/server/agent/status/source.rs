@@ -193,7 +193,7 @@ impl StatusReader {
             return (ResourceHealth::Locked, None);
         }
         // Every check fails during a pause, which says nothing about the target.
-        if *self.targets.is_paused.borrow() {
+        if self.targets.is_paused() {
             return (ResourceHealth::NotChecked, None);
         }
         let Some((state, error)) = self.health_results.borrow().health.get(name).cloned() else {
