@@ -131,16 +131,17 @@ impl SessionLogState {
 }
 
 impl SessionLog {
-    pub fn new(spans: SessionTracer) -> Self {
+    /// `registry` knows which groups belong to one customer, and so share their part of the history.
+    pub fn new(spans: SessionTracer, registry: Registry) -> Self {
+        let state = SessionLogState {
+            registry,
+            ..SessionLogState::default()
+        };
         Self {
+            state: Arc::new(Mutex::new(state)),
             spans,
             ..Self::default()
         }
-    }
-
-    /// Makes the groups of one customer share their part of the history.
-    pub fn set_registry(&self, registry: Registry) {
-        self.state.lock().registry = registry;
     }
 
     /// Appends `@GATEWAY` to the session IDs in messages and logs. Call this if the gateway may

@@ -360,9 +360,8 @@ fn busy_customer_does_not_evict_the_history_of_another() {
     use warren_core::id::CustomerId;
     use warren_store::{CustomerRef, GroupRecord};
 
-    let log = SessionLog::default();
     let registry = Registry::default();
-    log.set_registry(registry.clone());
+    let log = SessionLog::new(SessionTracer::default(), registry.clone());
     let meters = SessionMeters::for_group("site".into());
     let record = |group: u64, customer: u64| {
         let name: Name = "db".parse().unwrap();

@@ -287,8 +287,8 @@ impl Gateway {
                 }
             })?;
         }
-        let sessions =
-            SessionLog::new(SessionTracer::new(tracer, info.id)).with_access_log(access_log);
+        let sessions = SessionLog::new(SessionTracer::new(tracer, info.id), registry.clone())
+            .with_access_log(access_log);
         let sessions = sessions.with_failed_log(&config.data_dir.join(FAILED_SESSIONS_FILE));
         let api_threads = ApiThreads::start().map_err(GatewayStartError::ApiThreads)?;
         let components = GatewayComponents::new(
@@ -629,7 +629,6 @@ impl GatewayComponents {
             heartbeat_age_s: 0,
         };
         registry.set_signing_key(state.key_ring.clone());
-        sessions.set_registry(registry.clone());
         let pools = [
             (Quota::Sessions, config.limits.sessions),
             (Quota::Tunnels, config.limits.tunnels),

@@ -205,15 +205,18 @@ impl SpanSink for SpanNameSink {
 
 #[test]
 fn attempt_spans_are_emitted_once_at_open() {
-    use warren_fleet::{registry::session_meters::SessionMeters, resource_key::ResourceKey};
+    use warren_fleet::{
+        registry::{Registry, session_meters::SessionMeters},
+        resource_key::ResourceKey,
+    };
 
     use crate::SessionLog;
 
     let sink = SpanNameSink::default();
-    let log = SessionLog::new(SessionTracer::new(
-        Tracer::new(Arc::new(sink.clone())),
-        gateway(),
-    ));
+    let log = SessionLog::new(
+        SessionTracer::new(Tracer::new(Arc::new(sink.clone())), gateway()),
+        Registry::default(),
+    );
     let meters = SessionMeters::for_group("g".into());
     let resource_key = ResourceKey {
         group: GroupId::from_random(1),
@@ -249,7 +252,10 @@ fn attempt_spans_are_emitted_once_at_open() {
 
 #[test]
 fn unsampled_trace_emits_no_spans() {
-    use warren_fleet::{registry::session_meters::SessionMeters, resource_key::ResourceKey};
+    use warren_fleet::{
+        registry::{Registry, session_meters::SessionMeters},
+        resource_key::ResourceKey,
+    };
 
     use crate::SessionLog;
 
@@ -267,10 +273,10 @@ fn unsampled_trace_emits_no_spans() {
     }
 
     let sink = SpanNameSink::default();
-    let log = SessionLog::new(SessionTracer::new(
-        Tracer::new(Arc::new(NeverSampled(sink.clone()))),
-        gateway(),
-    ));
+    let log = SessionLog::new(
+        SessionTracer::new(Tracer::new(Arc::new(NeverSampled(sink.clone()))), gateway()),
+        Registry::default(),
+    );
     let meters = SessionMeters::for_group("g".into());
     let resource_key = ResourceKey {
         group: GroupId::from_random(1),
