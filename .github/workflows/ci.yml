@@ -14,7 +14,29 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
-  ci:
+  # The first two jobs need no privileges, and report most mistakes long before the full run does.
+  lint:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install 1.95 --profile minimal --component rustfmt,clippy
+      - run: cargo +1.95 fmt --all --check
+      - run: cargo +1.95 clippy --locked --workspace --all-targets -- -D warnings
+
+  unit-tests:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 40
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install 1.95 --profile minimal
+      - run: cargo +1.95 test --locked --workspace --exclude warren-cluster-tests
+
+  full:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     # The tests need Debian's packages, root, and network and mount namespaces.
