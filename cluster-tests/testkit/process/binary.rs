@@ -72,7 +72,7 @@ pub fn warren_in(launch_env: &LaunchEnv) -> Command {
 ///
 /// Cargo describes the package to each program that it runs, in variables. Some build scripts watch
 /// the same variables, so a cargo that inherited them would rebuild those crates and their
-/// dependents.
+/// dependents (`findings/ring-rebuilds-under-cargo.sh`).
 pub fn cargo() -> Command {
     let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../.."));

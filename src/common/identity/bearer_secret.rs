@@ -13,7 +13,8 @@ pub const FORMAT: &str = "`wrn_` followed by 28 to 200 random letters, digits, `
 
 /// Generates a 32-character secret: [`PREFIX`] followed by 168 random bits in URL-safe base64.
 ///
-/// A longer one would not fit the password of a MySQL replica (`SOURCE_PASSWORD`).
+/// A longer one would not fit the password of a MySQL replica (`SOURCE_PASSWORD`), which may
+/// even be cut short silently (`findings/mysql-replica-truncates-password.sh`).
 pub fn generate_secret() -> String {
     format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(random::<21>()))
 }

@@ -257,7 +257,7 @@ async fn copy_from_socket(
         let try_read = poll_fn(|cx| Poll::Ready(poll_read_chunk(socket, cx, read_size)));
         let Poll::Ready(read) = try_read.await else {
             // The socket was empty or the task's coop budget is exhausted. Waiting for readability
-            // alone would never yield.
+            // alone would never yield (`findings/tokio-readable-without-budget.sh`).
             consume_budget().await;
             continue;
         };

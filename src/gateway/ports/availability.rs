@@ -5,6 +5,8 @@
 //! port would, while every agent reports the target as down or no agent has been connected for
 //! longer than callers wait. A resource can opt out with `when_down`. Ports whose protocol the
 //! gateway terminates stay open, so that callers get an error message.
+//!
+//! `findings/libpq-hosts-reset.sh` shows a client that needs the refusal.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -160,7 +160,8 @@ impl HandshakeResponse {
     }
 
     /// Returns the capability flags to send. The `SSLRequest` and the handshake response must carry
-    /// the same flags, because MariaDB reads only those in the `SSLRequest`.
+    /// the same flags, because MariaDB reads only those in the `SSLRequest`
+    /// (`findings/mariadb-flags-before-tls.sh`).
     fn effective_flags(&self) -> u32 {
         let flags = self.flags & !capability::CONNECT_WITH_DB | capability::PLUGIN_AUTH;
         if self.database.is_empty() {

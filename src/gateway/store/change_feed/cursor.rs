@@ -149,7 +149,8 @@ impl Snapshot {
     }
 
     fn into_cursor(mut self, previous: Option<&Cursor>) -> Cursor {
-        // A standby does not list the transactions in progress, so any after `xmin` may be one.
+        // A standby does not list the transactions in progress, so any after `xmin` may be one
+        // (`findings/postgres-standby-snapshot.sh`).
         let end = if self.is_standby {
             self.end.min(self.xmin)
         } else {

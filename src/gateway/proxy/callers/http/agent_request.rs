@@ -142,7 +142,8 @@ impl HttpConnection {
             command_outcome::request_trailers(&mut head.headers);
         }
         if is_chunked && !preface.is_http2 {
-            // Without this header, hyper would omit the body of a `GET`.
+            // Without this header, hyper would omit the body of a `GET`
+            // (`findings/hyper-get-body.sh`).
             head.headers.insert(
                 header::TRANSFER_ENCODING,
                 HeaderValue::from_static("chunked"),
