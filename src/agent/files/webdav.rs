@@ -188,7 +188,7 @@ fn copy_move_for_request(
     }
 }
 
-/// Serves any method but `PUT`. Its body is XML, or empty.
+/// Serves a method whose body is XML or empty, which is any but `PUT` and `PATCH`.
 async fn serve_xml_request(
     handler: &FolderHandler,
     config: DavConfig,

@@ -122,7 +122,7 @@ impl Decommission {
     }
 
     async fn finish_after_removal(&self) {
-        // The group has banned the ID, so it is of no more use even if no gateway responds.
+        // The agent will not use this ID again, even if no gateway responds.
         self.mark_left_group();
 
         match self.request_revocation().await {
