@@ -325,7 +325,8 @@ fn saml_login_and_cors_work_only_from_allowed_origins() {
     site.add_agent("agent-1", &[]);
     site.wait_for_members(1);
 
-    let (key, certificate) = (site.path("idp.key"), site.path("idp.crt"));
+    let key = site.path("idp.key");
+    let certificate = site.path("idp.crt");
     let mut openssl = Command::new("openssl");
     openssl.args("req -x509 -newkey rsa:2048 -nodes -subj /CN=idp".split(' '));
     openssl

@@ -76,7 +76,8 @@ fn agent_that_cannot_enroll_is_explained_by_status_and_doctor() {
     assert!(status.stdout.starts_with("Not connected: "), "{status:?}");
 
     // This shell has no proxy, and does reach the gateway.
-    let (url, ca) = (site.url(), site.ca_path());
+    let url = site.url();
+    let ca = site.ca_path();
     let doctor = run_on_host(&agent, &["doctor", "--gateway", &url, "--ca", &ca]);
     assert_ne!(doctor.code, 0, "{doctor:?}");
     assert!(
