@@ -1,7 +1,7 @@
 //! Queries the running agent's status and metrics, the only sources for the health of its peers and
 //! resources.
 
-use std::{io, net::SocketAddr, path::Path};
+use std::{io, net::SocketAddr, path::Path, time::Duration};
 
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::{Request, body::Bytes, client::conn::http1, header};
@@ -9,6 +9,7 @@ use hyper_util::rt::TokioIo;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
+    time::timeout,
 };
 use warren_agent::{AgentStatus, Problem, ResourceHealth};
 use warren_agent_config::AgentConfig;
@@ -25,6 +26,7 @@ use super::{CheckResult, CheckRunner, StepTimeout, check_result::CheckKind, eval
 
 /// Maximum response size in bytes, enough for more than 1,000 resources.
 const MAX_RESPONSE_SIZE: usize = 4 << 20;
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The text added to a check's message when the running agent cannot be queried.
 const NOT_CHECKED: &str = "peers and resources were not checked";
@@ -421,8 +423,12 @@ fn find_label<'a>(labels: &'a str, label: &str) -> Option<&'a str> {
 }
 
 /// Returns the status of the agent that uses `data_dir`. See [`query_agent`].
+///
+/// # Errors
+///
+/// Fails with [`io::ErrorKind::TimedOut`] if the agent does not respond within 5 seconds.
 pub async fn query_status(data_dir: &Path, metrics: Option<SocketAddr>) -> io::Result<AgentStatus> {
-    match query_agent(data_dir, metrics, "/status").await? {
+    match timeout(STATUS_TIMEOUT, query_agent(data_dir, metrics, "/status")).await?? {
         (200, body) => Ok(serde_json::from_str(&body)?),
         (code, body) => {
             let reason = message_formatting::truncate(body.trim(), 200);

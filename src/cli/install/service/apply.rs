@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::Context;
 use serde::Deserialize;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use warren_agent_doctor::{BbrSupport, query_status};
 use warren_fs::path_owner::{as_owner, as_parent_owner};
 use warren_terminal::{
@@ -31,7 +31,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often to print the service's latest log line while waiting for it. A normal start takes less
 /// time.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
-const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Inspects and changes one installation on a machine.
 #[derive(Debug)]
@@ -252,9 +251,7 @@ impl Installer {
     /// Returns the problems that the running agent reports, each on its own lines with its fix.
     fn describe_problems(&self) -> Option<String> {
         let data_dir = self.machine.resolve_path(&self.data_dir().ok()?);
-        let status = run_as_owner(&data_dir, async || {
-            Ok(timeout(STATUS_TIMEOUT, query_status(&data_dir, None)).await??)
-        });
+        let status = run_as_owner(&data_dir, async || Ok(query_status(&data_dir, None).await?));
 
         let mut text = String::new();
         for problem in status.ok()?.problems {

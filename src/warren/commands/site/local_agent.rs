@@ -4,20 +4,16 @@ use std::{
     io,
     net::SocketAddr,
     path::{Path, PathBuf},
-    time::Duration,
 };
 
 use clap::Args;
 use serde_json::Value;
-use tokio::time::timeout;
 use warren_agent::AgentStatus;
 use warren_agent_config::{DEFAULT_DATA_DIR, InstalledAgent};
 use warren_agent_doctor::query_status;
 use warren_core::{id::Name, settings::config_reader::parse_yaml};
 use warren_fs::{path_owner::become_owner, text_file};
 use warren_terminal::{exit::CliError, files::absolute, value_parsers::nonempty_env_var};
-
-const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Selects an agent. Without flags, that is the installed service, or else the default data directory.
 #[derive(Debug, Args)]
@@ -109,7 +105,7 @@ impl LocalAgent {
         } else {
             self.metrics
         };
-        timeout(STATUS_TIMEOUT, query_status(&self.data_dir, metrics)).await?
+        query_status(&self.data_dir, metrics).await
     }
 }
 
