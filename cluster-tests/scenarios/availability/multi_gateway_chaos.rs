@@ -18,7 +18,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use warren_api::v1;
 use warren_testkit::{
     GROUP, Postgres, Process, caller, eventually, load, rpc::RpcClient,

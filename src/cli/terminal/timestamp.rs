@@ -44,7 +44,7 @@ impl DisplayTime {
         let Some(at) = self.0 else {
             return String::new();
         };
-        at.to_zoned(TimeZone::system())
+        at.to_zoned_datetime(TimeZone::system())
             .strftime("%Y-%m-%d %H:%M:%S %:z")
             .to_string()
     }

@@ -3,7 +3,7 @@
 
 use aws_lc_rs::hmac;
 use base64::{Engine, engine::general_purpose::STANDARD};
-use rand::Rng;
+use rand::RngExt;
 use thiserror::Error;
 
 const SECRET_PREFIX: &str = "whsec_";

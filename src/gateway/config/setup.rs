@@ -13,7 +13,7 @@ use std::{
     time::SystemTime,
 };
 
-use rand::Rng;
+use rand::RngExt;
 use thiserror::Error;
 use tracing::warn;
 use warren_core::{id::GatewayId, net::destination::without_final_dot};

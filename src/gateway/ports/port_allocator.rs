@@ -415,7 +415,7 @@ impl PortAllocator {
 
 #[cfg(test)]
 mod tests {
-    use rand::{Rng, SeedableRng, rngs::StdRng};
+    use rand::{RngExt, SeedableRng, rngs::StdRng};
     use warren_core::{
         config::LoginProtocol,
         id::{CustomerId, GroupId},

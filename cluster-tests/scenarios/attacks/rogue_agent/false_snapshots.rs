@@ -1,6 +1,6 @@
 //! Generates well-formed but false group snapshots from a seed.
 
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use warren_api::v1::{self, GroupSnapshot};
 
 /// Real agent IDs and resource names to include in the false snapshots.

@@ -5,7 +5,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use rand::Rng;
+use rand::RngExt;
 use serde_json::Value;
 use warren_testkit::requirements::{Requirement, require};
 

@@ -12,7 +12,7 @@ use std::{
 };
 
 use rand::{
-    Rng,
+    RngExt,
     rngs::StdRng,
     seq::{IndexedRandom, SliceRandom},
 };

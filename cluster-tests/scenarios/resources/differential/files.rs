@@ -14,7 +14,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use rand::{Rng, rngs::StdRng};
+use rand::{RngExt, rngs::StdRng};
 use warren_testkit::Site;
 
 use super::{DifferentialRun, pick};

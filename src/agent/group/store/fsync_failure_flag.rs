@@ -1,7 +1,6 @@
 //! A redb storage backend that records failed syncs, after which a write must not be retried.
 
 use std::{
-    io,
     ops::Bound,
     sync::{
         Arc,
@@ -36,30 +35,30 @@ impl<B> SyncTrackingBackend<B> {
 }
 
 impl<B: StorageBackend> StorageBackend for SyncTrackingBackend<B> {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.file.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.file.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.file.set_len(len)
     }
 
     #[allow(clippy::disallowed_methods, reason = "blocking API")]
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.file
             .sync_data()
             .inspect_err(|_| self.sync_failed.0.store(true, Relaxed))
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.file.write(offset, data)
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.file.close()
     }
 

@@ -19,7 +19,7 @@ use std::{
 };
 
 use openraft::ServerState;
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::{Instant, sleep_until};
 use warren_core::id::AgentId;
 use warren_net::tick::next_tick;
@@ -44,7 +44,7 @@ enum ElectionDelay {
 
 impl ElectionDelay {
     /// Picks a random delay from a range that is wide enough to make split votes rare.
-    fn random(timing: RaftTiming, rng: &mut impl Rng) -> Self {
+    fn random(timing: RaftTiming, rng: &mut impl RngExt) -> Self {
         Self::Randomized(rng.random_range(Duration::from_millis(10)..=timing.election_min))
     }
 

@@ -29,7 +29,7 @@ mod oracle;
 
 use std::{sync::Arc, time::Duration};
 
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use turmoil::Sim;
 
 use self::{

@@ -132,7 +132,7 @@ fn algorithm_confusion_is_rejected() {
     let public = URL_SAFE_NO_PAD
         .decode(provider.jwk["x"].as_str().unwrap())
         .unwrap();
-    let secret = EncodingKey::from_secret(&public);
+    let secret = EncodingKey::from_secret(&public).unwrap();
     let confused = jsonwebtoken::encode(&header, &claims(), &secret).unwrap();
     assert_eq!(
         validate(&[&provider], &confused, NOW),

@@ -122,7 +122,7 @@ fn foreign_or_tampered_token_has_bad_signature() {
 fn other_algorithms_are_rejected() {
     let key = generate_key();
     // Algorithm confusion: the public key is used as an HMAC secret.
-    let secret = EncodingKey::from_secret(&key.public);
+    let secret = EncodingKey::from_secret(&key.public).unwrap();
     let forged = jsonwebtoken::encode(&Header::new(Algorithm::HS256), &payload(), &secret).unwrap();
     assert!(matches!(
         key.verify(&forged, at(NOW)),

@@ -1,7 +1,7 @@
 //! Tests of the block codec.
 
 use proptest::prelude::*;
-use rand::{RngCore, SeedableRng, rngs::StdRng};
+use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use super::*;
 

@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use rand::Rng;
+use rand::RngExt;
 use tracing::{info, warn};
 use warren_core::id::{Name, UserId};
 use warren_fs::text_file;

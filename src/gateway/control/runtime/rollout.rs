@@ -270,7 +270,7 @@ impl RolloutTask {
         };
         // A random choice keeps one site with a bad link from always going first.
         let due = self.pending.iter().filter(is_due).copied();
-        let due = due.choose_multiple(&mut rand::rng(), 100);
+        let due = due.sample(&mut rand::rng(), 100);
         for group in due {
             let rollout = self.registry.health().rollout();
             let customer = self.registry.directory().customer(group);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use axum::http::{HeaderMap, HeaderValue, header};
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use warren_access::token_owner::AuthError;
 use warren_core::id::{CallerId, GroupId, Name};
 use warren_fleet::testing::{

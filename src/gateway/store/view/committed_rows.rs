@@ -126,7 +126,7 @@ impl CommittedRows {
 
 #[cfg(test)]
 mod tests {
-    use rand::{Rng, SeedableRng, rngs::StdRng};
+    use rand::{RngExt, SeedableRng, rngs::StdRng};
     use warren_core::config::SourceAcl;
 
     use super::*;

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use rand::{Rng, rngs::StdRng};
+use rand::{RngExt, rngs::StdRng};
 
 use crate::resources::{
     differential::pick,

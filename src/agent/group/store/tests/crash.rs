@@ -6,8 +6,8 @@ use std::{io, sync::Arc, time::Duration};
 use bytes::Bytes;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use parking_lot::Mutex;
-use rand::{Rng, SeedableRng, rngs::StdRng};
-use redb::StorageBackend;
+use rand::{RngExt, SeedableRng, rngs::StdRng};
+use redb::{BackendError, StorageBackend};
 use warren_core::group::state::GroupState;
 
 use super::{GROUP, ME, entry, log_id_at};
@@ -60,7 +60,7 @@ impl FaultyDisk {
     }
 
     /// Returns the contents at the last sync, plus a random subset of the sectors written since.
-    pub(crate) fn contents_after_power_loss(&self, rng: &mut impl Rng) -> Vec<u8> {
+    pub(crate) fn contents_after_power_loss(&self, rng: &mut impl RngExt) -> Vec<u8> {
         let image = self.0.lock();
         let mut left = image.synced.clone();
         left.resize(image.current.len().max(left.len()), 0);
@@ -86,33 +86,33 @@ impl FaultyDisk {
     reason = "a test's own mistakes are panics, not errors of its disk"
 )]
 impl StorageBackend for FaultyDisk {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.0.lock().current.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let image = self.0.lock();
         let start = usize::try_from(offset).unwrap();
         let found = image.current.get(start..start + out.len());
-        out.copy_from_slice(found.ok_or(io::ErrorKind::UnexpectedEof)?);
+        out.copy_from_slice(found.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))?);
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let len = usize::try_from(len).unwrap();
         let mut image = self.0.lock();
         if len > image.max_len {
-            return Err(io::ErrorKind::StorageFull.into());
+            return Err(io::Error::from(io::ErrorKind::StorageFull).into());
         }
         image.current.resize(len, 0);
         image.resized = true;
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let mut image = self.0.lock();
         if image.syncs_left == 0 {
-            return Err(image.sync_error.into());
+            return Err(io::Error::from(image.sync_error).into());
         }
         image.syncs_left -= 1;
         let DiskImage {
@@ -132,7 +132,7 @@ impl StorageBackend for FaultyDisk {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let start = usize::try_from(offset).unwrap();
         let mut image = self.0.lock();
         image.current[start..start + data.len()].copy_from_slice(data);

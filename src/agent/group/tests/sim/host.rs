@@ -3,7 +3,7 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{sync::watch, time::sleep};
 use tonic::{Request, Status, service::interceptor::InterceptedService, transport::Server};
 use turmoil::Sim;
@@ -102,7 +102,7 @@ impl SimHost {
     }
 
     /// Simulates a power loss, which may drop unsynced writes.
-    pub(super) fn crash(&self, sim: &mut Sim<'_>, rng: &mut impl Rng) {
+    pub(super) fn crash(&self, sim: &mut Sim<'_>, rng: &mut impl RngExt) {
         let left = self.disk.lock().contents_after_power_loss(rng);
         self.replace_disk(left);
         sim.crash(self.name());

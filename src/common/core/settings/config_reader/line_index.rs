@@ -32,9 +32,11 @@ impl LineIndex {
         let mut stack: Vec<Container> = Vec::new();
         for (event, span) in Parser::new_from_str(text).map_while(Result::ok) {
             let scalar = match &event {
-                Event::Scalar(text, ..) => text.as_ref(),
-                Event::Alias(..) | Event::MappingStart(..) | Event::SequenceStart(..) => "",
-                Event::MappingEnd | Event::SequenceEnd => {
+                Event::Scalar { value, .. } => value.as_ref(),
+                Event::Alias { .. } | Event::MappingStart { .. } | Event::SequenceStart { .. } => {
+                    ""
+                }
+                Event::MappingEnd { .. } | Event::SequenceEnd { .. } => {
                     stack.pop();
                     continue;
                 }
@@ -58,11 +60,11 @@ impl LineIndex {
                 lines.entry(path.clone()).or_insert(span.start.line());
             }
             match event {
-                Event::MappingStart(..) => stack.push(Container::Mapping {
+                Event::MappingStart { .. } => stack.push(Container::Mapping {
                     path,
                     value_path: None,
                 }),
-                Event::SequenceStart(..) => stack.push(Container::Sequence {
+                Event::SequenceStart { .. } => stack.push(Container::Sequence {
                     path,
                     next_index: 0,
                 }),

@@ -27,10 +27,86 @@ pub(super) fn parse(text: &str) -> Result<Value, Error> {
     options.non_finite_float_policy = NonFiniteFloatPolicy::AsString;
     // The parser returns a scalar's text only if asked for a string, so a first pass finds the
     // scalars.
-    let guessed: Value = serde_saphyr::from_str_with_options(text, options.clone())?;
+    let guessed =
+        serde_saphyr::with_deserializer_from_str_with_options(text, options.clone(), |document| {
+            Guessed.deserialize(document)
+        })?;
     serde_saphyr::with_deserializer_from_str_with_options(text, options, |document| {
         AsWritten(&guessed).deserialize(document)
     })
+}
+
+/// Reads a node with the types that the parser guesses.
+///
+/// [`Value`] itself would reject an integer of more than 64 bits, such as a long account number.
+struct Guessed;
+
+impl<'de> DeserializeSeed<'de> for Guessed {
+    type Value = Value;
+
+    fn deserialize<D: Deserializer<'de>>(self, node: D) -> Result<Value, D::Error> {
+        node.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for Guessed {
+    type Value = Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a YAML node")
+    }
+
+    fn visit_unit<E>(self) -> Result<Value, E> {
+        Ok(Value::Null)
+    }
+
+    fn visit_none<E>(self) -> Result<Value, E> {
+        Ok(Value::Null)
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_i64<E>(self, value: i64) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_u64<E>(self, value: u64) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_i128<E>(self, value: i128) -> Result<Value, E> {
+        Ok(value.to_string().into())
+    }
+
+    fn visit_u128<E>(self, value: u128) -> Result<Value, E> {
+        Ok(value.to_string().into())
+    }
+
+    fn visit_f64<E>(self, value: f64) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_str<E>(self, value: &str) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
+        let mut list = Vec::new();
+        while let Some(item) = items.next_element_seed(Self)? {
+            list.push(item);
+        }
+        Ok(Value::Array(list))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Value, A::Error> {
+        let mut map = Map::new();
+        while let Some(key) = entries.next_key()? {
+            map.insert(key, entries.next_value_seed(Self)?);
+        }
+        Ok(Value::Object(map))
+    }
 }
 
 /// Reads a node again, given its value with guessed types.
@@ -134,6 +210,16 @@ mod tests {
         assert_eq!(parsed.unwrap(), expected);
         let merged = parse("a: &a {x: 01, y: 02}\nb: {<<: *a, y: [03]}").unwrap();
         assert_eq!(merged["b"], json!({"x": "01", "y": ["03"]}));
+    }
+
+    #[test]
+    fn integer_of_any_length_keeps_its_text() {
+        for digits in 19..=41 {
+            for sign in ["", "-"] {
+                let text = format!("{sign}{}", "9".repeat(digits));
+                assert_eq!(read_everywhere(&text), vec![text; 5]);
+            }
+        }
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rand::{Rng, seq::IteratorRandom};
+use rand::{RngExt, seq::IteratorRandom};
 use warren_control::{Edit, EditError, EditMode, EditOutcome, EditStep};
 use warren_core::{
     config::{ListenAddress, Resource},

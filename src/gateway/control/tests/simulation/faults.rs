@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use rand::{Rng, seq::IndexedRandom};
+use rand::{RngExt, seq::IndexedRandom};
 use warren_control::{AgentReport, ReportedMembers};
 use warren_core::{
     group::{membership::MemberInfo, signed_config::ConfigVersion, view::MembershipRole},

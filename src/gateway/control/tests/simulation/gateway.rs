@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
-use rand::Rng;
+use rand::RngExt;
 use warren_balance::routing_inputs::RoutingInputs;
 use warren_control::{
     AgentContact, AgentReport, Contacts, GroupController, InstallResult, Now, StoredState,

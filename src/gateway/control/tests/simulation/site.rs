@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use rand::Rng;
+use rand::RngExt;
 use warren_control::{AgentReport, InstallResult, ReportedMembers};
 use warren_core::{
     group::{

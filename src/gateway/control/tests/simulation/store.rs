@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use rand::Rng;
+use rand::RngExt;
 use warren_control::{CommitResult, ConfigWrite, Contacts, SiteWrite, StoredState};
 
 use crate::{gateway::GatewayRef, world::World};

@@ -7,7 +7,7 @@ use std::{
     ops::Range,
 };
 
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use warren_core::id::GroupId;
 
 use crate::{gateway::Gateway, oracle::Oracle, site::Agent, store::Store};

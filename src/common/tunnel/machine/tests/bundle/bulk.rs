@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 
 use super::{
     network::{AGENT, GATEWAY, SIDES, SimNetwork},

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 
 use super::network::{GATEWAY, LinkStage, SIDES, SimNetwork};
 use crate::{

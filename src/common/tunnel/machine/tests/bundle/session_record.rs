@@ -3,7 +3,7 @@
 use std::{sync::LazyLock, time::Instant};
 
 use bytes::Bytes;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::network::{AGENT, GATEWAY};
 
