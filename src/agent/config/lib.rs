@@ -26,7 +26,10 @@ use warren_core::{
     bandwidth::BandwidthLimit,
     config::{AgentAttributes, AgentLabel, MAX_LABELS, QuickStartDeclaration},
     id::Name,
-    net::destination::{DestinationPattern, EgressRules, Target},
+    net::{
+        destination::{DestinationPattern, EgressRules, Target},
+        server_url::ServerUrl,
+    },
     settings::{
         config_reader::{ConfigError, KeyOverrides, keys_of},
         config_schema::{
@@ -598,23 +601,12 @@ impl FromStr for GatewayUrl {
     type Err = GatewayUrlError;
 
     fn from_str(text: &str) -> Result<Self, GatewayUrlError> {
-        const HTTPS: u16 = 443;
-        let invalid = || GatewayUrlError(text.to_owned());
-        let (scheme, authority) = text.split_once("://").ok_or_else(invalid)?;
-        let is_websocket = match scheme {
-            "https" => false,
-            "wss" => true,
-            _ => return Err(invalid()),
-        };
-        let authority = authority.strip_suffix('/').unwrap_or(authority);
-        let bare = authority.trim_start_matches('[').trim_end_matches(']');
-        let target = authority
-            .parse()
-            .or_else(|_| Target::new(bare, HTTPS))
-            .map_err(|_| invalid())?;
+        let url = ServerUrl::parse_origin(text, &[("https", 443), ("wss", 443)])
+            .ok_or_else(|| GatewayUrlError(text.to_owned()))?;
+
         Ok(Self {
-            target,
-            is_websocket,
+            target: url.target,
+            is_websocket: url.scheme == "wss",
         })
     }
 }

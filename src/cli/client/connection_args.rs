@@ -9,8 +9,7 @@ use std::{
 };
 
 use clap::Args;
-use tonic::transport::Uri;
-use warren_core::net::destination::{bracket_ipv6, url_port};
+use warren_core::net::{destination::bracket_ipv6, server_url::ServerUrl};
 use warren_terminal::exit::CliError;
 
 use super::AdminClient;
@@ -153,30 +152,20 @@ impl SavedContext {
 impl ConnectionConfig {
     /// Parses the URL and reads the token, which may be `@FILE`. The port defaults to 443.
     pub fn new(api: &str, token: &str, ca: Option<PathBuf>) -> Result<Self, CliError> {
-        let invalid = || {
-            CliError::usage(format!(
+        let Some(url) = ServerUrl::parse_origin(api, &[("https", 443), ("wss", 443)]) else {
+            return Err(CliError::usage(format!(
                 "invalid gateway URL `{api}`; expected https://HOST or https://HOST:PORT (wss:// for the WebSocket transport)"
-            ))
+            )));
         };
-        let uri: Uri = api.parse().map_err(|error| invalid().with_source(error))?;
-        let host = uri
-            .host()
-            .map(|host| host.trim_matches(['[', ']']).to_owned());
-        let host = host.filter(|host| !host.is_empty()).ok_or_else(invalid)?;
-        if !matches!(uri.scheme_str(), Some("https" | "wss")) || !matches!(uri.path(), "" | "/") {
-            return Err(invalid());
-        }
+
         Ok(Self {
             api: api.to_owned(),
-            host,
-            port: uri
-                .authority()
-                .and_then(|authority| url_port(authority.as_str(), 443))
-                .ok_or_else(invalid)?,
+            host: url.target.host().to_owned(),
+            port: url.target.port(),
             token: resolve_token(token)?,
             token_source: token.to_owned(),
             token_context: None,
-            is_websocket: uri.scheme_str() == Some("wss"),
+            is_websocket: url.scheme == "wss",
             is_direct: false,
             ca,
         })

@@ -4,7 +4,10 @@ use std::{fmt, str::FromStr};
 
 use thiserror::Error;
 
-use crate::net::destination::Target;
+use crate::{
+    message_formatting::redact_address,
+    net::server_url::{ServerUrl, WEB_SCHEMES, web_origin},
+};
 
 /// Maximum number of allowed origins of one resource.
 pub(super) const MAX_ALLOWED_ORIGINS: usize = 16;
@@ -44,23 +47,9 @@ impl FromStr for AllowedOrigin {
             return Ok(Self::HiddenFormTo(path.to_owned()));
         }
 
-        let invalid =
-            || AllowedOriginError::Invalid(crate::message_formatting::redact_address(text));
-        let lowercase = text.to_ascii_lowercase();
-        let (scheme, authority) = lowercase.split_once("://").ok_or_else(invalid)?;
-        let default_port = match scheme {
-            "https" => ":443",
-            "http" => ":80",
-            _ => return Err(invalid()),
-        };
-
-        let authority = authority.strip_suffix('/').unwrap_or(authority);
-        let address = authority
-            .parse::<Target>()
-            .or_else(|_| format!("{authority}{default_port}").parse());
-        let address = address.map_err(|_| invalid())?.to_string();
-        let authority = address.strip_suffix(default_port).unwrap_or(&address);
-        Ok(Self::Exact(format!("{scheme}://{authority}")))
+        let url = ServerUrl::parse_origin(text, &WEB_SCHEMES)
+            .ok_or_else(|| AllowedOriginError::Invalid(redact_address(text)))?;
+        Ok(Self::Exact(web_origin(url.scheme == "https", &url.target)))
     }
 }
 

@@ -5,7 +5,16 @@ use std::{fmt, str::FromStr};
 use thiserror::Error;
 
 use super::login::AccountName;
-use crate::{id::Name, net::destination::Target};
+use crate::{
+    id::Name,
+    message_formatting::redact_address,
+    net::{
+        destination::Target,
+        server_url::{ServerUrl, WEB_SCHEMES, web_origin},
+    },
+};
+
+const MAX_PATH_LEN: usize = 512;
 
 /// The OAuth client with which agents obtain access tokens for an application.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -35,48 +44,29 @@ impl FromStr for TokenUrl {
     type Err = TokenUrlError;
 
     fn from_str(text: &str) -> Result<Self, TokenUrlError> {
-        let invalid = || TokenUrlError(crate::message_formatting::redact_address(text));
-        let (scheme, rest) = text.split_once("://").ok_or_else(invalid)?;
-        let (is_tls, port) = match scheme {
-            "https" => (true, 443),
-            "http" => (false, 80),
-            _ => return Err(invalid()),
-        };
-        let (authority, path) = rest.find('/').map_or((rest, "/"), |at| rest.split_at(at));
-        let has_port = authority
-            .rsplit_once(':')
-            .is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-        let authority = if has_port {
-            authority.to_owned()
-        } else {
-            format!("{authority}:{port}")
-        };
-        let is_path = |byte: u8| byte.is_ascii_graphic() && !b",#\"<>\\^`{|}".contains(&byte);
-        if path.len() > 512 || !path.bytes().all(is_path) {
-            return Err(invalid());
+        match ServerUrl::parse(text, &WEB_SCHEMES) {
+            Some(url) if url.user.is_none() && is_plain(text) && url.path.len() <= MAX_PATH_LEN => {
+                Ok(Self {
+                    target: url.target,
+                    is_tls: url.scheme == "https",
+                    path: url.path,
+                })
+            }
+            _ => Err(TokenUrlError(redact_address(text))),
         }
-        Ok(Self {
-            target: authority.parse().map_err(|_| invalid())?,
-            is_tls,
-            path: path.to_owned(),
-        })
     }
+}
+
+/// Returns whether `url` needs no percent-encoding, and has no comma, which separates the options
+/// of a resource.
+fn is_plain(url: &str) -> bool {
+    url.bytes()
+        .all(|byte| byte.is_ascii_graphic() && !b",\"<>\\^`{|}".contains(&byte))
 }
 
 impl fmt::Display for TokenUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (scheme, default_port) = if self.is_tls {
-            ("https", ":443")
-        } else {
-            ("http", ":80")
-        };
-        let authority = self.target.to_string();
-        write!(
-            f,
-            "{scheme}://{}{}",
-            authority.strip_suffix(default_port).unwrap_or(&authority),
-            self.path
-        )
+        write!(f, "{}{}", web_origin(self.is_tls, &self.target), self.path)
     }
 }
 

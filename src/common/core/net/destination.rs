@@ -504,17 +504,6 @@ impl EgressRules {
     }
 }
 
-/// Returns the port in a URL's `authority`, or `default` if it has none. Returns `None` if the port
-/// is invalid, which the `http` crate reports as no port.
-pub fn url_port(authority: &str, default: u16) -> Option<u16> {
-    let after_host = authority.rsplit(['@', ']']).next()?;
-    after_host
-        .split_once(':')
-        .map_or(Some(default), |(_, port)| {
-            port.parse().ok().filter(|port| *port > 0)
-        })
-}
-
 /// Formats a host for a URL or for `HOST:PORT`, with brackets around an IPv6 address.
 pub fn bracket_ipv6(host: &str) -> String {
     if host.contains(':') {
@@ -710,22 +699,6 @@ mod tests {
                 .to_string()
                 .contains("hunter2")
         );
-    }
-
-    #[test]
-    fn invalid_url_port_is_not_the_default_port() {
-        for (authority, port) in [
-            ("a", 443),
-            ("[::1]", 443),
-            ("[::1]:1", 1),
-            ("u:2@a", 443),
-            ("a:8443", 8443),
-        ] {
-            assert_eq!(url_port(authority, 443), Some(port), "{authority}");
-        }
-        for authority in ["a:", "a:0", "a:84430", "a:8o", "[::1]:x"] {
-            assert_eq!(url_port(authority, 443), None, "{authority}");
-        }
     }
 
     #[test]

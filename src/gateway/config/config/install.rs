@@ -4,7 +4,9 @@ use std::{fmt, path::PathBuf, str::FromStr};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use warren_core::{release, settings::config_reader::SectionReader, text_value};
+use warren_core::{
+    net::server_url::ServerUrl, release, settings::config_reader::SectionReader, text_value,
+};
 
 use super::{PublicUrl, values::ConfigValueError};
 
@@ -49,12 +51,12 @@ impl FromStr for AgentUrl {
     type Err = ConfigValueError;
 
     fn from_str(text: &str) -> Result<Self, ConfigValueError> {
-        let rest = text.strip_prefix("wss://");
-        let url = rest.map_or_else(|| text.parse(), |rest| format!("https://{rest}").parse());
-        let url = url.map_err(|_| ConfigValueError::AgentUrl(text.to_owned()))?;
+        let url = ServerUrl::parse_origin(text, &[("https", 443), ("wss", 443)])
+            .ok_or_else(|| ConfigValueError::AgentUrl(text.to_owned()))?;
+
         Ok(Self {
-            url,
-            is_websocket: rest.is_some(),
+            url: PublicUrl::from(url.target),
+            is_websocket: url.scheme == "wss",
         })
     }
 }

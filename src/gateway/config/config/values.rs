@@ -1,15 +1,13 @@
 //! Configuration values that are parsed from text.
 
-use std::{
-    fmt,
-    net::{IpAddr, SocketAddr},
-    path::PathBuf,
-    str::FromStr,
-};
+use std::{fmt, net::SocketAddr, path::PathBuf, str::FromStr};
 
 use thiserror::Error;
 use warren_core::{
-    net::destination::{bracket_ipv6, url_port},
+    net::{
+        destination::{Target, bracket_ipv6},
+        server_url::ServerUrl,
+    },
     text_value,
 };
 
@@ -136,23 +134,18 @@ impl FromStr for PublicUrl {
     type Err = ConfigValueError;
 
     fn from_str(text: &str) -> Result<Self, ConfigValueError> {
-        let invalid = || ConfigValueError::Url(text.to_owned());
-        let authority = text.strip_prefix("https://").ok_or_else(invalid)?;
-        let authority: hyper::http::uri::Authority = authority
-            .strip_suffix('/')
-            .unwrap_or(authority)
-            .parse()
-            .map_err(|_| invalid())?;
-        let host = authority
-            .host()
-            .trim_start_matches('[')
-            .trim_end_matches(']')
-            .to_ascii_lowercase();
-        let port = url_port(authority.as_str(), 443).ok_or_else(invalid)?;
-        if host.is_empty() || authority.as_str().contains('@') {
-            return Err(invalid());
+        let url = ServerUrl::parse_origin(text, &[("https", 443)])
+            .ok_or_else(|| ConfigValueError::Url(text.to_owned()))?;
+        Ok(Self::from(url.target))
+    }
+}
+
+impl From<Target> for PublicUrl {
+    fn from(target: Target) -> Self {
+        Self {
+            host: target.host().to_owned(),
+            port: target.port(),
         }
-        Ok(Self { host, port })
     }
 }
 
@@ -170,17 +163,11 @@ impl FromStr for Alias {
     type Err = ConfigValueError;
 
     fn from_str(text: &str) -> Result<Self, ConfigValueError> {
-        let invalid = || ConfigValueError::Alias(text.to_owned());
-        if text.parse::<IpAddr>().is_ok() {
-            return Ok(Self(text.to_owned()));
+        let host = text.strip_prefix("*.").unwrap_or(text);
+        if Target::new(host, 443).is_err() {
+            return Err(ConfigValueError::Alias(text.to_owned()));
         }
-        // Accepts the same hosts as a URL does.
-        let url: PublicUrl = format!("https://{text}").parse().map_err(|_| invalid())?;
-        if url.host().eq_ignore_ascii_case(text) {
-            Ok(Self(url.host))
-        } else {
-            Err(invalid())
-        }
+        Ok(Self(text.to_ascii_lowercase()))
     }
 }
 

@@ -3,7 +3,7 @@
 use std::{fmt, net::IpAddr, str::FromStr};
 
 use thiserror::Error;
-use warren_core::net::destination::Target;
+use warren_core::net::{destination::Target, server_url::ServerUrl};
 
 /// The standard port of OTLP over gRPC.
 const DEFAULT_PORT: u16 = 4_317;
@@ -46,22 +46,13 @@ impl FromStr for CollectorUrl {
     type Err = CollectorUrlError;
 
     fn from_str(text: &str) -> Result<Self, CollectorUrlError> {
-        let (is_tls, authority) =
-            match (text.strip_prefix("https://"), text.strip_prefix("http://")) {
-                (Some(authority), _) => (true, authority),
-                (None, Some(authority)) => (false, authority),
-                (None, None) => return Err(CollectorUrlError),
-            };
-        let authority = authority.strip_suffix('/').unwrap_or(authority);
-        let bare = authority
-            .strip_prefix('[')
-            .and_then(|authority| authority.strip_suffix(']'))
-            .unwrap_or(authority);
-        let target = authority
-            .parse()
-            .or_else(|_| Target::new(bare, DEFAULT_PORT))
-            .map_err(|_| CollectorUrlError)?;
-        Ok(Self { target, is_tls })
+        let schemes = [("https", DEFAULT_PORT), ("http", DEFAULT_PORT)];
+        let url = ServerUrl::parse_origin(text, &schemes).ok_or(CollectorUrlError)?;
+
+        Ok(Self {
+            target: url.target,
+            is_tls: url.scheme == "https",
+        })
     }
 }
 

@@ -3,13 +3,18 @@
 use std::{path::PathBuf, str::FromStr};
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
-use warren_core::net::destination::Target;
+use warren_core::net::server_url::ServerUrl;
 
 use super::{PasswordSource, Proxy, ProxyProtocol, socks};
 
-const HTTP_PORT: u16 = 80;
-const HTTPS_PORT: u16 = 443;
-const SOCKS_PORT: u16 = 1080;
+/// The accepted schemes and their default ports. `socks5h` conventionally means that the proxy
+/// resolves names, as it always does for Warren.
+const SCHEMES: [(&str, u16); 4] = [
+    ("http", 80),
+    ("https", 443),
+    ("socks5", 1080),
+    ("socks5h", 1080),
+];
 
 /// An invalid proxy URL or password setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -49,44 +54,37 @@ impl Proxy {
         if is_pac_url(rest) {
             return Err(ProxyUrlError::Pac);
         }
-        let (protocol, port) = match scheme.to_ascii_lowercase().as_str() {
-            "http" => (ProxyProtocol::Http, HTTP_PORT),
-            "https" => (ProxyProtocol::Https, HTTPS_PORT),
-            // `socks5h` conventionally means that the proxy resolves names. Warren always does
-            // that.
-            "socks5" | "socks5h" => (ProxyProtocol::Socks5, SOCKS_PORT),
-            _ => return Err(ProxyUrlError::Malformed),
-        };
+
+        // As in curl, a password may contain characters that a URL would have to encode.
         let (userinfo, authority) = match rest.rsplit_once('@') {
             Some((userinfo, authority)) => (Some(userinfo), authority),
             None => (None, rest),
         };
-        let address = parse_address(authority.strip_suffix('/').unwrap_or(authority), port)
+        let server = ServerUrl::parse_origin(&format!("{scheme}://{authority}"), &SCHEMES)
             .ok_or(ProxyUrlError::Malformed)?;
-        let (user, password) =
-            match userinfo.map(|userinfo| userinfo.split_once(':').unwrap_or((userinfo, ""))) {
-                Some((user, password)) => {
-                    (Some(percent_decode(user)?), Some(percent_decode(password)?))
-                }
-                None => (None, None),
-            };
-        let password = password
-            .filter(|password| !password.is_empty())
-            .map(PasswordSource::Inline);
-        if user
-            .as_ref()
-            .is_some_and(|user| user.is_empty() || user.contains(':'))
-        {
-            return Err(ProxyUrlError::User);
-        }
+        let protocol = match server.scheme {
+            "http" => ProxyProtocol::Http,
+            "https" => ProxyProtocol::Https,
+            _ => ProxyProtocol::Socks5,
+        };
+
+        let (user, password) = match userinfo {
+            Some(userinfo) => {
+                let (user, password) = parse_userinfo(userinfo)?;
+                (Some(user), password)
+            }
+            None => (None, None),
+        };
         let password = match (password, password_file) {
             (Some(_), Some(_)) => return Err(ProxyUrlError::ConflictingPasswords),
+            (Some(password), None) => Some(PasswordSource::Inline(password)),
             (None, Some(_)) if user.is_none() => return Err(ProxyUrlError::NoUser),
-            (given, file) => given.or(file.map(PasswordSource::File)),
+            (None, file) => file.map(PasswordSource::File),
         };
+
         let proxy = Self {
             protocol,
-            address,
+            address: server.target,
             user,
             password,
             cas: Vec::new(),
@@ -137,9 +135,17 @@ fn is_pac_url(rest: &str) -> bool {
     path.contains(".pac") || path.contains("wpad.dat")
 }
 
-fn parse_address(authority: &str, port: u16) -> Option<Target> {
-    let bare = authority.trim_start_matches('[').trim_end_matches(']');
-    authority.parse().or_else(|_| Target::new(bare, port)).ok()
+/// Decodes `USER[:PASSWORD]`. An empty password counts as none.
+fn parse_userinfo(userinfo: &str) -> Result<(String, Option<String>), ProxyUrlError> {
+    let (user, password) = userinfo.split_once(':').unwrap_or((userinfo, ""));
+    let user = percent_decode(user)?;
+    let password = percent_decode(password)?;
+
+    // Basic authentication separates the two with a colon (RFC 7617, section 2).
+    if user.is_empty() || user.contains(':') {
+        return Err(ProxyUrlError::User);
+    }
+    Ok((user, (!password.is_empty()).then_some(password)))
 }
 
 fn percent_decode(text: &str) -> Result<String, ProxyUrlError> {

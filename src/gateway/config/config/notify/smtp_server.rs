@@ -2,7 +2,7 @@
 
 use std::{fmt, net::IpAddr, str::FromStr};
 
-use warren_core::net::destination::bracket_ipv6;
+use warren_core::net::{destination::bracket_ipv6, server_url::ServerUrl};
 
 use super::ReceiverConfigError;
 
@@ -39,36 +39,18 @@ impl FromStr for SmtpServer {
     type Err = ReceiverConfigError;
 
     fn from_str(text: &str) -> Result<Self, ReceiverConfigError> {
-        let (tls, rest, default_port) =
-            match (text.strip_prefix("smtps://"), text.strip_prefix("smtp://")) {
-                (Some(rest), _) => (SmtpTlsMode::Implicit, rest, 465),
-                (None, Some(rest)) => (SmtpTlsMode::StartTls, rest, 587),
-                (None, None) => return Err(ReceiverConfigError::Server),
-            };
-        // Split at the last `@`, because the username is often an email address.
-        let (user, authority) = match rest.rsplit_once('@') {
-            Some((user, authority)) => (Some(user.replace("%40", "@")), authority),
-            None => (None, rest),
+        let url = ServerUrl::parse(text, &[("smtps", 465), ("smtp", 587)])
+            .filter(|url| url.path == "/")
+            .ok_or(ReceiverConfigError::Server)?;
+        let tls = match url.scheme {
+            "smtps" => SmtpTlsMode::Implicit,
+            _ => SmtpTlsMode::StartTls,
         };
-        let authority = authority.strip_suffix('/').unwrap_or(authority);
-        let authority: hyper::http::uri::Authority =
-            authority.parse().map_err(|_| ReceiverConfigError::Server)?;
-        let host = authority
-            .host()
-            .trim_start_matches('[')
-            .trim_end_matches(']')
-            .to_owned();
-        let has_password = user
-            .as_ref()
-            .is_some_and(|user| user.is_empty() || user.contains(':'));
-        if host.is_empty() || has_password {
-            return Err(ReceiverConfigError::Server);
-        }
-        let port = warren_core::net::destination::url_port(authority.as_str(), default_port);
+
         Ok(Self {
-            host,
-            port: port.ok_or(ReceiverConfigError::Server)?,
-            user,
+            host: url.target.host().to_owned(),
+            port: url.target.port(),
+            user: url.user,
             tls,
         })
     }
@@ -76,17 +58,13 @@ impl FromStr for SmtpServer {
 
 impl fmt::Display for SmtpServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let scheme = if self.tls == SmtpTlsMode::Implicit {
-            "smtps"
-        } else {
-            "smtp"
-        };
-        let user = self
-            .user
-            .iter()
-            .map(|user| format!("{user}@"))
-            .collect::<String>();
-        let host = bracket_ipv6(&self.host);
-        write!(f, "{scheme}://{user}{host}:{}", self.port)
+        match self.tls {
+            SmtpTlsMode::Implicit => f.write_str("smtps://")?,
+            SmtpTlsMode::StartTls | SmtpTlsMode::Off => f.write_str("smtp://")?,
+        }
+        if let Some(user) = &self.user {
+            write!(f, "{user}@")?;
+        }
+        write!(f, "{}:{}", bracket_ipv6(&self.host), self.port)
     }
 }
