@@ -73,9 +73,6 @@ pub const DEFAULT_DATA_DIR: &str = "/var/lib/warren/agent";
 pub const DEFAULT_DATA_DIR: &str = r"C:\ProgramData\Warren\agent";
 /// Default port for connections from peers.
 pub const DEFAULT_PEER_PORT: u16 = 7_400;
-/// The address that an agent without a peer port advertises. It never resolves (RFC 6761, section
-/// 6.4).
-pub const RELAY_ONLY_ADDRESS: &str = "relay.invalid:1";
 /// Maximum number of parallel tunnels.
 pub const MAX_TUNNELS: usize = 8;
 

@@ -36,6 +36,7 @@ use crate::{
     control_service::ControlContext,
     gateway_list::GatewayList,
     identity::{AgentIdentity, AgentIds, DataDir, IssuedCertificate},
+    membership::advertise_address::PeerAddress,
     peers::{PeerListener, TlsPeerDialer},
     timeouts::ControlServiceTimeouts,
     update::UpdateProgress,
@@ -134,7 +135,7 @@ impl TestSite {
         let dialer = TlsPeerDialer::new(
             &identity,
             fixed_egress_policy(permissive_config()),
-            &address,
+            &PeerAddress::decode(&address),
         )
         .unwrap();
         let group = Group::open(options, Arc::new(dialer)).await.unwrap();

@@ -152,7 +152,7 @@ pub(super) async fn build(
         id: identity.ids.agent,
         group: identity.ids.group,
         group_name: identity.ids.group_name.clone(),
-        peer_address,
+        peer_address: peer_address.encode(),
     };
     record_info_metrics(&info, &config.name);
 
@@ -163,7 +163,7 @@ pub(super) async fn build(
         .then(|| RelayEndpoint::new(live.subscribe()))
         .unzip();
     let peer_paths = PeerPaths::new(relay.clone());
-    let dialer = TlsPeerDialer::new(&identity, egress.clone(), &info.peer_address)?
+    let dialer = TlsPeerDialer::new(&identity, egress.clone(), &peer_address)?
         .with_paths(peer_paths.clone());
 
     let (update_progress, updates) = UpdateProgress::load(

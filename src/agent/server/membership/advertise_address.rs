@@ -5,13 +5,13 @@
 //! A detected address is one that the peer socket accepts and that other hosts can use.
 
 use std::{
-    fs,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     time::Duration,
 };
 
 use tokio::time::timeout;
-use warren_agent_config::{AgentConfig, GatewayUrl, ProxySettings, RELAY_ONLY_ADDRESS};
+use warren_agent_config::{AgentConfig, DEFAULT_PEER_PORT, GatewayUrl, ProxySettings};
+use warren_core::net::destination::Target;
 use warren_net::dial::resolve_host;
 
 use crate::{
@@ -28,6 +28,48 @@ const DEFAULT_ROUTE_PROBES: [IpAddr; 2] = [
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
 
+/// Where an agent's peers can reach it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum PeerAddress {
+    /// The `HOST:PORT` of its peer socket.
+    Direct(String),
+    /// It has no peer socket, or no address that other hosts can use.
+    RelayOnly,
+}
+
+impl PeerAddress {
+    /// Raft's membership and the gateway need an address for every agent. This one never resolves
+    /// (RFC 6761, section 6.4).
+    const ENCODED_RELAY_ONLY: &str = "relay.invalid:1";
+
+    /// Reads the form in which the group and the gateway store an address.
+    pub(crate) fn decode(text: &str) -> Self {
+        if text == Self::ENCODED_RELAY_ONLY {
+            Self::RelayOnly
+        } else {
+            Self::Direct(text.to_owned())
+        }
+    }
+
+    /// The reverse of [`Self::decode`].
+    pub(crate) fn encode(&self) -> String {
+        match self {
+            Self::Direct(address) => address.clone(),
+            Self::RelayOnly => Self::ENCODED_RELAY_ONLY.to_owned(),
+        }
+    }
+
+    /// Returns the port that the other agents of this one's group most likely use.
+    pub(crate) fn usual_port(&self) -> u16 {
+        if let Self::Direct(address) = self
+            && let Ok(target) = address.parse::<Target>()
+        {
+            return target.port();
+        }
+        DEFAULT_PEER_PORT
+    }
+}
+
 /// Detects this host's current address from its route to a gateway.
 #[derive(Debug, Clone)]
 pub(crate) struct AddressDetector {
@@ -43,28 +85,27 @@ pub(crate) async fn initial_peer_address(
     config: &AgentConfig,
     data_dir: &DataDir,
     bound: Option<SocketAddr>,
-) -> (String, Option<AddressDetector>) {
+) -> (PeerAddress, Option<AddressDetector>) {
     let Some(bound) = bound else {
-        return (RELAY_ONLY_ADDRESS.to_owned(), None);
+        return (PeerAddress::RelayOnly, None);
     };
     if let Some(configured) = &config.peer_advertise {
-        return (configured.to_string(), None);
+        return (PeerAddress::Direct(configured.to_string()), None);
     }
     if !bound.ip().is_unspecified() {
-        return (bound.to_string(), None);
+        return (PeerAddress::Direct(bound.to_string()), None);
     }
-    let gateways = GatewayList::load(config).proven_urls();
+
     let detector = AddressDetector {
-        gateways,
+        gateways: GatewayList::load(config).proven_urls(),
         proxy: config.proxy.clone(),
         bound,
     };
-    let detected = detect_ip_with_fallback(&detector, data_dir).await;
-    let address = detected.map(|ip| SocketAddr::new(ip, bound.port()).to_string());
-    (
-        address.unwrap_or_else(|| RELAY_ONLY_ADDRESS.to_owned()),
-        Some(detector),
-    )
+    let address = match detect_ip_with_fallback(&detector, data_dir).await {
+        Some(ip) => PeerAddress::Direct(SocketAddr::new(ip, bound.port()).to_string()),
+        None => PeerAddress::RelayOnly,
+    };
+    (address, Some(detector))
 }
 
 impl AddressDetector {
@@ -106,24 +147,29 @@ fn choose_ip(
     if sources.is_empty() {
         return None;
     }
+
     // Prefer IPv4: a peer may have no IPv6, and IPv6 source addresses are often temporary (RFC
     // 8981).
     sources.sort_by_key(IpAddr::is_ipv6);
-    let is_usable = |ip: &IpAddr| accepts(bound, *ip) && is_reachable_from_other_hosts(*ip);
+    if let Some(ip) = first_usable(bound, &sources).or_else(|| first_usable(bound, &others())) {
+        return Some(ip);
+    }
+
     // A host whose only network is loopback, and which runs the gateway too, has all of its peers
-    // on it.
-    let loopback = || {
-        sources
-            .iter()
-            .copied()
-            .find(|ip| !is_proxied && ip.is_loopback() && accepts(bound, *ip))
-    };
+    // on it. A proxy on loopback shows no such thing.
+    if is_proxied {
+        return None;
+    }
     sources
+        .into_iter()
+        .find(|ip| ip.is_loopback() && accepts(bound, *ip))
+}
+
+fn first_usable(bound: IpAddr, addresses: &[IpAddr]) -> Option<IpAddr> {
+    addresses
         .iter()
         .copied()
-        .find(is_usable)
-        .or_else(|| others().into_iter().find(is_usable))
-        .or_else(loopback)
+        .find(|ip| accepts(bound, *ip) && is_reachable_from_other_hosts(*ip))
 }
 
 /// Returns whether a socket that is bound to the wildcard address `bound` accepts connections to
@@ -141,33 +187,22 @@ fn is_reachable_from_other_hosts(ip: IpAddr) -> bool {
     !is_link_scoped && !ip.is_loopback() && !ip.is_unspecified()
 }
 
-/// Returns this host's addresses on its default routes, followed on Linux by those on its other
-/// routes.
-#[allow(clippy::disallowed_methods, reason = "reads only /proc and /sys")]
+/// Returns this host's addresses on its default routes, followed by those of all interfaces that are
+/// up, IPv4 first.
 fn other_local_ips() -> Vec<IpAddr> {
-    let read_column = |path: &str, column: usize| -> Vec<u128> {
-        let table = fs::read_to_string(path).unwrap_or_default();
-        let cells = table
-            .lines()
-            .filter_map(|line| line.split_whitespace().nth(column));
-        cells
-            .filter_map(|cell| u128::from_str_radix(cell, 16).ok())
-            .filter(|network| *network != 0)
-            .collect()
-    };
-    // The kernel prints IPv4 networks in host byte order.
-    let ipv4 = read_column("/proc/net/route", 1)
+    // The default routes work even in a sandbox that forbids listing the interfaces.
+    let mut of_interfaces: Vec<_> = if_addrs::get_if_addrs()
+        .unwrap_or_default()
         .into_iter()
-        .filter_map(|network| u32::try_from(network).ok());
-    let ipv4 = ipv4.map(|network| IpAddr::V4(Ipv4Addr::from(u32::from_be(network) | 1)));
-    let ipv6 = read_column("/proc/net/if_inet6", 0)
-        .into_iter()
-        .map(|own| IpAddr::V6(own.into()));
+        .filter(if_addrs::Interface::is_oper_up)
+        .map(|interface| interface.ip())
+        .collect();
+    of_interfaces.sort_by_key(IpAddr::is_ipv6);
+
     DEFAULT_ROUTE_PROBES
         .into_iter()
-        .chain(ipv4)
-        .chain(ipv6)
         .filter_map(source_ip_to)
+        .chain(of_interfaces)
         .collect()
 }
 
@@ -183,15 +218,16 @@ async fn detect_ip_with_fallback(detector: &AddressDetector, data_dir: &DataDir)
         warn_if_not_saved(data_dir.store_peer_address(detected));
         return Some(detected);
     }
-    let is_accepted = |ip: &IpAddr| accepts(detector.bound.ip(), *ip);
-    let previous = data_dir.last_peer_address().filter(is_accepted);
-    let retained = previous.filter(|address| UdpSocket::bind((*address, 0)).is_ok());
-    let other = || {
-        other_local_ips()
-            .into_iter()
-            .find(|ip| is_accepted(ip) && is_reachable_from_other_hosts(*ip))
+
+    let bound = detector.bound.ip();
+    let previous = data_dir
+        .last_peer_address()
+        .filter(|ip| accepts(bound, *ip));
+    let fallback = match previous {
+        Some(ip) if UdpSocket::bind((ip, 0)).is_ok() => Some(ip),
+        _ => first_usable(bound, &other_local_ips()).or(previous),
     };
-    let fallback = retained.or_else(other).or(previous);
+
     if let Some(address) = fallback {
         tracing::warn!(%address, "the agent found no route to a gateway, so it is advertising a fallback address to its peers");
     } else {

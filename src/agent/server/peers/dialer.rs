@@ -18,7 +18,6 @@ use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
-use warren_agent_config::{DEFAULT_PEER_PORT, RELAY_ONLY_ADDRESS};
 use warren_agent_records::metrics;
 use warren_agent_targets::{CanonicalResolver, DenialReason, EgressPolicy, RuleSet};
 use warren_core::{id::AgentId, net::destination::Target};
@@ -31,6 +30,7 @@ use warren_net::dial::connect_first;
 use super::{ALPN, dial_backoff::PeerBackoffs, paths::PeerPaths, stream::PeerStream};
 use crate::{
     identity::{AgentIdentity, CaRevocations},
+    membership::advertise_address::PeerAddress,
     timeouts::PeerDialTimeouts,
 };
 
@@ -62,19 +62,14 @@ struct TlsPeerDialerInner {
 }
 
 impl TlsPeerDialer {
-    /// Creates the dialer. `own_address` is the `host:port` that this agent advertises.
+    /// Creates the dialer. `own_address` is the one that this agent advertises.
     pub(crate) fn new(
         identity: &AgentIdentity,
         egress: EgressPolicy,
-        own_address: &str,
+        own_address: &PeerAddress,
     ) -> Result<Self, TlsError> {
         let certificate = identity.certificate.clone();
         let roots = identity.peer_cas.clone();
-        let own_address = if own_address == RELAY_ONLY_ADDRESS {
-            None
-        } else {
-            own_address.parse::<Target>().ok()
-        };
 
         let inner = Arc::new(TlsPeerDialerInner {
             tls: tls::peer_client_config(
@@ -85,7 +80,7 @@ impl TlsPeerDialer {
             )?,
             ca_revocations: identity.ca_revocations.clone(),
             egress,
-            port: own_address.map_or(DEFAULT_PEER_PORT, |own| own.port()),
+            port: own_address.usual_port(),
             resolver: CanonicalResolver::new(MAX_CONCURRENT_LOOKUPS),
             backoffs: Mutex::default(),
             timeouts: PeerDialTimeouts::DEFAULT,
@@ -159,7 +154,7 @@ impl TlsPeerDialerInner {
         peer: AgentId,
         address: &str,
     ) -> io::Result<TlsStream<TcpStream>> {
-        if address == RELAY_ONLY_ADDRESS {
+        if PeerAddress::decode(address) == PeerAddress::RelayOnly {
             return Err(io::Error::other(format!("agent {peer} has no peer port")));
         }
         if let Some(error) = self

@@ -16,9 +16,14 @@ use warren_identity::{ca::agent_server_name, tls};
 
 use super::*;
 use crate::{
+    membership::advertise_address::PeerAddress,
     membership::membership_task::wait_until_member,
     testing::{TEST_TIMEOUT, TestSite, fixed_egress_policy, permissive_config},
 };
+
+fn own_address() -> PeerAddress {
+    PeerAddress::decode("127.0.0.1:1")
+}
 
 #[tokio::test]
 async fn members_replicate_over_mutual_tls() {
@@ -89,7 +94,7 @@ async fn open_connections_survive_a_ca_rotation_but_not_a_revocation() {
         let member = site.start_member(1, 1).await;
         let caller = site.create_identity(2, 1);
         let egress = fixed_egress_policy(permissive_config());
-        let dialer = TlsPeerDialer::new(&caller, egress, "127.0.0.1:1").unwrap();
+        let dialer = TlsPeerDialer::new(&caller, egress, &own_address()).unwrap();
         let mut client = PeerClient::new(dialer.channel(member.id, &member.address));
         let mut ping = async || {
             let response = timeout(TEST_TIMEOUT, client.ping(v1::PingRequest::default())).await;
@@ -128,7 +133,7 @@ async fn wrong_agent_at_peer_address_is_rejected() {
     let dialer = TlsPeerDialer::new(
         &caller,
         fixed_egress_policy(permissive_config()),
-        "127.0.0.1:1",
+        &own_address(),
     )
     .unwrap();
     let expected_peer = AgentId::from_random(3);
@@ -150,7 +155,7 @@ async fn forwarded_certificate_must_be_from_a_trusted_ca() {
         TlsPeerDialer::new(
             &identity,
             fixed_egress_policy(permissive_config()),
-            "127.0.0.1:1",
+            &own_address(),
         )
         .unwrap()
     };
@@ -172,7 +177,8 @@ async fn egress_policy_applies_to_peer_addresses() {
     let claimed = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = claimed.local_addr().unwrap().to_string();
     let call = async |live: ReloadableConfig| {
-        let dialer = TlsPeerDialer::new(&caller, fixed_egress_policy(live), "127.0.0.1:1").unwrap();
+        let dialer =
+            TlsPeerDialer::new(&caller, fixed_egress_policy(live), &own_address()).unwrap();
         let mut client = PeerClient::new(dialer.channel(expected_peer, &address));
         crate::identity::enrollment_client::error_chain(
             &client.ping(v1::PingRequest::default()).await.unwrap_err(),
@@ -218,7 +224,8 @@ async fn peer_denial_reveals_neither_the_rule_nor_whether_the_name_exists() {
     for address in ["localhost:1", "no-such-host.invalid:1"] {
         let mut live = permissive_config();
         live.egress.deny = vec!["127.0.0.0/8".parse().unwrap(), "::1".parse().unwrap()];
-        let dialer = TlsPeerDialer::new(&caller, fixed_egress_policy(live), "127.0.0.1:1").unwrap();
+        let dialer =
+            TlsPeerDialer::new(&caller, fixed_egress_policy(live), &own_address()).unwrap();
         let mut client = PeerClient::new(dialer.channel(AgentId::from_random(3), address));
         let error = client.ping(v1::PingRequest::default()).await.unwrap_err();
         let message = crate::identity::enrollment_client::error_chain(&error);
