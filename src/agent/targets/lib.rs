@@ -31,7 +31,7 @@ use warren_core::{
     config::{AgentAttributes, HealthCheckMode, Resource},
     group::{state::Revision, view::GroupView},
     id::Name,
-    net::destination::{EgressRules, MAX_ADDRESSES, ResolvedNames, Target},
+    net::destination::{EgressDenial, EgressRules, ResolvedNames, Target},
 };
 use warren_net::{
     conditions::ProcessConditions, descriptors, dial::connect_first_with, keepalive::keepalive,
@@ -43,6 +43,7 @@ mod accounts;
 mod agent_port_guard;
 pub mod application_check;
 pub mod applications;
+mod checked_lookup;
 mod denials;
 mod egress_policy;
 pub mod failover;
@@ -61,6 +62,7 @@ mod source_address;
 mod target_states;
 mod timeouts;
 
+pub use checked_lookup::{DestinationRules, NameAccess, socket_addresses};
 pub use denials::{DenialReason, SiteDenials};
 pub use egress_policy::EgressPolicy;
 pub use failure::{DialFailure, RuleSet, allow_command};
@@ -431,41 +433,7 @@ impl TargetDialer {
             .map_err(|error| DialFailure::from_connect_error(target, error))
     }
 
-    /// Resolves `target`, without revealing whether a name that the site has not allowed exists.
-    async fn resolve(
-        &self,
-        target: &Target,
-        deadline: Instant,
-    ) -> Result<Vec<IpAddr>, DialFailure> {
-        let host = target.host();
-        let denied = |reason| DialFailure::Denied {
-            target: target.clone(),
-            rule_set: RuleSet::Site,
-            reason,
-        };
-        let config = self.site.egress.config();
-        let is_allowed = config.egress.allows_by_name(target);
-        if is_allowed == Some(false) && host.parse::<IpAddr>().is_err() {
-            return Err(denied(DenialReason::Name(
-                config.egress.name_denial(target),
-            )));
-        }
-        self.resolver
-            .resolve(host, deadline)
-            .await
-            .map_err(|source| {
-                // A name that has had an allowed address is no secret.
-                if is_allowed.is_none() && self.resolved.is_unresolved(target) {
-                    return denied(DenialReason::Dns(source.to_string()));
-                }
-                DialFailure::Dns {
-                    host: host.to_owned(),
-                    source,
-                }
-            })
-    }
-
-    /// Resolves `target` to the addresses that all rules allow, and records a denial for the site.
+    /// Resolves `target` to the addresses that all rules allow.
     async fn resolve_allowed(
         &self,
         target: &Target,
@@ -473,46 +441,44 @@ impl TargetDialer {
     ) -> Result<Vec<SocketAddr>, DialFailure> {
         self.check_open()?;
 
-        let allowed = self.resolve_and_filter(target, deadline).await;
-        match &allowed {
-            Err(DialFailure::Denied {
-                rule_set: RuleSet::Site,
-                reason,
-                ..
-            }) => self.site.egress.denials.record(target, reason.clone()),
-            _ => self.site.egress.denials.forget(target),
-        }
-        allowed
-    }
-
-    async fn resolve_and_filter(
-        &self,
-        target: &Target,
-        deadline: Instant,
-    ) -> Result<Vec<SocketAddr>, DialFailure> {
-        let mut addresses = self.resolve(target, deadline).await?;
-        addresses.truncate(MAX_ADDRESSES);
-        let (config, names) = self.site.egress.config_with_resolved_denied_names().await;
-        let view = self.view.borrow().clone();
-        let addresses = filter_allowed_addresses(
-            target,
-            &addresses,
-            &view.state.config.destinations,
-            &config.egress,
-            &names,
-        )?;
+        let egress = &self.site.egress;
+        let addresses = egress
+            .resolve_allowed(&self.resolver, self, target, deadline)
+            .await?;
         self.reject_agent_listeners(target, &addresses, deadline)
             .await?;
+
         self.resolved.record(target, &addresses);
-        Ok(addresses
-            .into_iter()
-            .map(|ip| SocketAddr::new(ip, target.port()))
-            .collect())
+        Ok(socket_addresses(target, addresses))
     }
 }
 
-/// Returns the addresses that both the `group` and the `site` rules allow. If all addresses are
-/// denied, returns the error for the first one.
+impl DestinationRules for TargetDialer {
+    fn check_name(&self, site: &ReloadableConfig, target: &Target) -> NameAccess {
+        match NameAccess::under(&site.egress, target) {
+            // A name that has had an allowed address is no secret.
+            NameAccess::Hidden if !self.resolved.is_unresolved(target) => NameAccess::Visible,
+            access => access,
+        }
+    }
+
+    fn check_address(
+        &self,
+        site: &ReloadableConfig,
+        names: &ResolvedNames,
+        target: &Target,
+        address: IpAddr,
+    ) -> Result<(), (RuleSet, EgressDenial)> {
+        let group = &self.view.borrow().state.config.destinations;
+        check_site_and_group(target, address, group, &site.egress, names)
+    }
+}
+
+/// Returns the addresses that both the `group` and the `site` rules allow.
+///
+/// # Errors
+///
+/// If all addresses are denied, returns the error for the first one.
 pub fn filter_allowed_addresses(
     target: &Target,
     addresses: &[IpAddr],
@@ -520,34 +486,24 @@ pub fn filter_allowed_addresses(
     site: &EgressRules,
     names: &ResolvedNames,
 ) -> Result<Vec<IpAddr>, DialFailure> {
-    let mut first_denial = None;
-    let mut allowed = Vec::with_capacity(addresses.len());
-    for &address in addresses {
-        // Check the egress policy first, or the group's rules could probe a denied address.
-        let decision = site
-            .check_site_policy(target, address, names)
-            .map_err(|denial| (RuleSet::Site, denial));
-        let decision = decision.and_then(|()| {
-            group
-                .check_group_policy(target, address)
-                .map_err(|denial| (RuleSet::Group, denial))
-        });
-        match decision {
-            Ok(()) => allowed.push(address),
-            Err((rule_set, denial)) => {
-                let denied = DialFailure::Denied {
-                    target: target.clone(),
-                    rule_set,
-                    reason: DenialReason::Address(address, denial),
-                };
-                first_denial = first_denial.or(Some(denied));
-            }
-        }
-    }
-    match first_denial {
-        Some(denial) if allowed.is_empty() => Err(denial),
-        _ => Ok(allowed),
-    }
+    checked_lookup::filter_addresses(target, addresses, |address| {
+        check_site_and_group(target, address, group, site, names)
+    })
+}
+
+fn check_site_and_group(
+    target: &Target,
+    address: IpAddr,
+    group: &EgressRules,
+    site: &EgressRules,
+    names: &ResolvedNames,
+) -> Result<(), (RuleSet, EgressDenial)> {
+    // The site's policy comes first, or the group's rules could probe a denied address.
+    site.check_site_policy(target, address, names)
+        .map_err(|denial| (RuleSet::Site, denial))?;
+    group
+        .check_group_policy(target, address)
+        .map_err(|denial| (RuleSet::Group, denial))
 }
 
 async fn send_proxy_protocol_header(

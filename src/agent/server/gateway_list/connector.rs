@@ -1,16 +1,14 @@
 //! Applies the site's egress policy to gateway URLs that the site has not configured.
 
-use std::{
-    io,
-    net::{IpAddr, SocketAddr},
-    sync::Arc,
-    time::Duration,
-};
+use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
 use tokio::time::{Instant, timeout};
-use warren_agent_config::{AgentConfig, GatewayUrl, ProxySettings};
-use warren_agent_targets::{CanonicalResolver, DenialReason, EgressPolicy};
-use warren_core::net::destination::Target;
+use warren_agent_config::{AgentConfig, GatewayUrl, ProxySettings, ReloadableConfig};
+use warren_agent_targets::{
+    CanonicalResolver, DestinationRules, DialFailure, EgressPolicy, NameAccess, RuleSet,
+    socket_addresses,
+};
+use warren_core::net::destination::{EgressDenial, ResolvedNames, Target};
 use warren_net::{
     dial::{ConnectFuture, Connector, DialError, connect_first},
     transport::Transport,
@@ -19,8 +17,6 @@ use warren_net::{
 /// Timeout for resolving a learned host name and connecting to it.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_CONCURRENT_LOOKUPS: usize = 8;
-/// Maximum number of addresses tried for one host name.
-const MAX_ADDRESSES: usize = 16;
 
 /// Connects to gateways, directly or through the site's proxy.
 #[derive(Debug)]
@@ -49,74 +45,81 @@ impl GatewayConnector {
     }
 
     async fn connect_to_learned(&self, host: &str, port: u16) -> Result<Transport, DialError> {
-        let failed = |source| DialError::Connect {
-            address: format!("{host}:{port}"),
-            source,
-        };
-        let target = Target::new(host, port).map_err(|error| failed(io::Error::other(error)))?;
+        let target = Target::new(host, port)
+            .map_err(|error| connect_error(host, port, io::Error::other(error)))?;
+
+        // The proxy resolves host names, so only an IP address can be checked here.
         if self.proxy.proxy_for(&target).is_some() {
-            // The proxy resolves host names.
-            if !self.is_allowed(&target, host.parse().ok()).await {
-                return Err(failed(denied_error()));
+            let (config, names) = self.egress.config_with_resolved_denied_names().await;
+            if !self.is_allowed(&config, &names, &target, host.parse().ok()) {
+                return Err(connect_error(host, port, denied_error()));
             }
             return self.inner.connect(host, port).await;
         }
-        let connected = timeout(CONNECT_TIMEOUT, self.connect_directly(&target)).await;
-        let connected = connected.map_err(|_| DialError::Timeout {
-            step: "connecting",
-            after: CONNECT_TIMEOUT,
-        })?;
-        connected.map_err(failed)
+
+        match timeout(CONNECT_TIMEOUT, self.connect_directly(&target)).await {
+            Ok(connected) => connected.map_err(|error| connect_error(host, port, error)),
+            Err(_) => Err(DialError::Timeout {
+                step: "connecting",
+                after: CONNECT_TIMEOUT,
+            }),
+        }
     }
 
-    /// Connects to the very addresses that were checked, because a second lookup could return
-    /// others.
     async fn connect_directly(&self, target: &Target) -> io::Result<Transport> {
-        let is_allowed = self.egress.config().egress.allows_by_name(target);
         let deadline = Instant::now() + CONNECT_TIMEOUT;
-        let addresses = match self.resolver.resolve(target.host(), deadline).await {
-            // Gateways see the error, which would distinguish a missing name from a denied one.
-            Err(error) if is_allowed != Some(true) => {
-                self.egress
-                    .denials
-                    .record(target, DenialReason::Dns(error.to_string()));
-                return Err(denied_error());
-            }
-            resolved => resolved?,
+        let lookup = self
+            .egress
+            .resolve_allowed(&self.resolver, self, target, deadline);
+        let allowed = match lookup.await {
+            Ok(allowed) => allowed,
+            Err(DialFailure::Dns { source, .. }) => return Err(source),
+            Err(_) => return Err(denied_error()),
         };
 
-        let mut allowed = Vec::new();
-        for &address in addresses.iter().take(MAX_ADDRESSES) {
-            if self.is_allowed(target, Some(address)).await {
-                allowed.push(SocketAddr::new(address, target.port()));
-            }
-        }
-        if allowed.is_empty() {
-            if let Some(&address) = addresses.first() {
-                self.record_denial(target, address).await;
-            }
-            return Err(denied_error());
-        }
-
-        self.egress.denials.forget(target);
-        connect_first(allowed).await.map(Transport::Tcp)
+        let socket = connect_first(socket_addresses(target, allowed)).await?;
+        Ok(Transport::Tcp(socket))
     }
 
-    async fn record_denial(&self, target: &Target, address: IpAddr) {
-        let (config, names) = self.egress.config_with_resolved_denied_names().await;
-        if let Err(denial) = config.egress.check_site_policy(target, address, &names) {
-            self.egress
-                .denials
-                .record(target, DenialReason::Address(address, denial));
-        }
-    }
-
-    async fn is_allowed(&self, target: &Target, address: Option<IpAddr>) -> bool {
-        let (config, names) = self.egress.config_with_resolved_denied_names().await;
+    fn is_allowed(
+        &self,
+        site: &ReloadableConfig,
+        names: &ResolvedNames,
+        target: &Target,
+        address: Option<IpAddr>,
+    ) -> bool {
         let ports: Vec<_> = self.configured.iter().map(GatewayUrl::port).collect();
-        config
-            .egress
-            .allows_learned_gateway(target, address, &ports, &names)
+        site.egress
+            .allows_learned_gateway(target, address, &ports, names)
+    }
+}
+
+impl DestinationRules for GatewayConnector {
+    const MAX_ADDRESSES: usize = 16;
+
+    fn check_name(&self, site: &ReloadableConfig, target: &Target) -> NameAccess {
+        match NameAccess::under(&site.egress, target) {
+            NameAccess::Visible => NameAccess::Visible,
+            // A name that is not on the allow list may still have a public address.
+            NameAccess::Hidden | NameAccess::Denied(_) => NameAccess::Hidden,
+        }
+    }
+
+    fn check_address(
+        &self,
+        site: &ReloadableConfig,
+        names: &ResolvedNames,
+        target: &Target,
+        address: IpAddr,
+    ) -> Result<(), (RuleSet, EgressDenial)> {
+        if self.is_allowed(site, names, target, Some(address)) {
+            return Ok(());
+        }
+
+        // The policy for targets is stricter, and names the rule.
+        site.egress
+            .check_site_policy(target, address, names)
+            .map_err(|denial| (RuleSet::Site, denial))
     }
 }
 
@@ -130,6 +133,13 @@ impl Connector for GatewayConnector {
             return self.inner.connect(host, port);
         }
         Box::pin(self.connect_to_learned(host, port))
+    }
+}
+
+fn connect_error(host: &str, port: u16, source: io::Error) -> DialError {
+    DialError::Connect {
+        address: format!("{host}:{port}"),
+        source,
     }
 }
 

@@ -5,7 +5,7 @@
 
 use std::{
     io,
-    net::{IpAddr, SocketAddr},
+    net::IpAddr,
     sync::Arc,
     time::{Duration, Instant, SystemTime},
 };
@@ -18,9 +18,16 @@ use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
+use warren_agent_config::ReloadableConfig;
 use warren_agent_records::metrics;
-use warren_agent_targets::{CanonicalResolver, DenialReason, EgressPolicy, RuleSet};
-use warren_core::{id::AgentId, net::destination::Target};
+use warren_agent_targets::{
+    CanonicalResolver, DestinationRules, DialFailure, EgressPolicy, NameAccess, RuleSet,
+    socket_addresses,
+};
+use warren_core::{
+    id::AgentId,
+    net::destination::{EgressDenial, EgressRules, ResolvedNames, Target},
+};
 use warren_group::{PeerCaller, PeerChannel, PeerDialer};
 use warren_identity::{
     PeerIdentity, SwappableKey, TlsError, TrustStore, ca::agent_server_name, tls,
@@ -36,8 +43,6 @@ use crate::{
 
 /// Maximum number of concurrent DNS lookups for peers.
 const MAX_CONCURRENT_LOOKUPS: usize = 16;
-/// Maximum number of addresses tried for one hostname.
-const MAX_ADDRESSES: usize = 8;
 
 /// Dials peers with mTLS. The certificate must name the expected agent, so any other host at that
 /// address is rejected.
@@ -148,6 +153,24 @@ impl PeerDialer for TlsPeerDialer {
     }
 }
 
+impl DestinationRules for TlsPeerDialerInner {
+    fn check_name(&self, site: &ReloadableConfig, target: &Target) -> NameAccess {
+        NameAccess::under(&self.peer_rules(site), target)
+    }
+
+    fn check_address(
+        &self,
+        site: &ReloadableConfig,
+        names: &ResolvedNames,
+        target: &Target,
+        address: IpAddr,
+    ) -> Result<(), (RuleSet, EgressDenial)> {
+        self.peer_rules(site)
+            .check_site_policy(target, address, names)
+            .map_err(|denial| (RuleSet::Site, denial))
+    }
+}
+
 impl TlsPeerDialerInner {
     async fn connect_with_backoff(
         &self,
@@ -187,12 +210,19 @@ impl TlsPeerDialerInner {
 
     async fn dial(&self, peer: AgentId, address: &str) -> io::Result<TlsStream<TcpStream>> {
         let target = address.parse::<Target>().map_err(io::Error::other)?;
+
         // Resolve on every dial, because peer addresses change.
-        let allowed = self.allowed_addresses(&target).await?;
-        if allowed.is_empty() {
-            return Err(self.report_egress_denial(peer, address));
-        }
-        let socket = connect_first(allowed).await?;
+        let deadline = tokio::time::Instant::now() + self.timeouts.connect;
+        let lookup = self
+            .egress
+            .resolve_allowed(&self.resolver, self, &target, deadline);
+        let allowed = match lookup.await {
+            Ok(allowed) => allowed,
+            Err(DialFailure::Dns { source, .. }) => return Err(source),
+            Err(_) => return Err(self.report_egress_denial(peer, address)),
+        };
+
+        let socket = connect_first(socket_addresses(&target, allowed)).await?;
         socket.set_nodelay(true)?;
         TlsConnector::from(self.tls.clone())
             .connect(agent_server_name(peer), socket)
@@ -200,44 +230,8 @@ impl TlsPeerDialerInner {
             .map_err(warren_net::tls::describe_tls_error)
     }
 
-    /// Resolves `target` and returns the addresses that the egress policy allows for peers.
-    async fn allowed_addresses(&self, target: &Target) -> io::Result<Vec<SocketAddr>> {
-        let (config, names) = self.egress.config_with_resolved_denied_names().await;
-        let rules = config.egress.for_peers(&config.allowed_peers, self.port);
-        let host = target.host();
-        let deadline = tokio::time::Instant::now() + self.timeouts.connect;
-        let denials = &self.egress.denials;
-
-        let by_name = rules.allows_by_name(target);
-        if by_name == Some(false) && host.parse::<IpAddr>().is_err() {
-            denials.record(target, DenialReason::Name(rules.name_denial(target)));
-            return Ok(Vec::new());
-        }
-
-        let addresses = match self.resolver.resolve(host, deadline).await {
-            // Gateways see the error, which would distinguish a missing name from a denied one.
-            Err(error) if by_name != Some(true) => {
-                denials.record(target, DenialReason::Dns(error.to_string()));
-                return Ok(Vec::new());
-            }
-            resolved => resolved?,
-        };
-
-        let mut allowed = Vec::new();
-        let mut first_denial = None;
-        for address in addresses.into_iter().take(MAX_ADDRESSES) {
-            match rules.check_site_policy(target, address, &names) {
-                Ok(()) => allowed.push(SocketAddr::new(address, target.port())),
-                Err(denial) => {
-                    first_denial.get_or_insert(DenialReason::Address(address, denial));
-                }
-            }
-        }
-        match first_denial {
-            Some(reason) if allowed.is_empty() => denials.record(target, reason),
-            _ => denials.forget(target),
-        }
-        Ok(allowed)
+    fn peer_rules(&self, site: &ReloadableConfig) -> EgressRules {
+        site.egress.for_peers(&site.allowed_peers, self.port)
     }
 
     /// Gateways can read the log and the error, so neither names a rule or a DNS result.
