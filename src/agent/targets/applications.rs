@@ -56,7 +56,7 @@ pub(crate) use session_proxy::IsCurrent;
 /// Opens connections to applications. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct ApplicationClient {
-    pub targets: TargetDialer,
+    pub(crate) targets: TargetDialer,
     secrets: SecretStore,
     pub services: LocalServices,
     pool: ConnectionPool,
@@ -146,6 +146,15 @@ impl ApplicationClient {
             pool,
             time_wait: TimeWaitBudget::default(),
             tokens,
+        }
+    }
+
+    /// Returns a client that shares this one's state, and dials [for sessions](TargetDialer::for_sessions).
+    #[must_use]
+    pub fn for_sessions(&self) -> Self {
+        Self {
+            targets: self.targets.for_sessions(),
+            ..self.clone()
         }
     }
 

@@ -148,12 +148,13 @@ pub struct TargetDialer {
     pub connections: OpenConnections,
     pub(crate) resolved: ResolvedTargets,
     /// Receives dial outcomes for resources whose probes are disabled.
-    pub outcomes: Option<mpsc::Sender<DialOutcome>>,
-    pub purpose: DialPurpose,
+    outcomes: Option<mpsc::Sender<DialOutcome>>,
+    purpose: DialPurpose,
     timeouts: DialTimeouts,
 }
 
 impl TargetDialer {
+    /// Creates a dialer for health checks and tests.
     pub fn new(view: watch::Receiver<Arc<GroupView>>, site: SiteControls) -> Self {
         Self {
             view,
@@ -165,6 +166,24 @@ impl TargetDialer {
             outcomes: None,
             purpose: DialPurpose::HealthCheck,
             timeouts: DialTimeouts::DEFAULT,
+        }
+    }
+
+    /// Returns a dialer that shares this one's state, and whose connections are audited as sessions.
+    #[must_use]
+    pub fn for_sessions(&self) -> Self {
+        Self {
+            purpose: DialPurpose::Session,
+            ..self.clone()
+        }
+    }
+
+    /// Reports the results of dialing resources whose probes are disabled to `outcomes`.
+    #[must_use]
+    pub fn with_passive_checks(self, outcomes: mpsc::Sender<DialOutcome>) -> Self {
+        Self {
+            outcomes: Some(outcomes),
+            ..self
         }
     }
 

@@ -40,7 +40,7 @@ pub(crate) use policy_enforcement::LoginContext;
 /// Performs logins and login health checks. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct LoginClient {
-    pub targets: TargetDialer,
+    pub(crate) targets: TargetDialer,
     pub secrets: SecretStore,
     pub greetings: GreetingCache,
     keepalive_refusals: KeepaliveRefusals,
@@ -242,6 +242,15 @@ impl LoginClient {
             secrets,
             greetings: GreetingCache::default(),
             keepalive_refusals: KeepaliveRefusals::default(),
+        }
+    }
+
+    /// Returns a client that shares this one's state, and dials [for sessions](TargetDialer::for_sessions).
+    #[must_use]
+    pub fn for_sessions(&self) -> Self {
+        Self {
+            targets: self.targets.for_sessions(),
+            ..self.clone()
         }
     }
 

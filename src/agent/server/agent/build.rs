@@ -17,7 +17,7 @@ use warren_agent_config::{
     AgentConfig, RegistrationToken, ReloadableConfig, token_claims::claimed_group,
 };
 use warren_agent_records::{
-    audit_log::{AuditEntry, AuditLog, entry::DialPurpose},
+    audit_log::{AuditEntry, AuditLog},
     metrics,
 };
 use warren_agent_targets::{
@@ -486,15 +486,15 @@ impl Shared<'_> {
         SecretStore::new(local, sealed).with_observer(move |event| audit_log.record(event.into()))
     }
 
-    async fn data_path(&self, mut targets: TargetDialer, tracer: Tracer) -> DataPath {
+    async fn data_path(&self, targets: TargetDialer, tracer: Tracer) -> DataPath {
         let data_dir = &self.config.data_dir;
         let sealed_counters = SealedCounters::load(data_dir.join("secrets.counters")).await;
         let secrets = self.secret_store(sealed_counters.clone());
         let vault_client = secrets.vault_client.clone();
 
-        let mut logins = LoginClient::new(targets.clone(), secrets.clone());
+        let logins = LoginClient::new(targets.clone(), secrets.clone());
         let services = LocalServices::new(self.live.subscribe(), data_dir, self.group.clone());
-        let mut applications = ApplicationClient::new(targets.clone(), secrets, services);
+        let applications = ApplicationClient::new(targets.clone(), secrets, services);
         let (health_checker, probe_channels) = HealthChecker::new(
             self.group.clone(),
             targets.clone(),
@@ -502,12 +502,6 @@ impl Shared<'_> {
             applications.clone(),
             self.live.subscribe(),
         );
-
-        // The health checker has its copies. These ones dial for sessions, and are audited as such.
-        targets.outcomes = Some(probe_channels.dial_outcomes);
-        for dialer in [&mut targets, &mut logins.targets, &mut applications.targets] {
-            dialer.purpose = DialPurpose::Session;
-        }
 
         let limits = SessionLimits {
             sessions: self.config.limits.sessions,
@@ -518,9 +512,11 @@ impl Shared<'_> {
             audit_log: self.audit_log.clone(),
         };
         let sessions = SessionHandler::new(
-            targets,
-            logins,
-            applications,
+            targets
+                .for_sessions()
+                .with_passive_checks(probe_channels.dial_outcomes),
+            logins.for_sessions(),
+            applications.for_sessions(),
             self.group.watch_view(),
             self.live.subscribe(),
             limits,
