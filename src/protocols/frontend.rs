@@ -26,7 +26,7 @@ use crate::{
 pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for one step of a login. Shorter than [`LOGIN_TIMEOUT`], so that the client gets an
 /// error message.
-pub(crate) const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const AUTHENTICATION_TIMEOUT: Duration = timeouts::before(LOGIN_TIMEOUT, 5_000);
 /// Timeout for the agent's part of a login. The agent and the tunnel have their own, shorter ones.
 pub(crate) const SITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The first byte of a TLS connection: the `handshake` content type (RFC 8446, section 5.1).

@@ -7,9 +7,8 @@ use warren_core::timeouts;
 timeouts! {
     /// Every check ends, so that the report is complete even if a dependency hangs.
     pub(crate) struct CheckTimeouts {
-        /// Timeout for a DNS lookup, a request, or reading a file or a secret. A secret's command
-        /// takes up to 3 s.
-        step = Duration::from_secs(5),
+        /// Timeout for a DNS lookup, a request, or reading a file or a secret.
+        step = timeouts::after(timeouts::SECRET_READ, 2_000),
         /// The outer timeout for steps that already enforce a shorter timeout of their own.
         backstop = Duration::from_secs(60),
         /// Extra time for the check beyond the dial timeout, so that the dial times out first and

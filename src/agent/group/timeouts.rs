@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use warren_core::timeouts;
 
+const PING_INTERVAL: Duration = Duration::from_millis(500);
+
 timeouts! {
     /// A running member's requests to its peers, and its background tasks.
     pub(crate) struct MemberTimeouts {
@@ -43,9 +45,9 @@ timeouts! {
         /// sync.
         max_election_delay = Duration::from_secs(6),
         /// Time between two pings to the same peer.
-        ping_interval = Duration::from_millis(500),
+        ping_interval = PING_INTERVAL,
         /// Timeout for a ping or a bandwidth report. Both are repeated soon anyway.
-        ping = Duration::from_secs(1),
+        ping = timeouts::MEMBER_PING,
         /// Interval at which a peer's claim of a later epoch is checked with the others.
         epoch_probe_interval = Duration::from_secs(2),
         /// Timeout for that check. It leaves time to fall back to the relay.
@@ -67,7 +69,7 @@ timeouts! {
         /// accepted for it.
         incumbent = Duration::from_millis(500),
         /// Upper limit on the timeout that a forwarded proposal may request.
-        max_proposal = Duration::from_secs(60),
+        max_proposal = timeouts::MAX_FORWARDED_PROPOSAL,
     }
 }
 
@@ -90,9 +92,9 @@ timeouts! {
         reachable_window = Duration::from_secs(2),
         /// A running peer with a direct path pings this member at least this often, so a longer
         /// silence suggests that it has exited.
-        exit_silence = Duration::from_secs(1),
+        exit_silence = PING_INTERVAL.saturating_mul(2),
         /// The longest time between two pings to a peer whose report does not change.
-        max_ping_pause = Duration::from_secs(6),
+        max_ping_pause = timeouts::MAX_MEMBER_PING_PAUSE,
     }
 }
 

@@ -17,7 +17,7 @@ timeouts! {
         /// at once.
         dial_stagger = Duration::from_millis(250),
         /// By default, the sessions of a broken tunnel wait this long for another tunnel.
-        resume_window = Duration::from_secs(30),
+        resume_window = timeouts::RESUME,
         /// Maximum dial delay while sessions are waiting to resume.
         max_delay_while_resuming = Duration::from_secs(4),
         /// Maximum dial delay after a rejection that can end, as when a gateway's clock or version is

@@ -22,7 +22,7 @@ use crate::config::SecretSource;
 /// Maximum size of a secret, in bytes. It is large enough for a CA bundle.
 const MAX_SECRET_SIZE: usize = 64 * 1024;
 /// Timeout for reading from a source.
-const READ_TIMEOUT: Duration = Duration::from_secs(3);
+const READ_TIMEOUT: Duration = warren_core::timeouts::SECRET_READ;
 
 /// A secret's source did not provide a value. The message never contains the value.
 #[derive(Debug, Clone, Error)]

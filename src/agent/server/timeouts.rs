@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
-use warren_core::timeouts;
+use warren_core::{limits::backoff::Backoff, timeouts};
+
+const PEER_CONNECT: Duration = Duration::from_secs(1);
+const MAX_RELAY_DELAY: Duration = Duration::from_secs(2);
+const BANDWIDTH_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 timeouts! {
     /// Stopping, after the drain.
@@ -23,7 +27,7 @@ timeouts! {
     pub(crate) struct HandoverTimeouts {
         /// How long a successor may take to open a tunnel. The group cannot tell the gateway of its
         /// config meanwhile.
-        ready = Duration::from_secs(10),
+        ready = timeouts::SUCCESSOR_READY,
         /// How long a successor that can serve waits for its other tunnels, and to catch up with
         /// its group.
         settle = Duration::from_secs(2),
@@ -44,7 +48,7 @@ timeouts! {
         /// changed.
         gauge_interval = Duration::from_secs(30),
         /// Timeout for a proposal. It leaves ample time for a leader election.
-        propose = Duration::from_secs(7),
+        propose = timeouts::after(timeouts::PROPOSAL, 2_000),
     }
 }
 
@@ -98,8 +102,8 @@ timeouts! {
         /// Delay between leave requests.
         retry_delay = Duration::from_millis(250),
         /// How long a gateway has to revoke this agent, or to say whether this process is a copy.
-        /// That check can take 3 seconds.
-        gateway_request = Duration::from_secs(5),
+        /// That check waits for an echo, and for the store.
+        gateway_request = timeouts::after(timeouts::LIVENESS_ECHO, 3_000),
     }
 }
 
@@ -107,7 +111,7 @@ timeouts! {
     /// Direct connections to other agents.
     pub(crate) struct PeerDialTimeouts {
         /// Timeout for DNS, TCP and TLS together. Peers are normally on the same network.
-        connect = Duration::from_secs(1),
+        connect = PEER_CONNECT,
         /// The HTTP/2 keepalive interval and timeout.
         keepalive_interval = Duration::from_secs(2),
     }
@@ -124,7 +128,7 @@ timeouts! {
         max_connection_age = Duration::from_secs(3_600),
         /// Timeout for one RPC, long enough to transfer a snapshot or for a proposal to reach
         /// quorum.
-        rpc = Duration::from_secs(90),
+        rpc = timeouts::after(timeouts::MAX_FORWARDED_PROPOSAL, 30_000),
     }
 }
 
@@ -132,7 +136,7 @@ timeouts! {
     /// The link to one agent, which may use the gateway's relay.
     pub(crate) struct PeerLinkTimeouts {
         /// Timeout for a probe, which may have to connect first.
-        probe = Duration::from_millis(1_200),
+        probe = timeouts::after(PEER_CONNECT, 200),
         /// Timeout for opening a stream and completing the TLS handshake in it.
         relay_connect = Duration::from_secs(4),
         /// How long the copy of a request waits for the relay to connect.
@@ -141,16 +145,16 @@ timeouts! {
         hedge_response = Duration::from_secs(5),
         /// A request on a relay connection that has been silent for this long also sends an HTTP/2
         /// ping. It exceeds the time between relayed heartbeats.
-        keepalive_interval = Duration::from_millis(2_500),
+        keepalive_interval = timeouts::after(MAX_RELAY_DELAY, 500),
         /// Timeout for the response to that ping.
         keepalive = Duration::from_secs(3),
         /// Interval at which the background task checks for work that no event announces.
         poll_interval = Duration::from_secs(1),
         /// A link is in use for this long after a request. Members ping each other more often.
-        in_use_window = Duration::from_secs(9),
+        in_use_window = timeouts::after(timeouts::MAX_MEMBER_PING_PAUSE, 3_000),
         /// A link that has carried no request for this long is closed. It exceeds the delay between
         /// join attempts.
-        idle = Duration::from_secs(20),
+        idle = timeouts::after(Backoff::STANDARD.max_delay(), 15_000),
     }
 }
 
@@ -161,7 +165,7 @@ timeouts! {
         stall_margin = Duration::from_millis(50),
         /// Upper limit on the wait before a request is hedged. It is well below the timeout of a
         /// ping.
-        max_hedge_delay = Duration::from_millis(600),
+        max_hedge_delay = timeouts::before(timeouts::MEMBER_PING, 400),
         /// How long the relay stays connected after the direct path has recovered.
         relay_linger = Duration::from_secs(5),
         /// A fallback this soon after a return is a flap. Each flap doubles the probes needed for
@@ -171,12 +175,12 @@ timeouts! {
         probe_interval = Duration::from_secs(1),
         /// Delay after a failed probe. It exceeds the dial backoff, so that each probe really
         /// dials.
-        failed_probe_interval = Duration::from_millis(2_500),
+        failed_probe_interval = timeouts::after(Backoff::FAST.max_delay(), 500),
         /// Time added to Raft's timeouts besides the relay's round trips, for jitter and queueing
         /// in the tunnels.
         relay_jitter = Duration::from_millis(150),
         /// The most that a slow relay adds to Raft's timeouts.
-        max_relay_delay = Duration::from_secs(2),
+        max_relay_delay = MAX_RELAY_DELAY,
     }
 }
 
@@ -186,9 +190,9 @@ timeouts! {
         /// How often the agent measures its demand while a limit is set.
         measurement_interval = Duration::from_millis(100),
         /// How often the agent repeats a report that has not changed.
-        report_interval = Duration::from_secs(1),
+        report_interval = BANDWIDTH_REPORT_INTERVAL,
         /// After this long without a report, an agent's share goes to the others.
-        report_lifetime = Duration::from_secs(3),
+        report_lifetime = BANDWIDTH_REPORT_INTERVAL.saturating_mul(3),
     }
 }
 
@@ -207,7 +211,7 @@ timeouts! {
     /// Receiving and trying a release.
     pub(crate) struct UpdateTimeouts {
         /// Timeout for each part of a binary.
-        part = Duration::from_secs(60),
+        part = timeouts::RELEASE_PART,
         /// How long a rollback may take before the process exits instead.
         rollback = Duration::from_secs(90),
     }

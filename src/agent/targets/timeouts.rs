@@ -10,7 +10,7 @@ timeouts! {
         /// Extra time allowed for DNS resolution, because the system resolver waits 5 s before it
         /// tries the next server. It is less than the margin that gateways add to a session's
         /// deadline.
-        dns_grace_period = Duration::from_millis(700),
+        dns_grace_period = timeouts::before(timeouts::OPEN_GRACE, 800),
         /// How long a check of an HTTP resource listens for the greeting of a MySQL server, which
         /// shows a wrong port.
         greeting = Duration::from_millis(500),

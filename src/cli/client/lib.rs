@@ -28,7 +28,7 @@ pub use dial::GatewayDialer;
 pub use error::RpcError;
 
 /// Deadline of one RPC, including the time that the gateway waits for the group.
-const RPC_TIMEOUT: Duration = Duration::from_secs(10);
+const RPC_TIMEOUT: Duration = warren_core::timeouts::API_CLIENT;
 /// Extra time that the client waits past the deadline, so that it receives the gateway's own
 /// timeout error.
 const RPC_TIMEOUT_GRACE: Duration = Duration::from_secs(1);

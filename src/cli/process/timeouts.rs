@@ -12,7 +12,7 @@ timeouts! {
         prepare = Duration::from_secs(30),
         /// How long the rest of the handover may take. An agent gives up sooner by itself, and says
         /// why.
-        ready = Duration::from_secs(20),
+        ready = timeouts::after(timeouts::SUCCESSOR_READY, 10_000),
         /// How long to wait for a new process that was killed to exit, or for one that has taken
         /// over to serve.
         finish = Duration::from_secs(5),

@@ -30,7 +30,8 @@ pub(crate) const FORWARDED_HEADER: HeaderName = HeaderName::from_static("warren-
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Timeout for a peer gateway's response. It exceeds the timeout of any proposal.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
+const RESPONSE_TIMEOUT: Duration =
+    warren_core::timeouts::after(warren_core::timeouts::API_CLIENT, 2_000);
 
 /// Why a forwarded request got no response.
 #[derive(Debug, thiserror::Error)]

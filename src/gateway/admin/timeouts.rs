@@ -5,13 +5,13 @@ use std::time::Duration;
 use warren_core::timeouts;
 
 timeouts! {
-    /// Serving a request. Clients wait 10 s for most responses.
+    /// Serving a request.
     pub struct ApiTimeouts {
         /// Deadline for authentication, and for a whole request that needs no API token.
         unauthenticated = Duration::from_secs(10),
         /// Deadline for an authenticated request, including its body. It exceeds the timeout of any
         /// proposal.
-        request = Duration::from_secs(30),
+        request = timeouts::after(timeouts::API_CLIENT, 20_000),
         /// How long a request waits for the groups to install its changes.
         install = Duration::from_secs(5),
         /// How often the setup file is checked for changes.
@@ -34,7 +34,7 @@ timeouts! {
         /// How long to wait for the other gateways to publish which agents they can reach.
         recovery_inquiry = Duration::from_secs(3),
         /// Time for a whole request to recover a group.
-        recovery = Duration::from_secs(9),
+        recovery = timeouts::before(timeouts::API_CLIENT, 1_000),
         /// How long the response to a create request waits for the agents' first health check.
         first_probe = Duration::from_secs(3),
         /// How often it looks for the results meanwhile.

@@ -17,7 +17,11 @@ use std::sync::Arc;
 
 use warren_core::{
     config::{MAX_RESOURCES, feature_level::FeatureLevel},
-    group::signed_config::{ConfigVersion, MAX_CONFIG_BYTES, MAX_SECRETS, Setting, SignedConfig},
+    group::{
+        signed_config::{ConfigVersion, MAX_CONFIG_BYTES, MAX_SECRETS, Setting, SignedConfig},
+        timing::millis,
+    },
+    timeouts,
 };
 
 use crate::{
@@ -25,9 +29,8 @@ use crate::{
     edit_error::EditError,
 };
 
-/// How long an edit may take, in milliseconds. This leaves ample time for an election, and clients
-/// wait 10 s.
-const TIMEOUT_MS: u64 = 8_000;
+/// How long an edit may take, in milliseconds. This leaves ample time for an election.
+const TIMEOUT_MS: u64 = millis(timeouts::before(timeouts::API_CLIENT, 2_000));
 /// How long an edit waits for something that is not known to be on its way, in milliseconds.
 const SHORT_TIMEOUT_MS: u64 = 2_000;
 

@@ -39,7 +39,7 @@ timeouts! {
         /// Parts grow or shrink until each takes about this long.
         part_time = Duration::from_millis(250),
         /// Shorter than an agent waits for a part, so that the outcome says how much has arrived.
-        part = Duration::from_secs(50),
+        part = timeouts::before(timeouts::RELEASE_PART, 10_000),
         /// After this long, a slow site leaves its slot to the others, and continues in another
         /// attempt.
         turn_time = Duration::from_secs(5 * 60),

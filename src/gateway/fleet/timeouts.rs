@@ -40,7 +40,7 @@ timeouts! {
     pub(crate) struct CloneCheckTimeouts {
         /// How long a process has to show that it is still running. A restart after a power loss
         /// waits this long.
-        liveness = Duration::from_secs(2),
+        liveness = timeouts::LIVENESS_ECHO,
         /// How long a request waits for a store operation. A slow store must not delay tunnels.
         store_wait = Duration::from_millis(500),
     }
@@ -97,7 +97,7 @@ timeouts! {
         predecessor_retry_delay = Duration::from_millis(200),
         /// Timeout for reaching the peer to which a tunnel is forwarded. Well below the client's
         /// timeout for the upgrade.
-        forward_dial = Duration::from_secs(2),
+        forward_dial = timeouts::before(timeouts::HANDSHAKE, 3_000),
         /// How long the second direction of a forwarded tunnel may continue after the first has
         /// ended.
         forward_close = timeouts::CLOSE,

@@ -59,8 +59,6 @@ mod link_tests;
 
 /// How many consecutive checks a tunnel without sessions skips, to save uplink traffic.
 const MAX_SKIPPED_ECHOES: u32 = 2;
-/// Echo checks start on the tick of the pings, so that they share their wakeups.
-const SHARED_TICK: Duration = Duration::from_millis(50);
 /// A tunnel is closed after this many consecutive failed echo checks, even if it still answers
 /// pings.
 const MAX_ECHO_FAILURES: u32 = 2;
@@ -81,6 +79,8 @@ pub struct AgentTunnels {
     /// How long sessions wait for a new tunnel to resume on.
     resume_timeout: Duration,
     echo_interval: Duration,
+    /// Echo checks start on the tick of the pings, so that they share their wakeups.
+    ping_tick: Duration,
     hello: Hello,
     limiter: KeyedLimiter<Tenant>,
     throughput_tests: link_tests::ThroughputTests,
@@ -155,6 +155,7 @@ impl AgentTunnels {
             relay,
             throughput_tests: link_tests::ThroughputTests::new(limits.tunnel_config.bbr),
             resume_timeout: limits.tunnel_config.resume_timeout,
+            ping_tick: limits.tunnel_config.ping_tick(),
             bundles: Bundles::new(TunnelRole::Gateway, limits.tunnel_config, limits.budget),
             echo_interval: limits.echo_interval,
             hello,
@@ -457,7 +458,7 @@ impl AgentTunnels {
     /// sessions that it was opened to resume have ended.
     async fn monitor_tunnel(&self, tunnel: &AgentTunnel, identity: &PeerIdentity) -> TunnelClosed {
         let status = tunnel.handle.status();
-        let first = next_tick(SHARED_TICK) + self.echo_interval;
+        let first = next_tick(self.ping_tick) + self.echo_interval;
         let mut echoes = interval_at(first, self.echo_interval);
         echoes.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let mut misses = 0;

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use warren_core::timeouts;
 
+const ISOLATION_DELAY: Duration = Duration::from_secs(10);
+
 timeouts! {
     /// Checking the database, and saving the view for its outages.
     pub(crate) struct MonitorTimeouts {
@@ -41,9 +43,9 @@ timeouts! {
     pub(crate) struct StoreStateTimeouts {
         /// How long a peer must be ahead. Gateways notice the start and the end of an outage at
         /// different times.
-        isolation_delay = Duration::from_secs(10),
+        isolation_delay = ISOLATION_DELAY,
         /// Readiness fails sooner, so that load balancers send no caller that would be refused.
-        unready_delay = Duration::from_secs(5),
+        unready_delay = timeouts::before(ISOLATION_DELAY, 5_000),
         /// After this long without a sign that a peer is ahead, both delays start over.
         evidence_gap = Duration::from_secs(5),
         /// How long an isolated gateway has to apply the changes that it has missed. A single read

@@ -33,6 +33,11 @@ impl Backoff {
     /// After a rejection that an operator must fix.
     pub const REJECTED: Self = Self::from_millis(5_000, 10_000, 300_000);
 
+    /// Returns the longest delay.
+    pub const fn max_delay(&self) -> Duration {
+        self.cap
+    }
+
     /// Creates a backoff whose delays have no lower bound.
     pub const fn new(base: Duration, cap: Duration) -> Self {
         Self {

@@ -2,7 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use warren_core::timeouts;
+
 use crate::websocket::WebSocketSide;
+
+/// With fewer ticks, the pings of thousands of tunnels would hold up their sessions.
+const TICKS_PER_PING: u32 = 40;
 
 /// Number of payload bytes that fit in one 64 KiB kernel (GSO) packet along with frame and TLS
 /// headers. Writing a full 64 KiB would spill into a tiny second packet, which costs another pass
@@ -96,6 +101,13 @@ pub struct Config {
     pub max_bulk_connections: u16,
 }
 
+impl Config {
+    /// Returns the period of the shared tick that starts at [`Self::ping_epoch`].
+    pub fn ping_tick(&self) -> Duration {
+        self.ping_interval / TICKS_PER_PING
+    }
+}
+
 impl Default for Config {
     fn default() -> Self {
         Self {
@@ -114,9 +126,9 @@ impl Default for Config {
             ping_epoch: None,
             suspect_timeout: Duration::from_secs(4),
             dead_timeout: Duration::from_secs(8),
-            open_grace: Duration::from_millis(1_500),
+            open_grace: timeouts::OPEN_GRACE,
             credit_delay: Duration::from_millis(100),
-            resume_timeout: Duration::from_secs(30),
+            resume_timeout: timeouts::RESUME,
             close_timeout: Duration::from_secs(1),
             bbr: true,
             max_bulk_connections: 0,

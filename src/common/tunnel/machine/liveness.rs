@@ -26,10 +26,6 @@ pub(super) const MAX_OUTSTANDING_PINGS: usize = 32;
 /// How long a minimum RTT sample stays valid, since network paths change.
 const MIN_RTT_WINDOW: Duration = Duration::from_secs(60);
 
-/// The tick of [`Config::ping_epoch`] is this fraction of the ping interval. With fewer ticks, the
-/// pings of thousands of tunnels would hold up their sessions.
-const TICKS_PER_PING: u32 = 40;
-
 /// Time between the pings of a side that defers to the peer's.
 const RTT_SAMPLE_INTERVAL: Duration = Duration::from_secs(20);
 /// How many pings a side sends before it defers. The first RTT samples are often too high.
@@ -48,6 +44,7 @@ const MAX_SLACK: Duration = Duration::from_secs(30);
 pub(super) struct Keepalive {
     ping_interval: Duration,
     ping_epoch: Option<Instant>,
+    ping_tick: Duration,
     suspect_timeout: Duration,
     dead_timeout: Duration,
     last_received: Instant,
@@ -70,6 +67,7 @@ impl Keepalive {
         Self {
             ping_interval: config.ping_interval,
             ping_epoch: config.ping_epoch,
+            ping_tick: config.ping_tick(),
             suspect_timeout: config.suspect_timeout,
             dead_timeout: config.dead_timeout,
             last_received: now,
@@ -176,7 +174,7 @@ impl Keepalive {
         let Some(epoch) = self.ping_epoch else {
             return now;
         };
-        let tick_ns = (self.ping_interval / TICKS_PER_PING).as_nanos().max(1);
+        let tick_ns = self.ping_tick.as_nanos().max(1);
         let late_ns = now.saturating_duration_since(epoch).as_nanos() % tick_ns;
         now - Duration::from_nanos(late_ns as u64)
     }

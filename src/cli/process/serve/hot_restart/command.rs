@@ -15,10 +15,18 @@ use warren_gateway::store::clock::now_ms;
 use warren_terminal::{exit::CliError, output::OutputFormat, runtime::run_as_owner};
 
 use super::owner_files::{OwnerMark, Upgrade, UpgradeResult};
+use crate::timeouts::OldProcessTimeouts;
 
 /// Longer than the timeouts of the running process together, and shorter than systemd's for a
 /// reload.
-const TIMEOUT: Duration = Duration::from_secs(80);
+const TIMEOUT: Duration = {
+    let steps = OldProcessTimeouts::DEFAULT;
+    let total = steps
+        .prepare
+        .saturating_add(steps.ready)
+        .saturating_add(steps.finish);
+    timeouts::after(total, 25_000)
+};
 /// How long the result may take after the process has given up its mark.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(7);
 
