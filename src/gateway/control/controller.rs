@@ -165,8 +165,19 @@ pub enum Task {
 /// An edit that no user asked for.
 #[derive(Debug, Clone)]
 pub struct AutomaticEdit {
-    pub author: String,
+    /// The agent that has declared the resource, or `None` if the gateway assigns ports.
+    pub declared_by: Option<AgentId>,
     pub settings: Vec<Setting>,
+}
+
+impl AutomaticEdit {
+    /// Returns the author to record in the revision.
+    pub fn author(&self) -> String {
+        match self.declared_by {
+            Some(agent) => format!("agent {agent}"),
+            None => GATEWAY_AUTHOR.to_owned(),
+        }
+    }
 }
 
 /// Something that has happened, for the log, the metrics and the audit log.
@@ -901,7 +912,7 @@ impl GroupController {
             let setting = declarations
                 .setting_for(member.attributes.quick_start.as_ref()?, member.declared_at)?;
             Some(AutomaticEdit {
-                author: format!("agent {agent}"),
+                declared_by: Some(*agent),
                 settings: vec![setting],
             })
         });
@@ -917,7 +928,7 @@ impl GroupController {
             });
             let settings: Vec<_> = portless.cloned().collect();
             (!settings.is_empty()).then(|| AutomaticEdit {
-                author: GATEWAY_AUTHOR.to_owned(),
+                declared_by: None,
                 settings,
             })
         })

@@ -16,7 +16,8 @@ use warren_fleet::tunnels::{identity_event::IdentityEvent, identity_tracker::Ide
 use warren_identity::{AgentCsr, PeerIdentity, UnverifiedCertificate, ca::serial_sequence};
 use warren_problem::Problem;
 use warren_store::{
-    AgentRecord, CustomerRecord, ForgottenAgent, GroupRecord, Store, StoreError, clock::now_s,
+    AgentRecord, CustomerRecord, ForgottenAgent, GroupRecord, Store, StoreError,
+    audit_writer::Actor, clock::now_s,
 };
 
 use super::{
@@ -175,14 +176,8 @@ impl EnrollmentService {
                           the group if it was deleted after the backup";
             let adopt = |store| Box::pin(Self::adopt_group(store, &record));
             if let Err(problem) = self.tracker.record(event, subject, detail, adopt).await {
-                self.audit_rejection(
-                    group,
-                    &format!("agent {id}"),
-                    "renew",
-                    &record.label(),
-                    &problem,
-                )
-                .await;
+                self.audit_rejection(group, &Actor::Agent(id), "renew", &record.label(), &problem)
+                    .await;
                 return Err(problem);
             }
         }

@@ -54,7 +54,7 @@ use warren_records::{
 };
 use warren_store::{
     AgentRecord, AuditRecord, EnrollRejection, EnrollmentResult, GroupRecord, NewAgent, Store,
-    audit_writer::{self, group_entry},
+    audit_writer::{self, Actor, group_entry},
     clock::{now_ms, now_s},
 };
 use warren_tunnel::CloseReason;
@@ -85,7 +85,7 @@ const MAX_VERSION_BYTES: usize = 64;
 const MAX_ADDRESS_BYTES: usize = 270;
 
 /// The actor, method and reason of a rejection.
-type RejectionKey = (String, &'static str, String);
+type RejectionKey = (Actor, &'static str, String);
 
 /// Implements the `Enrollment` gRPC service. Clones share their limits.
 #[derive(Debug, Clone)]
@@ -146,7 +146,7 @@ impl EnrollmentService {
 
     /// Returns the handle with which to enroll `agent`. Its transaction fails if the group's tenant
     /// has no room for another agent. An agent that repeats its enrollment needs none.
-    fn enrollment_store(&self, agent: &NewAgent, actor: &str) -> Store {
+    fn enrollment_store(&self, agent: &NewAgent, actor: &Actor) -> Store {
         let tenant = self.registry.directory().tenant(agent.group);
         let store = self.store.charged_to(tenant);
         for quota in [Quota::Agents, Quota::EnrollmentsPerDay] {
@@ -173,7 +173,7 @@ impl EnrollmentService {
         let new_agent = describe_new_agent(&params, &request, claims.group)?;
         // Only holders of a correctly signed token get audit entries. Anyone else could flood the
         // log.
-        let actor = format!("token {}", claims.id);
+        let actor = Actor::Token(claims.id);
         let store = self.enrollment_store(&new_agent, &actor);
         let enrolled = Box::pin(store.agents().enroll(&new_agent, claims.id, now_s())).await?;
         let enrolled = match (enrolled, expired) {
@@ -527,7 +527,7 @@ impl EnrollmentService {
             {
                 self.audit_rejection(
                     *group,
-                    &format!("agent {agent}"),
+                    &Actor::Agent(*agent),
                     method,
                     &agent.to_string(),
                     problem,
@@ -541,13 +541,13 @@ impl EnrollmentService {
     async fn audit_rejection(
         &self,
         group: GroupId,
-        actor: &str,
+        actor: &Actor,
         method: &'static str,
         subject: &str,
         problem: &Problem,
     ) {
         if self.audit_dedup.lock().admit(
-            (actor.to_owned(), method, problem.reason.to_string()),
+            (actor.clone(), method, problem.reason.to_string()),
             Instant::now(),
         ) {
             let action = format!("agents.{method}");
@@ -610,7 +610,7 @@ impl EnrollmentService {
 
 /// Returns the audit entry for an agent's own action.
 fn agent_entry(agent: &AgentRecord, action: &str, outcome: &str) -> AuditRecord {
-    let actor = format!("agent {}", agent.id);
+    let actor = Actor::Agent(agent.id);
     let subject = format!("{} {}", agent.id, agent.name);
     group_entry(agent.group, &actor, action, &subject, outcome)
 }

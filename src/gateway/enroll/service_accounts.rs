@@ -29,7 +29,7 @@ use warren_net::kubernetes::{KubernetesApi, KubernetesError};
 use warren_problem::Problem;
 use warren_store::{
     AuditRecord, Store, Subscription, Table,
-    audit_writer::{self, ANONYMOUS_ACTOR, AuditDropReason, count_dropped_entries},
+    audit_writer::{self, Actor, AuditDropReason, count_dropped_entries},
 };
 
 use super::{AUDIT_DEDUP_INTERVAL, context::EnrollmentContext};
@@ -278,7 +278,7 @@ impl ServiceAccountVerifier {
         let actor = if is_verified {
             audit_actor(token)
         } else {
-            ANONYMOUS_ACTOR.to_owned()
+            Actor::Anonymous
         };
         let outcome = rejection.to_string();
         let entry = match rejection {
@@ -287,20 +287,26 @@ impl ServiceAccountVerifier {
                 audit_writer::group_entry(*group, &actor, "agents.enroll", &subject, &outcome)
             }
             _ => AuditRecord {
-                source: actor.clone(),
-                ..audit_writer::new_entry(&actor, "agents.enroll", "ServiceAccount token", &outcome)
+                source: actor.to_string(),
+                ..audit_writer::new_entry(
+                    &actor.to_string(),
+                    "agents.enroll",
+                    "ServiceAccount token",
+                    &outcome,
+                )
             },
         };
-        warn!(actor, remote_addr = %from, reason = rejection.reason(), "ServiceAccount token rejected");
+        warn!(actor = actor.to_string(), remote_addr = %from, reason = rejection.reason(), "ServiceAccount token rejected");
         audit_writer::append(&self.store.for_client(from), entry).await;
     }
 }
 
-/// Names the holder of a verified token in the audit log. It is one word, so no part of it is taken
-/// for an ID.
-pub(super) fn audit_actor(token: &ServiceAccountToken<'_>) -> String {
-    let pod = token.pod().map(|pod| format!("/{pod}")).unwrap_or_default();
-    format!("serviceaccount:{}{pod}", token.account()).replace(' ', "_")
+/// Returns the holder of a verified token.
+pub(super) fn audit_actor(token: &ServiceAccountToken<'_>) -> Actor {
+    Actor::ServiceAccount {
+        account: token.account().replace(' ', "_"),
+        pod: token.pod().map(|pod| pod.replace(' ', "_")),
+    }
 }
 
 /// Picks the rule that accepts `token`, among those of the clusters that have signed it.

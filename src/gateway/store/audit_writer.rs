@@ -1,9 +1,11 @@
 //! Builds and writes audit log entries.
 
+use std::fmt;
+
 use metrics::counter;
 use tracing::error;
 use warren_core::{
-    id::{CustomerId, GroupId},
+    id::{AgentId, CustomerId, GroupId, TokenId},
     message_formatting::{error_chain, truncate},
 };
 
@@ -28,20 +30,61 @@ pub fn revision_line(revision: u64) -> String {
     format!("+ revision {revision}")
 }
 
-/// Creates an entry for an action in `group` that no user performed. `actor` is `token tok-…`,
-/// `agent agt-…` or the gateway. The store adds the customer.
+/// Who has performed an action, if it was not a user.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub enum Actor {
+    Gateway,
+    Agent(AgentId),
+    /// The holder of a registration token.
+    Token(TokenId),
+    /// A pod with a verified token of this ServiceAccount.
+    ServiceAccount {
+        account: String,
+        pod: Option<String>,
+    },
+    /// A client that has proven nothing.
+    Anonymous,
+}
+
+impl Actor {
+    fn id(&self) -> Option<String> {
+        match self {
+            Self::Agent(id) => Some(id.to_string()),
+            Self::Token(id) => Some(id.to_string()),
+            Self::Gateway | Self::ServiceAccount { .. } | Self::Anonymous => None,
+        }
+    }
+}
+
+impl fmt::Display for Actor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Gateway => f.write_str("gateway"),
+            Self::Agent(id) => write!(f, "agent {id}"),
+            Self::Token(id) => write!(f, "token {id}"),
+            Self::ServiceAccount { account, pod: None } => write!(f, "serviceaccount:{account}"),
+            Self::ServiceAccount {
+                account,
+                pod: Some(pod),
+            } => write!(f, "serviceaccount:{account}/{pod}"),
+            Self::Anonymous => f.write_str(ANONYMOUS_ACTOR),
+        }
+    }
+}
+
+/// Creates an entry for an action in `group` that no user performed. The store adds the customer.
 pub fn group_entry(
     group: GroupId,
-    actor: &str,
+    actor: &Actor,
     action: &str,
     subject: &str,
     outcome: &str,
 ) -> AuditRecord {
     AuditRecord {
-        actor_id: actor.split_once(' ').map_or("", |(_, id)| id).to_owned(),
+        actor_id: actor.id().unwrap_or_default(),
         group: Some(group),
         source: group.to_string(),
-        ..new_entry(actor, action, subject, outcome)
+        ..new_entry(&actor.to_string(), action, subject, outcome)
     }
 }
 

@@ -29,7 +29,7 @@ use warren_fleet::registry::RoutingTable;
 use warren_problem::{Problem, RpcResult};
 use warren_store::{
     AgentRecord, ForgottenAgent, GroupRecord, Scope, Updated,
-    audit_writer::group_entry,
+    audit_writer::{Actor, group_entry},
     clock::{now_ms, now_s},
 };
 use warren_tunnel::CloseReason;
@@ -333,7 +333,7 @@ async fn adopt_if_forgotten_member(api: &ScopedApi, text: &str) -> Result<(), Pr
             allow_relay: false,
         };
         let store = api.store.checked_for_group(&record)?;
-        let entry = group_entry(group, "gateway", "agents.adopt", text, "ok");
+        let entry = group_entry(group, &Actor::Gateway, "agents.adopt", text, "ok");
         store
             .audited(entry)
             .agents()

@@ -9,11 +9,12 @@ use warren_core::{
     id::GroupId,
 };
 use warren_fleet::metrics::{count_config_restore, count_epoch_grant};
-use warren_store::{AuditRecord, Store, audit_writer};
+use warren_store::{
+    AuditRecord, Store,
+    audit_writer::{self, Actor},
+};
 
 use crate::Notice;
-
-pub(crate) const ACTOR: &str = "gateway";
 
 /// Returns the lines that describe a new revision in an audit entry.
 pub(crate) fn describe_revision(base: &SignedConfig, next: &SignedConfig) -> Vec<String> {
@@ -25,10 +26,10 @@ pub(crate) fn describe_revision(base: &SignedConfig, next: &SignedConfig) -> Vec
 }
 
 /// Returns an entry about a group. The store adds the customer.
-pub(crate) fn entry(group: GroupId, actor: &str, action: &str, outcome: &str) -> AuditRecord {
+pub(crate) fn entry(group: GroupId, actor: &Actor, action: &str, outcome: &str) -> AuditRecord {
     AuditRecord {
         // An agent can declare any number of changes.
-        source: if actor.starts_with("agent ") {
+        source: if matches!(actor, Actor::Agent(_)) {
             group.to_string()
         } else {
             String::new()
@@ -87,7 +88,7 @@ pub(super) async fn report(store: &Store, group: GroupId, notice: Notice) {
             return info!(%group, epoch, "learned the group's voters from an agent");
         }
     };
-    let mut entry = audit_writer::group_entry(group, ACTOR, action, &subject, "ok");
+    let mut entry = audit_writer::group_entry(group, &Actor::Gateway, action, &subject, "ok");
     entry.changes.push(change);
     audit_writer::append(store, entry).await;
 }

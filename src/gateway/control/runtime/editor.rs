@@ -13,13 +13,12 @@ use warren_fleet::metrics::{count_config_failure, count_exceeded_quota, count_re
 use warren_net::sampled;
 use warren_ports::IngressError;
 pub use warren_ports::PortPolicy;
-use warren_store::{Store, StoreError, repository::group_states::CommitOutcome};
+use warren_store::{
+    Store, StoreError, audit_writer::Actor, repository::group_states::CommitOutcome,
+};
 
 use super::{GroupHandle, audit, group::commit_result};
-use crate::{
-    CommitResult, Edit, EditError, EditMode, EditOutcome, EditStep, GroupController,
-    controller::GATEWAY_AUTHOR,
-};
+use crate::{CommitResult, Edit, EditError, EditMode, EditOutcome, EditStep, GroupController};
 
 /// How often the gateway picks other ports after a peer has taken the ones that it had picked.
 const MAX_PORT_ATTEMPTS: u32 = 3;
@@ -215,18 +214,16 @@ pub(super) async fn make_automatic_edit(handle: &GroupHandle) -> bool {
             let Some(edit) = handle.read(GroupController::automatic_edit) else {
                 return Ok(true);
             };
-            if edit.author != GATEWAY_AUTHOR && !admit_declaration(handle, &store).await? {
+            if edit.declared_by.is_some() && !admit_declaration(handle, &store).await? {
                 return Ok(false);
             }
-            let entry = audit::entry(handle.id, &edit.author, "config.write", "ok");
+
+            let actor = edit.declared_by.map_or(Actor::Gateway, Actor::Agent);
+            let author = edit.author();
+            let entry = audit::entry(handle.id, &actor, "config.write", "ok");
             let store = store.audited(entry);
-            let commit = editor.commit(
-                &store,
-                &base,
-                edit.settings,
-                PortPolicy::AUTOMATIC,
-                &edit.author,
-            );
+            let commit =
+                editor.commit(&store, &base, edit.settings, PortPolicy::AUTOMATIC, &author);
             has_changed = commit.await?;
         }
         Ok::<_, CommitError>(has_changed)

@@ -18,7 +18,11 @@ use warren_core::{
     id::{AgentId, GroupId},
 };
 use warren_fleet::registry::{ChangedGroups, Registry};
-use warren_store::{Store, audit_writer, clock::now_ms};
+use warren_store::{
+    Store,
+    audit_writer::{self, Actor},
+    clock::now_ms,
+};
 
 use super::agent_requests::{GroupRequestError, request_removal};
 use crate::GatewayKey;
@@ -27,7 +31,6 @@ use crate::GatewayKey;
 /// all report it.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 /// The author of removals in the audit log.
-const AUTHOR: &str = "gateway";
 
 /// Periodically removes revoked members from all groups.
 #[derive(Debug)]
@@ -97,8 +100,13 @@ impl RevokedMemberRemover {
             Ok(()) => {
                 info!(%group, agent = %member, "removed the revoked agent from its group");
                 let subject = member.to_string();
-                let entry =
-                    audit_writer::group_entry(group, AUTHOR, "agents.remove", &subject, "ok");
+                let entry = audit_writer::group_entry(
+                    group,
+                    &Actor::Gateway,
+                    "agents.remove",
+                    &subject,
+                    "ok",
+                );
                 audit_writer::append(&self.store, entry).await;
             }
             Err(error) => {

@@ -5,9 +5,9 @@ use std::time::Duration;
 use tracing::warn;
 use warren_core::id::GroupId;
 use warren_fleet::metrics::count_config_restore;
-use warren_store::{AuditRecord, RestoreSign, StoreError, clock::now_s};
+use warren_store::{AuditRecord, RestoreSign, StoreError, audit_writer::Actor, clock::now_s};
 
-use crate::runtime::audit::{ACTOR, describe_revision, entry};
+use crate::runtime::audit::{describe_revision, entry};
 use crate::runtime::group::{GroupHandle, commit_result};
 use crate::{CommitResult, ConfigWrite, GroupController};
 
@@ -29,7 +29,7 @@ impl GroupHandle {
         let is_repair = self.read(|it| it.diverged.is_some() || !write.base.includes(it.config()));
         let entries = match is_repair {
             true => repair_entries(self.id, write),
-            false => vec![entry(self.id, ACTOR, "config.sign", "ok")],
+            false => vec![entry(self.id, &Actor::Gateway, "config.sign", "ok")],
         };
         let outcome = self
             .store()
@@ -50,7 +50,7 @@ impl GroupHandle {
 fn repair_entries(group: GroupId, write: &ConfigWrite) -> Vec<AuditRecord> {
     let with_changes = |action, outcome: &str, lines: Vec<String>| AuditRecord {
         changes: lines,
-        ..entry(group, ACTOR, action, outcome)
+        ..entry(group, &Actor::Gateway, action, outcome)
     };
     let conflicts = write.conflicts.iter().map(|conflict| {
         let key = conflict.kept.key();

@@ -30,7 +30,11 @@ use warren_fleet::{
     registry::{ChangedGroups, GroupObservation, Registry},
 };
 use warren_net::sampled;
-use warren_store::{Store, StoreError, Table, audit_writer::group_entry, clock::now_ms};
+use warren_store::{
+    Store, StoreError, Table,
+    audit_writer::{Actor, group_entry},
+    clock::now_ms,
+};
 
 use super::{
     Releases,
@@ -237,7 +241,7 @@ impl RolloutTask {
             _ => format!("{result}: {reason}"),
         };
         let subject = format!("{agent} {version}");
-        let entry = group_entry(group, "gateway", "agents.upgrade", &subject, &outcome);
+        let entry = group_entry(group, &Actor::Gateway, "agents.upgrade", &subject, &outcome);
         let Some(rollout) = change_rollout(&self.store.audited(entry), finish).await? else {
             return Ok(());
         };

@@ -3,7 +3,10 @@
 
 use strum::VariantArray;
 use warren_core::id::{AgentId, GroupId, Name};
-use warren_store::{AuditRecord, audit_writer};
+use warren_store::{
+    AuditRecord,
+    audit_writer::{self, Actor},
+};
 
 use crate::metrics;
 
@@ -57,7 +60,7 @@ impl IdentityEvent {
 
     pub(crate) fn to_entry(self, (group, agent, name): Subject<'_>, detail: &str) -> AuditRecord {
         let subject = format!("{agent} {name}");
-        audit_writer::group_entry(group, "gateway", self.names().1, &subject, detail)
+        audit_writer::group_entry(group, &Actor::Gateway, self.names().1, &subject, detail)
     }
 
     pub(crate) const fn shows_store_rollback(self) -> bool {
