@@ -228,7 +228,7 @@ fn check_preconditions(
         && !host.enrolled
         && options.token.is_none()
         && !host.files.contains_key(&paths.token())
-        && !has_user_configured_token(paths, &options.settings.text)
+        && !has_user_configured_token(paths, &options.settings)
     {
         return Err(CliError::usage(
             "this agent is not enrolled yet; create a token with `warren tokens create --group GROUP` and pass it with --token @FILE",
@@ -325,11 +325,11 @@ fn has_other_site_key(paths: &InstallPaths, options: &InstallOptions, host: &Hos
 }
 
 /// Returns whether the settings have a token other than the installer's temporary token file.
-fn has_user_configured_token(paths: &InstallPaths, settings: &str) -> bool {
-    let own = paths.token().display().to_string();
-    settings
-        .lines()
-        .any(|line| line.starts_with("token:") && !line.contains(&own))
+fn has_user_configured_token(paths: &InstallPaths, settings: &MergedSettings) -> bool {
+    let Some(token) = &settings.token else {
+        return false;
+    };
+    token.strip_prefix('@').map(Path::new) != Some(&paths.token())
 }
 
 /// Returns the path of the binary that the service runs, and whether it must be copied there.

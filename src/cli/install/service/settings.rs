@@ -34,6 +34,12 @@ pub(super) struct MergedSettings {
     /// The changes that overwrite an existing value, and therefore require `--force`.
     pub(super) conflicts: Vec<String>,
     pub(super) data_dir: PathBuf,
+    /// The `token` key: a registration token, or `@FILE`.
+    #[cfg_attr(
+        all(windows, not(test)),
+        expect(dead_code, reason = "only the plan for systemd checks it")
+    )]
+    pub(super) token: Option<Zeroizing<String>>,
     /// The contents of the `--ca` file, if it must be copied.
     pub(super) ca: Option<Vec<u8>>,
     /// The contents of the `--site-key` file.
@@ -66,8 +72,11 @@ impl MergedSettings {
             Some(existing) if old == merged => existing.to_owned(),
             _ => format!("{}{}", file_header(role), to_yaml(merged)?),
         };
+        let token = merged.get("token").and_then(Value::as_str);
+
         Ok(Self {
             text,
+            token: token.map(|token| Zeroizing::new(token.to_owned())),
             changes,
             conflicts,
             data_dir,
