@@ -363,13 +363,13 @@ impl EnrollmentService {
         check_peer_address(&request.peer_address)?;
         let (mut agent, ..) = self.authenticate_agent(client, instance).await?;
         if let Some(key) = verify_site_key_proof(&request.site_key_proof, agent.id)
-            && key != agent.history.proven_site_key
+            && agent.history.proven_site_key.as_ref() != Some(&key)
         {
             self.store
                 .agents()
                 .set_proven_site_key(agent.id, &key)
                 .await?;
-            agent.history.proven_site_key = key;
+            agent.history.proven_site_key = Some(key);
         }
         self.store
             .agents()
@@ -414,12 +414,12 @@ impl EnrollmentService {
             .list_in_group(agent.group)
             .await?
             .into_iter()
-            .filter(|other| {
-                other.id != agent.id && !other.is_revoked() && !other.peer_address.is_empty()
-            });
-        let peers = other_agents.map(|other| Peer {
-            id: other.id.to_string(),
-            address: other.peer_address,
+            .filter(|other| other.id != agent.id && !other.is_revoked());
+        let peers = other_agents.filter_map(|other| {
+            Some(Peer {
+                id: other.id.to_string(),
+                address: other.peer_address?,
+            })
         });
         Ok(DiscoverResponse {
             bootstrap,

@@ -157,14 +157,14 @@ pub struct AgentRecord {
     /// Serial of the newest certificate issued to it, in lowercase hex.
     pub serial: String,
     pub not_after_s: u64,
-    /// The address that the group's other agents dial. Empty until the agent reports it.
-    pub peer_address: String,
+    /// The address that the group's other agents dial. `None` until the agent reports it.
+    pub peer_address: Option<String>,
     pub version: String,
     pub enrolled_s: u64,
     pub state: AgentState,
-    /// Serial of the certificate that the agent last presented, or the ID of its registration token
-    /// until it has presented one.
-    pub last_credential: String,
+    /// What the agent last authenticated with. `None` after its clone flag was cleared.
+    pub last_credential: Option<LastCredential>,
+    /// When it first did so, in Unix seconds.
     pub last_credential_s: u64,
     /// When the agent's identity was found to be cloned, in Unix seconds.
     pub cloned_s: Option<u64>,
@@ -177,6 +177,41 @@ pub struct AgentRecord {
     pub allow_relay: bool,
     pub metadata: Metadata,
     pub history: AgentHistory,
+}
+
+/// What an agent has authenticated with.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LastCredential {
+    /// The registration token with which it enrolled. It has presented no certificate since.
+    Token(TokenId),
+    /// Likewise for the token of this ServiceAccount, as `NAMESPACE/NAME`.
+    ServiceAccount(String),
+    /// The certificate with this serial, in lowercase hex.
+    Certificate(String),
+}
+
+impl LastCredential {
+    /// Reads the column `last_credential`, in which the three forms cannot be confused.
+    pub(crate) fn from_column(text: String) -> Option<Self> {
+        if text.is_empty() {
+            None
+        } else if let Ok(token) = text.parse() {
+            Some(Self::Token(token))
+        } else if text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            Some(Self::Certificate(text))
+        } else {
+            Some(Self::ServiceAccount(text))
+        }
+    }
+
+    /// The reverse of [`Self::from_column`].
+    pub(crate) fn to_column(credential: Option<&Self>) -> String {
+        match credential {
+            None => String::new(),
+            Some(Self::Token(token)) => token.to_string(),
+            Some(Self::ServiceAccount(text) | Self::Certificate(text)) => text.clone(),
+        }
+    }
 }
 
 /// Whether an agent's identity is still valid.
@@ -200,21 +235,21 @@ pub enum Approval {
     Approved { at_s: u64 },
 }
 
-/// What gateways have observed of an agent's processes and certificates. A boot ID of 0 means none.
+/// What gateways have observed of an agent's processes and certificates.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentHistory {
     /// SHA-256 of the public key that the agent enrolled with.
     pub key_hash: Vec<u8>,
     /// The process that holds the identity.
-    pub boot_id: u64,
+    pub boot_id: Option<u64>,
     /// When that process was first seen.
     pub boot_s: u64,
     /// The process that held the identity before it.
-    pub previous_boot_id: u64,
+    pub previous_boot_id: Option<u64>,
     /// The last process of another copy of the identity: one that a restore abandoned, or a clone.
-    pub other_boot_id: u64,
+    pub other_boot_id: Option<u64>,
     /// The serial of that copy's certificate, if it differs from the holder's.
-    pub other_serial: String,
+    pub other_serial: Option<String>,
     /// The gateway URLs that the agent last reported.
     pub gateway_urls: Vec<String>,
     /// When the agent's data directory was last found to have gone back in time.
@@ -228,8 +263,8 @@ pub struct AgentHistory {
     pub is_adopted: bool,
     /// When its registration token was created, if all of the group's members were offline then.
     pub replacement_token_s: Option<u64>,
-    /// Identifies the site key that the agent has last proven to have. Empty if it never has.
-    pub proven_site_key: String,
+    /// Identifies the site key that the agent has last proven to have.
+    pub proven_site_key: Option<String>,
 }
 
 /// An agent that enrolled after the backup from which the store was restored.
@@ -250,9 +285,17 @@ impl AgentRecord {
         (self.group, self.id, &self.name)
     }
 
+    /// Returns the serial of the certificate that the agent last presented.
+    pub fn presented_serial(&self) -> Option<&str> {
+        match &self.last_credential {
+            Some(LastCredential::Certificate(serial)) => Some(serial),
+            _ => None,
+        }
+    }
+
     /// Returns whether this agent has the site key of `other`, or `other` has none.
     pub fn has_site_key_of(&self, other: &Self) -> bool {
-        other.history.proven_site_key.is_empty()
+        other.history.proven_site_key.is_none()
             || self.history.proven_site_key == other.history.proven_site_key
     }
 

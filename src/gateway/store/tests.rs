@@ -652,7 +652,7 @@ async fn agent_needs_approval_if_token_requires_it(fixture: TestStore) {
     );
     let before = store.agents().get(one).await.unwrap().unwrap();
     let mut after = before.clone();
-    after.last_credential = "ab".into();
+    after.last_credential = Some(LastCredential::Certificate("ab".into()));
     assert!(store.agents().swap_identity(&before, &after).await.unwrap());
     assert!(
         !store.agents().swap_identity(&before, &after).await.unwrap(),

@@ -541,7 +541,7 @@ fn agent_to_proto(api: &ScopedApi, overview: &GroupOverview, agent: &AgentRecord
             .clone(),
         tunnels: overview.tunnel_count(agent.id),
         sessions: overview.session_count(agent.id),
-        peer_address: agent.peer_address.clone(),
+        peer_address: agent.peer_address.clone().unwrap_or_default(),
         clone_detect_time: agent.cloned_s.and_then(time::from_seconds),
     }
 }

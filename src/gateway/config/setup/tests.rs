@@ -261,7 +261,9 @@ async fn renew_agent_certificate(state: &GatewayState, agent: AgentId) -> String
             .unwrap()
     );
     let presented = warren_store::AgentRecord {
-        last_credential: issued.serial.clone(),
+        last_credential: Some(warren_store::LastCredential::Certificate(
+            issued.serial.clone(),
+        )),
         ..record.clone()
     };
     assert!(

@@ -144,7 +144,7 @@ fn may_replace(agent: &AgentRecord, agents: &[AgentRecord], members: &BTreeSet<A
     };
     let mut keyed = agents
         .iter()
-        .filter(|other| members.contains(&other.id) && !other.history.proven_site_key.is_empty());
+        .filter(|other| members.contains(&other.id) && other.history.proven_site_key.is_some());
     let has_site_key =
         keyed.clone().next().is_none() || keyed.any(|member| agent.has_site_key_of(member));
     members.is_empty()

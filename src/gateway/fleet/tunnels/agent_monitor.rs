@@ -114,7 +114,7 @@ fn needs_watching(agent: &AgentRecord) -> bool {
     let is_restored = history
         .restored_s
         .is_some_and(|at_s| now_s() < at_s + RESTORED_CONDITION_S);
-    agent.ephemeral || is_restored || history.is_adopted && agent.peer_address.is_empty()
+    agent.ephemeral || is_restored || history.is_adopted && agent.peer_address.is_none()
 }
 
 impl AgentMonitor {
@@ -363,7 +363,7 @@ impl AgentMonitor {
                 }
                 continue;
             };
-            let is_recorded = agent.history.boot_id == tunnel.hello.boot_id & MAX_BOOT_ID;
+            let is_recorded = agent.history.boot_id == Some(tunnel.hello.boot_id & MAX_BOOT_ID);
             if !is_recorded && checks.len() < MAX_CLONE_CHECKS {
                 checks.push(self.tracker.check_established(tunnel));
             }
@@ -430,7 +430,7 @@ impl AgentMonitor {
             .flat_map(|(_, agents)| agents.values())
             .collect();
         for agent in agents {
-            if !agent.history.is_adopted || !agent.peer_address.is_empty() {
+            if !agent.history.is_adopted || agent.peer_address.is_some() {
                 continue;
             }
             let Some(observed) = self.registry.group(agent.group) else {

@@ -110,7 +110,7 @@ impl IdentityTracker {
         };
         let boot_id = tunnel.hello.boot_id & MAX_BOOT_ID;
         // The echo comes second, so that an answer shows that both processes ran at the same time.
-        if agent.history.boot_id == boot_id
+        if agent.history.boot_id == Some(boot_id)
             || check_echo(&tunnel.handle, self.timeouts.liveness)
                 .await
                 .is_err()
@@ -178,7 +178,9 @@ impl IdentityTracker {
         agent: &AgentRecord,
         instance: Option<&AgentInstance>,
     ) -> bool {
-        let holder = agent.history.boot_id;
+        let Some(holder) = agent.history.boot_id else {
+            return false;
+        };
         if agent.cloned_s.is_none()
             || !self.store.is_shared()
             || instance.is_some_and(|it| it.boot_id == holder)

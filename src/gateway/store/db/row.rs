@@ -21,6 +21,16 @@ impl DbRow {
         self.get(column)
     }
 
+    /// Reads a column in which the empty string stands for none.
+    pub(crate) fn nonempty_text(&self, column: &'static str) -> Result<Option<String>> {
+        Ok(Some(self.text(column)?).filter(|text| !text.is_empty()))
+    }
+
+    /// Reads a column in which 0 stands for none.
+    pub(crate) fn nonzero_number(&self, column: &'static str) -> Result<Option<u64>> {
+        Ok(Some(self.number(column)?).filter(|number| *number != 0))
+    }
+
     pub(crate) fn parse<T: FromStr>(&self, column: &'static str) -> Result<T> {
         let text = self.text(column)?;
         text.parse().map_err(|_| StoreError::corrupt(column, text))

@@ -11,8 +11,8 @@ use super::{
     revocations,
 };
 use crate::{
-    AgentHistory, AgentRecord, AgentState, Approval, Credential, Keys, Result, Revocation, Store,
-    Updated,
+    AgentHistory, AgentRecord, AgentState, Approval, Credential, Keys, LastCredential, Result,
+    Revocation, Store, Updated,
     clock::now_ms,
     db::{DbRow, Owner, Transaction, WriteLock, not_found, sql},
 };
@@ -328,11 +328,11 @@ pub(super) fn agent_from_row(row: &DbRow) -> Result<AgentRecord> {
         name: row.parse("name")?,
         serial: row.text("serial")?,
         not_after_s: row.number("not_after_s")?,
-        peer_address: row.text("peer_address")?,
+        peer_address: row.nonempty_text("peer_address")?,
         version: row.text("version")?,
         enrolled_s: row.number("enrolled_s")?,
         state: state_from_row(row)?,
-        last_credential: row.text("last_credential")?,
+        last_credential: LastCredential::from_column(row.text("last_credential")?),
         last_credential_s: row.number("last_credential_s")?,
         cloned_s: row.number_optional("cloned_s")?,
         approval: approval_from_row(row)?,
@@ -342,11 +342,11 @@ pub(super) fn agent_from_row(row: &DbRow) -> Result<AgentRecord> {
         metadata: metadata_from_row(row)?,
         history: AgentHistory {
             key_hash: row.hash("key_hash")?.to_vec(),
-            boot_id: row.number("boot_id")?,
+            boot_id: row.nonzero_number("boot_id")?,
             boot_s: row.number("boot_s")?,
-            previous_boot_id: row.number("previous_boot_id")?,
-            other_boot_id: row.number("other_boot_id")?,
-            other_serial: row.text("other_serial")?,
+            previous_boot_id: row.nonzero_number("previous_boot_id")?,
+            other_boot_id: row.nonzero_number("other_boot_id")?,
+            other_serial: row.nonempty_text("other_serial")?,
             gateway_urls: row
                 .text("gateway_urls")?
                 .split_whitespace()
@@ -357,7 +357,7 @@ pub(super) fn agent_from_row(row: &DbRow) -> Result<AgentRecord> {
             is_renewal_approved: row.number::<u32>("renewal_approval")? == 2,
             is_adopted: row.parse_optional::<TokenId>("token")?.is_none()
                 && row.parse_optional::<String>("service_account")?.is_none(),
-            proven_site_key: row.text("proven_site_key")?,
+            proven_site_key: row.nonempty_text("proven_site_key")?,
             replacement_token_s: row.number_optional("replacement_token_s")?,
         },
     })

@@ -17,7 +17,7 @@ use std::iter;
 
 use warren_core::group::instance::AgentInstance;
 use warren_identity::ca::serial_sequence;
-use warren_store::AgentRecord;
+use warren_store::{AgentRecord, LastCredential};
 
 /// How long a process may still present its previous certificate, in seconds. Requests can be
 /// delayed by a slow gateway or proxy, and gateways' clocks may differ.
@@ -106,8 +106,8 @@ pub(super) fn classify_identity(
 struct Claim<'a> {
     agent: &'a AgentRecord,
     presented: &'a PresentedIdentity,
-    /// A client that is not a running agent counts as the recorded process.
-    boot_id: u64,
+    /// A client that is not a running agent counts as the recorded process, if there is one.
+    boot_id: Option<u64>,
     /// `None` also for a serial that has no place in the sequence.
     serial: Option<&'a str>,
     now_s: u64,
@@ -117,7 +117,8 @@ struct Claim<'a> {
 impl<'a> Claim<'a> {
     fn new(agent: &'a AgentRecord, presented: &'a PresentedIdentity, now_s: u64) -> Self {
         let boot_id = match &presented.instance {
-            Some(instance) => instance.boot_id,
+            // No agent has the boot ID 0, and the store cannot tell it from none.
+            Some(instance) => Some(instance.boot_id).filter(|id| *id != 0),
             None => agent.history.boot_id,
         };
         let serial = presented.serial.as_deref();
@@ -137,9 +138,8 @@ impl<'a> Claim<'a> {
 
     /// Returns whether the process is the recorded one, or may have been started after it.
     fn continues_line(&self) -> bool {
-        let recorded = self.agent.history.boot_id;
-        match &self.presented.instance {
-            Some(instance) if recorded != 0 => instance.may_descend_from(recorded),
+        match (&self.presented.instance, self.agent.history.boot_id) {
+            (Some(instance), Some(recorded)) => instance.may_descend_from(recorded),
             _ => true,
         }
     }
@@ -147,7 +147,7 @@ impl<'a> Claim<'a> {
     /// Returns whether the process, or its certificate, belongs to the line that was abandoned.
     fn is_other_copy(&self) -> bool {
         let history = &self.agent.history;
-        if self.serial == Some(history.other_serial.as_str()) {
+        if self.serial.is_some() && self.serial == history.other_serial.as_deref() {
             return true;
         }
         let Some(instance) = &self.presented.instance else {
@@ -157,8 +157,8 @@ impl<'a> Claim<'a> {
         // The nearest known ancestor decides which line a process belongs to.
         let mut line = iter::once(&instance.boot_id).chain(&instance.ancestors);
         let known = [history.boot_id, history.other_boot_id];
-        line.find(|id| **id != 0 && known.contains(id))
-            .is_some_and(|id| *id != history.boot_id)
+        line.find(|id| known.contains(&Some(**id)))
+            .is_some_and(|id| Some(*id) != history.boot_id)
     }
 
     /// Returns whether the process still answers, although another has been recorded after it.
@@ -173,7 +173,7 @@ impl<'a> Claim<'a> {
         };
 
         let instance = self.presented.instance.as_ref();
-        incumbent == self.agent.history.boot_id
+        Some(incumbent) == self.agent.history.boot_id
             || instance.is_some_and(|instance| instance.descends_from(incumbent))
     }
 
@@ -185,7 +185,7 @@ impl<'a> Claim<'a> {
     }
 
     fn has_older_certificate(&self) -> bool {
-        let latest = serial_sequence(&self.agent.last_credential);
+        let latest = self.agent.presented_serial().and_then(serial_sequence);
         self.serial
             .is_some_and(|serial| serial_sequence(serial) < latest)
     }
@@ -255,11 +255,11 @@ impl Claim<'_> {
         // If the boot IDs are equal, only the certificate tells the lines apart.
         let history = &mut record.history;
         if self.is_recorded_process() {
-            history.other_boot_id = 0;
-            history.other_serial.clone_from(&self.agent.last_credential);
+            history.other_boot_id = None;
+            history.other_serial = self.agent.presented_serial().map(str::to_owned);
         } else {
             history.other_boot_id = history.boot_id;
-            history.other_serial.clear();
+            history.other_serial = None;
         }
 
         self.make_holder(record, Some(IdentityAnomaly::Cloned))
@@ -270,8 +270,8 @@ impl Claim<'_> {
         let mut record = self.agent.clone();
         record.cloned_s = Some(self.now_s);
         record.history.other_boot_id = self.boot_id;
-        record.history.other_serial.clear();
-        set_process(&mut record, incumbent, self.now_s);
+        record.history.other_serial = None;
+        set_process(&mut record, Some(incumbent), self.now_s);
 
         IdentityDecision {
             access: IdentityAccess::Refused,
@@ -293,7 +293,7 @@ impl Claim<'_> {
             anomaly = Some(IdentityAnomaly::Restored);
         }
         if self.has_older_certificate() {
-            history.other_serial.clone_from(&self.agent.last_credential);
+            history.other_serial = self.agent.presented_serial().map(str::to_owned);
             anomaly = Some(IdentityAnomaly::Restored);
         }
         if anomaly.is_some() {
@@ -304,7 +304,7 @@ impl Claim<'_> {
     }
 }
 
-fn set_process(record: &mut AgentRecord, boot_id: u64, now_s: u64) {
+fn set_process(record: &mut AgentRecord, boot_id: Option<u64>, now_s: u64) {
     let history = &mut record.history;
     if history.boot_id != boot_id {
         history.previous_boot_id = history.boot_id;
@@ -314,8 +314,10 @@ fn set_process(record: &mut AgentRecord, boot_id: u64, now_s: u64) {
 }
 
 fn set_certificate(record: &mut AgentRecord, serial: Option<&str>, now_s: u64) {
-    if let Some(serial) = serial.filter(|serial| *serial != record.last_credential) {
-        record.last_credential = serial.to_owned();
+    if let Some(serial) = serial
+        && record.presented_serial() != Some(serial)
+    {
+        record.last_credential = Some(LastCredential::Certificate(serial.to_owned()));
         record.last_credential_s = now_s;
     }
 }

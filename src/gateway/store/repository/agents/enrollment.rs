@@ -4,8 +4,8 @@ use warren_core::id::{AgentId, GroupId, TokenId};
 
 use super::approval_from_row;
 use crate::{
-    Approval, Credential, EnrollRejection, EnrollmentResult, GroupRecord, NewAgent, Result,
-    StoreError, TokenState,
+    Approval, Credential, EnrollRejection, EnrollmentResult, GroupRecord, LastCredential, NewAgent,
+    Result, StoreError, TokenState,
     db::{DbRow, Owner, Transaction, WriteLock, sql},
     repository::{AgentRepository, groups, registration_tokens},
 };
@@ -257,9 +257,7 @@ struct ExistingAgent {
     token: Option<TokenId>,
     revoked: bool,
     cloned: bool,
-    /// The serial of the certificate that the agent last presented, or its registration token's ID
-    /// if it has presented none.
-    last_credential: String,
+    last_credential: Option<LastCredential>,
     approval: Approval,
 }
 
@@ -267,7 +265,7 @@ impl ExistingAgent {
     /// Whether the agent enrolled with this token, needed approval and has not presented a
     /// certificate yet.
     fn is_in_approval_flow(&self, token: TokenId) -> bool {
-        let has_connected = self.last_credential != token.to_string();
+        let has_connected = self.last_credential != Some(LastCredential::Token(token));
         self.token == Some(token)
             && self.approval != Approval::NotRequired
             && !has_connected
@@ -285,7 +283,7 @@ async fn find_by_key(tx: &mut Transaction, agent: &NewAgent) -> Result<Option<Ex
             token: row.parse_optional("token")?,
             revoked: is_set("revoked_s")?,
             cloned: is_set("cloned_s")?,
-            last_credential: row.text("last_credential")?,
+            last_credential: LastCredential::from_column(row.text("last_credential")?),
             approval: approval_from_row(row)?,
         })
     };

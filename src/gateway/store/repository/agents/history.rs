@@ -4,7 +4,7 @@ use warren_core::id::AgentId;
 
 use super::{mark_revoked, record_revocation};
 use crate::{
-    AgentRecord, Credential, ForgottenAgent, Result,
+    AgentRecord, Credential, ForgottenAgent, LastCredential, Result,
     db::{Owner, WriteLock, sql},
     repository::{AgentRepository, revocations},
 };
@@ -25,17 +25,17 @@ impl AgentRepository<'_> {
              WHERE id = $1 AND last_credential = $2 AND boot_id = $3 AND coalesce(cloned_s, 0) = $4",
         )
         .bind(before.id)
-        .bind(&before.last_credential)
-        .bind(before.history.boot_id)
+        .bind(LastCredential::to_column(before.last_credential.as_ref()))
+        .bind(before.history.boot_id.unwrap_or(0))
         .bind(before.cloned_s.unwrap_or(0))
-        .bind(&after.last_credential)
+        .bind(LastCredential::to_column(after.last_credential.as_ref()))
         .bind(after.last_credential_s)
         .bind(after.cloned_s)
-        .bind(after.history.boot_id)
+        .bind(after.history.boot_id.unwrap_or(0))
         .bind(after.history.boot_s)
-        .bind(after.history.previous_boot_id)
-        .bind(after.history.other_boot_id)
-        .bind(&after.history.other_serial)
+        .bind(after.history.previous_boot_id.unwrap_or(0))
+        .bind(after.history.other_boot_id.unwrap_or(0))
+        .bind(after.history.other_serial.as_deref().unwrap_or_default())
         .bind(after.history.restored_s)
         .execute(self.db).await?;
         Ok(swapped > 0)
