@@ -46,6 +46,12 @@ pub(super) fn is_reserve(range: PortRange, port: u16) -> bool {
     range.contains(port) && usize::from(range.high - port) < range.size() / RANGE_PER_RESERVE
 }
 
+fn rotated(mut ports: Vec<u16>, random: u16) -> Vec<u16> {
+    let start = usize::from(random) % ports.len().max(1);
+    ports.rotate_left(start);
+    ports
+}
+
 /// Which ports of the reserve the store cannot have lost.
 #[derive(Debug)]
 pub(super) struct SafeReserve {
@@ -58,10 +64,12 @@ pub(super) struct SafeReserve {
 impl SafeReserve {
     /// Returns whether `port` is in the latest restore's part of the reserve.
     fn includes(&self, range: PortRange, port: u16) -> bool {
+        // Each restore takes half of what the earlier ones have left, from the top of the range.
         let reserve = range.size() / RANGE_PER_RESERVE;
-        let taken_by = |restores| reserve - reserve.unbounded_shr(restores);
-        let part = taken_by(self.restores - 1)..taken_by(self.restores);
-        range.contains(port) && part.contains(&usize::from(range.high - port))
+        let start = reserve - reserve.unbounded_shr(self.restores - 1);
+        let end = reserve - reserve.unbounded_shr(self.restores);
+
+        range.contains(port) && (start..end).contains(&usize::from(range.high - port))
     }
 }
 
@@ -135,16 +143,10 @@ impl PortAllocator {
     pub(super) fn candidate_ports(&self, host: IpAddr, random: u16) -> Vec<u16> {
         let PortRange { low, high } = self.range;
         let (reserve, regular) = (low..=high).partition(|port| self.is_reserve(*port));
-        let from_random_port = |mut ports: Vec<u16>| {
-            let start = usize::from(random) % ports.len().max(1);
-            ports.rotate_left(start);
-            ports
-        };
-        let mut free: Vec<_> = [regular, reserve]
-            .into_iter()
-            .flat_map(from_random_port)
-            .filter(|port| !self.is_used((host, *port).into()))
-            .collect();
+
+        // The sort is stable, so gateways start at different ports among those that were never used.
+        let mut free = [rotated(regular, random), rotated(reserve, random)].concat();
+        free.retain(|port| !self.is_used((host, *port).into()));
         free.sort_by_cached_key(|port| {
             let uses = self.overlapping((host, *port).into());
             let retired_s = uses.map(|(_, at_s)| at_s).max();
@@ -244,17 +246,25 @@ impl PortAllocator {
                 });
             }
         }
+
+        // The address already counts toward the tenant's limits.
         if is_charged {
             return Ok(());
         }
 
         let held = self.count_held(owner.tenant);
-        match quota {
-            Some(quota) if held as u64 >= quota.limit => Err(quota.into()),
-            _ if self.has_reserve_share(owner.tenant, quota, 0) => Err(IngressError::StoreRestored),
-            _ if self.exceeds_share(held, 0) => Err(IngressError::ShareExceeded { held }),
-            _ => Ok(()),
+        if let Some(quota) = quota
+            && held as u64 >= quota.limit
+        {
+            return Err(quota.into());
         }
+        if self.has_reserve_share(owner.tenant, quota, 0) {
+            return Err(IngressError::StoreRestored);
+        }
+        if self.exceeds_share(held, 0) {
+            return Err(IngressError::ShareExceeded { held });
+        }
+        Ok(())
     }
 
     /// Chooses a dedicated port on `host` that is not in `skipped`.
@@ -268,60 +278,99 @@ impl PortAllocator {
         host: IpAddr,
         skipped: &BTreeSet<u16>,
     ) -> Result<u16, LeaseError> {
-        let is_available = |port: &u16| {
-            !request.reserved.contains(port) && !skipped.contains(port) && !self.may_be_lost(*port)
-        };
-        let is_free = |port: &u16| {
-            self.uses
-                .get(&(*port, host))
-                .and_then(|used| self.charged_to(used))
-                .is_none()
-        };
-        // Reserved ports count as held, so that one large request cannot take the rest of the
-        // range.
-        let reserved = request.reserved.iter().copied().filter(is_free).count();
         let held = self.count_held(request.owner.tenant);
-        let found = self
-            .ports_from(request.random)
-            .filter(is_free)
-            .find(is_available);
-        let has_reserve_share =
-            self.has_reserve_share(request.owner.tenant, request.quota, request.pending);
-        let free = match (found, request.quota) {
-            (_, Some(quota)) if (held + request.pending) as u64 >= quota.limit => Err(quota.into()),
-            _ if has_reserve_share => Err(LeaseError::StoreRestored),
-            (None, _) if self.doubt.is_some() => Err(LeaseError::StoreRestored),
-            (None, _) => Err(LeaseError::Exhausted {
-                range: self.range,
-                quarantine: Duration::from_secs(self.quarantine_s),
-            }),
-            _ if request.has_neighbors && self.exceeds_share(held, reserved) => {
-                Err(LeaseError::ShareExceeded { held })
-            }
-            (Some(port), _) => Ok(port),
-        };
-
-        let is_scarce = self.doubt.is_some()
-            || self.free_count() * 2 <= self.range.size()
-            || request
-                .quota
-                .is_some_and(|quota| held as u64 * 2 >= quota.limit);
-        if free.is_ok() && !is_scarce {
+        let free = self.choose_free(request, host, skipped, held);
+        if free.is_ok() && !self.is_scarce(request.quota, held) {
             return free;
         }
 
-        let own = self.retired_by(&request.owner, host).into_iter();
-        let rested = own.filter(|(at_s, _)| {
-            self.is_quarantined(*at_s) && at_s + MIN_REUSE_DELAY_S <= self.now_s
-        });
-        let choices: Vec<_> = rested
+        match self.choose_own_quarantined(request, host, skipped) {
+            Some(port) => Ok(port),
+            None => free,
+        }
+    }
+
+    /// Chooses a port that is neither in use nor in quarantine, for a tenant that holds `held`.
+    fn choose_free(
+        &self,
+        request: &LeaseRequest,
+        host: IpAddr,
+        skipped: &BTreeSet<u16>,
+        held: usize,
+    ) -> Result<u16, LeaseError> {
+        if let Some(quota) = request.quota
+            && (held + request.pending) as u64 >= quota.limit
+        {
+            return Err(quota.into());
+        }
+        if self.has_reserve_share(request.owner.tenant, request.quota, request.pending) {
+            return Err(LeaseError::StoreRestored);
+        }
+
+        let port = self
+            .ports_from(request.random)
+            .find(|port| self.is_free(*port, host) && self.is_offered(*port, request, skipped));
+        let Some(port) = port else {
+            return Err(match self.doubt {
+                Some(_) => LeaseError::StoreRestored,
+                None => LeaseError::Exhausted {
+                    range: self.range,
+                    quarantine: Duration::from_secs(self.quarantine_s),
+                },
+            });
+        };
+
+        // Reserved ports count as held, so that one large request cannot take the rest of the
+        // range.
+        let reserved = request
+            .reserved
+            .iter()
+            .filter(|port| self.is_free(**port, host))
+            .count();
+        if request.has_neighbors && self.exceeds_share(held, reserved) {
+            return Err(LeaseError::ShareExceeded { held });
+        }
+        Ok(port)
+    }
+
+    /// Chooses one of the ports that the same resource has retired longest ago.
+    fn choose_own_quarantined(
+        &self,
+        request: &LeaseRequest,
+        host: IpAddr,
+        skipped: &BTreeSet<u16>,
+    ) -> Option<u16> {
+        let choices: Vec<_> = self
+            .retired_by(&request.owner, host)
+            .into_iter()
+            .filter(|(at_s, _)| {
+                self.is_quarantined(*at_s) && at_s + MIN_REUSE_DELAY_S <= self.now_s
+            })
             .map(|(_, port)| port)
-            .filter(is_available)
+            .filter(|port| self.is_offered(*port, request, skipped))
             .take(REUSE_CHOICES)
             .collect();
-        usize::from(request.random)
-            .checked_rem(choices.len())
-            .map_or(free, |index| Ok(choices[index]))
+
+        let index = usize::from(request.random).checked_rem(choices.len())?;
+        Some(choices[index])
+    }
+
+    /// Returns whether the store is in doubt, or half of the range or of the quota is used.
+    fn is_scarce(&self, quota: PortQuota, held: usize) -> bool {
+        self.doubt.is_some()
+            || self.free_count() * 2 <= self.range.size()
+            || quota.is_some_and(|quota| held as u64 * 2 >= quota.limit)
+    }
+
+    fn is_free(&self, port: u16, host: IpAddr) -> bool {
+        self.uses
+            .get(&(port, host))
+            .is_none_or(|used| self.charged_to(used).is_none())
+    }
+
+    /// Returns whether nothing that is missing from `uses` keeps `port` from the request.
+    fn is_offered(&self, port: u16, request: &LeaseRequest, skipped: &BTreeSet<u16>) -> bool {
+        !request.reserved.contains(&port) && !skipped.contains(&port) && !self.may_be_lost(port)
     }
 
     /// Returns the number of ports in each state, with the state's metric label.
