@@ -5,34 +5,28 @@
 use std::{
     collections::VecDeque,
     io,
-    pin::Pin,
     sync::{Arc, atomic::Ordering::Relaxed},
     task::{Context, Poll, ready},
 };
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
 use warren_net::sampled;
 
-use super::{FirstRead, SessionError, SessionStream, now, spend_task_budget};
+use super::{FirstRead, SessionError, SessionStream, now};
 use crate::{
     compression::{BlockCodec, BlockError, ExpansionLimit, MAX_BLOCK_LEN},
     frame::{OpenRequest, ResetReason},
     machine::TunnelRole,
     metrics,
-    shaper::ShapedFlow,
 };
 
-/// A byte that the peer did not have to send costs more of the task's budget. The reader then
-/// yields after each block that expands to its full size.
-const GAINED_BYTE_WEIGHT: usize = 8;
+mod throttles;
+
+use throttles::{ExpansionThrottle, WritePacer};
+
 /// A write may take this many bytes if the send queue has any room. Smaller blocks compress poorly.
 const MIN_WRITE_LEN: usize = 16 * 1024;
-/// Under a bandwidth limit, a large write waits until it may send this many bytes.
-const MIN_PACED_LEN: isize = 4 * 1024;
-/// The highest compression ratio that pacing relies on. It bounds the burst if the ratio drops.
-const MAX_EXPECTED_RATIO: usize = 8;
 /// Maximum number of chunks that one read returns. A block can be as short as one byte.
 const MAX_CHUNKS_PER_READ: usize = 32;
 
@@ -45,14 +39,8 @@ pub(in crate::connection) struct CompressedSession {
     /// Decoded data that has not been read.
     unread: Bytes,
     failure: Option<BlockError>,
-    /// Bytes that the bandwidth limits have granted, less those sent. Negative after a block that
-    /// was larger than expected.
-    balance: isize,
-    expected_ratio: usize,
-    /// See [`SessionStream::limit_expansion`].
-    expansion_limit: Option<Arc<ExpansionLimit>>,
-    /// Set until `expansion_limit` allows `unread` to be read.
-    expansion_turn: Option<oneshot::Receiver<()>>,
+    pacer: WritePacer,
+    expansion: ExpansionThrottle,
 }
 
 impl CompressedSession {
@@ -61,7 +49,11 @@ impl CompressedSession {
         role: TunnelRole,
         request: &OpenRequest,
     ) -> Option<Self> {
-        request.offers_compression.then(|| Self {
+        if !request.offers_compression {
+            return None;
+        }
+
+        Some(Self {
             codec: BlockCodec::new(role),
             preface_len: match role {
                 TunnelRole::Gateway => request.preface.into(),
@@ -69,33 +61,9 @@ impl CompressedSession {
             },
             unread: Bytes::new(),
             failure: None,
-            balance: 0,
-            expected_ratio: 1,
-            expansion_limit: None,
-            expansion_turn: None,
+            pacer: WritePacer::new(),
+            expansion: ExpansionThrottle::default(),
         })
-    }
-
-    /// Waits until the bandwidth limits allow a write, and returns how many of `len` bytes it may
-    /// take.
-    fn poll_paced_len(&mut self, cx: &Context<'_>, flow: &ShapedFlow, len: usize) -> Poll<usize> {
-        let cost = len.div_ceil(self.expected_ratio) as isize;
-        while self.balance < cost.min(MIN_PACED_LEN) {
-            let granted = ready!(flow.poll_allowance(cx, (cost - self.balance) as usize));
-            flow.consume(granted);
-            self.balance += granted as isize;
-        }
-        Poll::Ready(len.min(self.balance as usize * self.expected_ratio))
-    }
-
-    /// Waits until the expansion limit allows `unread` to be read.
-    fn poll_expansion_turn(&mut self, cx: &Context<'_>) -> Poll<()> {
-        if let Some(turn) = &mut self.expansion_turn {
-            // An error means that the runtime is shutting down.
-            let _ = ready!(Pin::new(turn).poll(&mut Context::from_waker(cx.waker())));
-            self.expansion_turn = None;
-        }
-        Poll::Ready(())
     }
 
     fn encode(&mut self, data: Bytes, may_compress: bool) -> Bytes {
@@ -103,8 +71,9 @@ impl CompressedSession {
             self.preface_len -= data.len();
             return data;
         }
+
         let blocks = self.codec.encode(&data, may_compress);
-        self.expected_ratio = (data.len() / blocks.len()).clamp(1, MAX_EXPECTED_RATIO);
+        self.pacer.record_ratio(data.len(), blocks.len());
         blocks
     }
 }
@@ -127,7 +96,7 @@ impl SessionStream {
     /// no bandwidth, so no link limits them.
     pub fn limit_expansion(&self, limit: Arc<ExpansionLimit>) {
         if let Some(compressed) = &self.compressed {
-            compressed.lock().expansion_limit = Some(limit);
+            compressed.lock().expansion.limit_to(limit);
         }
     }
 
@@ -142,6 +111,7 @@ impl SessionStream {
     ) -> Poll<io::Result<usize>> {
         let compressed = &mut *compressed.lock();
         let flow = self.limited_send_flow();
+
         // A limited session gains from compression on any link.
         let mut may_compress = flow.is_some();
         let capacity = ready!(self.shared.with_session(self.session, |state| {
@@ -155,20 +125,23 @@ impl SessionStream {
                 other => self.handle_send_result(state, cx, other),
             }
         }))?;
+
         let mut len = len.min(capacity.clamp(MIN_WRITE_LEN, MAX_BLOCK_LEN));
         if compressed.preface_len > 0 {
             len = len.min(compressed.preface_len);
         }
         if let Some(flow) = flow {
-            len = ready!(compressed.poll_paced_len(cx, flow, len));
+            len = ready!(compressed.pacer.poll_len(cx, flow, len));
         }
+
         let started = now();
         let blocks = compressed.encode(take(len), may_compress);
         let finished = now();
         if flow.is_some() {
-            compressed.balance -= blocks.len() as isize;
+            compressed.pacer.spend(blocks.len());
         }
         self.record_blocks("out", len, blocks.len());
+
         self.shared.with_session(self.session, |state| {
             if flow.is_none() {
                 state.fast_link.record(len, finished - started, finished);
@@ -187,12 +160,14 @@ impl SessionStream {
     ) -> Poll<Result<Option<Bytes>, SessionError>> {
         let compressed = &mut *compressed.lock();
         ready!(self.poll_decode(cx, compressed))?;
+
         let len = max.min(compressed.unread.len());
         let data = (len > 0).then(|| compressed.unread.split_to(len));
         if compressed.unread.is_empty() {
             // An empty slice would keep the block's buffer alive.
             compressed.unread = Bytes::new();
         }
+
         self.record_read(&mut self.shared.state.lock(), data.as_ref());
         Poll::Ready(Ok(data))
     }
@@ -210,6 +185,7 @@ impl SessionStream {
         };
         max -= first.len();
         out.push_back(first);
+
         // The next read encounters an EOF or error again.
         while max >= MAX_BLOCK_LEN
             && out.len() < MAX_CHUNKS_PER_READ
@@ -228,10 +204,11 @@ impl SessionStream {
     ) -> Poll<Result<FirstRead, SessionError>> {
         let compressed = &mut *compressed.lock();
         ready!(self.poll_decode(cx, compressed))?;
-        Poll::Ready(Ok(match compressed.unread.is_empty() {
-            true => FirstRead::Eof,
-            false => FirstRead::Data(compressed.unread.clone()),
-        }))
+
+        if compressed.unread.is_empty() {
+            return Poll::Ready(Ok(FirstRead::Eof));
+        }
+        Poll::Ready(Ok(FirstRead::Data(compressed.unread.clone())))
     }
 
     /// Waits until `unread` has data. It stays empty at EOF.
@@ -249,6 +226,7 @@ impl SessionStream {
                 compressed.failure = compressed.codec.check_end().err();
                 break;
             };
+
             let wire_len = input.len();
             match compressed.codec.decode(&mut input) {
                 Ok(data) if data.is_empty() => {}
@@ -256,15 +234,12 @@ impl SessionStream {
                 Err(error) => compressed.failure = Some(error),
             }
             self.record_blocks("in", compressed.unread.len(), wire_len);
-            // The read has paid only for the bytes in the tunnel.
-            let gained = compressed.unread.len().saturating_sub(wire_len);
-            if gained > 0 {
-                spend_task_budget(gained * GAINED_BYTE_WEIGHT);
-                let limit = compressed.expansion_limit.as_ref();
-                compressed.expansion_turn = limit.and_then(|limit| limit.charge(gained));
-            }
+            compressed
+                .expansion
+                .charge(compressed.unread.len(), wire_len);
         }
-        ready!(compressed.poll_expansion_turn(cx));
+
+        ready!(compressed.expansion.poll_turn(cx));
         Poll::Ready(match &compressed.failure {
             Some(error) => Err(self.reset_as_corrupt(error)),
             None => Ok(()),
