@@ -68,6 +68,12 @@ impl Pacer {
         };
     }
 
+    /// Like [`Self::succeed`], but the next failure continues the backoff.
+    pub(crate) const fn succeed_partly(&mut self, not_before_ms: u64) {
+        self.started_ms = None;
+        self.not_before_ms = not_before_ms;
+    }
+
     pub(crate) fn fail(&mut self, now_ms: u64) {
         let delay_ms = millis(Backoff::STANDARD.ceiling(self.failures));
         *self = Self {

@@ -54,7 +54,6 @@ mod edit;
 mod edit_error;
 mod recovery;
 mod report;
-mod restore;
 #[cfg(feature = "runtime")]
 pub mod runtime;
 mod site;

@@ -2,19 +2,22 @@
 //! older agents.
 
 use warren_core::{
+    condition::ConditionKind,
     config::{QuickStartDeclaration, Resource, SourceAcl},
     group::{
-        membership::{MemberInfo, Members},
+        epoch_grant::GrantReason,
+        membership::{MemberInfo, Members, VoterStatement},
+        signed::Signed,
         signed_config::{
-            MemberSettings,
+            MemberSettings, Setting,
             testing::{self, TestKey},
         },
         view::MembershipRole,
     },
 };
 
-use super::*;
-use crate::{AgentContact, Edit, EditMode, EditStep, ReportedMembers, restore::PORT_WAIT_MS};
+use super::{distribution::FETCH_WAIT_MS, restore::PORT_WAIT_MS, *};
+use crate::{AgentContact, Edit, EditMode, EditStep, Membership, ReportedMembers};
 
 const GROUP: GroupId = GroupId::from_random(1);
 
