@@ -104,20 +104,23 @@ impl FromStr for BandwidthLimit {
                 kilobits: [parse_rate(text.trim())?; 2],
             });
         }
-        let invalid = || BandwidthLimitError::Direction(text.to_owned());
+
         let mut rates = [None; 2];
         for setting in text.split(',') {
-            let (key, rate) = setting.split_once('=').ok_or_else(invalid)?;
+            let Some((key, rate)) = setting.split_once('=') else {
+                return Err(BandwidthLimitError::Direction(text.to_owned()));
+            };
             let direction = TrafficDirection::ALL
                 .into_iter()
-                .find(|one| one.into_str() == key.trim());
-            if rates[direction.ok_or_else(invalid)? as usize]
-                .replace(parse_rate(rate.trim())?)
-                .is_some()
-            {
-                return Err(invalid());
+                .find(|direction| direction.into_str() == key.trim())
+                .ok_or_else(|| BandwidthLimitError::Direction(text.to_owned()))?;
+
+            let previous = rates[direction as usize].replace(parse_rate(rate.trim())?);
+            if previous.is_some() {
+                return Err(BandwidthLimitError::Direction(text.to_owned()));
             }
         }
+
         Ok(Self {
             kilobits: rates.map(Option::unwrap_or_default),
         })
@@ -151,19 +154,24 @@ fn parse_rate(text: &str) -> Result<u32, BandwidthLimitError> {
     if text == "none" {
         return Ok(0);
     }
-    let invalid = || BandwidthLimitError::Rate(text.to_owned());
-    let (number, unit) = text.split_at(
-        text.find(|c: char| c.is_ascii_alphabetic())
-            .ok_or_else(invalid)?,
-    );
+
+    let Some(unit_start) = text.find(|c: char| c.is_ascii_alphabetic()) else {
+        return Err(BandwidthLimitError::Rate(text.to_owned()));
+    };
+    let (number, unit) = text.split_at(unit_start);
+
     let prefix = ["bit", "bit/s", "bps", "b/s"]
         .into_iter()
         .find_map(|suffix| unit.strip_suffix(suffix));
     let (_, scale) = UNITS
         .into_iter()
         .find(|(name, _)| prefix.is_some_and(|prefix| prefix.eq_ignore_ascii_case(&name[..1])))
-        .ok_or_else(invalid)?;
-    let number: f64 = number.trim_end().parse().map_err(|_| invalid())?;
+        .ok_or_else(|| BandwidthLimitError::Rate(text.to_owned()))?;
+
+    let number: f64 = number
+        .trim_end()
+        .parse()
+        .map_err(|_| BandwidthLimitError::Rate(text.to_owned()))?;
     match (number * f64::from(scale)).round() as u32 {
         kilobits @ MIN_KILOBITS..=MAX_KILOBITS => Ok(kilobits),
         _ => Err(BandwidthLimitError::Range(text.to_owned())),

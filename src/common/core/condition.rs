@@ -500,9 +500,8 @@ impl ConditionSet {
     /// Returns the conditions that no other one in the set causes. Readiness stays the same.
     #[must_use]
     pub fn without_symptoms(&self) -> Self {
-        let is_symptom = |kind| self.0.keys().any(|cause| cause.causes(kind));
         self.iter()
-            .filter(|condition| !is_symptom(condition.kind))
+            .filter(|condition| !self.0.keys().any(|cause| cause.causes(condition.kind)))
             .cloned()
             .collect()
     }
@@ -532,44 +531,48 @@ impl ConditionSet {
     /// advice, worst first.
     pub fn to_readiness_text(&self) -> String {
         let mut conditions: Vec<_> = self.iter().collect();
-        conditions
-            .sort_by_key(|one| std::cmp::Reverse((one.kind.stops_service(), one.kind.severity())));
-        let lines = conditions.into_iter().map(|condition| {
+        conditions.sort_by_key(|condition| {
+            std::cmp::Reverse((condition.kind.stops_service(), condition.kind.severity()))
+        });
+
+        let mut text = String::new();
+        if self.is_ready() {
+            text.push_str("ready\n");
+        }
+
+        for condition in conditions {
             let kind = condition.kind;
-            let severity = condition.kind.severity();
             let prefix = if kind.stops_service() {
                 "not ready"
             } else {
-                severity.into_str()
+                kind.severity().into_str()
             };
-            format!(
+            text.push_str(&format!(
                 "{prefix}: {condition} [{}]\n  fix: {}\n",
                 kind.code(),
                 kind.advice()
-            )
-        });
-        self.is_ready()
-            .then(|| "ready\n".to_owned())
-            .into_iter()
-            .chain(lines)
-            .collect()
+            ));
+        }
+        text
     }
 
     /// Reads the output of [`Self::to_readiness_text`]. Other lines and unknown codes are skipped.
     pub fn from_readiness_text(text: &str) -> Self {
-        let parse = |line: &str| {
-            let (message, code) = line
-                .split_once(": ")?
-                .1
-                .strip_suffix(']')?
-                .rsplit_once(" [")?;
-            let kind = ConditionKind::from_code(code)?;
-            let detail = message
-                .strip_prefix(kind.summary())
-                .and_then(|rest| rest.strip_prefix(": "));
-            Some(Condition::new(kind, detail.unwrap_or_default()))
-        };
-        text.lines().filter_map(parse).collect()
+        text.lines()
+            .filter_map(Self::parse_readiness_line)
+            .collect()
+    }
+
+    /// Parses a line of the form `PREFIX: SUMMARY: DETAIL [CODE]`, whose detail is optional.
+    fn parse_readiness_line(line: &str) -> Option<Condition> {
+        let (_, rest) = line.split_once(": ")?;
+        let (message, code) = rest.strip_suffix(']')?.rsplit_once(" [")?;
+
+        let kind = ConditionKind::from_code(code)?;
+        let detail = message
+            .strip_prefix(kind.summary())
+            .and_then(|rest| rest.strip_prefix(": "));
+        Some(Condition::new(kind, detail.unwrap_or_default()))
     }
 }
 

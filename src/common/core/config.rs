@@ -114,25 +114,27 @@ impl GroupConfig {
                 lines.extend(new.map(|new| format!("+ resource {name} {new}")));
             }
         }
-        for (name, new) in newer
-            .resources
-            .iter()
-            .filter(|(name, _)| !self.resources.contains_key(name))
-        {
-            lines.push(format!("+ resource {name} {new}"));
+
+        for (name, new) in &newer.resources {
+            if !self.resources.contains_key(name) {
+                lines.push(format!("+ resource {name} {new}"));
+            }
         }
-        let rules = |config: &Self| {
-            let rules = &config.destinations;
-            let bandwidth = config.bandwidth.to_optional_string();
-            let allow = rules.allow.iter().map(|pattern| format!("allow {pattern}"));
-            let deny = rules.deny.iter().map(|pattern| format!("deny {pattern}"));
-            allow
-                .chain(deny)
-                .chain(bandwidth.map(|limit| format!("bandwidth {limit}")))
-                .collect::<Vec<_>>()
-        };
-        lines.extend(diff_lines(&rules(self), &rules(newer)));
+
+        lines.extend(diff_lines(&self.describe_rules(), &newer.describe_rules()));
         lines
+    }
+
+    /// Returns one line for each destination rule, and one for the bandwidth limit if there is one.
+    fn describe_rules(&self) -> Vec<String> {
+        let rules = &self.destinations;
+        let bandwidth = self.bandwidth.to_optional_string();
+        let allow = rules.allow.iter().map(|pattern| format!("allow {pattern}"));
+        let deny = rules.deny.iter().map(|pattern| format!("deny {pattern}"));
+        allow
+            .chain(deny)
+            .chain(bandwidth.map(|limit| format!("bandwidth {limit}")))
+            .collect()
     }
 }
 

@@ -109,7 +109,7 @@ id!(
 
 id!(
     /// A lock, which suspends access until it is removed.
-    LockId, "lck", "lock"
+    LockId, "lck", "a lock"
 );
 id!(
     /// An endpoint that receives lifecycle events.
@@ -214,11 +214,11 @@ impl FromStr for Name {
     type Err = NameError;
 
     fn from_str(text: &str) -> Result<Self, NameError> {
-        let is_alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-        let is_allowed = |c: char| is_alphanumeric(c) || matches!(c, '-' | '_' | '.');
         if text.len() <= Self::MAX_LEN
-            && text.starts_with(is_alphanumeric)
-            && text.chars().all(is_allowed)
+            && text.starts_with(|c| matches!(c, 'a'..='z' | '0'..='9'))
+            && text
+                .chars()
+                .all(|c| matches!(c, 'a'..='z' | '0'..='9' | '-' | '_' | '.'))
         {
             Ok(Self(text.into()))
         } else {

@@ -81,6 +81,7 @@ pub(crate) fn hide_credentials(message: &str) -> String {
 fn hide_credential_in_word(word: &str) -> String {
     // The random part of a generated token.
     const MIN_SECRET_LEN: usize = 28;
+
     for prefix in ["wrn_", "wsk_"] {
         if let Some((before, secret)) = word.split_once(prefix) {
             let after =
@@ -90,6 +91,7 @@ fn hide_credential_in_word(word: &str) -> String {
             }
         }
     }
+
     if let Some((scheme, rest)) = word.split_once("://")
         && let Some((user_info, host)) = rest.rsplit_once('@')
         && user_info.contains(':')
@@ -98,6 +100,7 @@ fn hide_credential_in_word(word: &str) -> String {
     {
         return format!("{scheme}://…@{host}");
     }
+
     word.to_owned()
 }
 

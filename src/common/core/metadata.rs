@@ -77,25 +77,27 @@ impl Metadata {
             check_text("external_id", id, MAX_VALUE_CHARS)?;
             new.external_id.clone_from(id);
         }
+
         for (key, value) in &update.labels {
             check_label_key("labels", key)?;
             check_text(&format!("labels.{key}"), value, MAX_VALUE_CHARS)?;
             new.labels.insert(key.clone(), value.clone());
         }
         new.labels.retain(|_, value| !value.is_empty());
+
         check_label_count(new.labels.len())?;
-        if new
+        let labels_len: usize = new
             .labels
             .iter()
             .map(|(key, value)| key.len() + value.len())
-            .sum::<usize>()
-            > MAX_LABELS_BYTES
-        {
+            .sum();
+        if labels_len > MAX_LABELS_BYTES {
             return Err(invalid(
                 "labels",
                 format!("must be at most {MAX_LABELS_BYTES} bytes in total"),
             ));
         }
+
         Ok(new)
     }
 
@@ -173,54 +175,64 @@ impl MetadataFilter {
         check_text("search", search, MAX_VALUE_CHARS)?;
         check_text("external_id", external_id, MAX_VALUE_CHARS)?;
         check_label_count(labels.len())?;
-        let labels = labels.iter().enumerate().map(|(index, text)| {
-            let (key, value) = text
-                .split_once('=')
-                .map_or((&**text, None), |(key, value)| (key, Some(value)));
+
+        let mut parsed_labels = Vec::new();
+        for (index, text) in labels.iter().enumerate() {
+            let (key, value) = match text.split_once('=') {
+                Some((key, value)) => (key, Some(value)),
+                None => (text.as_str(), None),
+            };
             let field = format!("labels[{index}]");
             check_label_key(&field, key)?;
             check_text(&field, value.unwrap_or_default(), MAX_VALUE_CHARS)?;
-            Ok((key.to_owned(), value.map(str::to_owned)))
-        });
-        let labels = labels.collect::<Result<_, MetadataError>>()?;
+            parsed_labels.push((key.to_owned(), value.map(str::to_owned)));
+        }
+
         Ok(Self {
             search: search.to_lowercase(),
             external_id: external_id.to_owned(),
-            labels,
+            labels: parsed_labels,
         })
     }
 
     /// Returns whether the filter selects the object with this `name`, which is in lowercase.
     pub fn matches(&self, name: &str, metadata: &Metadata) -> bool {
-        let has_label = |(key, wanted): &(String, Option<String>)| {
+        if !self.external_id.is_empty() && self.external_id != metadata.external_id {
+            return false;
+        }
+
+        let has_labels = self.labels.iter().all(|(key, wanted)| {
             metadata
                 .labels
                 .get(key)
                 .is_some_and(|value| wanted.as_ref().is_none_or(|wanted| wanted == value))
-        };
-        (self.external_id.is_empty() || self.external_id == metadata.external_id)
-            && self.labels.iter().all(has_label)
-            && (name.contains(&self.search)
-                || metadata.display_name.to_lowercase().contains(&self.search))
+        });
+        if !has_labels {
+            return false;
+        }
+
+        name.contains(&self.search) || metadata.display_name.to_lowercase().contains(&self.search)
     }
 }
 
 fn check_text(field: &str, text: &str, max_chars: usize) -> Result<(), MetadataError> {
-    // Line separators and bidirectional overrides could make one name look like another.
-    let is_control =
-        |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     if text.chars().nth(max_chars).is_some() {
         return Err(invalid(
             field,
             format!("must be at most {max_chars} characters long"),
         ));
     }
-    if text.contains(is_control) {
+
+    // Line separators and bidirectional overrides could make one name look like another.
+    if text.contains(|c: char| {
+        c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+    }) {
         return Err(invalid(
             field,
             "must not contain control characters".to_owned(),
         ));
     }
+
     Ok(())
 }
 

@@ -72,9 +72,15 @@ impl FromStr for BinaryName {
             version: version.parse().map_err(drop)?,
             platform: format!("{os}/{arch}"),
         };
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_/".contains(&byte);
-        let is_valid = name.platform.bytes().all(is_plain) && name.to_string() == text;
-        is_valid.then_some(name).ok_or(())
+
+        let is_plain = name
+            .platform
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"_/".contains(&byte));
+        if !is_plain || name.to_string() != text {
+            return Err(());
+        }
+        Ok(name)
     }
 }
 
@@ -99,25 +105,30 @@ impl Support {
         gateway: &Version,
         today: Date,
     ) -> Self {
-        let date_of = |version: &Version| {
-            let final_version = Version::new(version.major, version.minor, version.patch);
-            let release = releases.iter().rfind(|(known, _)| *known <= final_version);
-            release.map(|(_, date)| *date)
-        };
         if agent >= gateway {
             return Self::Supported;
         }
-        let Some(released) = date_of(agent) else {
+        let Some(released) = Self::release_date(releases, agent) else {
             return Self::Unsupported;
         };
+
         let end = released.saturating_add(SUPPORT_MONTHS.months());
-        if date_of(gateway) > Some(end) {
+        if Self::release_date(releases, gateway) > Some(end) {
             Self::Unsupported
         } else if today >= end.saturating_sub(WARNING_MONTHS.months()) {
             Self::Ending(end)
         } else {
             Self::Supported
         }
+    }
+
+    /// Returns the date of the last release up to `version`. A prerelease counts as its final version.
+    fn release_date(releases: &[(Version, Date)], version: &Version) -> Option<Date> {
+        let final_version = Version::new(version.major, version.minor, version.patch);
+        let (_, date) = releases
+            .iter()
+            .rfind(|(released, _)| *released <= final_version)?;
+        Some(*date)
     }
 }
 

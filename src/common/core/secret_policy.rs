@@ -167,55 +167,51 @@ impl SecretPolicy {
     ///
     /// Returns the first rule that the policy breaks.
     pub fn validate(&self) -> Result<(), PolicyError> {
+        if self.servers.is_empty() {
+            return Err(PolicyError::NoServers);
+        }
+        if !self.servers.iter().all(DestinationPattern::restricts_port) {
+            return Err(PolicyError::ServerWithoutPort);
+        }
+        if self.uses.is_empty() {
+            return Err(PolicyError::NoUses);
+        }
+
         let lengths = [
             self.servers.len(),
             self.uses.len(),
             self.virtual_hosts.len(),
             self.server_pins.len(),
         ];
+        if lengths.iter().any(|length| *length > MAX_POLICY_LIST_LEN) {
+            return Err(PolicyError::TooManyEntries);
+        }
+
         let is_oauth = self.uses.contains(&SecretUse::OAuthClient);
+        if is_oauth && self.token_url.is_none() {
+            return Err(PolicyError::MissingTokenUrl);
+        }
+        if !is_oauth && self.token_url.is_some() {
+            return Err(PolicyError::UnusedTokenUrl);
+        }
+
         // A sealed policy is readable by the gateway, so a key in the CA file must never get into
         // one.
-        let is_bad_ca = |pem: &str| {
-            pem.len() > MAX_SERVER_CA_LEN
-                || ValueKind::classify(pem.as_bytes()) != ValueKind::Certificates
-        };
-        let rules = [
-            (self.servers.is_empty(), PolicyError::NoServers),
-            (
-                !self.servers.iter().all(DestinationPattern::restricts_port),
-                PolicyError::ServerWithoutPort,
-            ),
-            (self.uses.is_empty(), PolicyError::NoUses),
-            (
-                lengths.iter().any(|length| *length > MAX_POLICY_LIST_LEN),
-                PolicyError::TooManyEntries,
-            ),
-            (
-                is_oauth && self.token_url.is_none(),
-                PolicyError::MissingTokenUrl,
-            ),
-            (
-                !is_oauth && self.token_url.is_some(),
-                PolicyError::UnusedTokenUrl,
-            ),
-            (
-                self.server_ca.as_deref().is_some_and(is_bad_ca),
-                PolicyError::ServerCa,
-            ),
-            (
-                !matches!(self.max_failed_logins, None | Some(1..=MAX_FAILED_LOGINS)),
-                PolicyError::MaxFailedLogins,
-            ),
-            (
-                self.no_lockout && self.max_failed_logins.is_some(),
-                PolicyError::LimitWithoutLockout,
-            ),
-        ];
-        rules
-            .into_iter()
-            .find(|(is_broken, _)| *is_broken)
-            .map_or_else(|| self.limits.validate(), |(_, error)| Err(error))
+        if let Some(pem) = &self.server_ca
+            && (pem.len() > MAX_SERVER_CA_LEN
+                || ValueKind::classify(pem.as_bytes()) != ValueKind::Certificates)
+        {
+            return Err(PolicyError::ServerCa);
+        }
+
+        if !matches!(self.max_failed_logins, None | Some(1..=MAX_FAILED_LOGINS)) {
+            return Err(PolicyError::MaxFailedLogins);
+        }
+        if self.no_lockout && self.max_failed_logins.is_some() {
+            return Err(PolicyError::LimitWithoutLockout);
+        }
+
+        self.limits.validate()
     }
 
     /// Returns what the site says that its server does about failed logins with this password.
@@ -240,13 +236,16 @@ impl SecretPolicy {
     /// with a search list, `orders.prod` is a server at the site, while anyone may own
     /// `orders.prod.`.
     pub fn allows_server(&self, target: &Target) -> bool {
-        let is_listed = |server: &DestinationPattern| {
+        if target.embeds_ipv4() {
+            return false;
+        }
+
+        self.servers.iter().any(|server| {
             server.matches(target.host(), None, target.port())
                 && server
                     .has_final_dot()
                     .is_none_or(|has_dot| has_dot == target.host().ends_with('.'))
-        };
-        !target.embeds_ipv4() && self.servers.iter().any(is_listed)
+        })
     }
 
     /// Returns whether a session to `target` that began under the policy `old` may continue under
@@ -277,6 +276,7 @@ impl fmt::Display for SecretPolicy {
         if let Some(url) = &self.token_url {
             write!(f, " token_url={url}")?;
         }
+
         if let Some(min_tls) = self.min_tls {
             write!(f, " min_tls={min_tls}")?;
         }
@@ -290,6 +290,7 @@ impl fmt::Display for SecretPolicy {
         if !self.server_pins.is_empty() {
             write!(f, " server_pin={}", join(&self.server_pins, ","))?;
         }
+
         if self.allow_weak_auth {
             f.write_str(" allow_weak_auth")?;
         }
@@ -299,6 +300,7 @@ impl fmt::Display for SecretPolicy {
         if self.no_lockout {
             f.write_str(" no_lockout")?;
         }
+
         let AccountLimits {
             users,
             methods,
@@ -313,6 +315,7 @@ impl fmt::Display for SecretPolicy {
         if *read_only {
             f.write_str(" read_only")?;
         }
+
         Ok(())
     }
 }

@@ -55,6 +55,7 @@ impl TrustedClock {
         if wall_s.abs_diff(self.steady.time_at(now)) > TOLERANCE_S {
             self.steady = ClockAnchor::new(wall_s, now);
         }
+
         let expected_s = self.trusted.time_at(now);
         let agreed_s = others_s.unwrap_or(wall_s).min(wall_s);
         if wall_s < expected_s {
@@ -62,6 +63,7 @@ impl TrustedClock {
         } else if agreed_s > expected_s && now.duration_since(self.steady.at) >= SETTLE_TIME {
             self.trusted = ClockAnchor::new(agreed_s, now);
         }
+
         // The tolerance does not move the anchor, so that small steps cannot add up.
         let expected_s = self.trusted.time_at(now);
         let is_plausible = wall_s.abs_diff(expected_s) <= TOLERANCE_S;

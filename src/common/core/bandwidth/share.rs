@@ -90,13 +90,20 @@ pub fn fair_share(limit: u64, own: Demand, others: impl IntoIterator<Item = Dema
 /// Returns the part of an agent's `rate` for one of its processes. Unlike fair shares, the parts
 /// never add up to more than the whole. Rates are in wire bytes per second.
 pub fn process_share(rate: u64, own: Demand, others: impl IntoIterator<Item = Demand>) -> u64 {
-    let weigh = |demand: Demand| {
-        let wanted = match demand.sessions {
-            0 => demand.rate.min(rate),
-            _ => rate,
-        };
-        u128::from(wanted + rate / IDLE_DIVISOR + 1)
+    let own_weight = process_weight(rate, own);
+    let other_weights: u128 = others
+        .into_iter()
+        .map(|demand| process_weight(rate, demand))
+        .sum();
+    (u128::from(rate) * own_weight / (own_weight + other_weights)) as u64
+}
+
+/// Returns the weight of a process's claim on `rate`. It is never zero, so a sum of weights can be a
+/// divisor.
+fn process_weight(rate: u64, demand: Demand) -> u128 {
+    let wanted = match demand.sessions {
+        0 => demand.rate.min(rate),
+        _ => rate,
     };
-    let total = weigh(own) + others.into_iter().map(weigh).sum::<u128>();
-    (u128::from(rate) * weigh(own) / total) as u64
+    u128::from(wanted + rate / IDLE_DIVISOR + 1)
 }

@@ -82,14 +82,16 @@ impl FromStr for CheckPath {
     type Err = ApplicationCheckError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let is_allowed =
-            |byte: u8| byte.is_ascii_alphanumeric() || PATH_PUNCTUATION.contains(&byte);
-        if !text.starts_with('/') || !text.bytes().all(is_allowed) {
+        let has_allowed_bytes = text
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || PATH_PUNCTUATION.contains(&byte));
+        if !text.starts_with('/') || !has_allowed_bytes {
             return Err(ApplicationCheckError::Path);
         }
         if text.len() > MAX_LEN {
             return Err(ApplicationCheckError::Length);
         }
+
         Ok(Self(text.to_owned()))
     }
 }

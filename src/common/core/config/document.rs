@@ -90,6 +90,7 @@ impl GroupDocument {
             );
             root.report("resources", message);
         }
+
         for (name, value) in entries.into_iter().take(MAX_RESOURCES) {
             let path = root.path_of(&format!("resources.{name}"));
             let mut fields = SectionReader::at_path(path, value, root.problems());
@@ -97,9 +98,11 @@ impl GroupDocument {
             document.read_resource(&name, &mut fields);
             fields.finish();
         }
+
         root.reject_empty_list("destinations.allow", EgressRules::EMPTY_ALLOW_ADVICE);
         document.config.destinations = root.read_key("destinations").unwrap_or_default();
         document.config.bandwidth = root.read_key("bandwidth").unwrap_or_default();
+
         root.finish();
         document
     }
@@ -114,8 +117,10 @@ impl GroupDocument {
                 fields.report(&error.field, &error.message);
             }
         }
+
         let listen = fields.read_key("listen");
         let Ok(name) = name else { return };
+
         if let Some(address) = listen {
             self.listen.insert(name.clone(), address);
         }

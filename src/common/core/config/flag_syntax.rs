@@ -72,9 +72,11 @@ impl LoginConfig {
         let mut spec = LoginSpec::default();
         let mut segments = text.split(',').peekable();
         let mut seen = Vec::new();
+
         while let Some(pair) = segments.next() {
             let pair = KeyValue::parse(pair)?;
             pair.reject_duplicate(&mut seen)?;
+
             match pair.key {
                 "user" => {
                     let mut user = pair.value.to_owned();
@@ -101,6 +103,7 @@ impl LoginConfig {
                 _ => return Err(pair.unknown_key_error(&Self::flag_keys(protocol))),
             }
         }
+
         Ok(spec.validate(protocol)?)
     }
 }
@@ -109,13 +112,18 @@ impl LoginConfig {
 /// It does if the comma is escaped or `next` is a known attribute.
 fn is_user_name_continuation(protocol: LoginProtocol, user: &str, next: &str) -> bool {
     let attributes = protocol.info().user_attributes;
-    let is_attribute = |pair: KeyValue<'_>| {
+    if attributes.is_empty() {
+        return false;
+    }
+    if user.ends_with('\\') {
+        return true;
+    }
+
+    KeyValue::parse(next).is_ok_and(|pair| {
         attributes
             .iter()
             .any(|name| pair.key.eq_ignore_ascii_case(name))
-    };
-    !attributes.is_empty()
-        && (user.ends_with('\\') || KeyValue::parse(next).is_ok_and(is_attribute))
+    })
 }
 
 impl FromStr for HttpConfig {
@@ -137,6 +145,7 @@ impl FromStr for HttpConfig {
             if !matches!(pair.key, "scope" | "origin") {
                 pair.reject_duplicate(&mut seen)?;
             }
+
             match pair.key {
                 "tls" => {
                     let modes = [("off", TlsMode::Disable), ("on", TlsMode::Verify)];
@@ -163,10 +172,13 @@ impl FromStr for HttpConfig {
                 _ => return Err(pair.unknown_key_error(HTTP_KEYS)),
             }
         }
+
         if is_ntlm {
             auth.ntlm = Some(auth.basic.take().unwrap_or_default());
         }
-        spec.auth = Some(auth).filter(|auth| *auth != AuthSpec::default());
+        if auth != AuthSpec::default() {
+            spec.auth = Some(auth);
+        }
         Ok(spec.try_into()?)
     }
 }
@@ -183,6 +195,7 @@ impl FromStr for HealthCheckSpec {
             Some(mode) => Self::from(mode.parse::<HealthCheckMode>()?),
             None => Self::default(),
         };
+
         let mut seen = Vec::new();
         for segment in segments {
             let pair = match segment.split_once('=') {
@@ -194,6 +207,7 @@ impl FromStr for HealthCheckSpec {
                 None => return Err(SettingsError::HealthCheckSyntax),
             };
             pair.reject_duplicate(&mut seen)?;
+
             match pair.key {
                 "path" => spec.path = pair.to_text(),
                 "status" => spec.status = pair.to_text(),
@@ -203,6 +217,7 @@ impl FromStr for HealthCheckSpec {
                 _ => return Err(pair.unknown_key_error(HEALTH_CHECK_KEYS)),
             }
         }
+
         Ok(spec)
     }
 }

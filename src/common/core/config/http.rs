@@ -111,6 +111,7 @@ impl HttpConfig {
             HttpTls::Off => target.port() == 80,
             _ => target.port() == 443,
         };
+
         // Many servers do not match their virtual host if the name has a final dot or the default
         // port.
         let host = target.server_name();
@@ -119,6 +120,7 @@ impl HttpConfig {
         } else {
             host.to_owned()
         };
+
         match &self.host {
             HostHeader::Named(name) => name.clone(),
             HostHeader::Target | HostHeader::Preserve if is_default_port => host,

@@ -291,6 +291,7 @@ impl ResourceSpec {
         let old_type = current.resource_type();
         let block = self.present_settings_blocks().next();
         let new_type = self.r#type.or(block).unwrap_or(old_type);
+
         let mut old = Self::from(current);
         old.r#type = Some(new_type);
         if block.is_some() || new_type != old_type {
@@ -302,6 +303,7 @@ impl ResourceSpec {
         if new_type != old_type {
             old.max_session_age = None;
         }
+
         if self.target.is_some() || !new_type.has_target() {
             old.target = None;
             old.fallback_targets.clear();
@@ -313,6 +315,7 @@ impl ResourceSpec {
         if current.policy == old_type.default_policy() {
             old.policy = None;
         }
+
         self.or(old)
     }
 
@@ -345,6 +348,7 @@ impl TryFrom<ResourceSpec> for Resource {
 fn validate(validator: &mut SpecValidator, mut spec: ResourceSpec) -> Option<Resource> {
     let kind = validator.validate_kind(&mut spec);
     let resource_type = kind.as_ref().map(ResourceKind::resource_type);
+
     let proxy_protocol = spec.proxy_protocol.unwrap_or_default();
     if let Some(kind) = resource_type {
         validator.reject_if(
@@ -355,6 +359,7 @@ fn validate(validator: &mut SpecValidator, mut spec: ResourceSpec) -> Option<Res
             ),
         );
     }
+
     let health_check = spec.health_check.unwrap_or_default();
     let probe = validator.in_field("health_check", |this| {
         this.validate_health_check(&health_check)
@@ -362,26 +367,28 @@ fn validate(validator: &mut SpecValidator, mut spec: ResourceSpec) -> Option<Res
     let application_check = validator.in_field("health_check", |this| {
         this.validate_application_check(resource_type?, health_check)
     });
+
     let callers = validator.validate_callers(spec.callers, &spec.allowed_networks);
     let fallback_targets =
         validator.validate_fallback_targets(kind.as_ref(), &spec.fallback_targets);
     let agents = validator.in_field("agents", |this| {
         this.validate_agents(spec.agents.unwrap_or_default())
     });
-    let resume_timeout = spec
-        .resume_timeout
-        .filter(|text| text != "default")
-        .and_then(|text| validator.check("resume_timeout", parse_resume_timeout(&text)));
+
+    let resume_timeout = match spec.resume_timeout.as_deref() {
+        None | Some("default") => None,
+        Some(text) => validator.check("resume_timeout", parse_resume_timeout(text)),
+    };
     let bandwidth = spec
         .bandwidth
         .and_then(|text| validator.check("bandwidth", text.parse()));
+
     let resource_type = resource_type?;
-    let max_session_age = spec
-        .max_session_age
-        .filter(|text| text != "none")
-        .and_then(|text| {
-            validator.check("max_session_age", parse_session_age(resource_type, &text))
-        });
+    let max_session_age = match spec.max_session_age.as_deref() {
+        None | Some("none") => None,
+        Some(text) => validator.check("max_session_age", parse_session_age(resource_type, text)),
+    };
+
     Some(Resource {
         kind: kind?,
         policy: spec.policy.unwrap_or(resource_type.default_policy()),
@@ -451,6 +458,7 @@ impl From<&Resource> for ResourceSpec {
             callers: None,
             allowed_networks: Vec::new(),
         };
+
         match &resource.kind {
             ResourceKind::Tcp(_) => {}
             ResourceKind::Login(server) => {
@@ -462,6 +470,7 @@ impl From<&Resource> for ResourceSpec {
             ResourceKind::Folder(name) => spec.folder = Some(name.into()),
             ResourceKind::Commands(name) => spec.commands = Some(name.into()),
         }
+
         if resource.callers.is_auto() {
             spec
         } else {

@@ -123,11 +123,21 @@ fn readable_label(group: &str, resource: &Name) -> Option<String> {
     let names: Vec<_> = std::iter::once(resource.as_str())
         .chain(group.rsplit('/'))
         .collect();
-    let is_plain = |name: &&str| !name.contains(['.', '_']) && !name.split('-').any(str::is_empty);
     let label = names.join(NAME_SEPARATOR);
+
+    let are_names_plain = names
+        .iter()
+        .all(|name| !name.contains(['.', '_']) && !name.split('-').any(str::is_empty));
+    if !are_names_plain || label.len() > MAX_LABEL_LEN {
+        return None;
+    }
+
     // Browsers decode a label that starts with `xn--` as Punycode (RFC 5890, section 2.3.2.1).
-    (names.iter().all(is_plain) && label.len() <= MAX_LABEL_LEN && !label.starts_with("xn--"))
-        .then_some(label)
+    if label.starts_with("xn--") {
+        return None;
+    }
+
+    Some(label)
 }
 
 fn generated_label(group: GroupId, resource: &Name, max_slug_len: usize) -> String {
@@ -138,6 +148,7 @@ fn generated_label(group: GroupId, resource: &Name, max_slug_len: usize) -> Stri
         .collect();
     let mut slug = words.join("-");
     slug.truncate(max_slug_len);
+
     // FNV-1a. It need not resist attacks, because a collision affects only the group whose operator
     // chose both names.
     let checksum = resource
@@ -146,6 +157,7 @@ fn generated_label(group: GroupId, resource: &Name, max_slug_len: usize) -> Stri
         .fold(0x811c_9dc5_u32, |sum, byte| {
             (sum ^ u32::from(byte)).wrapping_mul(0x0100_0193)
         });
+
     let id = group.to_string();
     format!(
         "{}-{checksum:08x}{ID_SEPARATOR}{}",
@@ -158,25 +170,25 @@ impl FromStr for Domain {
     type Err = DomainError;
 
     fn from_str(text: &str) -> Result<Self, DomainError> {
-        let is_label = |label: &str| {
-            let inner = label
-                .bytes()
-                .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-            (1..=MAX_LABEL_LEN).contains(&label.len())
-                && inner
-                && !label.starts_with('-')
-                && !label.ends_with('-')
-        };
         let is_address = text
             .split('.')
             .next_back()
             .is_some_and(|last| last.bytes().all(|byte| byte.is_ascii_digit()));
-        if text.len() <= MAX_DOMAIN_LEN && text.split('.').all(is_label) && !is_address {
+        if text.len() <= MAX_DOMAIN_LEN && text.split('.').all(is_dns_label) && !is_address {
             Ok(Self(text.to_ascii_lowercase()))
         } else {
             Err(DomainError(text.to_owned()))
         }
     }
+}
+
+fn is_dns_label(label: &str) -> bool {
+    (1..=MAX_LABEL_LEN).contains(&label.len())
+        && label
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+        && !label.starts_with('-')
+        && !label.ends_with('-')
 }
 
 crate::text_value!(Domain);

@@ -91,6 +91,7 @@ impl FromStr for SourceAcl {
                     .map(|word| parse_network(word.trim()))
                     .collect::<Option<_>>()
                     .ok_or(SourceAclError)?;
+
                 Ok(if with_token.is_some() {
                     Self::TokenFrom(networks)
                 } else {

@@ -81,6 +81,7 @@ specs! {
         tls: Option<TlsSpec>,
         implicit_tls: Option<bool>,
     }
+
     /// The settings of `http`.
     HttpSpec {
         tls: Option<TlsSpec>,
@@ -90,21 +91,25 @@ specs! {
         auth: Option<AuthSpec>,
         allowed_origins: Vec<String>,
     }
+
     /// The settings of `folder` and `commands`.
     NameSpec {
         name: Option<String>,
     }
+
     /// A reference to a secret.
     #[serde(expecting = "the name of a secret, such as {secret: orders-db}")]
     SecretSpec {
         secret: String,
     }
+
     /// TLS between agents and the target.
     TlsSpec {
         mode: Option<TlsMode>,
         ca: Option<SecretSpec>,
         pin: Option<String>,
     }
+
     /// How agents authenticate to an HTTP application. Exactly one field must be set.
     AuthSpec {
         basic: Option<PasswordSpec>,
@@ -113,20 +118,24 @@ specs! {
         header: Option<HeaderSpec>,
         oauth: Option<OAuthSpec>,
     }
+
     /// Basic or NTLM authentication.
     PasswordSpec {
         user: Option<String>,
         password: Option<SecretSpec>,
     }
+
     /// A bearer token (RFC 6750).
     BearerSpec {
         token: Option<SecretSpec>,
     }
+
     /// A custom request header.
     HeaderSpec {
         name: Option<String>,
         value: Option<SecretSpec>,
     }
+
     /// The client credentials grant (RFC 6749, section 4.4).
     OAuthSpec {
         token_url: Option<String>,
@@ -134,12 +143,14 @@ specs! {
         client_secret: Option<SecretSpec>,
         scopes: Vec<String>,
     }
+
     /// The agents that serve a resource. Without any field, all agents do.
     AgentsSpec {
         names: Vec<String>,
         labels: Vec<String>,
         quick_start: Option<String>,
     }
+
     /// How and how often agents check the target.
     HealthCheckSpec {
         disabled: bool,
@@ -283,6 +294,7 @@ impl From<&HttpCredentials> for AuthSpec {
     fn from(credentials: &HttpCredentials) -> Self {
         let secret = Some(credentials.secret().into());
         let mut spec = Self::default();
+
         match credentials {
             HttpCredentials::Basic { user, .. } => {
                 spec.basic = Some(PasswordSpec {
@@ -316,6 +328,7 @@ impl From<&HttpCredentials> for AuthSpec {
                 });
             }
         }
+
         spec
     }
 }

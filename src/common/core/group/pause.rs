@@ -130,6 +130,7 @@ impl PauseLedger {
             .flat_map(|notice| &notice.keys)
             .chain(&self.notice.keys);
         let keys: BTreeMap<_, _> = keys.map(|key| (digest(key), key.clone())).collect();
+
         for ended in self
             .notice
             .pauses
@@ -140,6 +141,7 @@ impl PauseLedger {
         self.own_keys.retain(|key| !keys.contains_key(&digest(key)));
         self.dismissed
             .retain(|pause| !keys.contains_key(&pause.digest));
+
         for pause in notices.flat_map(|notice| &notice.pauses) {
             let is_known = self
                 .notice

@@ -121,22 +121,19 @@ impl<T: Statement> FromStr for Signed<T> {
     type Err = MalformedStatement;
 
     fn from_str(text: &str) -> Result<Self, MalformedStatement> {
-        let parse = || {
-            if text.len() > T::MAX_BYTES {
-                return None;
-            }
+        if text.len() > T::MAX_BYTES {
+            return Err(MalformedStatement(T::PURPOSE));
+        }
 
-            let (signature, json) = text.split_once(' ')?;
-            let statement = serde_json::from_str(json).ok()?;
-            Some(SignedParts {
-                statement,
-                json: json.to_owned(),
-                signature: hex::decode(signature).ok()?,
-            })
-        };
-        parse()
-            .map(|parts| Self(Arc::new(parts)))
-            .ok_or(MalformedStatement(T::PURPOSE))
+        let (signature, json) = text.split_once(' ').ok_or(MalformedStatement(T::PURPOSE))?;
+        let statement = serde_json::from_str(json).map_err(|_| MalformedStatement(T::PURPOSE))?;
+        let signature = hex::decode(signature).map_err(|_| MalformedStatement(T::PURPOSE))?;
+
+        Ok(Self(Arc::new(SignedParts {
+            statement,
+            json: json.to_owned(),
+            signature,
+        })))
     }
 }
 

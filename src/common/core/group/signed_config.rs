@@ -325,21 +325,12 @@ impl SignedConfig {
     ///
     /// Fails if the result is not the config that was signed, or does not include this one.
     pub fn with_update(&self, update: &ConfigUpdate) -> Result<Self, UpdateMismatch> {
-        let apply = |mut entries: BTreeMap<_, _>| {
-            entries.extend(
-                update
-                    .entries
-                    .iter()
-                    .map(|entry| (entry.setting.key(), entry.clone())),
-            );
-            horizon::prune(&mut entries, update.head.lineage.horizon);
-            (digest(&entries) == update.head.digest).then_some(entries)
-        };
         // This config may have entries whose deletion is forgotten. Only an update with all entries
         // replaces those.
-        let entries = apply(self.entries.clone())
-            .or_else(|| apply(BTreeMap::new()))
+        let entries = Self::apply_update(self.entries.clone(), update)
+            .or_else(|| Self::apply_update(BTreeMap::new(), update))
             .ok_or(UpdateMismatch)?;
+
         let updated = Self {
             head: Some(update.head.clone()),
             entries,
@@ -349,6 +340,19 @@ impl SignedConfig {
         } else {
             Err(UpdateMismatch)
         }
+    }
+
+    /// Applies `update` to `entries`. Returns `None` if the result is not what was signed.
+    fn apply_update(
+        mut entries: BTreeMap<SettingKey, Arc<Entry>>,
+        update: &ConfigUpdate,
+    ) -> Option<BTreeMap<SettingKey, Arc<Entry>>> {
+        for entry in &update.entries {
+            entries.insert(entry.setting.key(), entry.clone());
+        }
+        horizon::prune(&mut entries, update.head.lineage.horizon);
+
+        (digest(&entries) == update.head.digest).then_some(entries)
     }
 
     /// Returns the next revision, or `None` if `settings` change nothing.
@@ -411,27 +415,32 @@ impl SignedConfig {
     ) -> (Self, Vec<Conflict>) {
         let version = input.version_after(self.revision().max(other.revision()));
         let keys: BTreeSet<_> = self.entries.keys().chain(other.entries.keys()).collect();
+
         let mut entries = BTreeMap::new();
         let mut conflicts = Vec::new();
         for key in keys {
-            let carry_over = |entry: &Arc<Entry>| Arc::new(entry.merged_at(version.revision));
             let merged = if self.entry(key) == other.entry(key) {
                 self.entry(key).cloned()
             } else if self.knows_entry_of(other, key) {
-                self.entry(key).map(carry_over)
+                self.entry(key)
+                    .map(|entry| Arc::new(entry.merged_at(version.revision)))
             } else if is_trusted && other.knows_entry_of(self, key) {
-                other.entry(key).map(carry_over)
+                other
+                    .entry(key)
+                    .map(|entry| Arc::new(entry.merged_at(version.revision)))
             } else {
                 let ours = self.setting(key);
                 let theirs = other.setting(key);
                 let is_in_conflict =
                     ours != theirs || self.is_in_conflict(key) || other.is_in_conflict(key);
+
                 let (kept, is_in_conflict) = match &ours {
                     Setting::Resource(_, own) if !is_trusted => {
                         (ours.clone(), is_in_conflict && own.is_some())
                     }
                     _ => (ours.safest_with(&theirs), is_in_conflict),
                 };
+
                 for discarded in [ours, theirs].into_iter().filter(|side| *side != kept) {
                     let kept = kept.clone();
                     conflicts.push(Conflict { kept, discarded });
@@ -440,6 +449,7 @@ impl SignedConfig {
             };
             entries.extend(merged.map(|entry| (key.clone(), entry)));
         }
+
         let mut lineage = self.lineage();
         for (branch, revision) in other.lineage().branches {
             let latest = lineage.branches.entry(branch).or_default();
@@ -447,6 +457,7 @@ impl SignedConfig {
         }
         lineage.last_merge = Some(version.revision);
         lineage.horizon = lineage.horizon.max(other.pruned_revision());
+
         (Self::sign(entries, version, lineage, input), conflicts)
     }
 
@@ -470,6 +481,7 @@ impl SignedConfig {
         if settings.is_empty() {
             return None;
         }
+
         let version = input.version_after(self.revision());
         let mut entries = self.entries.clone();
         for setting in settings {
@@ -478,11 +490,13 @@ impl SignedConfig {
             let entry = Entry::new(setting, version, is_in_conflict, previous);
             entries.insert(key, Arc::new(entry));
         }
+
         let mut lineage = self.lineage();
         while lineage.branches.len() >= MAX_BRANCHES {
             let oldest = lineage.branches.values().copied().min();
             lineage.branches.retain(|_, latest| Some(*latest) > oldest);
         }
+
         Some(Self::sign(entries, version, lineage, input))
     }
 

@@ -199,20 +199,20 @@ impl GroupState {
 
     /// Whether `resource` exists and its agent selector matches `agent`.
     pub fn selects(&self, agent: AgentId, resource: &Name) -> bool {
-        let Some(selector) = self
-            .config
-            .resources
-            .get(resource)
-            .map(|known| &known.agents)
-        else {
+        let Some(settings) = self.config.resources.get(resource) else {
             return false;
         };
-        let matches = |member: &MemberRecord| {
-            selector
-                .rank(resource, agent, &member.name, &member.attributes)
-                .is_some()
+        let selector = &settings.agents;
+        if selector.is_all() {
+            return true;
+        }
+
+        let Some(member) = self.members.get(&agent) else {
+            return false;
         };
-        selector.is_all() || self.members.get(&agent).is_some_and(matches)
+        selector
+            .rank(resource, agent, &member.name, &member.attributes)
+            .is_some()
     }
 
     /// Returns a digest of the IDs of the latest requests. Members that have applied the same log

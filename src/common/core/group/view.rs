@@ -16,7 +16,7 @@ use crate::{
         signed_config::SignedConfig,
         state::{GroupState, HealthState, MemberAdminState},
     },
-    id::AgentId,
+    id::{AgentId, Name},
 };
 
 /// A member's role in the Raft membership.
@@ -107,16 +107,22 @@ impl GroupView {
     /// drain.
     pub fn can_hand_over_to(&self, peers: &BTreeSet<AgentId>) -> bool {
         self.state.config.resources.keys().all(|name| {
-            let is_assigned = |id: AgentId| {
-                let member = self.state.members.get(&id);
-                member
-                    .is_some_and(|member| member.settings.admin_state == MemberAdminState::Enabled)
-                    && self.state.selects(id, name)
-            };
-            let is_down = |id: AgentId| self.state.resource_status(id, name) == HealthState::Down;
-            let can_take_over =
-                |peer: &AgentId| is_assigned(*peer) && (!is_down(*peer) || is_down(self.me));
-            !is_assigned(self.me) || peers.iter().any(can_take_over)
+            !self.is_assigned_to(self.me, name)
+                || peers.iter().any(|peer| self.can_take_over(*peer, name))
         })
+    }
+
+    /// Whether `peer` is assigned to `resource`, and its target is down only if this member's is too.
+    fn can_take_over(&self, peer: AgentId, resource: &Name) -> bool {
+        self.is_assigned_to(peer, resource)
+            && (self.state.resource_status(peer, resource) != HealthState::Down
+                || self.state.resource_status(self.me, resource) == HealthState::Down)
+    }
+
+    /// Whether `agent` is enabled and `resource` selects it.
+    fn is_assigned_to(&self, agent: AgentId, resource: &Name) -> bool {
+        let member = self.state.members.get(&agent);
+        member.is_some_and(|member| member.settings.admin_state == MemberAdminState::Enabled)
+            && self.state.selects(agent, resource)
     }
 }

@@ -63,6 +63,7 @@ impl<K: Ord> RateLimit<K> {
                 self.buckets.clear();
             }
         }
+
         let bucket = self.buckets.entry(key).or_insert(Bucket {
             full_at: now,
             suppressed: 0,
@@ -72,6 +73,7 @@ impl<K: Ord> RateLimit<K> {
             bucket.suppressed += 1;
             return None;
         }
+
         bucket.full_at = full_at;
         Some(std::mem::take(&mut bucket.suppressed))
     }

@@ -142,19 +142,25 @@ impl RetirementPlan {
     ) {
         let reason = "agent is draining";
         let now = self.now;
-        let at = |unix: Duration| now + unix.saturating_sub(Duration::from_millis(now_ms));
+        let store_now = Duration::from_millis(now_ms);
 
         // Without another agent, the client could not reconnect.
         let due = Duration::from_millis(drain.close_quiet_ms) + delay_for_request(jitter);
-        self.add(at(due), reason, || match has_substitute() {
-            true => RetirementStage::Streams,
-            false => RetirementStage::Keep,
+        self.add(now + due.saturating_sub(store_now), reason, || {
+            if has_substitute() {
+                RetirementStage::Streams
+            } else {
+                RetirementStage::Keep
+            }
         });
 
         if drain.resets_busy {
-            let urgent = Duration::from_millis(drain.end_ms).saturating_sub(URGENT_PERIOD);
-            let urgent = urgent.max(Duration::from_millis(drain.close_quiet_ms));
-            self.add(at(urgent), reason, || RetirementStage::Urgent);
+            let urgent = Duration::from_millis(drain.end_ms)
+                .saturating_sub(URGENT_PERIOD)
+                .max(Duration::from_millis(drain.close_quiet_ms));
+            self.add(now + urgent.saturating_sub(store_now), reason, || {
+                RetirementStage::Urgent
+            });
         }
     }
 

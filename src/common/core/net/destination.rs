@@ -141,14 +141,21 @@ impl FromStr for Target {
     type Err = DestinationError;
 
     fn from_str(text: &str) -> Result<Self, DestinationError> {
-        let invalid = || DestinationError::for_target(text);
-        let (host, port) = text.rsplit_once(':').ok_or_else(invalid)?;
+        let (host, port) = text
+            .rsplit_once(':')
+            .ok_or_else(|| DestinationError::for_target(text))?;
         let bare = match host.strip_prefix('[') {
-            Some(rest) => rest.strip_suffix(']').ok_or_else(invalid)?,
-            None if host.contains(':') => return Err(invalid()),
+            Some(rest) => rest
+                .strip_suffix(']')
+                .ok_or_else(|| DestinationError::for_target(text))?,
+            None if host.contains(':') => return Err(DestinationError::for_target(text)),
             None => host,
         };
-        Self::new(bare, port.parse().map_err(|_| invalid())?).map_err(|_| invalid())
+
+        let port = port
+            .parse()
+            .map_err(|_| DestinationError::for_target(text))?;
+        Self::new(bare, port).map_err(|_| DestinationError::for_target(text))
     }
 }
 
@@ -239,14 +246,19 @@ impl DestinationPattern {
     /// Whether this deny pattern matches a connection to `ip`. A host name also matches the
     /// addresses that it resolves to, and a network also matches IPv4 addresses embedded in IPv6.
     fn denies(&self, target: &Target, ip: IpAddr, names: &ResolvedNames) -> bool {
-        let matches_indirectly = || match &self.host {
+        if self.matches(&target.host, Some(ip), target.port) {
+            return true;
+        }
+        if !self.covers_port(target.port) {
+            return false;
+        }
+
+        match &self.host {
             HostPattern::Net(net) => embedded_ipv4::equivalent_addresses(ip)
                 .any(|form| canonical_network(net).contains(&form)),
             HostPattern::Name(name) => names.resolves_to(name, ip),
             HostPattern::Any | HostPattern::Subdomains(_) => false,
-        };
-        self.matches(&target.host, Some(ip), target.port)
-            || (self.covers_port(target.port) && matches_indirectly())
+        }
     }
 
     /// Whether the pattern covers only addresses within `net`.
@@ -263,8 +275,10 @@ impl FromStr for DestinationPattern {
     type Err = DestinationError;
 
     fn from_str(text: &str) -> Result<Self, DestinationError> {
-        let invalid = || DestinationError::InvalidPattern(text.to_owned());
-        let (host, ports) = split_ports(text).ok_or_else(invalid)?;
+        let Some((host, ports)) = split_ports(text) else {
+            return Err(DestinationError::InvalidPattern(text.to_owned()));
+        };
+
         let host = host.to_ascii_lowercase();
         let host = if host == "*" {
             HostPattern::Any
@@ -272,16 +286,16 @@ impl FromStr for DestinationPattern {
             HostPattern::Net(IpNet::from(embedded_ipv4::unwrap_ipv4(ip)))
         } else if let Some(net) = parse_network(&host) {
             HostPattern::Net(net.trunc())
-        } else if let Some(suffix) = host
-            .strip_prefix("*.")
-            .filter(|suffix| is_host_name(suffix))
+        } else if let Some(suffix) = host.strip_prefix("*.")
+            && is_host_name(suffix)
         {
             HostPattern::Subdomains(suffix.to_owned())
         } else if is_host_name(&host) {
             HostPattern::Name(host)
         } else {
-            return Err(invalid());
+            return Err(DestinationError::InvalidPattern(text.to_owned()));
         };
+
         Ok(Self { host, ports })
     }
 }
@@ -389,24 +403,23 @@ impl EgressRules {
     /// Returns whether the lists allow a target with a host name, or `None` if they need
     /// its address to decide. The address of an allowed target must still be checked.
     pub fn allows_by_name(&self, target: &Target) -> Option<bool> {
-        let matches =
-            |pattern: &DestinationPattern| pattern.matches(&target.host, None, target.port);
-        let may_match = |pattern: &DestinationPattern| {
-            matches!(pattern.host, HostPattern::Net(_)) && pattern.covers_port(target.port)
-        };
-        let may_deny = |pattern: &DestinationPattern| {
-            matches!(pattern.host, HostPattern::Net(_) | HostPattern::Name(_))
-                && pattern.covers_port(target.port)
-        };
-        if self.deny.iter().any(matches) {
-            Some(false)
-        } else if self.allow.is_empty() || self.allow.iter().any(matches) {
-            (!self.deny.iter().any(may_deny)).then_some(true)
-        } else if self.allow.iter().any(may_match) {
-            None
-        } else {
-            Some(false)
+        if matches_any_by_name(&self.deny, target) {
+            return Some(false);
         }
+
+        if self.allow.is_empty() || matches_any_by_name(&self.allow, target) {
+            // A denied network, or the addresses of a denied name, may still include the target.
+            let may_be_denied = self.deny.iter().any(|pattern| {
+                matches!(pattern.host, HostPattern::Net(_) | HostPattern::Name(_))
+                    && pattern.covers_port(target.port)
+            });
+            return if may_be_denied { None } else { Some(true) };
+        }
+
+        let may_be_allowed = self.allow.iter().any(|pattern| {
+            matches!(pattern.host, HostPattern::Net(_)) && pattern.covers_port(target.port)
+        });
+        if may_be_allowed { None } else { Some(false) }
     }
 
     /// Returns the reason for a target that [`Self::allows_by_name`] refuses.
@@ -455,12 +468,12 @@ impl EgressRules {
     ) -> bool {
         const HTTPS: u16 = 443;
         let has_gateway_port = target.port() == HTTPS || configured_ports.contains(&target.port());
+
         let Some(address) = address else {
-            let matches =
-                |pattern: &DestinationPattern| pattern.matches(target.host(), None, target.port());
-            let is_listed = self.allow.is_empty() || self.allow.iter().any(matches);
-            return !self.deny.iter().any(matches) && (has_gateway_port || is_listed);
+            let is_listed = self.allow.is_empty() || matches_any_by_name(&self.allow, target);
+            return !matches_any_by_name(&self.deny, target) && (has_gateway_port || is_listed);
         };
+
         match self.check_site_policy(target, address, names) {
             Ok(()) => true,
             Err(EgressDenial::NotListed) => has_gateway_port && public_egress::is_public(address),
@@ -528,18 +541,26 @@ fn is_subdomain(host: &str, suffix: &str) -> bool {
 
 fn is_host_name(text: &str) -> bool {
     let text = without_final_dot(text);
-    let is_valid_label = |label: &str| {
-        !label.is_empty()
-            && label.len() <= 63
-            && !label.starts_with('-')
-            && !label.ends_with('-')
-            && label
-                .bytes()
-                .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
-    };
     text.len() <= 253
-        && text.split('.').all(is_valid_label)
+        && text.split('.').all(is_host_label)
         && !text.bytes().all(|b| b.is_ascii_digit() || b == b'.')
+}
+
+fn is_host_label(label: &str) -> bool {
+    !label.is_empty()
+        && label.len() <= 63
+        && !label.starts_with('-')
+        && !label.ends_with('-')
+        && label
+            .bytes()
+            .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
+}
+
+/// Whether one of `patterns` matches `target` as it is written, without resolving it.
+fn matches_any_by_name(patterns: &[DestinationPattern], target: &Target) -> bool {
+    patterns
+        .iter()
+        .any(|pattern| pattern.matches(target.host(), None, target.port()))
 }
 
 /// Splits `host`, `host:port`, `host:low-high`, `[v6]:port`; a bare IPv6 address or net has no

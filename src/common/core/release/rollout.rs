@@ -120,14 +120,21 @@ impl Rollout {
     pub fn set_version(&mut self, groups: Option<&[GroupId]>, version: Option<&Version>) -> bool {
         let progress = version.and_then(|version| self.progress.get(version));
         let is_resumed = progress.is_some_and(|progress| progress.stopped.is_some());
+
         match groups {
             Some(groups) => {
-                let others = self.groups.iter().filter(|(id, _)| !groups.contains(id));
-                let others = others.map(|(_, own)| own).chain([&self.default]);
-                let is_shared = others.flatten().any(|other| Some(other) == version);
+                let is_shared = self
+                    .groups
+                    .iter()
+                    .filter(|(id, _)| !groups.contains(id))
+                    .map(|(_, own)| own)
+                    .chain([&self.default])
+                    .flatten()
+                    .any(|used| Some(used) == version);
                 if is_resumed && is_shared {
                     return false;
                 }
+
                 let entries = groups.iter().map(|group| (*group, version.cloned()));
                 self.groups.extend(entries);
             }
@@ -136,6 +143,7 @@ impl Rollout {
                 self.groups.retain(|_, own| own.is_none());
             }
         }
+
         self.progress.retain(|known, _| {
             let mut in_use = self.groups.values().chain([&self.default]).flatten();
             in_use.any(|used| used == known) && !(is_resumed && version == Some(known))
@@ -145,6 +153,7 @@ impl Rollout {
             let is_remembered = !is_set && self.progress.contains_key(&attempt.version);
             attempt.state == UpdateState::InProgress || is_remembered
         });
+
         if let Some(version) = version {
             self.progress.entry(version.clone()).or_default();
         }
@@ -194,17 +203,21 @@ impl Rollout {
         if self.next_version(group, attempt.customer) != Some(&attempt.version) {
             return false;
         }
+
         let mut attempt = attempt.clone();
-        let previous = self.attempts.get(&group);
-        if let Some(previous) = previous.filter(|it| it.version == attempt.version) {
+        if let Some(previous) = self.attempts.get(&group)
+            && previous.version == attempt.version
+        {
             let doublings = previous.setbacks.min(MAX_DOUBLINGS);
             let delay_s = Timing::current().update_trial.as_secs() << doublings;
             if attempt.started_s.abs_diff(previous.started_s) < delay_s {
                 return false;
             }
+
             attempt.setbacks = previous.setbacks;
             attempt.reason.clone_from(&previous.reason);
         }
+
         self.attempts.insert(group, attempt);
         true
     }
@@ -216,18 +229,26 @@ impl Rollout {
 
     /// Records how the attempt `id` has ended. Returns `false` if it is no longer in progress.
     pub fn finish(&mut self, group: GroupId, id: u64, state: UpdateState, reason: &str) -> bool {
-        let is_open = |it: &&mut Attempt| it.id == id && it.state == UpdateState::InProgress;
-        let Some(attempt) = self.attempts.get_mut(&group).filter(is_open) else {
+        let Some(attempt) = self.attempts.get_mut(&group) else {
             return false;
         };
+        if attempt.id != id || attempt.state != UpdateState::InProgress {
+            return false;
+        }
+
         attempt.state = state;
         attempt.setbacks += 1;
         attempt.reason = truncate(reason, MAX_REASON_BYTES).replace(char::is_control, " ");
         let ended = attempt.clone();
-        let alike = self.attempts.iter();
-        let alike = alike.filter(|(_, it)| it.state == state && it.version == ended.version);
-        let tenants = alike.map(|(group, it)| it.tenant(*group));
-        let tenants = tenants.collect::<BTreeSet<_>>().len();
+
+        let tenants = self
+            .attempts
+            .iter()
+            .filter(|(_, attempt)| attempt.state == state && attempt.version == ended.version)
+            .map(|(group, attempt)| attempt.tenant(*group))
+            .collect::<BTreeSet<_>>()
+            .len();
+
         let is_wanted = self.is_wanted(group, &ended.version);
         let mut unused = Progress::default();
         let progress = self.progress.get_mut(&ended.version).unwrap_or(&mut unused);
@@ -246,6 +267,7 @@ impl Rollout {
             }
             _ => {}
         }
+
         if state == UpdateState::Installed || (state == UpdateState::Interrupted && !is_wanted) {
             self.attempts.remove(&group);
         }

@@ -60,25 +60,28 @@ impl AccountLimits {
     }
 
     pub(super) fn validate(&self) -> Result<(), PolicyError> {
-        let is_method = |method: &String| {
-            !method.is_empty()
-                && method
+        let lists = [&self.users, &self.methods, &self.paths];
+        if lists.iter().any(|list| list.len() > MAX_POLICY_LIST_LEN) {
+            return Err(PolicyError::TooManyEntries);
+        }
+
+        for method in &self.methods {
+            if method.is_empty()
+                || !method
                     .bytes()
                     .all(|byte| byte.is_ascii_uppercase() || byte == b'-')
-        };
-        let is_path = |path: &String| is_plain_path(path) && !path.contains(['?', '*', ' ']);
-        if [&self.users, &self.methods, &self.paths]
-            .iter()
-            .any(|list| list.len() > MAX_POLICY_LIST_LEN)
-        {
-            Err(PolicyError::TooManyEntries)
-        } else if !self.methods.iter().all(is_method) {
-            Err(PolicyError::Method)
-        } else if !self.paths.iter().all(is_path) {
-            Err(PolicyError::Path)
-        } else {
-            Ok(())
+            {
+                return Err(PolicyError::Method);
+            }
         }
+
+        for path in &self.paths {
+            if !is_plain_path(path) || path.contains(['?', '*', ' ']) {
+                return Err(PolicyError::Path);
+            }
+        }
+
+        Ok(())
     }
 
     /// Decides whether the secret may be used to log in as `user`, which is `None` if the login
@@ -117,6 +120,7 @@ impl AccountLimits {
         if self.methods.is_empty() && self.paths.is_empty() {
             return Ok(());
         }
+
         // Rails, Laravel and Symfony take the method of a `POST` from this parameter. PHP reads `.`
         // as `_`.
         let has_method_parameter = request.query.split(['&', ';']).any(|pair| {
@@ -129,6 +133,7 @@ impl AccountLimits {
                     b"_method" | b".method"
                 )
         });
+
         // Any other protocol could carry further requests.
         let has_other_upgrade = request
             .upgrade
@@ -139,17 +144,21 @@ impl AccountLimits {
         {
             return Err(PolicyRefusal::RequestOverride);
         }
+
         if !allows(&self.methods, |listed| listed == request.method) {
             return Err(PolicyRefusal::Method);
         }
+
         // They read that parameter from a form too. Bodies are streamed, and so cannot be checked.
-        let is_listed = |method| allows(&self.methods, |listed| listed == method);
         if request.method == "POST"
             && request.has_form_body
-            && !["PUT", "PATCH", "DELETE"].into_iter().all(is_listed)
+            && !["PUT", "PATCH", "DELETE"]
+                .into_iter()
+                .all(|method| allows(&self.methods, |listed| listed == method))
         {
             return Err(PolicyRefusal::FormBody);
         }
+
         let is_allowed = allows(&self.paths, |prefix| {
             is_below(request.path, prefix) && is_plain_path(request.path)
         });
@@ -162,18 +171,23 @@ impl AccountLimits {
 
     /// Returns whether these limits allow everything that `other` does.
     pub fn includes(&self, other: &Self) -> bool {
-        let covers = |own: &[String], others: &[String], matches: fn(&str, &str) -> bool| {
-            own.is_empty()
-                || !others.is_empty()
-                    && others
-                        .iter()
-                        .all(|other| allows(own, |listed| matches(other, listed)))
-        };
         covers(&self.users, &other.users, str::eq)
             && covers(&self.methods, &other.methods, str::eq)
             && covers(&self.paths, &other.paths, is_below)
             && (other.read_only || !self.read_only)
     }
+}
+
+/// Whether the list `own` allows everything that `others` does. An empty list allows everything.
+fn covers(own: &[String], others: &[String], matches: fn(&str, &str) -> bool) -> bool {
+    if own.is_empty() {
+        return true;
+    }
+
+    !others.is_empty()
+        && others
+            .iter()
+            .all(|other| allows(own, |listed| matches(other, listed)))
 }
 
 fn allows(list: &[String], matches: impl Fn(&str) -> bool) -> bool {
@@ -192,13 +206,16 @@ fn is_plain_path(path: &str) -> bool {
     let Ok(decoded) = std::str::from_utf8(&decoded) else {
         return false;
     };
-    let is_dot_segment = |segment: &str| {
-        let name = segment.split([';', '?', '#']).next().unwrap_or_default();
-        name.starts_with("..") && name.trim_matches(['.', ' ']).is_empty()
-    };
+
     path.starts_with('/')
         && !decoded.contains(|c: char| c == '%' || c.is_control())
         && !decoded.split(['/', '\\']).any(is_dot_segment)
+}
+
+/// Whether a server might read `segment` as `..`.
+fn is_dot_segment(segment: &str) -> bool {
+    let name = segment.split([';', '?', '#']).next().unwrap_or_default();
+    name.starts_with("..") && name.trim_matches(['.', ' ']).is_empty()
 }
 
 fn percent_decode(text: &str) -> Vec<u8> {

@@ -120,31 +120,31 @@ impl SecretPolicy {
             }
             Recipient::TokenEndpoint(_) => return Err(PolicyRefusal::TokenUrl),
         };
+
         if value == ValueKind::PrivateKey && *intended.usage != SecretUse::ClientCertificate {
             return Err(PolicyRefusal::PrivateKey);
         }
         if !self.uses.contains(intended.usage) {
             return Err(PolicyRefusal::Use);
         }
+
         // A CA bundle never leaves the agent.
         if *intended.usage == SecretUse::CaBundle {
             return Ok(());
         }
-        let is_allowed = |name: &&str| match VirtualHost::split_authority(name) {
-            // Some proxies route by the port in `Host`.
-            Some((host, port)) if listed_hosts.is_empty() => {
-                host == VirtualHost::from_target(target)
-                    && port.is_none_or(|port| port == target.port())
-            }
-            Some((host, _)) => listed_hosts.contains(&host),
-            None => false,
-        };
-        if !intended.virtual_hosts.iter().all(is_allowed) {
+
+        if !intended
+            .virtual_hosts
+            .iter()
+            .all(|name| allows_virtual_host(name, target, listed_hosts))
+        {
             return Err(PolicyRefusal::VirtualHost);
         }
+
         if intended.method == AuthMethod::Weak && !self.allow_weak_auth {
             return Err(PolicyRefusal::WeakAuth);
         }
+
         match (self.required_tls(intended.method), intended.transport) {
             (MinTls::Require | MinTls::Verify, Transport::Plain) => Err(PolicyRefusal::TlsRequired),
             (MinTls::Verify, Transport::UnverifiedTls) => Err(PolicyRefusal::TlsUnverified),
@@ -161,6 +161,19 @@ impl SecretPolicy {
             None if has_anchor || method == AuthMethod::Cleartext => MinTls::Verify,
             None => MinTls::None,
         }
+    }
+}
+
+/// Whether `authority` is among `listed_hosts`, or names `target` itself if none are listed.
+fn allows_virtual_host(authority: &str, target: &Target, listed_hosts: &[VirtualHost]) -> bool {
+    match VirtualHost::split_authority(authority) {
+        // Some proxies route by the port in `Host`.
+        Some((host, port)) if listed_hosts.is_empty() => {
+            host == VirtualHost::from_target(target)
+                && port.is_none_or(|port| port == target.port())
+        }
+        Some((host, _)) => listed_hosts.contains(&host),
+        None => false,
     }
 }
 

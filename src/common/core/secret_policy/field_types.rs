@@ -66,20 +66,21 @@ pub enum ValueKind {
 impl ValueKind {
     /// Classifies a value by its PEM labels (RFC 7468), without parsing it.
     pub fn classify(value: &[u8]) -> Self {
-        let count = |label: &[u8]| {
-            value
-                .windows(label.len())
-                .filter(|window| *window == label)
-                .count()
-        };
-        let certificates = count(b"-----BEGIN CERTIFICATE-----");
-        if count(b"PRIVATE KEY-----") > 0 {
+        let certificates = Self::count_label(value, b"-----BEGIN CERTIFICATE-----");
+        if Self::count_label(value, b"PRIVATE KEY-----") > 0 {
             Self::PrivateKey
-        } else if certificates > 0 && certificates == count(b"-----BEGIN ") {
+        } else if certificates > 0 && certificates == Self::count_label(value, b"-----BEGIN ") {
             Self::Certificates
         } else {
             Self::Opaque
         }
+    }
+
+    fn count_label(value: &[u8], label: &[u8]) -> usize {
+        value
+            .windows(label.len())
+            .filter(|window| *window == label)
+            .count()
     }
 
     /// The default allowed uses for this kind of value, if the secret's policy lists none.

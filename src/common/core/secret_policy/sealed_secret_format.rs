@@ -71,6 +71,7 @@ impl<'a> SealedSecret<'a> {
         if text.len() > MAX_SEALED_TEXT_LEN {
             return Err(SealedFormatError::TooLong);
         }
+
         let (header, body) = text.rsplit_once('.').ok_or(SealedFormatError::Layout)?;
         let fields: Vec<_> = header.splitn(4, '.').collect();
         let (fingerprint, policy, counter) = match fields[..] {
@@ -78,23 +79,22 @@ impl<'a> SealedSecret<'a> {
             [FORMAT, fingerprint, policy, counter] => (fingerprint, policy, counter),
             _ => return Err(SealedFormatError::Layout),
         };
+
         let counter = counter.parse().map_err(|_| SealedFormatError::Layout)?;
         if !is_fingerprint(fingerprint) {
             return Err(SealedFormatError::Fingerprint);
         }
-        let decode = |field: &str| {
-            URL_SAFE_NO_PAD
-                .decode(field)
-                .map_err(|_| SealedFormatError::Encoding)
-        };
-        let policy = SecretPolicy::from_json(&decode(policy)?)?;
-        let body = decode(body)?;
+
+        let policy = SecretPolicy::from_json(&decode_field(policy)?)?;
+
+        let body = decode_field(body)?;
         let value_bytes = body
             .len()
             .saturating_sub(ENCAPSULATED_KEY_BYTES + TAG_BYTES);
         if !(1..=MAX_SEALED_VALUE_LEN).contains(&value_bytes) {
             return Err(SealedFormatError::BodyLength);
         }
+
         Ok(Self {
             fingerprint,
             policy,
@@ -119,13 +119,19 @@ pub fn format_header(fingerprint: &str, policy: &SecretPolicy) -> Result<String,
 
 /// Whether `text` is eight groups of four lowercase hexadecimal digits, separated by hyphens.
 fn is_fingerprint(text: &str) -> bool {
-    let is_group = |group: &str| {
-        group.len() == 4
-            && group
-                .bytes()
-                .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
-    };
-    text.split('-').count() == 8 && text.split('-').all(is_group)
+    text.split('-').count() == 8
+        && text.split('-').all(|group| {
+            group.len() == 4
+                && group
+                    .bytes()
+                    .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+        })
+}
+
+fn decode_field(field: &str) -> Result<Vec<u8>, SealedFormatError> {
+    URL_SAFE_NO_PAD
+        .decode(field)
+        .map_err(|_| SealedFormatError::Encoding)
 }
 
 #[cfg(test)]

@@ -100,15 +100,7 @@ impl ConfigError {
             .iter()
             .map(|(name, text)| (*name, LineIndex::new(text, &paths)))
             .collect();
-        let find = |path: &str| {
-            let (file, line) = files
-                .iter()
-                .find_map(|(name, index)| Some((*name, index.line(path)?)))?;
-            Some(ProblemLocation::Line {
-                file: file.to_owned(),
-                line,
-            })
-        };
+
         for problem in &mut self.problems {
             problem.location = if problem.location == ProblemLocation::Override
                 || is_overridden(&problem.path, overridden)
@@ -116,16 +108,28 @@ impl ConfigError {
                 ProblemLocation::Override
             } else {
                 with_ancestors(&problem.path)
-                    .find_map(find)
+                    .find_map(|path| Self::locate(&files, path))
                     .unwrap_or(ProblemLocation::Unknown)
             };
         }
+
         self.problems
             .sort_by_key(|problem| match &problem.location {
                 ProblemLocation::Line { file, line } => (false, file.clone(), *line),
                 ProblemLocation::Unknown | ProblemLocation::Override => (true, String::new(), 0),
             });
         self
+    }
+
+    /// Returns where the first of `files` that has `path` sets it.
+    fn locate(files: &[(&str, LineIndex)], path: &str) -> Option<ProblemLocation> {
+        files.iter().find_map(|(name, index)| {
+            let line = index.line(path)?;
+            Some(ProblemLocation::Line {
+                file: (*name).to_owned(),
+                line,
+            })
+        })
     }
 }
 
@@ -138,6 +142,7 @@ impl fmt::Display for ConfigError {
             self.origin,
             if count == 1 { "" } else { "s" }
         )?;
+
         for ConfigProblem {
             path,
             message,
@@ -153,11 +158,13 @@ impl fmt::Display for ConfigError {
                 ProblemLocation::Line { file, line } => write!(f, "{file}, line {line}: ")?,
                 ProblemLocation::Override => f.write_str("flag or environment variable: ")?,
             }
+
             match path.as_str() {
                 "" => f.write_str(message)?,
                 _ => write!(f, "{path}: {message}")?,
             }
         }
+
         Ok(())
     }
 }
@@ -177,6 +184,7 @@ impl ProblemCollector {
             self.omitted.set(self.omitted.get() + 1);
             return;
         }
+
         // A value in the wrong place may be a credential, even where a key belongs.
         let path = hide_credentials(&path.into());
         let message = hide_credentials(&message.to_string());
@@ -186,6 +194,7 @@ impl ProblemCollector {
         } else {
             ProblemLocation::Unknown
         };
+
         self.found.borrow_mut().push(ConfigProblem {
             path,
             message,

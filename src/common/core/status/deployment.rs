@@ -6,26 +6,39 @@ use crate::condition::{Condition, ConditionKind, ConditionSet, Severity};
 /// Decides the state of the deployment from each gateway's conditions, which are `None` for one that
 /// does not respond.
 pub fn assess_deployment(gateways: &[Option<ConditionSet>]) -> StateReason {
-    let responding = || gateways.iter().flatten();
     let total = count(gateways.iter());
-    // An offline peer is counted itself, and a token is its owner's problem.
-    let is_own_problem = |one: &Condition| {
-        use ConditionKind::{PeerGatewayOffline, TokensExpiring};
-        one.kind.severity() > Severity::Info
-            && !matches!(one.kind, PeerGatewayOffline | TokensExpiring)
-    };
-    let impaired = total - count(responding().filter(|own| !own.iter().any(is_own_problem)));
+    let mut responding = gateways.iter().flatten();
+    let healthy = count(
+        responding
+            .clone()
+            .filter(|conditions| !conditions.iter().any(is_own_problem)),
+    );
+    let impaired = total - healthy;
+
+    let is_any_ready = responding.clone().any(ConditionSet::is_ready);
     // A gateway that is not ready has no callers to fail.
-    let is_critical =
-        responding().any(|own| own.is_ready() && own.severity() == Some(Severity::Critical));
+    let is_critical = responding.any(|conditions| {
+        conditions.is_ready() && conditions.severity() == Some(Severity::Critical)
+    });
+
     decide_state([
-        (!responding().any(ConditionSet::is_ready)).then_some(StateReason::NoGatewayReady),
+        (!is_any_ready).then_some(StateReason::NoGatewayReady),
         is_critical.then_some(StateReason::ServiceFailing),
         (impaired > 0).then_some(StateReason::GatewaysImpaired {
             impaired,
             gateways: total,
         }),
     ])
+}
+
+/// Whether `condition` impairs the gateway that reports it.
+fn is_own_problem(condition: &Condition) -> bool {
+    // An offline peer is counted itself, and a token is its owner's problem.
+    condition.kind.severity() > Severity::Info
+        && !matches!(
+            condition.kind,
+            ConditionKind::PeerGatewayOffline | ConditionKind::TokensExpiring
+        )
 }
 
 #[cfg(test)]

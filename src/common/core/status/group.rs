@@ -30,33 +30,39 @@ pub struct GroupObservations {
 impl GroupObservations {
     /// Returns why the group serves no resource at all, if it does not.
     pub fn outage(&self) -> Option<StateReason> {
+        if self.raised.contains(ConditionKind::GroupLocked) {
+            return Some(StateReason::Locked);
+        }
+
         let members = count(self.joined());
-        let is_enabled =
-            |member: &MemberObservations| member.admin_state == Some(MemberAdminState::Enabled);
-        let reason = if self.raised.contains(ConditionKind::GroupLocked) {
-            StateReason::Locked
-        } else if members == 0 {
+        if members == 0 {
             // An enrolled agent may have been serving, in a group whose members the store lacks.
             let is_joining = self.members.iter().any(|(member, _)| member.tunnels > 0);
-            match count(self.members.iter()) {
-                members @ 1.. if !is_joining => self.without_agents(members),
+            return Some(match count(self.members.iter()) {
+                enrolled @ 1.. if !is_joining => self.without_agents(enrolled),
                 _ => StateReason::NoAgentsJoined,
-            }
-        } else if self.joined().any(|(_, status)| status.is_serving()) {
+            });
+        }
+
+        if self.joined().any(|(_, status)| status.is_serving()) {
             return None;
-        } else if self
+        }
+
+        let is_any_paused = self
             .joined()
-            .any(|(_, status)| *status == MemberStatus::Paused)
-        {
+            .any(|(_, status)| *status == MemberStatus::Paused);
+        let is_any_enabled = self
+            .joined()
+            .any(|(member, _)| member.admin_state == Some(MemberAdminState::Enabled));
+        Some(if is_any_paused {
             StateReason::Paused
-        } else if !self.joined().any(|(member, _)| is_enabled(member)) {
+        } else if !is_any_enabled {
             StateReason::Disabled
         } else if self.is_view_partial {
             StateReason::AgentsElsewhere
         } else {
             self.without_agents(members)
-        };
-        Some(reason)
+        })
     }
 
     const fn without_agents(&self, members: u32) -> StateReason {
@@ -80,15 +86,10 @@ impl GroupObservations {
     /// Counts the members that are running. Those that are drained, or connected only to another
     /// gateway, are included.
     fn online_agents(&self) -> u32 {
-        let is_online = |member: &MemberObservations| {
-            member.tunnels > 0 || member.reachability.reachable_from > 0
-        };
-        let members = self.members.iter().map(|(member, _)| member);
-        count(
-            members.filter(|member| {
-                member.admin_state.is_some() && !member.revoked && is_online(member)
-            }),
-        )
+        count(self.members.iter().filter(|(member, _)| {
+            let is_online = member.tunnels > 0 || member.reachability.reachable_from > 0;
+            member.admin_state.is_some() && !member.revoked && is_online
+        }))
     }
 }
 
@@ -98,6 +99,7 @@ pub fn group_conditions(observed: &GroupObservations) -> ConditionSet {
     let online = observed.online_agents();
     let expected = observed.expected_agents;
     let outage = observed.outage();
+
     // A group that serves nothing has a worse condition.
     if online < expected && outage.is_none() {
         conditions.raise(
@@ -105,6 +107,7 @@ pub fn group_conditions(observed: &GroupObservations) -> ConditionSet {
             &format!("{online} of {expected}"),
         );
     }
+
     let kind = match outage {
         Some(StateReason::NoAgentsJoined) => ConditionKind::NoAgents,
         Some(StateReason::Disabled) => ConditionKind::AllAgentsDrained,
@@ -117,6 +120,7 @@ pub fn group_conditions(observed: &GroupObservations) -> ConditionSet {
     if !conditions.contains(kind) {
         conditions.raise(kind, "");
     }
+
     conditions
 }
 
@@ -165,17 +169,22 @@ pub fn assess_site(observed: &GroupObservations) -> StateReason {
 
     let members = count(observed.joined());
     let serving = count(observed.joined().filter(|(_, status)| status.is_serving()));
-    let voting = || observed.joined().filter(|(member, _)| member.voter);
-    let voters = count(voting());
-    let reachable = count(voting().filter(|(member, _)| member.counts_toward_quorum()));
+    let voters = count(observed.joined().filter(|(member, _)| member.voter));
+    let reachable = count(
+        observed
+            .joined()
+            .filter(|(member, _)| member.voter && member.counts_toward_quorum()),
+    );
     let online = observed.online_agents();
     let expected = observed.expected_agents;
+
     let needs_failover = observed.needs_failover() && members > 1;
     // The gateway breaks the tie between two voters, so either may fail.
     let is_quorum_at_risk =
         voters > 0 && (reachable, voters) != (2, 2) && reachable <= voters / 2 + 1;
     let is_rolled_back = observed.raised.contains(ConditionKind::ConfigRolledBack);
     let is_pending = observed.raised.contains(ConditionKind::ConfigPending);
+
     decide_state([
         (!observed.quorum).then_some(StateReason::NoQuorum),
         is_rolled_back.then_some(StateReason::ConfigRolledBack),

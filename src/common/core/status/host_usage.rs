@@ -121,8 +121,12 @@ impl HostUsage {
     pub fn unhealthy_metrics(&self) -> impl Iterator<Item = (UsageMetric, &UsageSample, String)> {
         UsageMetric::ALL.into_iter().filter_map(|metric| {
             let sample = self.get(metric);
-            let message = || format!("{} usage at {}%", metric.label(), sample.permille() / 10);
-            (sample.status != HealthState::Up).then(|| (metric, sample, message()))
+            if sample.status == HealthState::Up {
+                return None;
+            }
+
+            let message = format!("{} usage at {}%", metric.label(), sample.permille() / 10);
+            Some((metric, sample, message))
         })
     }
 
@@ -138,12 +142,23 @@ impl HostUsage {
 
 /// Returns the status for a usage of `permille` thousandths, given the previous status `before`.
 fn status_for(metric: UsageMetric, permille: u64, before: HealthState) -> HealthState {
-    let level = |permille: u64| match metric.thresholds() {
-        (_, down) if permille >= down => HealthState::Down,
-        (suspect, _) if permille >= suspect => HealthState::Suspect,
-        _ => HealthState::Up,
-    };
-    level(permille).max(before.min(level(permille.saturating_add(HYSTERESIS_PERMILLE))))
+    let current = threshold_status(metric, permille);
+    let with_margin = threshold_status(metric, permille.saturating_add(HYSTERESIS_PERMILLE));
+
+    // A status improves only once usage is a margin below its threshold, so that it does not flap.
+    current.max(before.min(with_margin))
+}
+
+/// Returns the status for a usage of `permille` thousandths, without hysteresis.
+fn threshold_status(metric: UsageMetric, permille: u64) -> HealthState {
+    let (suspect, down) = metric.thresholds();
+    if permille >= down {
+        HealthState::Down
+    } else if permille >= suspect {
+        HealthState::Suspect
+    } else {
+        HealthState::Up
+    }
 }
 
 #[cfg(test)]

@@ -141,6 +141,7 @@ impl PeerReachability {
         if self.has_exited() {
             return format!("process exited (confirmed by {exit_reports} of {peers})");
         }
+
         match (reachable_from, peers_reporting) {
             (_, 0) => {
                 "not connected to this gateway, and no peers are available to report its status"
@@ -205,17 +206,20 @@ pub fn assess_member(observed: &MemberObservations) -> MemberAssessment {
         conditions.extend(reported.cloned());
     }
     conditions.set(ConditionKind::Cloned, observed.cloned.then_some(""));
-    let valid_until = |time| format!("valid until {}", display_timestamp(time));
+
     match observed.certificate {
         CertificateState::Expired(time) => {
-            _ = conditions.raise(ConditionKind::CertificateExpired, &valid_until(time))
+            let detail = format!("valid until {}", display_timestamp(time));
+            conditions.raise(ConditionKind::CertificateExpired, &detail);
         }
         // An agent that is offline cannot renew, which needs no separate repair.
         CertificateState::RenewalOverdue(time) if observed.tunnels > 0 => {
-            conditions.raise(ConditionKind::CertificateExpiring, &valid_until(time));
+            let detail = format!("valid until {}", display_timestamp(time));
+            conditions.raise(ConditionKind::CertificateExpiring, &detail);
         }
         CertificateState::RenewalOverdue(_) | CertificateState::Valid => {}
     }
+
     let status = match out_of_service(observed) {
         Some((status, condition)) => {
             if matches!(
@@ -225,6 +229,7 @@ pub fn assess_member(observed: &MemberObservations) -> MemberAssessment {
                 // Nothing else about such an agent is worth repairing.
                 conditions = ConditionSet::default();
             }
+
             let is_not_joined = condition.kind == ConditionKind::NotJoined;
             conditions.extend([condition]);
             if is_not_joined {
@@ -242,13 +247,13 @@ pub fn assess_member(observed: &MemberObservations) -> MemberAssessment {
             }
         }
     };
-    let explains_status =
-        |condition: &&Condition| condition.kind.severity() > Severity::Info || !status.is_serving();
+
     let reasons: Vec<_> = conditions
         .iter()
-        .filter(explains_status)
+        .filter(|condition| condition.kind.severity() > Severity::Info || !status.is_serving())
         .map(short_reason)
         .collect();
+
     MemberAssessment {
         status,
         reason: reasons.join(", "),
@@ -259,11 +264,15 @@ pub fn assess_member(observed: &MemberObservations) -> MemberAssessment {
 /// Returns the status and the main condition of a member that gets no new sessions.
 fn out_of_service(observed: &MemberObservations) -> Option<(MemberStatus, Condition)> {
     use ConditionKind::{BeingReplaced, NoTunnel, NotJoined, OutOfService, Replaced, ShuttingDown};
-    let is_connected = observed.tunnels > 0;
-    let with = |status, kind, detail: &str| Some((status, Condition::new(kind, detail)));
+
     if observed.revoked {
-        return with(MemberStatus::NoResponse, ConditionKind::Revoked, "");
+        return Some((
+            MemberStatus::NoResponse,
+            Condition::new(ConditionKind::Revoked, ""),
+        ));
     }
+
+    let is_connected = observed.tunnels > 0;
     let peers = observed.reachability;
     let is_gone = !is_connected && peers.reachable_from <= peers.exit_reports;
     if is_gone && let Some(successor) = observed.successor {
@@ -272,41 +281,46 @@ fn out_of_service(observed: &MemberObservations) -> Option<(MemberStatus, Condit
         } else {
             Replaced
         };
-        return with(MemberStatus::NoResponse, kind, &successor.to_string());
+        return Some((
+            MemberStatus::NoResponse,
+            Condition::new(kind, &successor.to_string()),
+        ));
     }
 
     if is_connected && let Some(pause) = observed.reported.get(ConditionKind::Paused) {
         return Some((MemberStatus::Paused, pause.clone()));
     }
 
-    match observed.admin_state {
-        None if is_connected => with(
+    Some(match observed.admin_state {
+        None if is_connected => (
             MemberStatus::AwaitingSetup,
-            NotJoined,
-            "connected to the gateway",
+            Condition::new(NotJoined, "connected to the gateway"),
         ),
-        None => with(
+        None => (
             MemberStatus::AwaitingSetup,
-            NoTunnel,
-            "has not joined its group yet",
+            Condition::new(NoTunnel, "has not joined its group yet"),
         ),
-        Some(MemberAdminState::Disabled) => with(MemberStatus::Disabled, OutOfService, "disabled"),
-        Some(MemberAdminState::Draining) => with(MemberStatus::Draining, OutOfService, "drained"),
-        Some(MemberAdminState::Enabled) if !is_connected => with(
+        Some(MemberAdminState::Disabled) => (
+            MemberStatus::Disabled,
+            Condition::new(OutOfService, "disabled"),
+        ),
+        Some(MemberAdminState::Draining) => (
+            MemberStatus::Draining,
+            Condition::new(OutOfService, "drained"),
+        ),
+        Some(MemberAdminState::Enabled) if !is_connected => (
             MemberStatus::NoResponse,
-            NoTunnel,
-            &peers.explain_disconnect(),
+            Condition::new(NoTunnel, &peers.explain_disconnect()),
         ),
         Some(MemberAdminState::Enabled) if observed.draining => {
-            with(MemberStatus::Draining, ShuttingDown, "")
+            (MemberStatus::Draining, Condition::new(ShuttingDown, ""))
         }
-        Some(MemberAdminState::Enabled) if observed.tunnels_serving == 0 => with(
+        Some(MemberAdminState::Enabled) if observed.tunnels_serving == 0 => (
             MemberStatus::NoResponse,
-            NoTunnel,
-            "tunnels are not responding",
+            Condition::new(NoTunnel, "tunnels are not responding"),
         ),
-        Some(MemberAdminState::Enabled) => None,
-    }
+        Some(MemberAdminState::Enabled) => return None,
+    })
 }
 
 /// Raises the conditions of a serving member that follow from its peers' reports and its own
@@ -321,6 +335,7 @@ fn raise_degradations(observed: &MemberObservations, conditions: &mut ConditionS
         let detail = format!("reported as {} by its peers", observed.health.into_str());
         conditions.raise(ConditionKind::PeersUnreachable, &detail);
     }
+
     if observed.resources_down > 0 {
         let resources_are = pluralize(observed.resources_down, "resource is", "resources are");
         conditions.raise(
@@ -328,15 +343,18 @@ fn raise_degradations(observed: &MemberObservations, conditions: &mut ConditionS
             &format!("{resources_are} unreachable from this agent"),
         );
     }
+
     // High CPU or disk usage is shown separately, because the member still serves sessions.
-    let exhausted = observed
+    let exhausted: Vec<String> = observed
         .usage
         .unhealthy_metrics()
-        .filter(|(_, reading, _)| reading.status == HealthState::Down);
-    let exhausted: Vec<String> = exhausted.map(|(_, _, explained)| explained).collect();
+        .filter(|(_, reading, _)| reading.status == HealthState::Down)
+        .map(|(_, _, message)| message)
+        .collect();
     if !exhausted.is_empty() {
         conditions.raise(ConditionKind::HostExhausted, &exhausted.join(", "));
     }
+
     if observed.revisions_behind > 0 {
         let revisions = u32::try_from(observed.revisions_behind).unwrap_or(u32::MAX);
         let detail = format!(

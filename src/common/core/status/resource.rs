@@ -88,10 +88,12 @@ pub fn assess_resource(
         FailureLevel::Few => None,
     };
 
-    let unknown = match observed.has_health_checks {
-        true => StateReason::NotChecked,
-        false => StateReason::HealthChecksOff,
+    let unknown = if observed.has_health_checks {
+        StateReason::NotChecked
+    } else {
+        StateReason::HealthChecksOff
     };
+
     // A resource that selects a single agent has no failover by design.
     let members = observed.selected;
     let has_lost_failover =

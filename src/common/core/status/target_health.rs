@@ -68,6 +68,7 @@ impl HealthTracker {
                 self.consecutive_failures = self.consecutive_failures.saturating_add(1);
             }
         }
+
         let next = match (result, self.status) {
             (CheckResult::PermanentFail, _) => HealthState::Down,
             (CheckResult::Fail, _) if self.consecutive_failures >= UNHEALTHY_THRESHOLD => {
@@ -79,6 +80,7 @@ impl HealthTracker {
             }
             (_, unchanged) => unchanged,
         };
+
         let before = std::mem::replace(&mut self.status, next);
         match (before, next) {
             (HealthState::Up, HealthState::Up) if self.consecutive_passes >= STABLE_THRESHOLD => {
@@ -95,6 +97,7 @@ impl HealthTracker {
             }
             _ => {}
         }
+
         (before != next).then_some(next)
     }
 

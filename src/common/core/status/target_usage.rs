@@ -44,16 +44,19 @@ fn is_recent(at: Option<Instant>, now: Instant) -> bool {
 
 /// Returns a warning if health checks could harm one of the resource's targets.
 pub fn device_warning(resource: &Resource) -> Option<String> {
-    let device = |port| DEVICE_PORTS.into_iter().find(|(known, _)| *known == port);
-    let (port, protocol) = resource
-        .targets()
-        .find_map(|target| device(target.port()))?;
-    (resource.probe != HealthCheckMode::Off).then(|| {
-        format!(
-            "port {port} ({protocol}) often belongs to an embedded device with few connection slots, and a \
-             health check can evict a client when all slots are taken; {DEVICE_ADVICE}"
-        )
-    })
+    if resource.probe == HealthCheckMode::Off {
+        return None;
+    }
+
+    let (port, protocol) = resource.targets().find_map(|target| {
+        DEVICE_PORTS
+            .into_iter()
+            .find(|(port, _)| *port == target.port())
+    })?;
+    Some(format!(
+        "port {port} ({protocol}) often belongs to an embedded device with few connection slots, and a \
+         health check can evict a client when all slots are taken; {DEVICE_ADVICE}"
+    ))
 }
 
 /// What an agent tells the others about a target to which it has a session.

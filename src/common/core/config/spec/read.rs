@@ -48,6 +48,7 @@ fn reject_empty_restrictions(fields: &SectionReader<'_>) {
     for protocol in LoginProtocol::ALL {
         fields.reject_null(protocol.as_str());
     }
+
     // The default mode may not verify the target, or not use TLS at all.
     for section in LoginProtocol::ALL
         .map(LoginProtocol::as_str)
@@ -58,6 +59,7 @@ fn reject_empty_restrictions(fields: &SectionReader<'_>) {
             fields.reject_null(&format!("{section}.{key}"));
         }
     }
+
     // An empty list looks like "nobody" or "no agents", but would mean all of them.
     fields.reject_empty_list(
         "allowed_networks",

@@ -157,6 +157,7 @@ impl SpecValidator {
             key,
             format_args!("must have at most {max} entries"),
         );
+
         let mut items = Vec::new();
         for (index, text) in texts.iter().take(max).enumerate() {
             let key = format!("{key}[{index}]");
@@ -376,29 +377,25 @@ impl SpecValidator {
 
     fn validate_login(&mut self, protocol: LoginProtocol, spec: LoginSpec) -> Option<LoginConfig> {
         let info = protocol.info();
-        for (key, is_unsupported) in [
-            (
-                "database",
-                spec.database.is_some() && info.database == DatabaseUse::Unsupported,
-            ),
-            (
-                "implicit_tls",
-                spec.implicit_tls.is_some() && info.implicit_tls_ports.is_empty(),
-            ),
-        ] {
-            self.reject_if(
-                is_unsupported,
-                key,
-                format_args!("not supported for type {protocol}"),
-            );
-        }
-        let user = self.require("user", spec.user);
-        let user =
-            user.and_then(|user| self.check("user", AccountName::parse_user(protocol, &user)));
+        self.reject_if(
+            spec.database.is_some() && info.database == DatabaseUse::Unsupported,
+            "database",
+            format_args!("not supported for type {protocol}"),
+        );
+        self.reject_if(
+            spec.implicit_tls.is_some() && info.implicit_tls_ports.is_empty(),
+            "implicit_tls",
+            format_args!("not supported for type {protocol}"),
+        );
+
+        let user = self
+            .require("user", spec.user)
+            .and_then(|user| self.check("user", AccountName::parse_user(protocol, &user)));
         let password = self.validate_secret_ref("password", spec.password);
         let database = spec
             .database
             .and_then(|name| self.check("database", name.parse()));
+
         let tls = match self.in_field("tls", |this| this.validate_tls(spec.tls?)) {
             None | Some(ValidatedTls::Mode(TlsMode::Prefer)) => TargetTls::Prefer,
             Some(ValidatedTls::Mode(TlsMode::Disable)) => TargetTls::Off,
@@ -409,12 +406,14 @@ impl SpecValidator {
             Some(ValidatedTls::Ca(secret)) => TargetTls::Ca(secret),
             Some(ValidatedTls::Pin(digest)) => TargetTls::Pin(digest),
         };
+
         let implicit_tls = spec.implicit_tls;
         self.reject_if(
             implicit_tls == Some(true) && tls == TargetTls::Off,
             "implicit_tls",
             "not allowed when TLS is disabled",
         );
+
         Some(LoginConfig {
             user: user?,
             password: password?,
@@ -452,6 +451,7 @@ impl SpecValidator {
             ValidatedTls::Ca(secret) => Some(HttpTls::Ca(secret)),
             ValidatedTls::Pin(digest) => Some(HttpTls::Pin(digest)),
         });
+
         let host = match (spec.host, spec.preserve_host) {
             (None, false) => Some(HostHeader::Target),
             (None, true) => Some(HostHeader::Preserve),
@@ -460,6 +460,7 @@ impl SpecValidator {
                 .map(HostHeader::Named),
             (Some(_), true) => self.reject("host", "cannot be combined with `preserve_host`"),
         };
+
         let client_certificate = spec
             .client_certificate
             .and_then(|spec| self.validate_secret_ref("client_certificate", Some(spec)));
@@ -485,13 +486,10 @@ impl SpecValidator {
     }
 
     fn validate_auth(&mut self, spec: AuthSpec) -> Option<HttpCredentials> {
-        let account = |this: &mut Self, spec: PasswordSpec| {
-            this.parse_required::<AccountName>("user", spec.user)
-                .zip(this.validate_secret_ref("password", spec.password))
-        };
         match (spec.basic, spec.ntlm, spec.bearer, spec.header, spec.oauth) {
             (Some(basic), None, None, None, None) => {
-                let (user, password) = self.in_field("auth.basic", |this| account(this, basic))?;
+                let (user, password) =
+                    self.in_field("auth.basic", |this| this.validate_account(basic))?;
                 // The server would read the rest of the name as the password (RFC 7617, section 2).
                 self.reject_if(
                     user.as_str().contains(':'),
@@ -501,15 +499,17 @@ impl SpecValidator {
                 Some(HttpCredentials::Basic { user, password })
             }
             (None, Some(ntlm), None, None, None) => {
-                let (user, password) = self.in_field("auth.ntlm", |this| account(this, ntlm))?;
+                let (user, password) =
+                    self.in_field("auth.ntlm", |this| this.validate_account(ntlm))?;
                 Some(HttpCredentials::Ntlm { user, password })
             }
             (None, None, Some(bearer), None, None) => self
                 .validate_secret_ref("auth.bearer.token", bearer.token)
                 .map(HttpCredentials::Bearer),
             (None, None, None, Some(header), None) => self.in_field("auth.header", |this| {
-                let name = this.require("name", header.name);
-                let name = name.and_then(|name| this.check("name", parse_header_name(&name)));
+                let name = this
+                    .require("name", header.name)
+                    .and_then(|name| this.check("name", parse_header_name(&name)));
                 let value = this.validate_secret_ref("value", header.value);
                 Some(HttpCredentials::Header {
                     name: name?,
@@ -526,10 +526,18 @@ impl SpecValidator {
         }
     }
 
+    /// Returns the user and the name of the secret that holds its password.
+    fn validate_account(&mut self, spec: PasswordSpec) -> Option<(AccountName, Name)> {
+        let user = self.parse_required::<AccountName>("user", spec.user);
+        let password = self.validate_secret_ref("password", spec.password);
+        Some((user?, password?))
+    }
+
     fn validate_oauth(&mut self, spec: OAuthSpec) -> Option<HttpCredentials> {
         let url = self.parse_required("token_url", spec.token_url);
         let client = self.parse_required("client_id", spec.client_id);
         let secret = self.validate_secret_ref("client_secret", spec.client_secret);
+
         let scopes: Vec<_> = spec
             .scopes
             .iter()
@@ -540,6 +548,7 @@ impl SpecValidator {
         } else {
             self.check("scopes", scopes.join(" ").parse())
         };
+
         Some(HttpCredentials::OAuth(Box::new(OAuthConfig {
             token_url: url?,
             client_id: client?,

@@ -50,6 +50,7 @@ impl Entry {
             is_in_conflict,
             origin,
         };
+
         if let Some(previous) = previous
             && let Some((_, old)) = previous.setting.as_resource()
             && let Some((_, new)) = fields.setting.as_resource()
@@ -61,6 +62,7 @@ impl Entry {
                 fields.access_revision = previous.access_revision;
             }
         }
+
         Self::encode(fields)
     }
 

@@ -133,6 +133,7 @@ impl Setting {
             Self::Resource(name, value) => {
                 document.config.resources.remove(name);
                 document.listen.remove(name);
+
                 let Some(ResourceSetting { resource, listen }) = value.as_deref() else {
                     return;
                 };
@@ -155,34 +156,40 @@ impl Setting {
     pub fn diff(&self, newer: &Self) -> Vec<String> {
         let mut lines = self.to_config().diff(&newer.to_config());
         let key = self.key();
-        let mut compare = |field: &str, old: &dyn fmt::Display, new: &dyn fmt::Display| {
-            if old.to_string() != new.to_string() {
-                lines.extend([
-                    format!("- {key} {field} {old}"),
-                    format!("+ {key} {field} {new}"),
-                ]);
-            }
-        };
+
         match (self, newer) {
             (Self::Resource(_, Some(old)), Self::Resource(_, Some(new))) => {
-                compare("listen", &old.listen, &new.listen)
+                diff_field(&mut lines, &key, "listen", &old.listen, &new.listen);
             }
             (Self::Agent(_, old), Self::Agent(_, new)) => {
-                compare(
+                diff_field(
+                    &mut lines,
+                    &key,
                     "admin_state",
                     &old.admin_state.into_str(),
                     &new.admin_state.into_str(),
                 );
-                compare("drain", &describe_drain(old), &describe_drain(new));
-                compare("weight", &old.weight, &new.weight);
-                compare("tier", &old.tier, &new.tier);
+                diff_field(
+                    &mut lines,
+                    &key,
+                    "drain",
+                    &describe_drain(old),
+                    &describe_drain(new),
+                );
+                diff_field(&mut lines, &key, "weight", &old.weight, &new.weight);
+                diff_field(&mut lines, &key, "tier", &old.tier, &new.tier);
             }
             (Self::Secret(_, old), Self::Secret(_, new)) if old != new => {
-                lines.extend(old.as_ref().map(|_| format!("- {key}")));
-                lines.extend(new.as_ref().map(|_| format!("+ {key}")));
+                if old.is_some() {
+                    lines.push(format!("- {key}"));
+                }
+                if new.is_some() {
+                    lines.push(format!("+ {key}"));
+                }
             }
             _ => {}
         }
+
         lines
     }
 
@@ -207,13 +214,32 @@ impl Setting {
             }
             _ => *self == self.key().unset(),
         };
-        if keeps_other { other } else { self }.clone()
+
+        if keeps_other {
+            other.clone()
+        } else {
+            self.clone()
+        }
     }
 
     fn to_config(&self) -> GroupConfig {
         let mut document = GroupDocument::default();
         self.apply_to(&mut document);
         document.config
+    }
+}
+
+/// Adds the lines for a field's old and new value, unless both read the same.
+fn diff_field(
+    lines: &mut Vec<String>,
+    key: &SettingKey,
+    field: &str,
+    old: &dyn fmt::Display,
+    new: &dyn fmt::Display,
+) {
+    if old.to_string() != new.to_string() {
+        lines.push(format!("- {key} {field} {old}"));
+        lines.push(format!("+ {key} {field} {new}"));
     }
 }
 

@@ -66,6 +66,7 @@ impl GroupState {
                     attributes: AgentAttributes::default(),
                     declared_at: 0,
                 };
+
                 let existing = self
                     .members
                     .entry(*member)
@@ -73,6 +74,7 @@ impl GroupState {
                 existing.name = joined.name;
                 existing.peer_address = joined.peer_address;
                 existing.version = joined.version;
+
                 self.clear_unselected_health(*member);
             }
             GroupCommand::Declare { member, attributes } => {
@@ -90,7 +92,7 @@ impl GroupState {
                 return Err(ProposalRejection::UnknownMember(*member));
             }
             GroupCommand::Pause { member, notice } => {
-                _ = self.pause_notices.insert(*member, notice.clone())
+                self.pause_notices.insert(*member, notice.clone());
             }
             GroupCommand::ClaimFolder {
                 member,
@@ -99,12 +101,13 @@ impl GroupState {
             } => self.set_folder_claim(*member, folder, *identity),
             GroupCommand::Leave { member } => self.remove_permanently(*member),
             GroupCommand::Health { changes } => {
-                changes
-                    .iter()
-                    .for_each(|change| self.set_health(change, proposal.at_ms));
+                for change in changes {
+                    self.set_health(change, proposal.at_ms);
+                }
             }
             GroupCommand::Level { level } => self.level = self.level.max(*level),
         }
+
         Ok(())
     }
 
@@ -114,6 +117,7 @@ impl GroupState {
         if old.follows(update.head.version) {
             return Ok(());
         }
+
         let new = old
             .with_update(update)
             .map_err(|_| ProposalRejection::ConfigMismatch)?;
@@ -122,11 +126,12 @@ impl GroupState {
                 && self.config.resources.get(name) != value.as_ref().map(|value| &value.resource)
             {
                 // The old target's health does not apply to the new one.
-                self.resource_health
-                    .values_mut()
-                    .for_each(|health| _ = health.remove(name));
+                for health in self.resource_health.values_mut() {
+                    health.remove(name);
+                }
             }
         }
+
         let diff = truncate(&new.diff_from(&old).join("\n"), MAX_DIFF_BYTES)
             .lines()
             .map(str::to_owned)
@@ -142,6 +147,7 @@ impl GroupState {
             diff,
         };
         self.recent_changes.push_back(Arc::new(change));
+
         self.set_config(Arc::new(new));
         self.remove_unused_folder_claims();
         Ok(())
@@ -181,6 +187,7 @@ impl GroupState {
             status,
             detail,
         } = change;
+
         let health = HealthRecord {
             status: *status,
             since_ms: at_ms,
@@ -192,6 +199,7 @@ impl GroupState {
         let Some(member) = self.members.get_mut(id) else {
             return;
         };
+
         match resource {
             None if member.health.status != *status => member.health = health,
             None => member.health.detail.clone_from(detail),

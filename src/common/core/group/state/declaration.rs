@@ -48,14 +48,15 @@ impl Declarations<'_> {
     /// Compares a declaration with the group's config.
     pub fn status(&self, declaration: &QuickStartDeclaration) -> QuickStartStatus {
         let name = &declaration.resource;
-        let Some(known) = self.config.resource(name) else {
+        let Some(existing) = self.config.resource(name) else {
             return if self.has_room() {
                 QuickStartStatus::Missing
             } else {
                 QuickStartStatus::NoRoom
             };
         };
-        match &known.resource.agents.quick_start {
+
+        match &existing.resource.agents.quick_start {
             None => QuickStartStatus::OperatorManaged,
             Some(target) if *target == declaration.target => QuickStartStatus::Current,
             Some(target)
@@ -95,6 +96,7 @@ impl Declarations<'_> {
             resource: name,
             target,
         } = declaration;
+
         match self.status(declaration) {
             QuickStartStatus::Missing if !self.was_deleted_since(declaration, declared_at) => {
                 let agents = AgentSelector {
@@ -112,15 +114,17 @@ impl Declarations<'_> {
                 ))
             }
             QuickStartStatus::Abandoned => {
-                let known = self.config.resource(name)?;
-                let mut resource = known.resource.clone();
+                let existing = self.config.resource(name)?;
+                let mut resource = existing.resource.clone();
                 let previous = resource.agents.quick_start.replace(target.clone());
+
                 // An agent never changes targets that an operator chose, or where the site's
                 // credentials go.
                 if resource.targets().eq(&previous) && !resource.uses_site_privileges() {
                     resource.kind = resource.kind.with_target(target.clone())?;
                 }
-                Some(Setting::resource(name.clone(), resource, known.listen))
+
+                Some(Setting::resource(name.clone(), resource, existing.listen))
             }
             _ => None,
         }

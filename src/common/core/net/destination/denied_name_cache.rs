@@ -89,8 +89,10 @@ impl DeniedNameCache {
     /// Returns a name that is due for a lookup. It is not returned again until its result has been
     /// recorded.
     pub fn take_due_name(&mut self, now: Instant) -> Option<String> {
-        let is_due = |entry: &CachedLookup| entry.due.is_some_and(|due| due <= now);
-        let (name, entry) = self.0.iter_mut().find(|(_, entry)| is_due(entry))?;
+        let (name, entry) = self
+            .0
+            .iter_mut()
+            .find(|(_, entry)| entry.due.is_some_and(|due| due <= now))?;
         entry.due = None;
         Some(name.clone())
     }

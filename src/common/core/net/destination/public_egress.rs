@@ -49,18 +49,22 @@ impl PublicEgress {
     /// Whether a request may be sent to `address`. Without TLS, only `allowed_networks` are
     /// permitted.
     pub fn permits(&self, address: IpAddr, uses_tls: bool) -> bool {
-        let is_in = |networks: &[IpNetwork], ip: IpAddr| {
-            networks
-                .iter()
-                .any(|net| canonical_network(&net.0).contains(&ip))
-        };
         let is_denied = find_metadata_network(address).is_some()
             || embedded_ipv4::equivalent_addresses(address)
-                .any(|ip| is_in(&self.denied_networks, ip));
-        !is_denied
-            && (is_in(&self.allowed_networks, address.to_canonical())
-                || uses_tls && is_public(address))
+                .any(|ip| is_in_networks(&self.denied_networks, ip));
+        if is_denied {
+            return false;
+        }
+
+        is_in_networks(&self.allowed_networks, address.to_canonical())
+            || (uses_tls && is_public(address))
     }
+}
+
+fn is_in_networks(networks: &[IpNetwork], ip: IpAddr) -> bool {
+    networks
+        .iter()
+        .any(|net| canonical_network(&net.0).contains(&ip))
 }
 
 /// With DNS64, every IPv4 host resolves to a NAT64 address, so the embedded address decides.

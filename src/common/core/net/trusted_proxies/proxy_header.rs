@@ -76,8 +76,12 @@ fn parse_v1(bytes: &[u8]) -> Option<ParsedHeader> {
         .take(MAX_PARSED_LEN - 1)
         .position(|pair| pair == b"\r\n")
     else {
-        return (bytes.len() < MAX_PARSED_LEN).then_some(ParsedHeader::Incomplete);
+        if bytes.len() < MAX_PARSED_LEN {
+            return Some(ParsedHeader::Incomplete);
+        }
+        return None;
     };
+
     let fields: Vec<&str> = str::from_utf8(&bytes[..end]).ok()?.split(' ').collect();
     let source = match fields[..] {
         [_, "UNKNOWN", ..] => ProxySource::Unknown,
@@ -88,6 +92,7 @@ fn parse_v1(bytes: &[u8]) -> Option<ParsedHeader> {
         }
         _ => return None,
     };
+
     Some(ParsedHeader::Complete {
         len: end + 2,
         source,
@@ -95,21 +100,29 @@ fn parse_v1(bytes: &[u8]) -> Option<ParsedHeader> {
 }
 
 fn parse_v2(bytes: &[u8]) -> Option<ParsedHeader> {
+    // The protocol version and the command.
+    const V2_LOCAL: u8 = 0x20;
+    const V2_PROXY: u8 = 0x21;
+    // The address family and the transport.
+    const V2_TCP_IPV4: u8 = 0x11;
+    const V2_TCP_IPV6: u8 = 0x21;
+
     let Some(&[command, family, high, low]) = bytes.get(V2_SIGNATURE.len()..V2_FIXED_LEN) else {
         return Some(ParsedHeader::Incomplete);
     };
     let len = V2_FIXED_LEN + usize::from(u16::from_be_bytes([high, low]));
+
     let ip_len = match (command, family) {
-        (0x20, _) => {
+        (V2_LOCAL, _) => {
             return Some(ParsedHeader::Complete {
                 len,
                 source: ProxySource::Local,
             });
         }
-        (0x21, 0x11) => 4,
-        (0x21, 0x21) => 16,
+        (V2_PROXY, V2_TCP_IPV4) => 4,
+        (V2_PROXY, V2_TCP_IPV6) => 16,
         // Unspecified, UDP or a Unix socket.
-        (0x21, 0x00 | 0x12 | 0x22 | 0x31 | 0x32) => {
+        (V2_PROXY, 0x00 | 0x12 | 0x22 | 0x31 | 0x32) => {
             return Some(ParsedHeader::Complete {
                 len,
                 source: ProxySource::Unknown,
@@ -117,6 +130,7 @@ fn parse_v2(bytes: &[u8]) -> Option<ParsedHeader> {
         }
         _ => return None,
     };
+
     // The source and destination addresses are followed by the two ports.
     let end = V2_FIXED_LEN + 2 * ip_len + 4;
     if len < end {
@@ -125,6 +139,7 @@ fn parse_v2(bytes: &[u8]) -> Option<ParsedHeader> {
     let Some(block) = bytes.get(V2_FIXED_LEN..end) else {
         return Some(ParsedHeader::Incomplete);
     };
+
     let ip = match ip_len {
         4 => IpAddr::from(*block.first_chunk::<4>()?),
         _ => IpAddr::from(*block.first_chunk::<16>()?),

@@ -184,10 +184,12 @@ impl<'de> Deserializer<'de> for ValueDeserializer<'_> {
     fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ValueError> {
         let target = type_name::<V::Value>();
         let text = self.text()?;
+
         // Environment files and comma-separated lists add white space, which only a path can
         // contain on purpose.
         let is_padded = self.problems.is_overridden(&self.path) && target != type_name::<PathBuf>();
         let text = if is_padded { text.trim() } else { &text };
+
         visitor.visit_str(text).map_err(|error| {
             // The standard library's errors for addresses do not describe the format.
             let format = if target == type_name::<SocketAddr>() {

@@ -30,6 +30,7 @@ impl LineIndex {
     pub(super) fn new(text: &str, paths: &HashSet<&str>) -> Self {
         let mut lines = HashMap::new();
         let mut stack: Vec<Container> = Vec::new();
+
         for (event, span) in Parser::new_from_str(text).map_while(Result::ok) {
             let scalar = match &event {
                 Event::Scalar { value, .. } => value.as_ref(),
@@ -42,6 +43,7 @@ impl LineIndex {
                 }
                 _ => continue,
             };
+
             let mut path = match stack.last_mut() {
                 None => String::new(),
                 Some(Container::Mapping { path, value_path }) => match value_path.take() {
@@ -53,12 +55,14 @@ impl LineIndex {
                     format!("{path}[{}]", *next_index - 1)
                 }
             };
+
             if path.len() > MAX_PATH_LEN {
                 path = "...".to_owned();
             } else if !path.is_empty() && paths.contains(path.as_str()) {
                 // A key comes before its value, so the key's line wins.
                 lines.entry(path.clone()).or_insert(span.start.line());
             }
+
             match event {
                 Event::MappingStart { .. } => stack.push(Container::Mapping {
                     path,
@@ -71,6 +75,7 @@ impl LineIndex {
                 _ => {}
             }
         }
+
         Self(lines)
     }
 

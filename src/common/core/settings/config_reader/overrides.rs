@@ -24,16 +24,19 @@ impl KeyOverrides {
         let Value::Object(flags) = json!(flags) else {
             return;
         };
+
         for (key, mut value) in flags {
             if let Some(items) = value.as_array_mut() {
                 items.retain(|item| item.as_str().is_none_or(|text| !text.trim().is_empty()));
             }
+
             // Flags are text. As in the file, only a plain decimal number is an integer.
             if let Some(text) = value.as_str()
                 && let Ok(number) = serde_json::from_str::<u64>(text)
             {
                 value = number.into();
             }
+
             if !value.is_null() && value != json!([]) {
                 self.0.insert(key, value);
             }

@@ -89,12 +89,16 @@ impl<'p> SectionReader<'p> {
     /// Records an error for every key that was not read.
     pub fn finish(&self) {
         // A key that is not indented leaves its section empty.
-        let is_empty = |key: &&&str| self.map.get(**key).is_some_and(Value::is_null);
-        let empty_section = self.known.iter().find(is_empty);
+        let empty_section = self
+            .known
+            .iter()
+            .find(|key| self.map.get(**key).is_some_and(Value::is_null));
+
         for key in self.map.keys() {
             if self.known.contains(&key.as_str()) {
                 continue;
             }
+
             // The message is costly, and is formatted only if the error is kept.
             let message = fmt::from_fn(|f| {
                 f.write_str(&suggest::describe_unknown_key(key, &self.known))?;
@@ -151,11 +155,13 @@ impl<'p> SectionReader<'p> {
             && let Some(mapping) = value.as_object()
         {
             // A value that is not a scalar is kept, so that it is reported.
-            let to_item = |(name, value): (&String, &Value)| match scalar_text(value) {
-                Some(text) => format!("{name}={text}").into(),
-                None => value.clone(),
-            };
-            *value = mapping.iter().map(to_item).collect::<Value>();
+            *value = mapping
+                .iter()
+                .map(|(name, value)| match scalar_text(value) {
+                    Some(text) => Value::from(format!("{name}={text}")),
+                    None => value.clone(),
+                })
+                .collect::<Value>();
         }
     }
 
@@ -176,19 +182,28 @@ impl<'p> SectionReader<'p> {
 
     /// Checks the text of `key` if it is set, or of each item if it is a list.
     pub fn check<E: fmt::Display>(&self, key: &str, check: impl Fn(&str) -> Result<(), E>) {
-        let check_value = |key: &str, value| {
-            if let Some(Err(error)) = scalar_text(value).map(|text| check(&text)) {
-                self.report(key, error);
-            }
-        };
         match self.get(key) {
             Some(Value::Array(items)) => {
                 for (index, item) in items.iter().enumerate() {
-                    check_value(&format!("{key}[{index}]"), item);
+                    self.check_scalar(&format!("{key}[{index}]"), item, &check);
                 }
             }
-            Some(value) => check_value(key, value),
+            Some(value) => self.check_scalar(key, value, &check),
             None => {}
+        }
+    }
+
+    /// Reports the error that `check` finds in `value`. Skips a value that is not a scalar.
+    fn check_scalar<E: fmt::Display>(
+        &self,
+        key: &str,
+        value: &Value,
+        check: &impl Fn(&str) -> Result<(), E>,
+    ) {
+        if let Some(text) = scalar_text(value)
+            && let Err(error) = check(&text)
+        {
+            self.report(key, error);
         }
     }
 
@@ -204,9 +219,9 @@ impl<'p> SectionReader<'p> {
     /// restriction that is lifted when the key is absent, because an empty list looks like "allow
     /// nothing". `advice` says what to write instead.
     pub fn reject_empty_list(&self, key: &str, advice: &str) {
-        let is_empty =
-            |value: &Value| value.is_null() || value.as_array().is_some_and(Vec::is_empty);
-        if self.get(key).is_some_and(is_empty) {
+        if let Some(value) = self.get(key)
+            && (value.is_null() || value.as_array().is_some_and(Vec::is_empty))
+        {
             self.report(key, format_args!("must not be empty; {advice}"));
         }
     }

@@ -9,16 +9,19 @@ pub(super) fn describe_unknown_key(key: &str, valid: &[&str]) -> String {
     let mut valid = valid.to_vec();
     valid.sort_unstable();
     let all = valid.join(", ");
+
     // The reference writes nested keys with dots.
     if let Some((section, nested)) = key.split_once('.')
         && valid.contains(&section)
     {
         return format!("unknown key, did you mean `{nested}` under `{section}`?");
     }
+
     valid.sort_by_cached_key(|valid| strsim::damerau_levenshtein(&key, valid));
     if let Some(misspelled) = valid.iter().find(|valid| is_typo(&key, valid)) {
         return format!("unknown key, did you mean `{misspelled}`?");
     }
+
     match valid.iter().find(|valid| starts_alike(&key, valid)) {
         Some(related) => format!("unknown key, did you mean `{related}`? (valid keys here: {all})"),
         None => format!("unknown key (valid keys here: {all})"),

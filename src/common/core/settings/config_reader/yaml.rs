@@ -156,6 +156,7 @@ impl<'de> Visitor<'de> for AsWritten<'_> {
                     "mapping key is longer than {MAX_KEY_BYTES} bytes"
                 )));
             }
+
             let value = entries.next_value_seed(Self(&self.0[&key]))?;
             // The parser's own check treats `1` and `"1"` as different keys.
             if map.insert(key.clone(), value).is_some() {
@@ -164,6 +165,7 @@ impl<'de> Visitor<'de> for AsWritten<'_> {
                 )));
             }
         }
+
         Ok(Value::Object(map))
     }
 }
