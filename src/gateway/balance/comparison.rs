@@ -132,6 +132,7 @@ impl Comparison {
         if assignment.started != self.started {
             return ComparisonResult::Undecided;
         }
+
         self.last_outcome = now;
         self.bits += self.likelihood_ratio(assignment, fault.is_some()).log2();
         match (assignment.is_probe, fault) {
@@ -148,6 +149,7 @@ impl Comparison {
         }
         self.evidence.sessions += u32::from(assignment.is_probe);
         self.evidence.peers_sessions += u32::from(!assignment.is_probe);
+
         let needed_bits = if self.is_unresponsive {
             UNRESPONSIVE_OUTLIER_BITS
         } else {

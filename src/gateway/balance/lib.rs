@@ -258,17 +258,22 @@ impl Balancer {
             .get(&agent)
             .and_then(|past| past.flaps.suppressed_until(now))
             .is_some();
-        match self.remote.remove(&agent) {
+        if self.remote.remove(&agent) {
             // It has been serving through a peer all along.
-            true if !is_flapping => return,
-            true => _ = self.remove_member(agent),
+            if !is_flapping {
+                return;
+            }
+            self.remove_member(agent);
+        } else {
             // Its last disconnect may have gone unnoticed.
-            false => self.on_disconnect(agent, now),
+            self.on_disconnect(agent, now);
         }
+
         let others_warm = self
             .members
             .values()
             .any(|stats| stats.is_past_slow_start(now));
+
         // Suppression counts toward the ejection limit. Otherwise, a network fault that makes every
         // member flap would take the whole group out of service.
         let can_suppress = self.can_eject(agent, 1, now);
@@ -293,14 +298,18 @@ impl Balancer {
         let Some(stats) = self.remove_member(agent) else {
             return;
         };
+
         self.disconnected.retain(|_, past| {
             !(past.flaps.has_decayed(now) && past.breaker.is_trip_count_expired(now))
         });
-        let fresh = || DisconnectedMember {
-            flaps: FlapPenalty::new(now),
-            breaker: CircuitBreaker::default(),
-        };
-        let past = self.disconnected.entry(agent).or_insert_with(fresh);
+
+        let past = self
+            .disconnected
+            .entry(agent)
+            .or_insert_with(|| DisconnectedMember {
+                flaps: FlapPenalty::new(now),
+                breaker: CircuitBreaker::default(),
+            });
         past.flaps.record_disconnect(now);
         past.breaker = stats.breaker().clone();
     }
@@ -311,6 +320,7 @@ impl Balancer {
         for gone in &self.remote - &at_peers {
             self.remove_member(gone);
         }
+
         for agent in at_peers {
             // A member with a local tunnel is not marked as remote, or it would be removed when it
             // loses its tunnel to the peer.
@@ -365,8 +375,10 @@ impl Balancer {
                 PathBreakers::new(request.revision),
             );
         }
+
         let usual = ranking::rank_candidates(self, request, candidates, &[], &mut random, now);
         let plan = self.compare_suspect(usual, request, candidates, &mut random, now);
+
         // Only the final plan counts as a selection, because the comparison may rank again and
         // change the first choice.
         if let Some(first) = plan.choices.first() {
@@ -374,6 +386,7 @@ impl Balancer {
             if let Some(stats) = self.members.get_mut(first) {
                 stats.on_selected(now);
             }
+
             // A session that a peer gateway has sent to one member has already taken its turn
             // there.
             if candidates.len() > 1
@@ -382,6 +395,7 @@ impl Balancer {
             {
                 turns.take_turn(*first);
             }
+
             if let Some(paths) = self.paths.get_mut(request.resource) {
                 paths.on_selected(*first, now);
                 if request.policy == Policy::Sticky || has_affinity {
@@ -389,6 +403,7 @@ impl Balancer {
                 }
             }
         }
+
         plan
     }
 
@@ -425,6 +440,7 @@ impl Balancer {
         if !request.tried.is_empty() || candidates.len() < 2 || usual.rule == SelectionRule::Panic {
             return usual;
         }
+
         paths.end_stalled_comparison(|suspect| usual.choices.contains(&suspect), now);
         let is_pinned = request.policy == Policy::Sticky
             || usual.rule == SelectionRule::SameConnection
@@ -439,6 +455,7 @@ impl Balancer {
         let Some(suspect) = paths.find_suspect(possible, is_pinned) else {
             return usual;
         };
+
         // Another member that keeps failing would hide the difference.
         let failing: Vec<AgentId> = paths.failing_members().chain([suspect]).collect();
         let mut control =
@@ -550,13 +567,12 @@ impl Balancer {
     /// Returns the members that are ejected or slow, with the evidence.
     pub fn findings(&self, now: Instant) -> BTreeMap<AgentId, MemberFindings> {
         let mut findings = BTreeMap::<AgentId, MemberFindings>::new();
-        for (id, _) in self
-            .members
-            .iter()
-            .filter(|(_, stats)| stats.breaker().is_ejecting(now))
-        {
-            findings.entry(*id).or_default().fails_to_open = true;
+        for (id, stats) in &self.members {
+            if stats.breaker().is_ejecting(now) {
+                findings.entry(*id).or_default().fails_to_open = true;
+            }
         }
+
         for (resource, paths) in &self.paths {
             for (id, evidence) in paths.ejected_members(now) {
                 findings
@@ -573,6 +589,7 @@ impl Balancer {
                     .insert(resource.clone(), evidence);
             }
         }
+
         findings
     }
 
@@ -628,15 +645,28 @@ pub fn count_excess_sessions(
     total: u32,
     eligible: &[Candidate],
 ) -> u32 {
-    let weight = |candidate: &Candidate| u64::from(candidate.weight.max(1));
-    let weights: u64 = eligible.iter().map(weight).sum();
-    let share = |candidate: &Candidate| (u64::from(total) * weight(candidate) / weights) as u32;
-    let is_uneven = |one: &Candidate| one.in_flight < share(one) || one.in_flight > share(one) + 2;
-    match eligible.iter().find(|candidate| candidate.agent == agent) {
-        Some(own) if eligible.iter().any(is_uneven) => sessions.saturating_sub(share(own)),
+    let Some(own) = eligible.iter().find(|candidate| candidate.agent == agent) else {
         // A member that is not eligible has no share. If no member is eligible, though, its
         // sessions have nowhere better to go.
-        None if !eligible.is_empty() => sessions,
-        _ => 0,
+        return if eligible.is_empty() { 0 } else { sessions };
+    };
+
+    let total_weight: u64 = eligible
+        .iter()
+        .map(|candidate| u64::from(candidate.weight.max(1)))
+        .sum();
+    let is_uneven = eligible.iter().any(|candidate| {
+        let share = session_share(candidate, total, total_weight);
+        candidate.in_flight < share || candidate.in_flight > share + 2
+    });
+    if !is_uneven {
+        return 0;
     }
+
+    sessions.saturating_sub(session_share(own, total, total_weight))
+}
+
+/// Returns a candidate's part of `total` sessions by weight, rounded down.
+fn session_share(candidate: &Candidate, total: u32, total_weight: u64) -> u32 {
+    (u64::from(total) * u64::from(candidate.weight.max(1)) / total_weight) as u32
 }

@@ -145,14 +145,16 @@ impl PathBreakers {
     /// Returns the member among `choices` that is being compared with its peers, or should be from
     /// now on.
     pub(super) fn find_suspect(&self, choices: &[AgentId], is_pinned: bool) -> Option<AgentId> {
-        let is_suspect = |agent: &AgentId| match &self.comparison {
-            Some(comparison) => comparison.suspect == *agent,
-            None => self
-                .paths
-                .get(agent)
-                .is_some_and(|path| path.is_suspicious(is_pinned)),
-        };
-        choices.iter().copied().find(is_suspect)
+        choices
+            .iter()
+            .copied()
+            .find(|agent| match &self.comparison {
+                Some(comparison) => comparison.suspect == *agent,
+                None => self
+                    .paths
+                    .get(agent)
+                    .is_some_and(|path| path.is_suspicious(is_pinned)),
+            })
     }
 
     /// Returns the members that have failed repeatedly since their last success.
@@ -234,6 +236,7 @@ impl PathBreakers {
         } else {
             MAX_CONSECUTIVE_MISSES
         };
+
         // The limit on ejections does not apply, because another member has just served the
         // session.
         if !path
@@ -242,6 +245,7 @@ impl PathBreakers {
         {
             return None;
         }
+
         let evidence = OutlierEvidence {
             fault,
             failed: misses,
@@ -281,19 +285,25 @@ impl PathBreakers {
             Response::Silent => self.expects_answer().then_some(PathFault::Timeout),
             Response::Unanswered => self.expects_answer().then_some(PathFault::EmptyReply),
         };
+
         let path = self.paths.entry(agent).or_default();
         if fault.is_none() && assignment.is_some_and(|assignment| !assignment.is_probe) {
             // An ejected member is a control only if the suspect is the last one, which must then
             // not be ejected too.
             path.breaker.close();
         }
+
         // The path comes first, so that a new run remembers the resource's rate from before this
         // failure.
         let failed_trial = path.record(fault, self.failure_rate, now);
         self.failure_rate.record(fault.is_some());
-        let outlier =
-            assignment.and_then(|assignment| self.record_comparison(assignment, fault, now));
-        outlier.or(failed_trial.map(|evidence| (agent, evidence)))
+
+        if let Some(assignment) = assignment
+            && let Some(outlier) = self.record_comparison(assignment, fault, now)
+        {
+            return Some(outlier);
+        }
+        failed_trial.map(|evidence| (agent, evidence))
     }
 
     /// Returns the members that are ejected.
@@ -358,14 +368,13 @@ impl PathBreakers {
             ComparisonResult::Outlier(evidence) => {
                 let suspect = self.end_comparison()?;
                 let path = self.paths.get_mut(&suspect)?;
-                path.breaker.open(
-                    if evidence.fault == PathFault::Timeout {
-                        UNRESPONSIVE_TRIPS
-                    } else {
-                        1
-                    },
-                    now,
-                );
+
+                let trips = if evidence.fault == PathFault::Timeout {
+                    UNRESPONSIVE_TRIPS
+                } else {
+                    1
+                };
+                path.breaker.open(trips, now);
                 path.evidence = Some(evidence);
                 Some((suspect, evidence))
             }
@@ -422,6 +431,7 @@ impl Path {
             self.breaker.record_success(now);
             return None;
         };
+
         let run = self.run.unwrap_or(FailureRun {
             length: 0,
             last_fault,
@@ -433,11 +443,13 @@ impl Path {
             last_fault,
             ..run
         });
+
         // A failure never opens a closed breaker here, because the caller or the target may be the
         // cause. That takes a comparison.
         if !(self.breaker.is_tripped() && self.breaker.record_failure(1, true, now)) {
             return None;
         }
+
         let evidence = self.evidence.as_mut()?;
         evidence.failed += 1;
         evidence.sessions += 1;

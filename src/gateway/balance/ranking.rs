@@ -57,6 +57,7 @@ pub(super) fn rank_candidates(
 ) -> RoutingPlan {
     let scores = score_candidates(balancer, candidates, now);
     let mut records = record_exclusions(balancer, request, candidates, &scores, compared, now);
+
     let is_rebalancing = balancer.is_rebalancing(request, now);
     let mut rule = SelectionRule::Policy(if is_rebalancing {
         Policy::LeastSessions
@@ -66,15 +67,16 @@ pub(super) fn rank_candidates(
     if records.iter().all(|record| record.excluded.is_some()) {
         rule = SelectionRule::Panic;
     }
-    let is_eligible = |excluded: Option<Exclusion>| match excluded {
-        Some(exclusion) => rule == SelectionRule::Panic && exclusion.is_ignored_in_panic_mode(),
-        None => true,
-    };
-    let eligible = scores
+
+    let mut scored: Vec<ScoredCandidate> = scores
         .into_iter()
         .zip(&records)
-        .filter(|(_, record)| is_eligible(record.excluded));
-    let mut scored: Vec<ScoredCandidate> = eligible.map(|(scored, _)| scored).collect();
+        .filter(|(_, record)| match record.excluded {
+            Some(exclusion) => rule == SelectionRule::Panic && exclusion.is_ignored_in_panic_mode(),
+            None => true,
+        })
+        .map(|(scored, _)| scored)
+        .collect();
     rule = match scored.len() {
         0 => SelectionRule::NoCandidate,
         // Panic mode must stay visible to `is_last_resort`. Active/standby leaves one eligible
@@ -84,11 +86,13 @@ pub(super) fn rank_candidates(
         }
         _ => rule,
     };
+
     if is_rebalancing {
         sort_by_sessions_per_weight(&mut scored, random);
     } else {
         sort_by_policy(balancer, request, &mut scored, random);
     }
+
     if matches!(rule, SelectionRule::Policy(policy) if policy != Policy::ActiveStandby)
         && let Some(index) = scored
             .iter()
@@ -98,11 +102,13 @@ pub(super) fn rank_candidates(
         scored[..=index].rotate_right(1);
         rule = SelectionRule::SameConnection;
     }
+
     for record in &mut records {
         if let Some(scored) = scored.iter().find(|scored| scored.agent == record.member) {
             record.score = scored.score();
         }
     }
+
     RoutingPlan {
         choices: scored.iter().map(|scored| scored.agent).collect(),
         rule,
@@ -127,11 +133,13 @@ pub(super) fn record_exclusions(
             member: candidate.agent,
             score: scored.score(),
             sessions: candidate.in_flight,
-            excluded: exclusion_reason(balancer, request, candidate, now).or(compared
-                .contains(&candidate.agent)
-                .then_some(Exclusion::Compared)),
+            excluded: match exclusion_reason(balancer, request, candidate, now) {
+                None if compared.contains(&candidate.agent) => Some(Exclusion::Compared),
+                reason => reason,
+            },
         })
         .collect();
+
     // Standbys are chosen after the other exclusions, so that one takes over as soon as the members
     // ahead of it are excluded.
     if request.policy == Policy::ActiveStandby {
@@ -139,10 +147,13 @@ pub(super) fn record_exclusions(
             .iter_mut()
             .filter(|record| record.excluded.is_none())
             .skip(1);
-        standbys.for_each(|record| record.excluded = Some(Exclusion::Standby));
+        for record in standbys {
+            record.excluded = Some(Exclusion::Standby);
+        }
     } else {
         exclude_standby_tiers(&mut records, candidates);
     }
+
     records
 }
 
@@ -161,6 +172,7 @@ fn sort_by_policy(
         // Ties are broken at random.
         random.shuffle(scored);
     }
+
     if scored
         .windows(2)
         .any(|pair| pair[0].weight != pair[1].weight)
@@ -176,6 +188,7 @@ fn sort_by_policy(
         // member, and the sort by load is stable.
         balancer.sort_by_turn(request.resource, scored, MAX_SAVED_TURNS);
     }
+
     match request.policy {
         Policy::P2c => sort_by_p2c(scored, random),
         Policy::LeastSessions => scored.sort_by_key(|scored| scored.load),
@@ -188,11 +201,13 @@ fn sort_by_policy(
 
 /// Sorts by the load that one more session would cause. Latency and slow start do not count.
 fn sort_by_sessions_per_weight(scored: &mut [ScoredCandidate], random: &mut SplitMix64) {
-    let load = |scored: &ScoredCandidate| {
-        (f64::from(scored.in_flight) + 1.0) / f64::from(scored.weight.max(1))
-    };
     random.shuffle(scored);
-    scored.sort_by(|a, b| load(a).total_cmp(&load(b)));
+    scored.sort_by(|a, b| next_load(a).total_cmp(&next_load(b)));
+}
+
+/// Returns a member's sessions per unit of weight if it got one more.
+fn next_load(scored: &ScoredCandidate) -> f64 {
+    (f64::from(scored.in_flight) + 1.0) / f64::from(scored.weight.max(1))
 }
 
 /// Keeps a small delay, such as the hop to a peer gateway, from overriding the weights.
@@ -228,61 +243,57 @@ fn exclusion_reason(
     candidate: &Candidate,
     now: Instant,
 ) -> Option<Exclusion> {
-    let stats = balancer.members.get(&candidate.agent);
-    let path = balancer
-        .paths
-        .get(request.resource)
-        .and_then(|paths| paths.exclusion(candidate.agent, now));
-    // Brief conditions must not move an active/standby resource to another source address.
-    let is_balanced = request.policy != Policy::ActiveStandby;
     // Panic mode sees only the first reason, so those that it honors must precede those that it
     // ignores. Otherwise, a drained member that is also down would get sessions.
-    let reasons = [
-        (
-            candidate.tunnels == TunnelAvailability::None,
-            Exclusion::NoTunnel,
-        ),
-        (!candidate.is_member, Exclusion::NotJoined),
-        (
-            candidate.admin_state == MemberAdminState::Disabled,
-            Exclusion::Disabled,
-        ),
-        (
-            candidate.admin_state == MemberAdminState::Draining,
-            Exclusion::Draining,
-        ),
-        (
-            candidate.tunnels == TunnelAvailability::Draining,
-            Exclusion::Draining,
-        ),
-        (
-            request.tried.contains(&candidate.agent),
-            Exclusion::AlreadyTried,
-        ),
-        (
-            candidate.tunnels == TunnelAvailability::Suspect,
-            Exclusion::Suspect,
-        ),
-        (
-            is_balanced && candidate.revision < request.revision,
-            Exclusion::StaleConfig,
-        ),
-        (candidate.health == HealthState::Down, Exclusion::Down),
-        (
-            stats.is_some_and(|stats| stats.breaker().is_blocking(now)),
-            Exclusion::Ejected,
-        ),
-        (
-            stats.is_some_and(|stats| stats.is_suppressed(now)),
-            Exclusion::Flapping,
-        ),
-        (path.is_some(), path.unwrap_or(Exclusion::Unreachable)),
-        (is_balanced && candidate.exhausted, Exclusion::Overloaded),
-    ];
-    reasons
-        .into_iter()
-        .find(|(applies, _)| *applies)
-        .map(|(_, exclusion)| exclusion)
+    if candidate.tunnels == TunnelAvailability::None {
+        return Some(Exclusion::NoTunnel);
+    }
+    if !candidate.is_member {
+        return Some(Exclusion::NotJoined);
+    }
+    if candidate.admin_state == MemberAdminState::Disabled {
+        return Some(Exclusion::Disabled);
+    }
+    if candidate.admin_state == MemberAdminState::Draining
+        || candidate.tunnels == TunnelAvailability::Draining
+    {
+        return Some(Exclusion::Draining);
+    }
+    if request.tried.contains(&candidate.agent) {
+        return Some(Exclusion::AlreadyTried);
+    }
+
+    // Brief conditions must not move an active/standby resource to another source address.
+    let is_balanced = request.policy != Policy::ActiveStandby;
+    if candidate.tunnels == TunnelAvailability::Suspect {
+        return Some(Exclusion::Suspect);
+    }
+    if is_balanced && candidate.revision < request.revision {
+        return Some(Exclusion::StaleConfig);
+    }
+    if candidate.health == HealthState::Down {
+        return Some(Exclusion::Down);
+    }
+
+    if let Some(stats) = balancer.members.get(&candidate.agent) {
+        if stats.breaker().is_blocking(now) {
+            return Some(Exclusion::Ejected);
+        }
+        if stats.is_suppressed(now) {
+            return Some(Exclusion::Flapping);
+        }
+    }
+
+    if let Some(paths) = balancer.paths.get(request.resource)
+        && let Some(exclusion) = paths.exclusion(candidate.agent, now)
+    {
+        return Some(exclusion);
+    }
+    if is_balanced && candidate.exhausted {
+        return Some(Exclusion::Overloaded);
+    }
+
+    None
 }
 
 /// Excludes all members of lower priority than the best tier that has an eligible member.
@@ -307,23 +318,29 @@ pub(super) fn score_candidates(
     candidates: &[Candidate],
     now: Instant,
 ) -> Vec<ScoredCandidate> {
-    let latency_of = |candidate: &Candidate| balancer.members.get(&candidate.agent)?.latency(now);
     // A member without measurements gets the mean latency, so that it is tried soon.
-    let default_latency =
-        mean(candidates.iter().filter_map(latency_of)).unwrap_or(INITIAL_LATENCY.as_secs_f64());
-    let score = |candidate: &Candidate| {
-        let stats = balancer.members.get(&candidate.agent);
-        ScoredCandidate {
-            agent: candidate.agent,
-            weight: candidate.weight,
-            share: f64::from(candidate.weight.max(1))
-                * stats.map_or(1.0, |stats| stats.slow_start_factor(now)),
-            latency: latency_of(candidate).unwrap_or(default_latency),
-            in_flight: candidate.in_flight,
-            load: candidate.in_flight,
-        }
-    };
-    candidates.iter().map(score).collect()
+    let latencies = candidates
+        .iter()
+        .filter_map(|candidate| balancer.members.get(&candidate.agent)?.latency(now));
+    let default_latency = mean(latencies).unwrap_or(INITIAL_LATENCY.as_secs_f64());
+
+    candidates
+        .iter()
+        .map(|candidate| {
+            let stats = balancer.members.get(&candidate.agent);
+            ScoredCandidate {
+                agent: candidate.agent,
+                weight: candidate.weight,
+                share: f64::from(candidate.weight.max(1))
+                    * stats.map_or(1.0, |stats| stats.slow_start_factor(now)),
+                latency: stats
+                    .and_then(|stats| stats.latency(now))
+                    .unwrap_or(default_latency),
+                in_flight: candidate.in_flight,
+                load: candidate.in_flight,
+            }
+        })
+        .collect()
 }
 
 fn mean(numbers: impl Iterator<Item = f64>) -> Option<f64> {
@@ -355,15 +372,15 @@ fn sort_by_affinity(caller: u64, scored: &mut [ScoredCandidate]) {
         .map(|scored| scored.in_flight)
         .fold(0, u32::saturating_add);
     let shares = scored.iter().map(|scored| scored.share).sum();
-    let rank =
-        |scored: &ScoredCandidate| sticky::rendezvous_score(caller, scored.agent, scored.share);
-    let overloaded = |scored: &ScoredCandidate| {
-        sticky::is_overloaded(scored.in_flight, total, scored.share, shares)
-    };
+
     scored.sort_by(|a, b| {
-        overloaded(a)
-            .cmp(&overloaded(b))
-            .then(rank(b).total_cmp(&rank(a)))
+        let [a_overloaded, b_overloaded] = [a, b]
+            .map(|member| sticky::is_overloaded(member.in_flight, total, member.share, shares));
+        let [a_score, b_score] =
+            [a, b].map(|member| sticky::rendezvous_score(caller, member.agent, member.share));
+        a_overloaded
+            .cmp(&b_overloaded)
+            .then(b_score.total_cmp(&a_score))
     });
 }
 

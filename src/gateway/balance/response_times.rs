@@ -87,12 +87,14 @@ impl ResponseTimes {
     pub(super) fn record(&mut self, agent: AgentId, time: Duration, now: Instant) {
         let sample = time.as_secs_f64().max(MIN_MEDIAN);
         self.median = Some(step_toward(self.median.unwrap_or(sample), sample));
+
         let fastest_peer = self
             .recent_peers(agent, now)
             .map(|peer| peer.median)
             .reduce(f64::min);
         let is_slow = fastest_peer
             .is_some_and(|peer| sample > (peer * SLOW_FACTOR).max(peer + MIN_SLOW_DELAY));
+
         let first = MemberTimes {
             median: sample,
             slow_rate: 0.0,
@@ -103,6 +105,7 @@ impl ResponseTimes {
         member.median = step_toward(member.median, sample);
         member.slow_rate += SLOW_RATE_WEIGHT * (f64::from(u8::from(is_slow)) - member.slow_rate);
         member.sampled_at = now;
+
         let run = member.slow_run.unwrap_or(SlowRun {
             started: now,
             length: 0,
@@ -135,20 +138,21 @@ impl ResponseTimes {
         member: &MemberTimes,
         now: Instant,
     ) -> Option<SlowEvidence> {
-        let run = member
-            .slow_run
-            .filter(|run| run.length >= MIN_SLOW_RESPONSES && member.is_recent(now))?;
+        let run = member.slow_run?;
+        if run.length < MIN_SLOW_RESPONSES || !member.is_recent(now) {
+            return None;
+        }
+
         let settled = run.started + MIN_SLOW_PERIOD;
         if member.sampled_at < settled {
             return None;
         }
 
-        let is_witness = |peer: &&MemberTimes| {
+        let peer = self.recent_peers(agent, now).find(|peer| {
             peer.sampled_at >= settled
                 && peer.slow_rate.powf(run.length.into()) < MAX_SLOW_RUN_PROBABILITY
                 && peer.median * SLOW_FACTOR < run.fastest.as_secs_f64()
-        };
-        let peer = self.recent_peers(agent, now).find(is_witness)?;
+        })?;
         Some(SlowEvidence {
             responses: run.length,
             fastest: run.fastest,
