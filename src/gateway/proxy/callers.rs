@@ -171,6 +171,7 @@ impl Callers {
             keep_alive_ended: draining.child_token(),
             draining,
         });
+
         let logins = Arc::new(LoginServer::new(services.clone(), &config.tls));
         let http = Arc::new(HttpFrontend::new(
             services.clone(),
@@ -187,6 +188,7 @@ impl Callers {
             config.tunnel,
             config.tunnel_budget,
         ));
+
         Self {
             services,
             logins,
@@ -246,6 +248,7 @@ impl Callers {
     ) {
         let ticket = self.admit_unauthenticated(remote_addr);
         let tasks = &self.services.tasks;
+
         match protocol {
             Protocol::Login(protocol) => {
                 let route = LoginRoute {
@@ -352,6 +355,7 @@ impl Callers {
                 "web pages cannot use this endpoint",
             );
         }
+
         let result = match self.authenticate(request.headers(), client).await {
             Ok(principal) => match kind {
                 CallerRequestKind::Connect => {
@@ -365,6 +369,7 @@ impl Callers {
             },
             Err(error) => Err(error),
         };
+
         result.unwrap_or_else(|error| {
             let key = match request.uri().host() {
                 Some(host) if kind == CallerRequestKind::Connect => {
@@ -430,10 +435,11 @@ impl Callers {
         if request.version() != Version::HTTP_11 {
             return Err(CallerError::HttpVersion);
         }
+
         let authority = request.uri().authority();
-        let (host, port) = authority.map_or(("", None), |authority| {
-            (authority.host(), authority.port_u16())
-        });
+        let host = authority.map_or("", |authority| authority.host());
+        let port = authority.and_then(|authority| authority.port_u16());
+
         let services = &self.services;
         let resource_key = services.resolver.resolve(&principal, host, port)?;
         let access = services.named_access(
@@ -441,6 +447,7 @@ impl Callers {
             remote_addr,
             services.authenticator.revocations.track(principal),
         );
+
         let dispatcher = &services.dispatcher;
         let tasks = &services.tasks;
         match access.request.protocol {
@@ -460,8 +467,11 @@ impl Callers {
                 );
             }
             None => {
-                let opened = dispatcher.open_session(access, SessionPurpose::Plain).await;
-                let session = opened.map_err(CallerError::OpenFailed)?;
+                let session = dispatcher
+                    .open_session(access, SessionPurpose::Plain)
+                    .await
+                    .map_err(CallerError::OpenFailed)?;
+
                 let upgrading = PendingUpgrade::from_request(request);
                 tasks.spawn(async move {
                     match upgrading.into_stream::<TlsStream>().await {
@@ -478,6 +488,7 @@ impl Callers {
                 });
             }
         }
+
         Ok(Response::new(Body::empty()))
     }
 }

@@ -426,6 +426,7 @@ impl Dispatcher {
             // A caller that has only closed its sending side may still want the target's greeting.
             std::future::pending().await
         };
+
         // Box the large open future, so that an established session does not hold on to its memory.
         let opened = tokio::select! {
             // `watch_caller` must see the caller's data before the open consumes it.
@@ -433,6 +434,7 @@ impl Dispatcher {
             reset = Box::pin(watch_caller) => Err(DispatchError::new(reset.failure(), reset.describe(""))),
             opened = Box::pin(self.open(EarlyDataSource::Socket(caller), recorder, access, options, None)) => opened,
         };
+
         opened.map_err(|mut error| {
             // A load balancer's port check must not count as a failed session.
             if is_check {
@@ -456,6 +458,7 @@ impl Dispatcher {
                 return recorder.end(SessionOutcome::Reset(ResetReason::Revoked), denial.to_string());
             }
         };
+
         let (outcome, detail) = session_outcome_of_splice(report.end);
         debug!(
             session = recorder.id(),
@@ -468,6 +471,7 @@ impl Dispatcher {
             bytes_to_caller = report.to_socket,
             "session closed"
         );
+
         recorder.end(outcome, detail);
         drop(opened.slot);
     }

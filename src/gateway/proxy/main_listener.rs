@@ -193,20 +193,17 @@ impl MainListener {
     pub async fn run(self: Arc<Self>, listener: Listener) {
         let tasks = TaskTracker::new();
         let stop = self.stop.clone();
-        let on_accept = |socket: TcpStream, from| {
-            tasks.spawn(self.clone().serve_accepted(
-                socket,
-                from,
-                self.callers.admit_unauthenticated(from),
-            ));
-        };
         accept::accept_loop(
             &listener,
-            on_accept,
+            |socket: TcpStream, from| {
+                let ticket = self.callers.admit_unauthenticated(from);
+                tasks.spawn(self.clone().serve_accepted(socket, from, ticket));
+            },
             Some(self.callers.unauthenticated_pool()),
             &stop,
         )
         .await;
+
         drop(listener);
         tasks.close();
         tasks.wait().await;
@@ -252,6 +249,7 @@ impl MainListener {
             }
             None => return,
         };
+
         let client = Arc::new(MainPortClient {
             is_in_reserve,
             ..MainPortClient::new(stream.peer_certificates(), from)
@@ -259,6 +257,7 @@ impl MainListener {
         self.clone()
             .serve_http(stream, client.clone(), ticket)
             .await;
+
         let accepted = client.accepted_websocket.lock().take();
         if let Some((upgrade, from)) = accepted {
             Box::pin(self.serve_websocket(upgrade, from, is_in_reserve)).await;
@@ -280,6 +279,7 @@ impl MainListener {
             () = ticket.evicted() => Err("handshake_evicted"),
             () = self.stop.cancelled() => return None,
         };
+
         match result {
             Ok(Ok(accepted)) => return Some(accepted),
             Ok(Err(error)) => {
@@ -303,6 +303,7 @@ impl MainListener {
         {
             return Ok(AcceptedConnection::Login(socket, protocol));
         }
+
         let mut route = None;
         let select_config =
             |hello: &ClientHello<'_>| match self.callers.route_by_sni(hello, from.ip()) {
@@ -313,6 +314,7 @@ impl MainListener {
                 None => self.tls.clone(),
             };
         let stream = Box::new(TlsStream::accept_with_selector(select_config, socket).await?);
+
         Ok(match route {
             Some(route) => AcceptedConnection::Sni(stream, route),
             None => AcceptedConnection::Tls(stream),
@@ -344,6 +346,7 @@ impl MainListener {
         } else {
             builder.http1_only()
         };
+
         let server = self.clone();
         let service_client = client.clone();
         let service = service_fn(move |request| {
@@ -352,6 +355,7 @@ impl MainListener {
             let client = service_client.clone();
             async move { Ok::<_, Infallible>(server.route_request(request, &client).await) }
         });
+
         let mut connection =
             pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
         let mut ticket = Some(ticket);
@@ -366,6 +370,7 @@ impl MainListener {
             }
             () = self.stop.cancelled() => None,
         };
+
         let ended = match ended {
             Some(ended) => ended,
             None => {
@@ -377,6 +382,7 @@ impl MainListener {
                 }
             }
         };
+
         if let Err(error) = ended {
             if error
                 .downcast_ref()
@@ -396,10 +402,12 @@ impl MainListener {
         if is_grpc_path(uri.path()) {
             return None;
         }
+
         // A request meant for an HTTP resource may use the same paths as the gateway.
         if let Some(response) = self.callers.reject_misdirected(request) {
             return Some(response);
         }
+
         // A client that treats this port as a plain HTTP proxy sends an absolute URL.
         if request.version() == Version::HTTP_11 && uri.scheme().is_some() {
             return Some(plain_response(
@@ -407,11 +415,15 @@ impl MainListener {
                 "this proxy only supports CONNECT (with curl, use --proxytunnel)\n",
             ));
         }
+
         // A client whose SNI named a resource that it may not use must not get the gateway's own
         // pages instead.
         let names_host = uri.host().is_some() || request.headers().contains_key(HOST);
-        (!is_gateway_path || !names_host)
-            .then(|| plain_response(StatusCode::NOT_FOUND, "not found\n"))
+        if !is_gateway_path || !names_host {
+            return Some(plain_response(StatusCode::NOT_FOUND, "not found\n"));
+        }
+
+        None
     }
 
     async fn route_request(
@@ -419,20 +431,22 @@ impl MainListener {
         mut request: Request<Incoming>,
         client: &MainPortClient,
     ) -> Response<Body> {
-        let address = match client.is_in_websocket {
+        let address = if client.is_in_websocket {
             // The client itself wrote any `X-Forwarded-For` here.
-            true => client.info.address,
-            false => request_address(
+            client.info.address
+        } else {
+            request_address(
                 self.callers.trusted_proxies(),
                 client.info.address,
                 request.headers(),
-            ),
+            )
         };
-        let path = request.uri().path();
         let info = ClientInfo {
             address,
             ..client.info.clone()
         };
+
+        let path = request.uri().path();
         let is_caller = request.method() == Method::CONNECT
             || (path == accept_websocket::PATH
                 && Callers::has_authorization_header(request.headers()));
@@ -446,6 +460,7 @@ impl MainListener {
             )
                 .into_response();
         }
+
         let kind = match request.method() {
             &Method::CONNECT => Some(CallerRequestKind::Connect),
             _ if path == ENDPOINTS_PATH => Some(CallerRequestKind::Endpoints),
@@ -460,10 +475,12 @@ impl MainListener {
         if request.uri().path() == websocket_transport::PATH && !client.is_in_websocket {
             return self.accept_websocket(&mut request, client, address);
         }
+
         if let Some(response) = self.reject_misdirected(&request) {
             record_rejection("unknown_path", client);
             return response;
         }
+
         request.extensions_mut().insert(info);
         let request = request.map(|body| Body::new(Limited::new(body, MAX_REQUEST_BYTES)));
         match timeout(
@@ -486,11 +503,14 @@ impl MainListener {
 
 /// Returns whether the path belongs to enrollment, the admin API or the console.
 fn is_gateway_path(path: &str) -> bool {
-    let is_within = |root: &&str| {
+    if path == "/" || is_grpc_path(path) {
+        return true;
+    }
+
+    WEB_PATH_ROOTS.iter().any(|root| {
         path.strip_prefix(*root)
             .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-    };
-    path == "/" || is_grpc_path(path) || WEB_PATH_ROOTS.iter().any(is_within)
+    })
 }
 
 fn is_grpc_path(path: &str) -> bool {
@@ -545,12 +565,14 @@ async fn enforce_connection_limits(
         sleep(timeouts.authentication - timeouts.request_header).await;
         DisconnectReason::AuthenticationTimeout
     };
+
     let tenant = tokio::select! {
         biased;
         tenant = client.info.auth_state.wait_until_authenticated() => tenant,
         () = wait_for_eviction(ticket) => return DisconnectReason::Evicted,
         reason = deadline => return reason,
     };
+
     let share = tenant
         .map(|tenant| connection_permits.try_acquire_share(tenant))
         .transpose();
@@ -560,6 +582,7 @@ async fn enforce_connection_limits(
     let Ok(_permit) = connection_permits.all.try_acquire() else {
         return DisconnectReason::ConnectionLimit;
     };
+
     *ticket = None;
     std::future::pending().await
 }
@@ -634,11 +657,6 @@ impl MainListener {
         client: &MainPortClient,
         from: SocketAddr,
     ) -> Response<Body> {
-        let reject = |status: StatusCode, reason: &'static str, text: &str| {
-            count_rejected_request(reason);
-            sampled!(warn, remote_addr = %from, error = text, "WebSocket transport refused");
-            text_response(status, reason, text)
-        };
         // A web page could otherwise send any request to a private gateway from its visitor's
         // address.
         if request.headers().contains_key(ORIGIN) {
@@ -650,11 +668,13 @@ impl MainListener {
                 "web pages cannot use this endpoint",
             );
         }
+
         if !self.limits.allows_websocket_transport {
             let text =
                 "the WebSocket transport is disabled; enable `websocket_transport` on the gateway";
-            return reject(StatusCode::NOT_FOUND, "websocket_disabled", text);
+            return refuse_websocket(from, StatusCode::NOT_FOUND, "websocket_disabled", text);
         }
+
         match upgrade(request) {
             Ok((response, pending)) => {
                 *client.accepted_websocket.lock() = Some((pending, from));
@@ -663,7 +683,7 @@ impl MainListener {
             Err(error) => {
                 let text =
                     format!("{error}; check that the load balancer forwards WebSocket upgrades");
-                reject(StatusCode::BAD_REQUEST, "invalid_upgrade", &text)
+                refuse_websocket(from, StatusCode::BAD_REQUEST, "invalid_upgrade", &text)
             }
         }
     }
@@ -677,9 +697,10 @@ impl MainListener {
     ) {
         let mut ticket = self.callers.admit_unauthenticated(from);
         let handshake = Box::pin(async {
-            let outer = pending.into_stream::<TlsStream>().await;
-            let outer =
-                outer.map_err(|error| io::Error::new(io::ErrorKind::ConnectionAborted, error))?;
+            let outer = pending
+                .into_stream::<TlsStream>()
+                .await
+                .map_err(|error| io::Error::new(io::ErrorKind::ConnectionAborted, error))?;
             let transport =
                 websocket_transport::open(outer.stream, &outer.read_buf, WebSocketSide::Server)?;
             TlsStream::accept(self.tls.clone(), transport).await
@@ -687,6 +708,7 @@ impl MainListener {
         let Some(stream) = self.limit_handshake(handshake, from, &mut ticket).await else {
             return;
         };
+
         let client = MainPortClient {
             is_in_websocket: true,
             is_in_reserve,
@@ -694,6 +716,18 @@ impl MainListener {
         };
         self.serve_http(stream, Arc::new(client), ticket).await;
     }
+}
+
+/// Counts and logs a refused request for the WebSocket transport, and returns its response.
+fn refuse_websocket(
+    from: SocketAddr,
+    status: StatusCode,
+    reason: &'static str,
+    text: &str,
+) -> Response<Body> {
+    count_rejected_request(reason);
+    sampled!(warn, remote_addr = %from, error = text, "WebSocket transport refused");
+    text_response(status, reason, text)
 }
 
 #[cfg(test)]

@@ -206,9 +206,11 @@ impl PeerListener {
                 Err(PeerTunnelRejection::OwnId)
             };
         }
+
         if !validity.contains(SystemTime::now()) {
             return Err(PeerTunnelRejection::Expired(gateway));
         }
+
         match self.responder.is_registered(gateway).await {
             Ok(true) => Ok(()),
             Ok(false) => Err(PeerTunnelRejection::Unknown(gateway)),
@@ -230,10 +232,12 @@ impl PeerListener {
                 return debug!(%gateway, error = &error as &dyn Error, "tunnel handshake with peer gateway failed");
             }
         };
+
         let (handle, driver) = self.bundles.join(gateway.number(), negotiated);
         let driver_task = self.tasks.spawn(driver.into_task());
         info!(%gateway, "tunnel from peer gateway established");
         self.accept_sessions(&handle, api).await;
+
         let closed = handle.closed().await;
         info!(%gateway, reason = %closed.reason, detail = closed.detail, "tunnel from peer gateway closed");
         drop(driver_task.await);
@@ -268,6 +272,7 @@ impl PeerListener {
                         "no agents in the group are connected to that gateway",
                     );
                 }
+
                 spawn_forwarded_session(&self.dispatcher, incoming, name, from);
             }
         }

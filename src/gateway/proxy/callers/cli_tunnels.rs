@@ -145,10 +145,12 @@ impl CallerTunnels {
     }
 
     fn check_tunnel_limit(&self, principal: &Principal) -> Result<(), CallerError> {
-        let uses_token = |tunnel: &&CallerTunnel| {
-            tunnel.is_open && tunnel.client.has_token(&principal.token_hash)
-        };
-        let open_count = self.tunnels.lock().values().filter(uses_token).count();
+        let open_count = self
+            .tunnels
+            .lock()
+            .values()
+            .filter(|tunnel| tunnel.is_open && tunnel.client.has_token(&principal.token_hash))
+            .count();
         if open_count >= MAX_TUNNELS_PER_TOKEN {
             Err(CallerError::TunnelLimit)
         } else {
@@ -180,15 +182,21 @@ impl CallerTunnels {
             .clone()
             .try_acquire_owned()
             .map_err(|_| CallerError::TunnelLimit)?;
+
         let quotas = self.services.dispatcher.registry.quotas();
-        let share = principal
-            .tenant
-            .map(|tenant| {
+        let share = match principal.tenant {
+            Some(tenant) => {
                 let limit = quotas.share_of(MAX_TUNNELS, tenant, Quota::Sessions);
-                self.tenant_limiter.try_acquire_up_to(tenant, limit)
-            })
-            .transpose();
-        let permit = (permit, share.map_err(|_| CallerError::TunnelLimit)?);
+                let share = self
+                    .tenant_limiter
+                    .try_acquire_up_to(tenant, limit)
+                    .map_err(|_| CallerError::TunnelLimit)?;
+                Some(share)
+            }
+            None => None,
+        };
+        let permit = (permit, share);
+
         let (response, upgrading) = accept_websocket::upgrade(request)?;
         self.services.tasks.spawn(
             self.clone()
@@ -210,6 +218,7 @@ impl CallerTunnels {
             gateway_id: self.gateway.number(),
             ..Hello::for_generation(generation, connection_seq, 0)
         };
+
         let handshake =
             match handshake::upgrade_and_handshake(&self.bundles, upgrading, hello).await {
                 Ok(handshake) => handshake,
@@ -221,26 +230,31 @@ impl CallerTunnels {
                     );
                 }
             };
+
         if handshake.peer.is_bulk_connection() {
             drop(permit);
             return Box::pin(self.serve_bulk_connection(handshake, &principal)).await;
         }
+
         let (client, handle, driver) = {
             let mut tunnels = self.tunnels.lock();
             let process_id = handshake.peer.gateway_id;
-            let mut clients = tunnels.values().map(|tunnel| &tunnel.client);
-            let known = clients
-                .find(|client| client.owns_tunnel(process_id, &principal.token_hash))
-                .cloned();
-            let client = known.unwrap_or_else(|| {
-                let tracker = self.services.authenticator.revocations.clone();
-                Arc::new(TunnelClient::new(
-                    tracker,
-                    principal,
-                    process_id,
-                    connection_seq,
-                ))
-            });
+            let existing = tunnels
+                .values()
+                .find(|tunnel| tunnel.client.owns_tunnel(process_id, &principal.token_hash));
+            let client = match existing {
+                Some(tunnel) => tunnel.client.clone(),
+                None => {
+                    let tracker = self.services.authenticator.revocations.clone();
+                    Arc::new(TunnelClient::new(
+                        tracker,
+                        principal,
+                        process_id,
+                        connection_seq,
+                    ))
+                }
+            };
+
             let (handle, driver) = self.bundles.join(client.bundle_id, handshake);
             tunnels.retain(|_, tunnel| tunnel.is_open || !Arc::ptr_eq(&tunnel.client, &client));
             let tunnel = CallerTunnel {
@@ -251,6 +265,7 @@ impl CallerTunnels {
             tunnels.insert(connection_seq, tunnel);
             (client, handle, driver)
         };
+
         let driver_task = self.services.tasks.spawn(driver.into_task());
         info!(caller = &*client.principal().name, %remote_addr, "caller tunnel established");
         tokio::select! {
@@ -262,11 +277,15 @@ impl CallerTunnels {
                 self.bundles.reset_parked_for_peer(client.bundle_id, &detail);
             }
         }
+
         let closed = handle.closed().await;
         info!(caller = &*client.principal().name, %remote_addr, reason = %closed.reason, detail = closed.detail, "caller tunnel closed");
         drop(driver_task.await);
+
         self.tunnels.lock().retain(|seq, tunnel| {
-            tunnel.is_open &= *seq != connection_seq;
+            if *seq == connection_seq {
+                tunnel.is_open = false;
+            }
             tunnel.is_open || tunnel.handle.stats().parked > 0
         });
     }
@@ -300,6 +319,7 @@ impl CallerTunnels {
                 "bulk connection rejected: the caller has no such tunnel"
             );
         };
+
         let owner = principal
             .tenant
             .map_or(BulkOwner::Token(principal.token_hash), BulkOwner::Tenant);
@@ -314,6 +334,7 @@ impl CallerTunnels {
                 "bulk connection rejected: limit reached"
             );
         };
+
         self.bundles
             .serve_bulk_connection(client.bundle_id, connection)
             .await;
@@ -328,18 +349,16 @@ impl CallerTunnels {
     ) {
         let control_permits = Arc::new(Semaphore::new(MAX_CONTROL_SESSIONS));
         while let Some(incoming) = tunnel.accept().await {
-            let permit = control_permits.clone().try_acquire_owned();
-            let permit = match (incoming.request().kind, permit) {
-                (SessionKind::Resource, _) => {
-                    self.serve_session(incoming, client, remote_addr);
-                    continue;
-                }
-                (_, Ok(permit)) => permit,
-                (_, Err(_)) => {
-                    incoming.reject(OpenResult::Busy, "too many concurrent requests");
-                    continue;
-                }
+            if incoming.request().kind == SessionKind::Resource {
+                self.serve_session(incoming, client, remote_addr);
+                continue;
+            }
+
+            let Ok(permit) = control_permits.clone().try_acquire_owned() else {
+                incoming.reject(OpenResult::Busy, "too many concurrent requests");
+                continue;
             };
+
             let tunnels = self.clone();
             let client = client.clone();
             self.services.tasks.spawn(async move {
@@ -375,6 +394,7 @@ impl CallerTunnels {
             }
             _ => self.services.resolver.endpoints_json(&client.principal()),
         };
+
         // Errors here only mean that the caller has stopped reading.
         let _ = session.write_all(reply.as_bytes()).await;
         let _ = session.shutdown().await;
@@ -396,6 +416,7 @@ impl CallerTunnels {
         if !matches!(received, Ok(Ok(_))) {
             return Err(CallerError::Auth(AuthError::MissingToken));
         }
+
         let principal = self
             .services
             .authenticator
@@ -404,6 +425,7 @@ impl CallerTunnels {
         if !client.has_token(&principal.token_hash) {
             self.check_tunnel_limit(&principal)?;
         }
+
         let previous = client.principal().name.clone();
         info!(caller = &*principal.name, previous_caller = &*previous, %remote_addr, "caller tunnel switched to a new token");
         client.renew(principal, |principal, key| {
@@ -427,9 +449,11 @@ impl CallerTunnels {
             Some((host, Ok(port))) => (host, Some(port)),
             _ => (&*name, None),
         };
+
         let services = &self.services;
-        let resolve = |principal: &Principal| services.resolver.resolve(principal, host, port);
-        let access = match client.authorize(resolve) {
+        let access = match client
+            .authorize(|principal: &Principal| services.resolver.resolve(principal, host, port))
+        {
             Ok((key, credential)) => services.named_access(key, remote_addr, credential),
             Err(error) => {
                 let key = services.resolver.resolve_for_rejection_record(host);
@@ -441,12 +465,14 @@ impl CallerTunnels {
                 return;
             }
         };
+
         let Some(incoming) = services
             .dispatcher
             .apply_resume_timeout(incoming, &access.request.key)
         else {
             return;
         };
+
         match access.request.protocol {
             Some(Protocol::Login(protocol)) => {
                 services.tasks.spawn(

@@ -194,6 +194,7 @@ impl CallerError {
             StatusCode::UNAUTHORIZED => (StatusCode::UNAUTHORIZED, Some(header::WWW_AUTHENTICATE)),
             status => (status, None),
         };
+
         let mut response = failure_response(status, context, &self.to_string());
         if let Some(challenge) = challenge {
             response.headers_mut().insert(

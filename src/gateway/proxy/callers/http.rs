@@ -218,30 +218,38 @@ impl HttpFrontend {
         let Ok(local) = socket.local_addr() else {
             return count_rejected_request("handshake_failed");
         };
+
         let accepted = tokio::select! {
             accepted = timeout(self.timeouts.handshake, self.accept_tls_or_plaintext(socket, remote_addr)) => accepted,
             () = ticket.evicted() => return count_rejected_request("login_evicted"),
         };
-        let state = |is_tls| HttpConnection {
-            ports: vec![local.port()],
-            entry: port.entry,
-            lease: port.lease,
-            shares_host_with_customers: self
-                .services
-                .resolver
-                .registry
-                .directory()
-                .has_multiple_customers(),
-            ..HttpConnection::new(&self, port.key, remote_addr, is_tls, None)
-        };
+
         match accepted {
-            Ok(Ok(ClientConnection::Tls(stream))) => {
-                let downstream = DownstreamStream::new(*stream, Bytes::new());
-                Arc::new(state(true)).serve(downstream, Some(ticket)).await;
-            }
-            Ok(Ok(ClientConnection::Tcp(socket))) => {
-                let downstream = DownstreamStream::new(socket, Bytes::new());
-                Arc::new(state(false)).serve(downstream, Some(ticket)).await;
+            Ok(Ok(client)) => {
+                let is_tls = matches!(client, ClientConnection::Tls(_));
+                let state = Arc::new(HttpConnection {
+                    ports: vec![local.port()],
+                    entry: port.entry,
+                    lease: port.lease,
+                    shares_host_with_customers: self
+                        .services
+                        .resolver
+                        .registry
+                        .directory()
+                        .has_multiple_customers(),
+                    ..HttpConnection::new(&self, port.key, remote_addr, is_tls, None)
+                });
+
+                match client {
+                    ClientConnection::Tls(stream) => {
+                        let downstream = DownstreamStream::new(*stream, Bytes::new());
+                        state.serve(downstream, Some(ticket)).await;
+                    }
+                    ClientConnection::Tcp(socket) => {
+                        let downstream = DownstreamStream::new(socket, Bytes::new());
+                        state.serve(downstream, Some(ticket)).await;
+                    }
+                }
             }
             Ok(Err(error)) => {
                 if !warren_net::listen::is_disconnect(&error) {
@@ -251,6 +259,7 @@ impl HttpFrontend {
             }
             Err(_) => count_rejected_request("login_timeout"),
         }
+
         drop(permit);
     }
 
@@ -269,16 +278,19 @@ impl HttpFrontend {
         else {
             return count_rejected_request("http_connection_limit");
         };
+
         limit_unsent_socket_bytes(stream.socket());
         let mut state = HttpConnection::new(&self, resource_key, remote_addr, true, None);
         state.server_name = Some(host);
         state.entry = self.services.resolver.host_name_entry();
+
         let Ok(local) = stream.socket().local_addr() else {
             return count_rejected_request("handshake_failed");
         };
         state.ports = std::iter::once(local.port())
             .chain(self.public_port)
             .collect();
+
         Arc::new(state)
             .serve(DownstreamStream::new(stream, Bytes::new()), Some(ticket))
             .await;
@@ -396,6 +408,7 @@ impl HttpConnection {
             .max_header_list_size(MAX_HEAD_LEN as u32)
             .max_send_buf_size(MAX_HEAD_LEN)
             .max_concurrent_streams(MAX_CONCURRENT_STREAMS);
+
         let state = self.clone();
         let monitor = downstream.monitor.clone();
         let service = service_fn(move |request: Request<Incoming>| {
@@ -412,6 +425,7 @@ impl HttpConnection {
                 Ok::<_, Infallible>(response)
             }
         });
+
         let mut connection =
             pin!(builder.serve_connection_with_upgrades(TokioIo::new(downstream), service));
         let mut deadline = pin!(self.enforce_authentication_deadline(ticket));
@@ -431,6 +445,7 @@ impl HttpConnection {
                 }
             }
         };
+
         match ended {
             Ok(()) if self.is_preauthenticated || self.authorized.is_cancelled() => {
                 monitor.close_on_drop(self.tenant_permit.clone())
@@ -519,7 +534,7 @@ impl HttpConnection {
         let _busy = self.busy.clone();
         self.request_count.fetch_add(1, Relaxed);
         let presented = PresentedToken::extract(request.headers_mut());
-        let dispatcher = &self.services().dispatcher;
+
         let mut access = self.access(None);
         let anonymous = access.check();
         let refuses_anonymous = anonymous == Err(Denial::TokenRequired);
@@ -532,39 +547,11 @@ impl HttpConnection {
                 "this HTTP resource no longer exists",
             );
         };
-        let RequestPolicy { host, origin, .. } = &*policy;
-        if let Some(name) = self
-            .server_name
-            .as_deref()
-            .filter(|name| !matches_server_name(name, host))
-        {
-            // Browsers coalesce connections to hosts that share a certificate, and open a new one
-            // after a 421.
-            let text = format!("this connection was established for a different host ({name})");
-            return rejection_response(StatusCode::MISDIRECTED_REQUEST, "host_mismatch", &text);
-        }
-        if let Some(response) = self.reject_other_resource_host(origin) {
+        if let Some(response) = self.reject_host_or_source(&request, &policy, anonymous) {
             return response;
         }
-        if policy.requires_token && !self.is_tls && !self.is_preauthenticated {
-            return tls_required_response(&request, host);
-        }
-        if let Err(denial @ Denial::SourceNotAllowed) = anonymous {
-            let reason = denial.failure().as_str();
-            let text = denial.to_string();
-            dispatcher.sessions.record_rejection(
-                Some(&self.resource_key),
-                self.remote_addr,
-                reason,
-                &text,
-            );
-            return rejection_response(StatusCode::FORBIDDEN, reason, &text);
-        }
-        if self.is_preauthenticated && !policy.is_trusted_host {
-            count_rejected_request("host_not_allowed");
-            let text = "the Host header was rejected to prevent DNS rebinding; use 127.0.0.1, localhost or the application's own hostname";
-            return rejection_response(StatusCode::MISDIRECTED_REQUEST, "host_not_allowed", text);
-        }
+        let RequestPolicy { host, origin, .. } = &*policy;
+
         let has_login = request.headers().contains_key(header::AUTHORIZATION);
         let is_s3 = is_signed && policy.is_folder;
         // Any page can send something that looks like a signature, and the browser would add its
@@ -579,23 +566,18 @@ impl HttpConnection {
         let is_basic = presented
             .as_ref()
             .is_some_and(|presented| presented.is_basic_auth);
-        let credential = if is_by_signature || presented.is_some() && !is_basic {
-            CredentialKind::Explicit
-        } else if is_basic || session.is_some() {
-            CredentialKind::Ambient
-        } else {
-            CredentialKind::Missing
-        };
+        let credential =
+            Self::classify_credential(is_by_signature, presented.as_ref(), session.is_some());
         if let Some(response) = self.enforce_browser_policy(&request, &policy, credential) {
             return response;
         }
-        let by_cookie = session.map(|session| RequestProof::Signed(session.token_hash));
-        let proof = match is_by_signature {
-            true => verify_signature(self, &request).map(|hash| Some(RequestProof::Signed(hash))),
-            false => Ok(presented
-                .as_ref()
-                .map(|presented| RequestProof::Token(&presented.token))
-                .or(by_cookie)),
+
+        let proof = if is_by_signature {
+            verify_signature(self, &request).map(|hash| Some(RequestProof::Signed(hash)))
+        } else if let Some(presented) = &presented {
+            Ok(Some(RequestProof::Token(&presented.token)))
+        } else {
+            Ok(session.map(|session| RequestProof::Signed(session.token_hash)))
         };
         let authenticated = match proof {
             Ok(proof) => self.authenticate(proof, policy.requires_token).await,
@@ -603,79 +585,21 @@ impl HttpConnection {
         };
         let authenticated = match authenticated {
             Ok(authenticated) => authenticated,
-            Err(mut error) => {
-                // `Authorization` can hold the application's own login. Without a token elsewhere,
-                // it was meant as one.
-                if has_login && matches!(error, CallerError::Auth(AuthError::MissingToken)) {
-                    error = CallerError::NotAToken;
-                }
-                let context = self.services().report_http_rejection(
-                    &error,
-                    self.remote_addr,
-                    Some(&self.resource_key),
-                );
-                return error.into_response(&context, false);
-            }
+            Err(error) => return self.reject_caller(error, has_login),
         };
-        if self.tenant_permit.get().is_none() {
-            let registry = &self.services().resolver.registry;
-            let tenant = registry.directory().tenant(self.resource_key.group);
-            let limit = registry
-                .quotas()
-                .share_of(MAX_CONNECTIONS, tenant, Quota::Sessions);
-            let Ok(permit) = self
-                .frontend
-                .tenant_limiter
-                .try_acquire_up_to(tenant, limit)
-            else {
-                let text = "this customer's resources have reached their share of the gateway's HTTP connections";
-                return self.reject(
-                    StatusCode::SERVICE_UNAVAILABLE,
-                    "http_connection_limit",
-                    text,
-                );
-            };
-            self.tenant_permit.get_or_init(|| permit);
+
+        if let Some(response) = self.enforce_tenant_limit() {
+            return response;
         }
         self.authorized.cancel();
-        if is_refused_method(request.method()) {
-            return rejection_response(
-                StatusCode::METHOD_NOT_ALLOWED,
-                "method_not_allowed",
-                "CONNECT, TRACE and TRACK are not allowed on an HTTP resource",
-            );
+
+        if let Some(response) = self.reject_unsupported_request(&request) {
+            return response;
         }
-        if let Some(name) = find_method_override(request.method(), request.headers()) {
-            let text = format!(
-                "the `{name}` header is allowed only on a POST that names a common method; send the request with that method instead"
-            );
-            return self.reject(StatusCode::BAD_REQUEST, "method_override", &text);
-        }
-        if has_unsupported_transfer_coding(request.headers()) {
-            let text = "the only supported Transfer-Encoding is chunked; use Content-Encoding to compress a body";
-            return self.reject(
-                StatusCode::NOT_IMPLEMENTED,
-                "unsupported_transfer_coding",
-                text,
-            );
-        }
-        if is_s3 {
-            let Some(headers) = headers_from_query(request.uri()) else {
-                let text = "an x-amz- query parameter is not a valid header";
-                return rejection_response(StatusCode::BAD_REQUEST, "invalid_request", text);
-            };
-            request.headers_mut().extend(headers);
-        }
-        if is_s3 && !s3::rewrite_request_for_agent(&mut request, &self.resource_key.resource) {
-            return rejection_response(
-                StatusCode::URI_TOO_LONG,
-                "uri_too_long",
-                "the request URI is too long",
-            );
-        }
-        if policy.is_folder && webdav::has_foreign_destination(request.headers(), host) {
-            let text = "the Destination header names another server; files can be copied and moved only within a folder";
-            return rejection_response(StatusCode::BAD_GATEWAY, "invalid_request", text);
+        if policy.is_folder
+            && let Some(response) = self.prepare_folder_request(&mut request, host, is_s3)
+        {
+            return response;
         }
 
         let cookie = match authenticated.as_ref() {
@@ -684,28 +608,228 @@ impl HttpConnection {
             }
             _ => None,
         };
-        let is_served_by_agent = policy.is_folder || policy.has_commands;
         let is_index = policy.is_folder && !is_s3 && request.uri().path().ends_with('/');
+
         access.credential = authenticated;
         let command_access = policy.has_commands.then(|| access.clone());
         access.affinity = Some(self.affinity.clone());
         let mut response = self.forward_request(request, &policy, access).await;
         if let Some(access) = command_access {
+            let dispatcher = &self.services().dispatcher;
             response = Box::pin(command_outcome::apply_cancel_headers(
                 dispatcher, &access, response,
             ))
             .await;
         }
+
+        self.finish_response_headers(response.headers_mut(), &policy, is_index, cookie);
+        response
+    }
+
+    /// Decides whether the client chose to send its credential, or a browser may have attached it.
+    fn classify_credential(
+        is_by_signature: bool,
+        presented: Option<&PresentedToken>,
+        has_session: bool,
+    ) -> CredentialKind {
+        match presented {
+            _ if is_by_signature => CredentialKind::Explicit,
+            Some(token) if token.is_basic_auth => CredentialKind::Ambient,
+            Some(_) => CredentialKind::Explicit,
+            None if has_session => CredentialKind::Ambient,
+            None => CredentialKind::Missing,
+        }
+    }
+
+    /// Rejects a request for its host, its source address or its lack of TLS. `anonymous` is the
+    /// access decision for a caller without a credential.
+    fn reject_host_or_source(
+        &self,
+        request: &Request<DrainingBody>,
+        policy: &RequestPolicy,
+        anonymous: Result<(), Denial>,
+    ) -> Option<Response<Body>> {
+        let RequestPolicy { host, origin, .. } = policy;
+        if let Some(name) = self.server_name.as_deref()
+            && !matches_server_name(name, host)
+        {
+            // Browsers coalesce connections to hosts that share a certificate, and open a new one
+            // after a 421.
+            let text = format!("this connection was established for a different host ({name})");
+            return Some(rejection_response(
+                StatusCode::MISDIRECTED_REQUEST,
+                "host_mismatch",
+                &text,
+            ));
+        }
+        if let Some(response) = self.reject_other_resource_host(origin) {
+            return Some(response);
+        }
+
+        if policy.requires_token && !self.is_tls && !self.is_preauthenticated {
+            return Some(tls_required_response(request, host));
+        }
+
+        if let Err(denial @ Denial::SourceNotAllowed) = anonymous {
+            let reason = denial.failure().as_str();
+            let text = denial.to_string();
+            self.services().dispatcher.sessions.record_rejection(
+                Some(&self.resource_key),
+                self.remote_addr,
+                reason,
+                &text,
+            );
+            return Some(rejection_response(StatusCode::FORBIDDEN, reason, &text));
+        }
+
+        if self.is_preauthenticated && !policy.is_trusted_host {
+            count_rejected_request("host_not_allowed");
+            let text = "the Host header was rejected to prevent DNS rebinding; use 127.0.0.1, localhost or the application's own hostname";
+            return Some(rejection_response(
+                StatusCode::MISDIRECTED_REQUEST,
+                "host_not_allowed",
+                text,
+            ));
+        }
+
+        None
+    }
+
+    /// Reports a caller that was not authorized, and returns its response. `has_login` is whether the
+    /// request has an `Authorization` header that is not a token.
+    fn reject_caller(&self, mut error: CallerError, has_login: bool) -> Response<Body> {
+        // `Authorization` can hold the application's own login. Without a token elsewhere, it was
+        // meant as one.
+        if has_login && matches!(error, CallerError::Auth(AuthError::MissingToken)) {
+            error = CallerError::NotAToken;
+        }
+
+        let context = self.services().report_http_rejection(
+            &error,
+            self.remote_addr,
+            Some(&self.resource_key),
+        );
+        error.into_response(&context, false)
+    }
+
+    /// Counts this connection toward its tenant's share, once. Returns a rejection if that is used up.
+    fn enforce_tenant_limit(&self) -> Option<Response<Body>> {
+        if self.tenant_permit.get().is_some() {
+            return None;
+        }
+
+        let registry = &self.services().resolver.registry;
+        let tenant = registry.directory().tenant(self.resource_key.group);
+        let limit = registry
+            .quotas()
+            .share_of(MAX_CONNECTIONS, tenant, Quota::Sessions);
+        let Ok(permit) = self
+            .frontend
+            .tenant_limiter
+            .try_acquire_up_to(tenant, limit)
+        else {
+            let text = "this customer's resources have reached their share of the gateway's HTTP connections";
+            return Some(self.reject(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "http_connection_limit",
+                text,
+            ));
+        };
+
+        self.tenant_permit.get_or_init(|| permit);
+        None
+    }
+
+    /// Rejects a request whose method or transfer coding is never forwarded.
+    fn reject_unsupported_request(
+        &self,
+        request: &Request<DrainingBody>,
+    ) -> Option<Response<Body>> {
+        if is_refused_method(request.method()) {
+            return Some(rejection_response(
+                StatusCode::METHOD_NOT_ALLOWED,
+                "method_not_allowed",
+                "CONNECT, TRACE and TRACK are not allowed on an HTTP resource",
+            ));
+        }
+
+        if let Some(name) = find_method_override(request.method(), request.headers()) {
+            let text = format!(
+                "the `{name}` header is allowed only on a POST that names a common method; send the request with that method instead"
+            );
+            return Some(self.reject(StatusCode::BAD_REQUEST, "method_override", &text));
+        }
+
+        if has_unsupported_transfer_coding(request.headers()) {
+            let text = "the only supported Transfer-Encoding is chunked; use Content-Encoding to compress a body";
+            return Some(self.reject(
+                StatusCode::NOT_IMPLEMENTED,
+                "unsupported_transfer_coding",
+                text,
+            ));
+        }
+
+        None
+    }
+
+    /// Rewrites a request to a folder for the agent. Returns a rejection if it cannot be forwarded.
+    fn prepare_folder_request(
+        &self,
+        request: &mut Request<DrainingBody>,
+        host: &str,
+        is_s3: bool,
+    ) -> Option<Response<Body>> {
+        if is_s3 {
+            let Some(headers) = headers_from_query(request.uri()) else {
+                let text = "an x-amz- query parameter is not a valid header";
+                return Some(rejection_response(
+                    StatusCode::BAD_REQUEST,
+                    "invalid_request",
+                    text,
+                ));
+            };
+            request.headers_mut().extend(headers);
+
+            if !s3::rewrite_request_for_agent(request, &self.resource_key.resource) {
+                return Some(rejection_response(
+                    StatusCode::URI_TOO_LONG,
+                    "uri_too_long",
+                    "the request URI is too long",
+                ));
+            }
+        }
+
+        if webdav::has_foreign_destination(request.headers(), host) {
+            let text = "the Destination header names another server; files can be copied and moved only within a folder";
+            return Some(rejection_response(
+                StatusCode::BAD_GATEWAY,
+                "invalid_request",
+                text,
+            ));
+        }
+
+        None
+    }
+
+    /// Restricts what a response may do in a browser, and adds the gateway's session `cookie`.
+    fn finish_response_headers(
+        &self,
+        headers: &mut HeaderMap,
+        policy: &RequestPolicy,
+        is_index: bool,
+        cookie: Option<HeaderValue>,
+    ) {
+        let is_served_by_agent = policy.is_folder || policy.has_commands;
         if is_served_by_agent {
-            response.headers_mut().remove(header::SET_COOKIE);
+            headers.remove(header::SET_COOKIE);
         }
         if is_served_by_agent || self.shares_host_with_customers {
-            sandbox_response(response.headers_mut(), is_index);
+            sandbox_response(headers, is_index);
         }
+
         if let Some(cookie) = cookie {
-            response.headers_mut().append(header::SET_COOKIE, cookie);
+            headers.append(header::SET_COOKIE, cookie);
         }
-        response
     }
 
     /// Authenticates and authorizes a request. Returns `None` if it has no credential and needs
@@ -721,10 +845,12 @@ impl HttpConnection {
             .clone()
             .filter(|credential| !credential.has_ended());
         if self.is_preauthenticated {
-            return last
-                .map(Some)
-                .ok_or(CallerError::Auth(AuthError::UnknownToken));
+            return match last {
+                Some(credential) => Ok(Some(credential)),
+                None => Err(CallerError::Auth(AuthError::UnknownToken)),
+            };
         }
+
         let hash = match (&proof, &self.lease) {
             (None, _) if requires_token => return Err(CallerError::Auth(AuthError::MissingToken)),
             (None, None) => return Ok(None),
@@ -732,17 +858,19 @@ impl HttpConnection {
             (Some(RequestProof::Token(token)), _) => bearer_secret::hash_secret(token),
             (Some(RequestProof::Signed(hash)), _) => *hash,
         };
+
         if let Some(lease) = &self.lease {
-            let is_own = hash == lease.token_hash() && !lease.credential.has_ended();
-            return is_own
-                .then(|| Some(lease.credential.clone()))
-                .ok_or(CallerError::Auth(AuthError::UnknownToken));
+            if hash != lease.token_hash() || lease.credential.has_ended() {
+                return Err(CallerError::Auth(AuthError::UnknownToken));
+            }
+            return Ok(Some(lease.credential.clone()));
         }
-        if let Some(credential) =
-            last.filter(|credential| credential.principal().token_hash == hash)
+        if let Some(credential) = last
+            && credential.principal().token_hash == hash
         {
             return Ok(Some(credential));
         }
+
         let CallerServices {
             authenticator,
             resolver,
@@ -757,6 +885,7 @@ impl HttpConnection {
         if !resolver.is_allowed(&principal, &self.resource_key) {
             return Err(resolver.not_allowed_error(&principal, &self.resource_key));
         }
+
         let credential = authenticator.revocations.track(principal);
         *self.last_caller.lock() = Some(credential.clone());
         Ok(Some(credential))
@@ -788,18 +917,19 @@ fn request_authority<B>(request: &Request<B>) -> &str {
 /// and others are rejected.
 fn tls_required_response<B>(request: &Request<B>, host: &str) -> Response<Body> {
     count_rejected_request("tls_required");
+    let text = "this port requires TLS; use https://";
+    if !matches!(*request.method(), Method::GET | Method::HEAD) || host.is_empty() {
+        return rejection_response(StatusCode::FORBIDDEN, "tls_required", text);
+    }
+
     let path = request
         .uri()
         .path_and_query()
         .map_or("/", |path| path.as_str());
-    let text = "this port requires TLS; use https://";
-    let is_redirectable =
-        matches!(*request.method(), Method::GET | Method::HEAD) && !host.is_empty();
-    let Some(Ok(location)) =
-        is_redirectable.then(|| HeaderValue::from_str(&format!("https://{host}{path}")))
-    else {
+    let Ok(location) = HeaderValue::from_str(&format!("https://{host}{path}")) else {
         return rejection_response(StatusCode::FORBIDDEN, "tls_required", text);
     };
+
     let mut response = rejection_response(StatusCode::TEMPORARY_REDIRECT, "tls_required", text);
     response.headers_mut().insert(header::LOCATION, location);
     response

@@ -80,6 +80,7 @@ impl LoginServer {
             tls.max_fragment_size = frontend
                 .max_tls_record_len()
                 .map(|len| len + TLS_RECORD_HEADER_LEN);
+
             (
                 protocol,
                 ProtocolHandler {
@@ -88,6 +89,7 @@ impl LoginServer {
                 },
             )
         });
+
         Self {
             protocols: protocols.into(),
             tls12: warren_identity::tls::tls12_only_config(tls),
@@ -138,6 +140,7 @@ impl LoginServer {
             let mut handshake = self.protocols[&protocol]
                 .frontend
                 .handshake(client, &context);
+
             let finished = tokio::select! {
                 biased;
                 () = context.authenticated() => None,
@@ -148,12 +151,14 @@ impl LoginServer {
                 },
             };
             drop(ticket);
+
             let result = match finished {
                 Some(result) => result,
                 None => handshake.await,
             };
             report_handshake_error(result, remote_addr)
         };
+
         if let Some(Established { session, client }) = established {
             session.splice(client).await;
         }
@@ -219,6 +224,7 @@ impl LoginServer {
             ..LoginRoute::default()
         };
         let context = ConnectionContext::new(self.clone(), protocol, remote_addr, route);
+
         let caller = LoginCaller {
             server: self.clone(),
             protocol,
@@ -227,6 +233,7 @@ impl LoginServer {
             is_routed_by_database: false,
             downstream,
         };
+
         let result = self.protocols[&protocol]
             .frontend
             .handshake_tunneled(client, &caller, &context)

@@ -23,6 +23,7 @@ impl PortHandler for Callers {
         if self.trusted_proxies().is_empty() {
             return serve_client(self, socket, from, port);
         }
+
         let ticket = self.admit_unauthenticated(from);
         let callers = self.clone();
         accepting.spawn(async move {
@@ -32,6 +33,7 @@ impl PortHandler for Callers {
             } else {
                 UNTRUSTED_SILENCE
             };
+
             if let Some(client) =
                 read_client_address(&mut socket, from, trusted, silence, ticket).await
             {
@@ -47,6 +49,7 @@ fn serve_client(callers: &Callers, socket: TcpStream, from: SocketAddr, port: Po
     // Each request from an HTTP proxy names its own client, and is checked by itself.
     let is_http_proxy =
         port.protocol == Some(Protocol::Http) && callers.trusted_proxies().contains(from.ip());
+
     match (port.protocol, access.check()) {
         (None, Ok(())) => dispatcher.spawn_tcp_session(socket, access),
         (None, Err(denial)) => callers.deny(socket, access, denial),

@@ -23,12 +23,14 @@ impl CallerServices {
         key: Option<&ResourceKey>,
     ) -> FailureContext {
         static UNAUTHENTICATED: LogSampler = LogSampler::new();
+
         let reason = error.reason();
         count_rejected_request(reason);
         if let CallerError::OpenFailed(failure) = error {
             // The session has its own record and log line.
             return (*failure.context).clone();
         }
+
         let (key, caller) = attribute_rejection(error, key);
         let key = key.as_ref();
         let detail = customer_visible_detail(error);
@@ -39,6 +41,7 @@ impl CallerServices {
             reason,
             &detail,
         );
+
         let directory = self.dispatcher.registry.directory();
         let is_authenticated = error.is_after_authentication();
         let sampler = if is_authenticated {
@@ -57,6 +60,7 @@ impl CallerServices {
             error = error as &dyn Error,
             "caller rejected"
         );
+
         let session = if is_authenticated {
             session
         } else {
@@ -96,6 +100,7 @@ fn attribute_rejection<'a>(
     let CallerError::Auth(AuthError::TokenExpired { caller, grants }) = error else {
         return (requested.cloned(), None);
     };
+
     let key = requested.cloned().or_else(|| match &**grants {
         [only] => Some(ResourceKey {
             group: only.group,
@@ -103,6 +108,7 @@ fn attribute_rejection<'a>(
         }),
         _ => None,
     });
+
     let is_visible = key.as_ref().is_none_or(|key| {
         grants
             .iter()

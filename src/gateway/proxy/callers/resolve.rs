@@ -81,40 +81,45 @@ impl ResourceResolver {
     ) -> Result<ResourceKey, CallerError> {
         let text = text.trim_start_matches('/');
         let permissions = self.current_permissions(principal);
-        let is_allowed = |key: &ResourceKey| self.permits(&permissions, key);
         let (is_full_name, mut found) =
-            self.best_matches(text, self.accessible_groups(principal), is_allowed);
+            self.best_matches(text, self.accessible_groups(principal), |key| {
+                self.permits(&permissions, key)
+            });
+
         // Any customer can choose names that spell a target's address, so a short name does not
         // take precedence over one.
-        let address = port.map_or_else(|| text.to_owned(), |port| format!("{text}:{port}"));
+        let address = match port {
+            Some(port) => format!("{text}:{port}"),
+            None => text.to_owned(),
+        };
         let port = address
             .rsplit_once(':')
             .and_then(|(_, port)| port.parse::<u16>().ok());
-        if port.is_some() && !is_full_name && self.spans_customers(principal) {
+        if port.is_some() && !is_full_name {
             // Any customer can choose its targets too, and so claim an address at another
             // customer's site.
-            return Err(CallerError::CustomerNotNamed { requested: address });
-        }
-        if port.is_some() && !is_full_name {
-            let has_target = |resource: &Resource| {
-                // Clients disagree on whether they send a host name's final dot.
-                let plain = |address: &str| address.replace(".:", ":").to_ascii_lowercase();
-                resource
-                    .targets()
-                    .any(|target| plain(&target.to_string()) == plain(&address))
-            };
-            let endpoints = self.filter_endpoints(principal, has_target);
+            if self.spans_customers(principal) {
+                return Err(CallerError::CustomerNotNamed { requested: address });
+            }
+
+            let endpoints = self.filter_endpoints(principal, |resource| {
+                resource.targets().any(|target| {
+                    normalize_address(&target.to_string()) == normalize_address(&address)
+                })
+            });
             found.extend(endpoints.into_iter().map(|endpoint| endpoint.key));
         }
+
         if found.is_empty() && port.is_some() {
             return self.resolve_by_reported_address(principal, address, port);
         }
+
         found.sort();
         found.dedup();
-        match found.len() {
-            0 => Err(self.unresolved_error(principal, text.to_owned())),
-            _ => self.only_match(found, text),
+        if found.is_empty() {
+            return Err(self.unresolved_error(principal, text.to_owned()));
         }
+        self.only_match(found, text)
     }
 
     /// Finds the allowed resource whose target the agents resolve to `requested`, if that is
@@ -126,24 +131,25 @@ impl ResourceResolver {
         requested: String,
         port: Option<u16>,
     ) -> Result<ResourceKey, CallerError> {
-        let has_port =
-            |resource: &Resource| resource.targets().any(|target| Some(target.port()) == port);
-        let same_port = self.filter_endpoints(principal, has_port);
-        let address = requested.parse::<SocketAddr>().ok();
-        let address =
-            address.map(|address| SocketAddr::new(address.ip().to_canonical(), address.port()));
-        let resolves = |key: &ResourceKey| {
+        let same_port = self.filter_endpoints(principal, |resource| {
+            resource.targets().any(|target| Some(target.port()) == port)
+        });
+        let address = requested
+            .parse::<SocketAddr>()
+            .ok()
+            .map(|address| SocketAddr::new(address.ip().to_canonical(), address.port()));
+
+        let mut found = Vec::new();
+        for CallerEndpoint { key, .. } in &same_port {
             let group = self.registry.get_or_create_group(key.group);
-            address.is_some_and(|address| group.resolves_to(&key.resource, address))
-        };
-        let found: Vec<_> = same_port
-            .iter()
-            .map(|endpoint| endpoint.key.clone())
-            .filter(resolves)
-            .collect();
+            if address.is_some_and(|address| group.resolves_to(&key.resource, address)) {
+                found.push(key.clone());
+            }
+        }
         if !found.is_empty() {
             return self.only_match(found, &requested);
         }
+
         let caller = principal.name.to_string();
         Err(match same_port.into_iter().next() {
             Some(endpoint) => CallerError::NotAllowed {
@@ -181,10 +187,17 @@ impl ResourceResolver {
     ) -> (bool, Vec<ResourceKey>) {
         let mut matches: Vec<(NameMatch, ResourceKey)> = Vec::new();
         for group in groups {
-            let matched = match_name(text, group, &self.registry.directory().group_label(group));
-            let found = matched.map(|(rank, resource)| (rank, ResourceKey { group, resource }));
-            matches.extend(found.filter(|(_, key)| is_allowed(key)));
+            let Some((rank, resource)) =
+                match_name(text, group, &self.registry.directory().group_label(group))
+            else {
+                continue;
+            };
+            let key = ResourceKey { group, resource };
+            if is_allowed(&key) {
+                matches.push((rank, key));
+            }
         }
+
         let best = matches
             .iter()
             .map(|(rank, _)| *rank)
@@ -209,6 +222,7 @@ impl ResourceResolver {
         let domain = self.domain.as_ref()?;
         let host = without_final_dot(host).to_ascii_lowercase();
         let mut groups = self.registry.directory().stored_group_ids().into_iter();
+
         let (group, candidates) = match domain.parse_host(&host)? {
             HostLabel::Readable { group, resource } => (
                 groups.find(|id| *self.registry.directory().group_label(*id) == *group)?,
@@ -228,6 +242,7 @@ impl ResourceResolver {
                 )
             }
         };
+
         let label = self.registry.directory().group_label(group);
         let mut keys = candidates
             .into_iter()
@@ -237,8 +252,8 @@ impl ResourceResolver {
                 .dispatcher
                 .registry
                 .with_resource(key, Resource::resource_type);
-            resource_type.is_some_and(|known| {
-                domain.resource_host(group, &label, &key.resource, known) == host
+            resource_type.is_some_and(|resource_type| {
+                domain.resource_host(group, &label, &key.resource, resource_type) == host
             })
         })
     }
@@ -326,34 +341,30 @@ impl ResourceResolver {
                 continue;
             };
             let label = self.registry.directory().group_label(group);
-            let resources = view.resources.iter();
-            let allowed = resources.filter(|(name, entry)| {
-                self.permits(
-                    &permissions,
-                    &ResourceKey {
-                        group,
-                        resource: Name::clone(name),
-                    },
-                ) && predicate(&entry.resource)
-            });
-            endpoints.extend(allowed.map(|(name, entry)| {
-                CallerEndpoint {
+
+            for (name, entry) in view.resources.iter() {
+                let key = ResourceKey {
+                    group,
+                    resource: name.clone(),
+                };
+                if !self.permits(&permissions, &key) || !predicate(&entry.resource) {
+                    continue;
+                }
+
+                let target = entry.resource.target();
+                endpoints.push(CallerEndpoint {
                     resource: format!("{label}/{name}"),
                     // Folders and commands are served over HTTP.
-                    port: entry.resource.target().map_or(80, |target| target.port()),
-                    target_is_loopback: entry
-                        .resource
-                        .target()
+                    port: target.map_or(80, |target| target.port()),
+                    target_is_loopback: target
                         .is_some_and(|target| is_loopback(target.server_name())),
                     protocol: entry.resource.protocol().map(Protocol::as_str),
                     description: entry.resource.description.clone(),
-                    key: ResourceKey {
-                        group,
-                        resource: name.clone(),
-                    },
-                }
-            }));
+                    key,
+                });
+            }
         }
+
         endpoints.sort_by(|left, right| left.resource.cmp(&right.resource));
         endpoints
     }
@@ -435,36 +446,42 @@ impl ResourceResolver {
 
 /// Returns the resource that `text` names in a group. `label` is `GROUP` or `CUSTOMER/GROUP`.
 fn match_name(text: &str, group: GroupId, label: &str) -> Option<(NameMatch, Name)> {
-    let resource_after = |prefix: &str, separator: char| {
-        text.strip_prefix(prefix)?
-            .strip_prefix(separator)?
-            .parse::<Name>()
-            .ok()
-    };
     let id = group.to_string();
-    let short = label.rsplit('/').next().unwrap_or_default();
-    let unique = resource_after(label, '/')
-        .or_else(|| resource_after(&id, '/'))
-        .or_else(|| resource_after(&id, '.'));
+    let unique = resource_after(text, label, '/')
+        .or_else(|| resource_after(text, &id, '/'))
+        .or_else(|| resource_after(text, &id, '.'));
     if let Some(resource) = unique {
         return Some((NameMatch::Unique, resource));
     }
-    if let Some(resource) =
-        resource_after(&label.replace('/', "."), '.').or_else(|| resource_after(label, '.'))
-    {
+
+    let dotted = resource_after(text, &label.replace('/', "."), '.')
+        .or_else(|| resource_after(text, label, '.'));
+    if let Some(resource) = dotted {
         let has_periods = label.contains('.') || resource.as_str().contains('.');
-        return Some((
-            if has_periods {
-                NameMatch::Full
-            } else {
-                NameMatch::Unique
-            },
-            resource,
-        ));
+        let rank = if has_periods {
+            NameMatch::Full
+        } else {
+            NameMatch::Unique
+        };
+        return Some((rank, resource));
     }
-    resource_after(short, '/')
-        .or_else(|| resource_after(short, '.'))
-        .map(|resource| (NameMatch::Short, resource))
+
+    let short = label.rsplit('/').next().unwrap_or_default();
+    let resource = resource_after(text, short, '/').or_else(|| resource_after(text, short, '.'))?;
+    Some((NameMatch::Short, resource))
+}
+
+/// Parses the resource name that follows `prefix` and `separator` in `text`.
+fn resource_after(text: &str, prefix: &str, separator: char) -> Option<Name> {
+    text.strip_prefix(prefix)?
+        .strip_prefix(separator)?
+        .parse()
+        .ok()
+}
+
+/// Returns `HOST:PORT` in lowercase and without a final dot, which only some clients send.
+fn normalize_address(address: &str) -> String {
+    address.replace(".:", ":").to_ascii_lowercase()
 }
 
 fn is_loopback(host: &str) -> bool {

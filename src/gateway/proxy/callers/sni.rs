@@ -58,6 +58,7 @@ impl Callers {
         if !self.services.resolver.domain.as_ref()?.is_reserved(host) {
             return None;
         }
+
         Some(match self.services.resolver.resolve_host(host) {
             // Browsers coalesce connections to hosts that share a certificate, and open a new one
             // after a 421.
@@ -82,15 +83,11 @@ impl Callers {
         source_ip: IpAddr,
     ) -> Option<(SniRoute, Arc<ServerConfig>)> {
         let host = hello.server_name().unwrap_or_default().to_ascii_lowercase();
-        let by_alpn = || {
-            Some(SniDestination::Login(
-                self.logins.detect_protocol_by_alpn(hello)?,
-                None,
-            ))
+        let destination = match self.destination_of_host(&host, source_ip) {
+            Some(destination) => destination,
+            None => SniDestination::Login(self.logins.detect_protocol_by_alpn(hello)?, None),
         };
-        let destination = self
-            .destination_of_host(&host, source_ip)
-            .or_else(by_alpn)?;
+
         let tls = match destination {
             SniDestination::Login(protocol, _) => self.logins.tls_config(protocol),
             SniDestination::Http(_) => self.http.tls_config(),
@@ -106,6 +103,7 @@ impl Callers {
             .dispatcher
             .registry
             .with_resource(&key, Resource::protocol)?;
+
         let is_routable = match protocol {
             Some(protocol) => protocol.routes_by_host_name(),
             None => {
@@ -119,6 +117,7 @@ impl Callers {
         if !is_routable {
             return None;
         }
+
         Some(match protocol {
             Some(Protocol::Login(protocol)) => SniDestination::Login(protocol, Some(key)),
             Some(Protocol::Http) => SniDestination::Http(key),

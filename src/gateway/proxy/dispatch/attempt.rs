@@ -64,6 +64,7 @@ pub(super) async fn try_open(
     if let Some(resume_timeout) = tunnel.resume_timeout {
         session.set_resume_timeout(resume_timeout);
     }
+
     if !preface.is_empty() {
         // If this fails, the agent's response explains why.
         let _ = session.send_bytes(preface.clone()).await;
@@ -75,6 +76,7 @@ pub(super) async fn try_open(
             break;
         }
     }
+
     let result = loop {
         tokio::select! {
             biased;
@@ -93,6 +95,7 @@ pub(super) async fn try_open(
             },
         }
     };
+
     result
         .map(|()| session)
         .map_err(|error| AttemptError::from_open_error(error, data_sent))

@@ -156,6 +156,7 @@ impl Dispatcher {
                 resource.max_sessions.is_none()
             })
             == Some(true);
+
         let session = self
             .open_with_permit(EarlyDataSource::Request(stream), access, purpose)
             .await?;
@@ -184,6 +185,7 @@ impl Dispatcher {
             resetter: session.resetter(),
         };
         stream.attach_session(session);
+
         Ok(RequestSession {
             slot,
             recorder,
@@ -203,8 +205,10 @@ impl Dispatcher {
         let opening = self.opening.token();
         let is_login_pending =
             matches!(&purpose, SessionPurpose::Login(preface) if logs_in_after_greeting(preface));
+
         let (recorder, opened) = self.open_and_record(source, &access, purpose).await;
         drop(opening);
+
         match opened {
             Ok((opened, permit)) => Ok(CallerSession {
                 opened,
@@ -253,6 +257,7 @@ impl Dispatcher {
                 DispatchError::new(SessionFailure::TunnelLost, detail)
             }
         };
+
         self.record_open_failure(&session.recorder, &session.access.request.key, error)
     }
 
@@ -317,6 +322,7 @@ impl Dispatcher {
                 .open_with_permit(source, access, SessionPurpose::Plain)
                 .await;
             drop(opening);
+
             match opened {
                 Ok(session) => session.relay(incoming.accept()).await,
                 Err(OpenFailure {
@@ -346,20 +352,21 @@ impl Dispatcher {
         let key = &access.request.key;
         let meters = self.registry.session_meters(key.group);
         let is_internal = matches!(purpose, SessionPurpose::CachedGreeting);
-        let recorder = match is_internal {
-            true => self
-                .sessions
-                .begin_internal(key, &meters, access.request.from),
-            false => self
-                .sessions
-                .begin(key, &meters, access.request.from, rand::random()),
+        let recorder = if is_internal {
+            self.sessions
+                .begin_internal(key, &meters, access.request.from)
+        } else {
+            self.sessions
+                .begin(key, &meters, access.request.from, rand::random())
         };
         recorder.set_caller_name(access.caller_name());
         recorder.treat_drop_as_disconnect();
+
         let permit = match self.acquire_permit(access) {
             Ok(permit) => permit,
             Err(error) => return (recorder, Err(error)),
         };
+
         let routed = match &mut purpose {
             SessionPurpose::Request { routed, .. } => routed.take(),
             _ => None,
@@ -372,6 +379,7 @@ impl Dispatcher {
             routed,
         ))
         .await;
+
         if opened.is_ok() && !is_internal {
             meters.record_open_duration(started.elapsed());
         }
@@ -390,11 +398,13 @@ impl CallerSession {
             // If this fails, the splice below fails too.
             let _ = session.send_bytes(early).await;
         }
+
         let ended = tokio::select! {
             report = stream.splice_client(session, gate) => session_outcome_of_splice(report.end),
             // Dropping the splice resets both sides.
             denial = self.access.revoked() => revoked_outcome(denial),
         };
+
         let (outcome, detail) = self
             .retirement
             .as_ref()
@@ -427,6 +437,7 @@ impl CallerSession {
         self.report_login(ResponseClass::Success);
         let mut caller = GatedStream::new(caller, self.gate());
         let mut session = self.opened.session;
+
         let copied = tokio::select! {
             copied = copy_bidirectional(&mut caller, &mut session) => copied,
             denial = self.access.revoked() => {
@@ -434,6 +445,7 @@ impl CallerSession {
                 return self.recorder.end(outcome, detail);
             }
         };
+
         let ended = match (copied, session.wait_for_reset().now_or_never()) {
             (Ok(_), _) => (SessionOutcome::Closed, String::new()),
             (Err(_), Some(reset)) => (SessionOutcome::Reset(reset.reason), reset.detail),
@@ -442,6 +454,7 @@ impl CallerSession {
                 error.to_string(),
             ),
         };
+
         let (outcome, detail) = self
             .retirement
             .as_ref()

@@ -109,6 +109,7 @@ async fn find_cancel_target_at(
     if let Some(target) = keys.get(key) {
         return Some(target);
     }
+
     let query_peers = async {
         let _permit = keys.lookups.acquire().await.ok()?;
         let peers = dispatcher.peers.predecessors().into_iter().chain(peers);
@@ -118,6 +119,7 @@ async fn find_cancel_target_at(
         // The first match wins, so that a slow peer does not delay the cancellation.
         lookups.filter_map(ready).next().await
     };
+
     timeout(dispatcher.timeouts.cancel_lookup, query_peers)
         .await
         .ok()

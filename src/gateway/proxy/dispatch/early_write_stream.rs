@@ -142,6 +142,7 @@ impl AsyncWrite for PendingStream {
                 let remaining = MAX_EARLY_DATA_BYTES - state.length - early.len();
                 early.extend_from_slice(&slice[..slice.len().min(remaining)]);
             }
+
             let count = early.len();
             state.length += count;
             state.buffered.push_back(early.into());
@@ -150,6 +151,7 @@ impl AsyncWrite for PendingStream {
             }
             return Poll::Ready(Ok(count));
         }
+
         let session = ready!(state.poll_session(cx))?;
         Pin::new(session).poll_write_vectored(cx, slices)
     }

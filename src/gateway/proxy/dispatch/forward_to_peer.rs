@@ -92,18 +92,21 @@ impl SessionForwarder<'_> {
         let peers = &self.dispatcher.peers;
         let group = self.access.request.key.group;
         let registry = &self.dispatcher.registry;
+
         for peer in registry.rank_peers(peers.available(), group, self.only_agent) {
             let gateway = peer.gateway;
             if tokio::time::Instant::now() >= self.until {
                 break;
             }
+
             let start = SystemTime::now();
             let started = Instant::now();
             let mut session_id = None;
             let opened = self.open_on_peer(&peer, &mut session_id).await;
-            let result = opened
-                .as_ref()
-                .map_or_else(AttemptError::as_str, |_| OpenResult::Ok.as_str());
+            let result = match &opened {
+                Ok(_) => OpenResult::Ok.as_str(),
+                Err(failed) => failed.as_str(),
+            };
             let took = started.elapsed();
             let attempt = ForwardAttempt {
                 to: gateway,
@@ -113,12 +116,14 @@ impl SessionForwarder<'_> {
                 took,
             };
             self.recorder.record_forward_attempt(&attempt);
+
             let failed = match opened {
                 Ok((session, permit)) => {
                     if peers.throttle().lift(&self.access.request.key) {
                         registry.notify_group_changed(group);
                     }
                     metrics::count_forwarded_session(OpenResult::Ok.as_str());
+
                     for bytes in early.chunks() {
                         if session.send_bytes(bytes.clone()).await.is_err() {
                             // The session has been reset, which its next use will report.
@@ -133,6 +138,7 @@ impl SessionForwarder<'_> {
                 }
                 Err(failed) => failed,
             };
+
             debug!(session = self.recorder.id(), trace_id = %TraceId(self.recorder.trace()), %gateway, result = failed.as_str(), detail = failed.describe("the peer gateway"), "failed to forward session");
             if self.is_final_rejection(&failed) {
                 metrics::count_forwarded_session(failed.as_str());
@@ -143,6 +149,7 @@ impl SessionForwarder<'_> {
             }
             last = Some(PeerRejection { gateway, failed });
         }
+
         Ok(ForwardOutcome::Declined(last))
     }
 
@@ -222,6 +229,7 @@ impl SessionForwarder<'_> {
                 detail,
             });
         };
+
         let name = ForwardedName::new(self.access, self.only_agent);
         let view = self.dispatcher.registry.get_or_create_group(group).view();
         let resume_timeout = view.and_then(|view| {
@@ -230,6 +238,7 @@ impl SessionForwarder<'_> {
                 .resource
                 .resume_timeout
         });
+
         let request = OpenRequest {
             deadline: self.open_timeout,
             trace: self.recorder.trace(),
@@ -252,6 +261,7 @@ impl SessionForwarder<'_> {
             handle: tunnel,
             resume_timeout,
         };
+
         let mut no_early_data = EarlyData::default();
         let open = try_open(
             tunnel,
@@ -261,6 +271,7 @@ impl SessionForwarder<'_> {
             EarlyDataSource::Silent,
             session_id,
         );
+
         tokio::select! {
             opened = open => Ok((opened?, permit)),
             () = unresponsive => {

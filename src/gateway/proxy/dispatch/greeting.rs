@@ -48,5 +48,6 @@ pub(super) async fn wait_for_refusal(
             () = &mut deadline => break,
         }
     }
+
     Ok(None)
 }

@@ -47,8 +47,10 @@ pub async fn report_to_successor(
         let updates: Vec<_> = ended
             .chain(changed.map(|(id, usage)| (*id, Some(usage.clone()))))
             .collect();
+
         write_json_lines(&mut link, &updates).await?;
         reported = current;
+
         // The successor sends nothing, so a read ends only when it closes the link.
         if timeout(handover::SESSION_REPORT_INTERVAL, link.read_u8())
             .await

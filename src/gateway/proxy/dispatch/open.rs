@@ -78,6 +78,7 @@ pub(super) async fn open_with_retries(
     // that has already arrived, which saves a failed attempt. A tunnel that still has not
     // noticed checks its socket on open.
     tokio::task::yield_now().await;
+
     let group = dispatcher.registry.get_or_create_group(key.group);
     let resource_slot = if options.takes_resource_slot {
         let limit = group
@@ -89,6 +90,7 @@ pub(super) async fn open_with_retries(
     } else {
         None
     };
+
     // Retries are paid for by new sessions, so a failing target gets a bounded share more.
     group.deposit_retry_budget(&key.resource, Instant::now());
     let arrived = tokio::time::Instant::now();
@@ -115,6 +117,7 @@ pub(super) async fn open_with_retries(
         refused: Vec::new(),
         last_error: None,
     };
+
     let mut opened = opener.run().await?;
     opened.slot._resource = resource_slot;
     Ok(opened)
@@ -163,6 +166,7 @@ impl SessionOpener<'_> {
         if let Some(chosen) = self.next.take() {
             return Ok(SelectedRoute::Agent(chosen));
         }
+
         // Only the first attempt waits for an agent. A retry takes what is there, or fails.
         if self.tried.is_empty() {
             return select_route(
@@ -174,12 +178,14 @@ impl SessionOpener<'_> {
             )
             .await;
         }
+
         let no_agent = match select_agent(&self.group, self.route_request()) {
             Ok(chosen) => return Ok(SelectedRoute::Agent(chosen)),
             Err(no_agent) => no_agent,
         };
         // The last failure is more useful than "no agent is available".
         let error = self.last_error.take().unwrap_or(no_agent);
+
         // An agent may have moved to a peer that has not reported it yet. That does not help if the
         // target failed, unless a peer has declined an agent that it would use only as a last
         // resort.
@@ -187,6 +193,7 @@ impl SessionOpener<'_> {
         if !self.options.may_forward || has_target_failed && self.declined.is_empty() {
             return Err(error);
         }
+
         match self.forwarder.try_peers(&self.early).await? {
             ForwardOutcome::Accepted(forwarded) => Ok(SelectedRoute::Forwarded(forwarded)),
             ForwardOutcome::Declined(declined) => Err(error.with_peer_rejection(declined)),
@@ -200,6 +207,7 @@ impl SessionOpener<'_> {
     ) -> Result<Option<OpenedSession>, DispatchError> {
         // Another thread may have changed the config since `open` last checked.
         self.access.check()?;
+
         let agent = chosen.session.agent;
         let started = tokio::time::Instant::now();
         let mut number = None;
@@ -207,6 +215,7 @@ impl SessionOpener<'_> {
             self.declined.push(agent);
             return Ok(None);
         };
+
         let attempt = SessionAttempt {
             candidates: std::mem::take(&mut chosen.plan.records),
             chosen: agent,
@@ -223,6 +232,7 @@ impl SessionOpener<'_> {
                 return self.prepare_retry(agent, &failed, error).map(|()| None);
             }
         };
+
         let observer = ResponseObserver {
             group: self.group.clone(),
             session: chosen.session.clone(),
@@ -256,6 +266,7 @@ impl SessionOpener<'_> {
                 ));
             }
         }
+
         Ok(Some(self.complete(chosen, attempt, accepted, observer)))
     }
 
@@ -271,14 +282,15 @@ impl SessionOpener<'_> {
         } = *self;
         let agent = chosen.session.agent;
         let Some(tunnel) = &chosen.lease.tunnel else {
-            let forwarded = self
+            let Some(forwarded) = self
                 .forwarder
                 .try_agent_at_peers(agent, &self.early)
                 .await
-                .transpose();
-            let Some(forwarded) = forwarded else {
+                .transpose()
+            else {
                 return Ok(None);
             };
+
             recorder.record_attempt_started(agent, chosen.name.clone(), chosen.targets.clone());
             let ForwardedSession {
                 session,
@@ -290,6 +302,7 @@ impl SessionOpener<'_> {
                 peer: Some((gateway, permit)),
             }));
         };
+
         recorder.record_attempt_started(agent, chosen.name.clone(), chosen.targets.clone());
         let request = OpenRequest {
             deadline: options.open_timeout,
@@ -307,6 +320,7 @@ impl SessionOpener<'_> {
             handle: &tunnel.handle,
             resume_timeout: chosen.resume_timeout,
         };
+
         let stream = try_open(
             tunnel,
             request,
@@ -390,6 +404,7 @@ impl SessionOpener<'_> {
         if self.options.is_best_effort {
             return Err(error);
         }
+
         if failed.is_agent_fault() {
             self.group
                 .record_open_outcome(agent, OpenOutcome::Failed, Instant::now());
@@ -398,20 +413,23 @@ impl SessionOpener<'_> {
             self.missed.push(agent);
         }
         self.tried.push(agent);
+
         // The window and the budget protect a struggling target.
         let is_free = failed.is_agent_gone();
         if is_free {
             self.forwarder.until = tokio::time::Instant::now() + self.options.retry_window;
         }
+
         // The target may have seen the early data. It is sent again only if that is harmless.
         let is_idempotent =
             self.options.is_idempotent || is_replayable(&self.early.chunks().concat());
-        if !(failed.may_retry(is_idempotent)
+        let will_retry = failed.may_retry(is_idempotent)
             && self.may_retry()
-            && (is_free || self.withdraw_retry()))
-        {
+            && (is_free || self.withdraw_retry());
+        if !will_retry {
             return Err(error);
         }
+
         self.last_error = Some(error);
         metrics::count_retry(failed.as_str());
         Ok(())
@@ -426,6 +444,7 @@ impl SessionOpener<'_> {
         observer: ResponseObserver,
     ) -> OpenedSession {
         let AcceptedSession { mut stream, peer } = accepted;
+
         // The target works, so the agents that failed have a bad path to it.
         let served_by = chosen.session.agent;
         let missed = self
@@ -442,10 +461,12 @@ impl SessionOpener<'_> {
             attempt.took,
             Instant::now(),
         );
+
         match &peer {
             Some((gateway, _)) => self.recorder.record_forwarded(*gateway, stream.meter()),
             None => self.recorder.record_opened(attempt, stream.meter()),
         }
+
         if chosen.has_compression {
             let group = self.access.request.key.group;
             let budget = tenant_report_budget(&self.dispatcher.registry, group);
@@ -454,12 +475,14 @@ impl SessionOpener<'_> {
         if let Some((resource, group)) = chosen.shapers {
             stream = stream.with_shapers(resource, group);
         }
+
         let mut slot = SessionSlot {
             lease: Some(chosen.lease),
             _forwarded: peer.map(|(_, permit)| permit),
             _resource: None,
             observer: None,
         };
+
         // A peer that has chosen the agent reports the session itself.
         let is_reported = self.options.is_observed && self.options.only_agent.is_none();
         if is_reported {
@@ -467,6 +490,7 @@ impl SessionOpener<'_> {
             self.group
                 .record_session_event(resource, SessionEvent::Opened);
         }
+
         match self.caller {
             EarlyDataSource::Request(_) => slot.observer = Some(Box::new(observer)),
             _ if self.options.is_observed => {
@@ -475,6 +499,7 @@ impl SessionOpener<'_> {
             }
             _ => {}
         }
+
         OpenedSession {
             session: stream,
             slot,

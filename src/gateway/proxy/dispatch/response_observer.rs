@@ -60,6 +60,7 @@ impl ResponseObserver {
         if !is_overdue {
             return response.await;
         }
+
         self.record(Response::Silent);
         let result = response.await;
         if let Some(Response::Answered { after, .. }) = classify(&result, self.started.elapsed()) {

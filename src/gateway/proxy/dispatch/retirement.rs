@@ -138,19 +138,10 @@ impl RetirementTriggers {
 
         let mut plan = RetirementPlan::new(now());
         let jitter = self.jitter;
-        let has_substitute = |excluded| {
-            self.group
-                .has_substitute(&self.registry, &self.resource, excluded)
-        };
-        // A pool loses nothing if its connection is closed in vain, but a stream would be cut off.
-        let stage_if = |can_resume| match can_resume {
-            true => RetirementStage::Streams,
-            false => RetirementStage::Quiet,
-        };
 
         // A gateway drains only once a peer can replace it. Another agent may lack this resource.
         self.upstream.add_drain_to(&mut plan, jitter, || {
-            stage_if(self.agent.is_none() || has_substitute(None))
+            Self::stage_for(self.agent.is_none() || self.has_substitute(None))
         });
         if let Some(downstream) = &self.downstream {
             downstream.add_drain_to(&mut plan, jitter, || RetirementStage::Streams);
@@ -163,10 +154,11 @@ impl RetirementTriggers {
         // as long as the session stays busy.
         if let Some(request) = &self.upstream.seen.request {
             plan.add(request.at, &request.detail, || match self.agent {
-                Some(agent) => stage_if(has_substitute(Some(agent))),
+                Some(agent) => Self::stage_for(self.has_substitute(Some(agent))),
                 None => request.stage,
             });
         }
+
         if let (Some(drain), Some(agent)) = (self.operator_drain, self.agent) {
             plan.add_operator_drain(drain, store_time_ms(), jitter, || {
                 !self
@@ -174,12 +166,30 @@ impl RetirementTriggers {
                     .is_stranded(&self.registry, &self.resource, agent)
             });
         }
+
         if let Some((_, due)) = self.max_age {
             plan.add(due, "session has reached its maximum age", || {
-                stage_if(self.agent.is_some() && has_substitute(self.agent))
+                Self::stage_for(self.agent.is_some() && self.has_substitute(self.agent))
             });
         }
+
         plan
+    }
+
+    /// Whether an agent other than `excluded` can serve the resource.
+    fn has_substitute(&self, excluded: Option<AgentId>) -> bool {
+        self.group
+            .has_substitute(&self.registry, &self.resource, excluded)
+    }
+
+    /// Returns how far retirement goes, given whether the client can reconnect elsewhere.
+    fn stage_for(can_resume: bool) -> RetirementStage {
+        // A pool loses nothing if its connection is closed in vain, but a stream would be cut off.
+        if can_resume {
+            RetirementStage::Streams
+        } else {
+            RetirementStage::Quiet
+        }
     }
 
     /// Waits until a trigger has changed since the last plan, or until `next_check`.

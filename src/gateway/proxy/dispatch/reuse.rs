@@ -70,8 +70,10 @@ impl Dispatcher {
             // Agents emit one span per session, so tracing needs a session for each request.
             return None;
         }
+
         // Opening a new session reports the denial.
         access.check().ok()?;
+
         let AccessRequest { ref key, from, .. } = access.request;
         let request = RouteRequest {
             affinity: access.affinity.as_deref(),
@@ -111,6 +113,7 @@ impl Dispatcher {
         let Ok(permit) = self.acquire_permit(access) else {
             return Err(chosen);
         };
+
         let ChosenAgent {
             plan,
             session,
@@ -120,11 +123,13 @@ impl Dispatcher {
             targets,
             ..
         } = *chosen;
+
         let meters = self.registry.session_meters(key.group);
         let recorder = self.sessions.begin(key, &meters, from, rand::random());
         recorder.set_caller_name(access.caller_name());
         recorder.treat_drop_as_disconnect();
         recorder.record_attempt_started(member, name, targets);
+
         let attempt = SessionAttempt {
             candidates: plan.records,
             chosen: member,
@@ -136,6 +141,7 @@ impl Dispatcher {
         };
         recorder.record_reused(attempt, reusable.meter.clone());
         meters.record_open_duration(started.elapsed());
+
         let group = self.registry.get_or_create_group(key.group);
         group.record_session_event(&key.resource, SessionEvent::Opened);
         let observer = ResponseObserver {
@@ -145,6 +151,7 @@ impl Dispatcher {
             started,
             meter: reusable.meter.clone(),
         };
+
         // The sessions of a resource with a limit are never pooled.
         let slot = SessionSlot {
             lease: Some(lease),

@@ -41,6 +41,7 @@ pub(super) async fn select_route(
     let mut may_try_peers = may_forward;
     let mut declined = None;
     let mut unknown_since: Option<tokio::time::Instant> = None;
+
     loop {
         // Marked before selecting, so that a change during the selection ends the wait below.
         changes.mark_unchanged();
@@ -62,15 +63,19 @@ pub(super) async fn select_route(
             }
             Err(no_agent) => no_agent,
         };
+
         // An unknown resource is conclusive only while agents are connected. Otherwise, the
         // view may be stale.
         let is_conclusive =
             no_agent.failure == SessionFailure::UnknownResource && group.can_serve_locally();
-        unknown_since =
-            is_conclusive.then(|| unknown_since.unwrap_or_else(tokio::time::Instant::now));
-        let until = unknown_since.map_or(until, |since| {
+        let until = if is_conclusive {
+            let since = *unknown_since.get_or_insert_with(tokio::time::Instant::now);
             until.min(since + dispatcher.timeouts.unknown_resource_wait)
-        });
+        } else {
+            unknown_since = None;
+            until
+        };
+
         let is_draining = dispatcher.shutdown.drain.is_cancelled();
         let mut wake = until;
         if may_forward && !is_conclusive {
@@ -92,6 +97,7 @@ pub(super) async fn select_route(
                 },
             }
         }
+
         if is_draining {
             // Agents no longer connect to this gateway.
             return Err(DispatchError::stopping().with_peer_rejection(declined));
@@ -99,6 +105,7 @@ pub(super) async fn select_route(
         if tokio::time::Instant::now() >= until {
             return Err(no_agent.with_peer_rejection(declined));
         }
+
         // Each of these events triggers another selection.
         tokio::select! {
             () = dispatcher.shutdown.drain.cancelled() => {}
@@ -127,6 +134,7 @@ async fn forward_unless_agent_appears(
         // The group was deleted, so no agent will connect.
         std::future::pending().await
     };
+
     let no_early_data = EarlyData::default();
     tokio::select! {
         biased;
@@ -162,11 +170,14 @@ pub(super) fn select_agent(
             "no agent in the group matches the resource's agent selector".to_owned(),
         ),
         RouteResult::NoAgent(plan) => {
-            let describe = |record: &warren_balance::CandidateRecord| {
-                let excluded = record.excluded.map_or("", |excluded| excluded.into_str());
-                format!("{}: {excluded}", record.member)
-            };
-            let all: Vec<_> = plan.records.iter().map(describe).collect();
+            let all: Vec<_> = plan
+                .records
+                .iter()
+                .map(|record| {
+                    let excluded = record.excluded.map_or("", |excluded| excluded.into_str());
+                    format!("{}: {excluded}", record.member)
+                })
+                .collect();
             let reasons = if all.is_empty() {
                 String::new()
             } else {
@@ -178,5 +189,6 @@ pub(super) fn select_agent(
             )
         }
     };
+
     Err(DispatchError { failure, detail })
 }

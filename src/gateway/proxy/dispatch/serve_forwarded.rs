@@ -45,14 +45,18 @@ pub(crate) fn spawn_forwarded_session(
     let Some(incoming) = dispatcher.apply_resume_timeout(incoming, &key) else {
         return;
     };
+
     let request = incoming.request();
     // The peer has verified the token, and ends the session when the token does.
-    let credential = (!request.caller_name.is_empty()).then(|| {
-        Credential::new(Principal {
+    let credential = if request.caller_name.is_empty() {
+        None
+    } else {
+        Some(Credential::new(Principal {
             caller,
             ..Principal::for_resource(request.caller_name.as_str().into(), &key)
-        })
-    });
+        }))
+    };
+
     let from = request
         .caller
         .parse()
@@ -66,11 +70,13 @@ pub(crate) fn spawn_forwarded_session(
         },
         credential,
     );
+
     let opening = dispatcher.opening.token();
     let permit = match dispatcher.acquire_permit(&access) {
         Ok(permit) => permit,
         Err(error) => return incoming.reject(OpenResult::Busy, &error.detail),
     };
+
     let shared = dispatcher.clone();
     dispatcher.tasks.spawn(async move {
         serve_forwarded_session(shared, incoming, &access, only_agent, gateway, opening).await;
@@ -93,6 +99,7 @@ async fn serve_forwarded_session(
         entry,
         ..
     } = access.request;
+
     let trace = TraceId(request.trace);
     let parent_span = SpanId::for_attempt(trace, gateway, incoming.session());
     let label = dispatcher.registry.directory().group_label(key.group);
@@ -100,21 +107,17 @@ async fn serve_forwarded_session(
         dispatcher
             .sessions
             .begin_forwarded(key, label.clone(), from, trace.0, parent_span);
-    recorder.origin_id = Some(request.public_id.clone()).filter(|id| !id.is_empty());
+    recorder.origin_id = (!request.public_id.is_empty()).then(|| request.public_id.clone());
     if !request.caller_name.is_empty() {
         recorder.set_caller_name(request.caller_name.as_str().into());
     }
-    let timed_out = || {
-        DispatchError::new(
-            SessionFailure::AgentTimeout,
-            "timed out waiting for an agent to respond",
-        )
-    };
+
     // The peer sends the preface right behind the request, so a timeout means that it has
     // failed.
     let Ok(Ok(preface)) = timeout(request.deadline, incoming.read_preface()).await else {
-        return reject_incoming(incoming, recorder, timed_out());
+        return reject_incoming(incoming, recorder, agent_timeout_error());
     };
+
     let options = SessionOpenOptions {
         only_agent,
         takes_resource_slot: entry != EntryPoint::Internal,
@@ -124,48 +127,60 @@ async fn serve_forwarded_session(
         open_timeout: dispatcher.limits.open_timeout.min(request.deadline),
         ..dispatcher.default_options(&preface)
     };
+
     let source = EarlyDataSource::Forwarded(&incoming);
     let open = Box::pin(dispatcher.open(source, &recorder, access, options, None));
     let opened = timeout(request.deadline, open)
         .await
-        .unwrap_or_else(|_| Err(timed_out()));
+        .unwrap_or_else(|_| Err(agent_timeout_error()));
     drop(opening);
-    match opened {
-        Ok(opened) => {
-            let origin = incoming.accept();
-            let retirement_reason = Arc::new(Mutex::new(None));
-            let _retiring = access
-                .request
-                .protocol
-                .is_some_and(Protocol::tracks_transactions)
-                .then(|| {
-                    let triggers = RetirementTriggers::new(&dispatcher, &opened, access, None);
-                    let task = request_retirement(
-                        triggers,
-                        origin.retirement_handle(),
-                        retirement_reason.clone(),
-                    );
-                    AbortOnDropHandle::new(tokio::spawn(task))
-                });
-            let OpenedSession { session, slot } = opened;
-            let (outcome, detail) = tokio::select! {
-                end = relay(origin, session) => outcome_of_relay(end, retirement_reason.lock().take()),
-                denial = access.revoked() => (SessionOutcome::Reset(ResetReason::Revoked), denial.to_string()),
-            };
-            debug!(
-                session = recorder.id(),
-                group = &*label,
-                resource = %key.resource,
-                trace_id = %trace,
-                outcome = outcome.as_str(),
-                detail,
-                "forwarded session closed"
-            );
-            recorder.end(outcome, detail);
-            drop(slot);
-        }
-        Err(error) => reject_incoming(incoming, recorder, error),
-    }
+    let opened = match opened {
+        Ok(opened) => opened,
+        Err(error) => return reject_incoming(incoming, recorder, error),
+    };
+
+    let origin = incoming.accept();
+    let retirement_reason = Arc::new(Mutex::new(None));
+    let _retiring = if access
+        .request
+        .protocol
+        .is_some_and(Protocol::tracks_transactions)
+    {
+        let triggers = RetirementTriggers::new(&dispatcher, &opened, access, None);
+        let task = request_retirement(
+            triggers,
+            origin.retirement_handle(),
+            retirement_reason.clone(),
+        );
+        Some(AbortOnDropHandle::new(tokio::spawn(task)))
+    } else {
+        None
+    };
+
+    let OpenedSession { session, slot } = opened;
+    let (outcome, detail) = tokio::select! {
+        end = relay(origin, session) => outcome_of_relay(end, retirement_reason.lock().take()),
+        denial = access.revoked() => (SessionOutcome::Reset(ResetReason::Revoked), denial.to_string()),
+    };
+
+    debug!(
+        session = recorder.id(),
+        group = &*label,
+        resource = %key.resource,
+        trace_id = %trace,
+        outcome = outcome.as_str(),
+        detail,
+        "forwarded session closed"
+    );
+    recorder.end(outcome, detail);
+    drop(slot);
+}
+
+fn agent_timeout_error() -> DispatchError {
+    DispatchError::new(
+        SessionFailure::AgentTimeout,
+        "timed out waiting for an agent to respond",
+    )
 }
 
 fn reject_incoming(incoming: IncomingSession, recorder: SessionRecorder, error: DispatchError) {

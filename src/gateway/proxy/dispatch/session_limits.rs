@@ -53,30 +53,40 @@ impl SessionLimiter {
             ),
             Tenant::Group(_) => ("this group", usize::MAX),
         };
-        let full = |holder, held| SessionLimitError::Share {
-            holder,
-            held,
-            limit: self.max_sessions,
-        };
+
         let tenant = self
             .tenants
             .try_acquire_up_to(tenant, quota)
-            .map_err(|held| match held >= quota {
-                true => QuotaExceeded {
-                    quota: Quota::Sessions,
-                    limit: quota as u64,
+            .map_err(|held| {
+                if held >= quota {
+                    QuotaExceeded {
+                        quota: Quota::Sessions,
+                        limit: quota as u64,
+                    }
+                    .into()
+                } else {
+                    self.share_error(holder, held)
                 }
-                .into(),
-                false => full(holder, held),
             })?;
+
         let caller = self
             .callers
             .try_acquire(client_source_address(caller))
-            .map_err(|held| full("this source address", held))?;
+            .map_err(|held| self.share_error("this source address", held))?;
+
         Ok(SessionPermit {
             _tenant: tenant,
             _caller: caller,
         })
+    }
+
+    /// Returns the error for a `holder` that has used up its share with `held` sessions.
+    fn share_error(&self, holder: &'static str, held: usize) -> SessionLimitError {
+        SessionLimitError::Share {
+            holder,
+            held,
+            limit: self.max_sessions,
+        }
     }
 }
 

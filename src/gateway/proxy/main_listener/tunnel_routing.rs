@@ -56,6 +56,7 @@ impl MainListener {
                         "unknown gateway",
                     );
                 }
+
                 let gateway =
                     GatewayIdentity::from_chain(certificate.as_ref().map(slice::from_ref));
                 client = TunnelClient {
@@ -67,6 +68,7 @@ impl MainListener {
         } else if let Some(response) = self.apply_selector(request, &client).await {
             return response;
         }
+
         if let Some(response) = self.apply_generation(request, &client).await {
             return response;
         }
@@ -78,12 +80,14 @@ impl MainListener {
                 .handle_upgrade(request, gateway, self.router.clone())
                 .await;
         }
+
         if Callers::has_authorization_header(request.headers()) {
             return self
                 .callers
                 .handle_request(request, &info, CallerRequestKind::Tunnel)
                 .await;
         }
+
         request.extensions_mut().insert(info.clone());
         self.tunnels
             .handle_upgrade(
@@ -104,11 +108,13 @@ impl MainListener {
         if route == TunnelRoute::Accept || !self.is_authenticated(request.headers(), client).await {
             return None;
         }
+
         let TunnelRoute::Forward { to, or_accept } = route else {
             return Some(decline(
                 "the connection reached the gateway that it was meant to avoid",
             ));
         };
+
         match self.forward(request, client, to, None).await {
             Ok(response) => Some(response),
             Err(_) if or_accept => None,

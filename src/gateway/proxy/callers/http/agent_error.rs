@@ -38,57 +38,23 @@ pub(super) fn add_context(
         .headers
         .get(header::CONTENT_TYPE)
         .and_then(|kind| kind.to_str().ok());
-    let (is_json, is_xml) = content_type.map_or((false, false), |kind| {
-        (kind.contains("json"), kind.contains("xml"))
-    });
+    let is_json = content_type.is_some_and(|kind| kind.contains("json"));
+    let is_xml = content_type.is_some_and(|kind| kind.contains("xml"));
+    let has_s3_message = is_xml && text.contains("<Message>");
+    if is_json && head.status == StatusCode::INTERNAL_SERVER_ERROR {
+        return None;
+    }
+
     let in_header = head
         .headers
         .get(ERROR_HEADER)
         .and_then(|cause| cause.to_str().ok());
     let default_cause = in_header.unwrap_or(describe_status(head.status)).to_owned();
-    let compose = |cause: &str| context.compose(cause, MAX_MESSAGE_LEN);
-    let has_s3_message = is_xml && text.contains("<Message>");
-    if is_json && head.status == StatusCode::INTERNAL_SERVER_ERROR {
-        return None;
-    }
+
     let (cause, body) = if is_json {
-        let mut document: Value = serde_json::from_str(&text).ok().filter(Value::is_object)?;
-        if head.status == StatusCode::GATEWAY_TIMEOUT && !document["error"].is_string() {
-            document["error"] = "the command timed out".into();
-        }
-        let pointer = JSON_MESSAGES
-            .into_iter()
-            .find(|pointer| document.pointer(pointer).is_some_and(Value::is_string))?;
-        let message = document.pointer_mut(pointer)?;
-        let cause = message.as_str()?.to_owned();
-        *message = compose(&cause).into();
-        (cause, format!("{document}\n"))
+        add_context_to_json(&text, head.status, context)?
     } else if has_s3_message {
-        // The result of a batch delete has a message for each key.
-        let mut parts = text.split("<Message>");
-        let mut cause = String::new();
-        let mut body = parts.next()?.to_owned();
-        for part in parts {
-            let (escaped, rest) = part.split_once("</Message>")?;
-            let entities = [
-                ("&lt;", "<"),
-                ("&gt;", ">"),
-                ("&quot;", "\""),
-                ("&amp;", "&"),
-            ];
-            cause = entities
-                .into_iter()
-                .fold(escaped.to_owned(), |text, (from, to)| {
-                    text.replace(from, to)
-                });
-            body.extend([
-                "<Message>",
-                &escape_xml(&compose(&cause)),
-                "</Message>",
-                rest,
-            ]);
-        }
-        (cause, body)
+        add_context_to_s3_xml(&text, context)?
     } else if is_xml && !text.is_empty() {
         // Clients parse WebDAV's error conditions (RFC 4918, section 16).
         (default_cause, text.to_string())
@@ -102,17 +68,63 @@ pub(super) fn add_context(
             header::CONTENT_TYPE,
             HeaderValue::from_static("text/plain; charset=utf-8"),
         );
-        let body = compose(&cause) + "\n";
+        let body = context.compose(&cause, MAX_MESSAGE_LEN) + "\n";
         (cause, body)
     };
-    let message = compose(&cause);
+
+    let message = context.compose(&cause, MAX_MESSAGE_LEN);
     head.headers.remove(header::CONTENT_LENGTH);
     head.headers.remove(header::TRANSFER_ENCODING);
     describe_in_head(head, &message, &context.session);
     if (has_s3_message || is_xml && text.is_empty()) && !head.status.is_success() {
         describe_in_s3_headers(&mut head.headers, &message, &context.session);
     }
+
     Some((body.into(), cause))
+}
+
+/// Rewrites the message in a JSON object. Returns the cause and the new body.
+fn add_context_to_json(
+    text: &str,
+    status: StatusCode,
+    context: &FailureContext,
+) -> Option<(String, String)> {
+    let mut document: Value = serde_json::from_str(text).ok().filter(Value::is_object)?;
+    if status == StatusCode::GATEWAY_TIMEOUT && !document["error"].is_string() {
+        document["error"] = "the command timed out".into();
+    }
+
+    let pointer = JSON_MESSAGES
+        .into_iter()
+        .find(|pointer| document.pointer(pointer).is_some_and(Value::is_string))?;
+    let message = document.pointer_mut(pointer)?;
+    let cause = message.as_str()?.to_owned();
+    *message = context.compose(&cause, MAX_MESSAGE_LEN).into();
+
+    Some((cause, format!("{document}\n")))
+}
+
+/// Rewrites each `Message` element of an S3 response. Returns the last cause and the new body.
+fn add_context_to_s3_xml(text: &str, context: &FailureContext) -> Option<(String, String)> {
+    let mut parts = text.split("<Message>");
+    let mut cause = String::new();
+    let mut body = parts.next()?.to_owned();
+
+    // The result of a batch delete has a message for each key.
+    for part in parts {
+        let (escaped, rest) = part.split_once("</Message>")?;
+        // `&amp;` comes last, or `&amp;lt;` would be unescaped twice.
+        cause = escaped
+            .replace("&lt;", "<")
+            .replace("&gt;", ">")
+            .replace("&quot;", "\"")
+            .replace("&amp;", "&");
+
+        let message = context.compose(&cause, MAX_MESSAGE_LEN);
+        body.extend(["<Message>", &escape_xml(&message), "</Message>", rest]);
+    }
+
+    Some((cause, body))
 }
 
 /// Describes a folder's error that has no message of its own.

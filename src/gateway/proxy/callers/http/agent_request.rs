@@ -106,13 +106,14 @@ enum RequestProgress {
 
 impl RequestProgress {
     fn from_result(result: &hyper::Result<Response<Incoming>>) -> Self {
-        // The agent's reset can overtake the head of a truncated response.
-        let is_target_reset = |error: &hyper::Error| {
-            session_error(error).is_some_and(|reset| reset.reason == ResetReason::TargetReset)
+        let Err(error) = result else {
+            return Self::Answered;
         };
-        match result {
-            Err(error) if !is_target_reset(error) => Self::Sent,
-            _ => Self::Answered,
+
+        // The agent's reset can overtake the head of a truncated response.
+        match session_error(error) {
+            Some(reset) if reset.reason == ResetReason::TargetReset => Self::Answered,
+            _ => Self::Sent,
         }
     }
 }
@@ -131,24 +132,8 @@ impl HttpConnection {
             is_http2: requires_http2(&head),
             reuse: ConnectionReuse::for_request(&head, &body),
         };
-        let is_chunked = !body.is_end_stream() && body.size_hint().exact().is_none();
-        let name = access.caller_name();
-        let forwarded = ForwardedCaller {
-            address: self.remote_addr.ip(),
-            name: &name,
-        };
-        policy.rewriter.rewrite_request(&mut head, forwarded);
-        if policy.has_commands {
-            command_outcome::request_trailers(&mut head.headers);
-        }
-        if is_chunked && !preface.is_http2 {
-            // Without this header, hyper would omit the body of a `GET`
-            // (`findings/hyper-get-body.sh`).
-            head.headers.insert(
-                header::TRANSFER_ENCODING,
-                HeaderValue::from_static("chunked"),
-            );
-        }
+        self.rewrite_request_head(&mut head, &body, policy, &access, preface);
+
         let method = head.method.clone();
         let uri = head.uri.clone();
         let continued =
@@ -161,52 +146,39 @@ impl HttpConnection {
             None => request.map(Body::new).into_parts(),
         };
         let result = self.send_with_retries(head, body, &access, preface).await;
+
         // The caller may or may not send a body that was never asked for, so no request can follow
         // it.
-        let close = continued.filter(|continued| !continued.is_cancelled());
-        let close = close.map(|_| (header::CONNECTION, HeaderValue::from_static("close")));
+        let close = match continued {
+            Some(continued) if !continued.is_cancelled() => {
+                Some((header::CONNECTION, HeaderValue::from_static("close")))
+            }
+            _ => None,
+        };
         let UpstreamResponse {
             mut response,
             guard,
         } = match result {
             Ok(upstream) => upstream,
             Err(error) => {
-                // The record of a session that did not open reports that itself.
-                if let UpstreamError::Lost {
-                    detail,
-                    is_caller_fault: false,
-                    ..
-                } = &error
-                {
-                    self.report_response(ResponseClass::Reset, detail);
-                }
+                self.report_upstream_error(&error);
                 let mut response = error.into_response(&summary, policy);
                 response.headers_mut().extend(close);
                 return response;
             }
         };
-        if let Some(origin) =
-            policy
-                .rewriter
-                .find_redirect_loop(&method, &uri, response.status(), response.headers())
-        {
-            let detail = format!(
-                "the application redirects to the same path at {}; set the resource's target port and `tls` to match",
-                origin.url()
-            );
-            let context =
-                Box::new(self.failure_context(FailureHop::Gateway, "redirect_loop", &guard));
-            self.report_response(ResponseClass::Unavailable, &detail);
-            guard
-                .recorder
-                .set_http_status(StatusCode::BAD_GATEWAY.as_u16());
-            guard.end(SessionOutcome::Closed, format!("{summary} 502: {detail}"));
-            return UpstreamError::RedirectLoop { context, detail }.into_response(&summary, policy);
+
+        if let Some(detail) = Self::describe_redirect_loop(policy, &method, &uri, &response) {
+            return self
+                .end_redirect_loop(guard, &summary, detail)
+                .into_response(&summary, policy);
         }
+
         let (class, error) = classify_response(&response, policy);
         self.report_response(class, &error);
         guard.recorder.set_http_status(response.status().as_u16());
         summary.extend([" ", response.status().as_str()]);
+
         let application =
             (response.status() == StatusCode::SWITCHING_PROTOCOLS).then(|| on(&mut response));
         let (mut head, reply) = response.into_parts();
@@ -221,54 +193,134 @@ impl HttpConnection {
                 &mut summary,
             );
         }
-        let is_served_by_agent = policy.is_folder || policy.has_commands;
-        let is_agent_error = match is_served_by_agent {
-            true => is_service_failure(head.status) || head.headers.contains_key(ERROR_HEADER),
-            false => head.status.as_u16() >= 400 && head.headers.contains_key(ERROR_HEADER),
+
+        let reply = if is_agent_error(&head, policy) {
+            let context =
+                self.failure_context(FailureHop::Agent, agent_error::reason(&head), &guard);
+            let body_timeout = self.frontend.timeouts.error_body;
+            explain_agent_error(&mut head, reply, &context, policy, body_timeout).await
+        } else {
+            reply
         };
-        let reply = match is_agent_error {
-            true => {
-                let context =
-                    self.failure_context(FailureHop::Agent, agent_error::reason(&head), &guard);
-                let is_logged = !is_served_by_agent || is_service_failure(head.status);
-                explain_agent_error(
-                    &mut head,
-                    reply,
-                    &context,
-                    policy.has_commands,
-                    is_logged,
-                    self.frontend.timeouts.error_body,
-                )
-                .await
-            }
-            false => reply,
+
+        let Some(application) = application else {
+            let body = self.relay_body(reply, guard, summary, policy, access);
+            return Response::from_parts(head, body);
         };
-        let body = match (application, reply) {
-            (Some(application), reply) => {
-                let busy = self.busy.clone();
-                self.services().tasks.spawn(async move {
-                    proxy_upgraded(upgrading, application, guard, summary, &access).await;
-                    // The client task must live until it has handed over the upgraded connection.
-                    drop((reply, busy));
-                });
-                Body::empty()
-            }
-            (None, UpstreamBody::Buffered(bytes)) => {
+
+        let busy = self.busy.clone();
+        self.services().tasks.spawn(async move {
+            proxy_upgraded(upgrading, application, guard, summary, &access).await;
+            // The client task must live until it has handed over the upgraded connection.
+            drop((reply, busy));
+        });
+        Response::from_parts(head, Body::empty())
+    }
+
+    /// Turns the caller's request head into the one that the agent receives.
+    fn rewrite_request_head(
+        &self,
+        head: &mut request::Parts,
+        body: &DrainingBody,
+        policy: &RequestPolicy,
+        access: &Access,
+        preface: HttpPreface,
+    ) {
+        let name = access.caller_name();
+        let forwarded = ForwardedCaller {
+            address: self.remote_addr.ip(),
+            name: &name,
+        };
+        policy.rewriter.rewrite_request(head, forwarded);
+        if policy.has_commands {
+            command_outcome::request_trailers(&mut head.headers);
+        }
+
+        let is_chunked = !body.is_end_stream() && body.size_hint().exact().is_none();
+        if is_chunked && !preface.is_http2 {
+            // Without this header, hyper would omit the body of a `GET`
+            // (`findings/hyper-get-body.sh`).
+            head.headers.insert(
+                header::TRANSFER_ENCODING,
+                HeaderValue::from_static("chunked"),
+            );
+        }
+    }
+
+    /// Returns the explanation for the caller if `response` would make it repeat its request forever.
+    fn describe_redirect_loop(
+        policy: &RequestPolicy,
+        method: &Method,
+        uri: &Uri,
+        response: &Response<UpstreamBody>,
+    ) -> Option<String> {
+        let origin = policy.rewriter.find_redirect_loop(
+            method,
+            uri,
+            response.status(),
+            response.headers(),
+        )?;
+        Some(format!(
+            "the application redirects to the same path at {}; set the resource's target port and `tls` to match",
+            origin.url()
+        ))
+    }
+
+    /// Records that the application redirects to the URL that was requested.
+    fn end_redirect_loop(
+        &self,
+        guard: RequestSession,
+        summary: &str,
+        detail: String,
+    ) -> UpstreamError {
+        let context = Box::new(self.failure_context(FailureHop::Gateway, "redirect_loop", &guard));
+        self.report_response(ResponseClass::Unavailable, &detail);
+        guard
+            .recorder
+            .set_http_status(StatusCode::BAD_GATEWAY.as_u16());
+        guard.end(SessionOutcome::Closed, format!("{summary} 502: {detail}"));
+        UpstreamError::RedirectLoop { context, detail }
+    }
+
+    /// Returns the body for the caller. The session ends now if `reply` is buffered, and otherwise
+    /// with the body.
+    fn relay_body(
+        &self,
+        reply: UpstreamBody,
+        guard: RequestSession,
+        summary: String,
+        policy: &RequestPolicy,
+        access: Access,
+    ) -> Body {
+        match reply {
+            UpstreamBody::Buffered(bytes) => {
                 guard.end(SessionOutcome::Closed, summary);
                 Body::from(bytes)
             }
-            (None, UpstreamBody::BufferedChunks(bytes)) => {
+            UpstreamBody::BufferedChunks(bytes) => {
                 guard.end(SessionOutcome::Closed, summary);
                 // The framing must not depend on timing, so hide the length.
                 Body::new(Body::from(bytes).map_frame(|frame| frame))
             }
-            (None, UpstreamBody::Streaming(body, client)) => {
+            UpstreamBody::Streaming(body, client) => {
                 let mut streamed = StreamedBody::new(body, guard, summary, client, self, access);
                 streamed.is_command = policy.has_commands;
                 Body::new(streamed)
             }
-        };
-        Response::from_parts(head, body)
+        }
+    }
+
+    /// Reports a lost session, unless the caller caused the loss.
+    fn report_upstream_error(&self, error: &UpstreamError) {
+        // The record of a session that did not open reports that itself.
+        if let UpstreamError::Lost {
+            detail,
+            is_caller_fault: false,
+            ..
+        } = error
+        {
+            self.report_response(ResponseClass::Reset, detail);
+        }
     }
 
     /// Reports a request's result after all retries, for the state of its resource.
@@ -302,12 +354,16 @@ impl HttpConnection {
         let may_reuse = preface.reuse != ConnectionReuse::Never
             && !preface.is_http2
             && self.frontend.session_pool.has_sessions(access);
-        let mut routed = may_reuse
-            .then(|| self.services().dispatcher.route_request(access))
-            .flatten();
+        let mut routed = if may_reuse {
+            self.services().dispatcher.route_request(access)
+        } else {
+            None
+        };
         let mut pooled = self.take_pooled(access, &mut routed);
+
         let is_idempotent = is_retryable(&head) && body.is_end_stream();
         let mut retries_left = if is_idempotent { MAX_RETRIES } else { 0 };
+
         loop {
             let request = Request::from_parts(head.clone(), std::mem::take(&mut body));
             let mut progress = RequestProgress::Sent;
@@ -330,6 +386,7 @@ impl HttpConnection {
                 Box::pin(self.send_on_new_session(request, access, preface, purpose, &mut progress))
                     .await
             };
+
             match outcome {
                 // The application has executed the request, and only the response body was lost.
                 outcome if progress == RequestProgress::Answered && !head.method.is_safe() => {
@@ -352,16 +409,23 @@ impl HttpConnection {
         access: &Access,
         routed: &mut Option<Box<ChosenAgent>>,
     ) -> Option<(PooledSession, RequestSession)> {
-        let take = |route| {
-            let session = self.frontend.session_pool.take(access, route)?;
-            let reuse_info = session.reuse_info.clone();
-            Some((session, reuse_info))
-        };
+        let chosen = routed.take()?;
         let reused = self
             .services()
             .dispatcher
-            .reuse_session(access, routed.take()?, take);
-        reused.map_err(|chosen| *routed = Some(chosen)).ok()
+            .reuse_session(access, chosen, |route| {
+                let session = self.frontend.session_pool.take(access, route)?;
+                let reuse_info = session.reuse_info.clone();
+                Some((session, reuse_info))
+            });
+
+        match reused {
+            Ok(reused) => Some(reused),
+            Err(chosen) => {
+                *routed = Some(chosen);
+                None
+            }
+        }
     }
 
     /// Sends the request on a session from the pool. If the agent declines it, returns the body for
@@ -384,18 +448,21 @@ impl HttpConnection {
             SESSION_HEADER,
             error_header_value(&guard.recorder.public_id()),
         );
+
         let exchange = async {
             let ready = session.sender.ready().await;
             ready.inspect_err(|_| *progress = RequestProgress::Declined)?;
-            // An idle session may just have been closed, so only a response says something about
-            // the target.
-            let classify = |result: &hyper::Result<_>, after| {
-                result.as_ref().ok().map(|head| classify_head(head, after))
-            };
+
             let head = session
                 .head_limit
                 .enforce(session.sender.send_request(request));
-            let result = observe_response(&guard, head, classify).await;
+            // An idle session may just have been closed, so only a response says something about
+            // the target.
+            let result = observe_response(&guard, head, |result: &hyper::Result<_>, after| {
+                result.as_ref().ok().map(|head| classify_head(head, after))
+            })
+            .await;
+
             *progress = match &result {
                 // hyper has not written the request, or the agent has closed the session cleanly.
                 Err(error) if error.is_canceled() || error.is_incomplete_message() => {
@@ -406,6 +473,7 @@ impl HttpConnection {
             self.buffer_or_stream_response(result, session, access, &guard)
                 .await
         };
+
         // Routing has just checked the access, and most responses arrive before it is worth watching.
         let watch = async {
             sleep(self.frontend.timeouts.access_watch_delay).await;
@@ -415,11 +483,13 @@ impl HttpConnection {
                 denial = Box::pin(access.revoked()) => denial,
             }
         };
+
         let read = tokio::select! {
             biased;
             read = exchange => read,
             denial = watch => return ControlFlow::Break(Err(self.end_denied(guard, denial))),
         };
+
         if *progress == RequestProgress::Declined
             && let Some(replayed) = recording.replay()
         {
@@ -428,6 +498,7 @@ impl HttpConnection {
             guard.end(SessionOutcome::Closed, detail.to_owned());
             return ControlFlow::Continue(Body::new(replayed));
         }
+
         ControlFlow::Break(match read {
             Ok(response) => Ok(UpstreamResponse { response, guard }),
             Err(error) => Err(self.end_lost(guard, &error)),
@@ -456,14 +527,16 @@ impl HttpConnection {
             detail: describe_error(&error),
             is_caller_fault: error.is_user(),
         })?;
-        let opened = self
+
+        let guard = self
             .services()
             .dispatcher
             .open_request_session(&stream, access.clone(), purpose)
-            .await;
-        let guard = opened.map_err(UpstreamError::Refused)?;
+            .await
+            .map_err(UpstreamError::Refused)?;
         guard.recorder.set_request_summary(summary);
         drop(stream);
+
         let exchange = async {
             let head = head_limit.enforce(response_future);
             let result = observe_response(&guard, head, classify_result).await;
@@ -490,6 +563,7 @@ impl HttpConnection {
                 }),
             }
         };
+
         let read = tokio::select! {
             read = exchange => read,
             denial = access.revoked() => return Err(self.end_denied(guard, denial)),
@@ -516,6 +590,7 @@ impl HttpConnection {
                 (FailureHop::Gateway, detail)
             }
         };
+
         let context = Box::new(self.failure_context(hop, "no_response", &guard));
         guard.end(
             SessionOutcome::Reset(ResetReason::TargetReset),
@@ -554,6 +629,7 @@ impl HttpConnection {
         let (head, body) = result?.into_parts();
         let len = body.size_hint().exact();
         let mut body = PrefetchedBody::new(body);
+
         let buffered = match len {
             _ if head.status == StatusCode::SWITCHING_PROTOCOLS => None,
             Some(..=MAX_BUFFERED_BODY_LEN) => Some(UpstreamBody::Buffered(
@@ -565,14 +641,25 @@ impl HttpConnection {
                 .await?
                 .map(UpstreamBody::BufferedChunks),
         };
+
         let Some(buffered) = buffered else {
             let body = UpstreamBody::Streaming(body, BodySource::Reusable(Box::new(session)));
             return Ok(Response::from_parts(head, body));
         };
+
         self.frontend
             .session_pool
             .put(access, session, &self.busy, guard.share_permit());
         Ok(Response::from_parts(head, buffered))
+    }
+}
+
+/// Whether the agent, rather than the application, has created this error response.
+fn is_agent_error(head: &response::Parts, policy: &RequestPolicy) -> bool {
+    if policy.is_folder || policy.has_commands {
+        is_service_failure(head.status) || head.headers.contains_key(ERROR_HEADER)
+    } else {
+        head.status.as_u16() >= 400 && head.headers.contains_key(ERROR_HEADER)
     }
 }
 
@@ -582,33 +669,34 @@ async fn explain_agent_error(
     head: &mut response::Parts,
     reply: UpstreamBody,
     context: &FailureContext,
-    is_command: bool,
-    is_logged: bool,
+    policy: &RequestPolicy,
     error_body_timeout: Duration,
 ) -> UpstreamBody {
+    let is_command = policy.has_commands;
+    let is_served_by_agent = policy.is_folder || is_command;
+    let is_logged = !is_served_by_agent || is_service_failure(head.status);
+
     let body = match reply {
         UpstreamBody::Buffered(bytes) => bytes,
         // A command's output can be long, and so can the result of a batch delete.
         streaming if is_command || head.status.is_success() => return streaming,
         UpstreamBody::BufferedChunks(bytes) => bytes,
         UpstreamBody::Streaming(body, _client) => {
-            let read = timeout(
-                error_body_timeout,
-                Limited::new(body, MAX_HEAD_LEN).collect(),
-            )
-            .await;
-            read.ok()
-                .and_then(Result::ok)
-                .map(|body| body.to_bytes())
-                .unwrap_or_default()
+            let read = Limited::new(body, MAX_HEAD_LEN).collect();
+            match timeout(error_body_timeout, read).await {
+                Ok(Ok(body)) => body.to_bytes(),
+                Ok(Err(_)) | Err(_) => Bytes::new(),
+            }
         }
     };
+
     let Some((body, detail)) = agent_error::add_context(head, &body, context) else {
         return UpstreamBody::Buffered(body);
     };
     if !is_logged {
         return UpstreamBody::Buffered(body);
     }
+
     sampled!(
         in failed_session_sampler(!context.resource.is_empty()),
         info,
@@ -720,6 +808,7 @@ async fn start_request(
 ) -> hyper::Result<StartedRequest> {
     let head_limit = ResponseHeadLimit::new(if is_http2 { HTTP2_WINDOW } else { 0 });
     let stream = head_limit.wrap_stream(stream);
+
     if is_http2 {
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder
@@ -728,6 +817,7 @@ async fn start_request(
             .initial_connection_window_size(HTTP2_WINDOW);
         let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
         let client = AbortOnDropHandle::new(tokio::spawn(async move { drop(connection.await) }));
+
         let response_future = sender.send_request(request);
         let response_future = Box::pin(async move {
             let result = response_future.await;
@@ -742,10 +832,12 @@ async fn start_request(
             client,
         });
     }
+
     let mut builder = http1::Builder::new();
     builder.preserve_header_case(true).title_case_headers(true);
     builder.max_headers(MAX_HEADERS).max_buf_size(MAX_HEAD_LEN);
     let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
+
     let client = tokio::spawn(async move { drop(connection.with_upgrades().await) });
     let client = AbortOnDropHandle::new(client);
     let response_future = Box::pin(sender.send_request(request));
@@ -768,12 +860,14 @@ async fn proxy_upgraded(
     let Some(caller) = caller else {
         return guard.end(SessionOutcome::Reset(ResetReason::Internal), summary);
     };
+
     let copy = async {
         let (caller, application) = tokio::try_join!(caller, application)?;
         let copied =
             copy_bidirectional(&mut TokioIo::new(caller), &mut TokioIo::new(application)).await;
         Ok::<_, hyper::Error>(copied)
     };
+
     let (outcome, detail) = tokio::select! {
         copy = copy => match copy {
             Ok(Ok(_)) => (SessionOutcome::Closed, summary),
@@ -798,13 +892,15 @@ impl UpstreamError {
             }
             | Self::RedirectLoop { context, detail } => (StatusCode::BAD_GATEWAY, context, detail),
         };
-        let cause = match policy.is_folder || policy.has_commands {
-            true => format!("{summary} failed: {detail}"),
-            false => format!(
+        let cause = if policy.is_folder || policy.has_commands {
+            format!("{summary} failed: {detail}")
+        } else {
+            format!(
                 "{summary} to {} failed: {detail}",
                 policy.rewriter.authority()
-            ),
+            )
         };
+
         let mut response = failure_response(status, &context, &cause);
         if status == StatusCode::SERVICE_UNAVAILABLE {
             response

@@ -35,15 +35,17 @@ const SESSION_LIFETIME_S: u64 = 3_600;
 
 impl HttpConnection {
     pub(super) fn cookie_scope(&self, origin: &Origin) -> CookieScope {
-        let resource = || format!("{}-{}", self.resource_key.group, self.resource_key.resource);
         if self.server_name.is_some()
             || self.is_preauthenticated && !origin.is_address_or_localhost()
         {
-            CookieScope::OwnHost
-        } else if self.shares_host_with_customers {
-            CookieScope::All(resource())
+            return CookieScope::OwnHost;
+        }
+
+        let resource = format!("{}-{}", self.resource_key.group, self.resource_key.resource);
+        if self.shares_host_with_customers {
+            CookieScope::All(resource)
         } else {
-            CookieScope::HttpOnly(resource())
+            CookieScope::HttpOnly(resource)
         }
     }
 
@@ -56,6 +58,7 @@ impl HttpConnection {
         if self.server_name.is_some() || !domain.is_reserved(host) {
             return None;
         }
+
         let group = self.resource_key.group;
         let label = self
             .services()
@@ -69,8 +72,12 @@ impl HttpConnection {
             &self.resource_key.resource,
             ResourceType::Http,
         );
+        if host == own {
+            return None;
+        }
+
         let text = "this hostname does not belong to the resource on this port";
-        (host != own).then(|| self.reject(StatusCode::MISDIRECTED_REQUEST, "host_mismatch", text))
+        Some(self.reject(StatusCode::MISDIRECTED_REQUEST, "host_mismatch", text))
     }
 
     /// Refuses a request that a browser may have sent on behalf of another origin, unless the resource
@@ -152,13 +159,15 @@ impl HttpConnection {
         origin: &Origin,
     ) -> Option<HeaderValue> {
         self.server_name.as_ref()?;
+
         let now_s = self.frontend.services.authenticator.now_s();
-        let is_fresh = |session: BrowserSession| {
-            session.token_hash == token_hash && session.expires_s > now_s + SESSION_LIFETIME_S / 2
-        };
-        if current.is_some_and(is_fresh) {
+        if let Some(current) = current
+            && current.token_hash == token_hash
+            && current.expires_s > now_s + SESSION_LIFETIME_S / 2
+        {
             return None;
         }
+
         let session = BrowserSession {
             token_hash,
             expires_s: now_s + SESSION_LIFETIME_S,

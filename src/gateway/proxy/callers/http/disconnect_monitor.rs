@@ -83,12 +83,17 @@ async fn close_socket(
     endpoints: Option<TcpEndpoints>,
 ) {
     drop(stream.shutdown().await);
-    let is_sending = |ends: TcpEndpoints| ends.info().is_ok_and(|tcp| tcp.bytes_queued > 0);
+
     while timeout(LINGER_TIMEOUT, copy(&mut stream, &mut sink()))
         .await
         .is_err()
-        && endpoints.is_some_and(is_sending)
-    {}
+    {
+        let is_sending =
+            endpoints.is_some_and(|ends| ends.info().is_ok_and(|tcp| tcp.bytes_queued > 0));
+        if !is_sending {
+            break;
+        }
+    }
 }
 
 pub(super) struct DownstreamStream<S: GracefulClose> {

@@ -53,6 +53,7 @@ pub(super) fn find_request_policy(
     let group_label = registry
         .directory()
         .group_label(connection.resource_key.group);
+
     let mut last = connection.last_policy.lock();
     if let Some(RequestPolicy { inputs, .. }) = last.as_deref()
         && inputs.group.as_ptr() == Arc::as_ptr(&group)
@@ -62,14 +63,15 @@ pub(super) fn find_request_policy(
     {
         return last.clone();
     }
-    let known = group.resources.get(&connection.resource_key.resource)?;
+
+    let entry = group.resources.get(&connection.resource_key.resource)?;
     let inputs = PolicyInputs {
         group: Arc::downgrade(&group),
         group_label,
         authority: authority.to_owned(),
         refuses_anonymous,
     };
-    *last = build_policy(connection, &known.resource, inputs).map(Arc::new);
+    *last = build_policy(connection, &entry.resource, inputs).map(Arc::new);
     last.clone()
 }
 
@@ -90,6 +92,7 @@ fn build_policy(
         ResourceKind::Tcp(_) | ResourceKind::Login(_) => return None,
     };
     let rewriter = rewriter.with_cookie_scope(connection.cookie_scope(&origin));
+
     let label = &inputs.group_label;
     let full_name = format!(
         "{}.{}",
@@ -105,6 +108,7 @@ fn build_policy(
         .target()
         .map_or(name.as_str(), |target| target.server_name());
     let is_trusted_host = rewriter.is_trusted_host(&[&name, &full_name, target_host]);
+
     let is_folder = matches!(resource.kind, ResourceKind::Folder(_));
     let has_commands = matches!(resource.kind, ResourceKind::Commands(_));
     let has_credentials =
@@ -113,12 +117,14 @@ fn build_policy(
         ResourceKind::Http(_, http) => http.allowed_origins.clone(),
         _ => Vec::new(),
     };
+
     let is_privileged = resource.uses_site_privileges();
     let requires_token = if connection.lease.is_some() {
         is_privileged
     } else {
         inputs.refuses_anonymous
     };
+
     Some(RequestPolicy {
         inputs,
         host,

@@ -79,6 +79,7 @@ impl StreamedBody {
             BodySource::Reusable(pooled) => pooled.client.abort_handle(),
             BodySource::Single(client) => client.abort_handle(),
         };
+
         let finish = {
             let permit = session.share_permit();
             let session = session.reusable.clone();
@@ -95,11 +96,13 @@ impl StreamedBody {
                 }
             }
         };
+
         let session = Arc::new(Mutex::new(StreamedSession {
             open: Some((session, summary)),
             is_aborted: false,
             unread_since: Some(Instant::now()),
         }));
+
         let watched = session.clone();
         let busy = connection.busy.clone();
         let limiter = connection.frontend.pause_limiter.clone();
@@ -117,16 +120,19 @@ impl StreamedBody {
                     format!("ended by the gateway after {} s without progress", pause.as_secs()),
                 ),
             };
+
             let mut session = watched.lock();
             // After a complete body, the reader may already serve another request.
             if session.open.is_none() {
                 return;
             }
+
             session.is_aborted = true;
             session.end(SessionOutcome::Reset(reason), &detail);
             reader.abort();
             drop(busy);
         });
+
         let watcher = Some(AbortOnDropHandle::new(watcher));
         Self {
             body,
@@ -176,6 +182,7 @@ impl Body for StreamedBody {
         self.watcher
             .take_if(|watcher| Pin::new(watcher).poll(cx).is_ready());
         let polled = Pin::new(&mut self.body).poll_frame(cx);
+
         // Check this second, so that an aborted body never passes for a complete one.
         let mut session = self.session.lock();
         if session.is_aborted {
@@ -183,6 +190,7 @@ impl Body for StreamedBody {
         }
         session.unread_since = polled.is_ready().then(Instant::now);
         drop(session);
+
         match ready!(polled) {
             Some(Ok(frame)) if self.is_command && frame.is_trailers() => {
                 let result = frame

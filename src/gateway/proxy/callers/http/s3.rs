@@ -53,6 +53,7 @@ pub(super) fn verify_signature(
     let signature = Signature::parse(uri, headers)?;
     let hash = token_hash_from_access_key_id(&signature.access_key)
         .ok_or(CallerError::InvalidAccessKey)?;
+
     let host = request_authority(request);
     let secret = connection
         .services()
@@ -100,6 +101,7 @@ pub(super) async fn to_s3_error(response: Response<Body>, path: &str) -> Respons
     let Some(reason) = reason else {
         return Response::from_parts(head, body);
     };
+
     let text = to_bytes(body, MAX_ERROR_BODY_LEN).await.unwrap_or_default();
     // S3 sends `ExpiredToken` with 400, and clients cannot follow a redirect with the same
     // signature.
@@ -108,18 +110,25 @@ pub(super) async fn to_s3_error(response: Response<Body>, path: &str) -> Respons
         StatusCode::UNAUTHORIZED | StatusCode::TEMPORARY_REDIRECT => StatusCode::FORBIDDEN,
         status => status,
     };
+
     let session = head
         .headers
         .get(SESSION_HEADER)
         .and_then(|id| id.to_str().ok());
-    let id = session.map_or_else(|| format!("{:016X}", rand::random::<u64>()), str::to_owned);
+    let id = match session {
+        Some(session) => session.to_owned(),
+        None => format!("{:016X}", rand::random::<u64>()),
+    };
+
     let message = String::from_utf8_lossy(&text);
     let code = s3::error_code(head.status, reason);
     let text = s3::error_xml(code, message.trim(), path, &id);
+
     describe_in_head(&mut head, message.trim(), "");
     head.headers
         .insert("x-amz-error-code", HeaderValue::from_static(code));
     describe_in_s3_headers(&mut head.headers, message.trim(), &id);
+
     for name in [
         header::LOCATION,
         header::WWW_AUTHENTICATE,
@@ -137,6 +146,7 @@ pub(super) async fn to_s3_error(response: Response<Body>, path: &str) -> Respons
         head.headers
             .insert("x-amz-retry-after", (RETRY_AFTER_S * 1_000).into());
     }
+
     Response::from_parts(head, Body::from(text))
 }
 

@@ -21,7 +21,7 @@ impl PresentedToken {
     /// Removes all tokens from the headers, so that the application never sees one, and returns the
     /// first.
     pub(super) fn extract(headers: &mut HeaderMap) -> Option<Self> {
-        let mut found = None;
+        let mut first = None;
         for name in [
             TOKEN_HEADER,
             header::PROXY_AUTHORIZATION,
@@ -29,6 +29,7 @@ impl PresentedToken {
         ] {
             let values: Vec<HeaderValue> = headers.get_all(&name).iter().cloned().collect();
             headers.remove(&name);
+
             for value in values {
                 let raw_value = if name == TOKEN_HEADER {
                     value.to_str().ok().map(str::to_owned)
@@ -38,15 +39,16 @@ impl PresentedToken {
                 let token = parse_token(&value)
                     .or(raw_value)
                     .filter(|token| token.starts_with(bearer_secret::PREFIX));
+
                 match token {
                     Some(token) => {
                         let scheme = value.as_bytes().get(..5).unwrap_or_default();
                         let is_basic_auth =
                             name == header::AUTHORIZATION && scheme.eq_ignore_ascii_case(b"basic");
-                        found = found.or(Some(Self {
+                        first.get_or_insert(Self {
                             token,
                             is_basic_auth,
-                        }));
+                        });
                     }
                     None if name == TOKEN_HEADER => {}
                     // This value is the application's own credential.
@@ -54,7 +56,8 @@ impl PresentedToken {
                 }
             }
         }
-        found
+
+        first
     }
 }
 

@@ -23,6 +23,7 @@ pub(super) async fn finish_upload(
     let ReusableSession {
         meter, resetter, ..
     } = session;
+
     let delivered = async {
         drop(client.await);
         drop(permit);
@@ -30,13 +31,19 @@ pub(super) async fn finish_upload(
             sleep(DELIVERY_POLL_INTERVAL).await;
         }
     };
-    let progress = || (meter.sent(), resetter.unacknowledged());
+
     let stalled = async {
         let mut last = None;
-        while last.replace(progress()) != last {
+        loop {
+            let progress = Some((meter.sent(), resetter.unacknowledged()));
+            if progress == last {
+                break;
+            }
+            last = progress;
             sleep(STALL_TIMEOUT).await;
         }
     };
+
     tokio::select! {
         () = delivered => {}
         () = stalled => resetter.reset(ResetReason::CallerStalled, "the upload made no progress"),

@@ -106,12 +106,14 @@ impl AgentSession for LoginSession {
                 resource_key.group, resource_key.resource
             ))
         };
+
         register_cancel_key(
             &self.dispatcher,
             &mut self.session,
             key_of(alias),
             connection_id,
         );
+
         let dispatcher = self.dispatcher.clone();
         Box::new(move |alias| {
             let dispatcher = dispatcher.clone();

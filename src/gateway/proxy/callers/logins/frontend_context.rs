@@ -116,6 +116,7 @@ impl ConnectionContext {
         if matches!(principal.permissions, CallerPermissions::Scoped(_)) {
             return Err(CallerError::ApiTokenAsPassword);
         }
+
         // A dedicated port accepts only its own token.
         if self
             .lease
@@ -124,6 +125,7 @@ impl ConnectionContext {
         {
             return Err(CallerError::Auth(AuthError::UnknownToken));
         }
+
         let services = &self.server.services;
         let resolver = &services.resolver;
         let protocol = Protocol::Login(self.protocol);
@@ -136,10 +138,8 @@ impl ConnectionContext {
                 return Err(resolver.not_allowed_error(&principal, resource_key));
             }
             (resource_key.clone(), false)
-        } else if let Some(host) = self
-            .server_name
-            .get()
-            .filter(|host| resolver.is_in_domain(host))
+        } else if let Some(host) = self.server_name.get()
+            && resolver.is_in_domain(host)
         {
             return Err(CallerError::UnknownHost { host: host.clone() });
         } else if let Ok(resource_key) = resolver.resolve(&principal, database, None) {
@@ -150,6 +150,7 @@ impl ConnectionContext {
                 false,
             )
         };
+
         // One customer could pass the connection on to another's endpoint.
         if named.is_empty() && !is_routed_by_database && resolver.spans_customers(&principal) {
             let user = self
@@ -157,11 +158,13 @@ impl ConnectionContext {
                 .user_for(resource_key.group, &resource_key.resource);
             return Err(CallerError::ResourceNotNamed { user });
         }
+
         if services.dispatcher.registry.protocol(&resource_key) != Some(protocol) {
             return Err(CallerError::LoginUnsupported {
                 resource: resolver.full_name(&resource_key),
             });
         }
+
         let name = principal.name.clone();
         let credential = match &self.lease {
             Some(lease) => lease.credential.clone(),
@@ -174,6 +177,7 @@ impl ConnectionContext {
             entry,
             protocol: Some(protocol),
         };
+
         let access = services.dispatcher.access(request, Some(credential));
         Ok(LoginCaller {
             server: self.server.clone(),
@@ -189,12 +193,15 @@ impl ConnectionContext {
 #[async_trait]
 impl FrontendContext for ConnectionContext {
     async fn accept_tls(&self, socket: TcpStream) -> io::Result<TlsStream> {
-        let select_config = |hello: &ClientHello<'_>| {
-            self.server_name
-                .get_or_init(|| hello.server_name().unwrap_or_default().to_ascii_lowercase());
-            self.server.tls_config(self.protocol)
-        };
-        TlsStream::accept_with_selector(select_config, socket).await
+        TlsStream::accept_with_selector(
+            |hello: &ClientHello<'_>| {
+                self.server_name
+                    .get_or_init(|| hello.server_name().unwrap_or_default().to_ascii_lowercase());
+                self.server.tls_config(self.protocol)
+            },
+            socket,
+        )
+        .await
     }
 
     fn tls12_config(&self) -> Arc<ServerConfig> {
@@ -208,6 +215,7 @@ impl FrontendContext for ConnectionContext {
     ) -> Result<Box<dyn AuthorizedCaller>, Rejection> {
         let services = &self.server.services;
         let named = self.named_resources(hint);
+
         let principal = match credential {
             ClientCredential::Missing => Err(AuthError::MissingToken),
             ClientCredential::Token(token) => {
@@ -220,6 +228,7 @@ impl FrontendContext for ConnectionContext {
                     .await
             }
         };
+
         let principal = principal.map_err(CallerError::Auth);
         match principal.and_then(|principal| self.authorize(principal, &named, hint.database)) {
             Ok(caller) => {
@@ -237,6 +246,7 @@ impl FrontendContext for ConnectionContext {
                         .resolver
                         .resolve_for_rejection_record(hint.database)
                 });
+
                 let context =
                     services.report_rejection(&error, self.remote_addr, resource_key.as_ref());
                 Err(error.to_rejection(context))
@@ -264,6 +274,7 @@ impl FrontendContext for ConnectionContext {
         let remote_addr = self.remote_addr;
         let key = scoped_cancel_key(self.protocol, key);
         let addressed = self.addressed_resource();
+
         let target = find_cancel_target(dispatcher, &key).await;
         let Some(target) = target.filter(|target| {
             addressed.is_none_or(|resource_key| resource_key == target.resource_key)
@@ -272,6 +283,7 @@ impl FrontendContext for ConnectionContext {
             debug!(%remote_addr, "ignored a query cancellation request with an unknown key");
             return;
         };
+
         // Clients send the key without TLS, so it can be replayed. The limit is for each key,
         // because one address may have the sessions of all customers.
         let is_admitted = self.server.cancel_limiter.lock().admit(key, Instant::now());
@@ -279,6 +291,7 @@ impl FrontendContext for ConnectionContext {
             count_rejected_request("cancel_rate_limited");
             return;
         }
+
         let resource = target.resource_key.resource.clone();
         let credential =
             Credential::new(Principal::for_resource(target.caller, &target.resource_key));
@@ -286,6 +299,7 @@ impl FrontendContext for ConnectionContext {
             AccessRequest::internal(target.resource_key, remote_addr),
             Some(credential),
         );
+
         match dispatcher
             .open_session(access, SessionPurpose::Cancel(preface))
             .await

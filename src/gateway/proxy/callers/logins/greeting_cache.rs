@@ -80,6 +80,7 @@ impl GreetingCache {
         let (state, must_fetch) = self.table.lookup(key, revision, Instant::now());
         let mut current = state.subscribe();
         let is_fetching = matches!(*current.borrow_and_update(), GreetingState::Fetching);
+
         if must_fetch {
             // In its own task, because other clients wait for the result even if this one is
             // evicted.
@@ -95,6 +96,7 @@ impl GreetingCache {
                 });
             });
         }
+
         if is_fetching {
             // This fails only if the resource changed and the task ended.
             let _ = current.changed().await;
@@ -102,6 +104,7 @@ impl GreetingCache {
             // The cached greeting may be hours old, and from before an upgrade of the server.
             let _ = timeout(self.table.timeouts.refresh, current.changed()).await;
         }
+
         match &*current.borrow() {
             GreetingState::Cached(greeting) => Some(greeting.clone()),
             GreetingState::Fetching | GreetingState::Unavailable => None,
@@ -125,9 +128,8 @@ impl GreetingTable {
         now: Instant,
     ) -> (watch::Sender<GreetingState>, bool) {
         let mut entries = self.entries.lock();
-        if let Some(entry) = entries
-            .get_mut(key)
-            .filter(|entry| entry.revision == revision)
+        if let Some(entry) = entries.get_mut(key)
+            && entry.revision == revision
         {
             let has_failed = matches!(*entry.state.borrow(), GreetingState::Unavailable);
             let interval = if has_failed {
@@ -135,6 +137,7 @@ impl GreetingTable {
             } else {
                 self.timeouts.refresh_interval
             };
+
             let is_due = now.duration_since(entry.requested_at) >= interval;
             if is_due {
                 entry.requested_at = now;
@@ -144,6 +147,7 @@ impl GreetingTable {
             }
             return (entry.state.clone(), is_due);
         }
+
         entries.retain(|_, entry| now.duration_since(entry.requested_at) < self.timeouts.retention);
         let state = watch::Sender::new(GreetingState::Fetching);
         entries.insert(
@@ -176,11 +180,16 @@ async fn fetch_greeting(
             return None;
         }
     };
+
     let mut greeting = Vec::new();
     let mut reader = AsyncReadExt::take(session.agent_stream(), MAX_GREETING_LEN);
     let read = timeout(read_timeout, reader.read_to_end(&mut greeting)).await;
     session.finish();
-    matches!(read, Ok(Ok(1..))).then(|| greeting.into())
+
+    match read {
+        Ok(Ok(1..)) => Some(greeting.into()),
+        _ => None,
+    }
 }
 
 #[cfg(test)]
