@@ -116,6 +116,7 @@ impl<const HEAD_LEN: usize> MessageScanner<HEAD_LEN> {
             let skipped = self.remaining.min(bytes.len());
             self.remaining -= skipped;
             bytes = &bytes[skipped..];
+
             while self.head_len == 0 && bytes.len() >= HEAD_LEN {
                 let len = message_len(bytes.first_chunk()?)?;
                 on_message(&bytes[..len.min(HEAD_LEN)])?;
@@ -125,12 +126,14 @@ impl<const HEAD_LEN: usize> MessageScanner<HEAD_LEN> {
                 };
                 bytes = rest;
             }
+
             let Some((byte, rest)) = bytes.split_first() else {
                 return Some(());
             };
             bytes = rest;
             self.head[self.head_len] = *byte;
             self.head_len += 1;
+
             let head = &self.head[..self.head_len];
             let Some(header) = head.first_chunk() else {
                 continue;

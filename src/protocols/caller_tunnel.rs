@@ -51,18 +51,20 @@ pub async fn reject_client<S: ByteStream + 'static>(
     } else {
         DETECTION_TIMEOUT
     };
+
     let prepare = async {
         let protocol = match protocol {
             Some(protocol) => protocol,
             None if target_port == MYSQL_PORT => Protocol::Login(LoginProtocol::Mysql),
-            None => guess_protocol(
-                *timeout(FIRST_BYTE_TIMEOUT, client.fill_buf())
+            None => {
+                let received = timeout(FIRST_BYTE_TIMEOUT, client.fill_buf())
                     .await
                     .ok()?
-                    .ok()?
-                    .first()?,
-            )?,
+                    .ok()?;
+                guess_protocol(*received.first()?)?
+            }
         };
+
         match protocol {
             Protocol::Login(login) => {
                 frontend_for(login)
@@ -75,6 +77,7 @@ pub async fn reject_client<S: ByteStream + 'static>(
     let Ok(Some(encoded)) = timeout(time_limit, prepare).await else {
         return Some(client.into_inner());
     };
+
     send_rejection(&mut client, &encoded).await;
     None
 }
@@ -119,6 +122,7 @@ async fn prepare_http_rejection(
     if !client.fill_buf().await.ok()?.first()?.is_ascii_uppercase() {
         return None;
     }
+
     let mut line = Vec::new();
     client
         .take(MAX_REQUEST_LINE_LEN)
@@ -126,6 +130,7 @@ async fn prepare_http_rejection(
         .await
         .ok()?;
     let line = line.trim_ascii_end();
+
     if line == b"PRI * HTTP/2.0" {
         // Empty SETTINGS, then GOAWAY with no streams processed, REFUSED_STREAM and debug data (RFC
         // 9113, sections 6.5 and 6.8).
@@ -134,24 +139,20 @@ async fn prepare_http_rejection(
         let headers = [0, 0, 0, 4, 0, 0, 0, 0, 0, 0, high, low, 7, 0, 0, 0, 0, 0];
         return Some([&headers[..], &payload[..]].concat().into());
     }
-    let is_http1 = line.ends_with(b" HTTP/1.1") || line.ends_with(b" HTTP/1.0");
-    is_http1.then(|| encode_http_rejection(rejection).into())
+
+    if !line.ends_with(b" HTTP/1.1") && !line.ends_with(b" HTTP/1.0") {
+        return None;
+    }
+    Some(encode_http_rejection(rejection).into())
 }
 
 /// Returns the message as one line of printable ASCII.
 fn phrase(rejection: &Rejection) -> String {
-    let printable = |character: char| {
-        if character.is_ascii_graphic() {
-            character
-        } else {
-            ' '
-        }
-    };
     rejection
         .message
         .chars()
         .take(MAX_PHRASE_LEN)
-        .map(printable)
+        .map(|c| if c.is_ascii_graphic() { c } else { ' ' })
         .collect()
 }
 

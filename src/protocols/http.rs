@@ -204,31 +204,33 @@ pub fn is_upgrade_request(headers: &HeaderMap) -> bool {
 /// Returns whether the headers use NTLM or Negotiate. These authenticate the connection, so it must
 /// not be shared.
 pub fn uses_connection_bound_auth(headers: &HeaderMap) -> bool {
-    let is_bound = |value: &HeaderValue| {
-        let scheme = value
-            .as_bytes()
-            .split(|byte| byte.is_ascii_whitespace())
-            .next()
-            .unwrap_or_default();
-        scheme.eq_ignore_ascii_case(b"ntlm") || scheme.eq_ignore_ascii_case(b"negotiate")
-    };
-    let is_challenged = headers
-        .get_all(header::WWW_AUTHENTICATE)
-        .iter()
-        .any(is_bound);
-    is_challenged || headers.get_all(header::AUTHORIZATION).iter().any(is_bound)
+    let challenges = headers.get_all(header::WWW_AUTHENTICATE).iter();
+    let credentials = headers.get_all(header::AUTHORIZATION).iter();
+    challenges
+        .chain(credentials)
+        .any(has_connection_bound_scheme)
+}
+
+fn has_connection_bound_scheme(value: &HeaderValue) -> bool {
+    let scheme = value
+        .as_bytes()
+        .split(|byte| byte.is_ascii_whitespace())
+        .next()
+        .unwrap_or_default();
+    scheme.eq_ignore_ascii_case(b"ntlm") || scheme.eq_ignore_ascii_case(b"negotiate")
 }
 
 /// Returns whether the body has a transfer coding other than `chunked` (RFC 9112, section 7). Such
 /// a message cannot be forwarded: the header applies to one hop, and Warren does not decode the
 /// body.
 pub fn has_unsupported_transfer_coding(headers: &HeaderMap) -> bool {
-    let is_known = |coding: &str| {
-        ["chunked", "identity", ""]
+    const SUPPORTED: [&str; 3] = ["chunked", "identity", ""];
+
+    header_tokens(headers, &header::TRANSFER_ENCODING).any(|coding| {
+        !SUPPORTED
             .iter()
-            .any(|known| coding.eq_ignore_ascii_case(known))
-    };
-    !header_tokens(headers, &header::TRANSFER_ENCODING).all(is_known)
+            .any(|supported| coding.eq_ignore_ascii_case(supported))
+    })
 }
 
 fn contains_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {

@@ -196,6 +196,7 @@ impl GateState {
         if !matches!(self.phase, GatePhase::Open(_)) {
             return ControlFlow::Break(GateOutcome::Closed);
         }
+
         self.phase = GatePhase::Open(stage);
         reason.clone_into(&mut self.reason);
 
@@ -371,10 +372,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GatedStream<S> {
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         ready!(this.poll_close_client(cx));
+
         let mut stream = Pin::new(&mut this.stream);
         let Some(Closing::Lingering(timer)) = &mut this.closing else {
             return stream.poll_shutdown(cx);
         };
+
         let timer = timer.get_or_insert_with(|| Box::pin(sleep(LINGER_TIMEOUT)));
         while timer.as_mut().poll(cx).is_pending() {
             let mut buffer = [0; 1_024];
@@ -384,6 +387,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GatedStream<S> {
                 break;
             }
         }
+
         Poll::Ready(Ok(()))
     }
 }

@@ -20,7 +20,12 @@ const HOP_BY_HOP: [&str; 4] = [
     "proxy-connection",
 ];
 const SOCKS_VERSION: u8 = 5;
+// Commands and address types (RFC 1928, section 4).
+const SOCKS_CONNECT: u8 = 1;
 const SOCKS_UDP_ASSOCIATE: u8 = 3;
+const SOCKS_IPV4: u8 = 1;
+const SOCKS_DOMAIN_NAME: u8 = 3;
+const SOCKS_IPV6: u8 = 4;
 
 /// The proxy protocol that a client uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,16 +98,19 @@ pub async fn read_request(
             .await?
             .map(|(authority, first)| (authority, ProxyProtocol::Http, first)));
     }
+
     let methods = socket.read_u8().await?;
     socket.read_exact(&mut vec![0; methods.into()]).await?;
     // No authentication is required, because the port is meant for local clients.
     socket.write_all(&[SOCKS_VERSION, 0]).await?;
+
     let mut head = [0; 4];
     socket.read_exact(&mut head).await?;
-    let host = match head[3] {
-        1 => std::net::Ipv4Addr::from(socket.read_u32().await?).to_string(),
-        4 => format!("[{}]", std::net::Ipv6Addr::from(socket.read_u128().await?)),
-        3 => {
+    let [_, command, _, address_type] = head;
+    let host = match address_type {
+        SOCKS_IPV4 => std::net::Ipv4Addr::from(socket.read_u32().await?).to_string(),
+        SOCKS_IPV6 => format!("[{}]", std::net::Ipv6Addr::from(socket.read_u128().await?)),
+        SOCKS_DOMAIN_NAME => {
             let length = socket.read_u8().await?;
             let mut name = vec![0; length.into()];
             socket.read_exact(&mut name).await?;
@@ -111,24 +119,27 @@ pub async fn read_request(
         _ => return Ok(None),
     };
     let port = socket.read_u16().await?;
-    if head[1] != 1 {
+
+    if command != SOCKS_CONNECT {
         // "Command not supported": only CONNECT is.
         socket
             .write_all(&[SOCKS_VERSION, 7, 0, 1, 0, 0, 0, 0, 0, 0])
             .await?;
-        if head[1] == SOCKS_UDP_ASSOCIATE {
+        if command == SOCKS_UDP_ASSOCIATE {
             let message =
                 "a SOCKS client requested UDP, which is not supported; configure it to use TCP";
             return Err(io::Error::new(io::ErrorKind::Unsupported, message));
         }
         return Ok(None);
     }
+
     if !is_printable(&host) {
         socket
             .write_all(&ProxyProtocol::Socks.failure_reply(OpenResult::DnsFailed, ""))
             .await?;
         return Ok(None);
     }
+
     Ok(Some((
         format!("{host}:{port}"),
         ProxyProtocol::Socks,
@@ -150,6 +161,7 @@ async fn read_http_request(
         }
         head.push(socket.read_u8().await?);
     }
+
     let request = parse_head(&head);
     if request.is_none() {
         let message = "this port is a proxy; configure it as an HTTP or SOCKS5 (socks5h) proxy in your client\n";
@@ -170,22 +182,27 @@ async fn read_http_request(
 fn parse_head(head: &[u8]) -> Option<(String, Vec<u8>)> {
     let mut headers = vec![httparse::EMPTY_HEADER; MAX_HEADERS];
     let mut request = httparse::Request::new(&mut headers);
-    request
-        .parse(head)
-        .ok()
-        .filter(|status| *status == httparse::Status::Complete(head.len()))?;
+    if request.parse(head).ok()? != httparse::Status::Complete(head.len()) {
+        return None;
+    }
+
     let method = request.method?;
     let target = request.path?;
     if method == "CONNECT" {
         return is_printable(target).then(|| (target.to_owned(), Vec::new()));
     }
+
     let rest = target.strip_prefix("http://")?;
     let (host, path) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+    if !is_printable(host) {
+        return None;
+    }
     let destination = if host.rsplit(']').next()?.contains(':') {
         host.to_owned()
     } else {
         format!("{host}:80")
     };
+
     let slash = if path.starts_with('/') { "" } else { "/" };
     let mut forwarded = format!("{method} {slash}{path} HTTP/1.1\r\n").into_bytes();
     for header in request.headers.iter() {
@@ -197,7 +214,8 @@ fn parse_head(head: &[u8]) -> Option<(String, Vec<u8>)> {
         }
     }
     forwarded.extend(b"connection: close\r\n\r\n");
-    is_printable(host).then_some((destination, forwarded))
+
+    Some((destination, forwarded))
 }
 
 /// Returns whether a destination is safe to print in messages on the user's terminal.

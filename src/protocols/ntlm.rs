@@ -32,6 +32,7 @@ mod av_id {
     pub(super) const TARGET_NAME: u16 = 9;
     pub(super) const CHANNEL_BINDINGS: u16 = 10;
 }
+
 /// The `MsvAvFlags` bit that announces a message integrity code (MIC).
 const MIC_PRESENT: u32 = 2;
 
@@ -98,6 +99,7 @@ pub fn authenticate_message(
             &[&encode_utf16(&(user.to_uppercase() + domain))],
         ))
     };
+
     let target_info = parsed.client_target_info(login);
     let time = parsed.time.unwrap_or_else(|| time.to_le_bytes());
     let blob = [
@@ -111,6 +113,7 @@ pub fn authenticate_message(
     .concat();
     let proof = hmac_md5(&*key, &[&parsed.server_challenge, &blob]);
     let session_key = Zeroizing::new(hmac_md5(&*key, &[&proof]));
+
     // The LM response is all zeros. The workstation and the encrypted session key are empty.
     let parts = [
         vec![0; 24],
@@ -120,6 +123,7 @@ pub fn authenticate_message(
         Vec::new(),
         Vec::new(),
     ];
+
     let mut message = [&SIGNATURE[..], &3_u32.to_le_bytes()].concat();
     let mut offset = PAYLOAD_OFFSET;
     for part in &parts {
@@ -132,9 +136,11 @@ pub fn authenticate_message(
         );
         offset += part.len();
     }
+
     message.extend((FLAGS & parsed.flags).to_le_bytes());
     message.resize(PAYLOAD_OFFSET, 0);
     message.extend(parts.concat());
+
     let mic = hmac_md5(&*session_key, &[&negotiate_message(), challenge, &message]);
     message[MIC_OFFSET..PAYLOAD_OFFSET].copy_from_slice(&mic);
     Ok(message)
@@ -154,6 +160,7 @@ impl<'a> Challenge<'a> {
         if reader.read_u32_le()? != 2 {
             return None;
         }
+
         let _target_name = reader.read_bytes(8)?;
         let flags = u32::from_le_bytes(reader.read_array()?);
         let server_challenge = reader.read_array()?;
@@ -161,6 +168,7 @@ impl<'a> Challenge<'a> {
         let length = reader.read_u16_le()?;
         let _max_length = reader.read_u16_le()?;
         let offset = reader.read_u32_le()?;
+
         let mut pairs = ByteReader(message.get(offset..)?.get(..length)?);
         let mut target_info = Vec::new();
         while let Some([a, b, c, d]) = pairs.read_array() {
@@ -170,8 +178,11 @@ impl<'a> Challenge<'a> {
             }
             target_info.push((id, pairs.read_bytes(u16::from_le_bytes([c, d]).into())?));
         }
-        let time = target_info.iter().find(|(id, _)| *id == av_id::TIMESTAMP);
-        let time = time.and_then(|(_, value)| (*value).try_into().ok());
+
+        let time = target_info
+            .iter()
+            .find(|(id, _)| *id == av_id::TIMESTAMP)
+            .and_then(|(_, value)| (*value).try_into().ok());
         Some(Self {
             flags,
             server_challenge,
@@ -183,8 +194,10 @@ impl<'a> Challenge<'a> {
     /// Returns the server's target information with the client's flags, channel binding and target
     /// name.
     fn client_target_info(&self, login: NtlmLogin<'_>) -> Vec<u8> {
-        let flags = self.target_info.iter().find(|(id, _)| *id == av_id::FLAGS);
-        let flags = flags
+        let flags = self
+            .target_info
+            .iter()
+            .find(|(id, _)| *id == av_id::FLAGS)
             .and_then(|(_, value)| (*value).try_into().ok())
             .map_or(0, u32::from_le_bytes);
         let binding = login.channel_binding.map_or([0; 16], |channel_binding| {
@@ -195,28 +208,32 @@ impl<'a> Challenge<'a> {
                 .to_le_bytes();
             Md5::digest([&[0; 16], &length[..], &application_data].concat()).into()
         });
+
         let mut encoded = Vec::new();
-        let mut add = |id: u16, value: &[u8]| {
-            encoded.extend(id.to_le_bytes());
-            encoded.extend(u16::try_from(value.len()).unwrap_or_default().to_le_bytes());
-            encoded.extend(value);
-        };
         let client_ids = [av_id::FLAGS, av_id::TARGET_NAME, av_id::CHANNEL_BINDINGS];
-        for (id, value) in self
-            .target_info
-            .iter()
-            .filter(|(id, _)| !client_ids.contains(id))
-        {
-            add(*id, value);
+        for (id, value) in &self.target_info {
+            if !client_ids.contains(id) {
+                Self::push_pair(&mut encoded, *id, value);
+            }
         }
-        add(av_id::FLAGS, &(flags | MIC_PRESENT).to_le_bytes());
-        add(av_id::CHANNEL_BINDINGS, &binding);
-        add(
-            av_id::TARGET_NAME,
-            &encode_utf16(&format!("HTTP/{}", login.host)),
+
+        let target_name = encode_utf16(&format!("HTTP/{}", login.host));
+        Self::push_pair(
+            &mut encoded,
+            av_id::FLAGS,
+            &(flags | MIC_PRESENT).to_le_bytes(),
         );
-        add(av_id::EOL, &[]);
+        Self::push_pair(&mut encoded, av_id::CHANNEL_BINDINGS, &binding);
+        Self::push_pair(&mut encoded, av_id::TARGET_NAME, &target_name);
+        Self::push_pair(&mut encoded, av_id::EOL, &[]);
         encoded
+    }
+
+    /// Appends an `AV_PAIR` (MS-NLMP, section 2.2.2.1).
+    fn push_pair(encoded: &mut Vec<u8>, id: u16, value: &[u8]) {
+        encoded.extend(id.to_le_bytes());
+        encoded.extend(u16::try_from(value.len()).unwrap_or_default().to_le_bytes());
+        encoded.extend(value);
     }
 }
 

@@ -78,20 +78,16 @@ impl FailureContext {
             FailureHop::Gateway => "gateway",
             FailureHop::Agent => "agent",
         };
-        let field = |name: &str, value: &str| {
-            if value.is_empty() {
-                String::new()
-            } else {
-                format!(", {name} {value}")
+        let mut context = format!(" (Warren {hop}: {}", self.reason);
+        for (name, value) in [("resource", &self.resource), ("session", &self.session)] {
+            if !value.is_empty() {
+                context.push_str(&format!(", {name} {value}"));
             }
-        };
-        let resource = field("resource", &self.resource);
-        let session = field("session", &self.session);
-        let context = format!(" (Warren {hop}: {}{resource}{session})", self.reason);
-        single_line(
-            cause,
-            max_len.saturating_sub(context.len()).max(MIN_CAUSE_LEN),
-        ) + &context
+        }
+        context.push(')');
+
+        let max_cause_len = max_len.saturating_sub(context.len()).max(MIN_CAUSE_LEN);
+        single_line(cause, max_cause_len) + &context
     }
 }
 

@@ -36,34 +36,38 @@ pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-amz-request-id");
 
 /// Returns whether a request has an AWS signature, valid or not.
 pub fn is_signed(uri: &Uri, headers: &HeaderMap) -> bool {
-    let is_aws = |value: &HeaderValue| value.as_bytes().starts_with(b"AWS");
-    let mut names = query_parameters(uri).map(|(name, _)| name);
-    headers.get_all(header::AUTHORIZATION).iter().any(is_aws)
-        || names.any(|name| {
-            matches!(
-                name,
-                "X-Amz-Algorithm" | "X-Amz-Signature" | "AWSAccessKeyId"
-            )
-        })
+    let mut authorizations = headers.get_all(header::AUTHORIZATION).iter();
+    if authorizations.any(|value| value.as_bytes().starts_with(b"AWS")) {
+        return true;
+    }
+
+    query_parameters(uri).any(|(name, _)| {
+        matches!(
+            name,
+            "X-Amz-Algorithm" | "X-Amz-Signature" | "AWSAccessKeyId"
+        )
+    })
 }
 
 /// Returns the URI to send to the agent, without signature parameters, or `None` if it would be too
 /// long.
 pub fn to_agent_uri(uri: &Uri) -> Option<Uri> {
-    let is_signature_parameter = |name: &str| {
-        name.get(..6)
-            .is_some_and(|prefix| prefix.eq_ignore_ascii_case("x-amz-"))
-    };
-    let kept = query_parameters(uri).filter(|(name, _)| !is_signature_parameter(name));
-    let kept: Vec<_> = kept
+    let kept: Vec<_> = query_parameters(uri)
+        .filter(|(name, _)| !is_amz_parameter(name))
         .map(|(name, value)| format!("{name}={value}"))
         .collect();
+
     let query = if kept.is_empty() {
         String::new()
     } else {
         format!("?{}", kept.join("&"))
     };
     format!("{PATH_PREFIX}{}{query}", uri.path()).parse().ok()
+}
+
+fn is_amz_parameter(name: &str) -> bool {
+    name.get(..6)
+        .is_some_and(|prefix| prefix.eq_ignore_ascii_case("x-amz-"))
 }
 
 /// Returns the headers that a presigned URL carries as query parameters, such as
@@ -82,18 +86,23 @@ pub fn headers_from_query(uri: &Uri) -> Option<Vec<(HeaderName, HeaderValue)>> {
         "x-amz-website-redirect-",
         "x-amz-write-offset-bytes",
     ];
-    let parameters = query_parameters(uri).map(|(name, value)| (name.to_ascii_lowercase(), value));
-    let headers =
-        parameters.filter(|(name, _)| PREFIXES.iter().any(|prefix| name.starts_with(prefix)));
-    let decode = |text: &str| percent_decode_str(text).collect::<Vec<u8>>();
-    headers
-        .map(|(name, value)| {
-            HeaderName::from_bytes(&decode(&name))
-                .ok()
-                .zip(HeaderValue::from_bytes(&decode(value)).ok())
-        })
+
+    query_parameters(uri)
+        .map(|(name, value)| (name.to_ascii_lowercase(), value))
+        .filter(|(name, _)| PREFIXES.iter().any(|prefix| name.starts_with(prefix)))
+        .map(|(name, value)| decode_header(&name, value))
         .take(MAX_HEADERS)
         .collect()
+}
+
+/// Converts a percent-encoded query parameter to a header.
+fn decode_header(name: &str, value: &str) -> Option<(HeaderName, HeaderValue)> {
+    let name: Vec<u8> = percent_decode_str(name).collect();
+    let value: Vec<u8> = percent_decode_str(value).collect();
+    Some((
+        HeaderName::from_bytes(&name).ok()?,
+        HeaderValue::from_bytes(&value).ok()?,
+    ))
 }
 
 /// Returns the XML body of an S3 error response.

@@ -55,6 +55,7 @@ pub fn answer_preflight<B>(request: &Request<B>, allowed: &[AllowedOrigin]) -> O
     if let Some(names) = asked.get(header::ACCESS_CONTROL_REQUEST_HEADERS) {
         answer.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, names.clone());
     }
+
     answer.insert(
         header::ACCESS_CONTROL_ALLOW_CREDENTIALS,
         HeaderValue::from_static("true"),

@@ -92,6 +92,7 @@ impl OriginRewriter {
         if credential == CredentialKind::Explicit {
             return Ok(());
         }
+
         // Browsers omit Fetch Metadata over plain HTTP, but mark navigations with
         // `Upgrade-Insecure-Requests`.
         let is_browser = headers.contains_key(FETCH_SITE)
@@ -99,6 +100,7 @@ impl OriginRewriter {
         if is_browser && policy.shares_host_with_customers {
             return Err(BrowserRefusal::HostNameRequired);
         }
+
         // An attacker who controls another port can serve a page there and then forward the port
         // here. The page would be same-origin.
         let is_ambient = credential == CredentialKind::Ambient;
@@ -107,6 +109,7 @@ impl OriginRewriter {
         if !is_own_port && (is_ambient || is_browser && policy.is_protected) {
             return Err(BrowserRefusal::PortMismatch);
         }
+
         let changes_state = !method.is_safe() || headers.contains_key(header::UPGRADE);
         // Other pages may link to a private response, but not embed it or read it through the
         // application's CORS headers.
@@ -115,6 +118,7 @@ impl OriginRewriter {
         if (changes_state || is_private_read) && self.is_cross_origin(headers) {
             return Err(BrowserRefusal::CrossOrigin);
         }
+
         Ok(())
     }
 
@@ -124,16 +128,18 @@ impl OriginRewriter {
         let is_same_origin = headers
             .get(FETCH_SITE)
             .is_some_and(|site| site == "same-origin");
-        // `Referrer-Policy: no-referrer` makes a page's own forms send `Origin: null`.
-        let is_own = |origin: &HeaderValue| {
-            origin.as_bytes().eq_ignore_ascii_case(own.as_bytes())
-                || is_same_origin && origin == "null"
-        };
-        !headers.get_all(header::ORIGIN).iter().all(is_own)
-            || headers
-                .get_all(FETCH_SITE)
-                .iter()
-                .any(|site| site != "same-origin" && site != "none")
+
+        let has_other_origin = headers.get_all(header::ORIGIN).iter().any(|origin| {
+            // `Referrer-Policy: no-referrer` makes a page's own forms send `Origin: null`.
+            let is_own_form = is_same_origin && origin == "null";
+            !is_own_form && !origin.as_bytes().eq_ignore_ascii_case(own.as_bytes())
+        });
+        let has_other_site = headers
+            .get_all(FETCH_SITE)
+            .iter()
+            .any(|site| site != "same-origin" && site != "none");
+
+        has_other_origin || has_other_site
     }
 }
 

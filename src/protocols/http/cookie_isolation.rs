@@ -40,27 +40,31 @@ impl CookieScope {
             .map(HeaderValue::as_bytes)
             .collect();
         let line = lines.join(&b"; "[..]);
-        let renamed: Vec<&[u8]> = split_fields(&line)
-            .filter_map(|pair| {
-                pair.trim_ascii_start()
-                    .strip_prefix(prefix.as_ref()?.as_bytes())
-            })
-            .collect();
+
+        let mut pairs: Vec<&[u8]> = match &prefix {
+            Some(prefix) => split_fields(&line)
+                .filter_map(|pair| pair.trim_ascii_start().strip_prefix(prefix.as_bytes()))
+                .collect(),
+            None => Vec::new(),
+        };
+
         // A page on another port can set a cookie under the original name.
         let renamed_names: std::collections::BTreeSet<&[u8]> =
-            renamed.iter().map(|pair| name_of(pair)).collect();
+            pairs.iter().map(|pair| name_of(pair)).collect();
         let others = split_fields(&line)
-            .filter(|pair| !is_reserved(pair) && !renamed_names.contains(name_of(pair)));
-        let others = others.collect::<Vec<_>>().join(&b';');
-        let others = Some(others.trim_ascii()).filter(|others| !others.is_empty());
-        let line = renamed
-            .iter()
-            .copied()
-            .chain(others)
+            .filter(|pair| !is_reserved(pair) && !renamed_names.contains(name_of(pair)))
             .collect::<Vec<_>>()
-            .join(&b"; "[..]);
+            .join(&b';');
+        let others = others.trim_ascii();
+        if !others.is_empty() {
+            pairs.push(others);
+        }
+
+        let line = pairs.join(&b"; "[..]);
         headers.remove(COOKIE);
-        if let (false, Ok(line)) = (line.is_empty(), HeaderValue::from_bytes(&line)) {
+        if !line.is_empty()
+            && let Ok(line) = HeaderValue::from_bytes(&line)
+        {
             headers.insert(COOKIE, line);
         }
     }
@@ -87,28 +91,28 @@ impl CookieScope {
         if !pair.contains(&b'=') || name_of(pair).is_empty() || is_reserved(pair) {
             return Vec::new();
         }
-        let needs_tls = |part: &[u8]| {
-            is_named(part, "secure")
-                || is_named(part, "samesite") && value_of(part).eq_ignore_ascii_case(b"none")
-        };
+
         let mut attributes: Vec<&[u8]> = parts
             .filter(|part| !is_named(part, "domain") && (is_tls || !needs_tls(part)))
             .collect();
         if is_tls && !attributes.iter().any(|part| is_named(part, "secure")) {
             attributes.push(b" Secure");
         }
-        let has = |name: &str| attributes.iter().any(|part| is_named(part, name));
+
         let mut cookie = pair.to_vec();
         for attribute in &attributes {
             cookie.push(b';');
             cookie.extend_from_slice(attribute);
         }
+
         let Some(prefix) = self.prefix(is_tls) else {
             return vec![cookie];
         };
-        if matches!(self, Self::All(_)) || has("httponly") {
+        if matches!(self, Self::All(_)) || attributes.iter().any(|part| is_named(part, "httponly"))
+        {
             return vec![[prefix.as_bytes(), &cookie[..]].concat()];
         }
+
         // This may replace or delete a cookie that had `HttpOnly`, whose renamed copy would take
         // precedence in requests. The last `Max-Age` wins.
         let deletion = [
@@ -135,6 +139,12 @@ impl CookieScope {
             if is_tls { "Secure-" } else { "" }
         ))
     }
+}
+
+/// Whether browsers accept a cookie with this attribute only over TLS.
+fn needs_tls(attribute: &[u8]) -> bool {
+    is_named(attribute, "secure")
+        || is_named(attribute, "samesite") && value_of(attribute).eq_ignore_ascii_case(b"none")
 }
 
 /// Splits at semicolons, and keeps the whitespace: some applications put semicolons inside quoted

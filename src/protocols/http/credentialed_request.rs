@@ -103,6 +103,7 @@ pub fn sanitize_credentialed_request(
     if is_refused_method(&head.method) {
         return Err(UnsafeRequest::Method);
     }
+
     let authority = if route.preserve_host {
         requested_host(head)
     } else {
@@ -110,31 +111,7 @@ pub fn sanitize_credentialed_request(
     };
     let authority = authority.ok_or(UnsafeRequest::Target)?.to_owned();
     let host = HeaderValue::from_str(&authority).map_err(|_| UnsafeRequest::Target)?;
-    let path = head.uri.path();
-    if !(path.starts_with('/')
-        || (path == "*" && head.method == Method::OPTIONS && !route.is_http2))
-    {
-        return Err(UnsafeRequest::Target);
-    }
-    let scheme = if route.is_tls { "https" } else { "http" };
-    let origin = if route.is_http2 {
-        format!("{scheme}://{authority}")
-    } else {
-        String::new()
-    };
-    let query = head
-        .uri
-        .query()
-        .map(|query| format!("?{query}"))
-        .unwrap_or_default();
-    head.uri = format!("{origin}{path}{query}")
-        .parse()
-        .map_err(|_| UnsafeRequest::Target)?;
-    head.version = if route.is_http2 {
-        Version::HTTP_2
-    } else {
-        Version::HTTP_11
-    };
+    rewrite_target(head, &authority, route)?;
 
     let is_waiting = expects_continue(head);
     let headers = &mut head.headers;
@@ -142,27 +119,14 @@ pub fn sanitize_credentialed_request(
     let was_framed = headers.contains_key(header::CONTENT_LENGTH)
         || headers.contains_key(header::TRANSFER_ENCODING);
     let upgrade = allowed_upgrade_header(headers);
-    let proto = headers
-        .get(FORWARDED_PROTO)
-        .filter(|proto| *proto == "http" || *proto == "https")
-        .cloned();
-    // Only the gateway knows who the caller is.
-    let caller = [FORWARDED_FOR, CALLER_HEADER]
-        .map(|name| headers.get(&name).cloned().map(|value| (name, value)));
-    remove_untrusted_headers(headers);
-    headers.extend(caller.into_iter().flatten());
-    remove_where(headers, is_reserved_header);
-    if route.preserve_host {
-        headers.insert(FORWARDED_HOST, host.clone());
-        if let Some(proto) = proto {
-            headers.insert(FORWARDED_PROTO, proto);
-        }
-    }
+    restrict_forwarding_headers(headers, &host, route);
+
     if (has_body || was_framed)
         && let Some(length) = body_length
     {
         headers.insert(header::CONTENT_LENGTH, length.into());
     }
+
     if route.is_http2 {
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
         return Ok(PreparedRequest {
@@ -170,6 +134,7 @@ pub fn sanitize_credentialed_request(
             closes_connection: false,
         });
     }
+
     headers.insert(header::HOST, host);
     if body_length.is_none() {
         headers.insert(
@@ -186,19 +151,81 @@ pub fn sanitize_credentialed_request(
         headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
         headers.insert(header::UPGRADE, upgrade);
     }
+
     Ok(PreparedRequest {
         authority,
         closes_connection: has_body,
     })
 }
 
+/// Sets the URI and the version. Only for HTTP/2 does the URI include `authority`.
+fn rewrite_target(
+    head: &mut request::Parts,
+    authority: &str,
+    route: UpstreamRoute<'_>,
+) -> Result<(), UnsafeRequest> {
+    let path = head.uri.path();
+    let is_asterisk_form = path == "*" && head.method == Method::OPTIONS && !route.is_http2;
+    if !path.starts_with('/') && !is_asterisk_form {
+        return Err(UnsafeRequest::Target);
+    }
+
+    let scheme = if route.is_tls { "https" } else { "http" };
+    let origin = if route.is_http2 {
+        format!("{scheme}://{authority}")
+    } else {
+        String::new()
+    };
+    let query = head
+        .uri
+        .query()
+        .map(|query| format!("?{query}"))
+        .unwrap_or_default();
+    head.uri = format!("{origin}{path}{query}")
+        .parse()
+        .map_err(|_| UnsafeRequest::Target)?;
+
+    head.version = if route.is_http2 {
+        Version::HTTP_2
+    } else {
+        Version::HTTP_11
+    };
+    Ok(())
+}
+
+/// Removes the untrusted and reserved headers, and restores those that describe the caller.
+fn restrict_forwarding_headers(
+    headers: &mut HeaderMap,
+    host: &HeaderValue,
+    route: UpstreamRoute<'_>,
+) {
+    let proto = headers
+        .get(FORWARDED_PROTO)
+        .filter(|proto| *proto == "http" || *proto == "https")
+        .cloned();
+    // Only the gateway knows who the caller is.
+    let caller = [FORWARDED_FOR, CALLER_HEADER]
+        .map(|name| headers.get(&name).cloned().map(|value| (name, value)));
+
+    remove_untrusted_headers(headers);
+    headers.extend(caller.into_iter().flatten());
+    remove_where(headers, is_reserved_header);
+
+    if route.preserve_host {
+        headers.insert(FORWARDED_HOST, host.clone());
+        if let Some(proto) = proto {
+            headers.insert(FORWARDED_PROTO, proto);
+        }
+    }
+}
+
 /// Returns whether this header is reserved for [`sanitize_credentialed_request`] to set. A reserved
 /// header cannot be used to send a credential.
 pub fn is_reserved_header(name: &HeaderName) -> bool {
-    let letters = || name.as_str().bytes().filter(u8::is_ascii_alphanumeric);
+    let letters = name.as_str().bytes().filter(u8::is_ascii_alphanumeric);
     RESERVED_HEADERS
         .iter()
-        .any(|reserved| letters().eq(reserved.bytes()))
+        .any(|reserved| letters.clone().eq(reserved.bytes()))
 }
 
 /// Returns the host that the request names.
@@ -219,21 +246,26 @@ fn requested_host(head: &request::Parts) -> Option<&str> {
 }
 
 fn allowed_upgrade_header(headers: &HeaderMap) -> Option<HeaderValue> {
-    let is_refused = |protocol: &str| {
-        let name = protocol
-            .split(['/', '-', ' ', '\t', ';'])
-            .next()
-            .unwrap_or_default();
-        REFUSED_UPGRADES
-            .iter()
-            .any(|refused| name.eq_ignore_ascii_case(refused))
-    };
-    let is_safe =
-        is_upgrade_request(headers) && !header_tokens(headers, &header::UPGRADE).any(is_refused);
+    if !is_upgrade_request(headers)
+        || header_tokens(headers, &header::UPGRADE).any(is_refused_upgrade)
+    {
+        return None;
+    }
+
     headers
         .get(header::UPGRADE)
-        .filter(|value| is_safe && value.to_str().is_ok())
+        .filter(|value| value.to_str().is_ok())
         .cloned()
+}
+
+fn is_refused_upgrade(protocol: &str) -> bool {
+    let name = protocol
+        .split(['/', '-', ' ', '\t', ';'])
+        .next()
+        .unwrap_or_default();
+    REFUSED_UPGRADES
+        .iter()
+        .any(|refused| name.eq_ignore_ascii_case(refused))
 }
 
 #[cfg(test)]

@@ -50,6 +50,7 @@ pub fn defer_body_until_continue<B>(
             signal.cancel();
         }
     });
+
     let waiting: BoxFuture<'static, ()> = Box::pin(async move {
         if timeout(CONTINUE_TIMEOUT, continued.cancelled())
             .await
@@ -58,6 +59,7 @@ pub fn defer_body_until_continue<B>(
             continued.cancel();
         }
     });
+
     request.map(|body| DeferredBody {
         body,
         waiting: Some(waiting),

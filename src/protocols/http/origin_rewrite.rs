@@ -157,14 +157,17 @@ impl OriginRewriter {
     /// Converts an absolute URL of the application to a path-absolute reference. Returns `None` for
     /// any other URL.
     pub(super) fn to_relative_url(&self, url: &str) -> Option<String> {
-        let (_, rest) = url
-            .split_once("//")
-            .filter(|(scheme, _)| is_http_scheme(scheme))?;
+        let (scheme, rest) = url.split_once("//")?;
+        if !is_http_scheme(scheme) {
+            return None;
+        }
+
         let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
         if !self.upstream.matches_authority(authority) && !self.public.matches_authority(authority)
         {
             return None;
         }
+
         // Browsers strip these characters and treat a backslash as a slash. Two leading slashes
         // would name another host.
         let path: String = path
@@ -237,13 +240,16 @@ impl OriginRewriter {
         let upgrade = head.headers.remove(header::UPGRADE);
         remove_hop_by_hop(&mut head.headers);
         // A 426 response must name the protocols that it requires (RFC 9110, section 15.5.22).
-        if let (StatusCode::SWITCHING_PROTOCOLS | StatusCode::UPGRADE_REQUIRED, Some(upgrade)) =
-            (head.status, upgrade)
+        if matches!(
+            head.status,
+            StatusCode::SWITCHING_PROTOCOLS | StatusCode::UPGRADE_REQUIRED
+        ) && let Some(upgrade) = upgrade
         {
             head.headers
                 .insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
             head.headers.insert(header::UPGRADE, upgrade);
         }
+
         for name in &HOST_WIDE_HEADERS {
             head.headers.remove(name);
         }
@@ -251,6 +257,7 @@ impl OriginRewriter {
         if self.cookies != CookieScope::OwnHost {
             head.headers.remove("service-worker-allowed");
         }
+
         self.cookies
             .rewrite_response(&mut head.headers, self.public.is_tls());
     }

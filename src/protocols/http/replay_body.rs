@@ -99,6 +99,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for RecordedBody<B> {
             recording.source = None;
             return Poll::Ready(None);
         };
+
         if let Some(mut chunks) = recording.chunks.take()
             && let Some(chunk) = frame.as_ref().ok().and_then(Frame::data_ref)
         {
@@ -106,6 +107,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for RecordedBody<B> {
             let fits = chunks.len() <= MAX_REPLAY_CHUNKS && total_len(&chunks) <= MAX_REPLAY_LEN;
             recording.chunks = fits.then_some(chunks);
         }
+
         Poll::Ready(Some(frame))
     }
 

@@ -40,11 +40,13 @@ impl OriginRewriter {
         let is_http2 = requires_http2(head);
         let is_waiting = expects_continue(head);
         let accepts_trailers = contains_token(&head.headers, &header::TE, "trailers");
+
         remove_hop_by_hop(&mut head.headers);
         // Only the trailer fields that this header announces are forwarded.
         if header_tokens(&head.headers, &header::TRAILER).any(is_untrusted_header) {
             head.headers.remove(header::TRAILER);
         }
+
         if is_waiting {
             head.headers
                 .insert(header::EXPECT, HeaderValue::from_static("100-continue"));
@@ -58,6 +60,7 @@ impl OriginRewriter {
             head.headers
                 .insert(header::TE, HeaderValue::from_static("trailers"));
         }
+
         self.cookies
             .rewrite_request(&mut head.headers, self.public.is_tls());
         self.set_forwarding_headers(&mut head.headers, caller);
@@ -101,6 +104,7 @@ impl OriginRewriter {
         } else {
             format!("{root}{path}")
         };
+
         // This cannot fail, because the path comes from a valid URI.
         head.uri = target.parse().unwrap_or_else(|_| Uri::from_static("/"));
         head.version = if is_http2 {
@@ -108,28 +112,37 @@ impl OriginRewriter {
         } else {
             Version::HTTP_11
         };
+
         head.headers.remove(header::HOST);
-        if let (false, Ok(host)) = (is_http2, authority.parse()) {
+        if !is_http2 && let Ok(host) = authority.parse() {
             head.headers.insert(header::HOST, host);
         }
     }
 
     fn set_forwarding_headers(&self, headers: &mut HeaderMap, caller: ForwardedCaller<'_>) {
         remove_untrusted_headers(headers);
-        let mut set = |name: HeaderName, value: &str| {
-            if let Ok(value) = value.parse() {
-                headers.insert(name, value);
-            }
-        };
-        set(FORWARDED_FOR, &address_at_site(caller.address).to_string());
+
+        Self::set_if_valid(
+            headers,
+            FORWARDED_FOR,
+            &address_at_site(caller.address).to_string(),
+        );
         if !caller.name.is_empty() {
-            set(CALLER_HEADER, caller.name);
+            Self::set_if_valid(headers, CALLER_HEADER, caller.name);
         }
+
         // Otherwise `X-Forwarded-Host` would contradict the rewritten `Host`, which confuses some
         // applications.
         if self.preserves_host {
-            set(FORWARDED_PROTO, self.public.scheme());
-            set(FORWARDED_HOST, self.public.authority());
+            Self::set_if_valid(headers, FORWARDED_PROTO, self.public.scheme());
+            Self::set_if_valid(headers, FORWARDED_HOST, self.public.authority());
+        }
+    }
+
+    /// Sets a header, unless `value` has characters that a header cannot carry.
+    fn set_if_valid(headers: &mut HeaderMap, name: HeaderName, value: &str) {
+        if let Ok(value) = value.parse() {
+            headers.insert(name, value);
         }
     }
 }

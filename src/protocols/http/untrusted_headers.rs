@@ -117,10 +117,15 @@ pub fn remove_header_all_spellings(headers: &mut HeaderMap, name: &HeaderName) {
 /// Removes the headers with which a caller could impersonate a proxy, override the request's URL or
 /// framing, or name a refused method.
 pub fn remove_untrusted_headers(headers: &mut HeaderMap) {
-    let is_harmless = |name: &&HeaderName| {
-        is_method_override(name.as_str()) && headers.get_all(*name).iter().all(is_tunneled_method)
-    };
-    let kept: Vec<HeaderName> = headers.keys().filter(is_harmless).cloned().collect();
+    let kept: Vec<HeaderName> = headers
+        .keys()
+        .filter(|name| {
+            is_method_override(name.as_str())
+                && headers.get_all(*name).iter().all(is_tunneled_method)
+        })
+        .cloned()
+        .collect();
+
     remove_where(headers, |name| {
         is_untrusted_header(name.as_str()) && !kept.contains(name)
     });
@@ -129,16 +134,24 @@ pub fn remove_untrusted_headers(headers: &mut HeaderMap) {
 pub(super) fn is_untrusted_header(name: &str) -> bool {
     // Every header of every request gets here, and the first letter rules out most comparisons.
     let initial = normalize(name).next();
-    let candidates = |list: &'static [&str]| {
-        list.iter()
-            .filter(move |known| known.bytes().next() == initial)
-    };
-    candidates(&PROXY_HEADERS)
-        .chain(candidates(&METHOD_OVERRIDE_HEADERS))
-        .any(|known| eq_normalized(name, known))
-        || candidates(&PROXY_HEADER_PREFIXES).any(|prefix| starts_with_normalized(name, prefix))
-        || candidates(&INTERPRETED_HEADERS)
-            .any(|known| name != *known && eq_normalized(name, known))
+
+    with_initial(&PROXY_HEADERS, initial)
+        .chain(with_initial(&METHOD_OVERRIDE_HEADERS, initial))
+        .any(|listed| eq_normalized(name, listed))
+        || with_initial(&PROXY_HEADER_PREFIXES, initial)
+            .any(|prefix| starts_with_normalized(name, prefix))
+        || with_initial(&INTERPRETED_HEADERS, initial)
+            .any(|listed| name != listed && eq_normalized(name, listed))
+}
+
+/// Returns the names in `list` whose first byte is `initial`.
+fn with_initial(
+    list: &'static [&'static str],
+    initial: Option<u8>,
+) -> impl Iterator<Item = &'static str> {
+    list.iter()
+        .copied()
+        .filter(move |name| name.bytes().next() == initial)
 }
 
 pub(super) fn remove_where(headers: &mut HeaderMap, is_removed: impl Fn(&HeaderName) -> bool) {

@@ -84,6 +84,7 @@ impl Backend for LdapBackend {
                 "malformed bind request".to_owned(),
             ));
         };
+
         let stream = connect_and_bind(socket, client_id, agent).await?;
         let response = codec::encode_bind_result(client_id, result_code::SUCCESS, "").into();
         let filter = if agent.is_read_only() {
@@ -91,6 +92,7 @@ impl Backend for LdapBackend {
         } else {
             DirectoryFilter::new(stream)
         };
+
         Ok(LoginOutcome::LoggedIn {
             stream: ProxyStream::new(filter),
             response,
@@ -141,6 +143,7 @@ async fn negotiate_tls(
     let Some(verification) = &settings.verification else {
         return Ok(TargetStream::Plain(socket));
     };
+
     if !resource.uses_implicit_tls() {
         let response = exchange(&mut socket, &codec::encode_start_tls(START_TLS_ID)).await?;
         let result = codec::decode_result(&response, START_TLS_ID, operation::EXTENDED_RESPONSE)?;
@@ -152,9 +155,9 @@ async fn negotiate_tls(
             };
         }
     }
-    Ok(TargetStream::Tls(Box::new(
-        tls::connect(socket, resource.target.host(), verification, None).await?,
-    )))
+
+    let stream = tls::connect(socket, resource.target.host(), verification, None).await?;
+    Ok(TargetStream::Tls(Box::new(stream)))
 }
 
 /// Binds as `account` on a connection to `peer`, which is `None` without TLS.
@@ -175,6 +178,7 @@ pub async fn simple_bind(
         // section 5.1.2).
         return Err(LoginError::Other("the password is empty".to_owned()));
     }
+
     let response = exchange(
         stream,
         &codec::encode_bind(BIND_ID, account.user.as_bytes(), password),
@@ -206,6 +210,7 @@ fn bind_error(result: &LdapResult<'_>, client_id: u32) -> ServerError {
         .iter()
         .find(|(data, ..)| diagnostic.contains(&format!(", {data},")));
     let mut code = format!("LDAP result {}", result.code);
+
     let (message, cause) = match (result.code, reason) {
         (result_code::INVALID_CREDENTIALS, Some((data, message, fault))) => {
             code = format!("{code}, {data}");
@@ -221,6 +226,7 @@ fn bind_error(result: &LdapResult<'_>, client_id: u32) -> ServerError {
         (result_code::BUSY, _) => ("the directory is busy", ErrorCause::Other),
         _ => ("bind failed; see the directory's log", ErrorCause::Account),
     };
+
     let diagnostic = format!("the directory rejected the site's account: {message} ({code})");
     let encoded = codec::encode_bind_result(client_id, result.code, &diagnostic).into();
     ServerError {

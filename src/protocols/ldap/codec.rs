@@ -148,6 +148,7 @@ impl ElementHeader {
         if identifier & NUMBER_MASK == NUMBER_MASK {
             return Err(CodecError::Malformed);
         }
+
         match Header::from_ber(bytes) {
             Ok((rest, header)) => {
                 let contents_len = header
@@ -200,42 +201,48 @@ impl MessagePrefix {
     /// Parses the start of a message. Returns `None` if more bytes are needed.
     pub(super) fn parse(bytes: &[u8]) -> Result<Option<Self>, CodecError> {
         let bytes = &bytes[..bytes.len().min(MAX_PREFIX_LEN)];
-        let incomplete = |len: usize| {
-            if bytes.len() < len.min(MAX_PREFIX_LEN) {
-                Ok(None)
-            } else {
-                Err(CodecError::Malformed)
-            }
-        };
         if bytes
             .first()
             .is_some_and(|identifier| *identifier != SEQUENCE)
         {
             return Err(CodecError::Malformed);
         }
+
         let Some(message) = ElementHeader::parse(bytes)? else {
-            return incomplete(usize::MAX);
+            return Self::expect_more(bytes, MAX_PREFIX_LEN);
         };
         // A directory that truncates the length to 32 bits would see further messages inside this
         // one.
         if i32::try_from(message.contents_len).is_err() {
             return Err(CodecError::Malformed);
         }
+
         let len = message.header_len + message.contents_len;
         let fields = &bytes[message.header_len..bytes.len().min(len)];
         let Some(id) = ElementHeader::parse(fields)? else {
-            return incomplete(len);
+            return Self::expect_more(bytes, len);
         };
         if id.identifier != INTEGER {
             return Err(CodecError::Malformed);
         }
+
         let Some(&identifier) = fields.get(id.header_len.saturating_add(id.contents_len)) else {
-            return incomplete(len);
+            return Self::expect_more(bytes, len);
         };
         Ok(Some(Self {
             len,
             operation: operation_number(identifier)?,
         }))
+    }
+
+    /// Handles `bytes` that end before the operation. That is an error unless more of the first
+    /// `len` bytes, and of a prefix, can still arrive.
+    fn expect_more(bytes: &[u8], len: usize) -> Result<Option<Self>, CodecError> {
+        if bytes.len() < len.min(MAX_PREFIX_LEN) {
+            Ok(None)
+        } else {
+            Err(CodecError::Malformed)
+        }
     }
 }
 
@@ -259,6 +266,7 @@ pub(super) async fn read_message(
     if stream.read(&mut message).await? == 0 {
         return Ok(None);
     }
+
     let len = loop {
         match MessagePrefix::parse(&message)? {
             Some(prefix) => break prefix.len,
@@ -268,6 +276,7 @@ pub(super) async fn read_message(
     if len > MAX_MESSAGE_LEN {
         return Err(CodecError::TooLong);
     }
+
     let prefix_len = message.len();
     message.resize(len, 0);
     stream.read_exact(&mut message[prefix_len..]).await?;
@@ -309,6 +318,7 @@ pub(super) fn decode_request(message: &[u8]) -> Result<(u32, LdapRequest<'_>), C
     if id == 0 || i32::try_from(id).is_err() {
         return Err(CodecError::Malformed);
     }
+
     let request = match number {
         operation::BIND_REQUEST => {
             let version = fields.read_number(INTEGER)?;
@@ -345,6 +355,7 @@ pub(super) fn decode_request(message: &[u8]) -> Result<(u32, LdapRequest<'_>), C
         },
         _ => return Err(CodecError::Malformed),
     };
+
     Ok((id, request))
 }
 
@@ -485,29 +496,33 @@ pub(super) fn encode_disconnection_notice(error: &CodecError) -> Vec<u8> {
 /// Encodes the gateway's own root DSE and the end of the search. It has no
 /// `supportedSASLMechanisms`, since clients would choose one of them.
 pub(super) fn encode_root_dse(id: u32) -> Vec<u8> {
-    let attribute = |name: &str, value: &[u8]| {
-        let values = element(SET, &[&element(OCTET_STRING, &[value])]);
-        element(
-            SEQUENCE,
-            &[&element(OCTET_STRING, &[name.as_bytes()]), &values],
-        )
-    };
     let attributes = element(
         SEQUENCE,
         &[
-            &attribute("objectClass", b"top"),
-            &attribute("supportedLDAPVersion", b"3"),
-            &attribute("supportedExtension", START_TLS_OID),
+            &encode_attribute("objectClass", b"top"),
+            &encode_attribute("supportedLDAPVersion", b"3"),
+            &encode_attribute("supportedExtension", START_TLS_OID),
         ],
     );
+
     let entry = encode_message(
         id,
         operation::SEARCH_RESULT_ENTRY,
         &[&element(OCTET_STRING, &[]), &attributes],
     );
+
     [
         entry.to_vec(),
         encode_result(id, operation::SEARCH_RESULT_DONE, result_code::SUCCESS, ""),
     ]
     .concat()
+}
+
+/// Encodes an attribute with a single value.
+fn encode_attribute(name: &str, value: &[u8]) -> Zeroizing<Vec<u8>> {
+    let values = element(SET, &[&element(OCTET_STRING, &[value])]);
+    element(
+        SEQUENCE,
+        &[&element(OCTET_STRING, &[name.as_bytes()]), &values],
+    )
 }

@@ -70,10 +70,12 @@ impl Frontend for LdapFrontend {
         let Some(mut stream) = stream else {
             return Ok(None);
         };
+
         let outcome = serve_unbound(&mut stream, ClientTransport::Tls).await;
         let UnboundOutcome::Bind { id, name, token } = outcome.map_err(handshake_error)? else {
             return Ok(None);
         };
+
         let session = match authenticate(&name, &token, gateway).await {
             Ok(caller) => caller.open_session(preface(id)).await,
             Err(rejection) => Err(rejection),
@@ -81,6 +83,7 @@ impl Frontend for LdapFrontend {
         let Some(session) = session_or_reject(&mut stream, id, session).await else {
             return Ok(None);
         };
+
         Ok(Some(Established {
             session,
             client: ProxyStream::new(RebindFilter::new(stream, &token)),
@@ -108,6 +111,7 @@ impl Frontend for LdapFrontend {
         let UnboundOutcome::Bind { id, name, token } = outcome.map_err(handshake_error)? else {
             return Ok(None);
         };
+
         let rejection = if token.is_empty() {
             None
         } else {
@@ -127,6 +131,7 @@ impl Frontend for LdapFrontend {
     ) -> Option<Bytes> {
         let message = codec::read_message(&mut client).await.ok()??;
         let (id, request) = codec::decode_request(&message).ok()?;
+
         let code = rejection_code(rejection);
         let text = rejection.full_message(MAX_MESSAGE_LEN);
         Some(Bytes::from(match request {
@@ -199,6 +204,7 @@ async fn answer_requests(
         let Some(message) = codec::read_message(client).await? else {
             return Ok(UnboundOutcome::Closed);
         };
+
         let (id, request) = codec::decode_request(&message)?;
         let response = match request {
             LdapRequest::Bind(bind) => match local_bind_result(&bind, transport) {
@@ -232,8 +238,10 @@ async fn answer_requests(
             LdapRequest::Abandon => continue,
             LdapRequest::Unbind => return Ok(UnboundOutcome::Closed),
         };
+
         write_and_flush(client, &response).await?;
     }
+
     Err(CodecError::TooManyRequests)
 }
 

@@ -67,14 +67,15 @@ impl MessageSplitter {
             let Some(prefix) = MessagePrefix::parse(&self.input)? else {
                 return Ok(None);
             };
+
             if !(self.is_intercepted)(prefix.operation) {
                 self.remaining = prefix.len;
             } else if prefix.len > MAX_MESSAGE_LEN {
                 return Err(CodecError::TooLong);
+            } else if self.input.len() < prefix.len {
+                return Ok(None);
             } else {
-                return Ok(
-                    (self.input.len() >= prefix.len).then(|| self.input.split_to(prefix.len))
-                );
+                return Ok(Some(self.input.split_to(prefix.len)));
             }
         }
     }
@@ -140,14 +141,13 @@ impl<S> RebindFilter<S> {
             let (id, LdapRequest::Bind(bind)) = codec::decode_request(&message)? else {
                 return Err(CodecError::Malformed);
             };
-            let is_token =
-                |password: &[u8]| digest(&SHA256, password).as_ref() == self.token_digest.as_ref();
+
+            let has_token = bind.password.is_some_and(|password| {
+                digest(&SHA256, password).as_ref() == self.token_digest.as_ref()
+            });
             // The agent accepts only an anonymous bind.
-            let name: &[u8] = if bind.password.is_some_and(is_token) {
-                b""
-            } else {
-                b"rejected"
-            };
+            let name: &[u8] = if has_token { b"" } else { b"rejected" };
+
             self.to_agent
                 .extend_from_slice(&codec::encode_bind(id, name, b""));
         }
@@ -242,14 +242,14 @@ impl<S> DirectoryFilter<S> {
     /// directory unchanged.
     pub fn read_only(stream: S) -> Self {
         use operation::{ABANDON_REQUEST, COMPARE_REQUEST, SEARCH_REQUEST, UNBIND_REQUEST};
-        let is_intercepted = |number| {
-            !matches!(
-                number,
-                SEARCH_REQUEST | COMPARE_REQUEST | ABANDON_REQUEST | UNBIND_REQUEST
-            )
-        };
+
         Self {
-            requests: MessageSplitter::new(is_intercepted),
+            requests: MessageSplitter::new(|number| {
+                !matches!(
+                    number,
+                    SEARCH_REQUEST | COMPARE_REQUEST | ABANDON_REQUEST | UNBIND_REQUEST
+                )
+            }),
             ..Self::new(stream)
         }
     }
@@ -290,6 +290,7 @@ impl<S> DirectoryFilter<S> {
                     )
                 }
             };
+
             self.own_responses.extend_from_slice(&response);
         }
         Ok(())
@@ -355,13 +356,17 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for DirectoryFilter<S> {
                 "the client does not read the responses to its binds",
             )));
         }
+
         this.requests.input.extend_from_slice(bytes);
         if let Err(error) = this.filter_requests() {
             this.own_responses
                 .extend_from_slice(&codec::encode_disconnection_notice(&error));
             this.is_closing = true;
         }
-        if let Some(waker) = this.read_waker.take_if(|_| !this.own_responses.is_empty()) {
+
+        if !this.own_responses.is_empty()
+            && let Some(waker) = this.read_waker.take()
+        {
             waker.wake();
         }
         Poll::Ready(Ok(bytes.len()))

@@ -267,6 +267,7 @@ impl ExchangeState {
         if std::mem::replace(&mut self.is_client_continued, is_continued(header)) {
             return Some(());
         }
+
         // A semisynchronous replica sends acknowledgments.
         if self.has_requested_binlog() {
             return Some(());
@@ -275,6 +276,7 @@ impl ExchangeState {
             self.is_uploading = !payload.is_empty();
             return Some(());
         }
+
         let [_, _, _, 0] = header else { return None };
         let mut reader = ByteReader(payload);
         let code = reader.read_u8()?;
@@ -285,6 +287,7 @@ impl ExchangeState {
         if code == COM_QUERY {
             self.on_query(statement_text(&payload[1..]));
         }
+
         let command = match code {
             // The agent replaces `COM_CHANGE_USER` with a statement.
             COM_QUERY | COM_STMT_BULK_EXECUTE | COM_CHANGE_USER => {
@@ -324,6 +327,7 @@ impl ExchangeState {
             }
             _ => return None,
         };
+
         self.unanswered.push_back(command);
         (self.unanswered.len() <= MAX_TRACKED && self.cursors.len() <= MAX_TRACKED).then_some(())
     }
@@ -334,6 +338,7 @@ impl ExchangeState {
         if std::mem::replace(&mut self.is_server_continued, is_continued(header)) {
             return Some(());
         }
+
         if self.has_requested_binlog() && self.unanswered.is_empty() {
             // Each event follows an OK byte.
             self.replication = match (self.replication, payload.first()) {
@@ -348,6 +353,7 @@ impl ExchangeState {
         let command = *self.unanswered.front()?;
         // A row starts with this byte only if its first value fills the packet.
         let is_terminator = *payload.first()? == 0xfe && !self.is_server_continued;
+
         match (self.phase, command, payload) {
             // MariaDB's progress report.
             (_, _, [0xff, 0xff, 0xff, ..]) => {}
@@ -391,6 +397,7 @@ impl ExchangeState {
             }
             _ => return None,
         }
+
         Some(())
     }
 
@@ -427,8 +434,12 @@ impl ExchangeState {
         let mut reader = ByteReader(payload.get(5..)?);
         let columns = reader.read_u16_le()?;
         let parameters = reader.read_u16_le()?;
-        let with_eof = |count: usize| count + usize::from(count > 0 && self.has_eof_packets);
-        Some(with_eof(columns) + with_eof(parameters))
+        Some(self.count_with_eof(columns) + self.count_with_eof(parameters))
+    }
+
+    /// Returns the number of packets in a list of `definitions`, including any EOF packet.
+    fn count_with_eof(&self, definitions: usize) -> usize {
+        definitions + usize::from(definitions > 0 && self.has_eof_packets)
     }
 
     fn parse_terminator_status(&self, payload: &[u8]) -> Option<u16> {

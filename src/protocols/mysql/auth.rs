@@ -9,22 +9,17 @@ use ed25519_dalek::{
 
 /// Computes the challenge response of `mysql_native_password`.
 pub(super) fn scramble_native(password: &[u8], nonce: &[u8]) -> Vec<u8> {
-    let digest = |parts: &[&[u8]]| digest(&SHA1_FOR_LEGACY_USE_ONLY, parts);
-    let password_hash = digest(&[password]);
-    xor(
-        &password_hash,
-        &digest(&[nonce, &digest(&[&password_hash])]),
-    )
+    let sha1 = &SHA1_FOR_LEGACY_USE_ONLY;
+    let password_hash = digest(sha1, &[password]);
+    let double_hash = digest(sha1, &[&password_hash]);
+    xor(&password_hash, &digest(sha1, &[nonce, &double_hash]))
 }
 
 /// Computes the challenge response of `caching_sha2_password`.
 pub(super) fn scramble_sha2(password: &[u8], nonce: &[u8]) -> Vec<u8> {
-    let digest = |parts: &[&[u8]]| digest(&SHA256, parts);
-    let password_hash = digest(&[password]);
-    xor(
-        &password_hash,
-        &digest(&[&digest(&[&password_hash]), nonce]),
-    )
+    let password_hash = digest(&SHA256, &[password]);
+    let double_hash = digest(&SHA256, &[&password_hash]);
+    xor(&password_hash, &digest(&SHA256, &[&double_hash, nonce]))
 }
 
 /// MariaDB's `client_ed25519`: an Ed25519 signature of the nonce. The key is expanded from the

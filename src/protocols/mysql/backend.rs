@@ -10,7 +10,7 @@ use tokio::{
     time::timeout,
 };
 use warren_core::secret_policy::AuthMethod;
-use warren_net::tls;
+use warren_net::tls::{self, TlsPeer};
 use warren_tunnel::SessionStream;
 
 use super::{
@@ -117,6 +117,7 @@ impl PendingLogin for GreetedConnection {
                 .await
                 .map(|()| LoginOutcome::Done);
         };
+
         loop {
             let flags = response.flags & connection.greeting.flags;
             match connection
@@ -162,6 +163,7 @@ impl GreetedConnection {
                 }
                 error => error,
             })?;
+
         let target = agent.resource().target.to_string();
         let gateway_greeting = packet::encode(0, &greeting.for_gateway(&target).to_payload());
         agent.record_greeting(gateway_greeting.clone());
@@ -184,6 +186,7 @@ impl GreetedConnection {
             caller,
             ..site_account.as_account()
         };
+
         let host = agent.resource().target.host();
         let login = log_in(
             self.socket,
@@ -251,6 +254,7 @@ pub async fn log_in(
 ) -> Result<(TargetStream, Bytes), LoginError> {
     response.apply_account(account.user, account.database, account.caller);
     response.flags &= !(capability::SSL | capability::ANY_COMPRESSION);
+
     let mut sequence_id = 1;
     let mut stream = match &settings.verification {
         Some(verification) if greeting.flags & capability::SSL != 0 => {
@@ -267,6 +271,7 @@ pub async fn log_in(
         _ if settings.required => return Err(LoginError::TlsUnsupported),
         _ => TargetStream::Plain(socket),
     };
+
     // A server that needs another plugin sends an `AuthSwitchRequest`.
     let plugin = if greeting.plugin == CACHING_SHA2_PLUGIN {
         CACHING_SHA2_PLUGIN
@@ -278,21 +283,15 @@ pub async fn log_in(
     let password = account
         .password
         .release(AuthMethod::ChallengeResponse, peer.as_ref())?;
-    let cleartext_password = || -> Result<Vec<u8>, LoginError> {
-        Ok([
-            account
-                .password
-                .release(AuthMethod::Cleartext, peer.as_ref())?,
-            &[0],
-        ]
-        .concat())
-    };
-    let mut sent_cleartext = false;
+
     response.auth_response = compute_auth_response(plugin, password, &greeting.nonce)?;
     send_packet(&mut stream, sequence_id, &response.to_payload()).await?;
+
+    let mut sent_cleartext = false;
     loop {
         let (received_id, payload) = packet::read(&mut stream, MAX_PAYLOAD_LEN).await?;
         sequence_id = received_id.wrapping_add(1);
+
         match payload.split_first() {
             Some((0, _)) => return Ok((stream, payload)),
             Some((0xff, _)) => {
@@ -311,7 +310,7 @@ pub async fn log_in(
                 let plugin = String::from_utf8_lossy(reader.read_cstr()).into_owned();
                 sent_cleartext = plugin == CLEAR_PASSWORD_PLUGIN;
                 let auth_response = if sent_cleartext {
-                    cleartext_password()?
+                    release_cleartext_password(&account, peer.as_ref())?
                 } else {
                     compute_auth_response(&plugin, password, reader.0)?
                 };
@@ -322,13 +321,22 @@ pub async fn log_in(
             // `caching_sha2_password`: the server requires full authentication, with the password
             // itself.
             Some((1, [4])) => {
-                let auth_response = cleartext_password()?;
+                let auth_response = release_cleartext_password(&account, peer.as_ref())?;
                 sent_cleartext = true;
                 send_packet(&mut stream, sequence_id, &auth_response).await?;
             }
             _ => return Err(LoginError::Protocol),
         }
     }
+}
+
+/// Returns the password with a terminating NUL, if its policy allows sending it to `peer` as it is.
+fn release_cleartext_password(
+    account: &Account<'_>,
+    peer: Option<&TlsPeer>,
+) -> Result<Vec<u8>, LoginError> {
+    let password = account.password.release(AuthMethod::Cleartext, peer)?;
+    Ok([password, &[0]].concat())
 }
 
 async fn send_packet(
@@ -344,15 +352,18 @@ pub(super) fn compute_auth_response(
     password: &[u8],
     nonce: &[u8],
 ) -> Result<Vec<u8>, LoginError> {
-    // Servers append a NUL byte to the nonce. A short nonce is refused, because the response would
-    // be easier to replay or to crack.
-    let nonce_prefix = |length: usize| nonce.get(..length).ok_or(LoginError::Protocol);
     match plugin {
-        NATIVE_PASSWORD_PLUGIN => Ok(auth::scramble_native(password, nonce_prefix(20)?)),
-        CACHING_SHA2_PLUGIN => Ok(auth::scramble_sha2(password, nonce_prefix(20)?)),
-        ED25519_PLUGIN => Ok(auth::sign_ed25519(password, nonce_prefix(32)?)),
+        NATIVE_PASSWORD_PLUGIN => Ok(auth::scramble_native(password, nonce_prefix(nonce, 20)?)),
+        CACHING_SHA2_PLUGIN => Ok(auth::scramble_sha2(password, nonce_prefix(nonce, 20)?)),
+        ED25519_PLUGIN => Ok(auth::sign_ed25519(password, nonce_prefix(nonce, 32)?)),
         other => Err(LoginError::UnsupportedMethod(other.to_owned())),
     }
+}
+
+/// Returns the first `len` bytes of `nonce`, to which servers append a NUL byte.
+fn nonce_prefix(nonce: &[u8], len: usize) -> Result<&[u8], LoginError> {
+    // A short nonce is refused, because the response would be easier to replay or to crack.
+    nonce.get(..len).ok_or(LoginError::Protocol)
 }
 
 fn parse_error(payload: &Bytes) -> ServerError {
@@ -364,6 +375,7 @@ fn parse_error(payload: &Bytes) -> ServerError {
     if reader.0.first() == Some(&b'#') {
         reader.read_bytes(6);
     }
+
     let cause = match code {
         // Access denied.
         1045 | 1698 => ErrorCause::Password,
@@ -372,6 +384,7 @@ fn parse_error(payload: &Bytes) -> ServerError {
         1129 | 1130 | 1820 | 1862 | 3118 | 3955 | 4150 | 4151 => ErrorCause::Account,
         _ => ErrorCause::Other,
     };
+
     let message = String::from_utf8_lossy(reader.0).into_owned();
     ServerError {
         cause,

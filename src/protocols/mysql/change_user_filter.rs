@@ -100,6 +100,7 @@ impl<S> ChangeUserFilter<S> {
             }
             return index + 1;
         }
+
         self.start = start;
         input.len()
     }
@@ -119,11 +120,13 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ChangeUserFilter<S> {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         ready!(this.poll_send_pending(cx))?;
+
         if this.discarded > 0 {
             let len = this.discarded.min(input.len());
             this.discarded -= len;
             return Poll::Ready(Ok(len));
         }
+
         while this.start.is_empty()
             && let Some((len, true)) = input.get(this.cleared..).and_then(|rest| this.judge(rest))
         {
@@ -132,6 +135,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ChangeUserFilter<S> {
         if this.cleared == 0 {
             return Poll::Ready(Ok(this.judge_slowly(input)));
         }
+
         let written = ready!(
             Pin::new(&mut this.stream).poll_write(cx, &input[..this.cleared.min(input.len())])
         )?;

@@ -46,6 +46,7 @@ impl Frontend for MysqlFrontend {
         let ClientConnection::Tcp(mut socket) = client else {
             return Err("MySQL connections cannot start with TLS".into());
         };
+
         let cached = gateway
             .cached_greeting()
             .await
@@ -54,6 +55,7 @@ impl Frontend for MysqlFrontend {
             .unwrap_or_else(Greeting::fallback)
             .with_aliased_connection_id(rand::random());
         let mut exchange = ClientExchange::send_greeting(&mut socket, &offered, true).await?;
+
         let rejection =
             match timeout(AUTHENTICATION_TIMEOUT, exchange.read_response(&mut socket)).await {
                 Ok(response) => response?.map(|_| Rejection::tls_required()),
@@ -75,33 +77,19 @@ impl Frontend for MysqlFrontend {
         } else {
             ClientCredential::Token(&token)
         };
-        let opened = async {
-            let user = String::from_utf8_lossy(&response.user);
-            let caller = gateway
-                .authenticate(
-                    credential,
-                    ResourceHint {
-                        user: &user,
-                        ..Default::default()
-                    },
-                )
-                .await?;
-            let greeted = open_session(&*caller).await?;
-            Ok::<_, Rejection>((caller, greeted))
-        };
-        let (
-            caller,
-            GreetedSession {
-                mut session,
-                mut greeting,
-            },
-        ) = match opened.await {
-            Ok(opened) => opened,
-            Err(rejection) => {
-                reject(&mut exchange, &mut stream, &rejection).await;
-                return Ok(None);
-            }
-        };
+
+        let (caller, greeted) =
+            match authenticate_and_open(gateway, credential, &response.user).await {
+                Ok(opened) => opened,
+                Err(rejection) => {
+                    reject(&mut exchange, &mut stream, &rejection).await;
+                    return Ok(None);
+                }
+            };
+        let GreetedSession {
+            mut session,
+            mut greeting,
+        } = greeted;
 
         caller.update_cached_greeting(packet::encode(0, &greeting.to_payload()));
         let Some(response) = response.reconcile_capabilities(&offered, &greeting) else {
@@ -111,6 +99,7 @@ impl Frontend for MysqlFrontend {
             reject(&mut exchange, &mut stream, &settings_changed_rejection()).await;
             return Ok(None);
         };
+
         let login = forward_login(
             &mut stream,
             &mut exchange,
@@ -124,6 +113,7 @@ impl Frontend for MysqlFrontend {
             let client = ProxyStream::new(KillRewriter::new(stream, resolver));
             return Ok(Some(Established { session, client }));
         }
+
         session.finish();
         close_gracefully(&mut stream).await;
         Ok(None)
@@ -149,6 +139,7 @@ impl Frontend for MysqlFrontend {
                 return Ok(None);
             }
         };
+
         // After a failover, a `KILL` with the server's own ID would hit a connection of another
         // server.
         let needs_alias = caller.has_fallback_targets();
@@ -157,6 +148,7 @@ impl Frontend for MysqlFrontend {
         } else {
             greeting.clone()
         };
+
         let login = async {
             let mut exchange = ClientExchange::send_greeting(&mut client, &offered, false).await?;
             let response = exchange
@@ -178,6 +170,7 @@ impl Frontend for MysqlFrontend {
             session.finish();
             return Ok(None);
         }
+
         if !needs_alias {
             return Ok(Some(session));
         }
@@ -209,6 +202,23 @@ fn register_alias(
     )
 }
 
+/// Authenticates the client, and opens a session to the resource that it may use.
+async fn authenticate_and_open(
+    gateway: &dyn FrontendContext,
+    credential: ClientCredential<'_>,
+    user: &[u8],
+) -> Result<(Box<dyn AuthorizedCaller>, GreetedSession), Rejection> {
+    let user = String::from_utf8_lossy(user);
+    let hint = ResourceHint {
+        user: &user,
+        ..Default::default()
+    };
+    let caller = gateway.authenticate(credential, hint).await?;
+
+    let greeted = open_session(&*caller).await?;
+    Ok((caller, greeted))
+}
+
 /// Sends the handshake response to the backend and the server's result to the client. Returns
 /// whether the client is logged in. Replaces `greeting` if the backend reconnects to try another
 /// password, and `session` too if its agent is lost.
@@ -233,10 +243,13 @@ async fn forward_login(
             // If this fails, so does the read that follows.
             let _ = session.stream().send_bytes(request.into()).await;
         }
+
         let payload = match packet::read(session.stream(), MAX_PAYLOAD_LEN).await {
             Ok((_, payload)) => payload,
-            Err(error) if is_agent_lost(&error) && std::mem::take(&mut may_retry) => {
+            Err(error) if may_retry && is_agent_lost(&error) => {
+                may_retry = false;
                 session.fail_login(&error);
+
                 let next = match open_session(caller).await {
                     Ok(next) => next,
                     Err(rejection) => break rejection,
@@ -252,6 +265,7 @@ async fn forward_login(
             }
             Err(error) => break session.fail_login(&error),
         };
+
         let Some(newer) = Greeting::parse(&payload) else {
             exchange.send_packet(client, &payload).await?;
             session.track_activity(Box::new(MysqlTracker::new(
@@ -262,6 +276,7 @@ async fn forward_login(
         };
         *greeting = newer;
     };
+
     exchange
         .send_packet(client, &encode_rejection(&rejection))
         .await?;
@@ -295,15 +310,17 @@ async fn open_session(caller: &dyn AuthorizedCaller) -> Result<GreetedSession, R
             Ok(Err(error)) => error,
             Err(elapsed) => elapsed.into(),
         };
+
         let rejection = session.fail_login(&error);
-        if !(is_agent_lost(&error) && std::mem::take(&mut may_retry)) {
+        if !may_retry || !is_agent_lost(&error) {
             return Err(rejection);
         }
+        may_retry = false;
     };
+
     let Some(greeting) = Greeting::parse(&payload) else {
-        let rejection = parse_greeting_error(&payload);
-        let rejection =
-            rejection.unwrap_or_else(|| session.fail_login(&io::ErrorKind::InvalidData.into()));
+        let rejection = parse_greeting_error(&payload)
+            .unwrap_or_else(|| session.fail_login(&io::ErrorKind::InvalidData.into()));
         session.finish();
         return Err(rejection);
     };

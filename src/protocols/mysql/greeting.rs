@@ -39,10 +39,12 @@ impl Greeting {
         if reader.read_array() != Some([10]) {
             return None;
         }
+
         let version = reader.read_cstr().to_vec();
         let connection_id = reader.read_array()?;
         let nonce_head: [u8; 8] = reader.read_array()?;
         reader.read_bytes(1)?;
+
         let [a, b] = reader.read_array()?;
         let charset_and_status = reader.read_array()?;
         let [c, d] = reader.read_array()?;
@@ -52,12 +54,14 @@ impl Greeting {
         if flags & required != required {
             return None;
         }
+
         let [length] = reader.read_array()?;
         let reserved = reader.read_array()?;
         let nonce_tail = reader.read_bytes(usize::from(length).saturating_sub(8).max(13))?;
         let mut nonce = [0; 20];
         nonce[..8].copy_from_slice(&nonce_head);
         nonce[8..].copy_from_slice(nonce_tail.get(..12)?);
+
         let plugin = String::from_utf8_lossy(reader.read_cstr()).into_owned();
         Some(Self {
             version,

@@ -33,6 +33,7 @@ impl HandshakeResponse {
         if flags & required != required {
             return None;
         }
+
         let fixed_fields = reader.read_array()?;
         let user = reader.read_cstr().to_vec();
         // Both encodings of this field's length are identical for short values.
@@ -47,6 +48,7 @@ impl HandshakeResponse {
         } else {
             reader.read_cstr()
         };
+
         let mut attributes = Vec::new();
         if flags & capability::CONNECT_ATTRS != 0 && !reader.0.is_empty() {
             let mut pairs = ByteReader(reader.read_lenenc_string()?);
@@ -60,6 +62,7 @@ impl HandshakeResponse {
                 ));
             }
         }
+
         let database = database.to_vec();
         let plugin = String::from_utf8_lossy(plugin).into_owned();
         let trailing = reader.0.to_vec();
@@ -82,20 +85,21 @@ impl HandshakeResponse {
             | capability::TRANSACTIONS
             | capability::SECURE_CONNECTION
             | capability::PLUGIN_AUTH;
+
         let mut fixed_fields = [0; 28];
         // A maximum packet size of 16 MiB, and utf8mb4.
         fixed_fields[3] = 1;
         fixed_fields[4] = 45;
-        let (user, auth_response, database, plugin, attributes, trailing) = Default::default();
+
         Self {
             flags,
             fixed_fields,
-            user,
-            auth_response,
-            database,
-            plugin,
-            attributes,
-            trailing,
+            user: Vec::new(),
+            auth_response: Vec::new(),
+            database: Vec::new(),
+            plugin: String::new(),
+            attributes: Vec::new(),
+            trailing: Vec::new(),
         }
     }
 
@@ -113,20 +117,30 @@ impl HandshakeResponse {
     /// to suit the server's `actual` greeting. Returns `None` if the client relies on a capability
     /// that the server lacks.
     pub fn reconcile_capabilities(mut self, offered: &Greeting, actual: &Greeting) -> Option<Self> {
-        // Clients also request capabilities that were not offered, and then do not use them.
-        let reconcile = |requested: u32, offered: u32, actual: u32| {
-            (requested & offered & !actual == 0).then_some(requested & (offered | !actual))
-        };
-        self.flags = reconcile(
+        self.flags = Self::reconcile_flags(
             self.flags,
             offered.flags | capability::LOGIN_ONLY,
             actual.flags | capability::LOGIN_ONLY,
         )?;
+
         let extended = self.fixed_fields.last_chunk_mut()?;
         let requested = u32::from_le_bytes(*extended);
         *extended =
-            reconcile(requested, offered.mariadb_flags(), actual.mariadb_flags())?.to_le_bytes();
+            Self::reconcile_flags(requested, offered.mariadb_flags(), actual.mariadb_flags())?
+                .to_le_bytes();
+
         Some(self)
+    }
+
+    /// Reconciles one word of flags. Returns `None` if a flag was offered and requested, but the
+    /// server lacks it.
+    fn reconcile_flags(requested: u32, offered: u32, actual: u32) -> Option<u32> {
+        if requested & offered & !actual != 0 {
+            return None;
+        }
+
+        // Clients also request capabilities that were not offered, and then do not use them.
+        Some(requested & (offered | !actual))
     }
 
     /// Sets the site's user and default database, and adds `caller` as a connection attribute.
@@ -178,6 +192,7 @@ impl HandshakeResponse {
         } else {
             [&self.database[..], &[0]].concat()
         };
+
         let mut attributes = Vec::new();
         if flags & capability::CONNECT_ATTRS != 0 {
             let pairs: Vec<u8> = self
@@ -189,6 +204,7 @@ impl HandshakeResponse {
                 .collect();
             attributes = encode_lenenc_string(&pairs);
         }
+
         [
             &flags.to_le_bytes()[..],
             &self.fixed_fields,

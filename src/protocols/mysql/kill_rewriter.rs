@@ -55,6 +55,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for KillRewriter<S> {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let start = out.filled().len();
+
         while out.remaining() > 0 && out.filled().len() == start {
             if this.scanned > 0 {
                 let length = this.scanned.min(out.remaining());
@@ -67,12 +68,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for KillRewriter<S> {
                 }
                 break;
             }
+
             if let Some((kill, lookup)) = &mut this.pending {
                 if let Some(connection_id) = ready!(lookup.as_mut().poll(cx)) {
                     kill.rewrite(&mut this.buffer, connection_id);
                 }
                 this.pending = None;
             }
+
             let (mut scanned, mut kill) = this.scanner.scan(&this.buffer);
             if scanned == 0 && kill.is_none() {
                 ready!(Pin::new(&mut this.stream).poll_read(cx, out))?;
@@ -80,6 +83,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for KillRewriter<S> {
                 if read.is_empty() && this.buffer.is_empty() {
                     break;
                 }
+
                 let mut forwarded = 0;
                 if read.is_empty() {
                     // The stream ended inside a packet.
@@ -91,12 +95,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for KillRewriter<S> {
                 this.buffer.extend_from_slice(&read[forwarded..]);
                 out.set_filled(start + forwarded);
             }
+
             this.scanned = scanned;
             this.pending = kill.map(|kill| {
                 let lookup = (this.resolve)(kill.alias);
                 (kill, lookup)
             });
         }
+
         Poll::Ready(Ok(()))
     }
 }

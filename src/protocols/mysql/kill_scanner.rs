@@ -51,10 +51,12 @@ impl KillScanner {
             let skipped = self.remaining.min(input.len() - scanned);
             self.remaining -= skipped;
             scanned += skipped;
+
             let rest = &input[scanned..];
             let Some(header @ &[.., sequence]) = rest.first_chunk::<HEADER_LEN>() else {
                 return (scanned, None);
             };
+
             let length = payload_len(header);
             let is_short_command = sequence == 0 && !self.wraps && length <= MAX_INSPECTED_LEN;
             let mut kill = None;
@@ -64,6 +66,7 @@ impl KillScanner {
                 };
                 kill = KillCommand::parse(packet);
             }
+
             self.remaining = HEADER_LEN + length;
             // An empty packet ends an upload.
             self.wraps = sequence == u8::MAX && length > 0;
@@ -106,11 +109,13 @@ impl KillCommand {
                 if !is_kill || command.contains(';') || digits.len() != ALIAS_DIGITS {
                     return None;
                 }
+
                 let end = packet.len() - (statement.len() - trimmed.len());
                 (digits.parse().ok()?, end - ALIAS_DIGITS..end)
             }
             _ => return None,
         };
+
         (alias >= MIN_ALIAS).then_some(Self { alias, position })
     }
 }

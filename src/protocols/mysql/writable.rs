@@ -23,6 +23,7 @@ pub(super) async fn check_writable(stream: &mut impl ByteStream) -> Result<(), L
         &packet::encode(0, &[&[COM_QUERY], READ_ONLY_MODES].concat()),
     )
     .await?;
+
     let mut has_read_columns = false;
     let mut has_rows = false;
     for _ in 0..MAX_PACKETS {
@@ -41,6 +42,7 @@ pub(super) async fn check_writable(stream: &mut impl ByteStream) -> Result<(), L
             _ => has_rows = has_read_columns,
         }
     }
+
     Err(LoginError::Protocol)
 }
 

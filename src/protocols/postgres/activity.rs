@@ -152,6 +152,7 @@ impl ExchangeState {
             b'c' if self.syncs_since_statement == 0 => {}
             _ => return None,
         }
+
         Some(())
     }
 
@@ -186,6 +187,7 @@ impl ExchangeState {
             | b'V' | b'v' | b'W' => {}
             _ => return None,
         }
+
         self.is_ready = false;
         Some(())
     }

@@ -58,6 +58,14 @@ const POOLER_PASSWORD_MESSAGES: [&str; 6] = [
 ];
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 
+// The codes of the server's authentication messages.
+const AUTH_OK: u32 = 0;
+const AUTH_CLEARTEXT_PASSWORD: u32 = 3;
+const AUTH_MD5_PASSWORD: u32 = 5;
+const AUTH_SASL: u32 = 10;
+const AUTH_SASL_CONTINUE: u32 = 11;
+const AUTH_SASL_FINAL: u32 = 12;
+
 #[derive(Debug)]
 pub(crate) struct PostgresBackend;
 
@@ -108,6 +116,7 @@ impl Backend for PostgresBackend {
     ) -> Result<LoginOutcome, LoginError> {
         let packet = FirstPacket::parse(preface)
             .map_err(|error| LoginError::InvalidPreface(error.to_string()))?;
+
         match packet {
             FirstPacket::Startup(startup) => {
                 // A physical replication connection cannot run queries.
@@ -359,6 +368,7 @@ async fn authenticate(
     agent.record_requested_database(
         &[kind, requested_database(&startup).unwrap_or_default()].concat(),
     );
+
     let mut account = agent.account().await?;
     let mut stream = negotiate_tls(socket, agent).await?;
     let settings = &agent.resource().login;
@@ -366,6 +376,7 @@ async fn authenticate(
     account
         .database
         .get_or_insert_with(|| settings.user.as_str().to_owned());
+
     let requirements = ServerRequirements {
         requires_channel_binding: settings.tls == TargetTls::Require,
     };
@@ -382,6 +393,7 @@ async fn negotiate_tls(
     let Some(verification) = &settings.verification else {
         return Ok(TargetStream::Plain(socket));
     };
+
     let host = agent.resource().target.host();
     socket.write_all(&SSL_REQUEST).await?;
     match socket.read_u8().await? {
@@ -415,6 +427,7 @@ pub async fn log_in(
 ) -> Result<Bytes, LoginError> {
     let peer = stream.tls_peer();
     write_and_flush(stream, &apply_account(startup, account).to_packet()).await?;
+
     let mut forwarded = BytesMut::new();
     let mut is_channel_bound = false;
     let mut sent_cleartext = false;
@@ -423,6 +436,7 @@ pub async fn log_in(
         if forwarded.len() > MAX_MESSAGE_LEN {
             return Err(LoginError::Protocol);
         }
+
         let (message_type, body) = message::read(stream, MAX_MESSAGE_LEN).await?;
         match message_type {
             b'E' if sent_cleartext => {
@@ -443,11 +457,12 @@ pub async fn log_in(
                 let Some((auth_code, data)) = body.split_first_chunk() else {
                     return Err(LoginError::Protocol);
                 };
+
                 match u32::from_be_bytes(*auth_code) {
-                    0 if requirements.requires_channel_binding && !is_channel_bound => {
+                    AUTH_OK if requirements.requires_channel_binding && !is_channel_bound => {
                         return Err(LoginError::ChannelBindingRequired);
                     }
-                    0 => {
+                    AUTH_OK => {
                         // A server must not evade the policy's TLS requirement by asking for no
                         // password.
                         if !was_challenged {
@@ -459,23 +474,25 @@ pub async fn log_in(
                         return Ok(forwarded.freeze());
                     }
                     _ if sent_cleartext => return Err(LoginError::Protocol),
-                    3 | 5 if requirements.requires_channel_binding => {
+                    AUTH_CLEARTEXT_PASSWORD | AUTH_MD5_PASSWORD
+                        if requirements.requires_channel_binding =>
+                    {
                         return Err(LoginError::ChannelBindingRequired);
                     }
-                    3 => {
+                    AUTH_CLEARTEXT_PASSWORD => {
                         let password = account
                             .password
                             .release(AuthMethod::Cleartext, peer.as_ref())?;
                         send_password(stream, password).await?;
                         sent_cleartext = true;
                     }
-                    5 => {
+                    AUTH_MD5_PASSWORD => {
                         let salt = data.try_into().map_err(|_| LoginError::Protocol)?;
                         let password = account.password.release(AuthMethod::Weak, peer.as_ref())?;
                         let hash = md5_hash(account.user.as_bytes(), password, salt);
                         send_password(stream, hash.as_bytes()).await?;
                     }
-                    10 => {
+                    AUTH_SASL => {
                         is_channel_bound =
                             authenticate_scram(stream, data, account.password, requirements).await?
                     }
@@ -526,17 +543,20 @@ fn apply_account(mut startup: Startup, account: Account<'_>) -> Startup {
 /// Returns `APPLICATION (CALLER)`, with the application name truncated to fit the server's limit.
 fn format_application_name(mut application: &[u8], caller: &str) -> Vec<u8> {
     let suffix = format!(" ({caller})");
-    // Since version 16, the server stores any other byte as `\xNN`.
-    let stored_len = |byte: &u8| if matches!(byte, b' '..=b'~') { 1 } else { 4 };
     let mut length = suffix.len();
     let overflow = application.iter().position(|byte| {
-        length += stored_len(byte);
+        // Since version 16, the server stores any other byte as `\xNN`.
+        length += if matches!(byte, b' '..=b'~') { 1 } else { 4 };
         length > MAX_APPLICATION_NAME_LEN
     });
     if let Some(end) = overflow {
-        application = &application
-            [..str::from_utf8(application).map_or(end, |text| text.floor_char_boundary(end))];
+        let end = match str::from_utf8(application) {
+            Ok(text) => text.floor_char_boundary(end),
+            Err(_) => end,
+        };
+        application = &application[..end];
     }
+
     if application.is_empty() {
         caller.into()
     } else {
@@ -555,21 +575,18 @@ async fn authenticate_scram(
     password: &dyn Password,
     requirements: ServerRequirements,
 ) -> Result<bool, LoginError> {
-    let offers = |name: &str| {
-        offered
-            .split(|byte| *byte == 0)
-            .any(|offer| offer == name.as_bytes())
-    };
+    let offers_plus = offers_mechanism(offered, SCRAM_SHA_256_PLUS);
+    let offers_plain = offers_mechanism(offered, SCRAM_SHA_256);
     let (mechanism, header, binding) = match stream.channel_binding() {
-        Some(certificate_hash) if offers(SCRAM_SHA_256_PLUS) => (
+        Some(certificate_hash) if offers_plus => (
             SCRAM_SHA_256_PLUS,
             "p=tls-server-end-point,,",
             certificate_hash,
         ),
         // The `y` flag lets a server that supports channel binding detect a downgrade (RFC 5802,
         // section 6).
-        Some(_) if offers(SCRAM_SHA_256) => (SCRAM_SHA_256, "y,,", Vec::new()),
-        None if offers(SCRAM_SHA_256) => (SCRAM_SHA_256, "n,,", Vec::new()),
+        Some(_) if offers_plain => (SCRAM_SHA_256, "y,,", Vec::new()),
+        None if offers_plain => (SCRAM_SHA_256, "n,,", Vec::new()),
         _ => {
             return Err(LoginError::UnsupportedMethod(
                 String::from_utf8_lossy(offered).replace('\0', " "),
@@ -579,8 +596,10 @@ async fn authenticate_scram(
     if requirements.requires_channel_binding && mechanism != SCRAM_SHA_256_PLUS {
         return Err(LoginError::ChannelBindingRequired);
     }
+
     let peer = stream.tls_peer();
     let secret = password.release(AuthMethod::ChallengeResponse, peer.as_ref())?;
+
     let nonce = hex::encode(rand::random::<[u8; 20]>());
     let first = format!("{header}n=,r={nonce}").into_bytes();
     let length = u32::try_from(first.len()).unwrap_or(u32::MAX).to_be_bytes();
@@ -589,18 +608,28 @@ async fn authenticate_scram(
         &message::encode(b'p', &[mechanism.as_bytes(), &[0], &length, &first]),
     )
     .await?;
-    let challenge = read_sasl_message(stream, 11).await?;
+
+    let challenge = read_sasl_message(stream, AUTH_SASL_CONTINUE).await?;
     let challenge = ScramChallenge::parse(&challenge, &nonce).ok_or(LoginError::Protocol)?;
     if challenge.iterations.get() < MIN_SCRAM_ITERATIONS {
         password.release(AuthMethod::Weak, peer.as_ref())?;
     }
+
     let keys = challenge.load_keys(secret, password.fingerprint()).await;
     let (response, expected) = challenge.respond(&keys, &[header.as_bytes(), &binding].concat());
     write_and_flush(stream, &message::encode(b'p', &[response.as_bytes()])).await?;
-    let signature = read_sasl_message(stream, 12).await?;
+
+    let signature = read_sasl_message(stream, AUTH_SASL_FINAL).await?;
     constant_time::verify_slices_are_equal(&signature, expected.as_bytes())
         .map_err(|_| LoginError::InvalidServerSignature)?;
     Ok(mechanism == SCRAM_SHA_256_PLUS)
+}
+
+/// Whether `name` is in the server's NUL-separated list of SASL mechanisms.
+fn offers_mechanism(offered: &[u8], name: &str) -> bool {
+    offered
+        .split(|byte| *byte == 0)
+        .any(|offer| offer == name.as_bytes())
 }
 
 /// Replaces the text of a server error, which may quote the password. Only the SQLSTATE is kept, if

@@ -85,6 +85,7 @@ impl Frontend for PostgresFrontend {
         let Some(mut stream) = stream else {
             return Ok(None);
         };
+
         let request = timeout(AUTHENTICATION_TIMEOUT, authenticate(&mut stream, gateway)).await;
         match request.unwrap_or_else(|_| Err(timeout_rejection(gateway))) {
             Ok(Some(ClientRequest::Session(caller, startup))) => {
@@ -101,6 +102,7 @@ impl Frontend for PostgresFrontend {
             Ok(None) => {}
             Err(rejection) => send_rejection(&mut stream, &encode_rejection(&rejection)).await,
         }
+
         Ok(None)
     }
 
@@ -170,6 +172,7 @@ async fn negotiate_tls(
         if first_byte == [TLS_HANDSHAKE] {
             return Ok(Some(gateway.accept_tls(socket).await?));
         }
+
         let packet = read_first_packet(&mut socket).await?;
         match packet {
             FirstPacket::SslRequest => {
@@ -190,6 +193,7 @@ async fn negotiate_tls(
             }
         }
     }
+
     Err(ClientLoginError::ExpectedPassword.into())
 }
 
@@ -205,6 +209,7 @@ async fn reject_over_tls(client: &mut DynStream, error: &[u8]) -> Option<()> {
         .with_no_client_auth()
         .with_single_cert(vec![identity.cert.der().clone()], key.into())
         .ok()?;
+
     client.write_all(b"S").await.ok()?;
     let mut stream = TlsAcceptor::from(Arc::new(config))
         .accept(client)
@@ -237,12 +242,15 @@ async fn authenticate(
     stream: &mut TlsStream,
     gateway: &dyn FrontendContext,
 ) -> Result<Option<ClientRequest>, Rejection> {
-    let reject = |error: ClientLoginError| protocol_rejection(&error, gateway);
-    let mut startup = match read_startup(stream).await.map_err(reject)? {
+    let first = read_startup(stream)
+        .await
+        .map_err(|error| protocol_rejection(&error, gateway))?;
+    let mut startup = match first {
         FirstPacket::Startup(startup) => startup,
         FirstPacket::CancelRequest(packet) => return Ok(Some(ClientRequest::Cancel(packet))),
         FirstPacket::SslRequest | FirstPacket::GssEncRequest => return Ok(None),
     };
+
     let user = startup.get("user").unwrap_or_default();
     let hint = ResourceHint {
         user,
@@ -252,48 +260,72 @@ async fn authenticate(
     let scram_user = user
         .strip_prefix(SCRAM_USER_PREFIX)
         .and_then(|name| name.split('@').next());
-    let caller = if let Some(name) = scram_user {
-        let binding = stream
-            .local_certificate()
-            .and_then(|certificate| channel_binding(certificate));
-        let Some(proof) = request_scram_proof(stream, binding.as_deref())
-            .await
-            .map_err(reject)?
-        else {
-            return Ok(None);
-        };
-        let exchange = ScramExchange {
-            proof,
-            server_final: OnceLock::new(),
-        };
-        let caller = gateway
-            .authenticate(
-                ClientCredential::Proof {
-                    caller: name,
-                    proof: &exchange,
-                },
-                hint,
-            )
-            .await?;
-        let server_final = exchange.server_final.into_inner().unwrap_or_default();
-        stream
-            .write_all(&server_final)
-            .await
-            .map_err(ClientLoginError::from)
-            .map_err(reject)?;
-        caller
-    } else {
-        let Some(token) = request_password(stream).await.map_err(reject)? else {
-            return Ok(None);
-        };
-        gateway
-            .authenticate(ClientCredential::Token(&token), hint)
-            .await?
+    let caller = match scram_user {
+        Some(name) => authenticate_with_scram(stream, gateway, name, hint).await?,
+        None => authenticate_with_password(stream, gateway, hint).await?,
     };
+    let Some(caller) = caller else {
+        return Ok(None);
+    };
+
     if caller.is_routed_by_database() {
         startup.set("database", "");
     }
     Ok(Some(ClientRequest::Session(caller, startup)))
+}
+
+/// Has the caller `name` prove that it has its token. Returns `None` if the client disconnects.
+async fn authenticate_with_scram(
+    stream: &mut TlsStream,
+    gateway: &dyn FrontendContext,
+    name: &str,
+    hint: ResourceHint<'_>,
+) -> Result<Option<Box<dyn AuthorizedCaller>>, Rejection> {
+    let binding = stream
+        .local_certificate()
+        .and_then(|certificate| channel_binding(certificate));
+    let proof = request_scram_proof(stream, binding.as_deref())
+        .await
+        .map_err(|error| protocol_rejection(&error, gateway))?;
+    let Some(proof) = proof else {
+        return Ok(None);
+    };
+
+    let exchange = ScramExchange {
+        proof,
+        server_final: OnceLock::new(),
+    };
+    let credential = ClientCredential::Proof {
+        caller: name,
+        proof: &exchange,
+    };
+    let caller = gateway.authenticate(credential, hint).await?;
+
+    let server_final = exchange.server_final.into_inner().unwrap_or_default();
+    stream
+        .write_all(&server_final)
+        .await
+        .map_err(|error| protocol_rejection(&ClientLoginError::from(error), gateway))?;
+    Ok(Some(caller))
+}
+
+/// Asks for the token as a password. Returns `None` if the client disconnects.
+async fn authenticate_with_password(
+    stream: &mut TlsStream,
+    gateway: &dyn FrontendContext,
+    hint: ResourceHint<'_>,
+) -> Result<Option<Box<dyn AuthorizedCaller>>, Rejection> {
+    let token = request_password(stream)
+        .await
+        .map_err(|error| protocol_rejection(&error, gateway))?;
+    let Some(token) = token else {
+        return Ok(None);
+    };
+
+    let caller = gateway
+        .authenticate(ClientCredential::Token(&token), hint)
+        .await?;
+    Ok(Some(caller))
 }
 
 /// Opens a session and sends the client the server's response, or else a rejection.
@@ -334,6 +366,7 @@ async fn open_session(
     let mut may_retry = true;
     loop {
         let mut session = caller.open_session(startup.to_packet()).await?;
+
         let mut response = BytesMut::new();
         let read_until_ready = async {
             while response.len() < MAX_RESPONSE_LEN && !has_startup_ended(&response) {
@@ -347,10 +380,12 @@ async fn open_session(
         let Ok(Err(error)) = timeout(READY_TIMEOUT, read_until_ready).await else {
             return Ok((session, response.freeze()));
         };
+
         let rejection = session.fail_login(&error);
-        if !(is_agent_lost(&error) && std::mem::take(&mut may_retry)) {
+        if !may_retry || !is_agent_lost(&error) {
             return Err(rejection);
         }
+        may_retry = false;
     }
 }
 

@@ -129,8 +129,9 @@ fn creates_temporary_slot(command: &[u8]) -> bool {
     }
 
     // A slot's name cannot contain whitespace.
-    let is_separator = |byte: &u8| byte.is_ascii_whitespace() || *byte == b'"';
-    let mut words = command.split(is_separator).filter(|word| !word.is_empty());
+    let mut words = command
+        .split(|byte| byte.is_ascii_whitespace() || *byte == b'"')
+        .filter(|word| !word.is_empty());
     let (Some(verb), Some(option)) = (words.next(), words.nth(1)) else {
         return false;
     };

@@ -56,6 +56,7 @@ impl<'a> ScramChallenge<'a> {
         let (salt, digits) = rest.strip_prefix("s=")?.split_once(",i=")?;
         let salt = BASE64_STANDARD.decode(salt).ok()?;
         let iterations: NonZeroU32 = digits.parse().ok()?;
+
         let is_valid = nonce.starts_with(client_nonce)
             && nonce.bytes().all(|byte| byte.is_ascii_graphic())
             && !digits.starts_with('+')
@@ -78,12 +79,13 @@ impl<'a> ScramChallenge<'a> {
         context.extend(fingerprint.to_be_bytes());
         let id = hmac_sha256(&sha256(&context), password);
         let slot = KEYS.lock().find_or_insert(id);
-        let derive = || {
+
+        let keys = slot.get_or_init(|| {
             let password = Zeroizing::new(normalize_password(password));
             let salt = self.salt.clone();
             offload!(Arc::new(ScramKeys::derive(&password, &salt, iterations)))
-        };
-        slot.get_or_init(derive).await.clone()
+        });
+        keys.await.clone()
     }
 
     /// Returns the `client-final-message`, and the `server-final-message` that must follow it.

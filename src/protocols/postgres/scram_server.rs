@@ -206,6 +206,7 @@ impl<'a> ClientFirstMessage<'a> {
         let message = std::str::from_utf8(rest.get(5..)?).ok()?;
         let (end, _) = message.match_indices(',').nth(1)?;
         let (header, bare) = message.split_at(end + 1);
+
         let expected_mechanism = match header.split(',').next()? {
             GS2_TLS_SERVER_END_POINT if can_bind => SCRAM_SHA_256_PLUS,
             "n" => SCRAM_SHA_256,
@@ -214,8 +215,12 @@ impl<'a> ClientFirstMessage<'a> {
             "y" if !can_bind => SCRAM_SHA_256,
             _ => return None,
         };
+        if mechanism != expected_mechanism.as_bytes() {
+            return None;
+        }
+
         let nonce = bare.split(',').nth(1)?.strip_prefix("r=")?;
-        (mechanism == expected_mechanism.as_bytes()).then_some(Self {
+        Some(Self {
             header,
             bare,
             nonce,

@@ -57,6 +57,7 @@ impl FirstPacket {
         if usize::try_from(length) != Ok(packet.len()) || packet.len() > MAX_PACKET_LEN {
             return Err(StartupError::NotPostgres);
         }
+
         match code {
             SSL_REQUEST_CODE if rest.is_empty() => Ok(Self::SslRequest),
             GSSENC_REQUEST_CODE if rest.is_empty() => Ok(Self::GssEncRequest),
@@ -77,10 +78,12 @@ impl FirstPacket {
 
 impl Startup {
     fn parse(version: u32, rest: &[u8]) -> Result<Self, StartupError> {
-        let rest = rest
-            .strip_suffix(&[0, 0])
-            .or_else(|| (rest == [0]).then_some(&[][..]));
-        let rest = rest.ok_or(StartupError::Malformed)?;
+        let rest: &[u8] = match rest {
+            [0] => &[],
+            [parameters @ .., 0, 0] => parameters,
+            _ => return Err(StartupError::Malformed),
+        };
+
         let mut parameters = Vec::new();
         let mut fields = rest.split(|byte| *byte == 0);
         while let Some(name) = fields.next().filter(|name| !name.is_empty()) {
@@ -93,6 +96,7 @@ impl Startup {
             }
             parameters.push((Bytes::copy_from_slice(name), Bytes::copy_from_slice(value)));
         }
+
         if fields.next().is_some() {
             return Err(StartupError::Malformed);
         }

@@ -36,6 +36,7 @@ pub(super) async fn read_response(
             Err(_) if response.error.is_some() => return Ok(response),
             Err(error) => return Err(error.into()),
         };
+
         response
             .encoded
             .extend_from_slice(&message::encode(message_type, &[&body]));
@@ -46,6 +47,7 @@ pub(super) async fn read_response(
             _ => {}
         }
     }
+
     Err(LoginError::Protocol)
 }
 

@@ -47,6 +47,7 @@ impl AwsChunkedDecoder {
                 if count == 0 {
                     return Ok(None);
                 }
+
                 let remaining = remaining - count as u64;
                 self.state = if remaining == 0 {
                     DecoderState::AfterData
@@ -55,10 +56,12 @@ impl AwsChunkedDecoder {
                 };
                 return Ok(Some(input.split_to(count).freeze()));
             }
+
             if self.state == DecoderState::Done {
                 input.clear();
                 return Ok(None);
             }
+
             let Some(line) = take_line(input)? else {
                 return Ok(None);
             };

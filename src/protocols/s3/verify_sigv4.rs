@@ -100,62 +100,21 @@ impl Signature {
         let authorization = headers
             .get(header::AUTHORIZATION)
             .and_then(|value| value.to_str().ok());
-        let found = match authorization.filter(|value| value.starts_with("AWS")) {
-            Some(value) => {
-                let Some(fields) = value.strip_prefix(ALGORITHM) else {
-                    return Err(unsupported_algorithm(value));
-                };
-                let field = |name: &str| {
-                    let all = fields
-                        .split(',')
-                        .filter_map(|field| field.trim().split_once('='));
-                    all.into_iter()
-                        .find(|(found, _)| *found == name)
-                        .map(|(_, value)| value.to_owned())
-                };
-                let date = headers
-                    .get("x-amz-date")
-                    .and_then(|date| date.to_str().ok());
-                let [credential, headers, signature_hex] =
-                    ["Credential", "SignedHeaders", "Signature"].map(field);
-                (
-                    credential,
-                    headers,
-                    signature_hex,
-                    date.map(str::to_owned),
-                    None,
-                )
+        let fields = match authorization {
+            Some(value) if value.starts_with("AWS") => {
+                SignatureFields::from_header(value, headers)?
             }
-            None => {
-                let field = |name: &str| {
-                    let (_, value) = query_parameters(uri).find(|(found, _)| *found == name)?;
-                    Some(percent_decode_str(value).decode_utf8().ok()?.into_owned())
-                };
-                match field("X-Amz-Algorithm").as_deref() {
-                    Some(ALGORITHM) => {}
-                    algorithm => return Err(unsupported_algorithm(algorithm.unwrap_or("AWS "))),
-                }
-                let expires = field("X-Amz-Expires").and_then(|expires| expires.parse().ok());
-                let expires = expires.filter(|expires| *expires <= MAX_EXPIRES_S);
-                let expires = expires.ok_or(malformed(
-                    "X-Amz-Expires must be at most 604800 seconds (7 days)",
-                ))?;
-                let [credential, headers, signature_hex, time] = [
-                    "X-Amz-Credential",
-                    "X-Amz-SignedHeaders",
-                    "X-Amz-Signature",
-                    "X-Amz-Date",
-                ]
-                .map(field);
-                (credential, headers, signature_hex, time, Some(expires))
-            }
+            _ => SignatureFields::from_query(uri)?,
         };
-        let (credential, headers, signature_hex, time, expires_s) = found;
-        let credential = credential.ok_or(malformed("missing Credential"))?;
+
+        let credential = fields.credential.ok_or(malformed("missing Credential"))?;
         let (access_key, scope) = credential
             .split_once('/')
             .ok_or(malformed("missing scope in Credential"))?;
-        let headers = headers.ok_or(malformed("missing SignedHeaders"))?;
+
+        let headers = fields
+            .signed_headers
+            .ok_or(malformed("missing SignedHeaders"))?;
         if headers.split(';').count() > MAX_FIELDS || query_parameters(uri).count() > MAX_FIELDS {
             return Err(malformed("too many signed headers or query parameters"));
         }
@@ -163,6 +122,7 @@ impl Signature {
         if !headers.iter().any(|name| name == "host") {
             return Err(malformed("SignedHeaders must include host"));
         }
+
         // The client is unauthenticated, and each header and scope part costs work, so repetition
         // is refused.
         if headers.iter().collect::<BTreeSet<_>>().len() != headers.len() {
@@ -173,13 +133,14 @@ impl Signature {
                 "Credential must end with DATE/REGION/SERVICE/aws4_request",
             ));
         }
+
         Ok(Self {
             access_key: access_key.to_owned(),
             scope: scope.to_owned(),
             headers,
-            signature_hex: signature_hex.ok_or(malformed("missing Signature"))?,
-            time: time.ok_or(malformed("missing X-Amz-Date"))?,
-            expires_s,
+            signature_hex: fields.signature_hex.ok_or(malformed("missing Signature"))?,
+            time: fields.time.ok_or(malformed("missing X-Amz-Date"))?,
+            expires_s: fields.expires_s,
         })
     }
 
@@ -201,26 +162,26 @@ impl Signature {
         let request = self.canonical_request(method, uri, headers, host);
         let digest = hex::encode(digest::digest(&digest::SHA256, request.as_bytes()));
         let text = format!("{ALGORITHM}\n{}\n{}\n{digest}", self.time, self.scope);
+
         let first = format!("AWS4{secret_key}").into_bytes();
         let key = self
             .scope
             .split('/')
             .fold(first, |key, part| hmac_sha256(&key, part));
+
         let expected = hex::encode(hmac_sha256(&key, &text));
         constant_time::verify_slices_are_equal(expected.as_bytes(), self.signature_hex.as_bytes())
             .map_err(|_| SignatureError::Mismatch)?;
+
         // These headers can change what the request does, for example by making it copy another
         // file.
-        let is_unsigned = |name: &&HeaderName| {
-            name.as_str().starts_with("x-amz-")
-                && !self.headers.iter().any(|signed| signed == name.as_str())
-        };
-        if let Some(name) = headers
-            .keys()
-            .find(|name| **name != CONTENT_SHA256 && is_unsigned(name))
-        {
-            return Err(SignatureError::NotSigned(name.clone()));
+        for name in headers.keys() {
+            let needs_signature = name.as_str().starts_with("x-amz-") && *name != CONTENT_SHA256;
+            if needs_signature && !self.headers.iter().any(|signed| signed == name.as_str()) {
+                return Err(SignatureError::NotSigned(name.clone()));
+            }
         }
+
         self.verify_time(now)
     }
 
@@ -228,7 +189,7 @@ impl Signature {
         let time = DateTime::strptime("%Y%m%dT%H%M%SZ", &self.time);
         let time = time
             .ok()
-            .and_then(|time| time.to_zoned(TimeZone::UTC).ok())
+            .and_then(|time| time.to_zoned_datetime(TimeZone::UTC).ok())
             .map(|time| time.timestamp());
         let time = match time {
             Some(time) if self.scope.get(..8) == self.time.get(..8) => time,
@@ -261,12 +222,13 @@ impl Signature {
         host: &str,
     ) -> String {
         let path = canonical_encode(uri.path(), ESCAPED_IN_PATH);
-        let query = query_parameters(uri).filter(|(name, _)| *name != "X-Amz-Signature");
-        let mut query: Vec<_> = query
-            .map(|pair| {
+
+        let mut query: Vec<_> = query_parameters(uri)
+            .filter(|(name, _)| *name != "X-Amz-Signature")
+            .map(|(name, value)| {
                 (
-                    canonical_encode(pair.0, ESCAPED),
-                    canonical_encode(pair.1, ESCAPED),
+                    canonical_encode(name, ESCAPED),
+                    canonical_encode(value, ESCAPED),
                 )
             })
             .collect();
@@ -275,9 +237,13 @@ impl Signature {
             .into_iter()
             .map(|(name, value)| format!("{name}={value}"))
             .collect();
-        let line =
-            |name: &String| format!("{name}:{}\n", canonical_header_value(headers, name, host));
-        let lines: String = self.headers.iter().map(line).collect();
+
+        let lines: String = self
+            .headers
+            .iter()
+            .map(|name| format!("{name}:{}\n", canonical_header_value(headers, name, host)))
+            .collect();
+
         let content = headers
             .get(CONTENT_SHA256)
             .and_then(|content| content.to_str().ok())
@@ -288,6 +254,74 @@ impl Signature {
             self.headers.join(";")
         )
     }
+}
+
+/// The parts of a signature as a request carries them, before they are validated.
+struct SignatureFields {
+    credential: Option<String>,
+    signed_headers: Option<String>,
+    signature_hex: Option<String>,
+    time: Option<String>,
+    /// Set for a presigned URL.
+    expires_s: Option<u64>,
+}
+
+impl SignatureFields {
+    /// Reads the value of an `Authorization` header, and the date from `headers`.
+    fn from_header(authorization: &str, headers: &HeaderMap) -> Result<Self, SignatureError> {
+        let Some(fields) = authorization.strip_prefix(ALGORITHM) else {
+            return Err(unsupported_algorithm(authorization));
+        };
+
+        let date = headers
+            .get("x-amz-date")
+            .and_then(|date| date.to_str().ok());
+        Ok(Self {
+            credential: authorization_field(fields, "Credential"),
+            signed_headers: authorization_field(fields, "SignedHeaders"),
+            signature_hex: authorization_field(fields, "Signature"),
+            time: date.map(str::to_owned),
+            expires_s: None,
+        })
+    }
+
+    /// Reads the query of a presigned URL.
+    fn from_query(uri: &Uri) -> Result<Self, SignatureError> {
+        match query_field(uri, "X-Amz-Algorithm").as_deref() {
+            Some(ALGORITHM) => {}
+            algorithm => return Err(unsupported_algorithm(algorithm.unwrap_or("AWS "))),
+        }
+
+        let expires_s = query_field(uri, "X-Amz-Expires").and_then(|expires| expires.parse().ok());
+        if expires_s.is_none_or(|expires_s: u64| expires_s > MAX_EXPIRES_S) {
+            return Err(SignatureError::Malformed(
+                "X-Amz-Expires must be at most 604800 seconds (7 days)",
+            ));
+        }
+
+        Ok(Self {
+            credential: query_field(uri, "X-Amz-Credential"),
+            signed_headers: query_field(uri, "X-Amz-SignedHeaders"),
+            signature_hex: query_field(uri, "X-Amz-Signature"),
+            time: query_field(uri, "X-Amz-Date"),
+            expires_s,
+        })
+    }
+}
+
+/// Returns the value of `name` in a list such as `Credential=..., Signature=...`.
+fn authorization_field(fields: &str, name: &str) -> Option<String> {
+    let (_, value) = fields
+        .split(',')
+        .filter_map(|field| field.trim().split_once('='))
+        .find(|(key, _)| *key == name)?;
+    Some(value.to_owned())
+}
+
+/// Returns the decoded value of the query parameter `name`.
+fn query_field(uri: &Uri, name: &str) -> Option<String> {
+    let (_, value) = query_parameters(uri).find(|(key, _)| *key == name)?;
+    Some(percent_decode_str(value).decode_utf8().ok()?.into_owned())
 }
 
 fn unsupported_algorithm(algorithm: &str) -> SignatureError {
@@ -342,7 +376,7 @@ mod tests {
     const SECRET: &str = "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY";
 
     fn parse_time(text: &str) -> SystemTime {
-        text.parse::<Timestamp>().unwrap().into()
+        text.parse::<Timestamp>().unwrap().try_into().unwrap()
     }
 
     fn check(

@@ -80,21 +80,23 @@ async fn start_session(
 ) -> Result<(ServerStream, Bytes), LoginError> {
     // A contained database has its own users and passwords.
     agent.record_requested_database(request.login.database().as_bytes());
+
     let mut server = agent.resource().target.server_name().to_owned();
     let mut tls_mode = TlsMode::AfterPrelogin;
     let mut is_redirected = false;
     loop {
         let account = agent.account().await?;
         let verification = agent.tls().await?.verification;
-        let login = log_in(
+        let outcome = log_in(
             socket,
             &request,
             account.as_account(),
             &server,
             verification.as_ref(),
             tls_mode,
-        );
-        let outcome = login.await?;
+        )
+        .await?;
+
         let target = match outcome {
             AttemptOutcome::LoggedIn { stream, response } => return Ok((stream, response)),
             AttemptOutcome::StrictTlsRequired => {
@@ -113,6 +115,7 @@ async fn start_session(
                         "the server redirected to an invalid host".to_owned(),
                     ));
                 };
+
                 let origin = &agent.resource().target;
                 tracing::debug!(target = %origin, redirect = %target, "following a redirect from SQL Server");
                 request = request.with_redirect(&redirect);
@@ -122,6 +125,7 @@ async fn start_session(
                 target
             }
         };
+
         socket = agent.connect(target).await?;
     }
 }
@@ -215,38 +219,11 @@ pub async fn log_in(
     tls_mode: TlsMode,
 ) -> Result<AttemptOutcome, LoginError> {
     let host = server.split('\\').next().unwrap_or_default();
-    let mut stream = match (tls_mode, verification) {
-        (TlsMode::Strict, Some(verification)) => {
-            let mut stream = tls::connect(socket, host, verification, Some(ALPN)).await?;
-            send_prelogin(&mut stream, &request.prelogin, Encryption::On).await?;
-            Either::Right(Box::new(RecordPerPacket::new(stream)))
-        }
-        (TlsMode::Strict, None) => return Err(LoginError::Other(TLS_REQUIRED_MESSAGE.to_owned())),
-        (TlsMode::AfterPrelogin, verification) => {
-            let mut socket = socket;
-            let encryption = if verification.is_some() {
-                Encryption::On
-            } else {
-                Encryption::NotSupported
-            };
-            let server_encryption =
-                match send_prelogin(&mut socket, &request.prelogin, encryption).await {
-                    Err(LoginError::Io(error)) if is_closed_or_not_tds(&error) => {
-                        return Ok(AttemptOutcome::StrictTlsRequired);
-                    }
-                    server_encryption => server_encryption?,
-                };
-            match (verification, server_encryption) {
-                (Some(verification), Encryption::On | Encryption::Required) => {
-                    let stream = connect_wrapped_tls(socket, host, verification).await?;
-                    Either::Right(Box::new(RecordPerPacket::new(stream)))
-                }
-                (Some(_), _) => return Err(LoginError::TlsUnsupported),
-                (None, Encryption::NotSupported) => Either::Left(socket),
-                (None, _) => return Err(LoginError::Other(TLS_REQUIRED_MESSAGE.to_owned())),
-            }
-        }
+    let Some(mut stream) = negotiate_tls(socket, request, host, verification, tls_mode).await?
+    else {
+        return Ok(AttemptOutcome::StrictTlsRequired);
     };
+
     let mut login = request.login.clone();
     let peer = match &stream {
         Either::Left(_) => None,
@@ -260,17 +237,20 @@ pub async fn log_in(
         LoginError::Other("the password is not valid UTF-8, which SQL Server requires".to_owned())
     })?;
     login.apply_account(account, password, server);
+
     let client_version = login.version();
     match tls_mode {
         TlsMode::AfterPrelogin if client_version == VERSION_80 => login.set_version(VERSION_74),
         TlsMode::Strict if client_version == VERSION_74 => login.set_version(VERSION_80),
         _ => {}
     }
+
     write_and_flush(&mut stream, &login.to_packet()).await?;
     let mut message = TdsMessage::read(&mut stream, MAX_RESPONSE_LEN).await?;
     if message.packet_type != packet::TABULAR_RESULT {
         return Err(LoginError::Protocol);
     }
+
     let body = message.body();
     let login_response =
         LoginResponse::parse(&body, login.is_tds72()).ok_or(LoginError::Protocol)?;
@@ -306,6 +286,45 @@ pub async fn log_in(
     }
 }
 
+/// Exchanges `PRELOGIN` messages, with TLS before or after them. Returns `None` if the server does
+/// not answer a cleartext `PRELOGIN`, which suggests that it requires TDS 8.0.
+async fn negotiate_tls(
+    mut socket: TcpStream,
+    request: &LoginRequest,
+    host: &str,
+    verification: Option<&CertVerification>,
+    tls_mode: TlsMode,
+) -> Result<Option<ServerStream>, LoginError> {
+    if matches!(tls_mode, TlsMode::Strict) {
+        let Some(verification) = verification else {
+            return Err(LoginError::Other(TLS_REQUIRED_MESSAGE.to_owned()));
+        };
+        let mut stream = tls::connect(socket, host, verification, Some(ALPN)).await?;
+        send_prelogin(&mut stream, &request.prelogin, Encryption::On).await?;
+        return Ok(Some(Either::Right(Box::new(RecordPerPacket::new(stream)))));
+    }
+
+    let encryption = if verification.is_some() {
+        Encryption::On
+    } else {
+        Encryption::NotSupported
+    };
+    let server_encryption = match send_prelogin(&mut socket, &request.prelogin, encryption).await {
+        Err(LoginError::Io(error)) if is_closed_or_not_tds(&error) => return Ok(None),
+        server_encryption => server_encryption?,
+    };
+
+    match (verification, server_encryption) {
+        (Some(verification), Encryption::On | Encryption::Required) => {
+            let stream = connect_wrapped_tls(socket, host, verification).await?;
+            Ok(Some(Either::Right(Box::new(RecordPerPacket::new(stream)))))
+        }
+        (Some(_), _) => Err(LoginError::TlsUnsupported),
+        (None, Encryption::NotSupported) => Ok(Some(Either::Left(socket))),
+        (None, _) => Err(LoginError::Other(TLS_REQUIRED_MESSAGE.to_owned())),
+    }
+}
+
 const TLS_REQUIRED_MESSAGE: &str = "the server requires TLS, but TLS is disabled for this resource";
 
 /// Forwards the client's `PRELOGIN` options and returns the server's encryption setting.
@@ -334,12 +353,8 @@ async fn connect_wrapped_tls(
     verification: &CertVerification,
 ) -> Result<TlsStream, LoginError> {
     let (config, name) = tls::tls12_client_config(host, verification)?;
-    let tls_error = |error: io::Error| {
-        LoginError::Tls(tls::TargetTlsError::Handshake(
-            TlsFailure::from_handshake_error(&error),
-        ))
-    };
     let mut handshake = EmbeddedHandshake::client(config, name).map_err(tls_error)?;
+
     let mut incoming = Vec::new();
     loop {
         let done = handshake.process_input(&incoming);
@@ -349,17 +364,25 @@ async fn connect_wrapped_tls(
                 .write_all(&packet::encode(packet::PRELOGIN, &outgoing))
                 .await?;
         }
+
         if done.map_err(tls_error)? {
             return Box::pin(handshake.into_stream(socket))
                 .await
                 .map_err(tls_error);
         }
+
         // The packet type is not checked, because some servers use `TABULAR_RESULT` here.
         incoming = TdsMessage::read(&mut socket, MAX_RESPONSE_LEN)
             .await
             .map_err(tls_error)?
             .body();
     }
+}
+
+fn tls_error(error: io::Error) -> LoginError {
+    LoginError::Tls(tls::TargetTlsError::Handshake(
+        TlsFailure::from_handshake_error(&error),
+    ))
 }
 
 /// Returns whether the server closed the connection or responded with something other than TDS,

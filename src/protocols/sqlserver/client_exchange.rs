@@ -81,6 +81,7 @@ pub async fn accept_prelogin(
         return Err(ClientLoginError::NotTds);
     }
     let client = Prelogin::parse(&message.body()).ok_or(ClientLoginError::Malformed)?;
+
     let requested = client.encryption();
     let encryption = match (transport, requested) {
         (ClientTransport::Tunneled, _) => Encryption::NotSupported,
@@ -91,14 +92,12 @@ pub async fn accept_prelogin(
         // The option has no effect in TDS 8.0, but drivers compare it with their own.
         (ClientTransport::Tls, requested) => requested,
     };
-    write_and_flush(
-        stream,
-        &packet::encode(
-            packet::TABULAR_RESULT,
-            &client.to_response(encryption).to_body(),
-        ),
-    )
-    .await?;
+
+    let response = packet::encode(
+        packet::TABULAR_RESULT,
+        &client.to_response(encryption).to_body(),
+    );
+    write_and_flush(stream, &response).await?;
     Ok(client)
 }
 
@@ -122,6 +121,7 @@ pub(super) async fn accept_wrapped_tls(
             }
             _ => return Err(ClientLoginError::NotTds),
         }
+
         let done = handshake.process_input(&message.body());
         let outgoing = handshake.take_output();
         if !outgoing.is_empty() {
@@ -129,6 +129,7 @@ pub(super) async fn accept_wrapped_tls(
                 .write_all(&packet::encode(packet::PRELOGIN, &outgoing))
                 .await?;
         }
+
         if done? {
             return Ok(Box::pin(handshake.into_stream(socket)).await?);
         }

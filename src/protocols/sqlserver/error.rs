@@ -17,6 +17,7 @@ pub(super) fn encode_rejection(rejection: &Rejection, is_tds72: bool) -> Bytes {
         // The database is not currently available.
         RejectionKind::Unavailable => (40_613, 17),
     };
+
     let text = encode_utf16(&rejection.full_message(MAX_MESSAGE_LEN));
     let mut error = Vec::from(number.to_le_bytes());
     // The state is arbitrary.
@@ -27,14 +28,17 @@ pub(super) fn encode_rejection(rejection: &Rejection, is_tds72: bool) -> Bytes {
             .to_le_bytes(),
     );
     error.extend(text);
+
     // The server's name, after its length.
     error.push(6);
     error.extend(encode_utf16("warren"));
+
     // An empty procedure name and line 0, then a `DONE` token with the error flag and no rows.
     let (trailer_len, done_len) = if is_tds72 { (5, 12) } else { (3, 8) };
     error.extend(&[0; 5][..trailer_len]);
     let mut done_token = [0; 12];
     done_token[0] = 2;
+
     let length = u16::try_from(error.len()).unwrap_or(u16::MAX).to_le_bytes();
     packet::encode(
         packet::TABULAR_RESULT,

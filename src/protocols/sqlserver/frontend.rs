@@ -166,6 +166,7 @@ async fn authenticate(
         host: &host,
         database: &database,
     };
+
     if token.is_empty() {
         // Some clients send an empty password instead of one that is too long for them.
         let message = "empty password; use a caller token as the password".to_owned();
@@ -175,6 +176,7 @@ async fn authenticate(
             ..rejection
         });
     }
+
     let caller = gateway
         .authenticate(ClientCredential::Token(&token), hint)
         .await?;

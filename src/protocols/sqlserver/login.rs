@@ -77,12 +77,14 @@ impl Login7 {
         let body = body.get(..ByteReader(&header).read_u32_le()?)?;
         // The length is recomputed when the message is encoded.
         header[..4].fill(0);
+
         // The first field's offset reveals the size of the offset table.
         let is_tds72 = match ByteReader(reader.0).read_u16_le()? {
             offset if offset >= DATA_OFFSETS[1] => true,
             offset if offset >= DATA_OFFSETS[0] => false,
             _ => return None,
         };
+
         let mut fields = [const { Bytes::new() }; FIELD_COUNT];
         let mut client_id = [0; 6];
         let mut total_len = 0;
@@ -92,6 +94,7 @@ impl Login7 {
             if index == CLIENT_ID_INDEX {
                 client_id = reader.read_array()?;
             }
+
             let offset = reader.read_u16_le()?;
             let length = reader.read_u16_le()?;
             let length = if index == EXTENSION {
@@ -108,16 +111,19 @@ impl Login7 {
         if total_len > body.len() {
             return None;
         }
+
         fields[PASSWORD] = fields[PASSWORD]
             .iter()
             .map(|byte| (byte ^ 0xa5).rotate_left(4))
             .collect();
+
         let mut features = Bytes::new();
         if has_extension {
             let offset = ByteReader(&fields[EXTENSION]).read_u32_le()?;
             features = Bytes::copy_from_slice(slice_feature_extensions(body.get(offset..)?)?);
         }
         fields[EXTENSION] = Bytes::new();
+
         Some(Self {
             header,
             fields,
@@ -147,8 +153,8 @@ impl Login7 {
         let mut offset = DATA_OFFSETS[usize::from(self.is_tds72)];
         let mut encoded = self.header.to_vec();
         let mut data = Vec::new();
-        let encode_u16 = |number: usize| u16::try_from(number).unwrap_or(u16::MAX).to_le_bytes();
         let mut extension = None;
+
         for (number, field) in self.fields.iter().enumerate() {
             if number == CLIENT_ID_INDEX {
                 encoded.extend(self.client_id);
@@ -156,6 +162,7 @@ impl Login7 {
             if number == NEW_PASSWORD && !self.is_tds72 {
                 break;
             }
+
             encoded.extend(encode_u16(offset));
             if number == EXTENSION && !self.features.is_empty() {
                 encoded.extend(encode_u16(4));
@@ -165,6 +172,7 @@ impl Login7 {
                 offset += 4;
                 continue;
             }
+
             encoded.extend(encode_u16(field.len() / 2));
             if number == PASSWORD {
                 data.extend(field.iter().map(|byte| byte.rotate_left(4) ^ 0xa5));
@@ -173,14 +181,16 @@ impl Login7 {
             }
             offset += field.len();
         }
+
         if self.is_tds72 {
             encoded.extend([0; 4]);
         }
-        let encode_u32 = |number: usize| u32::try_from(number).unwrap_or(u32::MAX).to_le_bytes();
+
         if let Some(position) = extension {
             data[position..position + 4].copy_from_slice(&encode_u32(offset));
         }
         data.extend_from_slice(&self.features);
+
         let length = encode_u32(encoded.len() + data.len());
         encoded[..4].copy_from_slice(&length);
         [encoded, data].concat()
@@ -284,14 +294,28 @@ fn format_application_name(application: &str, caller: &str) -> String {
     if application.is_empty() {
         return caller.to_owned();
     }
-    let caller = format!(" ({caller})");
-    let mut remaining = MAX_STRING_LEN.saturating_sub(caller.encode_utf16().count());
-    let fits = |character: &char| {
-        let left = remaining.checked_sub(character.len_utf16());
-        remaining = left.unwrap_or_default();
-        left.is_some()
-    };
-    application.chars().take_while(fits).collect::<String>() + &caller
+
+    let suffix = format!(" ({caller})");
+    let mut len = suffix.encode_utf16().count();
+    let mut name = String::new();
+    for character in application.chars() {
+        len += character.len_utf16();
+        if len > MAX_STRING_LEN {
+            break;
+        }
+        name.push(character);
+    }
+    name + &suffix
+}
+
+/// Encodes an offset or a length in little-endian order, saturating at the maximum.
+fn encode_u16(number: usize) -> [u8; 2] {
+    u16::try_from(number).unwrap_or(u16::MAX).to_le_bytes()
+}
+
+/// Like [`encode_u16`], in four bytes.
+fn encode_u32(number: usize) -> [u8; 4] {
+    u32::try_from(number).unwrap_or(u32::MAX).to_le_bytes()
 }
 
 /// Returns the feature extensions at the start of the input, including their terminator.

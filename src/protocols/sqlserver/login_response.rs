@@ -65,6 +65,7 @@ impl LoginResponse {
                 }
                 _ => {}
             }
+
             let length = reader.read_u16_le()?;
             let offset = body.len() - reader.0.len();
             let mut token_reader = ByteReader(reader.read_bytes(length)?);
@@ -89,6 +90,7 @@ impl LoginResponse {
                 _ => return None,
             }
         }
+
         Some(response)
     }
 }

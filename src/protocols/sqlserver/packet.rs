@@ -32,25 +32,33 @@ impl TdsMessage {
         stream: &mut (impl AsyncRead + Unpin),
         max_len: usize,
     ) -> io::Result<Self> {
-        let invalid_data = |what| io::Error::new(io::ErrorKind::InvalidData, what);
         let mut packets = BytesMut::new();
         loop {
             let mut header = [0; HEADER_LEN];
             stream.read_exact(&mut header).await?;
+
             let [packet_type, status, high, low, ..] = header;
             let length = usize::from(u16::from_be_bytes([high, low]));
             let start = packets.len();
             if length < HEADER_LEN || packets.first().is_some_and(|first| *first != packet_type) {
-                return Err(invalid_data("malformed login packet"));
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "malformed login packet",
+                ));
             }
             if start + length > max_len {
-                return Err(invalid_data("login message is too large"));
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "login message is too large",
+                ));
             }
+
             packets.extend_from_slice(&header);
             packets.resize(start + length, 0);
             stream
                 .read_exact(&mut packets[start + HEADER_LEN..])
                 .await?;
+
             if status & END_OF_MESSAGE != 0 {
                 return Ok(Self {
                     packet_type,
@@ -101,21 +109,21 @@ pub(super) fn encode(packet_type: u8, body: &[u8]) -> Bytes {
     let mut parts = body.chunks(MAX_PACKET_LEN - HEADER_LEN).peekable();
     for packet_id in 1.. {
         let part = parts.next().unwrap_or_default();
+        let is_last = parts.peek().is_none();
+
         message.put_u8(packet_type);
-        message.put_u8(if parts.peek().is_none() {
-            END_OF_MESSAGE
-        } else {
-            0
-        });
+        message.put_u8(if is_last { END_OF_MESSAGE } else { 0 });
         message.put_u16(u16::try_from(part.len() + HEADER_LEN).unwrap_or(u16::MAX));
         message.put_u16(0);
         message.put_u8(packet_id);
         message.put_u8(0);
         message.extend_from_slice(part);
-        if parts.peek().is_none() {
+
+        if is_last {
             break;
         }
     }
+
     message.freeze()
 }
 

@@ -43,6 +43,7 @@ impl Prelogin {
         let mut options = Vec::new();
         // Options may point at the same bytes, so their total length needs its own limit.
         let mut remaining = body.len();
+
         loop {
             let token = reader.read_u8()?;
             if token == option::TERMINATOR {
@@ -51,6 +52,7 @@ impl Prelogin {
             if options.len() == MAX_OPTIONS {
                 return None;
             }
+
             let offset = usize::from(u16::from_be_bytes(reader.read_array()?));
             let length = usize::from(u16::from_be_bytes(reader.read_array()?));
             remaining = remaining.checked_sub(length)?;
@@ -122,27 +124,25 @@ impl Prelogin {
 
     /// Returns the message that the agent sends to the server on behalf of this client.
     pub(super) fn to_forwarded(&self, encryption: Encryption) -> Self {
-        let copy_option = |token: u8| Some((token, Bytes::copy_from_slice(self.get(token)?)));
-        let overridden = [
+        // Servers close the connection unless `VERSION` is the first option.
+        let version = self
+            .get(option::VERSION)
+            .map_or(Bytes::from_static(&VERSION), Bytes::copy_from_slice);
+        let mut options = vec![
+            (option::VERSION, version),
             (
                 option::ENCRYPTION,
                 Bytes::copy_from_slice(&[encryption as u8]),
             ),
             (option::INSTANCE, Bytes::from_static(&[0])),
         ];
-        // Servers close the connection unless `VERSION` is the first option.
-        let version =
-            copy_option(option::VERSION).unwrap_or((option::VERSION, Bytes::from_static(&VERSION)));
-        let rest = [option::THREAD_ID, option::MARS, option::TRACE_ID]
-            .into_iter()
-            .filter_map(copy_option);
-        Self(
-            [version]
-                .into_iter()
-                .chain(overridden)
-                .chain(rest)
-                .collect(),
-        )
+
+        for token in [option::THREAD_ID, option::MARS, option::TRACE_ID] {
+            if let Some(value) = self.get(token) {
+                options.push((token, Bytes::copy_from_slice(value)));
+            }
+        }
+        Self(options)
     }
 
     fn get(&self, token: u8) -> Option<&[u8]> {

@@ -107,6 +107,7 @@ impl AsyncWrite for RecordPerPacket {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         ready!(this.poll_write_buffered(cx, this.is_passthrough))?;
+
         if this.is_passthrough {
             return Pin::new(&mut this.stream).poll_write(cx, bytes);
         }
@@ -115,15 +116,17 @@ impl AsyncWrite for RecordPerPacket {
         {
             return Pin::new(&mut this.stream).poll_write(cx, &bytes[..length]);
         }
+
         // Buffer up to the end of the header, and then up to the end of the packet.
         let mut taken = 0;
-        while let (FrameStart::Incomplete(missing), true) =
-            (peek_frame(&this.buffer), taken < bytes.len())
+        while taken < bytes.len()
+            && let FrameStart::Incomplete(missing) = peek_frame(&this.buffer)
         {
             let more = missing.min(bytes.len() - taken);
             this.buffer.extend_from_slice(&bytes[taken..taken + more]);
             taken += more;
         }
+
         this.is_passthrough = peek_frame(&this.buffer) == FrameStart::NotTds;
         Poll::Ready(Ok(taken))
     }
