@@ -129,19 +129,23 @@ impl Group {
             shutdown: CancellationToken::new(),
             timeouts: SupervisorTimeouts::DEFAULT,
         };
+
         Box::pin(async move {
             if let Some(directory) = directory.clone() {
-                let saved = spawn_blocking(move || config_file::read(&directory, me)).await;
-                let saved = saved.unwrap_or_default();
+                let saved = spawn_blocking(move || config_file::read(&directory, me))
+                    .await
+                    .unwrap_or_default();
                 // This comes first, because a key may have been retired since it was verified.
                 context.offer_config(&saved.config);
                 context.trust.set_signers(&saved.gateway_keys);
             }
+
             let configs = context.config.subscribe();
             let started = supervisor.start().await?;
             let current = supervisor.current.subscribe();
             let view = supervisor.view.subscribe();
             let shutdown = supervisor.shutdown.clone();
+
             let tasks = TaskTracker::new();
             tasks.spawn(supervisor.run(started));
             if let Some(directory) = directory {
@@ -155,6 +159,7 @@ impl Group {
                 ));
             }
             tasks.close();
+
             Ok(Self {
                 id,
                 me,
@@ -362,23 +367,23 @@ impl Group {
     pub async fn update_trust(&self, update: &TrustUpdate) -> Result<(), ProposeError> {
         let trust = &self.context.trust;
         let view = self.view.borrow().clone();
-        let is_member = |agent: &AgentId| {
-            view.roles.contains_key(agent) || view.state.members.contains_key(agent)
-        };
         self.set_gateway_keys(&update.signers);
-        trust.update(update, self.id, self.me, is_member);
+        trust.update(update, self.id, self.me, |agent: &AgentId| {
+            view.roles.contains_key(agent) || view.state.members.contains_key(agent)
+        });
+
         let member = self.member().map_err(ProposeError::Stopped)?;
         if let Some(failure) = member.log.write_failure() {
             return Err(ProposeError::Stopped(failure.to_string()));
         }
-        let saved = timeout(
-            self.timeouts.save_trust,
-            member.log.save_trust(|| trust.persisted()),
-        )
-        .await;
-        let saved =
-            saved.map_err(|_| ProposeError::Stopped("the local disk is too slow".to_owned()))?;
-        saved.map_err(|error| ProposeError::Stopped(error.to_string()))
+
+        let save = member.log.save_trust(|| trust.persisted());
+        match timeout(self.timeouts.save_trust, save).await {
+            Ok(saved) => saved.map_err(|error| ProposeError::Stopped(error.to_string())),
+            Err(_) => Err(ProposeError::Stopped(
+                "the local disk is too slow".to_owned(),
+            )),
+        }
     }
 
     /// Deletes the Raft log and the config of a member that was permanently removed, if they exist.

@@ -295,6 +295,7 @@ impl LocalMember {
         if let Some(failure) = self.log.write_failure() {
             return RaftStatus::Stopped(failure.to_string());
         }
+
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let contact_timeout = self
@@ -432,6 +433,7 @@ fn status_from_metrics(
     if metrics.membership_config.nodes().next().is_none() {
         return RaftStatus::Uninitialized;
     }
+
     let fresh = last_heartbeat.is_some_and(|at| now.duration_since(at) <= contact_timeout);
     match (metrics.state, time_since_quorum_ack(metrics)) {
         (ServerState::Leader, Some(elapsed)) if elapsed <= contact_timeout => RaftStatus::Leader,

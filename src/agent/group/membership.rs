@@ -68,6 +68,7 @@ pub(crate) async fn add_member(
     if member.state().departed.contains(agent) {
         return Ok(Err(ProposalRejection::Departed(*agent)));
     }
+
     // The lock keeps the autopilot from raising the level after this check.
     let level = member.state().level;
     if *known < level {
@@ -76,12 +77,14 @@ pub(crate) async fn add_member(
             level,
         }));
     }
+
     let mut nodes = member.membership().nodes;
     let count = nodes.len();
     let existing = nodes.remove(agent);
     if existing.is_none() && count >= MAX_GROUP_MEMBERS {
         return Ok(Err(ProposalRejection::TooManyMembers(count)));
     }
+
     let nodes = [(agent.number(), node.clone())].into();
     match existing {
         // An earlier attempt may have added the node but not the record, so this goes on to check
@@ -104,6 +107,7 @@ pub(crate) async fn add_member(
             commit_membership_change(member, ChangeMembers::AddNodes(nodes), deadline).await?;
         }
     }
+
     let state = member.state();
     let recorded = state.members.get(agent).is_some_and(|existing| {
         existing.name == node.name
@@ -115,6 +119,7 @@ pub(crate) async fn add_member(
         // again.
         return Ok(Err(rejection));
     }
+
     Ok(Ok(member.membership()))
 }
 
@@ -131,6 +136,7 @@ async fn demote_voter_without_log(
     if !membership.voters.remove(&agent) {
         return Ok(());
     }
+
     let reachable = member
         .peers
         .count_responsive(&membership.voters, member.me());
@@ -141,6 +147,7 @@ async fn demote_voter_without_log(
             sent: false,
         }));
     }
+
     commit_membership_change(
         member,
         ChangeMembers::RemoveVoters([agent.number()].into()),
@@ -180,6 +187,7 @@ pub(crate) async fn remove_member(
     let membership = member.membership();
     // `remove_raft_node` checks this too, but only after the ban, which cannot be undone.
     check_removal_keeps_quorum(member, &membership, leaver)?;
+
     let state = member.state();
     // An earlier attempt may have committed the ban and left the node, which still has to go.
     let result = if state.departed.contains(&leaver) {
@@ -190,6 +198,7 @@ pub(crate) async fn remove_member(
     } else {
         commit_own_command(member, GroupCommand::Leave { member: leaver }, deadline).await?
     };
+
     if result.is_ok() {
         tracing::info!(agent = %leaver, "agent permanently removed from the group");
         remove_raft_node(member, &membership, leaver, deadline).await?;
@@ -206,6 +215,7 @@ pub(crate) async fn remove_raft_node(
     deadline: Instant,
 ) -> Result<(), LeaderError> {
     check_removal_keeps_quorum(member, membership, leaver)?;
+
     if membership.voters.contains(&leaver) {
         tracing::info!(agent = %leaver, "removing voter");
         let change = ChangeMembers::RemoveVoters([leaver.number()].into());
@@ -215,6 +225,7 @@ pub(crate) async fn remove_raft_node(
         }
         commit_membership_change(member, change, deadline).await?;
     }
+
     if membership.nodes.contains_key(&leaver) {
         tracing::info!(agent = %leaver, "removing learner");
         commit_membership_change(
@@ -224,6 +235,7 @@ pub(crate) async fn remove_raft_node(
         )
         .await?;
     }
+
     Ok(())
 }
 
@@ -265,11 +277,10 @@ async fn lock_membership(
     member: &LocalMember,
     deadline: Instant,
 ) -> Result<MutexGuard<'_, ()>, LeaderError> {
-    let busy = |_| LeaderError::Failed(ProposeError::Busy);
     let deadline = deadline.min(Instant::now() + member.timeouts.membership_change);
     timeout_at(deadline, member.membership_lock.lock())
         .await
-        .map_err(busy)
+        .map_err(|_| LeaderError::Failed(ProposeError::Busy))
 }
 
 /// Commits a Raft membership change. Any voter that loses its vote stays in the group as a learner.
@@ -305,8 +316,11 @@ fn check_removal_keeps_quorum(
     if !membership.voters.contains(&leaver) {
         return Ok(());
     }
-    let reachable = |voters: &BTreeSet<AgentId>| member.peers.count_responsive(voters, member.me());
-    check_remaining_quorum(membership, leaver, reachable).map_err(LeaderError::Failed)
+
+    check_remaining_quorum(membership, leaver, |voters| {
+        member.peers.count_responsive(voters, member.me())
+    })
+    .map_err(LeaderError::Failed)
 }
 
 /// Checks that a majority of the remaining voters is reachable once `leaver` is gone.
@@ -322,6 +336,7 @@ fn check_remaining_quorum(
         .filter(|voter| *voter != leaver)
         .collect();
     let reachable = reachable(&remaining);
+
     // Raft uses a membership as soon as it is appended. Without a majority of the remaining voters,
     // the group could commit neither this change nor one that reverts it.
     if remaining.is_empty() || reachable < remaining.len() / 2 + 1 {

@@ -152,6 +152,7 @@ impl RaftNetworkV2<Types> for RaftConnection {
         } else {
             self.send_entries(payload, !rpc.entries.is_empty()).await?
         };
+
         match self.check_response_term(response)? {
             AppendResponse::Success => {
                 self.acknowledged = rpc.last_log_id();
@@ -159,8 +160,9 @@ impl RaftNetworkV2<Types> for RaftConnection {
             }
             AppendResponse::Conflict => {
                 // Every log matches at its start.
-                let impossible = || Unreachable::from_string("conflict before the first entry");
-                let log_id = rpc.prev_log_id.ok_or_else(impossible)?;
+                let Some(log_id) = rpc.prev_log_id else {
+                    return Err(Unreachable::from_string("conflict before the first entry").into());
+                };
                 self.report_lost_entries(log_id);
                 Ok(Err(AppendError::Conflict { log_id, hint: None }))
             }
@@ -223,6 +225,7 @@ impl RaftNetworkV2<Types> for RaftConnection {
         })?;
         let allowance = transfer_allowance(snapshot.snapshot.len());
         let chunks = snapshot_chunks(self.envelope(peer), head, snapshot.snapshot);
+
         let mut client = self.pool.client(peer, &self.node.address);
         let send = timeout(
             option.hard_ttl() + allowance,
@@ -232,6 +235,7 @@ impl RaftNetworkV2<Types> for RaftConnection {
             closed = cancel => return Err(closed.into()),
             sent = send => sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("snapshot transfer timed out"))),
         };
+
         let response = self.decode_reply(peer, sent)?;
         Ok(self.check_response_term(response)?)
     }
@@ -262,16 +266,22 @@ impl RaftConnection {
         if stall > self.timing.quorum_wait_timeout() + transfer_allowance(waiting_bytes) {
             return Err(Unreachable::from_string("no entries are being committed"));
         }
+
         let started = Instant::now();
-        let covers = |pause: &HeartbeatPause| pause.heartbeat == payload && started < pause.until;
-        if self.pause.as_ref().is_some_and(covers) && self.pool.is_relayed_and_responding(peer) {
+        if let Some(pause) = &self.pause
+            && pause.heartbeat == payload
+            && started < pause.until
+            && self.pool.is_relayed_and_responding(peer)
+        {
             return Ok(AppendResponse::Success);
         }
+
         self.pause = None;
         let rpc_timeout = self.append_timeout(peer);
         if !self.pool.dialer().is_relayed(peer) {
             return self.send_rpc(RaftRpc::Append, payload, rpc_timeout).await;
         }
+
         let response = self
             .send_rpc(RaftRpc::AppendAndPause, payload.clone(), rpc_timeout)
             .await?;
@@ -284,6 +294,7 @@ impl RaftConnection {
                 until: (started + HEARTBEAT_PAUSE).max(next_heartbeat),
             });
         }
+
         Ok(response)
     }
 
@@ -300,6 +311,7 @@ impl RaftConnection {
         let response = self
             .send_rpc(RaftRpc::Append, payload, rpc_timeout + allowance)
             .await;
+
         // The time on the wire says nothing about the peer's disk.
         let elapsed = started.elapsed().saturating_sub(allowance);
         // The request carries the timeout, so the peer may report it slightly before it expires
@@ -336,8 +348,12 @@ impl RaftConnection {
         if let Some(failure) = self.log.write_failure() {
             return Err(Unreachable::from_string(failure));
         }
-        let invalid = || Unreachable::from_string("invalid agent ID in the Raft membership");
-        let peer = agent_id(self.id).ok_or_else(invalid)?;
+
+        let Some(peer) = agent_id(self.id) else {
+            return Err(Unreachable::from_string(
+                "invalid agent ID in the Raft membership",
+            ));
+        };
         if self.trust.is_revoked(peer) {
             return Err(Unreachable::from_string("the agent was revoked"));
         }
@@ -384,12 +400,14 @@ impl RaftConnection {
             envelope: self.envelope(peer),
             payload,
         };
+
         let mut request = Request::new(message);
         request.set_timeout(rpc_timeout);
         if rpc == RaftRpc::AppendAndPause {
             let value = MetadataValue::from_static("1");
             request.metadata_mut().insert(PAUSE_METADATA_KEY, value);
         }
+
         let call = async {
             match rpc {
                 RaftRpc::Append | RaftRpc::AppendAndPause => client.append(request).await,
@@ -398,8 +416,9 @@ impl RaftConnection {
                 RaftRpc::TransferLeadership => client.transfer_leadership(request).await,
             }
         };
-        let timed_out = |_| Err(Status::deadline_exceeded("Raft request timed out"));
-        let result = timeout(rpc_timeout, call).await.unwrap_or_else(timed_out);
+        let result = timeout(rpc_timeout, call)
+            .await
+            .unwrap_or_else(|_| Err(Status::deadline_exceeded("Raft request timed out")));
         self.decode_reply(peer, result)
     }
 
@@ -436,6 +455,7 @@ fn snapshot_chunks(
         sha256: sha256(&data).into(),
         data: Bytes::new(),
     };
+
     let starts = (0..data.len()).step_by(SNAPSHOT_CHUNK_BYTES);
     let rest = starts.map(move |start| {
         let data = data.slice(start..data.len().min(start + SNAPSHOT_CHUNK_BYTES));

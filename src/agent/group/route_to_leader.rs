@@ -40,6 +40,7 @@ pub(crate) async fn submit(
     let Ok(_permit) = member.proposal_permits.try_acquire() else {
         return Err(ProposeError::Busy);
     };
+
     let started = Instant::now();
     let mut sent = false;
     let mut transport_error = None;
@@ -59,6 +60,7 @@ pub(crate) async fn submit(
             Ok(response) => return Ok(response),
             Err(failure) => failure,
         };
+
         let waited_too_long =
             Instant::now() >= deadline || started.elapsed() >= member.timing.quorum_wait_timeout();
         match failure {
@@ -89,6 +91,7 @@ pub(crate) async fn submit(
                 transport_error = Some(error);
             }
         }
+
         let now = Instant::now();
         if member.status() == RaftStatus::Leaderless {
             // If a majority is reachable, a leader will be elected. Otherwise, waiting longer does
@@ -108,6 +111,7 @@ pub(crate) async fn submit(
                 None => ProposeError::NoLeader,
             });
         }
+
         tokio::select! {
             // Always pause, because the known leader may be the one that just died.
             () = sleep(member.timeouts.leader_poll_interval.min(deadline - now)) => {}
@@ -135,6 +139,7 @@ pub(crate) async fn execute_as_leader(
             return Err(LeaderError::NotLeader { sent: false });
         }
     }
+
     if let Err(rejection) =
         authorize_proposal::authorize_request(request, from, member.options.group, &*member.trust)
     {
@@ -142,6 +147,7 @@ pub(crate) async fn execute_as_leader(
         tracing::warn!(peer = %from, reason = rejection.reason(), "rejected a change proposed by a peer");
         return Ok(Err(rejection));
     }
+
     match request {
         LeaderRequest::Propose(proposal) => {
             match answer_without_log_entry(member, &proposal.command) {
@@ -170,6 +176,7 @@ fn answer_without_log_entry(
             level: state.level,
         }));
     }
+
     let GroupCommand::Install { update } = command else {
         return None;
     };
@@ -180,10 +187,11 @@ fn answer_without_log_entry(
             previous_revision: state.revision,
         }));
     }
-    config
-        .with_update(update)
-        .is_err()
-        .then_some(Err(ProposalRejection::ConfigMismatch))
+
+    match config.with_update(update) {
+        Ok(_) => None,
+        Err(_) => Some(Err(ProposalRejection::ConfigMismatch)),
+    }
 }
 
 /// Sends a request to the leader, without retrying.
@@ -193,18 +201,18 @@ async fn forward_to_leader(
     request: &LeaderRequest,
     deadline: Instant,
 ) -> Result<ProposalResult, LeaderError> {
-    let reason =
-        |reason: String| LeaderError::Unreachable(ProposeError::Transport { leader, reason });
     let Some(node) = member.membership().nodes.remove(&leader) else {
         return Err(LeaderError::NotLeader { sent: false });
     };
     let proposal = serde_json::to_vec(request)
-        .map_err(|e| reason(e.to_string()))?
+        .map_err(|error| transport_error(leader, error.to_string()))?
         .into();
+
     let left = deadline
         .saturating_duration_since(Instant::now())
         .saturating_sub(member.timeouts.response_margin);
     let timeout_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
+
     let envelope = member
         .pool
         .envelope(leader, member.log.identity(), node.log_id);
@@ -214,6 +222,7 @@ async fn forward_to_leader(
         timeout_ms,
     });
     request.set_timeout(left + member.timeouts.response_margin);
+
     let mut client = member.pool.client(leader, &node.address);
     // Missing heartbeats reveal a dead leader long before the deadline.
     let lost = async {
@@ -226,29 +235,35 @@ async fn forward_to_leader(
         answer = timeout_at(deadline, client.propose(request)) => answer,
         () = lost => {
             member.pool.record_rpc_result(leader, false);
-            return Err(reason("connection lost".to_owned()));
+            return Err(transport_error(leader, "connection lost".to_owned()));
         }
     };
+
     let Ok(answer) = answer else {
         return Err(LeaderError::Failed(ProposeError::Timeout));
     };
     member.pool.record_rpc_result(leader, answer.is_ok());
-    let outcome = answer
-        .inspect_err(|status| {
+
+    let response = match answer {
+        Ok(response) => response.into_inner(),
+        Err(status) => {
+            let epoch = member.log.identity().epoch;
             member
                 .trust
-                .record_epoch_from_rejection(leader, status, member.log.identity().epoch)
-        })
-        .map_err(|status| reason(status.message().to_owned()))?
-        .into_inner()
-        .outcome;
-    match outcome {
-        Some(Outcome::Answer(answer)) => {
-            serde_json::from_slice(&answer).map_err(|e| reason(e.to_string()))
+                .record_epoch_from_rejection(leader, &status, epoch);
+            return Err(transport_error(leader, status.message().to_owned()));
         }
+    };
+    match response.outcome {
+        Some(Outcome::Answer(answer)) => serde_json::from_slice(&answer)
+            .map_err(|error| transport_error(leader, error.to_string())),
         Some(Outcome::Failure(failure)) => Err(failure.into()),
-        None => Err(reason("empty response".to_owned())),
+        None => Err(transport_error(leader, "empty response".to_owned())),
     }
+}
+
+fn transport_error(leader: AgentId, reason: String) -> LeaderError {
+    LeaderError::Unreachable(ProposeError::Transport { leader, reason })
 }
 
 /// Returns the metric label for a proposal's result.

@@ -104,6 +104,7 @@ impl PeerService {
             );
             return Err(reject_and_count("revoked", message));
         }
+
         let v1::Envelope {
             epoch,
             from_log_id,
@@ -120,6 +121,7 @@ impl PeerService {
             to_log,
             is_join,
         };
+
         let checked = rpc_epoch_fence::check_epoch_and_log_ids(me, member.log.identity(), rpc);
         if let Err(FenceError::NewerEpoch { epoch, group, .. }) = &checked {
             let is_member = member.membership().nodes.contains_key(&caller);
@@ -127,10 +129,14 @@ impl PeerService {
                 .trust
                 .record_epoch_claim(caller, *epoch, *group, is_member);
         }
-        checked.map(|()| caller).map_err(|fenced| {
-            count_rejection(fenced.reason());
-            fenced.into()
-        })
+
+        match checked {
+            Ok(()) => Ok(caller),
+            Err(fenced) => {
+                count_rejection(fenced.reason());
+                Err(fenced.into())
+            }
+        }
     }
 
     /// Stores the epoch from the leader's RPC as this member's own epoch, if this member has no
@@ -217,10 +223,12 @@ impl PeerService {
     /// which Raft's own check misses once this member has forgotten them.
     fn check_candidate_log(&self, caller: AgentId, last: Option<LogId>) -> Result<(), Status> {
         let LocalMember { log, trust, .. } = &*self.member;
-        let term = |last: Option<LogId>| last.map_or(0, |last| last.leader_id.term);
-        if term(log.last_log_id()).max(term(last)) < log.resync_term()
-            || trust
-                .lacks_committed_entries(log.identity().epoch, last.map_or(0, |last| last.index))
+        let own_term = log.last_log_id().map_or(0, |last| last.leader_id.term);
+        let candidate_term = last.map_or(0, |last| last.leader_id.term);
+        let candidate_index = last.map_or(0, |last| last.index);
+
+        if own_term.max(candidate_term) < log.resync_term()
+            || trust.lacks_committed_entries(log.identity().epoch, candidate_index)
         {
             return Err(reject_and_count(
                 "log_behind",
@@ -346,7 +354,7 @@ impl PeerService {
             feature_level: level,
             ..
         } = request;
-        let fits = |text: &str| text.len() <= MAX_JOIN_FIELD_BYTES;
+
         let port = peer_address
             .rsplit_once(':')
             .and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
@@ -354,11 +362,15 @@ impl PeerService {
             let message = format!("invalid peer address `{peer_address}`: expected HOST:PORT");
             return Err(Status::invalid_argument(message));
         }
-        if !(fits(&name) && fits(&peer_address) && fits(&version)) {
+        if [&name, &peer_address, &version]
+            .iter()
+            .any(|field| field.len() > MAX_JOIN_FIELD_BYTES)
+        {
             return Err(Status::invalid_argument(
                 "the agent's name, address or version is too long",
             ));
         }
+
         let log_id = envelope.map_or(0, |envelope| envelope.from_log_id);
         let node = RaftNode {
             address: peer_address,
@@ -386,6 +398,7 @@ impl PeerService {
         let Some((leader, node)) = leader else {
             return Ok(Response::new(self.leader_hint()));
         };
+
         let envelope = member
             .pool
             .envelope(leader, member.log.identity(), node.log_id);
@@ -400,17 +413,17 @@ impl PeerService {
             client.join(forwarded),
         )
         .await;
+
+        let cause = match response {
+            Ok(Ok(response)) => return Ok(Response::new(response.into_inner())),
+            Ok(Err(status)) => status.message().to_owned(),
+            Err(_) => "timed out".to_owned(),
+        };
         // The leader's errors are about this member, so they must not look like a rejection of the
         // caller.
-        let failed = |cause: &str| {
-            Status::unavailable(format!(
-                "failed to forward the request to {leader}: {cause}"
-            ))
-        };
-        let response = response
-            .map_err(|_| failed("timed out"))?
-            .map_err(|status| failed(status.message()))?;
-        Ok(Response::new(response.into_inner()))
+        Err(Status::unavailable(format!(
+            "failed to forward the request to {leader}: {cause}"
+        )))
     }
 
     /// Returns the agent for which `forwarder` sent a join request. Its `certificate` shows that it
@@ -422,22 +435,18 @@ impl PeerService {
         certificate: &[u8],
     ) -> Result<AgentId, Status> {
         self.require_voter(forwarder)?;
+
         let member = &self.member;
-        let is_new = |joiner: &PeerCaller| {
-            joiner.group == member.options.group
-                && !member.trust.is_revoked(joiner.agent)
-                && !member.membership().nodes.contains_key(&joiner.agent)
-        };
-        let joiner = member
-            .pool
-            .dialer()
-            .verify_certificate(certificate)
-            .filter(is_new);
-        joiner.map(|joiner| joiner.agent).ok_or_else(|| {
-            let message =
-                "a forwarded join request needs the certificate of a new agent of this group";
-            reject_and_count("misaddressed", message.to_owned())
-        })
+        if let Some(joiner) = member.pool.dialer().verify_certificate(certificate)
+            && joiner.group == member.options.group
+            && !member.trust.is_revoked(joiner.agent)
+            && !member.membership().nodes.contains_key(&joiner.agent)
+        {
+            return Ok(joiner.agent);
+        }
+
+        let message = "a forwarded join request needs the certificate of a new agent of this group";
+        Err(reject_and_count("misaddressed", message.to_owned()))
     }
 
     fn leader_hint(&self) -> v1::JoinResponse {
@@ -466,6 +475,7 @@ impl Peer for PeerService {
         self.require_voter(caller)?;
         self.adopt_epoch(request.get_ref().envelope.as_ref())
             .await?;
+
         let rpc: AppendEntriesRequest<Types> = self
             .decode_or_stop_raft(caller, &request.get_ref().payload)
             .await?;
@@ -479,26 +489,29 @@ impl Peer for PeerService {
                 self.check_signature(caller, &update.head)?;
             }
         }
+
         let entries = rpc.entries.iter().map(|entry| entry.log_id);
         self.check_same_history(&rpc.vote, rpc.prev_log_id.into_iter().chain(entries))?;
+
         let from_current_leader = rpc.vote >= self.member.raft.metrics().borrow_watched().vote;
-        let on_tick = || {
-            if from_current_leader {
-                self.member.election_timer.record_heartbeat(Instant::now());
-            }
-        };
         let response = self
-            .await_with_heartbeat_ticks(self.member.raft.append_entries(rpc), on_tick)
+            .await_with_heartbeat_ticks(self.member.raft.append_entries(rpc), || {
+                if from_current_leader {
+                    self.member.election_timer.record_heartbeat(Instant::now());
+                }
+            })
             .await?;
         let response = match response.map_err(raft_stopped_status)? {
             Ok(_) => AppendResponse::Success,
             Err(AppendError::Conflict { .. }) => AppendResponse::Conflict,
             Err(AppendError::HigherVote(vote)) => AppendResponse::HigherVote(vote),
         };
+
         if !matches!(response, AppendResponse::HigherVote(_)) {
-            let pause = match request.metadata().contains_key(PAUSE_METADATA_KEY) {
-                true => PAUSE_LEASE,
-                false => Duration::ZERO,
+            let pause = if request.metadata().contains_key(PAUSE_METADATA_KEY) {
+                PAUSE_LEASE
+            } else {
+                Duration::ZERO
             };
             self.member
                 .election_timer
@@ -545,13 +558,16 @@ impl Peer for PeerService {
         let first = next_chunk(&mut chunks, self.timeouts.snapshot_chunk)
             .await?
             .ok_or_else(|| Status::invalid_argument("empty snapshot"))?;
+
         let caller = extensions.get::<PeerCaller>().copied();
         let caller = self.check_caller(caller, first.envelope.as_ref(), false)?;
         self.require_voter(caller)?;
         self.adopt_epoch(first.envelope.as_ref()).await?;
+
         let head: InstallSnapshotHeader = decode_json(&first.head)?;
         self.check_vote_term_and_sender(caller, &head.vote)?;
         self.check_same_history(&head.vote, head.meta.last_log_id.into_iter())?;
+
         let Ok(_permit) = self.member.snapshot_permits.try_acquire() else {
             return Err(Status::resource_exhausted(
                 "another snapshot transfer is in progress",
@@ -559,6 +575,7 @@ impl Peer for PeerService {
         };
         tracing::info!(peer = %caller, bytes = first.size, "receiving Raft snapshot");
         let data = receive_snapshot(first, &mut chunks, self.timeouts.snapshot_chunk).await?;
+
         // The state machine rejects a snapshot that cannot be decoded.
         if let Some(head) = decode_state(&data)
             .ok()
@@ -566,6 +583,7 @@ impl Peer for PeerService {
         {
             self.check_signature(caller, &head)?;
         }
+
         self.member.election_timer.record_heartbeat(Instant::now());
         let snapshot = RaftSnapshot {
             meta: head.meta,
@@ -584,11 +602,13 @@ impl Peer for PeerService {
         request: Request<v1::PeerProposal>,
     ) -> Result<Response<v1::PeerProposalResponse>, Status> {
         use v1::peer_proposal_response::Outcome;
+
         let caller = self.authenticate(&request, request.get_ref().envelope.as_ref())?;
         self.require_member(caller)?;
         if request.get_ref().proposal.len() > MAX_PROPOSAL_BYTES {
             return Err(Status::resource_exhausted("proposal is too large"));
         }
+
         let wait = Duration::from_millis(request.get_ref().timeout_ms.into())
             .min(self.timeouts.max_proposal);
         let deadline = Instant::now() + wait;
@@ -599,6 +619,7 @@ impl Peer for PeerService {
             }
             Err(_) => Err(LeaderError::Failed(ProposeError::Busy)),
         };
+
         let outcome = match response {
             Ok(response) => Outcome::Answer(encode_json(&response)?),
             Err(error) => Outcome::Failure((&error).into()),
@@ -613,8 +634,10 @@ impl Peer for PeerService {
         request: Request<v1::JoinRequest>,
     ) -> Result<Response<v1::JoinResponse>, Status> {
         use v1::join_response::Outcome;
+
         let caller = request.extensions().get::<PeerCaller>().copied();
         let caller = self.check_caller(caller, request.get_ref().envelope.as_ref(), true)?;
+
         let mut request = request.into_inner();
         let caller = match request.forwarded_for.take() {
             Some(original) => {
@@ -627,15 +650,12 @@ impl Peer for PeerService {
         };
         let process_id = request.process_id;
         let joining = self.parse_join_request(request.clone(), caller)?;
-        let rejection_response = |rejection: ProposalRejection| {
-            Ok(Response::new(v1::JoinResponse {
-                outcome: Some(Outcome::Refused(rejection.to_string())),
-            }))
-        };
+
         // Followers reject a removed agent too, since the leader would give the same answer.
         if self.member.state().departed.contains(&caller) {
-            return rejection_response(ProposalRejection::Departed(caller));
+            return Ok(refusal_response(&ProposalRejection::Departed(caller)));
         }
+
         // This needs no quorum, because the caller may be the voter that the quorum is missing.
         if let Some(node) = self.member.membership().nodes.remove(&caller) {
             self.check_only_process(caller, node, process_id).await?;
@@ -643,6 +663,7 @@ impl Peer for PeerService {
                 .pool
                 .update_address(caller, &joining.node.address);
         }
+
         if !self.member.is_leader() {
             return if request.forward {
                 self.forward_join(request).await
@@ -650,15 +671,18 @@ impl Peer for PeerService {
                 Ok(Response::new(self.leader_hint()))
             };
         }
+
         let deadline = Instant::now() + self.member.timeouts.membership_change;
         let outcome = match membership::add_member(&self.member, &joining, deadline).await {
-            Ok(Err(rejection)) => return rejection_response(rejection),
+            Ok(Err(rejection)) => return Ok(refusal_response(&rejection)),
             Ok(Ok(membership)) => {
-                let peers = membership.nodes.into_iter();
-                let peers = peers.map(|(id, node)| v1::PeerAddress {
-                    id: id.to_string(),
-                    address: node.address,
-                });
+                let peers = membership
+                    .nodes
+                    .into_iter()
+                    .map(|(id, node)| v1::PeerAddress {
+                        id: id.to_string(),
+                        address: node.address,
+                    });
                 Outcome::Joined(v1::Joined {
                     peers: peers.collect(),
                 })
@@ -668,6 +692,7 @@ impl Peer for PeerService {
             }
             Err(LeaderError::Failed(error)) => return Err(Status::unavailable(error.to_string())),
         };
+
         Ok(Response::new(v1::JoinResponse {
             outcome: Some(outcome),
         }))
@@ -679,9 +704,11 @@ impl Peer for PeerService {
     ) -> Result<Response<v1::RaftReply>, Status> {
         let caller = self.authenticate(&request, request.get_ref().envelope.as_ref())?;
         self.require_voter(caller)?;
+
         let rpc: TransferLeaderRequest<Types> = decode_json(&request.get_ref().payload)?;
         // openraft ignores the request unless this vote is that of the current leader.
         self.check_vote_term_and_sender(caller, rpc.from_leader())?;
+
         if *rpc.to_node_id() == self.member.me().number() {
             if self.member.context.shutting_down.load(Relaxed) {
                 return Err(Status::failed_precondition(
@@ -695,10 +722,11 @@ impl Peer for PeerService {
                 rpc.last_log_id().copied(),
             ));
             let mut flushed = self.member.raft.watch_log_progress();
-            let flushed =
-                with_raft_timeout(flushed.wait_until_ge(&whole_log), self.timeouts.raft).await?;
-            flushed.map_err(raft_stopped_status)?;
+            with_raft_timeout(flushed.wait_until_ge(&whole_log), self.timeouts.raft)
+                .await?
+                .map_err(raft_stopped_status)?;
         }
+
         let response = with_raft_timeout(
             self.member.raft.handle_transfer_leader(rpc),
             self.timeouts.raft,
@@ -752,11 +780,13 @@ impl Peer for PeerService {
     ) -> Result<Response<v1::PingResponse>, Status> {
         let caller = self.authenticate(&request, request.get_ref().envelope.as_ref())?;
         self.require_member(caller)?;
+
         let now = Instant::now();
         self.member.peers.record_incoming_ping(caller, now);
         if let Some(progress) = request.get_ref().leader {
             check_leader_log(&self.member, caller, progress).await;
         }
+
         let term = self.member.raft.metrics().borrow_watched().current_term;
         let applied = self
             .member
@@ -809,6 +839,7 @@ fn check_envelope(
         let message = format!("the certificate is for group {}, not {group}", caller.group);
         return Err(Status::permission_denied(message));
     }
+
     let envelope = envelope.ok_or_else(|| Status::invalid_argument("missing request envelope"))?;
     if envelope.group != group {
         let message = format!(
@@ -831,6 +862,7 @@ fn check_envelope(
         );
         return Err(Status::failed_precondition(message));
     }
+
     Ok(caller.agent)
 }
 
@@ -848,7 +880,6 @@ async fn receive_snapshot(
     chunks: &mut Streaming<v1::SnapshotChunk>,
     chunk_timeout: Duration,
 ) -> Result<Bytes, Status> {
-    let wrong = |what: &str| Status::invalid_argument(format!("invalid snapshot: {what}"));
     let size = match usize::try_from(first.size) {
         Ok(size) if first.size <= MAX_SNAPSHOT_BYTES => size,
         _ => return Err(Status::resource_exhausted("snapshot is too large")),
@@ -859,17 +890,30 @@ async fn receive_snapshot(
     data.extend_from_slice(&first.data);
     while let Some(chunk) = next_chunk(chunks, chunk_timeout).await? {
         if data.len() + chunk.data.len() > size {
-            return Err(wrong("larger than its declared size"));
+            return Err(invalid_snapshot("larger than its declared size"));
         }
         data.extend_from_slice(&chunk.data);
     }
+
     if data.len() != size {
-        return Err(wrong("smaller than its declared size"));
+        return Err(invalid_snapshot("smaller than its declared size"));
     }
     if sha256(&data) != first.sha256 {
-        return Err(wrong("checksum mismatch"));
+        return Err(invalid_snapshot("checksum mismatch"));
     }
+
     Ok(data.freeze())
+}
+
+fn invalid_snapshot(problem: &str) -> Status {
+    Status::invalid_argument(format!("invalid snapshot: {problem}"))
+}
+
+/// Returns the response to a join request that the group rejects.
+fn refusal_response(rejection: &ProposalRejection) -> Response<v1::JoinResponse> {
+    Response::new(v1::JoinResponse {
+        outcome: Some(v1::join_response::Outcome::Refused(rejection.to_string())),
+    })
 }
 
 async fn with_raft_timeout<T>(work: impl Future<Output = T>, limit: Duration) -> Result<T, Status> {

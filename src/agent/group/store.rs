@@ -168,11 +168,14 @@ fn open_replacing_corrupt_file(
         Ok(opened) => return opened,
         Err(_) => "the database library panicked while reading the file".to_owned(),
     };
-    let moved = fs::rename(dir.join(DATABASE_FILE), dir.join(CORRUPT_FILE));
-    moved.map_err(|source| OpenLogError::Directory {
-        path: dir.to_owned(),
-        source,
+
+    fs::rename(dir.join(DATABASE_FILE), dir.join(CORRUPT_FILE)).map_err(|source| {
+        OpenLogError::Directory {
+            path: dir.to_owned(),
+            source,
+        }
     })?;
+
     count_repair("corrupt_log");
     tracing::error!(
         error,
@@ -196,17 +199,20 @@ fn load_store(
     me: AgentId,
     start: impl FnOnce(RaftDatabase, Option<u64>) -> io::Result<LogWriter>,
 ) -> Result<RaftStore, OpenLogError> {
-    let unreadable = |error| database::to_open_error(&path, error);
     let header = disk.init_or_check_header(&path, group, me)?;
-    let mut loaded = disk.load().map_err(unreadable)?;
+    let mut loaded = disk
+        .load()
+        .map_err(|error| database::to_open_error(&path, error))?;
     let snapshot = loaded.snapshot.take();
     let fallback = loaded.fallback.clone();
+
     let snapshot_index = snapshot
         .as_ref()
         .and_then(snapshot::VerifiedSnapshot::last_index);
     let writer = start(disk, snapshot_index).map_err(|source| OpenLogError::Start {
         source: Box::new(source),
     })?;
+
     Ok(RaftStore {
         log: LogStore::new(loaded, header, writer.clone()),
         state_machine: StateMachine::new(snapshot, writer.clone()),

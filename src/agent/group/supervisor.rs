@@ -27,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 use warren_core::{
     group::{
         epoch_grant::{GrantReason, SignedGrant},
+        state::GroupState,
         timing::{Timing, millis},
     },
     limits::backoff::Backoff,
@@ -118,6 +119,7 @@ impl Supervisor {
             Err(error) if error.is_permanent() => return Err(error),
             Err(error) => error_chain(&error),
         };
+
         let group = self.options.group;
         let me = self.options.me;
         match self
@@ -133,6 +135,7 @@ impl Supervisor {
             Err(error) if error.is_permanent() => return Err(error),
             Err(error) => tracing::warn!(error = error_chain(&error), "no saved config to serve"),
         }
+
         self.publish_stopped(Some(&error));
         Ok(Err(error))
     }
@@ -144,6 +147,7 @@ impl Supervisor {
         let mut crashes = 0_u32;
         let log_lock = self.context.log_lock.clone();
         let mut log_guard = log_lock.lock().await;
+
         loop {
             let mut min_delay = self.timeouts.min_restart_delay;
             let reason = match started {
@@ -152,14 +156,17 @@ impl Supervisor {
                         count_repair("restart");
                         tracing::info!("Raft restarted");
                     }
+
                     let since = Instant::now();
                     let reason = self.supervise(running).await;
+
                     if since.elapsed() >= self.timeouts.stable_uptime {
                         backoff.record_uptime(since.elapsed());
                         crashes = 0;
                     }
-                    crashes =
-                        crashes.saturating_add(u32::from(matches!(reason, StopReason::Failed(_))));
+                    if matches!(reason, StopReason::Failed(_)) {
+                        crashes = crashes.saturating_add(1);
+                    }
                     if crashes >= CRASH_LOOP_THRESHOLD {
                         // Each restart resets the gateway's timer for a tie-break, so stay down for
                         // longer.
@@ -169,6 +176,7 @@ impl Supervisor {
                 }
                 Err(cause) => StopReason::Failed(cause),
             };
+
             let failure = match reason {
                 StopReason::Shutdown => return,
                 StopReason::NeedsUpgrade(cause) => {
@@ -190,10 +198,12 @@ impl Supervisor {
                     result.err().map(|error| error_chain(&error))
                 }
             };
+
             drop(log_guard);
             if *self.context.suspended.borrow() {
                 self.wait_until_resumed().await;
             }
+
             if let Some(cause) = failure {
                 self.publish_stopped(Some(&cause));
                 if logged_failure.as_ref() != Some(&cause) {
@@ -206,6 +216,7 @@ impl Supervisor {
                 let delay = min_delay + backoff.next_delay(rand::random());
                 self.shutdown.run_until_cancelled(sleep(delay)).await;
             }
+
             let Some(guard) = self.shutdown.run_until_cancelled(log_lock.lock()).await else {
                 return;
             };
@@ -238,6 +249,7 @@ impl Supervisor {
         let mut metrics = member.raft.metrics();
         let mut applied = member.applied_state.clone();
         let mut config = self.context.config.subscribe();
+
         let reason = loop {
             drop(metrics.borrow_and_update());
             applied.mark_unchanged();
@@ -273,6 +285,7 @@ impl Supervisor {
                 drop(timeout_at(next_update, has_new_config).await);
             }
         };
+
         match &reason {
             StopReason::Shutdown => drop(self.current.send_replace(Err("shutting down".into()))),
             StopReason::Failed(cause) | StopReason::NeedsUpgrade(cause) => {
@@ -285,6 +298,7 @@ impl Supervisor {
             // a recovery.
             StopReason::Released => drop(self.current.send_replace(Err("restarting".into()))),
         }
+
         running.stop(self.timeouts.stop).await;
         reason
     }
@@ -301,21 +315,24 @@ impl Supervisor {
             {
                 return Some(StopReason::Rewrite(LogRewrite::StartEpoch(grant)));
             }
+
             count_repair("grant_declined");
             tracing::warn!(
                 epoch = grant.epoch,
                 "declined an epoch grant because the group has quorum"
             );
         }
+
         // A member without a log adopts whichever epoch it joins.
-        let superseded = trust
-            .confirmed_epoch()
-            .filter(|later| epoch > 0 && *later > epoch);
-        let diverged = member.diverged_in_term.get().copied();
-        superseded
-            .map(LogRewrite::Superseded)
-            .or(diverged.map(LogRewrite::Diverged))
-            .map(StopReason::Rewrite)
+        if let Some(later) = trust.confirmed_epoch()
+            && epoch > 0
+            && later > epoch
+        {
+            return Some(StopReason::Rewrite(LogRewrite::Superseded(later)));
+        }
+
+        let term = *member.diverged_in_term.get()?;
+        Some(StopReason::Rewrite(LogRewrite::Diverged(term)))
     }
 
     async fn rewrite_log(&self, rewrite: LogRewrite) -> Result<(), OpenLogError> {
@@ -324,6 +341,7 @@ impl Supervisor {
         let served = self.view.current().state.clone();
         let trust = self.context.trust.persisted();
         let location = &self.location;
+
         match rewrite {
             LogRewrite::StartEpoch(signed) => return self.start_epoch(signed, trust).await,
             LogRewrite::Superseded(epoch) => {
@@ -343,11 +361,12 @@ impl Supervisor {
                     term,
                     "committed Raft log differs from the leader's, copying the leader's log"
                 );
-                let delete = move |disk: &LogLocation| {
-                    disk.open_offline(group, me)?
-                        .delete_entries(term, &served, &trust)
-                };
-                location.run_blocking(delete).await?;
+                location
+                    .run_blocking(move |disk| {
+                        disk.open_offline(group, me)?
+                            .delete_entries(term, &served, &trust)
+                    })
+                    .await?;
                 count_repair("diverged_log");
             }
         }
@@ -368,19 +387,19 @@ impl Supervisor {
             started_grant: Some(grant.clone()),
             ..trust
         };
-        let start = move |disk: &LogLocation| {
-            let log = disk.open_offline(group, me)?;
-            let own = (
-                me,
-                RaftNode {
+
+        self.location
+            .run_blocking(move |disk| {
+                let log = disk.open_offline(group, me)?;
+                let node = RaftNode {
                     address,
                     name,
                     log_id: log.stored.identity.log_id,
-                },
-            );
-            recover::continue_alone(log, epoch, own, fallback, &trust)
-        };
-        self.location.run_blocking(start).await?;
+                };
+                recover::continue_alone(log, epoch, (me, node), fallback, &trust)
+            })
+            .await?;
+
         count_repair("epoch_started");
         tracing::warn!(
             epoch,
@@ -403,14 +422,11 @@ impl Supervisor {
             writer,
             fallback,
         } = opened;
+
         let trust = self.context.trust.clone();
         trust.restore(&log.persisted_trust());
-        // If the file was deleted or replaced under a running agent, the last view is still worth
-        // serving.
-        let served = self.view.current();
-        let served = (served.applied > 0 || self.context.fallback.lock().is_some())
-            .then(|| served.state.clone());
-        *self.context.fallback.lock() = fallback.or(served);
+        self.restore_fallback(fallback);
+
         let applied_state = state_machine.watch();
         let timing = self.options.profile.timing();
         let network = PeerNetwork {
@@ -441,6 +457,7 @@ impl Supervisor {
                 return Err(OpenLogError::Start { source });
             }
         };
+
         let member = Arc::new(LocalMember {
             options: self.options.clone(),
             context: self.context.clone(),
@@ -460,6 +477,35 @@ impl Supervisor {
             stop: CancellationToken::new(),
             timeouts: MemberTimeouts::DEFAULT,
         });
+
+        let tasks = Self::spawn_member_tasks(&member);
+
+        // Publish the view last, so that the member is available once the view reports it.
+        self.publish_voters(&member);
+        drop(self.current.send_replace(Ok(member.clone())));
+        self.view.publish_running(&member);
+        Ok(RunningMember {
+            member,
+            writer,
+            tasks,
+        })
+    }
+
+    /// Sets the state that is served until the log has caught up, preferring the `stored` one.
+    fn restore_fallback(&self, stored: Option<Arc<GroupState>>) {
+        // If the file was deleted or replaced under a running agent, the last view is still worth
+        // serving.
+        let served = self.view.current();
+        let has_served = served.applied > 0 || self.context.fallback.lock().is_some();
+        let fallback = match stored {
+            None if has_served => Some(served.state.clone()),
+            stored => stored,
+        };
+        *self.context.fallback.lock() = fallback;
+    }
+
+    /// Starts the tasks that run until `member` stops.
+    fn spawn_member_tasks(member: &Arc<LocalMember>) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
         for task in [
             election_timer::run(member.clone()).boxed(),
@@ -471,15 +517,7 @@ impl Supervisor {
         ] {
             tasks.spawn(task);
         }
-        // Publish the view last, so that the member is available once the view reports it.
-        self.publish_voters(&member);
-        drop(self.current.send_replace(Ok(member.clone())));
-        self.view.publish_running(&member);
-        Ok(RunningMember {
-            member,
-            writer,
-            tasks,
-        })
+        tasks
     }
 
     fn publish_voters(&self, member: &LocalMember) {
@@ -501,13 +539,13 @@ impl RunningMember {
     fn failure(&mut self) -> Option<StopReason> {
         if let Some(error) = self.writer.fatal_error() {
             let cause = error_chain(&*error);
-            let reason = if error.needs_upgrade() {
-                StopReason::NeedsUpgrade
+            return Some(if error.needs_upgrade() {
+                StopReason::NeedsUpgrade(cause)
             } else {
-                StopReason::Failed
-            };
-            return Some(reason(cause));
+                StopReason::Failed(cause)
+            });
         }
+
         let mut metrics = self.member.raft.metrics();
         let fatal = metrics
             .borrow_and_update()
@@ -518,9 +556,12 @@ impl RunningMember {
         // A panic drops the sender without updating the metrics.
         let has_panicked = matches!(metrics.changed().now_or_never(), Some(Err(_)))
             || std::iter::from_fn(|| self.tasks.try_join_next()).any(|task| task.is_err());
-        fatal
-            .or_else(|| has_panicked.then(|| "a Raft task panicked".to_owned()))
-            .map(StopReason::Failed)
+
+        match fatal {
+            Some(cause) => Some(StopReason::Failed(cause)),
+            None if has_panicked => Some(StopReason::Failed("a Raft task panicked".to_owned())),
+            None => None,
+        }
     }
 
     /// Stops Raft and closes the log, so that it can be opened again.
@@ -570,8 +611,10 @@ async fn compact_log(member: &LocalMember) {
         .borrow_watched()
         .purged
         .map(|id| id.index);
+
     let by_size = member.log.purge_point(applied, member.tuning.max_log_bytes);
     let by_count = in_snapshot.and_then(|index| index.checked_sub(member.tuning.retained_entries));
+
     // These calls only queue a command, and fail only after Raft has stopped, which the supervisor
     // detects.
     if let Some(index) = by_size.max(by_count).min(in_snapshot)

@@ -62,46 +62,58 @@ fn next_maintenance_task(
     dead: &[AgentId],
     live: usize,
 ) -> Option<MaintenanceTask> {
-    let is_removed = |agent: &AgentId| state.departed.contains(agent);
     // A removed agent has no record either, but it needs its node removed, not a new record.
     let unrecorded = membership
         .nodes
         .keys()
-        .find(|agent| !state.members.contains_key(agent) && !is_removed(agent));
-    let learner = |agent: &AgentId| {
-        !membership.voters.contains(agent) && membership.nodes.contains_key(agent)
-    };
-    let next = || {
-        caught_up
-            .iter()
-            .find(|agent| learner(agent) && !is_removed(agent))
-    };
-    let full = membership.voters.len() >= MAX_VOTERS;
-    let vote = || {
-        let dead = dead
-            .iter()
-            .find(|agent| membership.voters.contains(agent))
-            .copied();
-        match next() {
-            Some(next) if !full => Some(MaintenanceTask::Promote(*next)),
-            // Demote first, so that there are never more than `MAX_VOTERS`. A later round promotes
-            // the learner.
-            Some(_) => dead.map(MaintenanceTask::Demote),
-            None => match dead {
-                Some(dead) if demotion_improves_fault_tolerance(membership.voters.len(), live) => {
-                    Some(MaintenanceTask::Demote(dead))
-                }
-                _ => None,
-            },
-        }
-    };
+        .find(|agent| !state.members.contains_key(agent) && !state.departed.contains(*agent));
+    if let Some(agent) = unrecorded {
+        return Some(MaintenanceTask::WriteRecord(*agent));
+    }
+
+    if level > state.level {
+        return Some(MaintenanceTask::RaiseFeatureLevel(level));
+    }
+
+    if let Some(task) = next_voter_change(membership, state, caught_up, dead, live) {
+        return Some(task);
+    }
+
     // Removal comes last, because it may have to wait for another voter.
-    let leaver = || membership.nodes.keys().find(|agent| is_removed(agent));
-    unrecorded
-        .map(|agent| MaintenanceTask::WriteRecord(*agent))
-        .or_else(|| (level > state.level).then_some(MaintenanceTask::RaiseFeatureLevel(level)))
-        .or_else(vote)
-        .or_else(|| leaver().map(|agent| MaintenanceTask::RemoveNode(*agent)))
+    let leaver = membership
+        .nodes
+        .keys()
+        .find(|agent| state.departed.contains(*agent))?;
+    Some(MaintenanceTask::RemoveNode(*leaver))
+}
+
+/// Returns the promotion or demotion that is due, if any. The arguments are those of
+/// [`next_maintenance_task`].
+fn next_voter_change(
+    membership: &RaftMembership,
+    state: &GroupState,
+    caught_up: &[AgentId],
+    dead: &[AgentId],
+    live: usize,
+) -> Option<MaintenanceTask> {
+    let voters = &membership.voters;
+    let learner = caught_up.iter().copied().find(|agent| {
+        !voters.contains(agent)
+            && membership.nodes.contains_key(agent)
+            && !state.departed.contains(agent)
+    });
+    let dead_voter = dead.iter().copied().find(|agent| voters.contains(agent));
+
+    match (learner, dead_voter) {
+        (Some(learner), _) if voters.len() < MAX_VOTERS => Some(MaintenanceTask::Promote(learner)),
+        // Demote first, so that there are never more than `MAX_VOTERS`. A later round promotes the
+        // learner.
+        (Some(_), Some(voter)) => Some(MaintenanceTask::Demote(voter)),
+        (None, Some(voter)) if demotion_improves_fault_tolerance(voters.len(), live) => {
+            Some(MaintenanceTask::Demote(voter))
+        }
+        _ => None,
+    }
 }
 
 /// Returns whether demoting the dead voters lets the group survive more failures. If they were
@@ -118,14 +130,14 @@ fn common_feature_level(
     own: FeatureLevel,
     others: &BTreeMap<AgentId, FeatureLevel>,
 ) -> FeatureLevel {
-    let of = |agent: &AgentId| {
+    let levels = membership.nodes.keys().map(|agent| {
         if *agent == me {
             own
         } else {
             others.get(agent).copied().unwrap_or_default()
         }
-    };
-    membership.nodes.keys().map(of).min().unwrap_or_default()
+    });
+    levels.min().unwrap_or_default()
 }
 
 /// Tracks how long a condition has held without interruption for each agent.
@@ -160,21 +172,24 @@ fn health_changes(
     me: AgentId,
     observed: &BTreeMap<AgentId, (HealthState, &'static str)>,
 ) -> Vec<HealthChange> {
-    let changes = state.members.iter().filter_map(|(agent, record)| {
-        let (status, detail) = if *agent == me {
-            (HealthState::Up, "group leader")
-        } else {
-            *observed.get(agent)?
+    let mut changes = Vec::new();
+    for (agent, record) in &state.members {
+        let (status, detail) = match observed.get(agent) {
+            _ if *agent == me => (HealthState::Up, "group leader"),
+            Some(health) => *health,
+            None => continue,
         };
-        let change = || HealthChange {
-            member: *agent,
-            resource: None,
-            status,
-            detail: detail.to_owned(),
-        };
-        (record.health.status != status).then(change)
-    });
-    changes.collect()
+
+        if record.health.status != status {
+            changes.push(HealthChange {
+                member: *agent,
+                resource: None,
+                status,
+                detail: detail.to_owned(),
+            });
+        }
+    }
+    changes
 }
 
 /// Performs maintenance whenever this member is the leader, until the member stops.
@@ -183,6 +198,7 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
     let mut caught_up = ConditionTimer::default();
     let mut dead = ConditionTimer::default();
     let mut health_committed_at = Instant::now();
+
     while member.stop.run_until_cancelled(tick.tick()).await.is_some() {
         if !member.is_leader() {
             // The timers are not updated in the meantime. A stale start time would cause a
@@ -191,6 +207,7 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
             dead = ConditionTimer::default();
             continue;
         }
+
         let now = Instant::now();
         if now.duration_since(health_committed_at) >= member.timeouts.health_commit_interval {
             let changes = health_changes(&member.state(), member.me(), &member.peers.health());
@@ -199,11 +216,13 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
                 commit_health_changes(&member, changes).await;
             }
         }
+
         let min_duration = promotion_delay(member.options.profile);
         let caught_up =
             caught_up.update_and_list_sustained(&caught_up_learners(&member), now, min_duration);
         let down = down_voters(&member);
         let dead = dead.update_and_list_sustained(&down, now, member.tuning.dead_voter_timeout);
+
         if let Err(error) = run_next_task(&member, &caught_up, &dead, &down).await {
             tracing::debug!(error = %error, "group maintenance failed, retrying");
         }
@@ -230,6 +249,7 @@ fn caught_up_learners(member: &LocalMember) -> Vec<AgentId> {
     let (Some(last), Some(replication)) = (metrics.last_log_index, metrics.replication) else {
         return Vec::new();
     };
+
     let learners = membership
         .nodes
         .keys()
@@ -252,16 +272,15 @@ fn caught_up_learners(member: &LocalMember) -> Vec<AgentId> {
 /// Returns the voters that no member can reach.
 fn down_voters(member: &LocalMember) -> Vec<AgentId> {
     let observed = member.peers.health();
-    let down = |voter: &AgentId| {
-        observed
-            .get(voter)
-            .is_some_and(|(health, _)| *health == HealthState::Down)
-    };
     member
         .membership()
         .voters
         .into_iter()
-        .filter(down)
+        .filter(|voter| {
+            observed
+                .get(voter)
+                .is_some_and(|(health, _)| *health == HealthState::Down)
+        })
         .collect()
 }
 
@@ -275,6 +294,7 @@ async fn run_next_task(
     let Ok(_guard) = member.membership_lock.try_lock() else {
         return Ok(());
     };
+
     let membership = member.membership();
     let level = common_feature_level(
         &membership,
@@ -282,6 +302,7 @@ async fn run_next_task(
         member.offered_level(),
         &member.peers.feature_levels(),
     );
+
     // This uses `down`, not `dead`, because a voter that has only just failed cannot help to form a
     // quorum either.
     let live = membership
@@ -294,6 +315,7 @@ async fn run_next_task(
     else {
         return Ok(());
     };
+
     tracing::debug!(task = task.into_str(), "running group maintenance");
     let deadline = Instant::now() + member.timeouts.membership_change;
     match task {

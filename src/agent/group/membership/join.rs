@@ -28,10 +28,13 @@ pub(crate) async fn bootstrap(member: &Arc<LocalMember>) -> Result<(), JoinError
     let deadline = started + member.timeouts.bootstrap;
     let nodes: std::collections::BTreeMap<_, _> =
         [(member.me().number(), member.raft_node())].into();
-    let initialized = timeout_at(deadline, member.raft.initialize(nodes)).await;
-    match initialized.map_err(|_| JoinError::Timeout {
-        last: "the local disk is too slow".to_owned(),
-    })? {
+
+    let Ok(initialized) = timeout_at(deadline, member.raft.initialize(nodes)).await else {
+        return Err(JoinError::Timeout {
+            last: "the local disk is too slow".to_owned(),
+        });
+    };
+    match initialized {
         Ok(()) => {
             tracing::info!(group = %member.options.group, agent = %member.me(), "group bootstrapped")
         }
@@ -41,10 +44,12 @@ pub(crate) async fn bootstrap(member: &Arc<LocalMember>) -> Result<(), JoinError
         Err(RaftError::APIError(_)) => return Err(JoinError::AlreadyMember),
         Err(RaftError::Fatal(fatal)) => return Err(JoinError::Stopped(fatal.to_string())),
     }
+
     // Electing itself takes one disk write.
     while !member.is_leader() && Instant::now() < started + member.timeouts.first_election {
         sleep(member.timeouts.first_election / 50).await;
     }
+
     // Initializing creates only the Raft node. Joining adds the member's record.
     join(member, &[], deadline).await
 }
@@ -61,6 +66,7 @@ pub(crate) async fn join(
             JoinRoundOutcome::Retry(reason) => reason,
             JoinRoundOutcome::Failed(error) => return Err(error),
         };
+
         let pause = member
             .timeouts
             .join_retry_interval
@@ -68,6 +74,7 @@ pub(crate) async fn join(
         if Instant::now() + pause >= deadline {
             return Err(JoinError::Timeout { last });
         }
+
         if member
             .stop
             .run_until_cancelled(sleep(pause))
@@ -77,10 +84,17 @@ pub(crate) async fn join(
             return Err(JoinError::Stopped("shutting down".to_owned()));
         }
     }
+
+    wait_until_replicated(member, deadline).await
+}
+
+/// Waits until the local log has caught up with a join that the leader has accepted.
+async fn wait_until_replicated(member: &LocalMember, deadline: Instant) -> Result<(), JoinError> {
     let me = member.me();
     let log_id = member.log.identity().log_id;
     let resync_term = member.log.resync_term();
     let mut current = member.applied_state.clone();
+
     // The leader's acceptance says nothing about the local log. The record alone is not enough
     // either, because a member that copies the log replays the record of its earlier join.
     let joined = current.wait_for(|current| {
@@ -100,6 +114,7 @@ pub(crate) async fn join(
         );
         joined.await.is_ok() && listed.await.is_ok()
     };
+
     match timeout_at(deadline, is_ready).await {
         Ok(true) => Ok(()),
         Ok(false) => Err(JoinError::Stopped("the Raft task exited".to_owned())),
@@ -121,6 +136,7 @@ pub(crate) async fn announce_while_cut_off(member: Arc<LocalMember>) {
         } else {
             Duration::ZERO
         };
+
     loop {
         let fallback = member.context.fallback.lock().clone();
         let is_listed = member.membership().nodes.get(&member.me()) == Some(&member.raft_node());
@@ -128,6 +144,7 @@ pub(crate) async fn announce_while_cut_off(member: Arc<LocalMember>) {
         let record = state.members.get(&member.me());
         let has_own_version = record.is_none_or(|record| record.version == member.options.version);
         let has_joined = member.log.has_entries() || fallback.is_some();
+
         // The first join is up to the caller of `join`, and a removed agent would only be rejected.
         if !has_joined
             || is_listed && has_own_version && member.has_live_leader()
@@ -142,6 +159,7 @@ pub(crate) async fn announce_while_cut_off(member: Arc<LocalMember>) {
             peers.dedup();
             // Unreachable peers must not use up every round.
             peers.shuffle(&mut rand::rng());
+
             match try_all_peers(&member, &peers, Instant::now() + member.timeouts.announce).await {
                 JoinRoundOutcome::Joined => tracing::debug!("announced this agent to its group"),
                 JoinRoundOutcome::Retry(error) => {
@@ -153,6 +171,7 @@ pub(crate) async fn announce_while_cut_off(member: Arc<LocalMember>) {
             }
             due = Instant::now() + member.timeouts.announce_interval;
         }
+
         if member
             .stop
             .run_until_cancelled(sleep_until_tick(member.timeouts.cut_off_check_interval))
@@ -185,6 +204,7 @@ async fn try_all_peers(
         | RaftStatus::Follower(_)
         | RaftStatus::Leaderless => {}
     }
+
     let mut queue = peers_to_contact(member, peers);
     if queue.is_empty() {
         // With a log but no peers, this is the only member, and it has yet to elect itself. Without
@@ -195,6 +215,7 @@ async fn try_all_peers(
             JoinRoundOutcome::Failed(JoinError::NoPeers)
         };
     }
+
     let mut last = "nothing".to_owned();
     // A peer that rejects the request may be lying or stale. Its rejection counts only if no other
     // peer accepts.
@@ -202,11 +223,13 @@ async fn try_all_peers(
     let mut requests = 0;
     let mut redirected_by = None;
     let mut unreachable_leader = false;
+
     while let Some((peer, address)) = queue.pop_front() {
         requests += 1;
         if requests > MAX_REQUESTS_PER_ROUND || Instant::now() >= deadline {
             break;
         }
+
         // A new agent may be able to reach a follower, but not the leader.
         let forward = !member.log.has_entries() && unreachable_leader;
         let reply = send_join_request(member, peer, &address, forward, deadline).await;
@@ -215,9 +238,12 @@ async fn try_all_peers(
         if let Some(follower) = redirected_by.take()
             && matches!(reply, JoinReply::Unavailable(_))
         {
-            queue.extend((!unreachable_leader).then_some(follower));
+            if !unreachable_leader {
+                queue.push_back(follower);
+            }
             unreachable_leader = true;
         }
+
         match reply {
             JoinReply::Joined => return JoinRoundOutcome::Joined,
             JoinReply::Redirect {
@@ -239,7 +265,11 @@ async fn try_all_peers(
             }
         }
     }
-    rejection.map_or(JoinRoundOutcome::Retry(last), JoinRoundOutcome::Failed)
+
+    match rejection {
+        Some(error) => JoinRoundOutcome::Failed(error),
+        None => JoinRoundOutcome::Retry(last),
+    }
 }
 
 async fn add_self_as_leader(member: &Arc<LocalMember>, deadline: Instant) -> JoinRoundOutcome {
@@ -251,6 +281,7 @@ async fn add_self_as_leader(member: &Arc<LocalMember>, deadline: Instant) -> Joi
         version,
         level,
     };
+
     match membership::add_member(member, &joining, deadline).await {
         Ok(Ok(_)) => JoinRoundOutcome::Joined,
         Ok(Err(rejection)) => JoinRoundOutcome::Failed(JoinError::Rejected {
@@ -280,12 +311,14 @@ fn peers_to_contact(
         .filter(|(peer, _)| *peer != member.me())
         .cloned()
         .collect();
+
     for (peer, node) in member.membership().nodes {
         let candidate = (peer, node.address);
         if peer != member.me() && !all.contains(&candidate) {
             all.push_back(candidate);
         }
     }
+
     all.make_contiguous()
         .sort_by_key(|(peer, _)| Some(*peer) != leader);
     all
@@ -312,11 +345,13 @@ async fn send_join_request(
     // A member that was superseded must not join the old epoch again through a peer that is still
     // in it.
     let own = member.log.identity();
+
     let epoch = if own.epoch == 0 {
         member.trust.confirmed_epoch().unwrap_or(0)
     } else {
         own.epoch
     };
+
     let mut request = Request::new(JoinRequest {
         envelope: member.pool.envelope(peer, LogIdentity { epoch, ..own }, 0),
         process_id: member.context.process_id,
@@ -333,6 +368,7 @@ async fn send_join_request(
         },
     });
     request.set_timeout(member.timeouts.join_request);
+
     // The address may be only a hint or a redirect, so it stays out of the pool until the peer has
     // responded there.
     let mut client = member.pool.unpooled_client(peer, address);
@@ -357,10 +393,12 @@ async fn send_join_request(
         Ok(Err(status)) => return JoinReply::Unavailable(status.message().to_owned()),
         Err(_) => return JoinReply::Unavailable("request timed out".to_owned()),
     };
+
     // The certificate and the envelope have verified who listens at this address.
     if member.membership().nodes.contains_key(&peer) {
         member.pool.update_address(peer, address);
     }
+
     match response.outcome {
         Some(Outcome::Joined(_)) => JoinReply::Joined,
         Some(Outcome::NotLeader(hint)) => match hint.leader {

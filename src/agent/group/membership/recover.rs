@@ -26,6 +26,7 @@ pub(crate) fn continue_alone(
     trust: &PersistedTrust,
 ) -> Result<(), OpenLogError> {
     let (state, mut membership) = final_state(me, &log.stored, fallback);
+
     // Every record needs a node, and the fallback state comes without a Raft membership. These
     // members' log IDs are unknown until they join again.
     for (agent, record) in &state.members {
@@ -36,6 +37,7 @@ pub(crate) fn continue_alone(
         };
         membership.nodes.entry(*agent).or_insert(node);
     }
+
     // The stored node may have an old address or the ID of an earlier log, so it is replaced.
     membership.nodes.insert(me, node);
     let nodes = membership

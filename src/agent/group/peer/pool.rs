@@ -126,8 +126,12 @@ impl PeerPool {
 
     /// Returns whether `peer` is reached through the relay, and responded to the latest RPC.
     pub(crate) fn is_relayed_and_responding(&self, peer: AgentId) -> bool {
-        let has_failed = |pooled: &PooledPeer| pooled.failures > 0;
-        self.dialer.is_relayed(peer) && !self.peers.lock().get(&peer).is_some_and(has_failed)
+        self.dialer.is_relayed(peer)
+            && self
+                .peers
+                .lock()
+                .get(&peer)
+                .is_none_or(|pooled| pooled.failures == 0)
     }
 
     pub(crate) fn dialer(&self) -> &dyn PeerDialer {

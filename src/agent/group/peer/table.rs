@@ -95,20 +95,26 @@ impl PeerTable {
     ) -> Vec<AgentId> {
         let mut table = self.peers.lock();
         table.retain(|peer, _| others.contains(peer));
-        let due = others.iter().filter(|peer| {
-            let record = table.entry(**peer).or_insert_with(|| PeerRecord::new(now));
+
+        let mut due = Vec::new();
+        for &peer in others {
+            let record = table.entry(peer).or_insert_with(|| PeerRecord::new(now));
             let is_steady = record
                 .steady_at
                 .is_some_and(|at| now < at + self.timeouts.max_ping_pause);
-            if is_steady && may_pause(**peer) {
+            if is_steady && may_pause(peer) {
                 record.last_contact = Some(now);
                 record.detector.record_pause(now);
-                return false;
+                continue;
             }
+
             record.steady_at = None;
-            !std::mem::replace(&mut record.ping_in_flight, true)
-        });
-        due.copied().collect()
+            if !record.ping_in_flight {
+                record.ping_in_flight = true;
+                due.push(peer);
+            }
+        }
+        due
     }
 
     pub(crate) fn record_ping_response(&self, peer: AgentId, report: PeerReport, now: Instant) {
@@ -162,14 +168,12 @@ impl PeerTable {
     /// not included.
     pub(crate) fn exited_peers(&self, now: Instant) -> BTreeSet<AgentId> {
         let table = self.peers.lock();
-        let silent = |record: &PeerRecord| {
-            record
+        let exited = table.iter().filter(|(_, record)| {
+            let is_silent = record
                 .last_contact
-                .is_some_and(|at| now.duration_since(at) > self.timeouts.exit_silence)
-        };
-        let exited = table
-            .iter()
-            .filter(|(_, record)| record.refused && silent(record));
+                .is_some_and(|at| now.duration_since(at) > self.timeouts.exit_silence);
+            record.refused && is_silent
+        });
         exited.map(|(peer, _)| *peer).collect()
     }
 
@@ -178,8 +182,10 @@ impl PeerTable {
     pub(crate) fn lost_peers(&self, now: Instant) -> BTreeSet<AgentId> {
         let table = self.peers.lock();
         let lost = table.iter().filter(|(_, record)| {
-            let is_silent = |at| LOST_SILENCE.contains(&now.duration_since(at));
-            !record.report.is_relayed && record.last_contact.is_some_and(is_silent)
+            let is_silent = record
+                .last_contact
+                .is_some_and(|at| LOST_SILENCE.contains(&now.duration_since(at)));
+            !record.report.is_relayed && is_silent
         });
         lost.map(|(peer, _)| *peer).collect()
     }
@@ -201,21 +207,22 @@ impl PeerTable {
     /// Counts the `voters` that are responsive, including this member.
     pub(crate) fn count_responsive(&self, voters: &BTreeSet<AgentId>, me: AgentId) -> usize {
         let table = self.peers.lock();
-        let is_responsive = |voter: &&AgentId| {
-            **voter == me
-                || table
-                    .get(*voter)
-                    .is_some_and(|record| record.detector.is_responsive())
-        };
-        voters.iter().filter(is_responsive).count()
+        voters
+            .iter()
+            .filter(|voter| {
+                **voter == me
+                    || table
+                        .get(*voter)
+                        .is_some_and(|record| record.detector.is_responsive())
+            })
+            .count()
     }
 
     /// Returns whether another voter reports `leader` as its leader.
     pub(crate) fn is_followed_by_voter(&self, leader: AgentId, voters: &BTreeSet<AgentId>) -> bool {
-        let follows = |(peer, record): (&AgentId, &PeerRecord)| {
+        self.peers.lock().iter().any(|(peer, record)| {
             *peer != leader && voters.contains(peer) && record.report.leader == Some(leader)
-        };
-        self.peers.lock().iter().any(follows)
+        })
     }
 
     /// Returns whether `leader` last reported that it has quorum, or true if it has not reported. A
@@ -232,17 +239,18 @@ impl PeerTable {
     /// account.
     pub(crate) fn health(&self) -> BTreeMap<AgentId, (HealthState, &'static str)> {
         let table = self.peers.lock();
-        let evaluate = |(peer, record): (&AgentId, &PeerRecord)| {
+        let mut health = BTreeMap::new();
+        for (peer, record) in table.iter() {
             let reachable_from = table
                 .values()
-                .filter(|other| other.report.reachable_peers.contains(peer))
+                .filter(|reporter| reporter.report.reachable_peers.contains(peer))
                 .count();
-            (
+            health.insert(
                 *peer,
                 combine_with_peer_reports(record.detector.health(), reachable_from),
-            )
-        };
-        table.iter().map(evaluate).collect()
+            );
+        }
+        health
     }
 
     /// Returns the peers that are up and not shutting down.

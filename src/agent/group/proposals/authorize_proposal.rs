@@ -27,11 +27,6 @@ pub(crate) fn authorize_request(
     group: GroupId,
     gateway: &impl VerifyingKey,
 ) -> Result<(), ProposalRejection> {
-    let require_signature = |is_valid: bool| {
-        is_valid
-            .then_some(())
-            .ok_or(ProposalRejection::BadGatewaySignature)
-    };
     let is_permitted = match request {
         LeaderRequest::Leave => true,
         LeaderRequest::Remove(removal) => {
@@ -40,6 +35,7 @@ pub(crate) fn authorize_request(
         LeaderRequest::Propose(proposal) => match &proposal.command {
             GroupCommand::Install { update } => {
                 require_signature(update.head.is_valid(group, gateway))?;
+
                 // A rejection by the state machine would leave the value in every agent's log.
                 let has_plaintext = update.entries.iter().any(|entry| {
                     matches!(&entry.setting, Setting::Secret(_, Some(secret)) if SealedSecret::parse(&secret.text).is_err())
@@ -70,10 +66,19 @@ pub(crate) fn authorize_request(
             }
         },
     };
+
     if is_permitted {
         Ok(())
     } else {
         Err(ProposalRejection::NotPermitted(from))
+    }
+}
+
+fn require_signature(is_valid: bool) -> Result<(), ProposalRejection> {
+    if is_valid {
+        Ok(())
+    } else {
+        Err(ProposalRejection::BadGatewaySignature)
     }
 }
 

@@ -77,6 +77,7 @@ pub(crate) async fn await_while_leader<T>(
             }
         }
     };
+
     tokio::select! {
         biased;
         done = timeout_at(deadline, work) => done.map_err(|_| LeaderError::Failed(ProposeError::Timeout)),

@@ -47,11 +47,11 @@ impl From<&LeaderError> for ProposalFailure {
             // A leader that is stopping is about to be replaced.
             _ => (Reason::NotLeader, 0, 0, false),
         };
-        let count = |count| u32::try_from(count).unwrap_or(u32::MAX);
+
         Self {
             reason: reason.into(),
-            voters: count(voters),
-            reachable_voters: count(reachable),
+            voters: u32::try_from(voters).unwrap_or(u32::MAX),
+            reachable_voters: u32::try_from(reachable).unwrap_or(u32::MAX),
             maybe_applied,
         }
     }

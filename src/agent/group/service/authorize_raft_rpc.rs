@@ -65,6 +65,7 @@ pub(crate) fn may_act_as_leader(member: &LocalMember, caller: AgentId) -> bool {
     if membership.voters.contains(&caller) {
         return true;
     }
+
     let sender = UnknownSender {
         is_member: membership.nodes.contains_key(&caller),
         is_removed: member.state().departed.contains(&caller),

@@ -75,6 +75,7 @@ pub(crate) async fn write_on_change(
             serde_json::to_writer(&mut bytes, &saved)?;
             write_private(&path, &bytes).map_err(io::Error::other)
         };
+
         // A hung disk must not hold up a shutdown.
         let pause = match stop.run_until_cancelled(spawn_blocking(write)).await {
             Some(Ok(Err(error))) => {

@@ -218,34 +218,34 @@ impl LogHeader {
 
 impl RaftDatabase {
     pub(super) fn open(dir: &Path, path: &Path) -> Result<Self, OpenLogError> {
-        let dir_error = |source| OpenLogError::Directory {
-            path: dir.to_owned(),
-            source,
-        };
-        fs::create_dir_all(dir).map_err(dir_error)?;
+        fs::create_dir_all(dir).map_err(|source| directory_error(dir, source))?;
         let lock_file = acquire_lock_file(dir, path)?;
+
         let sync_failed = SyncFailedFlag::default();
         let file = path.to_owned();
         let flag = sync_failed.clone();
         let open =
-            Box::new(move || open_database(FileBackend::new(open_private_file(&file)?)?, &flag));
+            Box::new(move || open_database(FileBackend::new(open_private_file(&file)?), &flag));
         let opened = Self::open_and_create_tables(open, sync_failed);
+
         // Sync the directory too, or a power loss could drop the new file and the whole log with
         // it. On Windows, the first transaction has already flushed the name along with the file.
         if cfg!(unix) {
-            permissions::sync_dir_entry(path).map_err(dir_error)?;
+            permissions::sync_dir_entry(path).map_err(|source| directory_error(dir, source))?;
         }
-        opened
-            .map(|disk| Self {
+
+        match opened {
+            Ok(disk) => Ok(Self {
                 _lock: Some(lock_file),
                 ..disk
-            })
-            .map_err(|error| match error {
-                DiskError::Database(redb::Error::DatabaseAlreadyOpen) => OpenLogError::InUse {
+            }),
+            Err(DiskError::Database(redb::Error::DatabaseAlreadyOpen)) => {
+                Err(OpenLogError::InUse {
                     path: path.to_owned(),
-                },
-                error => to_open_error(path, error),
-            })
+                })
+            }
+            Err(error) => Err(to_open_error(path, error)),
+        }
     }
 
     /// Opens a copy of a database file in memory. redb writes to every file that it opens, and must
@@ -255,7 +255,7 @@ impl RaftDatabase {
             let copy = InMemoryBackend::new();
             copy.set_len(bytes.len() as u64)
                 .and_then(|()| copy.write(0, &bytes))
-                .map_err(StorageError::Io)?;
+                .map_err(StorageError::from)?;
             open_database(copy, &SyncFailedFlag::default())
         });
         Self::open_and_create_tables(open, SyncFailedFlag::default())
@@ -296,37 +296,36 @@ impl RaftDatabase {
         my_group: GroupId,
         me: AgentId,
     ) -> Result<LogHeader, OpenLogError> {
-        let open_error = |error| to_open_error(path, error);
-        if let Some(header) = self
+        let stored = self
             .read_json::<LogHeader>(HEADER_KEY)
-            .map_err(open_error)?
-        {
-            if !(BASE_FORMAT..=MAX_FORMAT).contains(&header.format) {
-                let path = path.to_owned();
-                let found = header.format;
-                return Err(OpenLogError::UnsupportedFormat {
-                    path,
-                    found,
-                    supported: MAX_FORMAT,
-                });
-            }
-            if (header.group, header.agent) != (my_group, me) {
-                let agent = header.agent;
-                let group = header.group;
-                return Err(OpenLogError::WrongOwner {
-                    path: path.to_owned(),
-                    agent,
-                    group,
-                    me,
-                    my_group,
-                });
-            }
+            .map_err(|error| to_open_error(path, error))?;
+        let Some(header) = stored else {
+            let header = LogHeader::new(my_group, me, rand::random_range(1..=u64::MAX));
+            let bytes = header
+                .to_json()
+                .map_err(|error| to_open_error(path, error))?;
+            self.write([WriteOp::Header(bytes)].iter())
+                .map_err(|error| to_open_error(path, error))?;
             return Ok(header);
+        };
+
+        if !(BASE_FORMAT..=MAX_FORMAT).contains(&header.format) {
+            return Err(OpenLogError::UnsupportedFormat {
+                path: path.to_owned(),
+                found: header.format,
+                supported: MAX_FORMAT,
+            });
         }
-        let header = LogHeader::new(my_group, me, rand::random_range(1..=u64::MAX));
-        let bytes = header.to_json().map_err(open_error)?;
-        self.write([WriteOp::Header(bytes)].iter())
-            .map_err(open_error)?;
+        if header.group != my_group || header.agent != me {
+            return Err(OpenLogError::WrongOwner {
+                path: path.to_owned(),
+                agent: header.agent,
+                group: header.group,
+                me,
+                my_group,
+            });
+        }
+
         Ok(header)
     }
 
@@ -341,6 +340,7 @@ impl RaftDatabase {
             let entry: LogEntry = from_json(&format!("entry {index}"), bytes)?;
             log.insert(index, (entry, bytes.len()));
         }
+
         let snapshot = match (
             self.read_raw(SNAPSHOT_META_KEY)?,
             self.read_raw(SNAPSHOT_DATA_KEY)?,
@@ -354,6 +354,7 @@ impl RaftDatabase {
             ),
             _ => None,
         };
+
         let purged: Option<LogId> = self.read_json(PURGED_KEY)?;
         let snapshot_at = snapshot.as_ref().and_then(VerifiedSnapshot::last_index);
         if let Some(LogId { index, .. }) = purged
@@ -364,12 +365,14 @@ impl RaftDatabase {
                 snapshot: snapshot_at,
             });
         }
+
         let first = purged.map_or(0, |id| id.index + 1);
         for (expected, (index, (entry, _))) in (first..).zip(&log) {
             if (*index, entry.log_id.index) != (expected, expected) {
                 return Err(DiskError::Gap { expected });
             }
         }
+
         let vote = self.read_json(VOTE_KEY)?;
         let committed = self.read_json(COMMITTED_KEY)?;
         let trust = self.read_json(TRUST_KEY)?.unwrap_or_default();
@@ -414,12 +417,10 @@ impl RaftDatabase {
     }
 
     pub(super) fn read_raw(&self, key: &str) -> Result<Option<Vec<u8>>, DiskError> {
-        let db = self.database()?;
-        let read = || {
-            let table = db.begin_read()?.open_table(META_TABLE)?;
-            Ok::<_, redb::Error>(table.get(key)?.map(|bytes| bytes.value().to_vec()))
-        };
-        read().map_err(DiskError::from)
+        let txn = self.database()?.begin_read().map_err(redb::Error::from)?;
+        let table = txn.open_table(META_TABLE).map_err(redb::Error::from)?;
+        let stored = table.get(key).map_err(redb::Error::from)?;
+        Ok(stored.map(|bytes| bytes.value().to_vec()))
     }
 
     fn read_json<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, DiskError> {
@@ -487,17 +488,23 @@ fn acquire_lock_file(dir: &Path, path: &Path) -> Result<File, OpenLogError> {
     permissions::with_private_mode(&mut options)
         .create(true)
         .append(true);
-    let unusable = |source| OpenLogError::Directory {
-        path: dir.to_owned(),
-        source,
-    };
-    let file = options.open(dir.join(LOCK_FILE)).map_err(unusable)?;
+    let file = options
+        .open(dir.join(LOCK_FILE))
+        .map_err(|source| directory_error(dir, source))?;
+
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(OpenLogError::InUse {
             path: path.to_owned(),
         }),
-        Err(TryLockError::Error(source)) => Err(unusable(source)),
+        Err(TryLockError::Error(source)) => Err(directory_error(dir, source)),
+    }
+}
+
+fn directory_error(dir: &Path, source: io::Error) -> OpenLogError {
+    OpenLogError::Directory {
+        path: dir.to_owned(),
+        source,
     }
 }
 
@@ -523,9 +530,9 @@ fn commit_ops<'a>(
                         log.insert(index, entry.as_slice())?;
                     }
                 }
-                WriteOp::Truncate(from) => log.retain_in::<u64, _>(*from.., |_, _| false)?,
+                WriteOp::Truncate(from) => log.retain_in(*from.., |_, _| false)?,
                 WriteOp::Purge { index, log_id } => {
-                    log.retain_in::<u64, _>(..=*index, |_, _| false)?;
+                    log.retain_in(..=*index, |_, _| false)?;
                     meta.insert(PURGED_KEY, log_id.as_slice())?;
                 }
                 WriteOp::Snapshot(saved, _) => {
@@ -546,6 +553,7 @@ fn commit_ops<'a>(
             }
         }
     }
+
     txn.commit()?;
     Ok(())
 }

@@ -90,6 +90,7 @@ impl LogStore {
             has_fallback: fallback.is_some(),
             elections_started: 0,
         };
+
         Self {
             cache: Arc::new(Mutex::new(cache)),
             metadata_lock: Arc::default(),
@@ -405,21 +406,23 @@ impl RaftLogStorage<Types> for LogStore {
         I: IntoIterator<Item = LogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let mut bytes = Vec::new();
-        let mut read = Vec::new();
+        let mut written = Vec::new();
+        let mut cached = Vec::new();
         for entry in entries {
+            let index = entry.log_id.index;
             let encoded = to_json("entry", &entry).map_err(io::Error::other)?;
-            read.push((entry.log_id.index, (entry, encoded.len())));
-            bytes.push(encoded);
+            cached.push((index, (entry, encoded.len())));
+            written.push((index, encoded));
         }
-        let written = read.iter().map(|(index, _)| *index).zip(bytes).collect();
+
         {
             let mut cache = self.cache.lock();
             if !cache.has_uncommitted_entries() {
                 cache.progress_at = Instant::now();
             }
-            cache.entries.extend(read);
+            cache.entries.extend(cached);
         }
+
         self.writer
             .append(WriteOp::Append(written), callback)
             .await
@@ -442,11 +445,13 @@ impl RaftLogStorage<Types> for LogStore {
             .wait_for_snapshot(log_id.index)
             .await
             .map_err(io::Error::other)?;
+
         {
             let mut cache = self.cache.lock();
             cache.purged = Some(log_id);
             cache.entries = cache.entries.split_off(&(log_id.index + 1));
         }
+
         let bytes = to_json("purged", &log_id).map_err(io::Error::other)?;
         let purge = WriteOp::Purge {
             index: log_id.index,

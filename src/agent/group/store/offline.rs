@@ -76,6 +76,7 @@ impl OfflineLog {
         let mut loaded = disk
             .load()
             .map_err(|error| database::to_open_error(&path, error))?;
+
         let snapshot = loaded
             .snapshot
             .as_ref()
@@ -85,11 +86,12 @@ impl OfflineLog {
             .log
             .last_key_value()
             .map(|(_, (entry, _))| entry.log_id)
-            .max(loaded.purged);
-        let last = last.max(snapshot.applied);
+            .max(loaded.purged)
+            .max(snapshot.applied);
         let log = loaded
             .log
             .split_off(&snapshot.applied.map_or(0, |id| id.index + 1));
+
         let stored = StoredRaftState {
             identity: header.identity(last.is_some()),
             resync_term: header.resync_term,
@@ -128,11 +130,13 @@ impl OfflineLog {
         let term = self.stored.term().saturating_add(1);
         let index = self.stored.last.map_or(1, |last| last.index + 1);
         let last = LogId::new(LeaderId { term, node_id: me }, index);
+
         let membership =
             Membership::new(vec![[me].into()], nodes).map_err(|error| OpenLogError::Start {
                 source: error.into(),
             })?;
         let membership = StoredMembership::new(Some(last), membership);
+
         let header = LogHeader {
             epoch,
             resync_term: 0,

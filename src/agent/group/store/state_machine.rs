@@ -148,12 +148,14 @@ impl RaftStateMachine<Types> for StateMachine {
                 return Err(io::Error::other(error));
             }
         };
+
         let installed = VerifiedSnapshot {
             meta: meta.clone(),
             state,
             data,
         };
         let applied = AppliedState::from_snapshot(&installed);
+
         self.save_snapshot(installed)
             .await
             .map_err(io::Error::other)?;

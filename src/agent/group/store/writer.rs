@@ -120,6 +120,7 @@ impl LogWriter {
             timing: Arc::clone(&timing),
             timeouts: LogWriterTimeouts::DEFAULT,
         };
+
         let queue = start(worker)?;
         let queue_permits = Arc::new(Semaphore::new(MAX_QUEUED_JOBS));
         Ok(Self {
@@ -229,6 +230,7 @@ impl LogWriter {
             done,
             _permit: permit,
         };
+
         match &self.queue {
             JobQueue::Thread(queue) => queue.send(job).map_err(|_| Arc::new(DiskError::Closed)),
             #[cfg(test)]
@@ -279,6 +281,7 @@ impl WriterThread {
                     return;
                 }
             };
+
             let batch: Vec<WriteJob> = std::iter::once(first)
                 .chain(jobs.try_iter().take(MAX_BATCH_JOBS - 1))
                 .collect();
@@ -297,6 +300,7 @@ impl WriterThread {
         let mut waiting = Vec::new();
         let mut closing = None;
         let snapshot = self.progress.borrow().clone().ok().flatten();
+
         for job in batch {
             match (job.work, job.done) {
                 (JobKind::Close, Completion::Reply(reply)) => {
@@ -315,11 +319,13 @@ impl WriterThread {
                 }
             }
         }
+
         let outcome = if ops.is_empty() && closing.is_none() {
             self.check_not_failed()
         } else {
             self.write(ops)
         };
+
         for done in waiting {
             match done {
                 Completion::Flushed(flushed) => {
@@ -342,6 +348,7 @@ impl WriterThread {
         if ops.is_empty() && self.committed.is_none() {
             return Ok(());
         }
+
         let started = Instant::now();
         self.timing.lock().since = Some(started);
         let written = self.write_retrying_when_full(&ops);
@@ -351,12 +358,14 @@ impl WriterThread {
         timing.latency.record_write(elapsed, Instant::now());
         drop(timing);
         metrics::histogram!(RAFT_APPEND_DURATION).record(elapsed);
+
         self.committed = None;
         if let Err(error) = written {
             let error = Arc::new(error);
             self.record_fatal_error(error.clone());
             return Err(error);
         }
+
         let newest = ops.iter().filter_map(|op| match op {
             WriteOp::Snapshot(_, index) => *index,
             _ => None,
@@ -394,6 +403,7 @@ impl WriterThread {
                         );
                         self.failure.send_replace(Some(message.into()));
                     }
+
                     match self
                         .closed
                         .recv_timeout(self.timeouts.disk_full_retry_interval)

@@ -13,23 +13,25 @@ use crate::{local_member_state::LocalMember, metrics::GROUP_BANDWIDTH_REPORT_FAI
 
 /// Sends `report` to all other members in the background.
 pub(crate) fn broadcast(member: &LocalMember, report: &DemandReport) {
-    let to_proto = |(key, demand): (&LimitKey, &Demand)| v1::BandwidthDemand {
-        resource: key
-            .resource
-            .as_ref()
-            .map(ToString::to_string)
-            .unwrap_or_default(),
-        inbound: key.direction == TrafficDirection::Inbound,
-        bytes_per_second: demand.rate,
-        waiting_sessions: demand.sessions,
-    };
-    let demands: Vec<_> = report.iter().map(to_proto).collect();
-    for (peer, node) in member
-        .membership()
-        .nodes
-        .into_iter()
-        .filter(|(peer, _)| *peer != member.me())
-    {
+    let demands: Vec<_> = report
+        .iter()
+        .map(|(key, demand): (&LimitKey, &Demand)| v1::BandwidthDemand {
+            resource: key
+                .resource
+                .as_ref()
+                .map(ToString::to_string)
+                .unwrap_or_default(),
+            inbound: key.direction == TrafficDirection::Inbound,
+            bytes_per_second: demand.rate,
+            waiting_sessions: demand.sessions,
+        })
+        .collect();
+
+    for (peer, node) in member.membership().nodes {
+        if peer == member.me() {
+            continue;
+        }
+
         let mut client = member.pool.client(peer, &node.address);
         let envelope = member
             .pool
@@ -38,6 +40,7 @@ pub(crate) fn broadcast(member: &LocalMember, report: &DemandReport) {
             envelope,
             demands: demands.clone(),
         };
+
         let limit = member.timeouts.ping;
         tokio::spawn(async move {
             let error = match timeout(limit, client.report_bandwidth(request)).await {

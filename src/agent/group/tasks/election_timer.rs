@@ -93,11 +93,16 @@ impl ElectionBackoff {
 /// Returns this member's position in the order in which voters start a pre-vote. The order begins
 /// after the failed leader's ID and wraps around, so that the same voter is not always first.
 fn election_rank(voters: &BTreeSet<AgentId>, me: AgentId, leader: Option<AgentId>) -> u32 {
-    let sort_key = |id: AgentId| (leader.is_some_and(|leader| id <= leader), id);
+    let own_key = election_sort_key(me, leader);
     let before = voters
         .iter()
-        .filter(|voter| Some(**voter) != leader && sort_key(**voter) < sort_key(me));
+        .filter(|voter| Some(**voter) != leader && election_sort_key(**voter, leader) < own_key);
     u32::try_from(before.count()).unwrap_or(u32::MAX)
+}
+
+/// Returns a key that sorts the IDs above `leader` ahead of the others.
+fn election_sort_key(id: AgentId, leader: Option<AgentId>) -> (bool, AgentId) {
+    (leader.is_some_and(|leader| id <= leader), id)
 }
 
 /// Runs the election timer until the member stops.
@@ -106,10 +111,12 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
     let mut last_leader = None;
     let mut last_attempt = None;
     let mut backoff = ElectionBackoff::default();
+
     loop {
         let metrics = member.metrics();
         last_leader = metrics.current_leader.and_then(agent_id).or(last_leader);
         backoff.observe_term(metrics.current_term, metrics.current_leader.is_some());
+
         let is_leader = metrics.state == ServerState::Leader;
         if is_leader {
             // If this leader is replaced, give its successor time to send a heartbeat.
@@ -118,6 +125,7 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
         if is_leader || member.election_timer.last_heartbeat() > last_attempt {
             delay = ElectionDelay::Staggered;
         }
+
         // A leader whose transfer has failed sends no heartbeats, and only openraft's own timer can
         // make it campaign again. That timer does nothing on any other leader.
         let has_lost_quorum = member.status() == RaftStatus::LeaderWithoutQuorum;
@@ -165,22 +173,26 @@ fn time_until_election(
     if is_stopped || !member.may_campaign() {
         return member.timeouts.election_poll_interval;
     }
+
     // A vote may be on its way to the disk.
     if !member.log.current_write_duration().is_zero() {
         member.election_timer.reset(Instant::now());
         return member.timeouts.min_election_poll_interval;
     }
+
     let voters = member.membership().voters;
     // The only voter has no leader to wait for after it starts.
     if voters.len() == 1 && last_leader.is_none() && matches!(delay, ElectionDelay::Staggered) {
         return Duration::ZERO;
     }
+
     let rank = election_rank(&voters, member.me(), last_leader);
     let delay = delay.duration(member.timing, member.leader_lease(), rank);
     let mut delay = (delay * backoff_factor).min(member.timeouts.max_election_delay);
     if member.context.shutting_down.load(Relaxed) {
         delay += member.timing.shutdown_election_delay();
     }
+
     delay.saturating_sub(member.election_timer.last_reset().elapsed())
 }
 

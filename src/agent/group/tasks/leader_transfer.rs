@@ -22,50 +22,64 @@ pub(crate) async fn prepare_for_shutdown(member: &LocalMember) {
     if member.metrics().state != ServerState::Leader || member.membership().voters.len() < 2 {
         return;
     }
+
     let started = Instant::now();
     let Some(successor) = wait_for_successor(member).await else {
         tracing::info!("skipping leadership transfer: no eligible voter");
         return;
     };
+
     // An error means that Raft has stopped, which also ends the wait below.
     let _ = member
         .raft
         .trigger()
         .transfer_leader(successor.number())
         .await;
-    let has_other_leader =
-        |metrics: &RaftMetrics| metrics.current_leader.is_some_and(|id| id != metrics.id);
+
     let wait = member.raft.wait(Some(member.timing.transfer_timeout() * 2));
-    let elected = wait.metrics(has_other_leader, "new leader").await.is_ok();
+    let elected = wait
+        .metrics(
+            |metrics| metrics.current_leader.is_some_and(|id| id != metrics.id),
+            "new leader",
+        )
+        .await
+        .is_ok();
+
     let duration = display_duration(started.elapsed());
     tracing::info!(%successor, elected, %duration, "leadership transfer finished");
 }
 
 /// Waits briefly for a voter that can take over, because it may be one entry behind.
 async fn wait_for_successor(member: &LocalMember) -> Option<AgentId> {
-    let choose = |metrics: &RaftMetrics| {
-        let candidates = member.peers.transfer_candidates();
-        choose_successor(metrics, |voter| {
-            candidates.contains(&voter) && !member.trust.is_revoked(voter)
-        })
-    };
     let wait = member.raft.wait(Some(member.timing.transfer_timeout()));
-    let ready = wait.metrics(|metrics| choose(metrics).is_some(), "successor");
-    choose(&ready.await.ok()?)
+    let ready = wait.metrics(
+        |metrics| find_successor(member, metrics).is_some(),
+        "successor",
+    );
+    find_successor(member, &ready.await.ok()?)
+}
+
+/// Chooses a successor among the peers that are candidates for a transfer and not revoked.
+fn find_successor(member: &LocalMember, metrics: &RaftMetrics) -> Option<AgentId> {
+    let candidates = member.peers.transfer_candidates();
+    choose_successor(metrics, |voter| {
+        candidates.contains(&voter) && !member.trust.is_revoked(voter)
+    })
 }
 
 /// Returns the `eligible` voter with the longest log, if it has every committed entry.
 fn choose_successor(metrics: &RaftMetrics, eligible: impl Fn(AgentId) -> bool) -> Option<AgentId> {
     let replication = metrics.replication.as_ref()?;
-    let matched = |voter: &AgentId| replication.get(&voter.number()).copied().flatten();
-    let others = metrics
+    let (successor, _) = metrics
         .membership_config
         .voter_ids()
-        .filter(|id| *id != metrics.id);
-    others
+        .filter(|id| *id != metrics.id)
         .filter_map(agent_id)
-        .filter(|voter| eligible(*voter) && matched(voter) >= metrics.local_committed)
-        .max_by_key(matched)
+        .filter(|voter| eligible(*voter))
+        .map(|voter| (voter, replication.get(&voter.number()).copied().flatten()))
+        .filter(|(_, matched)| *matched >= metrics.local_committed)
+        .max_by_key(|(_, matched)| *matched)?;
+    Some(successor)
 }
 
 #[cfg(test)]

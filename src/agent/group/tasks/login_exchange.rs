@@ -24,9 +24,10 @@ pub(crate) async fn exchange(
 ) -> Vec<(AgentId, Vec<u8>)> {
     // A login is waiting, so it does not wait for a peer that is known to be gone.
     let health = member.peers.health();
-    let is_down = |peer| matches!(health.get(&peer), Some((HealthState::Down, _)));
     let mut nodes = member.membership().nodes;
-    nodes.retain(|peer, _| *peer != member.me() && !is_down(*peer));
+    nodes.retain(|peer, _| {
+        *peer != member.me() && !matches!(health.get(peer), Some((HealthState::Down, _)))
+    });
 
     let exchanges = nodes.into_iter().map(|(peer, node)| {
         let mut client = member.pool.client(peer, &node.address);
@@ -36,6 +37,7 @@ pub(crate) async fn exchange(
                 .envelope(peer, member.log.identity(), node.log_id),
             report: report.clone().into(),
         };
+
         async move {
             let error = match timeout(time_limit, client.exchange_logins(request)).await {
                 Ok(Ok(response)) if response.get_ref().report.len() <= MAX_REPORT_BYTES => {
@@ -49,5 +51,6 @@ pub(crate) async fn exchange(
             None
         }
     });
+
     join_all(exchanges).await.into_iter().flatten().collect()
 }

@@ -22,10 +22,12 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
                 Ok(())
             }
         };
+
         // After a failed write, the supervisor restarts the member and reports the cause.
         if !matches!(member.stop.run_until_cancelled(saved).await, Some(Ok(()))) {
             return;
         }
+
         tokio::select! {
             Ok(()) = current.changed() => {}
             () = sleep_until_tick(member.timeouts.unsaved_trust_interval) => {}

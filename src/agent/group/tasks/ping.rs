@@ -25,11 +25,13 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
     let pings = TaskTracker::new();
     let mut tick = interval(member.timeouts.ping_interval);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     while member.stop.run_until_cancelled(tick.tick()).await.is_some() {
         // A stopped member must not look alive to its peers.
         if matches!(member.status(), RaftStatus::Stopped(_)) {
             continue;
         }
+
         let nodes = member.membership().nodes;
         let others = nodes
             .keys()
@@ -38,35 +40,17 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
             .collect();
         // Relayed pings use the site's uplink. They pause unless Raft has noticed a failure.
         let has_quorum = member.has_quorum();
-        let may_pause = |peer| has_quorum && member.pool.is_relayed_and_responding(peer);
+        let due = member.peers.claim_peers_to_ping(
+            &others,
+            |peer| has_quorum && member.pool.is_relayed_and_responding(peer),
+            Instant::now(),
+        );
+
         // Each peer has at most one ping in flight, so the group's size bounds the number of tasks.
-        for peer in member
-            .peers
-            .claim_peers_to_ping(&others, may_pause, Instant::now())
-        {
-            let Some(node) = nodes.get(&peer).cloned() else {
-                continue;
-            };
-            let member = member.clone();
-            pings.spawn(async move {
-                let time_limit = member.timeouts.ping + member.pool.relay_delay([peer]) * 2;
-                let request = ping_peer(&member, peer, &node, time_limit);
-                let response = member.stop.run_until_cancelled(request).await.flatten();
-                let now = Instant::now();
-                match response {
-                    Some(response) => {
-                        member.peers.record_ping_response(
-                            peer,
-                            PeerReport::from_response(
-                                &response,
-                                member.pool.dialer().is_relayed(peer),
-                            ),
-                            now,
-                        );
-                    }
-                    None => member.peers.record_missed_ping(peer, now),
-                }
-            });
+        for peer in due {
+            if let Some(node) = nodes.get(&peer) {
+                pings.spawn(ping_and_record(member.clone(), peer, node.clone()));
+            }
         }
 
         member
@@ -74,8 +58,26 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
             .run_until_cancelled(wait_for_peers(&member))
             .await;
     }
+
     pings.close();
     pings.wait().await;
+}
+
+/// Pings `peer`, and records its response or the miss in the peer table.
+async fn ping_and_record(member: Arc<LocalMember>, peer: AgentId, node: RaftNode) {
+    let time_limit = member.timeouts.ping + member.pool.relay_delay([peer]) * 2;
+    let request = ping_peer(&member, peer, &node, time_limit);
+    let response = member.stop.run_until_cancelled(request).await.flatten();
+
+    let now = Instant::now();
+    match response {
+        Some(response) => {
+            let report =
+                PeerReport::from_response(&response, member.pool.dialer().is_relayed(peer));
+            member.peers.record_ping_response(peer, report, now);
+        }
+        None => member.peers.record_missed_ping(peer, now),
+    }
 }
 
 /// Waits while the member is alone in its group, unless Raft stops.
@@ -101,6 +103,7 @@ pub(crate) async fn confirm_later_epoch(member: Arc<LocalMember>) {
         if !member.trust.is_epoch_outdated(own.epoch) {
             continue;
         }
+
         let nodes = member.membership().nodes;
         let mut voters = member.context.peer_hints.lock().clone();
         voters.retain(|(peer, _)| {
@@ -108,6 +111,7 @@ pub(crate) async fn confirm_later_epoch(member: Arc<LocalMember>) {
                 && !member.trust.is_revoked(*peer)
                 && member.trust.is_voter_per_gateway(*peer) == Some(true)
         });
+
         for (peer, address) in voters {
             let request = v1::PingRequest {
                 envelope: member.pool.envelope(peer, own, 0),
@@ -147,6 +151,7 @@ fn leader_progress(member: &LocalMember, peer: AgentId) -> Option<v1::LeaderProg
     if member.status() != RaftStatus::Leader {
         return None;
     }
+
     let recipient_applied = member.peers.applied_by(peer);
     let AppliedDigest {
         index: applied,
@@ -175,6 +180,7 @@ pub(crate) async fn check_leader_log(
     if member.status() != RaftStatus::Follower(peer) || progress.term != member.log.term() {
         return;
     }
+
     let own = applied_digest(member);
     // This member may have replaced its log since its previous response.
     let committed = progress.recipient_applied.min(own.index);
@@ -182,16 +188,14 @@ pub(crate) async fn check_leader_log(
         index: progress.applied,
         digest: progress.request_digest,
     };
-    let is_in_leaders_term = || {
-        member
-            .log
-            .last_log_id()
-            .is_some_and(|last| last.leader_id.term >= progress.term)
-    };
+
     match compare_with_leader(own, committed, leader, progress.last_index) {
         LeaderLog::Consistent => {}
         // Only a log that is as recent as the leader's, and longer, can win an election.
-        LeaderLog::Behind if is_in_leaders_term() && member.trust.is_local_voter(member.me()) => {
+        LeaderLog::Behind
+            if has_entry_since_term(member, progress.term)
+                && member.trust.is_local_voter(member.me()) =>
+        {
             tracing::warn!(leader = %peer, "leader has lost committed entries, starting an election");
             // The leader is alive, so a pre-vote would fail.
             let with_pre_vote = false;
@@ -202,6 +206,14 @@ pub(crate) async fn check_leader_log(
             member.diverged_in_term.get_or_init(|| progress.term);
         }
     }
+}
+
+/// Whether this member's last entry is from `term` or a later one.
+fn has_entry_since_term(member: &LocalMember, term: u64) -> bool {
+    member
+        .log
+        .last_log_id()
+        .is_some_and(|last| last.leader_id.term >= term)
 }
 
 fn applied_digest(member: &LocalMember) -> AppliedDigest {
@@ -222,6 +234,7 @@ pub(crate) async fn ping_peer(
     if member.trust.is_revoked(peer) {
         return None;
     }
+
     let mut client = member.pool.client(peer, &node.address);
     let envelope = member
         .pool
@@ -231,10 +244,12 @@ pub(crate) async fn ping_peer(
         leader: leader_progress(member, peer),
     });
     request.set_timeout(ping_timeout);
+
     let response = timeout(ping_timeout, client.ping(request)).await;
     member
         .pool
         .record_rpc_result(peer, matches!(response, Ok(Ok(_))));
+
     match response {
         Ok(Ok(response)) => Some(response.into_inner()),
         Ok(Err(status)) => {

@@ -59,6 +59,7 @@ impl ViewPublisher {
         } else {
             next = self.hide_incomplete_log(next);
         }
+
         if next.epoch > 0
             && member
                 .trust
@@ -69,12 +70,14 @@ impl ViewPublisher {
                 "its Raft log has none of the voters that the gateway knows",
             );
         }
+
         if next.leader.is_some() && next.leader != self.last_leader {
             self.last_leader = next.leader;
             metrics::counter!(RAFT_LEADER_CHANGES_TOTAL).increment(1);
             let leader = next.leader.map(tracing::field::display);
             tracing::info!(leader, term = next.term, "leader changed");
         }
+
         self.publish(next);
     }
 
@@ -85,6 +88,7 @@ impl ViewPublisher {
         let committed = stored.replay(stored.committed);
         let has_caught_up = committed.has_caught_up(me, log_id, stored.resync_term);
         let membership = stored.replay(u64::MAX).membership;
+
         let next = GroupView {
             epoch: stored.identity.epoch,
             term: stored.term(),
@@ -95,6 +99,7 @@ impl ViewPublisher {
             raft: describe_log(me, log_id, stored.resync_term, stored.last, &membership),
             ..GroupView::new(me, committed.state)
         };
+
         self.publish(if has_caught_up {
             next
         } else {
@@ -125,6 +130,7 @@ impl ViewPublisher {
             }
             return view;
         };
+
         let raft = RaftReport {
             log_id: view.raft.log_id,
             failed: view.raft.failed,
@@ -149,6 +155,7 @@ impl ViewPublisher {
     fn publish(&self, mut next: GroupView) {
         next.raft.grant = self.context.trust.grant_for_epoch(next.epoch);
         next.known_voters = self.context.trust.known_voters();
+
         self.context.offer_config(&next.state.signed_config);
         let config = self.context.config.borrow().clone();
         if config.version() != next.state.signed_config.version() {
@@ -161,6 +168,7 @@ impl ViewPublisher {
                 Arc::new(state)
             };
         }
+
         self.view.send_if_modified(|published| {
             let changed = views_differ(published, &next);
             if changed {
@@ -185,6 +193,7 @@ fn build_view(member: &LocalMember) -> GroupView {
             .filter(|leader| *leader == member.me()),
         RaftStatus::Uninitialized | RaftStatus::Stopped(_) => None,
     };
+
     let mut view = GroupView {
         epoch: member.log.identity().epoch,
         leader,
@@ -205,6 +214,7 @@ fn build_view(member: &LocalMember) -> GroupView {
         raft: member.describe_log(),
         ..GroupView::new(member.me(), current.state)
     };
+
     if let RaftStatus::Stopped(cause) = &status {
         set_failure(&mut view, Some(cause));
     }
@@ -220,23 +230,28 @@ fn set_failure(view: &mut GroupView, failure: Option<&str>) {
 /// Returns each member's role.
 fn member_roles(membership: &Arc<StoredMembership>) -> BTreeMap<AgentId, MembershipRole> {
     let RaftMembership { nodes, voters } = RaftMembership::from_stored(membership);
-    let role = |agent| {
-        if voters.contains(agent) {
-            MembershipRole::Voter
-        } else {
-            MembershipRole::Learner
-        }
-    };
-    nodes.keys().map(|agent| (*agent, role(agent))).collect()
+    nodes
+        .into_keys()
+        .map(|agent| {
+            let role = if voters.contains(&agent) {
+                MembershipRole::Voter
+            } else {
+                MembershipRole::Learner
+            };
+            (agent, role)
+        })
+        .collect()
 }
 
 fn views_differ(one: &GroupView, two: &GroupView) -> bool {
-    let scalars = |view: &GroupView| {
-        let log = (view.term, view.last_log, view.committed, view.applied);
-        (view.epoch, view.leader, view.quorum, log)
-    };
     !Arc::ptr_eq(&one.state, &two.state)
-        || scalars(one) != scalars(two)
+        || one.epoch != two.epoch
+        || one.leader != two.leader
+        || one.quorum != two.quorum
+        || one.term != two.term
+        || one.last_log != two.last_log
+        || one.committed != two.committed
+        || one.applied != two.applied
         || one.roles != two.roles
         || one.error != two.error
         || one.raft != two.raft
@@ -260,12 +275,14 @@ fn update_gauges(view: &GroupView) {
     metrics::gauge!(RAFT_APPLIED_INDEX).set(view.applied as f64);
     metrics::gauge!(GROUP_REVISION).set(view.state.revision as f64);
     metrics::gauge!(GROUP_QUORUM).set(if view.quorum { 1.0 } else { 0.0 });
+
     let voters = view
         .roles
         .values()
         .filter(|role| **role == MembershipRole::Voter)
         .count();
     metrics::gauge!(GROUP_VOTERS).set(voters as f64);
+
     for health in [HealthState::Up, HealthState::Suspect, HealthState::Down] {
         let members = view
             .state

@@ -98,11 +98,13 @@ impl PeerTrust {
             .copied()
             .filter(|agent| *agent != me)
             .collect();
+
         let mut state = self.state.write();
         let added = state.persisted.revoked.add(&others, is_member);
         if !update.voters.is_empty() {
             state.gateway_voters.clone_from(&update.voters);
         }
+
         let signers = state.persisted.signers.clone();
         let keys = GatewayKeys(&signers);
         state.persisted.learn_voters(
@@ -115,6 +117,7 @@ impl PeerTrust {
             .grant
             .clone()
             .filter(|grant| grant.seed == me && grant.is_valid(group, &keys));
+
         state.claims.set_gateway_epoch(update.epoch);
         let epoch = update.epoch;
         let index = update.committed_index;
@@ -129,6 +132,7 @@ impl PeerTrust {
             });
         }
         drop(state);
+
         if !added.is_empty() {
             tracing::info!(
                 count = added.len(),

@@ -23,15 +23,23 @@ impl PersistedTrust {
     /// Keeps `voters` if they are later than the known ones. Those of a gateway whose store was
     /// restored are not.
     pub(crate) fn learn_voters(&mut self, voters: Option<&Signed<VoterStatement>>) {
-        let position = |voters: &Signed<VoterStatement>| voters.set.position();
-        if voters.map(position) > self.known_voters.as_ref().map(position) {
-            self.known_voters = voters.cloned();
+        let Some(voters) = voters else {
+            return;
+        };
+
+        let is_later = self
+            .known_voters
+            .as_ref()
+            .is_none_or(|known| voters.set.position() > known.set.position());
+        if is_later {
+            self.known_voters = Some(voters.clone());
         }
     }
 
     /// Adds what was read from disk to this newer data.
     pub(crate) fn merge_stored(&mut self, stored: &Self) {
         self.started_grant.clone_from(&stored.started_grant);
+
         // What was stored before the signing key was replaced may have come from an attacker.
         if let Some(current) = self.signers.first()
             && !stored.signers.is_empty()
@@ -39,6 +47,7 @@ impl PersistedTrust {
         {
             return;
         }
+
         if self.revoked != stored.revoked {
             let newer = std::mem::replace(&mut self.revoked, stored.revoked.clone());
             self.revoked

@@ -85,6 +85,7 @@ pub(crate) fn check_epoch_and_log_ids(
         to_log,
         is_join,
     } = rpc;
+
     if from.epoch / EPOCHS_PER_RECOVERY > MAX_RECOVERIES {
         return Err(FenceError::NewerEpoch {
             agent: caller,
@@ -92,6 +93,7 @@ pub(crate) fn check_epoch_and_log_ids(
             group: own.epoch,
         });
     }
+
     // A member without a log has nothing to protect. It adopts the epoch that comes with its first
     // entries.
     if own.epoch > 0 {
@@ -115,9 +117,11 @@ pub(crate) fn check_epoch_and_log_ids(
             });
         }
     }
+
     if to_log != 0 && to_log != own.log_id {
         return Err(FenceError::LogLost(me));
     }
+
     Ok(())
 }
 
