@@ -29,9 +29,11 @@ impl ArgumentTemplate {
         let mut parts = Vec::new();
         let mut text = String::new();
         let mut rest = argument;
+
         while let Some((before, after)) = rest.split_once('{') {
             text.push_str(before);
             rest = after;
+
             match after
                 .split_once('}')
                 .filter(|(name, _)| is_declared(name.trim_start_matches('!')))
@@ -51,6 +53,7 @@ impl ArgumentTemplate {
                 }
             }
         }
+
         parts.push(TemplatePart::Text(text + rest));
         Ok(Self(parts))
     }

@@ -73,6 +73,7 @@ impl ExternalCalls {
     pub fn update(&mut self, counts: BTreeMap<String, usize>) {
         self.permits
             .retain(|command, _| counts.contains_key(command));
+
         for (command, count) in counts {
             let queue = self
                 .queues
@@ -118,6 +119,7 @@ impl CallQueues {
             queue_timeout,
             ..
         } = *limits;
+
         let queue = self.0.lock().entry(command.to_owned()).or_default().clone();
         let mut ticket = None;
         queue.send_if_modified(|queue| {
@@ -129,16 +131,20 @@ impl CallQueues {
             report(command, "full");
             return Err(QueueError::Full(max_concurrency));
         };
+
         let mut changes = queue.subscribe();
         let permit = CallPermit { queue, ticket };
-        let may_run = |queue: &CallQueue| queue.count_ahead(ticket) < max_concurrency;
-        if may_run(&changes.borrow()) {
+        if changes.borrow().count_ahead(ticket) < max_concurrency {
             return Ok(permit);
         }
+
         let mut wait = WaitReport::new(command);
-        let is_started = timeout(queue_timeout, changes.wait_for(may_run))
-            .await
-            .is_ok();
+        let is_started = timeout(
+            queue_timeout,
+            changes.wait_for(|queue| queue.count_ahead(ticket) < max_concurrency),
+        )
+        .await
+        .is_ok();
         wait.finish(if is_started { "started" } else { "timeout" });
         if is_started {
             Ok(permit)

@@ -163,29 +163,35 @@ impl CommandSpec {
         parameters: BTreeMap<String, String>,
         persistent: bool,
     ) -> Result<Self, CommandSpecError> {
-        let is_executable = |program: &CommandArgument| {
+        let has_executable = argv.first().is_some_and(|program| {
             Path::new(&program.value).is_absolute() && program.condition.is_none()
-        };
-        if !argv.first().is_some_and(is_executable) {
+        });
+        if !has_executable {
             return Err(CommandSpecError::InvalidExecutable);
         }
         if argv.iter().any(|argument| argument.value.contains('\0')) {
             return Err(CommandSpecError::Nul);
         }
-        let is_declared = |name: &str| parameters.contains_key(name);
+
         let conditions: Vec<_> = argv
             .iter()
             .filter_map(|argument| argument.condition.as_deref())
             .collect();
-        if let Some(name) = conditions.iter().find(|name| !is_declared(name)) {
+        if let Some(name) = conditions
+            .iter()
+            .find(|name| !parameters.contains_key(**name))
+        {
             return Err(CommandSpecError::UndefinedParameter((*name).to_owned()));
         }
+
         let templates = argv[1..]
             .iter()
-            .map(|argument| ArgumentTemplate::parse(&argument.value, is_declared));
-        let templates = templates
+            .map(|argument| {
+                ArgumentTemplate::parse(&argument.value, |name| parameters.contains_key(name))
+            })
             .collect::<Result<Vec<_>, _>>()
             .map_err(|DoubledBraces(name)| CommandSpecError::DoubledBraces(name))?;
+
         for (name, pattern) in &parameters {
             if name.is_empty() || name.contains(['{', '}', '!']) {
                 return Err(CommandSpecError::InvalidParameterName(name.clone()));
@@ -194,34 +200,35 @@ impl CommandSpec {
                 name: name.clone(),
                 cause: cause.to_string(),
             })?;
+
             let is_used = conditions.contains(&name.as_str())
                 || templates
                     .iter()
                     .flat_map(ArgumentTemplate::placeholders)
                     .any(|used| used == name);
-            match (is_used, persistent) {
-                (false, false) => return Err(CommandSpecError::UnusedParameter(name.clone())),
-                (true, true) => {
-                    return Err(CommandSpecError::PlaceholderInPersistent(name.clone()));
-                }
-                _ => {}
+            if is_used && persistent {
+                return Err(CommandSpecError::PlaceholderInPersistent(name.clone()));
+            }
+            if !is_used && !persistent {
+                return Err(CommandSpecError::UnusedParameter(name.clone()));
             }
         }
+
         // An empty value turns `-o{file}` into `-o`, which takes the next argument as its value.
         for (CommandArgument { value, condition }, template) in
             argv[1..].iter().zip(&templates).rev().skip(1)
         {
             let is_attached = value.starts_with('-') && !value.contains('=');
-            let can_be_empty = |name: &str| {
-                condition.as_deref() != Some(name) && matches_pattern(&parameters[name], "")
-            };
             if is_attached
                 && template.placeholders().next().is_some()
-                && template.placeholders().all(can_be_empty)
+                && template.placeholders().all(|name| {
+                    condition.as_deref() != Some(name) && matches_pattern(&parameters[name], "")
+                })
             {
                 return Err(CommandSpecError::OptionalOptionValue(value.clone()));
             }
         }
+
         Ok(Self {
             argv,
             templates,
@@ -264,21 +271,25 @@ impl CommandSpec {
         &self,
         values: &BTreeMap<String, String>,
     ) -> Result<Vec<String>, ParameterError> {
-        let is_empty = |name: &str| values.get(name).is_none_or(String::is_empty);
         let mut arguments = Vec::new();
         let mut length = 0;
         for (argument, template) in self.argv[1..].iter().zip(&self.templates) {
-            if argument.condition.as_deref().is_some_and(is_empty) {
+            if let Some(condition) = &argument.condition
+                && is_unset(values, condition)
+            {
                 continue;
             }
+
             let filled = template.fill(values);
             if filled.starts_with('-') && !argument.value.starts_with('-') {
-                let name = template.placeholders().find(|name| !is_empty(name));
-                let name = name
+                let name = template
+                    .placeholders()
+                    .find(|name| !is_unset(values, name))
                     .or_else(|| template.placeholders().next())
                     .unwrap_or_default();
                 return Err(ParameterError::LooksLikeOption(name.to_owned()));
             }
+
             let has_value = template
                 .placeholders()
                 .any(|name| values.contains_key(name));
@@ -287,6 +298,7 @@ impl CommandSpec {
             }
             arguments.push(filled);
         }
+
         arguments.truncate(length);
         Ok(arguments)
     }
@@ -303,9 +315,9 @@ impl CommandSpec {
         &self,
         json: &str,
     ) -> Result<BTreeMap<String, String>, ParameterError> {
-        let not_an_object = |_| ParameterError::NotAnObject(self.describe_parameters());
-        let fields: Option<BTreeMap<String, &RawValue>> =
-            serde_json::from_str(json).map_err(not_an_object)?;
+        let fields: Option<BTreeMap<String, &RawValue>> = serde_json::from_str(json)
+            .map_err(|_| ParameterError::NotAnObject(self.describe_parameters()))?;
+
         let mut values = BTreeMap::new();
         for (name, value) in fields.unwrap_or_default() {
             if !self.parameters.contains_key(&name) {
@@ -315,6 +327,7 @@ impl CommandSpec {
                 values.insert(name, json_to_text(value));
             }
         }
+
         for (name, pattern) in &self.parameters {
             validate_value(name, pattern, values.get(name).map(String::as_str))?;
         }
@@ -323,20 +336,19 @@ impl CommandSpec {
 
     /// Returns the JSON Schema of the parameters.
     pub(crate) fn parameter_schema(&self) -> Value {
-        let property = |(name, pattern): (&String, &String)| {
-            (
-                name.clone(),
-                json!({ "type": "string", "pattern": format!("^(?:{pattern})$") }),
-            )
-        };
-        let required = self
-            .parameters
-            .iter()
-            .filter(|(_, pattern)| !matches_pattern(pattern, ""));
-        let required: Vec<_> = required.map(|(name, _)| name).collect();
+        let mut properties = Map::new();
+        let mut required = Vec::new();
+        for (name, pattern) in &self.parameters {
+            let property = json!({ "type": "string", "pattern": format!("^(?:{pattern})$") });
+            properties.insert(name.clone(), property);
+            if !matches_pattern(pattern, "") {
+                required.push(name);
+            }
+        }
+
         json!({
             "type": "object",
-            "properties": self.parameters.iter().map(property).collect::<Map<_, _>>(),
+            "properties": properties,
             "required": required,
             "additionalProperties": false,
         })
@@ -354,6 +366,11 @@ impl CommandSpec {
             names.join(", ")
         }
     }
+}
+
+/// Whether the caller has omitted the parameter `name`, or left it empty.
+fn is_unset(values: &BTreeMap<String, String>, name: &str) -> bool {
+    values.get(name).is_none_or(String::is_empty)
 }
 
 /// Returns the content of a JSON string, or the text of any other value as it was written.

@@ -108,17 +108,15 @@ pub(crate) async fn handle_request(
     let caller = request
         .headers()
         .get(CALLER_HEADER)
-        .and_then(|name| name.to_str().ok());
-    let caller = caller.unwrap_or_default().to_owned();
-    let accepts = |media_type| {
-        let mut lines = request.headers().get_all(header::ACCEPT).iter();
-        lines.any(|line| line.to_str().is_ok_and(|line| line.contains(media_type)))
-    };
-    let wants_stream = accepts(NDJSON);
-    let accepts_events = accepts(EVENT_STREAM);
+        .and_then(|name| name.to_str().ok())
+        .unwrap_or_default()
+        .to_owned();
+    let wants_stream = accepts(&request, NDJSON);
+    let accepts_events = accepts(&request, EVENT_STREAM);
     let session = request.headers().get(MCP_SESSION_HEADER).cloned();
     let method = request.method().clone();
     let path = request.uri().path().trim_matches('/').to_owned();
+
     match (method, path.as_str()) {
         (Method::GET | Method::HEAD, "") => {
             let payload = commands.iter().map(|(name, command)| {
@@ -134,6 +132,7 @@ pub(crate) async fn handle_request(
                 Ok(body) => body,
                 Err(response) => return response,
             };
+
             if path == MCP_PATH {
                 let request = McpRequest {
                     text,
@@ -144,6 +143,7 @@ pub(crate) async fn handle_request(
                 };
                 return handle_mcp(executor, set, commands, request).await;
             }
+
             let Some((name, command)) = path
                 .parse::<Name>()
                 .ok()
@@ -163,33 +163,9 @@ pub(crate) async fn handle_request(
                 caller: &caller,
             };
             if command.is_persistent() {
-                let result = call.send_to_worker().await;
-                let header = worker_access_log_header(name, &result);
-                let reply = result.map(
-                    |WorkerReply {
-                         result,
-                         duration_ms,
-                     }| {
-                        json_text_response(
-                            StatusCode::OK,
-                            format!("{{\"duration_ms\":{duration_ms},\"result\":{result}}}\n"),
-                        )
-                    },
-                );
-                return with_headers(header, reply.unwrap_or_else(CallError::into_response));
-            }
-            match call.spawn().await {
-                Ok(running) if wants_stream => {
-                    streamed_response(NDJSON, running.into_ndjson_body())
-                }
-                Ok(running) => {
-                    let finished = collect_output(running).await;
-                    with_headers(
-                        access_log_result_header(name, finished.termination),
-                        finished.into_response(),
-                    )
-                }
-                Err(error) => error.into_response(),
+                respond_from_worker(&call).await
+            } else {
+                respond_from_process(&call, wants_stream).await
             }
         }
         (_, path) if path == MCP_PATH || commands.keys().any(|name| name.as_str() == path) => {
@@ -203,6 +179,45 @@ pub(crate) async fn handle_request(
             "not found; use GET / to list the available commands",
         ),
     }
+}
+
+/// Whether an `Accept` header of `request` mentions `media_type`.
+fn accepts(request: &Request<Incoming>, media_type: &str) -> bool {
+    let mut lines = request.headers().get_all(header::ACCEPT).iter();
+    lines.any(|line| line.to_str().is_ok_and(|line| line.contains(media_type)))
+}
+
+/// Sends `call` to its persistent command, and responds with the result.
+async fn respond_from_worker(call: &Call<'_>) -> CommandResponse {
+    let reply = call.send_to_worker().await;
+    let header = worker_access_log_header(call.name, &reply);
+
+    let response = match reply {
+        Ok(WorkerReply {
+            result,
+            duration_ms,
+        }) => json_text_response(
+            StatusCode::OK,
+            format!("{{\"duration_ms\":{duration_ms},\"result\":{result}}}\n"),
+        ),
+        Err(error) => error.into_response(),
+    };
+    with_headers(header, response)
+}
+
+/// Starts a process for `call`, and responds with its output as it arrives or once it has ended.
+async fn respond_from_process(call: &Call<'_>, wants_stream: bool) -> CommandResponse {
+    let running = match call.spawn().await {
+        Ok(running) => running,
+        Err(error) => return error.into_response(),
+    };
+    if wants_stream {
+        return streamed_response(NDJSON, running.into_ndjson_body());
+    }
+
+    let finished = collect_output(running).await;
+    let header = access_log_result_header(call.name, finished.termination);
+    with_headers(header, finished.into_response())
 }
 
 async fn handle_mcp(
@@ -235,9 +250,11 @@ async fn handle_mcp(
         mcp::McpAction::Acknowledge => return json_response(StatusCode::ACCEPTED, &Value::Null),
         mcp::McpAction::CallTool(tool) => tool,
     };
+
     let cancel_key = request.cancel_key(&tool.id);
     let progress_token = tool.progress_token.clone();
     let is_streamed = request.accepts_events && (cancel_key.is_some() || progress_token.is_some());
+
     let executor = executor.clone();
     let set = set.clone();
     let command = commands[&tool.name].clone();
@@ -252,6 +269,7 @@ async fn handle_mcp(
         };
         call_tool(&call, &tool).await
     });
+
     if !is_streamed {
         return tool_response(call.await);
     }
@@ -259,6 +277,7 @@ async fn handle_mcp(
     if let Some(refusal) = call.as_mut().now_or_never() {
         return tool_response(refusal);
     }
+
     let response = streamed_response(EVENT_STREAM, event_stream_body(call, progress_token));
     with_header(CANCEL_KEY_HEADER, cancel_key, response)
 }
@@ -293,6 +312,7 @@ async fn call_tool(call: &Call<'_>, tool: &mcp::ToolCall) -> ToolReply {
             Err(error) => (Err(error), access_log_result_header(name, NOT_RUN)),
         }
     };
+
     // An error that a persistent command reports is its own output.
     let is_agent_error = !matches!(
         result,
@@ -368,28 +388,40 @@ async fn read_json_body(request: Request<Incoming>) -> Result<(String, Value), C
     let collected = Limited::new(request.into_body(), MAX_REQUEST_SIZE)
         .collect()
         .await;
-    let body = collected.map_err(|error| match error.is::<LengthLimitError>() {
-        true => error_response(
-            StatusCode::PAYLOAD_TOO_LARGE,
-            &format!("request body exceeds the limit of {MAX_REQUEST_SIZE} bytes"),
-        ),
-        false => error_response(StatusCode::BAD_REQUEST, "failed to read the request body"),
-    })?;
-    let invalid = |cause: &dyn Display| {
-        error_response(
-            StatusCode::BAD_REQUEST,
-            &format!("invalid JSON in request body: {cause}"),
-        )
+    let body = match collected {
+        Ok(body) => body,
+        Err(error) if error.is::<LengthLimitError>() => {
+            let message = format!("request body exceeds the limit of {MAX_REQUEST_SIZE} bytes");
+            return Err(error_response(StatusCode::PAYLOAD_TOO_LARGE, &message));
+        }
+        Err(_) => {
+            return Err(error_response(
+                StatusCode::BAD_REQUEST,
+                "failed to read the request body",
+            ));
+        }
     };
-    let text = text_file::decode(body.to_bytes().into()).map_err(|error| invalid(&error))?;
+
+    let text = text_file::decode(body.to_bytes().into()).map_err(invalid_json_response)?;
+
     if text.trim_ascii().is_empty() {
         return Ok(("null".to_owned(), Value::Null));
     }
-    let value = serde_json::from_str(&text).map_err(|error| invalid(&error))?;
+
+    let value = serde_json::from_str(&text).map_err(invalid_json_response)?;
     match find_duplicate_key(text.as_bytes()) {
-        Some(path) => Err(invalid(&format!("duplicate key `{path}`"))),
+        Some(path) => Err(invalid_json_response(format_args!(
+            "duplicate key `{path}`"
+        ))),
         None => Ok((text, value)),
     }
+}
+
+fn invalid_json_response(cause: impl Display) -> CommandResponse {
+    error_response(
+        StatusCode::BAD_REQUEST,
+        &format!("invalid JSON in request body: {cause}"),
+    )
 }
 
 impl Call<'_> {
@@ -402,8 +434,10 @@ impl Call<'_> {
             caller,
             ..
         } = *self;
+
         let arguments = command.build_arguments(&command.validate_parameters(self.values)?)?;
         let permit = self.acquire_permit().await?;
+
         let started_at = Instant::now();
         let run = Invocation {
             set: set.clone(),
@@ -411,8 +445,8 @@ impl Call<'_> {
             caller: caller.to_owned(),
             permit,
         };
-        let started = spawn_command(command, &arguments, run);
-        let events = started
+
+        let events = spawn_command(command, &arguments, run)
             .map_err(|error| CallError::Spawn(format!("{}: {error}", command.executable())))?;
         Ok(RunningCommand {
             name: name.clone(),
@@ -430,10 +464,12 @@ impl Call<'_> {
             caller,
             ..
         } = *self;
+
         let mut parameters = command.validate_parameters(self.values)?;
         for name in command.parameters().keys() {
             parameters.entry(name.clone()).or_default();
         }
+
         let _permit = self.acquire_permit().await?;
         let call = json!({ "command": name, "caller": caller, "parameters": parameters });
         let started_at = Instant::now();
@@ -442,6 +478,7 @@ impl Call<'_> {
             .workers
             .call(&format!("{set}/{name}"), command, call)
             .await;
+
         let duration_ms = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         tracing::info!(command_set = %set, command = %name, caller, success = result.is_ok(), duration_ms, "command finished");
         Ok(WorkerReply {
@@ -524,6 +561,7 @@ impl CommandOutput {
         if self.stdout.is_truncated || self.stderr.is_truncated {
             text = format!("{text}\n[truncated after {MAX_BUFFERED_OUTPUT} bytes]");
         }
+
         match self.termination {
             Termination::Exited(Some(0)) => text,
             end => format!("{text}\n[{end}]"),

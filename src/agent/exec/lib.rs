@@ -93,6 +93,7 @@ pub fn check_runnable(commands: &CommandSet) -> Result<(), NotRunnableError> {
                 program: program.to_owned(),
             });
         }
+
         if let Some(user) = &command.limits.user {
             unix_user::check_can_run_as(user).map_err(|error| NotRunnableError::User {
                 name: name.clone(),
@@ -100,6 +101,7 @@ pub fn check_runnable(commands: &CommandSet) -> Result<(), NotRunnableError> {
             })?;
         }
     }
+
     Ok(())
 }
 

@@ -27,6 +27,11 @@ const STATELESS_VERSION: &str = "2026-07-28";
 /// How long a client may cache the tool list, in milliseconds.
 const TOOL_LIST_TTL_MS: u32 = 60_000;
 
+// Error codes (JSON-RPC 2.0, section 5.1).
+const INVALID_REQUEST: i32 = -32600;
+const METHOD_NOT_FOUND: i32 = -32601;
+const INVALID_PARAMS: i32 = -32602;
+
 /// What the server must do for an MCP message.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum McpAction {
@@ -58,10 +63,11 @@ pub(crate) fn handle_message(message: &Value, commands: &BTreeMap<Name, CommandS
     let Some(method) = message.get("method").and_then(Value::as_str) else {
         return McpAction::Respond(error_response(
             &id,
-            -32600,
+            INVALID_REQUEST,
             "expected a single JSON-RPC request",
         ));
     };
+
     let parameters = &message["params"];
     if id.is_null() {
         return match method {
@@ -69,6 +75,7 @@ pub(crate) fn handle_message(message: &Value, commands: &BTreeMap<Name, CommandS
             _ => McpAction::Acknowledge,
         };
     }
+
     let info = json!({ "name": "warren", "title": "Warren", "version": env!("CARGO_PKG_VERSION") });
     let result = match method {
         "initialize" => {
@@ -106,7 +113,7 @@ pub(crate) fn handle_message(message: &Value, commands: &BTreeMap<Name, CommandS
                 }),
                 _ => McpAction::Respond(error_response(
                     &id,
-                    -32602,
+                    INVALID_PARAMS,
                     &format!("unknown tool `{name}`"),
                 )),
             };
@@ -114,11 +121,12 @@ pub(crate) fn handle_message(message: &Value, commands: &BTreeMap<Name, CommandS
         other => {
             return McpAction::Respond(error_response(
                 &id,
-                -32601,
+                METHOD_NOT_FOUND,
                 &format!("method `{other}` not found"),
             ));
         }
     };
+
     McpAction::Respond(result_response(&id, &result))
 }
 

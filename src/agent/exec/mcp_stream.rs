@@ -44,6 +44,7 @@ pub(crate) fn event_stream_body(
             }
         }
     });
+
     StreamBody::new(events.flat_map(stream::iter).map(Ok)).boxed_unsync()
 }
 

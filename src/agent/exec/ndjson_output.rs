@@ -51,6 +51,7 @@ impl RunningCommand {
                             "duration_ms": running.elapsed_ms(),
                         });
                         termination.insert_into(&mut last);
+
                         let trailers =
                             Frame::trailers(access_log_result_header(&running.name, termination));
                         let rest = [
@@ -64,11 +65,13 @@ impl RunningCommand {
                         return Some((frames.collect::<Vec<_>>(), None));
                     }
                 };
+
                 if let Some(line) = output_line(name, &bytes) {
                     return Some((vec![line], Some((running, stdout, stderr))));
                 }
             }
         });
+
         StreamBody::new(lines.flat_map(stream::iter).map(Ok)).boxed_unsync()
     }
 }

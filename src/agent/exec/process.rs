@@ -123,6 +123,7 @@ pub(crate) fn configure_process(command: &CommandSpec) -> Command {
     for name in ["PATH", "LANG", "HOME", "TZ"] {
         process.envs(std::env::var_os(name).map(|value| (name, value)));
     }
+
     process
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -130,6 +131,7 @@ pub(crate) fn configure_process(command: &CommandSpec) -> Command {
     process
         .kill_on_drop(true)
         .current_dir(&command.limits.working_dir);
+
     #[cfg(unix)]
     process.process_group(0);
     #[cfg(unix)]
@@ -137,6 +139,7 @@ pub(crate) fn configure_process(command: &CommandSpec) -> Command {
         // Setting the UID also drops the agent's supplementary groups.
         process.uid(user.uid).gid(user.gid).env("HOME", &user.home);
     }
+
     process
 }
 
@@ -150,6 +153,7 @@ async fn supervise(
     let mut group = ProcessGroupGuard(child.id());
     let exited = CancellationToken::new();
     let output_limit = Arc::new(OutputLimit::new(limits.max_output));
+
     let stdout = child.stdout.take();
     let stderr = child.stderr.take();
     let forwarder = Forwarder {
@@ -159,6 +163,7 @@ async fn supervise(
     };
     let stdout_task = tokio::spawn(forwarder.clone().run(stdout, ProcessEvent::Stdout));
     let stderr_task = tokio::spawn(forwarder.run(stderr, ProcessEvent::Stderr));
+
     let termination = tokio::select! {
         // Check the output limit first, so that the whole process group is killed.
         biased;
@@ -173,12 +178,14 @@ async fn supervise(
         },
         () = events.closed() => None,
     };
+
     drop(group);
     exited.cancel();
     invocation.finish(termination, start.elapsed());
     let Some(termination) = termination else {
         return;
     };
+
     // Let a slow caller receive all remaining output.
     let _ = tokio::join!(stdout_task, stderr_task);
     // The process may have exited before its excess output was read.
@@ -201,6 +208,7 @@ impl Invocation {
             permit,
         } = self;
         drop(permit);
+
         let duration_ms = elapsed.as_millis();
         match termination {
             Some(termination) => {
@@ -231,6 +239,7 @@ impl Forwarder {
             limit,
         } = self;
         let Some(mut pipe) = pipe else { return };
+
         let mut time_left = DRAIN_TIMEOUT;
         let mut bytes_left = MAX_DRAIN_BYTES;
         loop {
@@ -246,10 +255,12 @@ impl Forwarder {
                     read.unwrap_or(Ok(0))
                 }
             };
+
             if exited.is_cancelled() {
                 bytes_left = bytes_left.saturating_sub(chunk.len());
             }
             chunk.truncate(limit.consume(chunk.len()));
+
             let has_output = read.is_ok() && !chunk.is_empty() && bytes_left > 0;
             if !has_output || events.send(event(chunk.freeze())).await.is_err() {
                 return;

@@ -102,6 +102,7 @@ impl WorkerPool {
     ) -> io::Result<mpsc::Sender<WorkerCall>> {
         let mut workers = self.0.lock();
         workers.retain(|_, worker| !worker.is_closed());
+
         // A changed definition gets a new worker. The old one stops when it becomes idle.
         let key = format!(
             "{name} {:?} {:?} {:?}",
@@ -112,6 +113,7 @@ impl WorkerPool {
         if let Some(worker) = workers.get(&key) {
             return Ok(worker.clone());
         }
+
         let arguments = command
             .build_arguments(&BTreeMap::new())
             .map_err(io::Error::other)?;
@@ -119,6 +121,7 @@ impl WorkerPool {
             .args(arguments)
             .stdin(Stdio::piped())
             .spawn()?;
+
         let (worker, calls) = mpsc::channel(CALL_QUEUE_LEN);
         tokio::spawn(run_worker(child, calls, name.to_owned()));
         workers.insert(key, worker.clone());
@@ -133,6 +136,7 @@ async fn run_worker(mut child: Child, mut calls: mpsc::Receiver<WorkerCall>, nam
         return;
     };
     tokio::spawn(log_stderr(child.stderr.take(), name.clone()));
+
     let mut pending: BTreeMap<u64, oneshot::Sender<Result<Box<RawValue>, WorkerError>>> =
         BTreeMap::new();
     let mut last_id = 0;
@@ -164,6 +168,7 @@ async fn run_worker(mut child: Child, mut calls: mpsc::Receiver<WorkerCall>, nam
             () = sleep(IDLE_TIMEOUT), if pending.is_empty() => break "idle timeout",
         }
     };
+
     // Dropping the senders fails all pending calls.
     drop((calls, pending, group));
     let status = child
@@ -200,12 +205,10 @@ fn complete_pending_call(
         );
         return;
     };
-    let result = match response
-        .remove("error")
-        .filter(|error| error.get() != "null")
-    {
-        Some(error) => Err(WorkerError::Reported(json_to_text(&error))),
-        None => Ok(response.remove("result").unwrap_or_default()),
+
+    let result = match response.remove("error") {
+        Some(error) if error.get() != "null" => Err(WorkerError::Reported(json_to_text(&error))),
+        _ => Ok(response.remove("result").unwrap_or_default()),
     };
     // This fails only if the caller has disconnected.
     let _ = reply.send(result);
