@@ -233,11 +233,13 @@ impl SecretStore {
             }
             Err(cause) => cause,
         };
+
         // Deleting the file withdraws the secret. Any other failure is an outage of its source.
         if matches!(&cause, SourceError::Io(_, error) if error.kind() == std::io::ErrorKind::NotFound)
         {
             cache.remove(name);
         }
+
         let Some(cached) = cache.get(name).filter(|cached| cached.source == source) else {
             return Err(cause);
         };
@@ -251,6 +253,7 @@ impl SecretStore {
             .site_key
             .clone()
             .ok_or_else(|| SecretError::NoSiteKey(name.clone()))?;
+
         let mut cache = self.decrypted.lock();
         let cached = cache.get(name);
         if !cached.is_some_and(|(secret, _)| secret.is_decrypted_from(&sealed, key.public())) {
@@ -260,14 +263,16 @@ impl SecretStore {
                 (self.sealed.decrypt(name, sealed, &key)?, counter),
             );
         }
+
         let (secret, counter) = &cache[name];
         if self.sealed.counters.is_unreadable() {
             return Err(SecretError::CountersUnreadable(name.clone()));
         }
-        match self.sealed.counters.admit(name, *counter) {
-            true => Ok(secret.clone()),
-            false => Err(SecretError::RolledBack(name.clone())),
+        if !self.sealed.counters.admit(name, *counter) {
+            return Err(SecretError::RolledBack(name.clone()));
         }
+
+        Ok(secret.clone())
     }
 }
 

@@ -80,6 +80,7 @@ impl CommandCache {
     async fn run(&self, name: &Name, cause: Freshness) -> Result<SecretValue, SourceError> {
         let output = self.source.read().await;
         let has_failed = output.is_err();
+
         let mut last_run = self.last_run.lock();
         let result = match (output, last_run.take().map(|run| run.result)) {
             (Err(error), Some(Ok(earlier))) => {
@@ -88,6 +89,7 @@ impl CommandCache {
             }
             (output, _) => output.map(SecretValue::from),
         };
+
         *last_run = Some(CommandRun {
             result: result.clone(),
             has_failed,

@@ -145,13 +145,14 @@ async fn run_command(argv: &[String]) -> Result<Vec<u8>, SourceError> {
         .stdin(Stdio::null())
         .stderr(Stdio::null())
         .kill_on_drop(true);
+
     let output = command
         .output()
         .await
         .map_err(|error| SourceError::Io(program.into(), error.into()))?;
-    if output.status.success() {
-        decode_secret(output.stdout).map_err(|error| SourceError::Io(program.into(), error.into()))
-    } else {
-        Err(SourceError::CommandFailed(program.clone(), output.status))
+    if !output.status.success() {
+        return Err(SourceError::CommandFailed(program.clone(), output.status));
     }
+
+    decode_secret(output.stdout).map_err(|error| SourceError::Io(program.into(), error.into()))
 }

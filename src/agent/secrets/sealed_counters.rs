@@ -67,6 +67,7 @@ impl SealedCounters {
         if self.is_unreadable {
             return;
         }
+
         let mut saved = Default::default();
         views.mark_changed();
         while views.changed().await.is_ok() {
@@ -74,9 +75,11 @@ impl SealedCounters {
             if secrets == saved {
                 continue;
             }
+
             for (name, secret) in secrets.iter() {
                 self.admit(name, counter_of(&secret.text));
             }
+
             let json = serde_json::to_vec(&*self.highest.lock()).unwrap_or_default();
             let path = self.path.clone();
             match offload!(owner_only_file::write_private(&path, &json)).await {

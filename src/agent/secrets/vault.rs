@@ -85,6 +85,7 @@ impl VaultClient {
     ) -> Result<SecretValue, SourceError> {
         let started = Instant::now();
         let entry = self.entry_for(reference)?;
+
         let refresh = freshness == Freshness::Refreshed;
         let trigger = RefreshTrigger::Login { refresh };
         if entry.cache.lock().due_action(trigger, Instant::now()) != DueAction::Wait {
@@ -101,6 +102,7 @@ impl VaultClient {
                     .is_ok(),
             };
         }
+
         entry.cache.lock().secret_value(reference, started)
     }
 
@@ -116,55 +118,70 @@ impl VaultClient {
             return source.read().await.map(drop);
         };
         let entry = self.entry_for(reference)?;
-        let to_source_error = |error: VaultError| SourceError::VaultRequest(error.to_string());
-        let path = format!("sys/internal/ui/mounts/{}", reference.path);
-        let request = VaultRequest::get(&path);
-        let (mount, _) = self
-            .send_authenticated(&entry.config, &request)
+
+        if !self
+            .is_in_kv_engine(&entry.config, &reference.path)
             .await
-            .map_err(to_source_error)?;
-        let engine = mount.data.unwrap_or_default().remove("type");
-        if engine
-            .as_ref()
-            .and_then(Value::as_str)
-            .is_some_and(|engine| ["kv", "generic"].contains(&engine))
+            .map_err(request_error)?
         {
-            let started = Instant::now();
-            let guard = entry.request_lock.clone().lock_owned().await;
-            self.clone()
-                .refresh_entry(
-                    entry.clone(),
-                    RefreshTrigger::Login { refresh: false },
-                    guard,
-                )
-                .await;
-            return entry
-                .cache
-                .lock()
-                .check_readable_listing_fields(reference, started);
+            return self
+                .check_read_capability(&entry.config, &reference.path)
+                .await
+                .map_err(request_error);
         }
-        let request = VaultRequest::post(
-            "sys/capabilities-self",
-            json!({ "paths": [reference.path] }),
-        );
-        let response = self
-            .send_authenticated(&entry.config, &request)
-            .await
-            .map_err(to_source_error)?
-            .0;
+
+        let started = Instant::now();
+        let guard = entry.request_lock.clone().lock_owned().await;
+        let trigger = RefreshTrigger::Login { refresh: false };
+        self.clone()
+            .refresh_entry(entry.clone(), trigger, guard)
+            .await;
+        entry
+            .cache
+            .lock()
+            .check_readable_listing_fields(reference, started)
+    }
+
+    /// Whether `path` belongs to a key/value engine, where a read creates no credentials.
+    async fn is_in_kv_engine(
+        &self,
+        config: &Arc<VaultConfig>,
+        path: &str,
+    ) -> Result<bool, VaultError> {
+        let mount_path = format!("sys/internal/ui/mounts/{path}");
+        let (mount, _) = self
+            .send_authenticated(config, &VaultRequest::get(&mount_path))
+            .await?;
+
+        let engine = mount.data.unwrap_or_default().remove("type");
+        Ok(matches!(
+            engine.as_ref().and_then(Value::as_str),
+            Some("kv" | "generic")
+        ))
+    }
+
+    /// Checks that the token's policies allow reading `path`, without reading it.
+    async fn check_read_capability(
+        &self,
+        config: &Arc<VaultConfig>,
+        path: &str,
+    ) -> Result<(), VaultError> {
+        let request = VaultRequest::post("sys/capabilities-self", json!({ "paths": [path] }));
+        let (response, _) = self.send_authenticated(config, &request).await?;
+
         let capabilities = response
             .data
             .unwrap_or_default()
             .remove("capabilities")
             .unwrap_or_default();
-        let allows_read = |capability: &Value| capability == "read" || capability == "root";
-        let may_read = capabilities
-            .as_array()
-            .is_some_and(|all| all.iter().any(allows_read));
+        let may_read = capabilities.as_array().is_some_and(|all| {
+            all.iter()
+                .any(|capability| capability == "read" || capability == "root")
+        });
         if may_read {
             Ok(())
         } else {
-            Err(to_source_error(VaultError::Forbidden))
+            Err(VaultError::Forbidden)
         }
     }
 
@@ -190,6 +207,7 @@ impl VaultClient {
                 let request = VaultRequest::post("auth/token/revoke-self", Value::Null);
                 return token.send(&config, &request).await.map(drop);
             }
+
             // One lease that cannot be revoked must not keep the others alive.
             let mut result = Ok(());
             for lease in self
@@ -203,6 +221,7 @@ impl VaultClient {
             }
             result
         };
+
         match timeout(self.0.timeouts.revoke, revoke).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
@@ -220,12 +239,14 @@ impl VaultClient {
         if self.0.entries.lock().is_empty() {
             return self.0.entry_added.notified().await;
         }
+
         sleep(self.0.timeouts.maintenance_interval).await;
         let token = {
             let mut tokens = self.0.tokens.lock().await;
             tokens.renew_if_due().await;
             tokens.generation()
         };
+
         self.evict_unconfigured_paths();
         let trigger = RefreshTrigger::Maintenance { token };
         for entry in self.entries() {
@@ -270,6 +291,7 @@ impl VaultClient {
                 Err(error) => return entry.record_failure(&error),
             }
         }
+
         if due == DueAction::Wait {
             return;
         }
@@ -321,23 +343,22 @@ impl VaultClient {
     }
 
     fn entry_for(&self, reference: &VaultSecretRef) -> Result<Arc<VaultPathEntry>, SourceError> {
-        let config = (self.0.config)().vault.clone();
-        let config = config.ok_or(SourceError::VaultNotConfigured)?;
+        let config = (self.0.config)()
+            .vault
+            .clone()
+            .ok_or(SourceError::VaultNotConfigured)?;
         let mut entries = self.0.entries.lock();
-        if let Some(entry) = entries
-            .get(&reference.path)
-            .filter(|entry| entry.config == config)
+        if let Some(entry) = entries.get(&reference.path)
+            && entry.config == config
         {
             return Ok(entry.clone());
         }
-        let path = reference.path.clone();
-        let cache = Mutex::default();
-        let request_lock = Arc::default();
+
         let entry = Arc::new(VaultPathEntry {
             config,
-            path,
-            cache,
-            request_lock,
+            path: reference.path.clone(),
+            cache: Mutex::default(),
+            request_lock: Arc::default(),
         });
         entries.insert(reference.path.clone(), entry.clone());
         self.0.entry_added.notify_one();
@@ -349,20 +370,23 @@ impl VaultClient {
     /// leases of all other paths. Their leases are left to expire.
     fn evict_unconfigured_paths(&self) {
         let config = (self.0.config)();
-        let is_referenced = |path: &String| {
-            config.local.values().any(
-                |secret| matches!(&secret.source, SecretSource::Vault(reference) if reference.path == *path),
-            )
-        };
         let mut entries = self.0.entries.lock();
         entries.retain(|path, entry| {
-            is_referenced(path) && config.vault.as_ref() == Some(&entry.config)
+            let is_referenced = config.local.values().any(|secret| match &secret.source {
+                SecretSource::Vault(reference) => reference.path == *path,
+                _ => false,
+            });
+            is_referenced && config.vault.as_ref() == Some(&entry.config)
         });
     }
 
     fn entries(&self) -> Vec<Arc<VaultPathEntry>> {
         self.0.entries.lock().values().cloned().collect()
     }
+}
+
+fn request_error(error: VaultError) -> SourceError {
+    SourceError::VaultRequest(error.to_string())
 }
 
 impl VaultPathEntry {

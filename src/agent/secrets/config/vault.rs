@@ -50,6 +50,7 @@ impl VaultConfig {
     /// Checks the combinations of keys, and fills in the default credential.
     pub fn validate(&mut self, section: &SectionReader<'_>) {
         section.check("ca", check_ca_file);
+
         match (&self.credential, self.auth_method) {
             (Some(SecretSource::Vault(_)), _) => {
                 section.report("credential", "must not be a `vault:` reference; use file:, env: or exec:");
@@ -64,6 +65,7 @@ impl VaultConfig {
             ),
             _ => {}
         }
+
         if self.auth_method != VaultAuthMethod::Token && self.role.is_none() {
             section.report(
                 "role",
@@ -130,15 +132,17 @@ impl FromStr for VaultUrl {
     type Err = VaultUrlError;
 
     fn from_str(text: &str) -> Result<Self, VaultUrlError> {
-        let malformed = || VaultUrlError::Malformed(text.to_owned());
         let TokenUrl {
             target,
             is_tls,
             path,
-        } = text.parse().map_err(|_| malformed())?;
+        } = text
+            .parse()
+            .map_err(|_| VaultUrlError::Malformed(text.to_owned()))?;
         if path.contains('?') {
-            return Err(malformed());
+            return Err(VaultUrlError::Malformed(text.to_owned()));
         }
+
         let host = target.host();
         let is_loopback = host == "localhost"
             || host
@@ -147,6 +151,7 @@ impl FromStr for VaultUrl {
         if !is_tls && !is_loopback {
             return Err(VaultUrlError::Insecure(text.to_owned()));
         }
+
         Ok(Self {
             target,
             is_tls,
@@ -171,24 +176,30 @@ impl FromStr for VaultSecretRef {
     type Err = VaultSecretRefError;
 
     fn from_str(text: &str) -> Result<Self, VaultSecretRefError> {
-        let (path, field) = text
-            .split_once('#')
-            .map_or((text, None), |(path, field)| (path, Some(field.to_owned())));
-        let is_allowed_byte =
-            |byte: u8| byte.is_ascii_graphic() && !b"?%\"<>\\^`{|}".contains(&byte);
-        let is_valid_segment =
-            |part: &str| !["", ".", ".."].contains(&part) && part.bytes().all(is_allowed_byte);
+        let (path, field) = match text.split_once('#') {
+            Some((path, field)) => (path, Some(field.to_owned())),
+            None => (text, None),
+        };
         if !path.contains('/')
-            || !path.split('/').all(is_valid_segment)
+            || !path.split('/').all(is_valid_path_segment)
             || field.as_deref() == Some("")
         {
             return Err(VaultSecretRefError);
         }
+
         Ok(Self {
             path: path.to_owned(),
             field,
         })
     }
+}
+
+/// Whether `segment` can go into a URL's path as it is, and stays below its parent.
+fn is_valid_path_segment(segment: &str) -> bool {
+    !["", ".", ".."].contains(&segment)
+        && segment
+            .bytes()
+            .all(|byte| byte.is_ascii_graphic() && !b"?%\"<>\\^`{|}".contains(&byte))
 }
 
 impl fmt::Display for VaultSecretRef {

@@ -59,36 +59,32 @@ impl PathCache {
     /// Returns whether the cached secret must be renewed, replaced or left alone at `now`, subject
     /// to the rate limits.
     pub(super) fn due_action(&self, trigger: RefreshTrigger, now: Instant) -> DueAction {
-        let since =
-            |then: Option<Instant>| then.map_or(Duration::MAX, |then| now.duration_since(then));
-        if since(self.failed_at) < self.timeouts.retry_delay {
+        if self
+            .failed_at
+            .is_some_and(|at| now.duration_since(at) < self.timeouts.retry_delay)
+        {
             return DueAction::Wait;
         }
-        let after = |interval: Duration| {
-            if since(self.read_at) < interval {
-                DueAction::Wait
-            } else {
-                DueAction::Replace
-            }
-        };
+
         match (&self.cached, trigger) {
             (None, RefreshTrigger::Login { .. }) => DueAction::Replace,
             (None, RefreshTrigger::Maintenance { .. })
             | (Some(_), RefreshTrigger::Login { refresh: false }) => DueAction::Wait,
             (Some(CachedSecret { lease: None, .. }), RefreshTrigger::Login { refresh: true }) => {
-                after(if self.forced_refreshes == 0 {
+                let interval = if self.forced_refreshes == 0 {
                     Duration::ZERO
                 } else {
                     self.timeouts.min_refresh_interval
-                })
+                };
+                self.replace_after(interval, now)
             }
             (Some(CachedSecret { lease: None, .. }), RefreshTrigger::Maintenance { .. }) => {
-                after(self.timeouts.refresh_interval)
+                self.replace_after(self.timeouts.refresh_interval, now)
             }
-            (Some(_), RefreshTrigger::Login { refresh: true }) => after(
-                self.timeouts.min_dynamic_refresh_interval
-                    * 2_u32.pow(self.forced_refreshes.min(8)),
-            ),
+            (Some(_), RefreshTrigger::Login { refresh: true }) => {
+                let backoff = 2_u32.pow(self.forced_refreshes.min(8));
+                self.replace_after(self.timeouts.min_dynamic_refresh_interval * backoff, now)
+            }
             (
                 Some(CachedSecret {
                     lease: Some(lease), ..
@@ -101,6 +97,14 @@ impl PathCache {
                     DueAction::Replace
                 }
             }
+        }
+    }
+
+    /// Calls for a new read, unless the last one is less than `interval` ago.
+    fn replace_after(&self, interval: Duration, now: Instant) -> DueAction {
+        match self.read_at {
+            Some(at) if now.duration_since(at) < interval => DueAction::Wait,
+            _ => DueAction::Replace,
         }
     }
 
@@ -125,6 +129,7 @@ impl PathCache {
             token_generation,
             ttl,
         });
+
         self.forced_refreshes = if trigger == (RefreshTrigger::Login { refresh: true }) {
             self.forced_refreshes + 1
         } else {
@@ -247,17 +252,22 @@ fn extract_fields(mut data: BTreeMap<String, Value>) -> BTreeMap<String, Zeroizi
         Some(Value::Object(inner)) => inner.into_iter().collect(),
         _ => data.into_iter().collect(),
     };
-    let text = |value| match value {
+
+    entries
+        .into_iter()
+        .filter_map(|(name, value)| Some((name, Zeroizing::new(field_text(value)?))))
+        .collect()
+}
+
+/// Returns the text of a field, or `None` if it cannot serve as a secret.
+fn field_text(value: Value) -> Option<String> {
+    match value {
         Value::String(text) => Some(text),
         // `null` is not a password, and parsing has already changed the digits of a number such as
         // 1.10.
         other if other.is_null() || other.is_f64() => None,
         other => Some(other.to_string()),
-    };
-    entries
-        .into_iter()
-        .filter_map(|(name, value)| Some((name, Zeroizing::new(text(value)?))))
-        .collect()
+    }
 }
 
 #[cfg(test)]

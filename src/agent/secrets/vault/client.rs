@@ -162,6 +162,7 @@ pub(super) async fn send_request(
         }
         Err(VaultError::Failed("too many redirects".to_owned()))
     };
+
     let result = timeout(REQUEST_TIMEOUT, exchange).await;
     result.unwrap_or_else(|_| Err(VaultError::Timeout(config.address.target.clone())))
 }
@@ -176,6 +177,7 @@ async fn send_once(
         Value::Null => Vec::new(),
         body => body.to_string().into_bytes(),
     };
+
     let mut request = Request::builder()
         .method(vault_request.method.clone())
         .uri(format!("{url}/v1/{}", vault_request.path))
@@ -186,12 +188,13 @@ async fn send_once(
         request = request.header("X-Vault-Namespace", namespace);
     }
     if let Some(token) = token {
-        let invalid_token =
-            |_| VaultError::Failed("the token is not a valid HTTP header value".to_owned());
-        let mut token = HeaderValue::from_str(token).map_err(invalid_token)?;
+        let mut token = HeaderValue::from_str(token).map_err(|_| {
+            VaultError::Failed("the token is not a valid HTTP header value".to_owned())
+        })?;
         token.set_sensitive(true);
         request = request.header("X-Vault-Token", token);
     }
+
     let proxy = config
         .proxy
         .as_ref()
@@ -234,25 +237,29 @@ fn parse_response(status: StatusCode, body: &[u8]) -> Result<VaultResponse, Vaul
     if status.is_success() {
         return parsed.map_err(|_| VaultError::InvalidResponse);
     }
+
     let parsed = parsed.unwrap_or_default();
-    let describe =
-        |messages: Option<Vec<String>>| sanitize(&messages.unwrap_or_default().join("; "));
     Err(match status {
         StatusCode::FORBIDDEN => VaultError::Forbidden,
         StatusCode::NOT_FOUND => {
-            let describe = describe(parsed.warnings.or(parsed.errors));
-            VaultError::NotFound(if describe.is_empty() {
-                describe
+            let detail = join_messages(parsed.warnings.or(parsed.errors));
+            VaultError::NotFound(if detail.is_empty() {
+                detail
             } else {
-                format!(": {describe}")
+                format!(": {detail}")
             })
         }
         StatusCode::BAD_REQUEST => {
             VaultError::BadRequest(safe_error_phrase(parsed.errors).to_owned())
         }
-        StatusCode::SERVICE_UNAVAILABLE => VaultError::Sealed(describe(parsed.errors)),
+        StatusCode::SERVICE_UNAVAILABLE => VaultError::Sealed(join_messages(parsed.errors)),
         _ => VaultError::Failed(format!("{status}: {}", safe_error_phrase(parsed.errors))),
     })
+}
+
+/// Returns the warnings or errors of a response as one sanitized text.
+fn join_messages(messages: Option<Vec<String>>) -> String {
+    sanitize(&messages.unwrap_or_default().join("; "))
 }
 
 fn safe_error_phrase(errors: Option<Vec<String>>) -> &'static str {

@@ -85,6 +85,7 @@ impl TokenManager {
         if self.is_closed {
             return Err(VaultLoginError::ShuttingDown);
         }
+
         let provided = match config.auth_method {
             // Read the token every time, because its provider may have replaced it.
             VaultAuthMethod::Token => Some(
@@ -102,18 +103,24 @@ impl TokenManager {
         {
             return Ok(token.clone());
         }
+
         let is_backing_off = self
             .last_login_at
             .is_some_and(|tried| tried.elapsed() < self.timeouts.retry_delay);
-        if let (true, None, Some(last_error)) = (is_backing_off, &provided, &self.last_error) {
+        if is_backing_off
+            && provided.is_none()
+            && let Some(last_error) = &self.last_error
+        {
             return Err(last_error.clone());
         }
+
         self.last_login_at = Some(Instant::now());
         self.last_generation += 1;
         let result = match provided {
             Some(text) => look_up_token(config, text, self.last_generation).await,
             None => log_in(config, self.last_generation).await,
         };
+
         match result {
             Ok(token) => {
                 // Returned during the retry delay if this token is rejected immediately.
@@ -132,15 +139,16 @@ impl TokenManager {
     /// Discards `rejected` if Vault no longer accepts it at all. A 403 for a single path does not
     /// invalidate a token.
     pub(super) async fn discard_if_invalid(&mut self, config: &VaultConfig, rejected: &VaultToken) {
-        let is_rejected = || {
-            let lookup = VaultRequest::get("auth/token/lookup-self");
-            async move { rejected.send(config, &lookup).await.err() == Some(VaultError::Forbidden) }
-        };
         let is_current = self
             .token
             .as_ref()
             .is_some_and(|(_, token)| token.generation == rejected.generation);
-        if is_current && is_rejected().await {
+        if !is_current {
+            return;
+        }
+
+        let lookup = VaultRequest::get("auth/token/lookup-self");
+        if rejected.send(config, &lookup).await.err() == Some(VaultError::Forbidden) {
             tracing::info!("logging in to Vault again because the agent's token was rejected");
             self.token = None;
         }
@@ -158,6 +166,7 @@ impl TokenManager {
         {
             return;
         }
+
         match token.ttl.due_action(Instant::now()) {
             DueAction::Wait => {}
             DueAction::Renew => {
@@ -190,7 +199,10 @@ impl TokenManager {
             }
             // An externally provided token can be replaced only by its provider.
             DueAction::Replace if !token.is_from_login => {}
-            DueAction::Replace => (self.token, self.last_error) = (None, None),
+            DueAction::Replace => {
+                self.token = None;
+                self.last_error = None;
+            }
         }
     }
 
@@ -294,6 +306,7 @@ async fn look_up_token(
         is_confirmed: true,
         ttl,
     };
+
     match token
         .send(config, &VaultRequest::get("auth/token/lookup-self"))
         .await
@@ -310,6 +323,7 @@ async fn look_up_token(
         Err(VaultError::Forbidden) => token.is_confirmed = false,
         Err(error) => return Err(error.into()),
     }
+
     Ok(token)
 }
 
