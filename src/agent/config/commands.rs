@@ -72,8 +72,13 @@ impl CommandSection {
                 "not supported for persistent commands, which have a fixed limit of 4MiB per response",
             );
         }
-        let user = self.user.as_deref().filter(|name| *name != INHERIT_USER);
-        let user = user.map(find_user);
+
+        let user = match self.user.as_deref() {
+            None | Some(INHERIT_USER) => None,
+            Some(name) => find_user(name)
+                .map_err(|error| section.report("user", error))
+                .ok(),
+        };
         let limits = CommandLimits {
             timeout: self.timeout,
             max_concurrency: self.max_concurrency,
@@ -81,13 +86,15 @@ impl CommandSection {
             queue_timeout: self.queue_timeout,
             working_dir: self.working_dir.clone(),
             max_output: self.max_output.map(|size| size.0),
-            user: user.and_then(|found| found.map_err(|error| section.report("user", error)).ok()),
+            user,
         };
+
         let run = self.run.iter().map(Argument::to_command_argument).collect();
         let description = self.description.clone().unwrap_or_default();
         let mut spec = CommandSpec::new(run, description, self.parameters.clone(), self.persistent)
             .map_err(|error| section.report("run", error))
             .ok()?;
+
         spec.limits = limits;
         Some(spec)
     }
@@ -105,6 +112,7 @@ pub(super) fn build_command_sets(
         if commands.keys().any(|name| name.as_str() == MCP_PATH) {
             section.report(MCP_PATH, "this name is reserved for the MCP endpoint");
         }
+
         let specs = commands.iter().filter_map(|(name, command)| {
             Some((
                 name.clone(),

@@ -47,6 +47,7 @@ pub(super) fn build_folders(
                 "not supported on Windows; use a disk quota instead",
             );
         }
+
         let limits = WriteLimits {
             max_file_size: section.max_file_size.map(|size| size.0),
             min_free_space: section.min_free_space.map(|size| size.0),

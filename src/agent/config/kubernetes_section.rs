@@ -59,17 +59,22 @@ impl FromStr for PodName {
     type Err = PodNameError;
 
     fn from_str(text: &str) -> Result<Self, PodNameError> {
-        let invalid = || PodNameError(text.to_owned());
-        let (namespace, pod) = text.split_once('/').ok_or_else(invalid)?;
-        let (set, ordinal) = pod.rsplit_once('-').ok_or_else(invalid)?;
+        let (namespace, pod) = text
+            .split_once('/')
+            .ok_or_else(|| PodNameError(text.to_owned()))?;
+        let (set, ordinal) = pod
+            .rsplit_once('-')
+            .ok_or_else(|| PodNameError(text.to_owned()))?;
+
         // The namespace and the name become URL path segments.
         if !is_object_name(namespace)
             || !is_object_name(set)
             || !ordinal.bytes().all(|byte| byte.is_ascii_digit())
         {
-            return Err(invalid());
+            return Err(PodNameError(text.to_owned()));
         }
-        let ordinal = ordinal.parse().map_err(|_| invalid())?;
+
+        let ordinal = ordinal.parse().map_err(|_| PodNameError(text.to_owned()))?;
         Ok(Self {
             namespace: namespace.to_owned(),
             stateful_set: set.to_owned(),

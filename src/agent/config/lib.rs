@@ -519,18 +519,26 @@ impl AgentConfig {
     fn changed_keys(&self, other: &Self) -> Vec<&'static str> {
         let old = json!(self);
         let new = json!(other);
-        let find_change = |&key: &&'static str| match key {
-            // The other keys of these sections are reloadable.
-            "limits" => {
-                (self.limits.sessions != other.limits.sessions).then_some("limits.sessions")
+
+        let mut changed = Vec::new();
+        for &key in keys_of::<Self>() {
+            let (name, is_changed) = match key {
+                // The other keys of these sections are reloadable.
+                "limits" => (
+                    "limits.sessions",
+                    self.limits.sessions != other.limits.sessions,
+                ),
+                "log" => ("log.format", self.log.format != other.log.format),
+                // Their serialized forms omit secrets.
+                "proxy" => (key, self.proxy != other.proxy),
+                "token" => (key, self.token != other.token),
+                _ => (key, old[key] != new[key]),
+            };
+            if is_changed {
+                changed.push(name);
             }
-            "log" => (self.log.format != other.log.format).then_some("log.format"),
-            // Their serialized forms omit secrets.
-            "proxy" => (self.proxy != other.proxy).then_some(key),
-            "token" => (self.token != other.token).then_some(key),
-            _ => (old[key] != new[key]).then_some(key),
-        };
-        keys_of::<Self>().iter().filter_map(find_change).collect()
+        }
+        changed
     }
 
     /// Returns what the agent declares about itself to its group.

@@ -23,6 +23,7 @@ pub(super) fn protect_agent_files(
     if config.reloadable.folders.is_empty() {
         return;
     }
+
     let mut protected = protected_paths(config);
     for path in running.map(protected_paths).unwrap_or_default() {
         if !protected.contains(&path) {
@@ -32,6 +33,7 @@ pub(super) fn protect_agent_files(
     for folder in config.reloadable.folders.values_mut() {
         folder.protected.clone_from(&protected);
     }
+
     let folders = config.reloadable.folders.clone();
     let (sender, overlaps) = mpsc::channel();
     // A folder that is not checked in time is still checked whenever it is opened.
@@ -46,6 +48,7 @@ pub(super) fn protect_agent_files(
             }
         }
     });
+
     while let Ok((name, error)) = overlaps.recv_timeout(CHECK_TIMEOUT) {
         problems.report(format!("folders.{name}.path"), error);
     }
@@ -55,65 +58,35 @@ pub(super) fn protect_agent_files(
 /// of the agent.
 fn protected_paths(config: &AgentConfig) -> Vec<ProtectedPath> {
     let live = &config.reloadable;
-    let mut paths = Vec::new();
-    let mut add = |description: &str, path: Option<&Path>, is_public| {
-        let description = description.to_owned();
-        paths.extend(path.map(|path| ProtectedPath {
-            description,
-            path: path.to_owned(),
-            is_public,
-        }));
-    };
-    add("the site key", live.site_key_file.as_deref(), false);
-    add("the data directory", Some(config.data_dir.as_path()), false);
-    add("the config file", config.source.file.as_deref(), false);
-    add(
-        "the registration token",
-        config.token.as_ref().and_then(RegistrationToken::file),
-        false,
-    );
-    add(
-        "the agent's environment",
-        cfg!(target_os = "linux").then(|| Path::new("/proc")),
-        false,
-    );
-    let proxy_password = config
-        .proxy
-        .proxy
-        .as_ref()
-        .and_then(|proxy| proxy.password_file());
-    add(
-        "the proxy password",
-        proxy_password.map(|path| path.as_path()),
-        false,
-    );
-    let account = config
-        .kubernetes
-        .as_ref()
-        .map(|kubernetes| kubernetes.service_account_dir.as_path());
-    add("the Kubernetes service account", account, false);
-    let vault = live.secrets.vault.as_deref();
-    let secrets = live
-        .secrets
-        .local
-        .iter()
-        .map(|(name, secret)| (format!("secret `{name}`"), &secret.source));
-    let credential = vault.and_then(|vault| vault.credential.as_ref());
-    for (name, source) in
-        secrets.chain(credential.map(|source| ("the Vault credential".to_owned(), source)))
-    {
-        match source {
-            SecretSource::File(path) => add(&name, Some(path.as_path()), false),
-            SecretSource::Exec(argv) => {
-                let program = argv
-                    .first()
-                    .map(Path::new)
-                    .filter(|program| program.is_absolute());
-                add(&format!("the executable for {name}"), program, true);
-            }
-            SecretSource::Env(_) | SecretSource::Vault(_) => {}
-        }
+    let mut paths = PathList::default();
+
+    let token = config.token.as_ref().and_then(RegistrationToken::file);
+    paths.add_private("the site key", live.site_key_file.as_deref());
+    paths.add_private("the data directory", Some(config.data_dir.as_path()));
+    paths.add_private("the config file", config.source.file.as_deref());
+    paths.add_private("the registration token", token);
+    if cfg!(target_os = "linux") {
+        paths.add_private("the agent's environment", Some(Path::new("/proc")));
     }
+    if let Some(proxy) = &config.proxy.proxy {
+        paths.add_private(
+            "the proxy password",
+            proxy.password_file().map(|path| path.as_path()),
+        );
+    }
+    if let Some(kubernetes) = &config.kubernetes {
+        let account = kubernetes.service_account_dir.as_path();
+        paths.add_private("the Kubernetes service account", Some(account));
+    }
+
+    let vault = live.secrets.vault.as_deref();
+    for (name, secret) in &live.secrets.local {
+        paths.add_secret_source(&format!("secret `{name}`"), &secret.source);
+    }
+    if let Some(source) = vault.and_then(|vault| vault.credential.as_ref()) {
+        paths.add_secret_source("the Vault credential", source);
+    }
+
     let vault_ca = vault.and_then(|vault| vault.ca.as_ref());
     let server_cas = live
         .secrets
@@ -127,21 +100,58 @@ fn protected_paths(config: &AgentConfig) -> Vec<ProtectedPath> {
         .chain(vault_ca)
         .chain(server_cas)
     {
-        add("a CA certificate", Some(path.as_path()), true);
+        paths.add_public("a CA certificate", Some(path.as_path()));
     }
+
     for (name, command) in live.commands.values().flatten() {
-        add(
+        let executable = Path::new(command.executable());
+        paths.add_public(
             &format!("the executable of command `{name}`"),
-            Some(Path::new(command.executable())),
-            true,
+            Some(executable),
         );
     }
-    add(
-        "the agent's binary",
-        env::current_exe().ok().as_deref(),
-        true,
-    );
-    paths
+    paths.add_public("the agent's binary", env::current_exe().ok().as_deref());
+
+    paths.0
+}
+
+/// Collects protected paths. Adding `None` does nothing.
+#[derive(Default)]
+struct PathList(Vec<ProtectedPath>);
+
+impl PathList {
+    /// Adds a path that callers may neither read nor replace.
+    fn add_private(&mut self, description: &str, path: Option<&Path>) {
+        self.0.extend(path.map(|path| ProtectedPath {
+            description: description.to_owned(),
+            path: path.to_owned(),
+            is_public: false,
+        }));
+    }
+
+    /// Adds a path that callers may read, but not replace.
+    fn add_public(&mut self, description: &str, path: Option<&Path>) {
+        self.0.extend(path.map(|path| ProtectedPath {
+            description: description.to_owned(),
+            path: path.to_owned(),
+            is_public: true,
+        }));
+    }
+
+    /// Adds the file or the executable that the secret `name` comes from.
+    fn add_secret_source(&mut self, name: &str, source: &SecretSource) {
+        match source {
+            SecretSource::File(path) => self.add_private(name, Some(path.as_path())),
+            SecretSource::Exec(argv) => {
+                let program = argv
+                    .first()
+                    .map(Path::new)
+                    .filter(|program| program.is_absolute());
+                self.add_public(&format!("the executable for {name}"), program);
+            }
+            SecretSource::Env(_) | SecretSource::Vault(_) => {}
+        }
+    }
 }
 
 #[cfg(all(test, unix))]

@@ -153,6 +153,7 @@ impl ProxySettings {
                 root.report(&format!("proxy.no_proxy[{index}]"), error);
             }
         }
+
         match (
             &overrides.proxy,
             self.url.take(),
@@ -178,6 +179,7 @@ impl ProxySettings {
                 }
             }
         }
+
         self.no_proxy_entries = self.no_proxy.iter().map(ToString::to_string).collect();
     }
 
@@ -191,6 +193,7 @@ impl ProxySettings {
             self.url = Some(DISABLED.to_owned());
             return;
         }
+
         let parsed = match (Proxy::parse(url, None), self.password_file.take()) {
             (_, file @ Some(_)) if source == CONFIG_FILE => Proxy::parse(url, file),
             (Ok(proxy), file @ Some(_)) if proxy.lacks_password() => Proxy::parse(url, file),
@@ -198,9 +201,11 @@ impl ProxySettings {
             (Err(ProxyUrlError::Socks), file @ Some(_)) => Proxy::parse(url, file),
             (parsed, _) => parsed,
         };
+
         self.proxy = parsed.map_err(|error| root.report(key, error)).ok();
         self.url = self.proxy.as_ref().map(Proxy::url_without_password);
         self.password_file = self.proxy.as_ref().and_then(Proxy::password_file).cloned();
+
         if let Some(path) = &self.password_file
             && let Err(error) = text_file::read(path)
         {

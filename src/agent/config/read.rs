@@ -15,9 +15,9 @@ use warren_net::kubernetes::{DEFAULT_SERVICE_ACCOUNT_DIR, KubernetesApi};
 use warren_secrets::{SecretSource, SecretsConfig, VaultConfig, load_site_key};
 
 use super::{
-    AgentConfig, AllowListSource, ConfigOverrides, ConfigSource, EgressSection, GatewayUrl,
-    MAX_TUNNELS, QuickStartResource, ReloadableConfig, SiteKeyArgument, approved_targets, commands,
-    folders, protected_paths, secrets,
+    AgentConfig, AllowListSource, ConfigOverrides, ConfigSource, EgressSection, MAX_TUNNELS,
+    QuickStartResource, ReloadableConfig, SiteKeyArgument, approved_targets, commands, folders,
+    protected_paths, secrets,
 };
 
 /// Reads and validates the config. On a reload, `running` is the config that the agent started
@@ -26,12 +26,10 @@ pub(super) fn load(
     source: ConfigSource,
     running: Option<&AgentConfig>,
 ) -> Result<AgentConfig, ConfigError> {
-    let origin = source
-        .file
-        .as_ref()
-        .map_or("agent configuration".into(), |path| {
-            path.display().to_string()
-        });
+    let origin = match &source.file {
+        Some(path) => path.display().to_string(),
+        None => "agent configuration".to_owned(),
+    };
     let text = match &source.file {
         Some(path) => text_file::read(path).map_err(|error| {
             ConfigError::for_document(
@@ -41,10 +39,12 @@ pub(super) fn load(
         })?,
         None => String::new(),
     };
+
     let mut keys = source.overrides.keys.clone();
     keys.add(
         json!({"site_key": source.overrides.site_key.as_ref().and_then(SiteKeyArgument::file)}),
     );
+
     keys.read_file(&origin, &text, |root| {
         complete_document(root, &source.overrides);
         let config = root.read::<AgentConfig>();
@@ -54,10 +54,12 @@ pub(super) fn load(
             source,
             ..config?
         };
+
         validate_agent(&mut config, root);
         validate_reloadable(&mut config.reloadable, root);
         config.reloadable.bandwidth = config.limits.bandwidth;
         config.reloadable.log_filter.clone_from(&config.log.filter);
+
         apply_environment(&mut config, root, running);
         protected_paths::protect_agent_files(&mut config, running, root.problems());
         Some(config)
@@ -82,20 +84,24 @@ fn validate_agent(config: &mut AgentConfig, root: &SectionReader<'_>) {
             "required: at least one gateway URL, such as https://gateway.example.com",
         );
     }
+
     root.check("ca", check_ca_file);
     root.check("extra_ca", check_ca_file);
     if config.audit_log.max_size.0 < 64 << 20 {
         root.report("audit_log.max_size", "must be at least 64MiB");
     }
+
     root.check("name", check_agent_name);
     if !root.has("name") {
         config.name = default_agent_name();
     }
+
     config.max_tunnels = config.tunnels;
     if !root.has("tunnels") {
         config.tunnels = config.gateways.len().clamp(config.tunnels, MAX_TUNNELS);
         config.max_tunnels = MAX_TUNNELS;
     }
+
     if config.labels.len() > MAX_LABELS {
         root.report(
             "labels",
@@ -111,12 +117,14 @@ fn validate_agent(config: &mut AgentConfig, root: &SectionReader<'_>) {
             "cannot be `off` while `peer_relay` is false: peers could not reach the agent",
         );
     }
+
     // The CLI and the API use the slug form.
     let name = match Name::slugify(&config.name) {
         Ok(name) => name,
         Err(error) => return root.report("name", error),
     };
     config.name = name.to_string();
+
     if let Some(app) = &config.app_section {
         match Target::new(&app.host, app.port) {
             Ok(target) => config.app = Some(QuickStartResource { name, target }),
@@ -131,11 +139,13 @@ fn validate_reloadable(config: &mut ReloadableConfig, root: &SectionReader<'_>) 
         "egress.peers",
         "list the addresses of the other agents, or remove the key",
     );
+
     config.egress = EgressRules {
         allow: config.egress_section.allow.clone(),
         deny: config.egress_section.deny.clone(),
     };
     config.allowed_peers = config.egress_section.peers.clone();
+
     let names = config.egress.denied_names().count();
     if names > MAX_DENIED_NAMES {
         root.report(
@@ -145,12 +155,14 @@ fn validate_reloadable(config: &mut ReloadableConfig, root: &SectionReader<'_>) 
             ),
         );
     }
+
     if config.health_check.timeout > config.health_check.interval {
         root.report(
             "health_check.timeout",
             "must not exceed health_check.interval",
         );
     }
+
     let ipv4 = config
         .source_addresses
         .iter()
@@ -162,6 +174,7 @@ fn validate_reloadable(config: &mut ReloadableConfig, root: &SectionReader<'_>) 
             "must have at most one IPv4 address and one IPv6 address",
         );
     }
+
     config.commands = commands::build_command_sets(root, &config.command_sections);
     config.folders = folders::build_folders(root, &config.folder_sections);
     if let Some(vault) = &mut config.vault {
@@ -179,11 +192,14 @@ fn apply_environment(
     allow_only_quick_start_target(config);
     allow_only_loopback_for_local_gateways(config);
     add_approved_targets(config, root);
+
     let overrides = &config.source.overrides;
     if overrides.require_egress_policy && config.reloadable.egress.allow.is_empty() {
         root.report("egress.allow", EgressRules::CHOICE_ADVICE);
     }
+
     config.proxy.resolve(root, overrides);
+
     config.kubernetes_api = match (&config.kubernetes, overrides.kubernetes_api_server.clone()) {
         (Some(section), _) => Some(section.api()),
         (None, server) => server.map(|server| KubernetesApi {
@@ -211,6 +227,7 @@ fn apply_environment(
             "required because `secrets` refers to Vault; set at least vault.address",
         );
     }
+
     // A new proxy takes effect only after a restart. Giving it to Vault now would drop the cache
     // and leases.
     let proxy = running
@@ -220,6 +237,7 @@ fn apply_environment(
         .vault
         .clone()
         .map(|vault| Arc::new(VaultConfig { proxy, ..vault }));
+
     reloadable.secrets = Arc::new(SecretsConfig {
         local,
         site_key: site_key.map(Arc::new),
@@ -255,11 +273,12 @@ fn allow_only_quick_start_target(config: &mut AgentConfig) {
 
 /// Without an allow list, gateways on this host can reach only what they could reach anyway.
 fn allow_only_loopback_for_local_gateways(config: &mut AgentConfig) {
-    let is_loopback = |url: &GatewayUrl| {
+    let are_gateways_local = config.gateways.iter().all(|url| {
         url.host() == "localhost" || url.host().parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
-    };
+    });
+
     let allow = &mut config.reloadable.egress.allow;
-    if allow.is_empty() && config.gateways.iter().all(is_loopback) {
+    if allow.is_empty() && are_gateways_local {
         allow.extend(["127.0.0.0/8", "::1"].into_iter().flat_map(str::parse));
         config.reloadable.egress_section.allow.clone_from(allow);
     }
@@ -318,15 +337,21 @@ fn check_agent_name(name: &str) -> Result<(), String> {
     if name.len() > MAX_NAME_LEN {
         return Err(format!("must be 1 to {MAX_NAME_LEN} bytes long"));
     }
+
     // Dropping letters could give two agents, or their quick-start resources, the same name.
-    let count = |text: &str| text.chars().filter(|c| c.is_alphanumeric()).count();
-    if Name::slugify(name).is_ok_and(|slug| count(slug.as_str()) < count(name)) {
+    if let Ok(slug) = Name::slugify(name)
+        && count_alphanumeric(slug.as_str()) < count_alphanumeric(name)
+    {
         return Err(format!(
             "must be at most {} characters long and use only ASCII letters",
             Name::MAX_LEN
         ));
     }
     Ok(())
+}
+
+fn count_alphanumeric(text: &str) -> usize {
+    text.chars().filter(|c| c.is_alphanumeric()).count()
 }
 
 fn default_agent_name() -> String {

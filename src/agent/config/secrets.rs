@@ -99,6 +99,7 @@ impl SecretSection {
                 "list at least one value, or remove the key to allow all",
             );
         }
+
         let Self {
             servers,
             uses,
@@ -129,6 +130,7 @@ impl SecretSection {
                 read_only: self.read_only,
             },
         };
+
         // The default uses depend on the value, which is not read yet.
         let mut complete = policy.clone();
         if complete.uses.is_empty() {
