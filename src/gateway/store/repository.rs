@@ -16,6 +16,7 @@ pub mod daily_usage;
 pub mod gateways;
 pub mod group_states;
 pub mod groups;
+mod idempotency_keys;
 pub mod key_rotation;
 pub mod leases;
 pub mod lifecycle_events;

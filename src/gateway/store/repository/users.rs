@@ -11,7 +11,6 @@ use crate::{
 };
 
 pub mod console_sessions;
-mod idempotency_keys;
 
 /// SQL condition for global admins whose API token is valid at time `$2`. The last of them cannot
 /// be deleted. SSO users do not count, because the identity provider may be down.

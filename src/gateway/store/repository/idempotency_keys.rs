@@ -1,5 +1,6 @@
 //! The saved responses of requests with an idempotency key.
 
+use super::{DELETE_BATCH_SIZE, IdempotencyKeyRepository};
 use crate::{
     IdempotencyState, IdempotentRequest, Result, StoreError,
     db::{
@@ -7,7 +8,6 @@ use crate::{
         idempotency::{RETENTION_MS, claim_statement, key_statement},
         sql,
     },
-    repository::{DELETE_BATCH_SIZE, IdempotencyKeyRepository},
 };
 
 impl IdempotencyKeyRepository<'_> {
