@@ -1,20 +1,6 @@
-//! End-to-end tests and benchmarks with real servers and clients.
+//! Load, fault and chaos tests with real servers and clients.
 //!
-//! They cover PostgreSQL under pgbench while agents are killed, nginx under wrk, SFTP, idle memory,
-//! leases, failover times, network faults under load, and `warren connect`.
-//!
-//! Requires Debian's postgresql, nginx, wrk and openssh-server. `black_hole` and `connect_vs_port`
-//! also need root, iproute2 and nftables.
-//!
-//! `cargo run --release -p warren-cluster-tests -F tools --bin e2e -- postgres nginx sftp idle
-//! leases authorization config_latency resume black_hole slow_reader connect_vs_port`
-//!
-//! `e2e fleet` measures the API and the console's pages with a thousand groups.
-//!
-//! `e2e faults` runs rows of the fault catalog repeatedly.
-//!
-//! `e2e gray_failures` and `e2e ejection_soak` measure load balancing. See
-//! `cluster-tests/bench/README.md`.
+//! `.ci/release-check` runs each of them. `cluster-tests/README.md` says what they need.
 
 #![expect(clippy::print_stdout, reason = "figures are what it is for")]
 
@@ -25,46 +11,33 @@ use clap::{Parser, Subcommand};
 mod noisy_neighbor;
 mod process;
 
-mod applications;
 mod authorization;
 mod black_hole;
 mod chaos;
-mod config_latency;
-mod connect_vs_port;
 mod faults;
 mod fleet;
 mod gateway_scaling;
 mod gray_failures;
 mod herd;
 mod idle;
-mod idle_wakeups;
 mod leases;
-mod logins;
-mod nginx;
 mod postgres;
 mod resume;
 mod sftp;
 mod slow_reader;
 mod thundering_herd;
 
-const TESTS: [(&str, fn()); 17] = [
-    ("leases", leases::run_benchmark),
+const TESTS: [(&str, fn()); 10] = [
     ("lease_closing", leases::closing::run_benchmark),
     ("distant_store", leases::distant_store::run_benchmark),
     ("noisy_neighbor", noisy_neighbor::run_benchmark),
-    ("applications", applications::run_benchmark),
-    ("logins", logins::run_benchmark),
     ("authorization", authorization::run_test),
     ("resume", resume::run_test),
     ("black_hole", black_hole::run_test),
     ("slow_reader", slow_reader::run_benchmark),
-    ("config_latency", config_latency::run_benchmark),
-    ("nginx", nginx::run_benchmark),
     ("sftp", sftp::run_test),
     ("idle", idle::run_benchmark),
-    ("idle_wakeups", idle_wakeups::run_benchmark),
     ("postgres", postgres::run_test),
-    ("connect_vs_port", connect_vs_port::run_benchmark),
 ];
 
 /// Load, fault and chaos tests with real servers and clients

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use warren_testkit::{ChildGuard, eventually, ports};
+use warren_testkit::{ChildGuard, eventually};
 
 /// Starts a server, and waits until `address` accepts connections.
 pub(crate) fn start_server(command: &mut Command, address: SocketAddr) -> ChildGuard {
@@ -20,29 +20,6 @@ pub(crate) fn start_server(command: &mut Command, address: SocketAddr) -> ChildG
         || TcpStream::connect(address).ok(),
     );
     server
-}
-
-/// Starts nginx with `http` as the body of its `http` block. It runs as a single process, which
-/// matches the one thread that a gateway or agent uses on two CPUs.
-pub(crate) fn start_nginx(dir: &Path, name: &str, address: SocketAddr, http: &str) -> ChildGuard {
-    let config = format!(
-        "daemon off; master_process off; pid {0}/{name}.pid; error_log {0}/{name}.log;\n\
-         events {{ worker_connections 4096; }}\nhttp {{ access_log off; {http} }}\n",
-        dir.display()
-    );
-    let file = write_file(dir, &format!("{name}.conf"), &config);
-    start_server(Command::new("nginx").args(["-c", &file]), address)
-}
-
-/// Starts nginx on the files in `dir`, and adds an `index.html` of 612 bytes.
-pub(crate) fn start_web_server(dir: &Path) -> (SocketAddr, ChildGuard) {
-    let address = ports::reserve();
-    write_file(dir, "index.html", &"x".repeat(612));
-    let server = format!(
-        "server {{ listen {address}; root {}; keepalive_requests 1000000; }}",
-        dir.display()
-    );
-    (address, start_nginx(dir, "application", address, &server))
 }
 
 /// Writes a file and returns its path.

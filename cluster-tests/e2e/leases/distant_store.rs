@@ -7,9 +7,9 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use warren_testkit::{Deployment, Postgres, faults::relay::Relay, load::median, target};
+use warren_testkit::{Postgres, faults::relay::Relay, load::median};
 
-use super::rest_client::RestClient;
+use super::{rest_client::RestClient, start_deployment};
 
 /// At this RTT, the gateways' own time hardly counts.
 const FAR_RTT: Duration = Duration::from_millis(50);
@@ -28,15 +28,7 @@ pub(crate) fn run_benchmark() {
         link.address()
     );
 
-    let mut deployment = Deployment::start(&store, 2, "ingress: {dedicated_ports: 10000-14999}");
-    deployment.site.add_agent("agent", &[]);
-    deployment.site.wait_for_members(1);
-    deployment
-        .site
-        .create_token_resource("echo", target::echo());
-
-    let group = &deployment.site.run_json(&["groups", "list"])["groups"][0]["id"];
-    let resource = format!("{}/echo", group.as_str().expect("a group ID"));
+    let (deployment, resource) = start_deployment(&store);
     let addresses = deployment.addresses();
     let connect = |client: usize| RestClient::connect(&deployment.site, addresses[client % 2]);
 

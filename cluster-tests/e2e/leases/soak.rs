@@ -11,9 +11,9 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use warren_testkit::{Deployment, Postgres, Site, caller, target};
+use warren_testkit::{Deployment, Postgres, Site, caller};
 
-use super::rest_client::RestClient;
+use super::{rest_client::RestClient, start_deployment};
 use crate::process::run_checked;
 
 const ROUNDS: usize = 20;
@@ -33,14 +33,7 @@ pub(crate) struct SoakArgs {
 pub(crate) fn run_command(args: &SoakArgs) -> ExitCode {
     let postgres = Postgres::start(&[]);
     let store = postgres.create_database("warren");
-    let mut deployment = Deployment::start(&store, 2, "ingress: {dedicated_ports: 10000-14999}");
-    deployment.site.add_agent("agent", &[]);
-    deployment.site.wait_for_members(1);
-    deployment
-        .site
-        .create_token_resource("echo", target::echo());
-    let group = deployment.site.run_json(&["groups", "list"])["groups"][0]["id"].clone();
-    let resource = format!("{}/echo", group.as_str().expect("a group ID"));
+    let (mut deployment, resource) = start_deployment(&store);
     let addresses = deployment.addresses();
     let sign_up = |site: &Site| {
         RestClient::connect(site, addresses[0]).call(
