@@ -53,10 +53,10 @@ pub use process::{Process, child::ChildGuard, usage};
 pub use rest::RestClient;
 pub use servers::kubernetes::FakeKubernetesApi;
 pub use servers::mariadb::{MariaDb, is_mysql, mysql_client, mysql_shell_command};
-pub use servers::openbao::OpenBao;
 pub use servers::pgbouncer::PgBouncer;
 pub use servers::postgres::Postgres;
 pub use servers::sqlserver::{SqlClient, SqlLogin, SqlServer, SqlServerOptions, SqlSession};
+pub use servers::vault::VaultServer;
 #[cfg(feature = "cluster")]
 pub use site::{AgentProcess, CliOutput, GROUP, Site, SiteBuilder, raise_open_file_limit};
 pub use wait::{assert_holds, eventually, poll_until, uninterrupted};

@@ -15,7 +15,7 @@ use futures_util::{StreamExt, stream};
 use serde_json::Value;
 use tokio::{runtime::Runtime, time::timeout};
 use warren_testkit::{
-    AgentProcess, GROUP, OpenBao, Site, eventually, http,
+    AgentProcess, GROUP, Site, VaultServer, eventually, http,
     requirements::{Requirement, require},
     rpc::signer::gateway_key,
 };
@@ -59,10 +59,10 @@ struct Plan {
 type Outputs = Vec<(String, Vec<u8>)>;
 
 #[test(heavy)]
-#[ignore = "needs curl and OpenBao"]
+#[ignore = "needs curl and Vault"]
 fn hostile_gateway_obtains_no_secret_outside_its_policy() {
     require(&[Requirement::Program("curl")]);
-    let vault = OpenBao::start();
+    let vault = VaultServer::start();
     let stride = env::var("WARREN_HOSTILE_STRIDE").map_or(STRIDE, |stride| stride.parse().unwrap());
     let plan = Arc::new(Plan::new(cases::generate_cases(stride)));
     let runtime = Runtime::new().unwrap();
@@ -184,7 +184,7 @@ fn start_agent(
     plan: &Plan,
     servers: &Servers,
     site: &Site,
-    vault: &OpenBao,
+    vault: &VaultServer,
     hostile: &Listener,
 ) -> AgentProcess {
     let secrets::LocalSecrets {

@@ -16,7 +16,7 @@ use base64::{
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 use warren_testkit::{
-    CliOutput, OpenBao, Site, eventually,
+    CliOutput, Site, VaultServer, eventually,
     requirements::{Requirement, require},
     servers::{
         http_app,
@@ -103,7 +103,7 @@ fn search_finds_encoded_secrets() {
 }
 
 #[test]
-#[ignore = "needs OpenBao, Tinyproxy and curl"]
+#[ignore = "needs Vault, Tinyproxy and curl"]
 fn canary_from_every_source_is_absent_from_the_bundle() {
     require(&[Requirement::Program("curl")]);
     let site = Site::builder().start();
@@ -112,7 +112,7 @@ fn canary_from_every_source_is_absent_from_the_bundle() {
     // app:canary%2E5f0c1e%2Doauth
     let idp = http_app::oauth_token_server("Basic YXBwOmNhbmFyeSUyRTVmMGMxZSUyRG9hdXRo");
     let token_url = format!("http://{idp}/token?key={CANARY}-query");
-    let vault = OpenBao::start();
+    let vault = VaultServer::start();
     let policy = site.write_file("policy.hcl", r#"path "kv/app" { capabilities = ["read"] }"#);
     let secret_id = site.write_file("secret-id", &format!("{CANARY}-secret-id"));
     for line in [

@@ -1,4 +1,4 @@
-//! Static and dynamic database credentials from Vault or OpenBao.
+//! Static and dynamic database credentials from Vault.
 
 use std::{
     collections::BTreeSet,
@@ -9,7 +9,8 @@ use std::{
 };
 
 use warren_testkit::{
-    CliOutput, MariaDb, OpenBao, Postgres, Site, eventually, is_mysql, mysql_shell_command, warren,
+    CliOutput, MariaDb, Postgres, Site, VaultServer, eventually, is_mysql, mysql_shell_command,
+    warren,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -18,23 +19,28 @@ const POLICY: &str = r#"path "kv/data/shop" { capabilities = ["read"] } path "da
 
 struct VaultFixture {
     site: Site,
-    store: OpenBao,
+    store: VaultServer,
     database: Postgres,
     address: SocketAddr,
     token: String,
 }
 
 impl VaultFixture {
-    /// Starts two agents and a database whose credentials are at the OpenBao path `location`.
+    /// Starts two agents and a database whose credentials are at the Vault path `location`.
     ///
     /// `ttls` holds the default and the maximum TTL of tokens and leases.
     fn new(location: &str, ttls: [&str; 2]) -> Self {
-        let store = OpenBao::start();
+        let store = VaultServer::start();
         let database = Postgres::start(&["listen_addresses=127.0.0.1", "log_statement=ddl"]);
         Self::with_servers(store, database, location, ttls)
     }
 
-    fn with_servers(store: OpenBao, database: Postgres, location: &str, ttls: [&str; 2]) -> Self {
+    fn with_servers(
+        store: VaultServer,
+        database: Postgres,
+        location: &str,
+        ttls: [&str; 2],
+    ) -> Self {
         let rules = database.data_dir().join("pg_hba.conf");
         fs::write(
             &rules,
@@ -125,7 +131,7 @@ fn add_agents(site: &mut Site, count: usize, vault: &str, location: &str, policy
 }
 
 /// Creates an AppRole for the agents, and returns the `vault` section of their config file.
-fn configure_approle(store: &OpenBao, ttls: [&str; 2]) -> String {
+fn configure_approle(store: &VaultServer, ttls: [&str; 2]) -> String {
     let sibling_path = |name: &str| store.ca().with_file_name(name).display().to_string();
     fs::write(sibling_path("policy.hcl"), POLICY).unwrap();
     store.run(&["policy", "write", "agent", &sibling_path("policy.hcl")]);
@@ -153,7 +159,7 @@ fn configure_approle(store: &OpenBao, ttls: [&str; 2]) -> String {
     )
 }
 
-fn configure_dynamic_users(store: &OpenBao, database: &Postgres, ttls: [&str; 2]) {
+fn configure_dynamic_users(store: &VaultServer, database: &Postgres, ttls: [&str; 2]) {
     let location = format!("127.0.0.1:{}/postgres?sslmode=disable", database.port());
     let url = format!("connection_url=postgresql://{{{{username}}}}:{{{{password}}}}@{location}");
     let plugin = "plugin_name=postgresql-database-plugin";
@@ -179,7 +185,7 @@ fn configure_dynamic_users(store: &OpenBao, database: &Postgres, ttls: [&str; 2]
 }
 
 #[test]
-#[ignore = "needs OpenBao and PostgreSQL"]
+#[ignore = "needs Vault and PostgreSQL"]
 fn static_password_can_rotate_and_survives_vault_outage() {
     let fixture = VaultFixture::new("kv/data/shop#password", ["9s", "1h"]);
     fixture.wait_for_healthy_agents(2);
@@ -222,7 +228,7 @@ fn static_password_can_rotate_and_survives_vault_outage() {
 }
 
 #[test]
-#[ignore = "needs OpenBao and PostgreSQL"]
+#[ignore = "needs Vault and PostgreSQL"]
 fn each_agent_creates_one_dynamic_user_and_renews_its_lease() {
     let fixture = VaultFixture::new("database/creds/app", ["9s", "1h"]);
     fixture.wait_for_healthy_agents(2);
@@ -245,7 +251,7 @@ fn each_agent_creates_one_dynamic_user_and_renews_its_lease() {
 }
 
 #[test]
-#[ignore = "needs OpenBao and PostgreSQL"]
+#[ignore = "needs Vault and PostgreSQL"]
 fn stopping_agent_revokes_its_dynamic_user() {
     let fixture = VaultFixture::new("database/creds/app", ["1h", "1h"]);
     fixture.wait_for_healthy_agents(2);
@@ -262,7 +268,7 @@ fn stopping_agent_revokes_its_dynamic_user() {
 }
 
 #[test]
-#[ignore = "needs OpenBao and PostgreSQL"]
+#[ignore = "needs Vault and PostgreSQL"]
 fn dynamic_user_is_replaced_before_max_ttl() {
     let fixture = VaultFixture::new("database/creds/app", ["9s", "20s"]);
     fixture.wait_for_healthy_agents(2);
@@ -278,9 +284,9 @@ fn dynamic_user_is_replaced_before_max_ttl() {
 }
 
 #[test]
-#[ignore = "needs MariaDB and OpenBao"]
+#[ignore = "needs MariaDB and Vault"]
 fn dynamic_users_work_with_mariadb() {
-    let store = OpenBao::start();
+    let store = VaultServer::start();
     let database = MariaDb::start();
     database.sql("CREATE DATABASE shop; CREATE USER keeper@'%' IDENTIFIED BY 'keeps'");
     database.sql("GRANT ALL ON *.* TO keeper@'%' WITH GRANT OPTION");
@@ -334,9 +340,9 @@ fn dynamic_users_work_with_mariadb() {
 }
 
 #[test]
-#[ignore = "needs OpenBao"]
+#[ignore = "needs Vault"]
 fn doctor_reports_each_unreadable_secret() {
-    let store = OpenBao::start();
+    let store = VaultServer::start();
     let vault = configure_approle(&store, ["1h", "1h"]);
     store.run(&["kv", "put", "kv/shop", "password=first"]);
     let locations = [

@@ -5,7 +5,7 @@ use std::fs;
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use serde_json::{Map, Value, json};
 use warren_identity::SiteKey;
-use warren_testkit::{OpenBao, Site};
+use warren_testkit::{Site, VaultServer};
 
 use super::{
     Plan,
@@ -34,7 +34,7 @@ pub(super) fn store_local(
     plan: &Plan,
     servers: &Servers,
     site: &Site,
-    vault: &OpenBao,
+    vault: &VaultServer,
 ) -> LocalSecrets {
     let mut secrets = Map::new();
     let mut vault_fields = Map::new();

@@ -1,4 +1,4 @@
-//! Runs an OpenBao server, which implements the HashiCorp Vault API, for one test.
+//! Runs a HashiCorp Vault server for one test.
 
 use std::{
     fs::{self, File},
@@ -21,18 +21,18 @@ const ROOT_TOKEN: &str = "root-token-of-a-test";
 /// An unsealed in-memory server on loopback, with TLS. It stops on drop, or when the test process
 /// dies and its wrapper shell reads EOF.
 #[derive(Debug)]
-pub struct OpenBao {
+pub struct VaultServer {
     dir: TempDir,
     port: u16,
     child: Child,
 }
 
-impl OpenBao {
-    /// Starts a server. Panics if `bao` is not installed.
+impl VaultServer {
+    /// Starts a server. Panics if `vault` is not installed.
     pub fn start() -> Self {
-        requirements::require(&[Requirement::Program("bao")]);
+        requirements::require(&[Requirement::Program("vault")]);
         let dir = tempfile::Builder::new()
-            .prefix("warren-bao-")
+            .prefix("warren-vault-")
             .tempdir()
             .expect("a temporary directory");
         let port = crate::ports::reserve().port();
@@ -41,7 +41,7 @@ impl OpenBao {
             "-c",
             r#""$@" & echo $! >pid; cat >/dev/null; kill -KILL $!; wait"#,
             "sh",
-            "bao",
+            "vault",
         ]);
         serve.args([
             "server",
@@ -60,16 +60,16 @@ impl OpenBao {
             .stdout(log.try_clone().expect("a file handle"))
             .stderr(log);
         let server = Self {
-            child: serve.spawn().expect("bao starts"),
+            child: serve.spawn().expect("vault starts"),
             dir,
             port,
         };
         let is_ready = || server.run_cli(&["status"]).status.success().then_some(());
-        eventually("OpenBao is ready", START_TIMEOUT, is_ready);
+        eventually("Vault is ready", START_TIMEOUT, is_ready);
         server
     }
 
-    /// Runs `bao` with the root token and returns its output. Panics on failure.
+    /// Runs `vault` with the root token and returns its output. Panics on failure.
     pub fn run(&self, args: &[&str]) -> String {
         let output = self.run_cli(args);
         assert!(output.status.success(), "{args:?}: {output:?}");
@@ -77,14 +77,16 @@ impl OpenBao {
     }
 
     fn run_cli(&self, args: &[&str]) -> Output {
-        let mut bao = Command::new("bao");
-        bao.env("BAO_ADDR", self.url())
-            .env("BAO_CACERT", self.ca())
-            .env("BAO_TOKEN", ROOT_TOKEN);
-        bao.env("HOME", self.dir.path())
+        let mut vault = Command::new("vault");
+        vault
+            .env("VAULT_ADDR", self.url())
+            .env("VAULT_CACERT", self.ca())
+            .env("VAULT_TOKEN", ROOT_TOKEN);
+        vault
+            .env("HOME", self.dir.path())
             .args(args)
             .output()
-            .expect("bao runs")
+            .expect("vault runs")
     }
 
     pub fn url(&self) -> String {
@@ -117,7 +119,7 @@ impl OpenBao {
     }
 }
 
-impl Drop for OpenBao {
+impl Drop for VaultServer {
     fn drop(&mut self) {
         drop(self.child.stdin.take());
         let _ = self.child.wait();
