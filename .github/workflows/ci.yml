@@ -14,7 +14,7 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
-  # The first two jobs need no privileges, and report most mistakes long before the full run does.
+  # The first two jobs need no privileges, and report most mistakes long before the scenarios do.
   lint:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
@@ -22,9 +22,11 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
       - run: rustup toolchain install 1.95 --profile minimal --component rustfmt,clippy
-      - run: cargo +1.95 fmt --all --check
-      - run: cargo +1.95 clippy --locked --workspace --all-targets -- -D warnings
+      - run: .ci/run lint
+        env:
+          RUSTUP_TOOLCHAIN: "1.95"
 
   unit-tests:
     runs-on: ubuntu-24.04
@@ -34,9 +36,11 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install 1.95 --profile minimal
-      - run: cargo +1.95 test --locked --workspace --exclude warren-cluster-tests
+      - run: .ci/run unit-tests
+        env:
+          RUSTUP_TOOLCHAIN: "1.95"
 
-  full:
+  scenarios:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     # The tests need Debian's packages, root, and network and mount namespaces.
@@ -49,7 +53,7 @@ jobs:
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: mamba-org/setup-micromamba@v2
-      - run: .ci/run
+      - run: .ci/run scenarios
 
   rustdoc:
     runs-on: ubuntu-24.04
