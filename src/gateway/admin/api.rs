@@ -239,28 +239,31 @@ impl ScopedApi {
             return Ok(());
         }
 
-        let had_resource = |name| base.resource(name).is_some();
         let mut added = 0_u64;
         let mut deleted = 0;
         for setting in settings {
             match setting {
-                Setting::Resource(name, Some(_)) if !had_resource(name) => added += 1,
-                Setting::Resource(name, None) if had_resource(name) => deleted += 1,
+                Setting::Resource(name, Some(_)) if base.resource(name).is_none() => added += 1,
+                Setting::Resource(name, None) if base.resource(name).is_some() => deleted += 1,
                 _ => {}
             }
         }
         self.check_quota(Quota::Resources, added.saturating_sub(deleted))
             .await?;
 
-        let size =
-            |setting: &Setting| serde_json::to_vec(setting).map_or(0, |text| text.len() as u64);
-        let new: u64 = settings.iter().map(size).sum();
+        let new: u64 = settings.iter().map(encoded_size).sum();
         let old: u64 = settings
             .iter()
-            .map(|setting| size(&base.setting(&setting.key())))
+            .map(|setting| encoded_size(&base.setting(&setting.key())))
             .sum();
+
         // The history has a copy of each change.
         self.check_quota(Quota::ConfigBytes, 2 * new.saturating_sub(old))
             .await
     }
+}
+
+/// Returns the size of `setting` as JSON, in bytes.
+fn encoded_size(setting: &Setting) -> u64 {
+    serde_json::to_vec(setting).map_or(0, |text| text.len() as u64)
 }

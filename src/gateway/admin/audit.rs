@@ -55,10 +55,12 @@ impl ApiState {
             if recorder.has_commit() || is_in_doubt {
                 *problem = problem.clone().after_possible_change();
             }
+
             // The attempt that has the key has its entry too.
             if problem.reason == IDEMPOTENCY_KEY_IN_USE && !recorder.has_commit() {
                 return result;
             }
+
             if !problem.maybe_applied {
                 self.audit_failure(from, user, action, subject, &problem.message)
                     .await;
@@ -66,6 +68,7 @@ impl ApiState {
             }
             recorder.record_line(MAYBE_APPLIED_LINE.to_owned());
         }
+
         self.charge_audit_bytes(user, recorder.committed_bytes());
         if let Some(mut entry) = recorder.unwritten_entry() {
             if let Err(problem) = &result {
@@ -74,6 +77,7 @@ impl ApiState {
             self.charge_audit_bytes(user, entry.size_bytes());
             self.append_entry(from, entry).await;
         }
+
         result
     }
 

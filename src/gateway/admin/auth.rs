@@ -102,6 +102,7 @@ async fn authorize_and_serve(
     {
         return serve_anonymous(&state, client.address.ip(), request, next).await;
     }
+
     let header = request
         .headers()
         .get(AUTHORIZATION)
@@ -118,25 +119,27 @@ async fn authorize_and_serve(
             .await
         }
     };
-    match authorized {
-        Ok(user) => {
-            client.auth_state.mark_authenticated(user.scope.tenant());
-            let account = RequestAccount::of(request.extensions());
-            if let Err(problem) = admit(&state, &account, &user, &method).await {
-                return error_response(problem);
-            }
-            request.extensions_mut().insert(Actor(user));
-            let spec = method_table::find_spec(&method);
-            if let Some(spec) = spec {
-                request.extensions_mut().insert(*spec);
-            }
-            let response = respond_with_timeout(state.context.timeouts.request, next.run(request));
-            match spec.is_some_and(|spec| !spec.is_mutating) {
-                true => response.await,
-                false => serve_change(&state, response).await,
-            }
-        }
-        Err(problem) => reject(problem),
+    let user = match authorized {
+        Ok(user) => user,
+        Err(problem) => return reject(problem),
+    };
+    client.auth_state.mark_authenticated(user.scope.tenant());
+
+    let account = RequestAccount::of(request.extensions());
+    if let Err(problem) = admit(&state, &account, &user, &method).await {
+        return error_response(problem);
+    }
+
+    request.extensions_mut().insert(Actor(user));
+    let spec = method_table::find_spec(&method);
+    if let Some(spec) = spec {
+        request.extensions_mut().insert(*spec);
+    }
+
+    let response = respond_with_timeout(state.context.timeouts.request, next.run(request));
+    match spec {
+        Some(spec) if !spec.is_mutating => response.await,
+        _ => serve_change(&state, response).await,
     }
 }
 
@@ -237,12 +240,14 @@ pub(super) async fn authorize_request(
             .get(AUTHORIZATION)
             .and_then(|value| value.to_str().ok()),
     );
-    let authorized = with_timeout(
+
+    let user = with_timeout(
         state.context.timeouts.unauthenticated,
         Box::pin(authorize(state, client.address, method, token)),
-    );
-    let user = authorized.await;
-    let user = user.inspect_err(|problem| count_rejected_request(&problem.reason))?;
+    )
+    .await
+    .inspect_err(|problem| count_rejected_request(&problem.reason))?;
+
     client.auth_state.mark_authenticated(user.scope.tenant());
     Ok((user, token.unwrap_or_default().to_owned()))
 }
@@ -258,6 +263,35 @@ async fn authorize(
     method: &str,
     bearer: Option<&str>,
 ) -> Result<UserRecord, Problem> {
+    let user = authenticate(state, from, method, bearer).await?;
+    let Some(spec) = method_table::find_spec(method) else {
+        let message = format!("unknown API method `{method}`");
+        return Err(Problem::new(Code::Unimplemented, "unknown_method", message));
+    };
+
+    let mut denial = spec.denial_reason(&user);
+    if denial.is_none() && !spec.is_allowed_while_locked() {
+        denial = find_lock_denial(state, &user.scope);
+    }
+    let Some(denial) = denial else {
+        return Ok(user);
+    };
+
+    debug!(user = user.label(), method, "permission denied");
+    let action = spec.audit_action();
+    state
+        .audit_failure(Some(from), &user, &action, "", "permission denied")
+        .await;
+    Err(Problem::permission_denied("permission_denied", denial))
+}
+
+/// Returns the user who owns the token `bearer`, unless it has expired.
+async fn authenticate(
+    state: &ApiState,
+    from: SocketAddr,
+    method: &str,
+    bearer: Option<&str>,
+) -> Result<UserRecord, Problem> {
     let Some(bearer) = bearer else {
         let message = "authentication required; send the header `Authorization: Bearer TOKEN`";
         return Err(Problem::new(
@@ -266,6 +300,7 @@ async fn authorize(
             message,
         ));
     };
+
     let is_well_formed =
         bearer.len() <= MAX_TOKEN_BYTES && bearer.starts_with(bearer_secret::PREFIX);
     let owner = if is_well_formed {
@@ -274,12 +309,13 @@ async fn authorize(
     } else {
         None
     };
+
     let found = match owner {
         // The lookup by hash reveals nothing about the token, and this comparison takes constant
         // time.
         Some(TokenOwner::User(user)) => user
             .matching_token_expiry(|hash| bearer_secret::matches_hash(bearer, hash))
-            .zip(Some(UserRecord::clone(&user))),
+            .map(|expires_s| (expires_s, UserRecord::clone(&user))),
         Some(TokenOwner::Caller(_)) => {
             state
                 .audit_failed_sign_in(from, "token", "caller token used with the admin API")
@@ -302,6 +338,7 @@ async fn authorize(
             "invalid token",
         ));
     };
+
     if now_s() >= expires_s {
         let action = method_table::find_spec(method)
             .map_or_else(|| "unknown".to_owned(), MethodSpec::audit_action);
@@ -315,23 +352,8 @@ async fn authorize(
             message,
         ));
     }
-    let Some(spec) = method_table::find_spec(method) else {
-        let message = format!("unknown API method `{method}`");
-        return Err(Problem::new(Code::Unimplemented, "unknown_method", message));
-    };
-    let mut denial = spec.denial_reason(&user);
-    if denial.is_none() && !spec.is_allowed_while_locked() {
-        denial = find_lock_denial(state, &user.scope);
-    }
-    let Some(denial) = denial else {
-        return Ok(user);
-    };
-    debug!(user = user.label(), method, "permission denied");
-    let action = spec.audit_action();
-    state
-        .audit_failure(Some(from), &user, &action, "", "permission denied")
-        .await;
-    Err(Problem::permission_denied("permission_denied", denial))
+
+    Ok(user)
 }
 
 /// Returns a denial if all of `scope` is under a lock that its own users cannot remove.

@@ -149,15 +149,21 @@ pub(super) fn router(sign_in_url: Option<&str>) -> Router {
 /// Serves what sample commands need: the gateway's URL and, unless callers get a public
 /// certificate, its CA certificate. Neither is secret.
 pub(super) fn gateway_router(context: &AdminContext) -> Router {
-    let describe = async |State(context): State<AdminContext>| {
-        let config = &context.config;
-        let ca = (!config.has_public_certificate()).then(|| context.ca.current().bundle_pem());
-        let body = serde_json::json!({"url": config.url().to_string(), "ca": ca});
-        ([(CONTENT_TYPE, "application/json")], body.to_string())
-    };
     Router::new()
-        .route("/console/gateway", get(describe))
+        .route("/console/gateway", get(describe_gateway))
         .with_state(context.clone())
+}
+
+async fn describe_gateway(State(context): State<AdminContext>) -> impl IntoResponse {
+    let config = &context.config;
+    let ca = if config.has_public_certificate() {
+        None
+    } else {
+        Some(context.ca.current().bundle_pem())
+    };
+
+    let body = serde_json::json!({"url": config.url().to_string(), "ca": ca});
+    ([(CONTENT_TYPE, "application/json")], body.to_string())
 }
 
 /// Renders the index page with a `<meta name="warren-NAME">` element for each name and value in
@@ -167,21 +173,21 @@ pub(super) fn index_page_response(meta: &[(&str, &str)]) -> Response {
 }
 
 fn render_index(meta: &[(&str, &str)]) -> String {
-    let escape = |text: &str| {
-        text.replace('&', "&amp;")
-            .replace('"', "&quot;")
-            .replace('<', "&lt;")
-    };
-    let meta = meta.iter().map(|(name, content)| {
-        format!(
-            "  <meta name=\"warren-{name}\" content=\"{}\">\n</head>",
-            escape(content)
-        )
-    });
     let (_, index) = FILES[0];
-    meta.fold(index.to_owned(), |page, meta| {
-        page.replacen("</head>", &meta, 1)
-    })
+    let mut page = index.to_owned();
+    for (name, content) in meta {
+        let content = escape_attribute(content);
+        let tag = format!("  <meta name=\"warren-{name}\" content=\"{content}\">\n</head>");
+        page = page.replacen("</head>", &tag, 1);
+    }
+    page
+}
+
+/// Escapes `text` for a double-quoted HTML attribute.
+fn escape_attribute(text: &str) -> String {
+    text.replace('&', "&amp;")
+        .replace('"', "&quot;")
+        .replace('<', "&lt;")
 }
 
 /// Serves one of the console's files by name, for other pages that reuse it. An unknown name has no
@@ -199,17 +205,21 @@ pub fn file_route(name: &'static str, content: impl AsRef<str> + Into<Bytes>) ->
         URL_SAFE_NO_PAD.encode(bearer_secret::hash_secret(content.as_ref()))
     );
     let content: Bytes = content.into();
+
     get(move |headers: HeaderMap| async move {
         // A proxy that compresses the file makes the tag weak, which still matches (RFC 9110,
         // section 13.1.2).
-        let mut lists = headers
+        let is_cached = headers
             .get_all(IF_NONE_MATCH)
             .iter()
-            .filter_map(|value| value.to_str().ok());
-        let (status, body) = match lists.any(|list| list.contains(tag.as_str())) {
-            true => (StatusCode::NOT_MODIFIED, Bytes::new()),
-            false => (StatusCode::OK, content),
+            .filter_map(|value| value.to_str().ok())
+            .any(|list| list.contains(tag.as_str()));
+        let (status, body) = if is_cached {
+            (StatusCode::NOT_MODIFIED, Bytes::new())
+        } else {
+            (StatusCode::OK, content)
         };
+
         (
             status,
             [(ETAG, tag)],
@@ -231,14 +241,15 @@ fn static_response(
         Some((_, "svg")) => "image/svg+xml",
         _ => "text/javascript; charset=utf-8",
     };
-    let header = |name: HeaderName, value| (name, HeaderValue::from_static(value));
-    let headers = [
-        header(CONTENT_TYPE, content_type),
-        header(CONTENT_SECURITY_POLICY, CONTENT_POLICY),
-        header(X_CONTENT_TYPE_OPTIONS, "nosniff"),
-        header(REFERRER_POLICY, "no-referrer"),
-        header(CACHE_CONTROL, cache_control),
-    ];
+
+    let headers: [(HeaderName, _); 5] = [
+        (CONTENT_TYPE, content_type),
+        (CONTENT_SECURITY_POLICY, CONTENT_POLICY),
+        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (REFERRER_POLICY, "no-referrer"),
+        (CACHE_CONTROL, cache_control),
+    ]
+    .map(|(name, value)| (name, HeaderValue::from_static(value)));
     (headers, content).into_response()
 }
 

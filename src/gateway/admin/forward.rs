@@ -13,6 +13,7 @@
 use axum::{
     body::{Body, Bytes, to_bytes},
     extract::{Request, State},
+    http::request::Parts,
     middleware::Next,
     response::Response,
 };
@@ -44,6 +45,7 @@ pub(crate) async fn forward_middleware(
     let Some(spec) = method_table::find_spec(auth::method_name(request.uri())) else {
         return next.run(request).await;
     };
+
     let includes_peers =
         (spec.fans_out && !is_forwarded || spec.counts_sessions) && !peers.is_standalone();
     let includes_predecessors =
@@ -58,22 +60,25 @@ pub(crate) async fn forward_middleware(
         head.extensions.insert(fanout);
         request = Request::from_parts(head, body);
     }
+
     let Some(target) = spec.target else {
         return next.run(request).await;
     };
     if peers.is_standalone() && !is_forwarded {
         return next.run(request).await;
     }
+
     let (head, body) = request.into_parts();
     let Ok(body) = to_bytes(body, MAX_REQUEST_BYTES + FRAME_HEADER_BYTES).await else {
         return auth::error_response(unreadable_body_error());
     };
-    let serve_locally = |head, body: Bytes| next.run(Request::from_parts(head, Body::from(body)));
+
     // If the target does not exist, the local service reports that.
     let actor = head.extensions.get::<Actor>().cloned();
     let Some((group, agent)) = resolve_target(&state, actor, target, &body).await else {
-        return serve_locally(head, body).await;
+        return serve_locally(next, head, body).await;
     };
+
     let registry = &state.context.registry;
     let is_local = match agent {
         Some(agent) if target == RoutingTarget::ConnectedAgent => {
@@ -82,11 +87,14 @@ pub(crate) async fn forward_middleware(
         _ => registry.can_serve_locally(group),
     };
     if is_local {
-        return serve_locally(head, body).await;
+        return serve_locally(next, head, body).await;
     }
+
+    // A request is forwarded only once, so that it cannot loop between gateways.
     if is_forwarded {
         return auth::error_response(no_agent_error());
     }
+
     for PeerGateway {
         gateway, tunnel, ..
     } in registry.rank_peers(peers.available(), group, agent)
@@ -102,13 +110,21 @@ pub(crate) async fn forward_middleware(
             }
             Err(ForwardError::NoResponse(cause)) => {
                 info!(%group, %gateway, method = spec.method, error = cause, "peer gateway did not respond to a forwarded request");
+
+                // The peer may have applied the change, so it must not be sent again.
                 if spec.is_mutating {
                     return auth::error_response(lost_response_error(gateway, &cause));
                 }
             }
         }
     }
-    serve_locally(head, body).await
+
+    serve_locally(next, head, body).await
+}
+
+/// Passes a request whose body has been read to the local services.
+async fn serve_locally(next: Next, head: Parts, body: Bytes) -> Response {
+    next.run(Request::from_parts(head, Body::from(body))).await
 }
 
 /// Resolves the group that a request names, and its agent if it names one, within the user's scope.
@@ -120,25 +136,21 @@ async fn resolve_target(
 ) -> Option<(GroupId, Option<AgentId>)> {
     let api = ScopedApi::new(&state.context, &actor?.0);
     let message = body.get(FRAME_HEADER_BYTES..)?;
+
     match target {
         RoutingTarget::Group => {
             let name = GetGroupStatusRequest::decode(message).ok()?.group;
             // A request without a group name covers all groups.
             if name.is_empty() {
-                None
-            } else {
-                api.find_group(&name)
-                    .await
-                    .ok()
-                    .map(|group| (group.id, None))
+                return None;
             }
+            let group = api.find_group(&name).await.ok()?;
+            Some((group.id, None))
         }
         RoutingTarget::Agent | RoutingTarget::ConnectedAgent => {
             let name = GetAgentRequest::decode(message).ok()?.agent;
-            api.find_agent(&name)
-                .await
-                .ok()
-                .map(|agent| (agent.group, Some(agent.id)))
+            let agent = api.find_agent(&name).await.ok()?;
+            Some((agent.group, Some(agent.id)))
         }
     }
 }

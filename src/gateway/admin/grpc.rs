@@ -41,6 +41,7 @@ pub(crate) fn mount(routes: Routes, state: &ApiState) -> Routes {
     let services = Arc::new(AdminServices {
         state: state.clone(),
     });
+
     macro_rules! mount {
         ($routes:ident, $($module:ident::$server:ident),+ $(,)?) => {
             $routes$(.add_service(
@@ -48,6 +49,7 @@ pub(crate) fn mount(routes: Routes, state: &ApiState) -> Routes {
             ))+
         };
     }
+
     mount!(
         routes,
         customers_server::CustomersServer,

@@ -45,9 +45,11 @@ pub use limits::api_threads::ApiThreads;
 pub fn routes(context: AdminContext) -> Routes {
     let state = api_state::ApiState::new(context.clone());
     let enrollment = context.for_enrollment();
+
     let routes = Routes::new(EnrollmentService::new(&enrollment).into_server());
     let routes = grpc::mount(routes, &state);
     let routes = grpc::health_reflection::mount(routes, rest::DESCRIPTORS, context.drain);
+
     let threads = from_fn_with_state(context.threads.clone(), limits::api_threads::middleware);
     let grpc = routes
         .into_axum_router()
@@ -57,6 +59,7 @@ pub fn routes(context: AdminContext) -> Routes {
         ))
         .layer(from_fn_with_state(state.clone(), auth::auth_middleware));
     let rest = rest::router(&grpc, &state);
+
     let sign_in_url = auth::oidc::sign_in_url(
         context.config.oidc.as_ref(),
         context.config.public_url.as_ref(),
@@ -66,6 +69,7 @@ pub fn routes(context: AdminContext) -> Routes {
         .merge(auth::oidc::router(&state))
         .merge(auth::token_sign_in::router(&state))
         .merge(downloads::router(&enrollment));
+
     Routes::from(grpc.merge(rest).merge(pages).layer(threads))
 }
 

@@ -306,14 +306,19 @@ impl MethodSpec {
         } = self;
         let action = self.audit_action();
         let name = user.label();
+
         if user.role < *min_role {
             return Some(format!(
                 "permission denied: `{action}` requires the {min_role} role, but user `{name}` has the {} role",
                 user.role
             ));
         }
+
+        if user.scope.level() >= *min_scope {
+            return None;
+        }
+
         let required = match min_scope {
-            _ if user.scope.level() >= *min_scope => return None,
             ScopeLevel::All => "global scope",
             ScopeLevel::Customer | ScopeLevel::Group => "customer or global scope",
         };

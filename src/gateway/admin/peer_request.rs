@@ -44,52 +44,58 @@ pub(crate) enum ForwardError {
     NoResponse(String),
 }
 
+impl ForwardError {
+    fn not_sent(cause: impl ToString) -> Self {
+        Self::NotSent(cause.to_string())
+    }
+
+    fn no_response(cause: impl ToString) -> Self {
+        Self::NoResponse(cause.to_string())
+    }
+}
+
 pub(crate) async fn send_to_peer(
     tunnel: &TunnelHandle,
     head: &Parts,
     body: Bytes,
 ) -> Result<Response, ForwardError> {
-    let not_sent = |error: &dyn std::error::Error| ForwardError::NotSent(error.to_string());
     let client = head.extensions.get::<ClientInfo>();
     let from = client
         .map(|client| client.address.to_string())
         .unwrap_or_default();
+
     let connect = async {
         let request = OpenRequest {
             caller: from,
             ..ControlService::Admin.open_request()
         };
-        let session = tunnel
-            .open(request)
+        let session = tunnel.open(request).await.map_err(ForwardError::not_sent)?;
+        http2::handshake(TokioExecutor::new(), TokioIo::new(session))
             .await
-            .map_err(|error| not_sent(&error))?;
-        let handshake = http2::handshake(TokioExecutor::new(), TokioIo::new(session)).await;
-        handshake.map_err(|error| not_sent(&error))
+            .map_err(ForwardError::not_sent)
     };
-    let timed_out = |_| {
+    let (mut sender, connection) = timeout(CONNECT_TIMEOUT, connect).await.map_err(|_| {
         ForwardError::NotSent(format!(
             "connection timed out after {}s",
             CONNECT_TIMEOUT.as_secs()
         ))
-    };
-    let (mut sender, connection) = timeout(CONNECT_TIMEOUT, connect)
-        .await
-        .map_err(timed_out)??;
+    })??;
     let connection = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(connection));
-    let no_response = |error: &dyn std::error::Error| ForwardError::NoResponse(error.to_string());
+
     let response = async {
         let request = build_forwarded_request(head, body);
         let response = sender
             .send_request(request)
             .await
-            .map_err(|error| no_response(&error))?;
+            .map_err(ForwardError::no_response)?;
         let (head, body) = response.into_parts();
         let body = Limited::new(body, MAX_RESPONSE_BYTES)
             .collect()
             .await
-            .map_err(|error| no_response(&*error))?;
+            .map_err(ForwardError::no_response)?;
         Ok::<_, ForwardError>(Response::from_parts(head, Body::new(body)))
     };
+
     let response = timeout(RESPONSE_TIMEOUT, response).await;
     drop(connection);
     response.map_err(|_| {

@@ -76,11 +76,13 @@ pub(super) fn router(grpc: &Router, state: &ApiState) -> Router {
         .route("/v1", any(unknown_path))
         .route("/v1/", any(unknown_path))
         .route("/v1/{*path}", any(unknown_path));
+
     for operation in operations::list_all() {
         // A test checks that this conversion succeeds for every operation.
         let Ok(filter) = MethodFilter::try_from(operation.http_method.clone()) else {
             continue;
         };
+
         let grpc = grpc.clone();
         let path = operation.path.clone();
         let operation = Arc::new(operation);
@@ -88,6 +90,7 @@ pub(super) fn router(grpc: &Router, state: &ApiState) -> Router {
             (state.clone(), operation.clone()),
             idempotency::idempotency_middleware,
         );
+
         let handler = async move |path_params: Result<RawPathParams, RawPathParamsRejection>,
                                   request: Request| {
             let Ok(params) = path_params else {
@@ -101,6 +104,7 @@ pub(super) fn router(grpc: &Router, state: &ApiState) -> Router {
         };
         router = router.route(&path, on(filter, handler).route_layer(idempotency_layer));
     }
+
     router
         .route("/v1/openapi.json", get(serve_openapi))
         .method_not_allowed_fallback(method_not_allowed)
@@ -151,6 +155,7 @@ async fn transcode(
     let (mut head, body) = request.into_parts();
     let account = RequestAccount::of(&head.extensions);
     let is_conditional = head.headers.contains_key(IF_MATCH);
+
     let (is_dry_run, query) =
         dry_run::take_from_query(&operation.name, head.uri.query().unwrap_or_default());
     let rest_request = RestRequest {
@@ -159,6 +164,7 @@ async fn transcode(
         if_match: head.headers.get(IF_MATCH).cloned(),
         body,
     };
+
     head.headers = grpc_headers(&head);
     if is_dry_run {
         head.headers
@@ -167,6 +173,7 @@ async fn transcode(
     head.method = Method::POST;
     head.uri = operation.grpc_path.clone();
     head.version = Version::HTTP_2;
+
     // The auth middleware rejects unauthenticated clients before this future is polled.
     let request_error = Arc::new(OnceLock::new());
     let message = {
@@ -182,9 +189,11 @@ async fn transcode(
                 })
         }
     };
+
     let request = Request::from_parts(head, Body::from_stream(stream::once(message)));
     let result: Result<Response, Infallible> = grpc.oneshot(request).await;
     let Ok(response) = result;
+
     let outcome = match request_error.get() {
         Some(problem) => Err(Status::from(problem.clone())),
         None => to_json_response(&operation, &account, response).await,
@@ -234,15 +243,16 @@ impl RestRequest {
             }
             json::parse_query(&operation.input, query)?
         };
+
         let missing_field = operation
             .required_fields
             .iter()
             .find(|name| !fields.contains_key(**name));
         reject_empty_selectors(operation, &fields)?;
+
         for (name, text) in self.path_params {
-            if fields
-                .insert(name.clone(), text.as_str().into())
-                .is_some_and(|other| other != text)
+            if let Some(previous) = fields.insert(name.clone(), text.as_str().into())
+                && previous != text
             {
                 return Err(Problem::invalid_field(
                     &name,
@@ -251,41 +261,52 @@ impl RestRequest {
             }
         }
         if let Some(tag) = self.if_match {
-            if operation
-                .input
-                .get_field_by_name(EXPECTED_REVISION)
-                .is_none()
-            {
-                let message = "supported only by operations that change a group's config";
-                return Err(Problem::invalid_field("If-Match", message));
-            }
-            let Some(revision) = tag.to_str().ok().and_then(parse_etag) else {
-                return Err(Problem::invalid_field(
-                    "If-Match",
-                    "expected a config revision such as \"7\"",
-                ));
-            };
-            let revision = Value::from(revision);
-            if fields
-                .insert(EXPECTED_REVISION.to_owned(), revision.clone())
-                .is_some_and(|other| other != revision)
-            {
-                let message = "`If-Match` and `expected_revision` specify different revisions";
-                return Err(Problem::new(Code::Aborted, "revision_conflict", message));
-            }
+            insert_expected_revision(operation, &tag, &mut fields)?;
         }
+
         let empty_networks = find_empty_networks_error(operation, &fields);
         let message = json::decode_request(&operation.input, fields)?;
         if let Some(error) = empty_networks {
             return Err(error);
         }
+
         // Checked last, because a missing field is often a misspelled one, for which there is a
         // better error.
         if let Some(missing_field) = missing_field {
             return Err(Problem::invalid_field(missing_field, "required"));
         }
+
         Ok(encode_frame(&message))
     }
+}
+
+/// Sets the `expected_revision` field from the entity tag in an `If-Match` header.
+fn insert_expected_revision(
+    operation: &RestOperation,
+    tag: &HeaderValue,
+    fields: &mut Map<String, Value>,
+) -> Result<(), Problem> {
+    if operation
+        .input
+        .get_field_by_name(EXPECTED_REVISION)
+        .is_none()
+    {
+        let message = "supported only by operations that change a group's config";
+        return Err(Problem::invalid_field("If-Match", message));
+    }
+    let Some(revision) = tag.to_str().ok().and_then(parse_etag) else {
+        let message = "expected a config revision such as \"7\"";
+        return Err(Problem::invalid_field("If-Match", message));
+    };
+
+    let revision = Value::from(revision);
+    if let Some(previous) = fields.insert(EXPECTED_REVISION.to_owned(), revision.clone())
+        && previous != revision
+    {
+        let message = "`If-Match` and `expected_revision` specify different revisions";
+        return Err(Problem::new(Code::Aborted, "revision_conflict", message));
+    }
+    Ok(())
 }
 
 /// Parses the revision in an entity tag. The quotes are optional, because shells easily strip them.
@@ -301,9 +322,11 @@ fn parse_etag(tag: &str) -> Option<u64> {
 async fn read_json_body(body: Body) -> Result<Map<String, Value>, Problem> {
     let body = Limited::new(body, MAX_REQUEST_BYTES).collect().await;
     let body = body.map_err(|_| unreadable_body_error())?.to_bytes();
+
     if body.is_empty() {
         return Ok(Map::new());
     }
+
     match serde_json::from_slice(&body) {
         Ok(Value::Object(fields)) => match duplicate_keys::find_duplicate_key(&body) {
             Some(path) => Err(Problem::invalid_field(
@@ -338,11 +361,11 @@ async fn to_json_response(
     response: Response,
 ) -> Result<Response, Status> {
     let (head, body) = response.into_parts();
-    let read_error = |error| Status::internal(format!("failed to read the gRPC response: {error}"));
     let body = Limited::new(body, MAX_RESPONSE_BYTES)
         .collect()
         .await
-        .map_err(read_error)?;
+        .map_err(|error| Status::internal(format!("failed to read the gRPC response: {error}")))?;
+
     let status = body.trailers().and_then(Status::from_header_map);
     let status = status.or_else(|| Status::from_header_map(&head.headers));
     match status {
@@ -350,11 +373,13 @@ async fn to_json_response(
         Some(status) => return Err(status),
         None => return Err(Status::internal("the gRPC response has no status")),
     }
+
     let warning = head.headers.get(WARNING_HEADER).cloned();
     let warning = warning.map(|text| [(WARNING_HEADER, text)]);
     if operation.output.fields().len() == 0 {
         return Ok((StatusCode::NO_CONTENT, warning, ()).into_response());
     }
+
     let descriptor = operation.output.clone();
     let body = body.to_bytes();
     let json = match body.len() {
@@ -367,6 +392,7 @@ async fn to_json_response(
         _ => Ok(frame_to_json(descriptor, &body)),
     };
     let (revision, json) = json.map_err(|error| Status::internal(error.to_string()))??;
+
     let mut response = (
         operation.success_status(),
         [(CONTENT_TYPE, "application/json")],
@@ -374,8 +400,12 @@ async fn to_json_response(
         json,
     )
         .into_response();
-    let tag = revision.and_then(|revision| HeaderValue::try_from(format!("\"{revision}\"")).ok());
-    response.headers_mut().extend(tag.map(|tag| (ETAG, tag)));
+
+    if let Some(revision) = revision
+        && let Ok(tag) = HeaderValue::try_from(format!("\"{revision}\""))
+    {
+        response.headers_mut().insert(ETAG, tag);
+    }
     Ok(response)
 }
 

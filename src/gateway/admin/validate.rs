@@ -44,6 +44,7 @@ pub(crate) fn duration_seconds(
             "must be a whole number of seconds",
         ));
     }
+
     match max.as_secs() {
         max if seconds <= max => Ok(Some(seconds)),
         max if max >= 2 * SECONDS_PER_DAY => Err(Problem::invalid_field(
@@ -62,16 +63,17 @@ pub(crate) fn timestamp_millis(
     field: &str,
     value: Option<time::Timestamp>,
 ) -> Result<u64, Problem> {
-    let is_valid = |value: time::Timestamp| {
+    let is_valid = value.is_none_or(|value| {
         u64::try_from(value.seconds).is_ok_and(|seconds| seconds <= time::MAX_MILLIS / 1_000)
             && (0..1_000_000_000).contains(&value.nanos)
-    };
-    if !value.is_none_or(is_valid) {
+    });
+    if !is_valid {
         return Err(Problem::invalid_field(
             field,
             "must be a time between the years 1970 and 9999",
         ));
     }
+
     Ok(time::to_millis(value))
 }
 

@@ -115,16 +115,19 @@ impl<'a> ConfigEditor<'a> {
         let store = self.api.store.checked_for_group(self.group)?;
         let handle = self.api.context.control.group(self.group.id);
         let mut editor = Editor::new(&handle, self.mode).await;
+
         loop {
             let base = match editor.next().await? {
                 EditorStep::Prepare(base) => base,
                 EditorStep::Done(outcome) => return Ok(outcome),
             };
+
             check_revision(&base, self.expected_revision)?;
             let settings = changes(&base)?;
             self.check_listen_addresses(&base, &settings)?;
             self.api.check_config_quota(&base, &settings).await?;
             self.warn_if_owned(&base, &settings).await?;
+
             let ports = PortPolicy {
                 rules: PortRules::for_scope(&self.api.user.scope),
                 is_rollback: self.is_rollback,
@@ -135,6 +138,7 @@ impl<'a> ConfigEditor<'a> {
                 editor.check(&base, settings, ports, &author).await?;
                 return Err(dry_run::passed());
             }
+
             editor
                 .commit(store, &base, settings, ports, &author)
                 .await?;
@@ -147,19 +151,28 @@ impl<'a> ConfigEditor<'a> {
         settings: &[Setting],
     ) -> Result<(), Problem> {
         let id = self.group.id;
-        let to_key = |setting: &Setting| match setting.key() {
-            key if base.setting(&key) == *setting => None,
-            SettingKey::Resource(name) => Some(OwnedKey::resource(id, &name)),
-            SettingKey::Destinations => Some(OwnedKey::object(id).setting("destinations")),
-            SettingKey::Bandwidth => Some(OwnedKey::object(id).setting("bandwidth")),
-            SettingKey::Secret(_) | SettingKey::Agent(_) => None,
-        };
-        let changed: BTreeSet<_> = settings.iter().filter_map(to_key).collect();
+        let mut changed = BTreeSet::new();
+        for setting in settings {
+            let key = setting.key();
+            if base.setting(&key) == *setting {
+                continue;
+            }
+
+            changed.insert(match key {
+                SettingKey::Resource(name) => OwnedKey::resource(id, &name),
+                SettingKey::Destinations => OwnedKey::object(id).setting("destinations"),
+                SettingKey::Bandwidth => OwnedKey::object(id).setting("bandwidth"),
+                SettingKey::Secret(_) | SettingKey::Agent(_) => continue,
+            });
+        }
         if changed.is_empty() {
             return Ok(());
         }
-        let is_changed = |key: &OwnedKey| changed.contains(key);
-        warn_if_part_is_owned(self.api, "group", &self.group.label(), id, is_changed).await
+
+        warn_if_part_is_owned(self.api, "group", &self.group.label(), id, |key| {
+            changed.contains(key)
+        })
+        .await
     }
 
     /// Checks the addresses that the change gives to resources. Keeping an address needs no
@@ -220,21 +233,22 @@ pub(crate) fn settings_of_document(
     document: &GroupDocument,
     ingress: &IngressConfig,
 ) -> Vec<Setting> {
-    let deleted = base
+    let mut settings: Vec<_> = base
         .resources()
-        .filter(|(name, _)| !document.config.resources.contains_key(*name));
-    let mut settings: Vec<_> = deleted
+        .filter(|(name, _)| !document.config.resources.contains_key(*name))
         .map(|(name, _)| Setting::Resource(name.clone(), None))
         .collect();
+
     for (name, resource) in &document.config.resources {
-        let named = document
-            .listen
-            .get(name)
-            .map(|listen| listen.with_default_host(ingress.host));
-        let named = named.map(|address| ListenAddress::from_local(address, ingress.host));
-        let listen = named.unwrap_or_else(|| base.kept_address(name, resource));
+        let listen = match document.listen.get(name) {
+            Some(listen) => {
+                ListenAddress::from_local(listen.with_default_host(ingress.host), ingress.host)
+            }
+            None => base.kept_address(name, resource),
+        };
         settings.push(Setting::resource(name.clone(), resource.clone(), listen));
     }
+
     settings.push(Setting::Destinations(document.config.destinations.clone()));
     settings.push(Setting::Bandwidth(document.config.bandwidth));
     settings
@@ -265,26 +279,31 @@ pub(crate) fn check_listen_allowed(
     if user.role == UserRole::Admin && user.scope == Scope::All {
         return Ok(());
     }
-    let (denied, kind, allowed): (_, _, Vec<_>) = if !config.permits_listen_address(address.ip()) {
+
+    if !config.permits_listen_address(address.ip()) {
+        let denied = format!("address {}", address.ip());
         let allowed = config.allowed_addresses.iter().chain([&config.host]);
-        (
-            format!("address {}", address.ip()),
-            "addresses",
-            allowed.map(ToString::to_string).collect(),
-        )
-    } else if !config.permits_listen_port(address.port()) {
+        return Err(listen_denied_error(&denied, "addresses", allowed));
+    }
+
+    if !config.permits_listen_port(address.port()) {
+        let denied = format!("port {}", address.port());
         let allowed = config.allowed_ports.iter().chain([&config.ports]);
-        (
-            format!("port {}", address.port()),
-            "ports",
-            allowed.map(ToString::to_string).collect(),
-        )
-    } else {
-        return Ok(());
-    };
+        return Err(listen_denied_error(&denied, "ports", allowed));
+    }
+
+    Ok(())
+}
+
+fn listen_denied_error(
+    denied: &str,
+    kind: &str,
+    allowed: impl Iterator<Item = impl ToString>,
+) -> Problem {
+    let allowed: Vec<_> = allowed.map(|entry| entry.to_string()).collect();
     let message = format!(
         "listen: {denied} is not allowed on this gateway (allowed: {}); only an admin with access to all groups can use other {kind}",
         allowed.join(", ")
     );
-    Err(Problem::permission_denied("listen_denied", message))
+    Problem::permission_denied("listen_denied", message)
 }

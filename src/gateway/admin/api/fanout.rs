@@ -22,7 +22,6 @@ use warren_problem::Problem;
 use tracing::debug;
 use warren_api::v1::UnreachableGateway;
 use warren_core::id::{GatewayId, GroupId};
-use warren_store::GatewayRecord;
 
 use crate::{
     api::ScopedApi,
@@ -61,11 +60,13 @@ impl PeerFailure {
 
 /// Converts failures to the `unreachable` field of a response.
 pub(crate) fn unreachable_gateways(failures: PeerFailures) -> Vec<UnreachableGateway> {
-    let convert = |(gateway, PeerFailure { message, .. }): (GatewayId, _)| UnreachableGateway {
-        gateway: gateway.to_string(),
-        message,
-    };
-    failures.into_iter().map(convert).collect()
+    failures
+        .into_iter()
+        .map(|(gateway, failure)| UnreachableGateway {
+            gateway: gateway.to_string(),
+            message: failure.message,
+        })
+        .collect()
 }
 
 impl ScopedApi {
@@ -93,16 +94,13 @@ impl ScopedApi {
     ) -> Result<PeerFailures, Problem> {
         let mut failures = PeerFailures::new();
         if fanout.includes_peers {
-            let records = self.store.gateways().await?.into_iter();
-            let alive = records
-                .filter(GatewayRecord::is_alive)
-                .map(|record| record.id);
-            failures.extend(
-                alive
-                    .filter(|id| *id != self.context.gateway)
-                    .map(|id| (id, PeerFailure::not_connected())),
-            );
+            for record in self.store.gateways().await? {
+                if record.is_alive() && record.id != self.context.gateway {
+                    failures.insert(record.id, PeerFailure::not_connected());
+                }
+            }
         }
+
         let peers = self.list_recipients(fanout);
         failures.retain(|id, _| peers.iter().all(|peer| peer.gateway != *id));
         failures.extend(self.query_peers(fanout, request, peers, on_response).await);
@@ -159,20 +157,13 @@ impl ScopedApi {
                 .map(|peer| (peer.gateway, PeerFailure::busy()))
                 .collect();
         };
+
         let body = encode_frame(request);
-        let body = &body;
-        let fetch = |peer: PeerGateway| async move {
-            let response = fetch_from_peer(&peer, head, body.clone(), timeouts.fanout).await;
-            // A predecessor exits when it has no more sessions, so nothing is missing without its
-            // response.
-            let has_exited = response.is_err()
-                && peer.gateway == self.context.gateway
-                && timeout(timeouts.predecessor_exit, peer.tunnel.closed())
-                    .await
-                    .is_ok();
-            (!has_exited).then_some((peer.gateway, response))
-        };
-        let mut responses: FuturesUnordered<_> = peers.into_iter().map(fetch).collect();
+        let mut responses: FuturesUnordered<_> = peers
+            .into_iter()
+            .map(|peer| self.query_peer::<A>(peer, head, &body))
+            .collect();
+
         let mut failures = PeerFailures::new();
         while let Some(fetched) = responses.next().await {
             let Some((gateway, response)) = fetched else {
@@ -186,7 +177,32 @@ impl ScopedApi {
                 }
             }
         }
+
         failures
+    }
+
+    /// Returns the response of one peer, or `None` if it is a predecessor that has exited.
+    async fn query_peer<A: Message + Default>(
+        &self,
+        peer: PeerGateway,
+        head: &Parts,
+        body: &Bytes,
+    ) -> Option<(GatewayId, Result<A, PeerFailure>)> {
+        let timeouts = &self.context.timeouts;
+        let response = fetch_from_peer(&peer, head, body.clone(), timeouts.fanout).await;
+
+        // A predecessor exits when it has no more sessions, so nothing is missing without its
+        // response.
+        let has_exited = response.is_err()
+            && peer.gateway == self.context.gateway
+            && timeout(timeouts.predecessor_exit, peer.tunnel.closed())
+                .await
+                .is_ok();
+        if has_exited {
+            return None;
+        }
+
+        Some((peer.gateway, response))
     }
 
     /// Whether only a peer gateway can describe the group.
@@ -205,21 +221,22 @@ async fn fetch_from_peer<A: Message + Default>(
         let response = send_to_peer(&peer.tunnel, head, body).await;
         decode_response(response.map_err(|error| PeerFailure::new(error.to_string()))?).await
     };
-    let timed_out = |_| {
-        Err(PeerFailure::new(format!(
+
+    match timeout(limit, response).await {
+        Ok(result) => result,
+        Err(_) => Err(PeerFailure::new(format!(
             "no response within {}s",
             limit.as_secs()
-        )))
-    };
-    timeout(limit, response).await.unwrap_or_else(timed_out)
+        ))),
+    }
 }
 
 async fn decode_response<A: Message + Default>(response: Response) -> Result<A, PeerFailure> {
     let reason = reason_code(&response).map(str::to_owned);
-    let invalid = |error: &dyn std::error::Error| PeerFailure::new(error.to_string());
     let body = to_bytes(response.into_body(), MAX_RESPONSE_BYTES)
         .await
-        .map_err(|error| invalid(&error))?;
+        .map_err(|error| PeerFailure::new(error.to_string()))?;
+
     let Some(message) = body.get(FRAME_HEADER_BYTES..) else {
         let cause = format!(
             "request rejected ({})",
@@ -230,7 +247,8 @@ async fn decode_response<A: Message + Default>(response: Response) -> Result<A, 
             message: cause,
         });
     };
-    A::decode(message).map_err(|error| invalid(&error))
+
+    A::decode(message).map_err(|error| PeerFailure::new(error.to_string()))
 }
 
 /// A request extension with the headers needed to repeat the request on other gateway processes. It

@@ -81,17 +81,13 @@ pub(crate) fn build_overview(
     group: GroupRecord,
     agents: Vec<AgentRecord>,
 ) -> GroupOverview {
-    let observed = api.context.registry.observe_group(group.id);
-    api.context
-        .registry
-        .health()
-        .set_enrolled_agents(group.id, &agents);
-    api.context.registry.health().set_expected_agents(&group);
-    let health = api
-        .context
-        .registry
-        .health()
-        .evaluate_health(group.id, now_ms());
+    let registry = &api.context.registry;
+    let observed = registry.observe_group(group.id);
+
+    registry.health().set_enrolled_agents(group.id, &agents);
+    registry.health().set_expected_agents(&group);
+    let health = registry.health().evaluate_health(group.id, now_ms());
+
     GroupOverview {
         table: routing_table(api, &group),
         group,
@@ -268,25 +264,16 @@ impl GroupOverview {
                 .map(collect_resource_errors)
                 .unwrap_or_default()
         });
-        let ejections = self
-            .health
-            .evaluation
-            .usage
-            .iter()
-            .filter_map(|(id, usage)| {
-                Some(format!(
-                    "{}: ejected: {}",
-                    self.table.members.get(id)?.name,
-                    usage.ejected.get(resource)?
-                ))
-            });
-        errors
-            .get(resource)
-            .into_iter()
-            .flatten()
-            .cloned()
-            .chain(ejections)
-            .collect()
+
+        let mut messages = errors.get(resource).cloned().unwrap_or_default();
+        for (id, usage) in &self.health.evaluation.usage {
+            if let Some(member) = self.table.members.get(id)
+                && let Some(reason) = usage.ejected.get(resource)
+            {
+                messages.push(format!("{}: ejected: {reason}", member.name));
+            }
+        }
+        messages
     }
 
     /// Returns what a peer gateway reports about an agent that is connected only to that gateway.
@@ -307,7 +294,8 @@ impl GroupOverview {
             .into_iter()
             .map(|id| self.member_to_proto(id))
             .collect();
-        members.sort_by(|one, other| one.name.cmp(&other.name));
+        members.sort_by(|a, b| a.name.cmp(&b.name));
+
         let settings = self.table.config.group_settings();
         GroupStatus {
             group: self.group.name.to_string(),
@@ -363,21 +351,23 @@ impl GroupOverview {
         };
 
         // Prefer the enrolled name, which lists and commands also use.
-        let name = record.map(|record| record.name.to_string());
-        let version = replicated
-            .map(|replicated| replicated.version.clone())
-            .filter(|version| !version.is_empty());
-        let expires = report
-            .map(|report| report.self_report.certificate_expires_s)
-            .filter(|&expires| expires > 0);
-        let role = match replicated {
-            Some(_) if view.and_then(|view| view.leader) == Some(id) => MemberRole::Leader,
-            Some(replicated) if replicated.role == Some(MembershipRole::Voter) => MemberRole::Voter,
-            Some(replicated) if replicated.role == Some(MembershipRole::Learner) => {
-                MemberRole::Learner
-            }
-            _ => MemberRole::None,
+        let name = match (record, replicated) {
+            (Some(record), _) => record.name.to_string(),
+            (None, Some(replicated)) => replicated.name.clone(),
+            (None, None) => String::new(),
         };
+        let version = match (replicated, record) {
+            (Some(replicated), _) if !replicated.version.is_empty() => replicated.version.clone(),
+            (_, Some(record)) => record.version.clone(),
+            (_, None) => String::new(),
+        };
+        let expires_s = match report {
+            Some(report) if report.self_report.certificate_expires_s > 0 => {
+                Some(report.self_report.certificate_expires_s)
+            }
+            _ => record.map(|record| record.not_after_s),
+        };
+
         let health = self.agent_health(id);
         let reachability = self
             .health
@@ -393,16 +383,15 @@ impl GroupOverview {
         let metadata = record
             .map(|record| record.metadata.clone())
             .unwrap_or_default();
+
         GroupMember {
             id: id.to_string(),
             display_name: metadata.display_name,
             external_id: metadata.external_id,
             labels: metadata.labels.into_iter().collect(),
-            name: name
-                .or_else(|| replicated.map(|replicated| replicated.name.clone()))
-                .unwrap_or_default(),
+            name,
             status: status.into(),
-            role: role.into(),
+            role: self.member_role(id).into(),
             revision: report
                 .map(|report| report.config.revision)
                 .or(remote.map(|remote| remote.revision))
@@ -412,12 +401,8 @@ impl GroupOverview {
             weight: replicated
                 .map_or(DEFAULT_WEIGHT, |replicated| replicated.weight)
                 .into(),
-            certificate_expire_time: expires
-                .or(record.map(|record| record.not_after_s))
-                .and_then(time::from_seconds),
-            version: version
-                .or_else(|| record.map(|record| record.version.clone()))
-                .unwrap_or_default(),
+            certificate_expire_time: expires_s.and_then(time::from_seconds),
+            version,
             health: replicated.map(|replicated| convert::health_to_proto(&replicated.health)),
             rtt: self
                 .observed_agent(id)
@@ -449,6 +434,24 @@ impl GroupOverview {
             usage: report
                 .map(|report| usage_to_proto(&report.usage))
                 .unwrap_or_default(),
+        }
+    }
+
+    fn member_role(&self, id: AgentId) -> MemberRole {
+        let Some(view) = self.snapshot() else {
+            return MemberRole::None;
+        };
+        let Some(member) = view.members.get(&id) else {
+            return MemberRole::None;
+        };
+
+        if view.leader == Some(id) {
+            return MemberRole::Leader;
+        }
+        match member.role {
+            Some(MembershipRole::Voter) => MemberRole::Voter,
+            Some(MembershipRole::Learner) => MemberRole::Learner,
+            _ => MemberRole::None,
         }
     }
 }

@@ -97,7 +97,6 @@ pub(crate) fn format_group_ids(ids: &[GroupId]) -> Vec<String> {
 /// to `customer`, unless it is empty.
 pub(crate) async fn assess_groups(
     api: &ScopedApi,
-
     customer: &str,
     groups: Vec<ListedGroup>,
 ) -> Vec<AssessedGroup> {
@@ -108,6 +107,7 @@ pub(crate) async fn assess_groups(
         if all.len() % GROUPS_PER_YIELD == 0 {
             yield_now().await;
         }
+
         let enrolled = health.agent_names(group.id).len();
         let summary = health
             .cached_group_health(group.id, enrolled, now_ms())
@@ -117,6 +117,7 @@ pub(crate) async fn assess_groups(
                     .evaluation
                     .summary()
             });
+
         if api.fanout.is_some() && api.is_served_by_peer(group.id) {
             remote.insert(group.id, all.len());
         }
@@ -139,21 +140,18 @@ pub(crate) async fn assess_groups(
         connected_only: true,
         ..Default::default()
     };
-    let on_response = |_, peer: Overview| {
+    api.query_available_peers(&fanout.for_overview(), &request, |_, peer: Overview| {
         for theirs in peer.connected_groups {
-            if let Some(position) = theirs
-                .id
-                .parse::<GroupId>()
-                .ok()
-                .and_then(|id| remote.remove(&id))
+            if let Ok(id) = theirs.id.parse::<GroupId>()
+                && let Some(position) = remote.remove(&id)
             {
                 all[position].state = theirs.state();
                 all[position].online_agents = theirs.online_agents;
             }
         }
-    };
-    api.query_available_peers(&fanout.for_overview(), &request, on_response)
-        .await;
+    })
+    .await;
+
     all
 }
 
@@ -175,6 +173,7 @@ impl GroupOverview {
             group: health,
             online_agents,
         } = self.health.evaluation.summary();
+
         Group {
             id: group.id.to_string(),
             name: group.name.to_string(),

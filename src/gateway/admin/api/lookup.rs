@@ -164,6 +164,7 @@ impl ScopedApi {
         if text.is_empty() {
             return Err(Problem::invalid_field("group", "required"));
         }
+
         let name = text
             .parse()
             .map_err(|_| Problem::not_found("group", text))?;
@@ -179,9 +180,15 @@ impl ScopedApi {
                 .pop()
                 .ok_or_else(|| Problem::not_found("group", text));
         }
-        let describe = |group: &GroupRecord| format!("{} ({})", group.label(), group.id);
-        let mut names: Vec<_> = found.entries.iter().map(describe).collect();
-        names.extend(found.next.map(|_| "and others".to_owned()));
+
+        let mut names: Vec<_> = found
+            .entries
+            .iter()
+            .map(|group| format!("{} ({})", group.label(), group.id))
+            .collect();
+        if found.next.is_some() {
+            names.push("and others".to_owned());
+        }
         Err(Problem::ambiguous("group", text, &names))
     }
 
@@ -191,6 +198,7 @@ impl ScopedApi {
             let agent = self.store.agent(id).await?;
             return agent.ok_or_else(|| Problem::not_found("agent", text));
         }
+
         // Normalize the name as enrollment does, so that a host name in upper case matches.
         let name = Name::slugify(text).map_err(|_| Problem::not_found("agent", text))?;
         let namesakes = self.store.agents().named(&name).unrevoked();
@@ -201,11 +209,14 @@ impl ScopedApi {
                 .pop()
                 .ok_or_else(|| Problem::not_found("agent", text));
         }
+
         let mut ids = Vec::new();
         for agent in &found.entries {
             ids.push(self.describe_namesake(agent).await?);
         }
-        ids.extend(found.next.map(|_| "and others".to_owned()));
+        if found.next.is_some() {
+            ids.push("and others".to_owned());
+        }
         Err(Problem::ambiguous("agent", text, &ids))
     }
 
@@ -214,6 +225,7 @@ impl ScopedApi {
         let Some(group) = self.store.group(agent.group).await? else {
             return Ok(agent.id.to_string());
         };
+
         let store = self.store.checked_for_group(&group)?;
         let is_online = self
             .context
@@ -225,6 +237,7 @@ impl ScopedApi {
                     .filter_connected(vec![agent.id])
                     .await?
                     .contains(&agent.id);
+
         let state = match agent.history.last_seen_s {
             _ if is_online => "online".to_owned(),
             Some(seen_s) => format!("offline, last seen {}", format_timestamp(seen_s)),
@@ -238,10 +251,16 @@ impl ScopedApi {
         &self,
         text: &str,
     ) -> Result<(TokenRecord, GroupRecord), Problem> {
-        let unknown = || Problem::not_found("token", text);
-        let id: TokenId = text.parse().map_err(|_| unknown())?;
-        let token = self.store.token(id).await?.ok_or_else(unknown)?;
-        let group = self.store.group(token.group).await?.ok_or_else(unknown)?;
+        let id: TokenId = text
+            .parse()
+            .map_err(|_| Problem::not_found("token", text))?;
+        let Some(token) = self.store.token(id).await? else {
+            return Err(Problem::not_found("token", text));
+        };
+        let Some(group) = self.store.group(token.group).await? else {
+            return Err(Problem::not_found("token", text));
+        };
+
         self.audit.set_scope(&Scope::from(&group));
         Ok((token, group))
     }
@@ -256,12 +275,13 @@ impl ScopedApi {
     }
 
     pub(crate) async fn find_webhook(&self, text: &str) -> Result<WebhookRecord, Problem> {
-        let unknown = || Problem::not_found("webhook", text);
-        let webhook = self
-            .store
-            .webhook(text.parse().map_err(|_| unknown())?)
-            .await?
-            .ok_or_else(unknown)?;
+        let id = text
+            .parse()
+            .map_err(|_| Problem::not_found("webhook", text))?;
+        let Some(webhook) = self.store.webhook(id).await? else {
+            return Err(Problem::not_found("webhook", text));
+        };
+
         self.audit.set_scope(&webhook.scope());
         Ok(webhook)
     }

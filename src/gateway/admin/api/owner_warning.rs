@@ -30,6 +30,7 @@ pub(crate) async fn warn_if_part_is_owned(
     let Some((key, owner)) = owners.iter().find(|(key, _)| is_changed(key)) else {
         return Ok(());
     };
+
     let subject = match key.split_part() {
         (Some(resource), _) => format!("resource `{label}/{resource}`"),
         (None, _) => format!("{kind} `{label}`"),

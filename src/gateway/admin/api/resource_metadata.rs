@@ -26,9 +26,9 @@ pub(crate) async fn check_resource_metadata(
         .unwrap_or_default()
         .updated(update)?
         .external_id;
-    if let Some((holder, _)) = all
-        .iter()
-        .find(|(_, other)| !id.is_empty() && other.external_id == id)
+
+    if !id.is_empty()
+        && let Some((holder, _)) = all.iter().find(|(_, other)| other.external_id == id)
         && routing_table(api, group).resources.contains_key(holder)
     {
         return Err(StoreError::ExternalIdInUse {
@@ -37,6 +37,7 @@ pub(crate) async fn check_resource_metadata(
         }
         .into());
     }
+
     Ok(())
 }
 
@@ -51,9 +52,12 @@ pub(crate) async fn update_resource_metadata(
         *key == resource
     })
     .await?;
+
     let view = routing_table(api, group);
-    let exists = |other: &Name| view.resources.contains_key(other);
     let rows = api.store.checked_for_group(group)?.resource_metadata();
-    rows.update(group.id, name, update, exists).await?;
+    rows.update(group.id, name, update, |other: &Name| {
+        view.resources.contains_key(other)
+    })
+    .await?;
     Ok(())
 }

@@ -28,6 +28,7 @@ pub(crate) async fn find_deleted_creator(
     if text.contains(char::is_control) {
         return Ok(None);
     }
+
     let prefix = api
         .store
         .scope()
@@ -38,6 +39,7 @@ pub(crate) async fn find_deleted_creator(
     creators.extend(api.store.tokens().find_creators(&prefix, text).await?);
     creators.extend(api.store.webhooks().find_creators(&prefix, text).await?);
     creators.retain(|creator| creator.name.starts_with(&prefix));
+
     let ids: BTreeSet<UserId> = creators.iter().map(|creator| creator.id).collect();
     if ids.len() > 1 {
         let ids: Vec<_> = ids.iter().map(ToString::to_string).collect();
@@ -62,20 +64,23 @@ pub(crate) async fn list_or_revoke_issued_credentials(
         id: user.to_string(),
         ..DeleteUserResponse::default()
     };
+
     for caller in api.store.callers().created_by(user).all().await? {
-        if !caller.is_expired(trusted_s) {
-            if revoke {
-                api.audit
-                    .record_old_value(format_args!("caller {}", caller.id));
-                api.store
-                    .checked_for_scope(&caller.scope)?
-                    .callers()
-                    .delete(caller.id)
-                    .await?;
-            }
-            response.callers.push(caller.label());
+        if caller.is_expired(trusted_s) {
+            continue;
         }
+        if revoke {
+            api.audit
+                .record_old_value(format_args!("caller {}", caller.id));
+            api.store
+                .checked_for_scope(&caller.scope)?
+                .callers()
+                .delete(caller.id)
+                .await?;
+        }
+        response.callers.push(caller.label());
     }
+
     let tokens = api
         .store
         .tokens()
@@ -86,19 +91,21 @@ pub(crate) async fn list_or_revoke_issued_credentials(
     let ids: Vec<_> = tokens.iter().map(|token| token.group).collect();
     let groups = api.store.groups_by_id(&ids).await?;
     for token in tokens {
-        if let Some(group) = groups.get(&token.group) {
-            if revoke {
-                api.audit
-                    .record_old_value(format_args!("token {}", token.id));
-                api.store
-                    .checked_for_group(group)?
-                    .tokens()
-                    .revoke(token.id, now_s())
-                    .await?;
-            }
-            response.registration_tokens.push(token.id.to_string());
+        let Some(group) = groups.get(&token.group) else {
+            continue;
+        };
+        if revoke {
+            api.audit
+                .record_old_value(format_args!("token {}", token.id));
+            api.store
+                .checked_for_group(group)?
+                .tokens()
+                .revoke(token.id, now_s())
+                .await?;
         }
+        response.registration_tokens.push(token.id.to_string());
     }
+
     for webhook in api.store.webhooks().created_by(user).all().await? {
         if revoke {
             api.audit
@@ -111,10 +118,12 @@ pub(crate) async fn list_or_revoke_issued_credentials(
         }
         response.webhooks.push(webhook.id.to_string());
     }
+
     for other in api.store.users().created_by(user).all().await? {
         if other.token.expires_s.is_none_or(|at_s| at_s > trusted_s) {
             response.users.push(other.label());
         }
     }
+
     Ok(response)
 }

@@ -172,9 +172,10 @@ impl ScopedStore {
     pub(crate) fn find_group_in_view(&self, text: &str, error: StoreError) -> Result<GroupRecord> {
         self.store.view().or_cached(Err(error), |records| {
             let mut groups = self.viewed_groups(records, &Keys::All);
-            let is_exact =
-                |group: &GroupRecord| group.label() == text || text.parse() == Ok(group.id);
-            if let Some(position) = groups.iter().position(is_exact) {
+            let exact = groups
+                .iter()
+                .position(|group| group.label() == text || text.parse() == Ok(group.id));
+            if let Some(position) = exact {
                 return Some(groups.swap_remove(position));
             }
 
@@ -370,21 +371,16 @@ impl ScopedStore {
                 ..filter
             })
             .await?;
+
         if let Some(scope_label) = self.scope.label() {
-            let is_in_scope = |actor: &str| {
-                actor.starts_with(&format!("{scope_label}/"))
-                    || ["agent ", "token "]
-                        .iter()
-                        .any(|kind| actor.starts_with(kind))
-            };
-            for entry in entries
-                .iter_mut()
-                .filter(|entry| !is_in_scope(&entry.actor))
-            {
-                entry.actor_id.clear();
-                entry.address.clear();
+            for entry in &mut entries {
+                if !is_actor_in_scope(&entry.actor, &scope_label) {
+                    entry.actor_id.clear();
+                    entry.address.clear();
+                }
             }
         }
+
         Ok(entries)
     }
 
@@ -484,4 +480,11 @@ impl ScopedStore {
             }
         }
     }
+}
+
+/// Whether the actor of an audit entry is a user in the scope, an agent or a registration token.
+fn is_actor_in_scope(actor: &str, scope_label: &str) -> bool {
+    actor.starts_with(&format!("{scope_label}/"))
+        || actor.starts_with("agent ")
+        || actor.starts_with("token ")
 }

@@ -87,15 +87,15 @@ pub(crate) fn router(api_state: &ApiState) -> Router {
     let (Some(oidc), Some(url)) = (&config.oidc, &config.public_url) else {
         return Router::new();
     };
-    let provider = Arc::new(OidcClient::new(oidc.clone()));
-    let exchanges = Arc::new(ExchangeQueue::new());
+
     let sso = SsoService {
         api_state: api_state.clone(),
-        provider,
-        exchanges,
+        provider: Arc::new(OidcClient::new(oidc.clone())),
+        exchanges: Arc::new(ExchangeQueue::new()),
         redirect_uri: format!("{url}{CALLBACK_PATH}"),
     };
     tokio::spawn(check_sso_config(sso.clone()));
+
     Router::new()
         .route(SIGN_IN_PATH, get(start_sign_in))
         .route(CALLBACK_PATH, get(handle_callback))
@@ -118,25 +118,25 @@ async fn start_sign_in(
     Query(query): Query<SignInQuery>,
 ) -> Response {
     let attempt = SignInAttempt::new().returning_to(&query.page);
-    match sso
+    let url = match sso
         .provider
         .authorization_url(&attempt, &sso.redirect_uri)
         .await
     {
-        Ok(url) => {
-            let cookies = attempt
-                .start_cookie_values(&headers)
-                .into_iter()
-                .map(|cookie| (SET_COOKIE, cookie));
-            let headers = [
-                (LOCATION, url),
-                (CACHE_CONTROL, "no-store".to_owned()),
-                (REFERRER_POLICY, "no-referrer".to_owned()),
-            ];
-            (StatusCode::SEE_OTHER, headers, AppendHeaders(cookies)).into_response()
-        }
-        Err(error) => sign_in_error_page(&client, &error, attempt.page()),
-    }
+        Ok(url) => url,
+        Err(error) => return sign_in_error_page(&client, &error, attempt.page()),
+    };
+
+    let cookies = attempt
+        .start_cookie_values(&headers)
+        .into_iter()
+        .map(|cookie| (SET_COOKIE, cookie));
+    let headers = [
+        (LOCATION, url),
+        (CACHE_CONTROL, "no-store".to_owned()),
+        (REFERRER_POLICY, "no-referrer".to_owned()),
+    ];
+    (StatusCode::SEE_OTHER, headers, AppendHeaders(cookies)).into_response()
 }
 
 async fn handle_callback(
@@ -149,11 +149,13 @@ async fn handle_callback(
     let attempt = SignInAttempt::from_cookies(&headers)
         .into_iter()
         .find(|attempt| attempt.matches_state(&query.state));
+
     // Any site can send the browser here, so only the attempt's own callback may end it.
     let clear_cookie = attempt
         .as_ref()
         .map(|attempt| [(SET_COOKIE, attempt.clear_cookie_value())]);
     let page = attempt.as_ref().map_or("", SignInAttempt::page).to_owned();
+
     let signed_in = Box::pin(sso.sign_in(&client, attempt, query)).await;
     let response = match signed_in {
         Ok(token) => render_sign_in_result(StatusCode::OK, "session", &token, &page),
@@ -167,6 +169,7 @@ async fn handle_callback(
             sign_in_error_page(&client, &error, &page)
         }
     };
+
     (clear_cookie, response).into_response()
 }
 
@@ -205,41 +208,33 @@ impl SsoService {
                 &query.error_description,
             ));
         }
+
         let permit = self.exchanges.acquire(&attempt, client.address).await?;
         let claims = self
             .provider
             .fetch_claims(&query.code, &attempt, &self.redirect_uri)
             .await?;
         drop(permit);
+
         let config = &self.provider.config;
         let identity =
             SsoIdentity::from_claims(&claims, config).ok_or(SignInError::MissingSubject)?;
         let Some(rule) = claim_mapping::find_role_rule(&claims, &config.roles) else {
             let error = SignInError::NoRole(identity.name.clone());
-            let denied_user = identity.to_user_record(
-                warren_store::UserRole::Viewer,
-                Scope::All,
-                placeholder_token(),
-            );
-            self.api_state
-                .audit_failure(
-                    Some(client.address),
-                    &denied_user,
-                    "users.sign-in",
-                    "viewer",
-                    &error.to_string(),
-                )
-                .await;
+            self.audit_denial(client, &identity, &error).await;
             self.end_sessions(client, &identity).await?;
             return Err(error);
         };
+
         if !self.api_state.admit_sign_in(identity.id) {
             return Err(SignInError::Overloaded);
         }
+
         let token = bearer_secret::generate_secret();
         let created_s = now_s();
         let expires_s = Some(created_s + config.session_ttl.as_secs());
         let hash = bearer_secret::hash_secret(&token);
+
         let scope = match self.resolve_scope(rule).await {
             Err(error @ SignInError::UnknownScope(_)) => {
                 self.end_sessions(client, &identity).await?;
@@ -247,6 +242,7 @@ impl SsoService {
             }
             scope => scope?,
         };
+
         let user = identity.to_user_record(
             rule.role,
             scope,
@@ -259,6 +255,24 @@ impl SsoService {
         let store = self.api_state.sign_in_store(client.address, &user);
         Box::pin(store.console_sessions().start_with_sso(&user)).await?;
         Ok(token)
+    }
+
+    /// Audits a sign-in that matches no role rule, under the user's name.
+    async fn audit_denial(&self, client: &ClientInfo, identity: &SsoIdentity, error: &SignInError) {
+        let user = identity.to_user_record(
+            warren_store::UserRole::Viewer,
+            Scope::All,
+            placeholder_token(),
+        );
+        self.api_state
+            .audit_failure(
+                Some(client.address),
+                &user,
+                "users.sign-in",
+                "viewer",
+                &error.to_string(),
+            )
+            .await;
     }
 
     /// Ends the earlier sessions of a user to whom the provider's claims no longer give access.
@@ -292,6 +306,7 @@ impl SsoService {
                 .map(Scope::from)
                 .ok_or_else(|| SignInError::UnknownScope(format!("group `{label}`")));
         }
+
         let Some(name) = &rule.customer else {
             return Ok(Scope::All);
         };
@@ -299,9 +314,8 @@ impl SsoService {
             .select_customers(&Scope::All)
             .find_by_names([name])
             .await?
-            .pop();
-        let customer =
-            customer.ok_or_else(|| SignInError::UnknownScope(format!("customer `{name}`")))?;
+            .pop()
+            .ok_or_else(|| SignInError::UnknownScope(format!("customer `{name}`")))?;
         Ok(Scope::Customer(customer.into()))
     }
 }

@@ -38,6 +38,7 @@ async fn start_session(State(state): State<ApiState>, head: Parts) -> Result<Res
         .get::<ClientInfo>()
         .ok_or_else(warren_problem::missing_address_error)?
         .address;
+
     if !state.admit_sign_in(user.id) {
         count_rejected_request("rate_limited");
         sampled!(warn, user = user.label(), "console sign-in rate limited");
@@ -48,8 +49,11 @@ async fn start_session(State(state): State<ApiState>, head: Parts) -> Result<Res
             message,
         ));
     }
+
     let token = bearer_secret::generate_secret();
     let created_s = now_s();
+
+    // A session must not outlive the token that it was started with.
     let parent_hash = bearer_secret::hash_secret(&api_token);
     let limit_s = user
         .matching_token_expiry(|hash| *hash == parent_hash)
@@ -60,6 +64,7 @@ async fn start_session(State(state): State<ApiState>, head: Parts) -> Result<Res
         created_s,
         expires_s,
     };
+
     let store = state.sign_in_store(address, &user);
     let sessions = store.console_sessions();
     let start = sessions.start_with_token(user.id, &parent_hash, &session);
@@ -67,6 +72,7 @@ async fn start_session(State(state): State<ApiState>, head: Parts) -> Result<Res
         let message = "this token belongs to a console session; sign in with an API token";
         return Err(Problem::permission_denied("permission_denied", message));
     }
+
     Ok((
         [(CACHE_CONTROL, "no-store")],
         Json(json!({ "token": token })),

@@ -75,16 +75,13 @@ impl Agents for AdminServices {
         &self,
         request: Request<SetAgentAdminStateRequest>,
     ) -> RpcResult<ChangeResponse> {
-        let subject = |params: &SetAgentAdminStateRequest| {
+        self.run_change(request, set_admin_state, |params| {
             let admin_state = convert::admin_state_from_proto(params.admin_state)
                 .map_or("?", |state| state.into_str());
-            format!(
-                "{} {admin_state}{}",
-                params.agent,
-                if params.force { " (forced)" } else { "" }
-            )
-        };
-        self.run_change(request, set_admin_state, subject).await
+            let forced = if params.force { " (forced)" } else { "" };
+            format!("{} {admin_state}{forced}", params.agent)
+        })
+        .await
     }
 
     async fn get_log(&self, request: Request<GetAgentLogRequest>) -> RpcResult<AgentLog> {
@@ -98,14 +95,17 @@ impl Agents for AdminServices {
         &self,
         request: Request<SetAgentWeightRequest>,
     ) -> RpcResult<ChangeResponse> {
-        let subject =
-            |params: &SetAgentWeightRequest| format!("{} {}", params.agent, params.weight);
-        self.run_change(request, set_weight, subject).await
+        self.run_change(request, set_weight, |params| {
+            format!("{} {}", params.agent, params.weight)
+        })
+        .await
     }
 
     async fn set_tier(&self, request: Request<SetAgentTierRequest>) -> RpcResult<ChangeResponse> {
-        let subject = |params: &SetAgentTierRequest| format!("{} {}", params.agent, params.tier);
-        self.run_change(request, set_tier, subject).await
+        self.run_change(request, set_tier, |params| {
+            format!("{} {}", params.agent, params.tier)
+        })
+        .await
     }
 
     async fn approve(
@@ -125,21 +125,18 @@ impl Agents for AdminServices {
     }
 
     async fn revoke(&self, request: Request<RevokeAgentRequest>) -> RpcResult<RevokeAgentResponse> {
-        let subject = |params: &RevokeAgentRequest| {
-            format!(
-                "{}{}",
-                params.agent,
-                if params.force { " (forced)" } else { "" }
-            )
-        };
-        self.run_change(request, revoke_requested_agent, subject)
-            .await
+        self.run_change(request, revoke_requested_agent, |params| {
+            let forced = if params.force { " (forced)" } else { "" };
+            format!("{}{forced}", params.agent)
+        })
+        .await
     }
 }
 
 async fn update_agent(api: ScopedApi, params: UpdateAgentRequest) -> Result<Agent, Problem> {
     let agent = api.find_agent(&params.agent).await?;
     let overview = load_overview(&api, load_agent_group(&api, &agent).await?).await?;
+
     let update = MetadataUpdate::new(
         params.display_name.as_deref(),
         params.external_id.as_deref(),
@@ -147,14 +144,12 @@ async fn update_agent(api: ScopedApi, params: UpdateAgentRequest) -> Result<Agen
     );
     let store = api.store.checked_for_group(&overview.group)?;
     let Updated { new, .. } = store.agents().update_metadata(agent.id, &update).await?;
-    Ok(agent_to_proto(
-        &api,
-        &overview,
-        &AgentRecord {
-            metadata: new,
-            ..agent
-        },
-    ))
+
+    let agent = AgentRecord {
+        metadata: new,
+        ..agent
+    };
+    Ok(agent_to_proto(&api, &overview, &agent))
 }
 
 async fn set_admin_state(
@@ -174,6 +169,7 @@ async fn set_admin_state(
     if is_guarded {
         ensure_not_last_available(&api, &group, &agent).await?;
     }
+
     change_settings(&api, &group, agent.id, |config, old| {
         if is_guarded {
             check_not_last_member(&routing_table(&api, &group), config, agent.id)?;
@@ -310,12 +306,14 @@ async fn adopt_if_forgotten_member(api: &ScopedApi, text: &str) -> Result<(), Pr
     if *api.store.scope() != Scope::All || api.store.agent(id).await?.is_some() {
         return Ok(());
     }
+
     let mut views = api.context.registry.views();
     views.retain(|(_, view)| view.members.contains_key(&id));
     if views.len() > 1 {
         let groups: Vec<_> = views.iter().map(|(group, _)| group.to_string()).collect();
         return Err(Problem::ambiguous("agent", text, &groups));
     }
+
     for (group, view) in views {
         let Some(member) = view.members.get(&id) else {
             continue;
@@ -323,6 +321,7 @@ async fn adopt_if_forgotten_member(api: &ScopedApi, text: &str) -> Result<(), Pr
         let Some(record) = api.store.group(group).await? else {
             continue;
         };
+
         let name = Name::slugify(&member.name)?;
         let forgotten = ForgottenAgent {
             id,
@@ -332,6 +331,7 @@ async fn adopt_if_forgotten_member(api: &ScopedApi, text: &str) -> Result<(), Pr
             ephemeral: false,
             allow_relay: false,
         };
+
         let store = api.store.checked_for_group(&record)?;
         let entry = group_entry(group, &Actor::Gateway, "agents.adopt", text, "ok");
         store
@@ -353,11 +353,13 @@ async fn revoke_agent(api: &ScopedApi, agent: AgentRecord) -> Result<RevokeAgent
         .agents()
         .revoke(agent.id, now_s())
         .await?;
+
     let closed_tunnels =
         api.context
             .registry
             .disconnect_agent(group.id, agent.id, CloseReason::Revoked);
     info!(agent = %agent.id, group = group.label(), actor = api.user.label(), closed_tunnels = closed_tunnels, "agent revoked");
+
     // Also needed for an agent that has not joined yet. While its certificate is valid, it could
     // still join through a member that has not learned of the revocation.
     let removal = remove_member(
@@ -367,6 +369,7 @@ async fn revoke_agent(api: &ScopedApi, agent: AgentRecord) -> Result<RevokeAgent
         agent.id,
     )
     .await;
+
     Ok(RevokeAgentResponse {
         removal_error: removal.err().unwrap_or_default(),
     })
@@ -407,11 +410,11 @@ async fn change_settings(
                 format!("agent {agent} not found in this group"),
             ));
         }
-        Ok(vec![Setting::Agent(
-            agent,
-            change(config, config.member_settings(agent))?,
-        )])
+
+        let settings = change(config, config.member_settings(agent))?;
+        Ok(vec![Setting::Agent(agent, settings)])
     };
+
     let outcome = ConfigEditor::new(api, group).run(&changes).await?;
     Ok(ChangeResponse {
         revision: outcome.config.revision(),
@@ -453,18 +456,11 @@ fn check_not_last_member(
     config: &SignedConfig,
     agent: AgentId,
 ) -> Result<(), Problem> {
-    let serves = |id: &AgentId| {
-        config.member_settings(*id).admin_state == MemberAdminState::Enabled
-            && table
-                .members
-                .get(id)
-                .is_some_and(|member| member.health.status != HealthState::Down)
-    };
     let others: Vec<_> = table
         .members
         .keys()
         .copied()
-        .filter(|other| *other != agent && serves(other))
+        .filter(|id| *id != agent && is_serving(table, config, *id))
         .collect();
     if others.is_empty() {
         let message = format!(
@@ -472,17 +468,17 @@ fn check_not_last_member(
         );
         return Err(Problem::failed_precondition("last_healthy_agent", message));
     }
-    let reaches = |id, resource: &Name| {
-        table.selects(id, resource) && table.resource_status(id, resource) != HealthState::Down
-    };
-    let is_only_here = |resource: &&Name| {
-        serves(&agent)
-            && reaches(agent, resource)
-            && !others.iter().any(|other| reaches(*other, resource))
-    };
-    let Some(resource) = table.resources.keys().find(is_only_here) else {
+
+    if !is_serving(table, config, agent) {
+        return Ok(());
+    }
+    let Some(resource) = table.resources.keys().find(|resource| {
+        can_reach(table, agent, resource)
+            && !others.iter().any(|id| can_reach(table, *id, resource))
+    }) else {
         return Ok(());
     };
+
     let message = format!(
         "{agent} is the only agent that can serve resource `{resource}`, so new sessions to that resource would fail without it"
     );
@@ -490,6 +486,20 @@ fn check_not_last_member(
         "last_agent_for_resource",
         message,
     ))
+}
+
+/// Whether the member is enabled and not down.
+fn is_serving(table: &RoutingTable, config: &SignedConfig, id: AgentId) -> bool {
+    config.member_settings(id).admin_state == MemberAdminState::Enabled
+        && table
+            .members
+            .get(&id)
+            .is_some_and(|member| member.health.status != HealthState::Down)
+}
+
+/// Whether the member is selected for `resource`, and the resource is not down there.
+fn can_reach(table: &RoutingTable, id: AgentId, resource: &Name) -> bool {
+    table.selects(id, resource) && table.resource_status(id, resource) != HealthState::Down
 }
 
 fn agent_to_proto(api: &ScopedApi, overview: &GroupOverview, agent: &AgentRecord) -> Agent {
@@ -502,6 +512,15 @@ fn agent_to_proto(api: &ScopedApi, overview: &GroupOverview, agent: &AgentRecord
     let report = overview.report(agent.id);
     let address = api.context.registry.agent_address(agent.group, agent.id);
     let drain = overview.table.config.member_settings(agent.id).drain;
+
+    let is_connected =
+        overview.tunnel_count(agent.id) > 0 || overview.remote_agent(agent.id).is_some();
+    let last_seen_s = if is_connected {
+        Some(now_s())
+    } else {
+        agent.history.last_seen_s
+    };
+
     Agent {
         drain: drain.map(|drain| AgentDrain {
             close_quiet_time: time::from_millis(drain.close_quiet_ms),
@@ -518,12 +537,7 @@ fn agent_to_proto(api: &ScopedApi, overview: &GroupOverview, agent: &AgentRecord
         external_id: agent.metadata.external_id.clone(),
         labels: agent.metadata.labels.clone().into_iter().collect(),
         ephemeral: agent.ephemeral,
-        last_seen_time: match overview.tunnel_count(agent.id) {
-            0 if overview.remote_agent(agent.id).is_none() => {
-                agent.history.last_seen_s.and_then(time::from_seconds)
-            }
-            _ => time::from_seconds(now_s()),
-        },
+        last_seen_time: last_seen_s.and_then(time::from_seconds),
         restore_detect_time: agent.history.restored_s.and_then(time::from_seconds),
         id: agent.id.to_string(),
         name: agent.name.to_string(),

@@ -39,7 +39,7 @@ use warren_identity::bearer_secret;
 use warren_ports::{PortBinder, PortRules, Reservation};
 use warren_problem::Problem;
 use warren_store::{
-    CallerRecord, PortOwner, Scope, SetupOwner, StoreError, UserRecord, UserRole,
+    CallerRecord, PortOwner, Scope, SetupOwner, Store, StoreError, UserRecord, UserRole,
     clock::{now_ms, now_s},
 };
 
@@ -78,6 +78,18 @@ struct Planned {
     skipped: Skipped,
     /// Whether the document declares a revoked token that no customer can have revoked.
     has_revoked_global_token: bool,
+}
+
+/// All that planning needs, owned so that it can move to a worker thread.
+struct PlanInput {
+    origin: String,
+    request: ApplyRequest,
+    document: SetupDocument,
+    problems: ProblemCollector,
+    owner: Option<SetupOwner>,
+    current: CurrentState,
+    ports: PortBinder,
+    only: Option<BTreeSet<Section>>,
 }
 
 /// A document that nobody has asked to apply.
@@ -145,9 +157,10 @@ pub(crate) async fn run(
     request: &ApplyRequest,
     file: Option<WatchedFile<'_>>,
 ) -> Result<Applied, Problem> {
-    let planned =
-        load_and_plan(state, api, origin, request, file.and_then(|file| file.only)).await?;
-    let mut planned = planned.map_err(invalid_document)?;
+    let only = file.and_then(|file| file.only);
+    let mut planned = load_and_plan(state, api, origin, request, only)
+        .await?
+        .map_err(invalid_document)?;
 
     // A gateway's file has global scope.
     if let Some(owner) = &planned.plan.owner
@@ -164,17 +177,19 @@ pub(crate) async fn run(
         has_revoked_global_token,
         ..
     } = planned;
+
     let errors = skipped.to_error(origin, &request.document, &plan.revoked_tokens);
     let mut incomplete = skipped.incomplete();
     let is_partial = skipped.has_several_sections();
     let lacks_only_customers =
         is_partial && !incomplete.contains(&Section::Global) && !has_revoked_global_token;
+
     // Callers without a customer may lack grants until that customer is complete.
     if !incomplete.is_disjoint(&plan.granted_sections) {
         incomplete.insert(Section::Global);
     }
 
-    let error = match skipped.first_failure() {
+    let mut error = match skipped.first_failure() {
         Some(problem) if !is_partial => Some(problem.clone()),
         _ if !is_partial && incomplete.is_empty() && errors.is_some() => {
             let paths = plan.revoked_tokens.join(", ");
@@ -186,10 +201,9 @@ pub(crate) async fn run(
         _ => errors.as_ref().map(invalid_document),
     };
     // Each step commits by itself.
-    let error = match done.is_empty() {
-        true => error,
-        false => error.map(Problem::after_possible_change),
-    };
+    if !done.is_empty() {
+        error = error.map(Problem::after_possible_change);
+    }
 
     let response = ApplyResponse {
         changes: merge_changes(done),
@@ -306,73 +320,106 @@ async fn load_and_plan(
     let user = &api.user;
     let origin = origin.to_owned();
     let request = request.clone();
-    let read = move || (read_document(&origin, &request), origin, request);
-    let (read, origin, request) = state.documents.run(&user.scope, &api.account, read).await?;
+    let (read, origin, request) = state
+        .documents
+        .run(&user.scope, &api.account, move || {
+            (read_document(&origin, &request), origin, request)
+        })
+        .await?;
     let (document, problems) = match read {
         Ok(read) => read,
         Err(error) => return Ok(Err(error)),
     };
+
     let owner = identify_owner(user, &document, &request, &problems);
     let current = load_current_state(api, &document, owner.as_ref()).await?;
     let ports = state.context.ingress.port_binder().await?;
-    let only = only.cloned();
-    let planning = api.clone();
-    let plan = move || {
-        let api = planning;
-        let own_section = match &api.user.scope {
-            Scope::Customer(customer) => Section::Customer(customer.name.clone()),
-            Scope::All | Scope::Group(_) => Section::Global,
-        };
-        let conflicts = Conflicts::new(own_section);
-        let planner = Planner {
-            current: &current,
-            user: &api.user,
-            denial_reason: &|method| method_table::find_spec(method)?.denial_reason(&api.user),
-            config: &api.context.config,
-            sender: &api.context.webhooks,
-            owner: owner.as_ref(),
-            take_over: request.take_over,
-            prune: request.prune,
-            now_s: now_s(),
-            problems: &problems,
-            conflicts: &conflicts,
-        };
-        let (plan, held) = plan_document(&planner, ports, &document);
-
-        let declared = document.paths().map(|path| conflicts.section_at(path));
-        let changed = plan
-            .steps
-            .iter()
-            .filter_map(|step| step.operation.section());
-        let sections = declared.chain(changed).collect();
-        let mut revoked = plan.revoked_tokens.iter();
-        let has_revoked_global_token =
-            revoked.any(|path| conflicts.section_at(path) == Section::Global);
-
-        let conflicts = conflicts.into_found();
-        // Whoever has to edit the document anyway should learn of all its errors.
-        if !problems.is_empty() {
-            for conflict in conflicts.values().flatten() {
-                problems.report(&conflict.path, &conflict.message);
-            }
-        }
-
-        let planned = Planned {
-            current,
-            plan,
-            held,
-            skipped: Skipped::new(sections, conflicts, only.as_ref()),
-            has_revoked_global_token,
-        };
-        let planned = problems.into_result(&origin, planned);
-        planned.map_err(|error| error.with_line_numbers(&request.document))
+    let input = PlanInput {
+        origin,
+        request,
+        document,
+        problems,
+        owner,
+        current,
+        ports,
+        only: only.cloned(),
     };
 
-    let mut planned = state.documents.run(&user.scope, &api.account, plan).await?;
+    let worker_api = api.clone();
+    let mut planned = state
+        .documents
+        .run(&user.scope, &api.account, move || {
+            build_plan(&worker_api, input)
+        })
+        .await?;
     if let Ok(planned) = &mut planned {
         warn_about_issued_credentials(api, &mut planned.plan).await?;
     }
     Ok(planned)
+}
+
+/// Plans the document, and determines which of its sections to skip.
+fn build_plan(api: &ScopedApi, input: PlanInput) -> Result<Planned, ConfigError> {
+    let PlanInput {
+        origin,
+        request,
+        document,
+        problems,
+        owner,
+        current,
+        ports,
+        only,
+    } = input;
+    let own_section = match &api.user.scope {
+        Scope::Customer(customer) => Section::Customer(customer.name.clone()),
+        Scope::All | Scope::Group(_) => Section::Global,
+    };
+    let conflicts = Conflicts::new(own_section);
+
+    let planner = Planner {
+        current: &current,
+        user: &api.user,
+        denial_reason: &|method| method_table::find_spec(method)?.denial_reason(&api.user),
+        config: &api.context.config,
+        sender: &api.context.webhooks,
+        owner: owner.as_ref(),
+        take_over: request.take_over,
+        prune: request.prune,
+        now_s: now_s(),
+        problems: &problems,
+        conflicts: &conflicts,
+    };
+    let (plan, held) = plan_document(&planner, ports, &document);
+
+    let declared = document.paths().map(|path| conflicts.section_at(path));
+    let changed = plan
+        .steps
+        .iter()
+        .filter_map(|step| step.operation.section());
+    let sections = declared.chain(changed).collect();
+    let has_revoked_global_token = plan
+        .revoked_tokens
+        .iter()
+        .any(|path| conflicts.section_at(path) == Section::Global);
+
+    let conflicts = conflicts.into_found();
+    // Whoever has to edit the document anyway should learn of all its errors.
+    if !problems.is_empty() {
+        for conflict in conflicts.values().flatten() {
+            problems.report(&conflict.path, &conflict.message);
+        }
+    }
+
+    let planned = Planned {
+        current,
+        plan,
+        held,
+        skipped: Skipped::new(sections, conflicts, only.as_ref()),
+        has_revoked_global_token,
+    };
+    problems
+        .into_result(&origin, planned)
+        .map_err(|error| error.with_line_numbers(&request.document))
 }
 
 /// Adds a warning for each credential that outlives the user who created it.
@@ -385,10 +432,13 @@ async fn warn_about_issued_credentials(
         .filter(|change| change.action() == ChangeAction::Delete)
         .map(|change| (change.kind().json_name(), change.name.as_str()))
         .collect();
+
     for step in &plan.steps {
         let Operation::DeleteUser(user) = &step.operation else {
             continue;
         };
+
+        let creator = user.label();
         let issued = list_or_revoke_issued_credentials(api, user.id, false).await?;
         for (kind, names) in [
             ("caller", issued.callers),
@@ -396,15 +446,16 @@ async fn warn_about_issued_credentials(
             ("user", issued.users),
             ("webhook", issued.webhooks),
         ] {
-            let kept = names
-                .iter()
-                .filter(|name| !deleted.contains(&(kind.to_owned(), name.as_str())));
-            let creator = user.label();
-            let describe =
-                |name| format!("{kind} {name} stays valid without user {creator}, who created it");
-            plan.warnings.extend(kept.map(describe));
+            for name in &names {
+                if !deleted.contains(&(kind.to_owned(), name.as_str())) {
+                    plan.warnings.push(format!(
+                        "{kind} {name} stays valid without user {creator}, who created it"
+                    ));
+                }
+            }
         }
     }
+
     Ok(())
 }
 
@@ -422,14 +473,19 @@ fn identify_owner(
             "permission denied: only an admin can take over objects",
         );
     }
-    let requested = Some(&request.owner).filter(|name| !name.is_empty());
-    let name = document.owner.as_ref().or(requested)?.clone();
+
+    let name = match &document.owner {
+        Some(name) => name.clone(),
+        None if request.owner.is_empty() => return None,
+        None => request.owner.clone(),
+    };
     if !(1..=MAX_OWNER_BYTES).contains(&name.len()) || name.contains(char::is_control) {
         let message =
             format!("must be set to 1 to {MAX_OWNER_BYTES} bytes, without control characters");
         problems.report("owner", message);
         return None;
     }
+
     let customer = match &user.scope {
         Scope::Customer(customer) => Some(customer.id),
         Scope::All | Scope::Group(_) => None,
@@ -454,6 +510,7 @@ async fn run_step(state: &ApiState, api: &ScopedApi, step: &mut Step) -> Result<
             .map(|change| change.name.clone())
             .unwrap_or_default(),
     };
+
     let api = api.for_action(&action, &subject);
     let change = Box::pin(carry_out(&api, step));
     let result = state.run_audited(&api, &action, &subject, change).await;
@@ -487,13 +544,13 @@ async fn free_port_of_another_group(
     current: &CurrentState,
     claim: &PortClaim,
 ) -> Result<(), Problem> {
-    let Some((owner, name)) = claim
-        .previous_owner
-        .as_ref()
-        .filter(|(owner, _)| *owner != claim.owner.group)
-    else {
+    let Some((owner, name)) = &claim.previous_owner else {
         return Ok(());
     };
+    if *owner == claim.owner.group {
+        return Ok(());
+    }
+
     let Some(owner) = current
         .groups
         .iter()
@@ -501,7 +558,6 @@ async fn free_port_of_another_group(
     else {
         return Ok(());
     };
-    let ingress = &state.context.ingress;
     let Some(resource_type) = state
         .context
         .registry
@@ -511,6 +567,8 @@ async fn free_port_of_another_group(
     else {
         return Ok(());
     };
+
+    let ingress = &state.context.ingress;
     let moved = PortOwner {
         tenant: owner.record.tenant(),
         group: owner.record.id,
@@ -527,12 +585,14 @@ async fn free_port_of_another_group(
         )?
         .address();
     let listen = ListenAddress::from_local(spare, state.context.config.ingress.host);
-    let changes = |config: &SignedConfig| {
-        Ok(config
-            .resource(name)
-            .map(|known| Setting::resource(name.clone(), known.resource.clone(), listen))
-            .into_iter()
-            .collect())
+
+    let changes = |config: &SignedConfig| match config.resource(name) {
+        Some(entry) => Ok(vec![Setting::resource(
+            name.clone(),
+            entry.resource.clone(),
+            listen,
+        )]),
+        None => Ok(Vec::new()),
     };
     let subject = owner.record.label();
     let api = api.for_action("config.write", &subject);
@@ -575,6 +635,7 @@ fn merge_changes(steps: Vec<Step>) -> Vec<AppliedChange> {
                 | Operation::UpdateCaller(..)
                 | Operation::SetServiceAccounts(..)
         );
+
         for change in changes {
             let position = *positions
                 .entry((change.kind, change.name.clone()))
@@ -598,6 +659,7 @@ async fn wait_for_pending_changes(state: &ApiState, steps: &mut [Step], online: 
         let Operation::SetConfig { group, .. } = operation else {
             continue;
         };
+
         let handle = state.context.control.group(group.id);
         let revision = handle.read(|controller| controller.config().revision());
         let deadline = if online.contains(&group.id) {
@@ -610,9 +672,10 @@ async fn wait_for_pending_changes(state: &ApiState, steps: &mut [Step], online: 
                 controller.installed_revision() >= revision
             })
             .await;
-        changes
-            .iter_mut()
-            .for_each(|change| change.pending = !is_installed);
+
+        for change in changes {
+            change.pending = !is_installed;
+        }
     }
 }
 
@@ -645,19 +708,21 @@ fn read_document(
     request: &ApplyRequest,
 ) -> Result<(SetupDocument, ProblemCollector), ConfigError> {
     let tree = parse_yaml(origin, &request.document)?;
+
     // A truncated file would otherwise delete everything that it owns.
-    let declares_nothing =
-        |(key, value): (&String, &serde_json::Value)| key == "owner" || value.is_null();
-    if tree.is_null()
-        || tree
-            .as_object()
-            .is_some_and(|keys| keys.iter().all(declares_nothing))
-    {
+    let declares_nothing = match tree.as_object() {
+        Some(keys) => keys
+            .iter()
+            .all(|(key, value)| key == "owner" || value.is_null()),
+        None => tree.is_null(),
+    };
+    if declares_nothing {
         return Err(ConfigError::for_document(
             origin,
             "the document is empty; to declare nothing, write `groups: {}`",
         ));
     }
+
     let problems = ProblemCollector::default();
     let document = SetupDocument::read(tree, &request.values, &problems);
     Ok((document, problems))
@@ -676,11 +741,13 @@ fn plan_document(
         ..
     } = *planner;
     let plan = planner.plan(document);
+
     let mut held = BTreeMap::<_, Vec<_>>::new();
     for claim in &plan.ports {
         if conflicts.is_full_at(&claim.path) {
             continue;
         }
+
         let checked = check_listen_allowed(&config.ingress, user, claim.address).and_then(|()| {
             if claim.previous_owner.is_none() {
                 let port = ports.reserve(
@@ -697,26 +764,36 @@ fn plan_document(
         }
     }
 
-    // A skipped customer keeps its ports, which may in turn skip those who were to get them.
-    let is_skipped = |group| conflicts.count_in(&section_of_group(&plan, group)) > 0;
-    let is_blocked = |claim: &&PortClaim| {
-        let holder = claim.previous_owner.as_ref();
-        !is_skipped(claim.owner.group) && holder.is_some_and(|(group, _)| is_skipped(*group))
-    };
+    skip_blocked_claims(&plan, conflicts);
+    (plan, held)
+}
+
+/// Reports each claim to a port of a skipped customer. That customer keeps its ports, which may in
+/// turn skip those who were to get them.
+fn skip_blocked_claims(plan: &SetupPlan, conflicts: &Conflicts) {
     // Each round skips another customer.
     for _ in &plan.ports {
-        let Some(claim) = plan.ports.iter().find(is_blocked) else {
+        let blocked = plan.ports.iter().find(|claim| {
+            !is_skipped(plan, conflicts, claim.owner.group)
+                && claim
+                    .previous_owner
+                    .as_ref()
+                    .is_some_and(|(holder, _)| is_skipped(plan, conflicts, *holder))
+        });
+        let Some(claim) = blocked else {
             break;
         };
-        conflicts.report(
-            &claim.path,
-            format!(
-                "{} still belongs to a customer that was skipped",
-                claim.address
-            ),
+
+        let message = format!(
+            "{} still belongs to a customer that was skipped",
+            claim.address
         );
+        conflicts.report(&claim.path, message);
     }
-    (plan, held)
+}
+
+fn is_skipped(plan: &SetupPlan, conflicts: &Conflicts, group: GroupId) -> bool {
+    conflicts.count_in(&section_of_group(plan, group)) > 0
 }
 
 async fn carry_out(
@@ -725,60 +802,14 @@ async fn carry_out(
         operation, changes, ..
     }: &mut Step,
 ) -> Result<(), Problem> {
-    let scope = match &*operation {
-        Operation::CreateCustomer(_)
-        | Operation::UpdateCustomer(..)
-        | Operation::DeleteCustomer(_) => Scope::All,
-        Operation::CreateGroup(group)
-        | Operation::UpdateGroup(group, _)
-        | Operation::UpdateResourceMetadata(group, _)
-        | Operation::SetServiceAccounts(group, _)
-        | Operation::SetConfig { group, .. }
-        | Operation::DeleteGroup(group) => Scope::from(group),
-        Operation::CreateCaller(caller, _)
-        | Operation::UpdateCaller(caller, _)
-        | Operation::DeleteCaller(caller)
-        | Operation::DeleteRenamedCaller(caller) => caller.scope.clone(),
-        Operation::CreateUser(user) | Operation::UpdateUser(user) | Operation::DeleteUser(user) => {
-            user.scope.clone()
-        }
-        Operation::CreateWebhook(webhook)
-        | Operation::UpdateWebhook(webhook, ..)
-        | Operation::DeleteWebhook(webhook) => webhook.scope(),
-        Operation::Claim(..) | Operation::Release(..) => api.user.scope.clone(),
-    };
+    let scope = scope_of(api, operation);
     let store = api.store.checked_for_scope(&scope)?;
     api.audit.set_scope(&scope);
-    let records_own_diff = matches!(
-        operation,
-        Operation::UpdateCustomer(..)
-            | Operation::UpdateGroup(..)
-            | Operation::UpdateResourceMetadata(..)
-            | Operation::SetConfig { .. }
-    );
-    if !records_own_diff {
-        for change in changes.iter() {
-            for (sign, value) in change.diff.iter().filter_map(|line| line.split_once(' ')) {
-                api.audit.record_line(format!(
-                    "{sign} {} {} {value}",
-                    change.kind().json_name(),
-                    change.name
-                ));
-            }
-        }
-    }
+    record_diff(api, operation, changes);
 
     match &*operation {
         Operation::Claim(owner, keys) => {
-            if let Some(customer) = owner.customer {
-                let owned = store.owners().count_of_customer(customer).await? as usize;
-                if owned + keys.len() > MAX_OWNED_PER_CUSTOMER {
-                    let message = format!(
-                        "a customer's setup files can own at most {MAX_OWNED_PER_CUSTOMER} objects and settings"
-                    );
-                    return Err(Problem::invalid_field("document", message));
-                }
-            }
+            check_room_to_own(store, owner, keys.len()).await?;
             store.owners().claim(owner, keys).await?;
         }
         Operation::Release(owner, keys) => store.owners().release(owner, keys).await?,
@@ -890,6 +921,71 @@ async fn carry_out(
             }
         }
         Operation::DeleteWebhook(webhook) => store.webhooks().delete(webhook.id).await?,
+    }
+
+    Ok(())
+}
+
+/// Returns the scope that the user needs for `operation`.
+fn scope_of(api: &ScopedApi, operation: &Operation) -> Scope {
+    match operation {
+        Operation::CreateCustomer(_)
+        | Operation::UpdateCustomer(..)
+        | Operation::DeleteCustomer(_) => Scope::All,
+        Operation::CreateGroup(group)
+        | Operation::UpdateGroup(group, _)
+        | Operation::UpdateResourceMetadata(group, _)
+        | Operation::SetServiceAccounts(group, _)
+        | Operation::SetConfig { group, .. }
+        | Operation::DeleteGroup(group) => Scope::from(group),
+        Operation::CreateCaller(caller, _)
+        | Operation::UpdateCaller(caller, _)
+        | Operation::DeleteCaller(caller)
+        | Operation::DeleteRenamedCaller(caller) => caller.scope.clone(),
+        Operation::CreateUser(user) | Operation::UpdateUser(user) | Operation::DeleteUser(user) => {
+            user.scope.clone()
+        }
+        Operation::CreateWebhook(webhook)
+        | Operation::UpdateWebhook(webhook, ..)
+        | Operation::DeleteWebhook(webhook) => webhook.scope(),
+        Operation::Claim(..) | Operation::Release(..) => api.user.scope.clone(),
+    }
+}
+
+/// Adds the planned `changes` to the audit entry, unless `operation` records its own.
+fn record_diff(api: &ScopedApi, operation: &Operation, changes: &[AppliedChange]) {
+    let records_own_diff = matches!(
+        operation,
+        Operation::UpdateCustomer(..)
+            | Operation::UpdateGroup(..)
+            | Operation::UpdateResourceMetadata(..)
+            | Operation::SetConfig { .. }
+    );
+    if records_own_diff {
+        return;
+    }
+
+    for change in changes {
+        let kind = change.kind().json_name();
+        for (sign, value) in change.diff.iter().filter_map(|line| line.split_once(' ')) {
+            api.audit
+                .record_line(format!("{sign} {kind} {} {value}", change.name));
+        }
+    }
+}
+
+/// Fails if `added` more objects would take the owner's customer past [`MAX_OWNED_PER_CUSTOMER`].
+async fn check_room_to_own(store: &Store, owner: &SetupOwner, added: usize) -> Result<(), Problem> {
+    let Some(customer) = owner.customer else {
+        return Ok(());
+    };
+
+    let owned = store.owners().count_of_customer(customer).await? as usize;
+    if owned + added > MAX_OWNED_PER_CUSTOMER {
+        let message = format!(
+            "a customer's setup files can own at most {MAX_OWNED_PER_CUSTOMER} objects and settings"
+        );
+        return Err(Problem::invalid_field("document", message));
     }
     Ok(())
 }

@@ -12,7 +12,7 @@ use warren_problem::{Problem, RpcResult};
 use warren_store::{AgentRecord, AuditFilter, AuditRecord};
 
 use super::AdminServices;
-use crate::validate;
+use crate::{api::ScopedApi, validate};
 
 const DEFAULT_PAGE_SIZE: u32 = 100;
 const MAX_PAGE_SIZE: u32 = 10_000;
@@ -22,39 +22,14 @@ const MAX_PAGE_BYTES: usize = 3 << 20;
 impl Audit for AdminServices {
     async fn list(&self, request: Request<ListAuditRequest>) -> RpcResult<ListAuditResponse> {
         let api = self.scoped_api(&request)?;
-        let params = request.into_inner();
-        let filter = AuditFilter {
-            before: Some(params.page_token)
-                .filter(|token| !token.is_empty())
-                .map(|token| token.parse())
-                .transpose()
-                .map_err(|_| validate::invalid_page_token())?,
-            since_ms: validate::timestamp_millis("since_time", params.since_time)?,
-            until_ms: match params.until_time {
-                Some(until) => Some(validate::timestamp_millis("until_time", Some(until))?),
-                None => None,
-            },
-            search: validate::text_filter("search", params.search)?,
-            group: match params.group.parse() {
-                // An ID is not looked up, because the group may have been deleted.
-                Ok(id) => Some(id),
-                Err(_) if params.group.is_empty() => None,
-                Err(_) => Some(api.find_group(&params.group).await?.id),
-            },
-            actor: validate::text_filter("actor", params.actor)?,
-            action: validate::text_filter("action", params.action)?,
-            failed: params.failed,
-            ..AuditFilter::newest(match params.page_size {
-                0 => DEFAULT_PAGE_SIZE,
-                limit => limit.min(MAX_PAGE_SIZE),
-            })
-        };
+        let filter = parse_filter(&api, request.into_inner()).await?;
         let page_size = filter.limit as usize;
         let mut entries = api
             .store
             .query_audit_log(filter)
             .await
             .map_err(Problem::from)?;
+
         let found = entries.len();
         let mut bytes = 0;
         entries.retain(|entry| {
@@ -76,6 +51,7 @@ impl Audit for AdminServices {
             .await
             .map_err(Problem::from)?;
         let agents: BTreeMap<_, _> = agents.iter().map(|agent| (agent.id, agent)).collect();
+
         let entries = entries.into_iter().map(|entry| AuditEntry {
             names: names_by_id(&entry, &agents).into_iter().collect(),
             id: entry.number,
@@ -95,6 +71,37 @@ impl Audit for AdminServices {
             next_page_token,
         }))
     }
+}
+
+async fn parse_filter(api: &ScopedApi, params: ListAuditRequest) -> Result<AuditFilter, Problem> {
+    let before = match params.page_token.as_str() {
+        "" => None,
+        token => Some(token.parse().map_err(|_| validate::invalid_page_token())?),
+    };
+    let page_size = match params.page_size {
+        0 => DEFAULT_PAGE_SIZE,
+        limit => limit.min(MAX_PAGE_SIZE),
+    };
+
+    Ok(AuditFilter {
+        before,
+        since_ms: validate::timestamp_millis("since_time", params.since_time)?,
+        until_ms: match params.until_time {
+            Some(until) => Some(validate::timestamp_millis("until_time", Some(until))?),
+            None => None,
+        },
+        search: validate::text_filter("search", params.search)?,
+        group: match params.group.parse() {
+            // An ID is not looked up, because the group may have been deleted.
+            Ok(id) => Some(id),
+            Err(_) if params.group.is_empty() => None,
+            Err(_) => Some(api.find_group(&params.group).await?.id),
+        },
+        actor: validate::text_filter("actor", params.actor)?,
+        action: validate::text_filter("action", params.action)?,
+        failed: params.failed,
+        ..AuditFilter::newest(page_size)
+    })
 }
 
 /// Returns the ID and name of the entry's customer, its group, and those of `agents` that it

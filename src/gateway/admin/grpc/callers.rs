@@ -68,14 +68,18 @@ impl Callers for AdminServices {
         let params = request.get_ref();
         let page = PageRequest::parse("callers", params.page_size, &params.page_token)?;
         let filter = MetadataFilter::parse(&params.search, "", &[]).map_err(Problem::from)?;
+
         let page = page.fetch(api.store.callers().matching(&filter)).await?;
         let groups = granted_groups(&api, &page.entries).await?;
         let ports = visible_ports(&api, &page.entries).await?;
-        let held_by = |caller: &CallerRecord| ports.get(&caller.id).map_or(&[][..], Vec::as_slice);
+
         let callers = page
             .entries
             .iter()
-            .map(|caller| caller_to_proto(&api, caller, &groups, held_by(caller)))
+            .map(|caller| {
+                let ports = ports.get(&caller.id).map(Vec::as_slice).unwrap_or_default();
+                caller_to_proto(&api, caller, &groups, ports)
+            })
             .collect();
         Ok(Response::new(ListCallersResponse {
             callers,
@@ -120,15 +124,22 @@ async fn create_caller(
     let allow = parse_grants(&api, &params.allow, &scope, &mut groups).await?;
     let (mut caller, token) = new_caller(&api, name, scope, allow, params.ttl)?;
     caller.dedicated_port = dedicated_port;
+
     api.check_quota(Quota::Callers, 1).await?;
     caller.scram_verifier = Some(derive_scram_verifier(&api, &token).await?);
-    let respond = |ports: &[DedicatedPort]| {
-        build_token_response(&api, &caller, &groups, ports, token.clone())
-    };
-    let stage =
-        |ports: &[DedicatedPort]| api.stage_response(&respond(ports), ChangeKind::Administration);
-    let ports = save_new_caller(&api, &caller, &params.allow, &stage).await?;
-    Ok(respond(&ports_of(&ports)))
+
+    let ports = save_new_caller(&api, &caller, &params.allow, &|ports| {
+        let response = build_token_response(&api, &caller, &groups, ports, token.clone());
+        api.stage_response(&response, ChangeKind::Administration);
+    })
+    .await?;
+    Ok(build_token_response(
+        &api,
+        &caller,
+        &groups,
+        &ports_of(&ports),
+        token,
+    ))
 }
 
 pub(super) fn ports_of(records: &[PortRecord]) -> Vec<DedicatedPort> {
@@ -194,6 +205,7 @@ pub(super) async fn save_new_caller(
         api.audit
             .record_new_value(format_args!("dedicated ports, sources {sources}"));
     }
+
     let saved = save_caller(api, None, caller, before_save).await;
     saved.map_err(|mut problem| {
         if problem.code == Code::AlreadyExists {
@@ -217,13 +229,15 @@ async fn find_changeable_caller(api: &ScopedApi, text: &str) -> Result<CallerRec
 async fn update_caller(api: ScopedApi, params: UpdateCallerRequest) -> Result<Caller, Problem> {
     let previous = find_changeable_caller(&api, &params.caller).await?;
     let mut caller = previous.clone();
+
     let groups = granted_groups(&api, slice::from_ref(&caller)).await?;
-    caller_to_proto(&api, &caller, &groups, &[])
-        .allow
-        .iter()
-        .for_each(|grant| api.audit.record_old_value(format_args!("allow {grant}")));
+    for grant in caller_to_proto(&api, &caller, &groups, &[]).allow {
+        api.audit.record_old_value(format_args!("allow {grant}"));
+    }
+
     let mut groups = find_groups_granted_by_id(&api, &params.allow).await?;
     caller.allow = parse_grants(&api, &params.allow, &caller.scope, &mut groups).await?;
+
     // A token that predates the maximum lifetime must not gain access that lasts longer.
     let expires_s = cap_expiry(
         caller.expires_s,
@@ -237,9 +251,11 @@ async fn update_caller(api: ScopedApi, params: UpdateCallerRequest) -> Result<Ca
         api.audit
             .record_new_value(describe_expiry(caller.expires_s));
     }
+
     for grant in caller_to_proto(&api, &caller, &groups, &[]).allow {
         api.audit.record_new_value(format_args!("allow {grant}"));
     }
+
     let ports = save_caller(&api, Some(&previous), &caller, &|_| ()).await?;
     Ok(caller_to_proto(&api, &caller, &groups, &ports_of(&ports)))
 }
@@ -252,8 +268,10 @@ async fn rotate_caller(
     // The caller starts to count if it had expired, or if a global user had created it.
     api.enforce_quota(Quota::Callers)?;
     let mut caller = previous.clone();
+
     api.audit
         .record_old_value(describe_expiry(caller.expires_s));
+
     let token = bearer_secret::generate_secret();
     let now_s = now_s();
     let previous_ttl_s = caller
@@ -265,16 +283,23 @@ async fn rotate_caller(
     caller.created_s = now_s;
     caller.is_token_declared = false;
     caller.scram_verifier = Some(derive_scram_verifier(&api, &token).await?);
+
     let groups = granted_groups(&api, slice::from_ref(&caller)).await?;
     api.audit
         .record_new_value(describe_expiry(caller.expires_s));
-    let respond = |ports: &[DedicatedPort]| {
-        build_token_response(&api, &caller, &groups, ports, token.clone())
-    };
-    let stage =
-        |ports: &[DedicatedPort]| api.stage_response(&respond(ports), ChangeKind::Administration);
-    let ports = save_caller(&api, Some(&previous), &caller, &stage).await?;
-    Ok(respond(&ports_of(&ports)))
+
+    let ports = save_caller(&api, Some(&previous), &caller, &|ports| {
+        let response = build_token_response(&api, &caller, &groups, ports, token.clone());
+        api.stage_response(&response, ChangeKind::Administration);
+    })
+    .await?;
+    Ok(build_token_response(
+        &api,
+        &caller,
+        &groups,
+        &ports_of(&ports),
+        token,
+    ))
 }
 
 async fn delete_caller(
@@ -319,12 +344,14 @@ async fn save_caller(
                 "must name one resource, because the caller has a dedicated port for each";
             return Err(Problem::invalid_field(&format!("allow[{index}]"), message));
         }
+
         return Ok(api
             .context
             .ingress
             .lease_ports(store, previous, caller, before_save)
             .await?);
     }
+
     before_save(&[]);
     let callers = store.callers();
     match previous {
@@ -400,8 +427,11 @@ pub(super) async fn find_groups_granted_by_id(
     api: &ScopedApi,
     entries: &[String],
 ) -> Result<BTreeMap<GroupId, GroupRecord>, Problem> {
-    let id = |entry: &String| entry.rsplit_once('/')?.0.parse().ok();
-    let ids: Vec<_> = entries.iter().take(MAX_GRANTS).filter_map(id).collect();
+    let ids: Vec<GroupId> = entries
+        .iter()
+        .take(MAX_GRANTS)
+        .filter_map(|entry| entry.rsplit_once('/')?.0.parse().ok())
+        .collect();
     api.find_groups_by_id(&ids).await
 }
 
@@ -453,16 +483,14 @@ pub(super) async fn parse_grant(
     scope: &Scope,
     groups: &mut BTreeMap<GroupId, GroupRecord>,
 ) -> Result<ResourceGrant, Problem> {
-    let invalid = || {
-        Problem::invalid_field(
-            field,
-            format!("expected GROUP/RESOURCE or GROUP/*, got `{text}`"),
-        )
+    let (group, resource) = match text.rsplit_once('/') {
+        Some((group, resource)) if !group.is_empty() => (group, resource),
+        _ => {
+            let message = format!("expected GROUP/RESOURCE or GROUP/*, got `{text}`");
+            return Err(Problem::invalid_field(field, message));
+        }
     };
-    let (group, resource) = text
-        .rsplit_once('/')
-        .filter(|(group, _)| !group.is_empty())
-        .ok_or_else(invalid)?;
+
     let group = match group.parse().ok().and_then(|id| groups.get(&id)) {
         Some(known) => known.clone(),
         None => find_granted_group(api, group, scope).await?,
@@ -470,6 +498,7 @@ pub(super) async fn parse_grant(
     // The lookup assigned the audit entry to the group, whose users must not see the other
     // grants.
     api.audit.set_scope(scope);
+
     if !scope.contains_group(&group) {
         let message = format!(
             "group `{}` does not belong to the same customer as the caller",
@@ -477,18 +506,21 @@ pub(super) async fn parse_grant(
         );
         return Err(Problem::invalid_field(field, message));
     }
+
     let resource = match resource {
         "*" => None,
         name => Some(validate::parse_field::<Name>(field, name)?),
     };
+
     // Any name is accepted before the group's first agent, which may declare the resource.
     let table = routing_table(api, &group);
-    if resource
-        .as_ref()
-        .is_some_and(|name| !table.resources.contains_key(name) && !table.members.is_empty())
+    if let Some(name) = &resource
+        && !table.resources.contains_key(name)
+        && !table.members.is_empty()
     {
         return Err(Problem::not_found("resource", text));
     }
+
     let grant = ResourceGrant {
         group: group.id,
         resource,
@@ -537,28 +569,20 @@ fn caller_to_proto(
     groups: &BTreeMap<GroupId, GroupRecord>,
     ports: &[DedicatedPort],
 ) -> Caller {
-    let path = |id: GroupId, resource: &str| {
-        let group = groups.get(&id);
-        format!(
-            "{}/{resource}",
-            group.map_or_else(|| id.to_string(), GroupRecord::label)
-        )
-    };
-    let grant = |grant: &ResourceGrant| {
-        path(
-            grant.group,
-            grant.resource.as_ref().map_or("*", Name::as_str),
-        )
-    };
-    let port = |port: &DedicatedPort| v1::DedicatedPort {
-        resource: path(port.group, port.resource.as_str()),
+    let allow = caller.allow.iter().map(|grant| {
+        let resource = grant.resource.as_ref().map_or("*", Name::as_str);
+        format_resource_path(groups, grant.group, resource)
+    });
+    let dedicated_ports = ports.iter().map(|port| v1::DedicatedPort {
+        resource: format_resource_path(groups, port.group, port.resource.as_str()),
         host: dedicated_host(api),
         port: port.port.into(),
-    };
+    });
+
     Caller {
         id: caller.id.to_string(),
         name: caller.label(),
-        allow: caller.allow.iter().map(grant).collect(),
+        allow: allow.collect(),
         create_time: time::from_seconds(caller.created_s),
         expire_time: caller.expires_s.and_then(time::from_seconds),
         created_by: creator_name(caller.creator.as_ref()),
@@ -568,8 +592,20 @@ fn caller_to_proto(
             .as_ref()
             .map(SourceAcl::cidr_ranges)
             .unwrap_or_default(),
-        dedicated_ports: ports.iter().map(port).collect(),
+        dedicated_ports: dedicated_ports.collect(),
         lease: caller.is_lease,
+    }
+}
+
+/// Formats `GROUP/RESOURCE`, with the ID of a group that is not in `groups`.
+fn format_resource_path(
+    groups: &BTreeMap<GroupId, GroupRecord>,
+    id: GroupId,
+    resource: &str,
+) -> String {
+    match groups.get(&id) {
+        Some(group) => format!("{}/{resource}", group.label()),
+        None => format!("{id}/{resource}"),
     }
 }
 
@@ -592,26 +628,31 @@ pub(super) fn parse_port_sources(
     allowed: &[String],
 ) -> Result<Option<SourceAcl>, Problem> {
     const FIELD: &str = "allowed_networks";
-    match (is_dedicated, allowed.len()) {
-        (false, 0) => Ok(None),
-        (false, _) => Err(Problem::invalid_field(FIELD, "requires `dedicated_port`")),
-        (true, 0) => Ok(Some(SourceAcl::Open)),
-        (true, 1..=MAX_NETWORKS) => {
-            let networks = allowed.iter().enumerate().map(|(index, text)| {
-                let message =
-                    || format!("invalid network `{text}`, expected an IP address or a CIDR range");
-                parse_network(text)
-                    .ok_or_else(|| Problem::invalid_field(&format!("{FIELD}[{index}]"), message()))
-            });
-            Ok(Some(SourceAcl::Networks(
-                networks.collect::<Result<_, _>>()?,
-            )))
+
+    if !is_dedicated {
+        if !allowed.is_empty() {
+            return Err(Problem::invalid_field(FIELD, "requires `dedicated_port`"));
         }
-        (true, _) => Err(Problem::invalid_field(
-            FIELD,
-            format!("must have at most {MAX_NETWORKS} entries"),
-        )),
+        return Ok(None);
     }
+    if allowed.is_empty() {
+        return Ok(Some(SourceAcl::Open));
+    }
+    if allowed.len() > MAX_NETWORKS {
+        let message = format!("must have at most {MAX_NETWORKS} entries");
+        return Err(Problem::invalid_field(FIELD, message));
+    }
+
+    let networks = allowed.iter().enumerate().map(|(index, text)| {
+        parse_network(text).ok_or_else(|| {
+            let message =
+                format!("invalid network `{text}`, expected an IP address or a CIDR range");
+            Problem::invalid_field(&format!("{FIELD}[{index}]"), message)
+        })
+    });
+    Ok(Some(SourceAcl::Networks(
+        networks.collect::<Result<_, _>>()?,
+    )))
 }
 
 #[cfg(test)]

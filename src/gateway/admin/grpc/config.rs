@@ -6,10 +6,9 @@ use tonic::{Request, Response};
 use warren_api::{
     time,
     v1::{
-        AppliedChange, ApplyRequest, ApplyResponse, ChangeAction, ChangeResponse, ConfigDocument,
-        ConfigHistory, GetConfigHistoryRequest, GetConfigRequest, HistoryEntry, ObjectKind,
-        RollbackConfigRequest, SetConfigRequest, ValidateConfigRequest, ValidateConfigResponse,
-        config_server::Config,
+        ApplyRequest, ApplyResponse, ChangeAction, ChangeResponse, ConfigDocument, ConfigHistory,
+        GetConfigHistoryRequest, GetConfigRequest, HistoryEntry, ObjectKind, RollbackConfigRequest,
+        SetConfigRequest, ValidateConfigRequest, ValidateConfigResponse, config_server::Config,
     },
 };
 use warren_apply::rules::{Exposure, check_access_choice};
@@ -25,10 +24,13 @@ use super::{
     AdminServices, apply,
     sessions::batch::{count_left_behind, count_outdated},
 };
-use crate::api::{
-    ScopedApi,
-    config_editor::{ConfigEditor, read_config, settings_of_document},
-    group_agent_status::routing_table,
+use crate::{
+    api::{
+        ScopedApi,
+        config_editor::{ConfigEditor, read_config, settings_of_document},
+        group_agent_status::routing_table,
+    },
+    api_state::ApiState,
 };
 
 const DEFAULT_HISTORY_LIMIT: u32 = 20;
@@ -40,15 +42,19 @@ impl Config for AdminServices {
         let api = self.scoped_api(&request)?;
         let params = request.into_inner();
         let group = api.find_group(&params.group).await?;
+
         // Checked first, so that a config that arrives meanwhile cannot vouch for an older one.
         let handle = api.context.control.group(group.id);
         let stale = handle.read(warren_control::GroupController::may_be_stale);
         let config = read_config(&api, &group).await?;
+
         let revision = params.revision.unwrap_or(config.revision());
-        let document = match revision == config.revision() {
-            true => config.to_document(),
-            false => document_at(&api, &group, revision).await?,
+        let document = if revision == config.revision() {
+            config.to_document()
+        } else {
+            document_at(&api, &group, revision).await?
         };
+
         let document = self
             .state
             .documents
@@ -62,50 +68,13 @@ impl Config for AdminServices {
     }
 
     async fn set(&self, request: Request<SetConfigRequest>) -> RpcResult<ChangeResponse> {
-        let workers = self.state.documents.clone();
-        let apply = |api: ScopedApi, params: SetConfigRequest| async move {
-            let group = api.find_group(&params.group).await?;
-            // Parse it first, so that all errors are reported at once, even if the group is
-            // unreachable.
-            let text = params.document;
-            let parsed = workers
-                .run(api.store.scope(), &api.account, move || {
-                    GroupDocument::parse("config", &text)
-                })
-                .await?;
-            let document =
-                parsed.map_err(|error| Problem::invalid(error).with_field("document"))?;
-            let ingress = &api.context.config.ingress;
-            let changes = |config: &SignedConfig| match find_exposed_resources(
-                config,
-                &document,
-                ingress.host,
-            )
-            .next()
-            {
-                None => Ok(settings_of_document(config, &document, ingress)),
-                Some((path, problem)) => {
-                    let message = format!("{path}: {}", problem.message);
-                    Err(Problem {
-                        field: Some("document".into()),
-                        message,
-                        ..problem
-                    })
-                }
-            };
-            let before = routing_table(&api, &group);
-            let outcome = ConfigEditor::new(&api, &group)
-                .expecting(params.expected_revision)
-                .run(&changes)
-                .await?;
-            let outdated_sessions = count_left_behind(&api, &group, &before).await;
-            Ok(ChangeResponse {
-                revision: outcome.config.revision(),
-                outdated_sessions,
-            })
-        };
-        self.run_change(request, apply, |params| params.group.clone())
-            .await
+        let state = self.state.clone();
+        self.run_change(
+            request,
+            |api, params| set_config(state, api, params),
+            |params| params.group.clone(),
+        )
+        .await
     }
 
     async fn validate(
@@ -115,15 +84,17 @@ impl Config for AdminServices {
         let api = self.scoped_api(&request)?;
         let params = request.into_inner();
         let group = api.find_group(&params.group).await?;
+
         let workers = &self.state.documents;
         let scope = api.store.scope();
         let text = params.document.clone();
-        let error = match workers
+        let parsed = workers
             .run(scope, &api.account, move || {
                 GroupDocument::parse("config", &text)
             })
-            .await?
-        {
+            .await?;
+
+        let error = match parsed {
             Ok(document) => {
                 let table = routing_table(&api, &group);
                 let exposed = find_exposed_resources(
@@ -140,6 +111,7 @@ impl Config for AdminServices {
                     origin: "config".into(),
                     problems: problems.collect(),
                 };
+
                 workers
                     .run(scope, &api.account, move || {
                         error.with_line_numbers(&params.document)
@@ -148,6 +120,7 @@ impl Config for AdminServices {
             }
             Err(error) => error,
         };
+
         let errors = error
             .problems
             .into_iter()
@@ -168,6 +141,7 @@ impl Config for AdminServices {
         } else {
             params.limit
         };
+
         let (mut document, records) = load_history(&api, &group).await?;
         let mut entries = Vec::new();
         let mut size = 0;
@@ -180,14 +154,16 @@ impl Config for AdminServices {
         } in records.into_iter().take(limit as usize)
         {
             let later = document.clone();
-            replaced
-                .iter()
-                .for_each(|setting| setting.apply_to(&mut document));
+            for setting in &replaced {
+                setting.apply_to(&mut document);
+            }
+
             let document = self
                 .state
                 .documents
                 .run(api.store.scope(), &api.account, move || later.to_yaml())
                 .await?;
+
             size += document.len() + diff.iter().map(String::len).sum::<usize>();
             if size > MAX_HISTORY_RESPONSE_BYTES && !entries.is_empty() {
                 break;
@@ -200,14 +176,15 @@ impl Config for AdminServices {
                 document,
             });
         }
+
         Ok(Response::new(ConfigHistory { entries }))
     }
 
     async fn rollback(&self, request: Request<RollbackConfigRequest>) -> RpcResult<ChangeResponse> {
-        let subject = |params: &RollbackConfigRequest| {
+        self.run_change(request, rollback_config, |params| {
             format!("{} to revision {}", params.group, params.revision)
-        };
-        self.run_change(request, rollback_config, subject).await
+        })
+        .await
     }
 
     async fn apply(&self, request: Request<ApplyRequest>) -> RpcResult<ApplyResponse> {
@@ -218,27 +195,81 @@ impl Config for AdminServices {
                 apply::dry_run(&state, &api, request.get_ref()).await?,
             ));
         }
-        let run = |api: ScopedApi, params: ApplyRequest| async move {
-            let applied = apply::run(&state, &api, "document", &params, None).await?;
-            if let Some(problem) = applied.error
-                && !applied.is_partial
-            {
-                return Err(problem);
-            }
 
-            let mut response = applied.response;
-            let is_updated_resource = |change: &AppliedChange| {
-                change.kind() == ObjectKind::Resource && change.action() == ChangeAction::Update
-            };
-            if response.changes.iter().any(is_updated_resource) {
-                response.outdated_sessions = count_outdated(&api, String::new()).await;
-            }
-            Ok(response)
-        };
-        let subject =
-            |params: &ApplyRequest| if params.prune { "with prune" } else { "" }.to_owned();
-        self.run_change(request, run, subject).await
+        self.run_change(
+            request,
+            |api, params| apply_document(state, api, params),
+            |params| if params.prune { "with prune" } else { "" }.to_owned(),
+        )
+        .await
     }
+}
+
+async fn set_config(
+    state: ApiState,
+    api: ScopedApi,
+    params: SetConfigRequest,
+) -> Result<ChangeResponse, Problem> {
+    let group = api.find_group(&params.group).await?;
+
+    // Parse it first, so that all errors are reported at once, even if the group is unreachable.
+    let text = params.document;
+    let document = state
+        .documents
+        .run(api.store.scope(), &api.account, move || {
+            GroupDocument::parse("config", &text)
+        })
+        .await?
+        .map_err(|error| Problem::invalid(error).with_field("document"))?;
+
+    let ingress = &api.context.config.ingress;
+    let changes = |config: &SignedConfig| {
+        if let Some((path, problem)) =
+            find_exposed_resources(config, &document, ingress.host).next()
+        {
+            let message = format!("{path}: {}", problem.message);
+            return Err(Problem {
+                field: Some("document".into()),
+                message,
+                ..problem
+            });
+        }
+        Ok(settings_of_document(config, &document, ingress))
+    };
+
+    let before = routing_table(&api, &group);
+    let outcome = ConfigEditor::new(&api, &group)
+        .expecting(params.expected_revision)
+        .run(&changes)
+        .await?;
+
+    let outdated_sessions = count_left_behind(&api, &group, &before).await;
+    Ok(ChangeResponse {
+        revision: outcome.config.revision(),
+        outdated_sessions,
+    })
+}
+
+async fn apply_document(
+    state: ApiState,
+    api: ScopedApi,
+    params: ApplyRequest,
+) -> Result<ApplyResponse, Problem> {
+    let applied = apply::run(&state, &api, "document", &params, None).await?;
+    if let Some(problem) = applied.error
+        && !applied.is_partial
+    {
+        return Err(problem);
+    }
+
+    let mut response = applied.response;
+    let has_updated_resource = response.changes.iter().any(|change| {
+        change.kind() == ObjectKind::Resource && change.action() == ChangeAction::Update
+    });
+    if has_updated_resource {
+        response.outdated_sessions = count_outdated(&api, String::new()).await;
+    }
+    Ok(response)
 }
 
 async fn rollback_config(
@@ -254,12 +285,14 @@ async fn rollback_config(
             &api.context.config.ingress,
         ))
     };
+
     let before = routing_table(&api, &group);
     let outcome = ConfigEditor::new(&api, &group)
         .for_rollback()
         .expecting(params.expected_revision)
         .run(&changes)
         .await?;
+
     let outdated_sessions = count_left_behind(&api, &group, &before).await;
     Ok(ChangeResponse {
         revision: outcome.config.revision(),
@@ -311,15 +344,15 @@ fn find_exposed_resources(
         .resources
         .iter()
         .filter_map(move |(name, resource)| {
-            let before = config.resource(name).map(|known| Exposure {
-                resource: &known.resource,
-                listen: Some(known.listen.with_default_host(host)),
+            let before = config.resource(name).map(|entry| Exposure {
+                resource: &entry.resource,
+                listen: Some(entry.listen.with_default_host(host)),
             });
-            let named = document
-                .listen
-                .get(name)
-                .map(|listen| listen.with_default_host(host));
-            let listen = named.or(before.and_then(|before| before.listen));
+            let listen = match document.listen.get(name) {
+                Some(listen) => Some(listen.with_default_host(host)),
+                None => before.and_then(|before| before.listen),
+            };
+
             let problem = check_access_choice(before, Exposure { resource, listen }, host).err()?;
             Some((format!("resources.{name}"), problem))
         })

@@ -139,10 +139,12 @@ async fn create_customer(
         metadata,
         ..CustomerRecord::new(id, name, now_s())
     };
+
     api.audit
         .record_new_value(format_args!("customer {}", customer.id));
     api.audit
         .record_lines(Metadata::default().diff(&customer.metadata));
+
     api.store
         .checked_for_scope(&Scope::All)?
         .customers()
@@ -201,14 +203,17 @@ async fn load_usage(
             ));
         }
     };
+
     let customer = api.find_customer(&request.customer).await?;
     let id = customer.id;
     let store = api
         .store
         .checked_for_scope(&Scope::Customer(customer.into()))?;
+
     let today = now_s() / SECONDS_PER_DAY;
     let first_day = (today + 1).saturating_sub(count.into());
     let stored = store.daily_usage().list(id, first_day).await?;
+
     let days = (first_day..=today).map(|day| {
         let usage = stored.get(&day).copied().unwrap_or_default();
         DailyUsage {

@@ -24,32 +24,33 @@ use crate::api::{ScopedApi, fanout::PeerFailures};
 impl Gateways for AdminServices {
     async fn list(&self, request: Request<ListGatewaysRequest>) -> RpcResult<ListGatewaysResponse> {
         let api = self.scoped_api(&request)?;
+
         let mut gateways = BTreeMap::from([(api.context.gateway, describe_own_gateway(&api))]);
         if let Some(fanout) = &api.fanout {
-            let on_response = |id, response: ListGatewaysResponse| {
-                let own = response
-                    .gateways
-                    .into_iter()
-                    .find(|gateway| gateway.current);
-                gateways.extend(own.map(|own| {
-                    (
-                        id,
-                        Gateway {
-                            current: false,
-                            ..own
-                        },
-                    )
-                }));
-            };
             let failures = api
-                .query_all_peers(fanout, request.get_ref(), on_response)
+                .query_all_peers(
+                    fanout,
+                    request.get_ref(),
+                    |id, response: ListGatewaysResponse| {
+                        if let Some(mut peer) = response
+                            .gateways
+                            .into_iter()
+                            .find(|gateway| gateway.current)
+                        {
+                            peer.current = false;
+                            gateways.insert(id, peer);
+                        }
+                    },
+                )
                 .await?;
+
             for record in api.store.gateways().await.map_err(Problem::from)? {
                 gateways
                     .entry(record.id)
                     .or_insert_with(|| describe_silent_gateway(record, &failures));
             }
         }
+
         let conditions: Vec<_> = gateways.values().map(known_conditions).collect();
         let reason = assess_deployment(&conditions);
         Ok(Response::new(ListGatewaysResponse {
@@ -76,7 +77,8 @@ fn describe_own_gateway(api: &ScopedApi) -> Gateway {
     let registry = &api.context.registry;
     let url = config.public_url.as_ref();
     let address = config.internal_url.as_ref();
-    let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+    let sessions = api.store.open_session_count().unwrap_or_default();
+
     Gateway {
         id: api.context.gateway.to_string(),
         url: string_or_empty(url),
@@ -84,8 +86,8 @@ fn describe_own_gateway(api: &ScopedApi) -> Gateway {
         version: warren_core::release::version().to_owned(),
         state: GatewayState::Online.into(),
         current: true,
-        agents: count(registry.connected_agent_count()),
-        sessions: count(api.store.open_session_count().unwrap_or_default()),
+        agents: u32::try_from(registry.connected_agent_count()).unwrap_or(u32::MAX),
+        sessions: u32::try_from(sessions).unwrap_or(u32::MAX),
         conditions: convert::conditions_to_proto(&registry.health().gateway_conditions().current()),
         ..Default::default()
     }

@@ -11,7 +11,7 @@ use warren_core::{
     id::GroupId, limits::quota::Quota, metadata::MetadataUpdate, status::MAX_EXPECTED_AGENTS,
 };
 use warren_problem::{Problem, RpcResult};
-use warren_store::{GroupRecord, OwnedKey, Scope, Updated, clock::now_s};
+use warren_store::{GroupRecord, Scope, Updated, clock::now_s};
 
 use super::{AdminServices, resources};
 use crate::{
@@ -58,22 +58,25 @@ impl Groups for AdminServices {
     }
 
     async fn delete(&self, request: Request<DeleteGroupRequest>) -> RpcResult<DeleteGroupResponse> {
-        let apply = |api: ScopedApi, params| async move { delete_group(&api, params).await };
-        self.run_change(request, apply, |params| params.group.clone())
-            .await
+        self.run_change(
+            request,
+            |api, params| async move { delete_group(&api, params).await },
+            |params| params.group.clone(),
+        )
+        .await
     }
 
     async fn get_status(&self, request: Request<GetGroupStatusRequest>) -> RpcResult<GroupStatus> {
         let api = self.scoped_api(&request)?;
         let group = api.find_group(&request.into_inner().group).await?;
         let overview = load_overview(&api, group).await?;
-        let resources = overview.table.resources.iter();
+
         let metadata = api
             .store
             .resource_metadata(std::slice::from_ref(&overview.group))
             .await
             .map_err(Problem::from)?;
-        let resources = resources.map(|(name, resource)| {
+        let resources = overview.table.resources.iter().map(|(name, resource)| {
             resources::resource_to_proto(
                 &api,
                 &overview,
@@ -83,12 +86,14 @@ impl Groups for AdminServices {
             )
         });
         let mut status = overview.to_group_status(resources.collect());
+
         for (agent, stats) in api.context.registry.tcp_stats(overview.group.id) {
             let id = agent.to_string();
             if let Some(member) = status.members.iter_mut().find(|member| member.id == id) {
                 member.inbound_tcp = warren_api::convert::tcp_stats_to_proto(stats);
             }
         }
+
         if matches!(api.store.scope(), Scope::All) {
             let conditions = api.context.registry.health().gateway_conditions().current();
             status.gateway_conditions = warren_api::convert::conditions_to_proto(&conditions);
@@ -121,15 +126,21 @@ impl Groups for AdminServices {
                 rebalance_group(&api, request.get_ref()).await?,
             ));
         }
-        let apply = |api: ScopedApi, params| async move {
-            let response = rebalance_group(&api, &params).await?;
-            api.audit
-                .record_old_value(format_args!("{} sessions", response.count));
-            Ok(response)
-        };
-        self.run_change(request, apply, |params| params.group.clone())
+
+        self.run_change(request, rebalance_and_record, |params| params.group.clone())
             .await
     }
+}
+
+/// Rebalances the group, and adds the number of sessions to the audit entry.
+async fn rebalance_and_record(
+    api: ScopedApi,
+    params: RebalanceGroupRequest,
+) -> Result<RebalanceGroupResponse, Problem> {
+    let response = rebalance_group(&api, &params).await?;
+    api.audit
+        .record_old_value(format_args!("{} sessions", response.count));
+    Ok(response)
 }
 
 async fn create_group(api: ScopedApi, params: CreateGroupRequest) -> Result<Group, Problem> {
@@ -151,10 +162,12 @@ async fn create_group(api: ScopedApi, params: CreateGroupRequest) -> Result<Grou
         ..GroupRecord::new(id, name, customer, now_s())
     };
     api.check_quota(Quota::Groups, 1).await?;
+
     api.audit.set_scope(&Scope::from(&group));
     api.audit
         .record_new_value(format_args!("group {}", group.id));
     api.audit.record_lines(group.diff_from(None));
+
     let store = api.store.checked_for_group(&group)?;
     store.groups().create(&group).await?;
     store.view().try_refresh().await;
@@ -167,13 +180,18 @@ async fn update_group(api: ScopedApi, params: UpdateGroupRequest) -> Result<Grou
         .map(check_expected_agents)
         .transpose()?;
     let group = api.find_group(&params.group).await?;
-    let is_own_part = |key: &OwnedKey| key.split_part().0.is_none();
-    warn_if_part_is_owned(&api, "group", &group.label(), group.id, is_own_part).await?;
+    warn_if_part_is_owned(&api, "group", &group.label(), group.id, |key| {
+        let (resource, _) = key.split_part();
+        resource.is_none()
+    })
+    .await?;
+
     let update = MetadataUpdate::new(
         params.display_name.as_deref(),
         params.external_id.as_deref(),
         &params.labels,
     );
+
     let store = api.store.checked_for_group(&group)?;
     let agents = store.agents().list_in_group(group.id).await?;
     let Updated { new, .. } = store
@@ -189,6 +207,7 @@ pub(super) async fn delete_group(
 ) -> Result<DeleteGroupResponse, Problem> {
     let group = api.find_group_by_scoped_name(&request.group).await?;
     warn_if_owned(api, "group", &group.label(), group.id).await?;
+
     let store = api.store.checked_for_group(&group)?;
     let agents = store.agents().list_in_group(group.id).await?;
     let active_agents = agents.iter().filter(|agent| !agent.is_revoked()).count();
@@ -199,12 +218,15 @@ pub(super) async fn delete_group(
         );
         return Err(Problem::failed_precondition("group_has_agents", message));
     }
+
     api.audit
         .record_old_value(format_args!("group {}, agents {active_agents}", group.id));
+
     // Update the store first. From then on the group's agents are rejected, even if this process
     // dies.
     store.groups().delete(group.id, now_s()).await?;
     store.view().try_refresh().await;
+
     api.context.control.remove_group(group.id);
     api.context
         .ingress

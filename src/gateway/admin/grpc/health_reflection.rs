@@ -20,16 +20,20 @@ pub(crate) fn mount(routes: Routes, descriptors: &[u8], drain: CancellationToken
             .await;
     });
     let routes = routes.add_service(health.max_decoding_message_size(MAX_REQUEST_BYTES));
-    let reflection = || {
-        Builder::configure()
-            .register_encoded_file_descriptor_set(descriptors)
-            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-    };
+
     // Older tools support only v1alpha. A test checks that the descriptors are valid.
-    match (reflection().build_v1alpha(), reflection().build_v1()) {
+    let v1alpha = configure_reflection(descriptors).build_v1alpha();
+    let v1 = configure_reflection(descriptors).build_v1();
+    match (v1alpha, v1) {
         (Ok(v1alpha), Ok(v1)) => routes
             .add_service(v1alpha.max_decoding_message_size(MAX_REQUEST_BYTES))
             .add_service(v1.max_decoding_message_size(MAX_REQUEST_BYTES)),
         _ => routes,
     }
+}
+
+fn configure_reflection(descriptors: &[u8]) -> Builder<'_> {
+    Builder::configure()
+        .register_encoded_file_descriptor_set(descriptors)
+        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
 }

@@ -22,8 +22,8 @@ use warren_problem::{
     IDEMPOTENCY_KEY_IN_USE, NO_PORT_AVAILABLE, Problem, QUOTA_EXCEEDED, RpcResult,
 };
 use warren_store::{
-    CallerChange, CallerRecord, CommittedRows, DedicatedPort, GroupRecord, IdempotencyState,
-    ResourceGrant, StoreError, clock::now_ms,
+    CallerChange, CallerRecord, CommittedRows, GroupRecord, IdempotencyState, ResourceGrant,
+    StoreError, clock::now_ms,
 };
 
 use super::{
@@ -58,12 +58,16 @@ impl Leases for AdminServices {
         &self,
         request: Request<ReleaseLeaseRequest>,
     ) -> RpcResult<ReleaseLeaseResponse> {
-        let release = |api, params| async move {
-            let result = release_lease(&api, params).await;
-            recognize_retry(&api, result).await
-        };
-        let change = self.run_change(request, release, |params| params.lease.clone());
-        change.await.map(move_rows_to_extensions)
+        self.run_change(
+            request,
+            |api, params| async move {
+                let result = release_lease(&api, params).await;
+                recognize_retry(&api, result).await
+            },
+            |params| params.lease.clone(),
+        )
+        .await
+        .map(move_rows_to_extensions)
     }
 }
 
@@ -206,12 +210,13 @@ async fn save_lease(
         lease.scram_verifier = Some(derive_scram_verifier(api, &token).await?);
     }
 
-    let respond =
-        |ports: &[DedicatedPort]| build_token_response(api, &lease, &groups, ports, token.clone());
-    let stage = |ports: &[DedicatedPort]| api.stage_response(&respond(ports), ChangeKind::Lease);
-    let ports = save_new_caller(api, &lease, slice::from_ref(resource), &stage).await?;
+    let ports = save_new_caller(api, &lease, slice::from_ref(resource), &|ports| {
+        let response = build_token_response(api, &lease, &groups, ports, token.clone());
+        api.stage_response(&response, ChangeKind::Lease);
+    })
+    .await?;
 
-    let response = respond(&ports_of(&ports));
+    let response = build_token_response(api, &lease, &groups, &ports_of(&ports), token);
     let caller = Some(CallerChange::Created(lease));
     Ok((response, Some(CommittedRows { caller, ports })))
 }

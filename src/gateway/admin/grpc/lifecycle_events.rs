@@ -29,6 +29,7 @@ impl LifecycleEvents for AdminServices {
         let api = self.scoped_api(&request)?;
         let params = request.into_inner();
         let page = EventPage::parse("events", params.page_size, &params.page_token)?;
+
         let mut filter = EventFilter {
             newest_first: params.newest_first,
             ..EventFilter::oldest(page.fetch_limit())
@@ -41,21 +42,24 @@ impl LifecycleEvents for AdminServices {
         } else {
             filter.after = filter.after.max(page.previous);
         }
+
         if !params.r#type.is_empty() {
             check_event_type("type", &params.r#type)?;
             filter.kind = Some(params.r#type);
         }
+
         // IDs are not looked up, because events outlive their customer and group.
-        filter.customer = match params.customer.parse().ok() {
-            None if !params.customer.is_empty() => {
-                Some(api.find_customer(&params.customer).await?.id)
-            }
-            id => id,
+        filter.customer = match params.customer.parse() {
+            Ok(id) => Some(id),
+            Err(_) if params.customer.is_empty() => None,
+            Err(_) => Some(api.find_customer(&params.customer).await?.id),
         };
-        filter.group = match params.group.parse().ok() {
-            None if !params.group.is_empty() => Some(api.find_group(&params.group).await?.id),
-            id => id,
+        filter.group = match params.group.parse() {
+            Ok(id) => Some(id),
+            Err(_) if params.group.is_empty() => None,
+            Err(_) => Some(api.find_group(&params.group).await?.id),
         };
+
         let mut events = api
             .store
             .lifecycle_events(filter)

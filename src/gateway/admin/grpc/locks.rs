@@ -24,9 +24,10 @@ const MAX_REASON_BYTES: usize = 500;
 
 impl Locks for AdminServices {
     async fn create(&self, request: Request<CreateLockRequest>) -> RpcResult<Lock> {
-        let subject =
-            |params: &CreateLockRequest| format!("{} {}", params.kind().json_name(), params.target);
-        self.run_change(request, create_lock, subject).await
+        self.run_change(request, create_lock, |params| {
+            format!("{} {}", params.kind().json_name(), params.target)
+        })
+        .await
     }
 
     async fn list(&self, request: Request<ListLocksRequest>) -> RpcResult<ListLocksResponse> {
@@ -48,9 +49,10 @@ impl Locks for AdminServices {
     }
 
     async fn delete(&self, request: Request<DeleteLockRequest>) -> RpcResult<DeleteLockResponse> {
-        let subject =
-            |params: &DeleteLockRequest| format!("{} {}", params.kind().json_name(), params.target);
-        self.run_change(request, delete_locks, subject).await
+        self.run_change(request, delete_locks, |params| {
+            format!("{} {}", params.kind().json_name(), params.target)
+        })
+        .await
     }
 }
 
@@ -60,6 +62,7 @@ async fn create_lock(api: ScopedApi, request: CreateLockRequest) -> Result<Lock,
             format!("must be at most {MAX_REASON_BYTES} bytes long, with no control characters");
         return Err(Problem::invalid_field("reason", message));
     }
+
     let (target, scope) = find_target(&api, request.kind(), &request.target).await?;
     if let LockTarget::Resource(group, name) = &target
         && !api
@@ -71,6 +74,7 @@ async fn create_lock(api: ScopedApi, request: CreateLockRequest) -> Result<Lock,
     {
         return Err(Problem::not_found("resource", &request.target));
     }
+
     let store = api.store.checked_for_scope(&scope)?;
     let level = api.user.scope.level();
     let existing = api
@@ -103,6 +107,7 @@ async fn create_lock(api: ScopedApi, request: CreateLockRequest) -> Result<Lock,
             lock
         }
     };
+
     store.view().refresh().await?;
     lock_to_proto(&api, lock).await
 }
@@ -124,6 +129,7 @@ async fn delete_locks(
             }
         }
     }
+
     let kind = request.kind().json_name();
     if locks.is_empty() {
         let message = format!("{kind} `{}` is not locked", request.target);
@@ -139,14 +145,14 @@ async fn delete_locks(
         );
         return Err(Problem::permission_denied("permission_denied", message));
     }
+
     let store = api.store.checked_for_scope(api.store.scope())?;
-    locks
-        .iter()
-        .for_each(|lock| api.audit.record_old_value(describe(lock)));
-    store
-        .locks()
-        .delete(&locks.iter().map(|lock| lock.id).collect::<Vec<_>>())
-        .await?;
+    for lock in &locks {
+        api.audit.record_old_value(describe(lock));
+    }
+    let ids: Vec<_> = locks.iter().map(|lock| lock.id).collect();
+    store.locks().delete(&ids).await?;
+
     store.view().refresh().await?;
     Ok(DeleteLockResponse {})
 }
@@ -164,23 +170,24 @@ async fn find_target(
         )),
         _ if text.is_empty() => Err(Problem::invalid_field("target", "required")),
         LockKind::Resource => {
-            let invalid = || {
-                Problem::invalid_field("target", format!("expected GROUP/RESOURCE, got `{text}`"))
+            let (group, resource) = match text.rsplit_once('/') {
+                Some((group, resource)) if !group.is_empty() => (group, resource),
+                _ => {
+                    let message = format!("expected GROUP/RESOURCE, got `{text}`");
+                    return Err(Problem::invalid_field("target", message));
+                }
             };
-            let (group, resource) = text
-                .rsplit_once('/')
-                .filter(|(group, _)| !group.is_empty())
-                .ok_or_else(invalid)?;
+
             let group = api.find_group(group).await?;
             Ok((
                 LockTarget::Resource(group.id, validate::parse_field("target", resource)?),
                 Scope::from(&group),
             ))
         }
-        LockKind::Group => api
-            .find_group(text)
-            .await
-            .map(|group| (LockTarget::Group(group.id), Scope::from(&group))),
+        LockKind::Group => {
+            let group = api.find_group(text).await?;
+            Ok((LockTarget::Group(group.id), Scope::from(&group)))
+        }
         LockKind::Customer => {
             let customer = api.find_customer(text).await?;
             Ok((
@@ -188,10 +195,10 @@ async fn find_target(
                 Scope::Customer(customer.into()),
             ))
         }
-        LockKind::Caller => api
-            .find_caller(text)
-            .await
-            .map(|caller| (LockTarget::Caller(caller.id), caller.scope)),
+        LockKind::Caller => {
+            let caller = api.find_caller(text).await?;
+            Ok((LockTarget::Caller(caller.id), caller.scope))
+        }
     }
 }
 
@@ -240,6 +247,7 @@ async fn lock_to_proto(api: &ScopedApi, lock: LockRecord) -> Result<Lock, Proble
             (LockKind::Caller, caller.map(|caller| caller.label()))
         }
     };
+
     Ok(Lock {
         id: lock.id.to_string(),
         kind: kind.into(),

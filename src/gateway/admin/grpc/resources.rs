@@ -63,17 +63,13 @@ const PENDING_WARNING: &str = "the resource takes effect when the group's first 
 
 impl Resources for AdminServices {
     async fn create(&self, request: Request<v1::Resource>) -> RpcResult<v1::Resource> {
-        let subject = |params: &v1::Resource| {
-            format!(
-                "{}/{} {}",
-                params.group,
-                params.name,
-                redact_address(params.target())
-            )
-            .trim_end()
-            .to_owned()
-        };
-        self.run_change(request, create_resource, subject).await
+        self.run_change(request, create_resource, |params| {
+            let target = redact_address(params.target());
+            format!("{}/{} {target}", params.group, params.name)
+                .trim_end()
+                .to_owned()
+        })
+        .await
     }
 
     async fn list(
@@ -98,13 +94,17 @@ impl Resources for AdminServices {
     }
 
     async fn update(&self, request: Request<v1::Resource>) -> RpcResult<v1::Resource> {
-        let subject = |params: &v1::Resource| format!("{}/{}", params.group, params.name);
-        self.run_change(request, update_resource, subject).await
+        self.run_change(request, update_resource, |params| {
+            format!("{}/{}", params.group, params.name)
+        })
+        .await
     }
 
     async fn delete(&self, request: Request<DeleteResourceRequest>) -> RpcResult<ChangeResponse> {
-        let subject = |params: &DeleteResourceRequest| format!("{}/{}", params.group, params.name);
-        self.run_change(request, delete_resource, subject).await
+        self.run_change(request, delete_resource, |params| {
+            format!("{}/{}", params.group, params.name)
+        })
+        .await
     }
 
     async fn test(&self, request: Request<TestResourceRequest>) -> RpcResult<TestResourceResponse> {
@@ -121,6 +121,7 @@ async fn delete_resource(
 ) -> Result<ChangeResponse, Problem> {
     let name: Name = validate::parse_field("name", &params.name)?;
     let group = api.find_group(&params.group).await?;
+
     let changes = |config: &SignedConfig| match config.resource(&name) {
         Some(_) => Ok(vec![Setting::Resource(name.clone(), None)]),
         None => Err(Problem::not_found("resource", name.as_str())),
@@ -130,6 +131,7 @@ async fn delete_resource(
         editor = editor.deferred();
     }
     let outcome = editor.run(&changes).await?;
+
     Ok(ChangeResponse {
         revision: outcome.config.revision(),
         outdated_sessions: 0,
@@ -193,6 +195,7 @@ async fn create_resource(api: ScopedApi, request: v1::Resource) -> Result<v1::Re
     {
         update_resource_metadata(&api, &group, &name, &update).await?;
     }
+
     let config = outcome?.config;
     let resource = routed_resource(&config, &name)?;
     let described = describe_after_first_probe(&api, group, &name, &resource, &metadata).await?;
@@ -263,23 +266,31 @@ async fn update_resource(api: ScopedApi, request: v1::Resource) -> Result<v1::Re
     if !request.replaces().is_empty() {
         return Err(Problem::invalid_field("replaces", REPLACES_MISUSED));
     }
+
     let name: Name = validate::parse_field("name", &request.name)?;
     let group = api.find_group(&request.group).await?;
-    let metadata = Some(MetadataUpdate::new(
+
+    let update = MetadataUpdate::new(
         request.display_name.as_deref(),
         request.external_id.as_deref(),
         &request.labels,
-    ))
-    .filter(|update| *update != MetadataUpdate::default());
+    );
+    let metadata = if update == MetadataUpdate::default() {
+        None
+    } else {
+        Some(update)
+    };
     if let Some(update) = &metadata {
         check_resource_metadata(&api, &group, &name, update).await?;
     }
+
     let ingress = &api.context.config.ingress;
     let changes =
         |config: &SignedConfig| Ok(vec![updated_resource(config, &name, &request, ingress)?]);
     let mut config = read_config(&api, &group).await?;
     let before = routing_table(&api, &group);
     let is_unchanged = changes(&config)? == [config.setting(&SettingKey::Resource(name.clone()))];
+
     if is_unchanged && metadata.is_some() {
         // Metadata needs no quorum.
         check_revision(&config, request.expected_revision)?;
@@ -290,6 +301,7 @@ async fn update_resource(api: ScopedApi, request: v1::Resource) -> Result<v1::Re
         let is_moved = !request.listen().is_empty();
         config = editor.requiring_ports(is_moved).run(&changes).await?.config;
     }
+
     if let Some(update) = &metadata {
         update_resource_metadata(&api, &group, &name, update).await?;
     }
@@ -312,6 +324,7 @@ async fn describe_resource(
         .resource_metadata(std::slice::from_ref(&group))
         .await?;
     let overview = load_overview(api, group).await?;
+
     let described = resource_to_proto(
         api,
         &overview,
@@ -346,6 +359,7 @@ fn updated_resource(
     let update = request.to_spec()?;
     let sets_access = update.callers.is_some() || !update.allowed_networks.is_empty();
     let resource = validate_spec(update.merged_with(&current.resource))?;
+
     if request.target.as_deref() == Some("") && resource.target().is_some() {
         return Err(Problem::invalid_field(
             "target",
@@ -359,6 +373,7 @@ fn updated_resource(
         );
         return Err(Problem::failed_precondition("would_remove_auth", message));
     }
+
     let named = parse_listen(request.listen(), ingress)?;
     let listen = named.unwrap_or_else(|| config.kept_address(name, &resource));
     let before = Exposure {
@@ -370,6 +385,7 @@ fn updated_resource(
         listen: Some(listen.with_default_host(ingress.host)),
     };
     check_access_choice(Some(before), after, ingress.host)?;
+
     Ok(Setting::resource(name.clone(), resource, listen))
 }
 
@@ -419,6 +435,7 @@ pub(crate) fn resource_to_proto(
     let mut healthy = Vec::new();
     let mut pending = Vec::new();
     let mut warnings = Vec::new();
+
     if let Some(view) = overview.snapshot() {
         members = view.selected_agents(name, resource);
         for &id in members.iter().filter(|id| overview.accepts_sessions(**id)) {
@@ -439,19 +456,28 @@ pub(crate) fn resource_to_proto(
     } else {
         warnings.push(PENDING_WARNING.to_owned());
     }
-    let listen =
-        Some(api.context.ingress.local_address(routed.listen)).filter(|listen| listen.port() != 0);
+
+    let address = api.context.ingress.local_address(routed.listen);
+    let listen = if address.port() == 0 {
+        None
+    } else {
+        Some(address)
+    };
     let mut auth = convert::auth(resource);
-    if listen.is_some_and(|listen| resource.needs_access_choice(listen.ip())) {
+    if let Some(listen) = listen
+        && resource.needs_access_choice(listen.ip())
+    {
         auth = Auth::Token;
         warnings.push(format!(
             "the port is closed, because it would have no authentication; {ACCESS_ADVICE}"
         ));
     }
     warnings.extend(device_warning(resource));
+
     let config = &api.context.config;
     let own_port = listen.map(|listen| (config.host_for_port(listen.ip()), listen.port()));
     let host = resource_host_name(api, &overview.group, name, resource).or(own_port);
+
     let status = overview.health.evaluation.resources.get(name);
     let reason = resource_reason(&overview.health, name);
     v1::Resource {

@@ -32,8 +32,10 @@ use crate::{
 
 impl Secrets for AdminServices {
     async fn set(&self, request: Request<SetSecretRequest>) -> RpcResult<Secret> {
-        let subject = |params: &SetSecretRequest| format!("{}/{}", params.group, params.name);
-        self.run_change(request, set_secret, subject).await
+        self.run_change(request, set_secret, |params| {
+            format!("{}/{}", params.group, params.name)
+        })
+        .await
     }
 
     async fn list(&self, request: Request<ListSecretsRequest>) -> RpcResult<ListSecretsResponse> {
@@ -55,14 +57,17 @@ impl Secrets for AdminServices {
         &self,
         request: Request<DeleteSecretRequest>,
     ) -> RpcResult<DeleteSecretResponse> {
-        let subject = |params: &DeleteSecretRequest| format!("{}/{}", params.group, params.name);
-        self.run_change(request, delete_secret, subject).await
+        self.run_change(request, delete_secret, |params| {
+            format!("{}/{}", params.group, params.name)
+        })
+        .await
     }
 }
 
 async fn set_secret(api: ScopedApi, params: SetSecretRequest) -> Result<Secret, Problem> {
     let group = api.find_group(&params.group).await?;
     let name: Name = validate::parse_field("name", &params.name)?;
+
     if params.sealed_value.is_empty() {
         return Err(Problem::invalid_field("sealed_value", "required"));
     }
@@ -70,11 +75,11 @@ async fn set_secret(api: ScopedApi, params: SetSecretRequest) -> Result<Secret, 
         let message = format!("must be encrypted with the site's public key: {error}");
         Problem::invalid_field("sealed_value", message)
     })?;
-    check_site_key(
-        sealed.fingerprint,
-        &load_overview(&api, group.clone()).await?.site_keys(),
-    )?;
+
+    let site_keys = load_overview(&api, group.clone()).await?.site_keys();
+    check_site_key(sealed.fingerprint, &site_keys)?;
     reject_retired_value(&api, &group, &name, &params.sealed_value).await?;
+
     let secret = Arc::new(StoredSecret {
         text: params.sealed_value,
         author: api.user.label(),
@@ -91,17 +96,17 @@ async fn delete_secret(
 ) -> Result<DeleteSecretResponse, Problem> {
     let group = api.find_group(&params.group).await?;
     let name: Name = validate::parse_field("name", &params.name)?;
+
     let deleted = Setting::Secret(name.clone(), None);
     let key = deleted.key();
-    let exists =
-        |config: &SignedConfig| config.setting(&key) != deleted || config.is_in_conflict(&key);
-    let changes = |config: &SignedConfig| match exists(config) {
-        true => Ok(vec![deleted.clone()]),
-        false => Err(Problem::failed_precondition(
-            "unknown_secret",
-            format!("secret `{name}` not found"),
-        )),
+    let changes = |config: &SignedConfig| {
+        if config.setting(&key) == deleted && !config.is_in_conflict(&key) {
+            let message = format!("secret `{name}` not found");
+            return Err(Problem::failed_precondition("unknown_secret", message));
+        }
+        Ok(vec![deleted.clone()])
     };
+
     ConfigEditor::new(&api, &group).run(&changes).await?;
     Ok(DeleteSecretResponse {})
 }
@@ -138,6 +143,7 @@ fn check_site_key(fingerprint: &str, reported: &[AgentSiteKey]) -> Result<(), Pr
     if reported.is_empty() || fingerprints.iter().any(|loaded| loaded == fingerprint) {
         return Ok(());
     }
+
     let message = if fingerprints.is_empty() {
         "no connected agent has loaded a site key; set `site_key` in each agent's config file and reload the agents"
     } else {

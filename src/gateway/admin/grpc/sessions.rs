@@ -57,6 +57,7 @@ impl Sessions for AdminServices {
             ..build_session_filter(&api, &params).await?
         };
         let limit = filter.limit;
+
         let interval_s = validate::duration_seconds(
             "count_interval",
             params.count_interval,
@@ -70,6 +71,7 @@ impl Sessions for AdminServices {
                 .await;
             counts = counts::counts_to_proto(counted.map_err(Problem::from)?);
         }
+
         let (records, open) = api.store.sessions(filter).await.map_err(Problem::from)?;
         let groups: Vec<_> = records.iter().map(|record| record.group).collect();
         let names = group_names(&api, &groups).await?;
@@ -83,6 +85,7 @@ impl Sessions for AdminServices {
                 yield_now().await;
             }
         }
+
         let total_open = u64::try_from(open).unwrap_or(u64::MAX);
         let mut list = ListSessionsResponse {
             sessions,
@@ -90,17 +93,25 @@ impl Sessions for AdminServices {
             counts,
             ..Default::default()
         };
+
         if let Some(fanout) = &api.fanout {
-            let on_response = |gateway, mut response: ListSessionsResponse| {
-                let sessions = response.sessions.into_iter();
-                response.sessions = sessions
-                    .map(|session| api.context.identify_session(session, gateway))
-                    .collect();
-                merge::merge_peer_sessions(&mut list, response, limit);
-            };
-            let failures = api.query_all_peers(fanout, &params, on_response).await?;
+            let failures = api
+                .query_all_peers(
+                    fanout,
+                    &params,
+                    |gateway, mut response: ListSessionsResponse| {
+                        response.sessions = response
+                            .sessions
+                            .into_iter()
+                            .map(|session| api.context.identify_session(session, gateway))
+                            .collect();
+                        merge::merge_peer_sessions(&mut list, response, limit);
+                    },
+                )
+                .await?;
             list.unreachable = unreachable_gateways(failures);
         }
+
         if list.sessions.len() == limit {
             cursor.advance_past(&list.sessions);
             list.next_page_token = cursor.to_string();
@@ -111,99 +122,56 @@ impl Sessions for AdminServices {
     async fn get(&self, request: Request<GetSessionRequest>) -> RpcResult<Session> {
         let api = self.scoped_api(&request)?;
         let params = request.into_inner();
+
         let own_id = api.context.gateway;
-        let (local, remote) = match params.id.parse()? {
+        let (local, id, at) = match params.id.parse()? {
             SessionRef::Number { number, gateway } if gateway.is_none_or(|at| at == own_id) => {
                 // If this process does not have the session, one of its predecessors may.
                 (
                     api.store.session(number).await,
-                    Some((number.to_string(), Some(own_id))),
+                    number.to_string(),
+                    Some(own_id),
                 )
             }
-            SessionRef::Number { number, gateway } => {
-                (Ok(None), Some((number.to_string(), gateway)))
-            }
+            SessionRef::Number { number, gateway } => (Ok(None), number.to_string(), gateway),
             SessionRef::Trace(trace) => (
                 api.store.session_by_trace(trace).await,
-                Some((params.id.clone(), None)),
+                params.id.clone(),
+                None,
             ),
         };
-        let mut found = None;
+
+        let mut session = None;
         if let Some(local) = local.map_err(Problem::from)? {
             let names = group_names(&api, &[local.group]).await?;
-            found = Some(api.context.session_to_proto(local, &names));
+            session = Some(api.context.session_to_proto(local, &names));
         }
-        let is_complete = found
+
+        let is_complete = session
             .as_ref()
             .is_some_and(|session| !session.attempts.is_empty());
         let mut failures = PeerFailures::new();
-        if let (Some(fanout), Some((id, at)), false) = (&api.fanout, remote, is_complete) {
-            let on_response = |gateway, response| {
-                found = Some(merge::pick_fuller_record(
-                    found.take(),
-                    api.context.identify_session(response, gateway),
-                ))
-            };
+        if !is_complete && let Some(fanout) = &api.fanout {
             let request = GetSessionRequest { id };
             failures = api
-                .query_peer_or_all(fanout, &request, at, on_response)
+                .query_peer_or_all(fanout, &request, at, |gateway, response| {
+                    let remote = api.context.identify_session(response, gateway);
+                    session = Some(merge::pick_fuller_record(session.take(), remote));
+                })
                 .await?;
         }
-        found
-            .map(Response::new)
-            .ok_or_else(|| merge::session_not_found_error(&params.id, &failures).into())
+
+        match session {
+            Some(session) => Ok(Response::new(session)),
+            None => Err(merge::session_not_found_error(&params.id, &failures).into()),
+        }
     }
 
     async fn terminate(
         &self,
         request: Request<TerminateSessionRequest>,
     ) -> RpcResult<TerminateSessionResponse> {
-        let apply = |api: ScopedApi, params: TerminateSessionRequest| async move {
-            let own_id = api.context.gateway;
-            let (local, at) = match params.id.parse()? {
-                SessionRef::Number { number, gateway } if gateway.is_none_or(|at| at == own_id) => {
-                    (api.store.session(number).await?, Some(own_id))
-                }
-                SessionRef::Number { gateway, .. } => (None, gateway),
-                SessionRef::Trace(trace) => (api.store.session_by_trace(trace).await?, None),
-            };
-            if let Some(local) = &local {
-                if local.closed.is_some() {
-                    let message = format!(
-                        "session `{}` is no longer open (outcome: {})",
-                        params.id,
-                        local.outcome.as_str()
-                    );
-                    return Err(Problem::failed_precondition("session_ended", message));
-                }
-                if api.context.registry.reset_session(
-                    &local.to_carried(),
-                    &format!("terminated by {}", api.user.label()),
-                ) {
-                    return Ok(TerminateSessionResponse {});
-                }
-            }
-            // The gateway that has the agent's tunnel knows a forwarded session by its trace ID.
-            let id = local.as_ref().map(|local| TraceId(local.trace).to_string());
-            let mut terminated = false;
-            let mut failures = PeerFailures::new();
-            if let Some(fanout) = &api.fanout {
-                let request = TerminateSessionRequest {
-                    id: id.clone().unwrap_or_else(|| params.id.clone()),
-                };
-                let on_response = |_, TerminateSessionResponse {}| terminated = true;
-                let at = if id.is_none() { at } else { None };
-                failures = api
-                    .query_peer_or_all(fanout, &request, at, on_response)
-                    .await?;
-            }
-            if terminated {
-                Ok(TerminateSessionResponse {})
-            } else {
-                Err(merge::session_not_found_error(&params.id, &failures))
-            }
-        };
-        self.run_change(request, apply, |params| params.id.clone())
+        self.run_change(request, terminate_session, |params| params.id.clone())
             .await
     }
 
@@ -216,15 +184,75 @@ impl Sessions for AdminServices {
                 batch::terminate(&self.scoped_api(&request)?, "", request.get_ref()).await?,
             ));
         }
-        let apply = |api: ScopedApi, params| async move {
-            let response = batch::terminate(&api, &api.user.label(), &params).await?;
-            api.audit
-                .record_old_value(format_args!("{} sessions", response.count));
-            Ok(response)
-        };
-        self.run_change(request, apply, batch::describe_filters)
+
+        self.run_change(request, terminate_batch, batch::describe_filters)
             .await
     }
+}
+
+async fn terminate_session(
+    api: ScopedApi,
+    params: TerminateSessionRequest,
+) -> Result<TerminateSessionResponse, Problem> {
+    let own_id = api.context.gateway;
+    let (local, at) = match params.id.parse()? {
+        SessionRef::Number { number, gateway } if gateway.is_none_or(|at| at == own_id) => {
+            (api.store.session(number).await?, Some(own_id))
+        }
+        SessionRef::Number { gateway, .. } => (None, gateway),
+        SessionRef::Trace(trace) => (api.store.session_by_trace(trace).await?, None),
+    };
+
+    if let Some(local) = &local {
+        if local.closed.is_some() {
+            let message = format!(
+                "session `{}` is no longer open (outcome: {})",
+                params.id,
+                local.outcome.as_str()
+            );
+            return Err(Problem::failed_precondition("session_ended", message));
+        }
+
+        let detail = format!("terminated by {}", api.user.label());
+        if api
+            .context
+            .registry
+            .reset_session(&local.to_carried(), &detail)
+        {
+            return Ok(TerminateSessionResponse {});
+        }
+    }
+
+    let mut terminated = false;
+    let mut failures = PeerFailures::new();
+    if let Some(fanout) = &api.fanout {
+        let (id, at) = match &local {
+            // The gateway that has the agent's tunnel knows a forwarded session by its trace ID.
+            Some(local) => (TraceId(local.trace).to_string(), None),
+            None => (params.id.clone(), at),
+        };
+        let request = TerminateSessionRequest { id };
+        failures = api
+            .query_peer_or_all(fanout, &request, at, |_, TerminateSessionResponse {}| {
+                terminated = true
+            })
+            .await?;
+    }
+
+    if !terminated {
+        return Err(merge::session_not_found_error(&params.id, &failures));
+    }
+    Ok(TerminateSessionResponse {})
+}
+
+async fn terminate_batch(
+    api: ScopedApi,
+    params: BatchTerminateSessionsRequest,
+) -> Result<BatchTerminateSessionsResponse, Problem> {
+    let response = batch::terminate(&api, &api.user.label(), &params).await?;
+    api.audit
+        .record_old_value(format_args!("{} sessions", response.count));
+    Ok(response)
 }
 
 async fn group_names(
@@ -262,6 +290,7 @@ async fn build_session_filter(
             format!("must be at most {MAX_SEARCH_BYTES} bytes"),
         ));
     }
+
     Ok(SessionFilter {
         group: match request.group.as_str() {
             "" => None,

@@ -46,6 +46,7 @@ impl Tokens for AdminServices {
         let api = self.scoped_api(&request)?;
         let params = request.get_ref();
         let page = PageRequest::parse("tokens", params.page_size, &params.page_token)?;
+
         let now_s = now_s();
         let mut tokens = api.store.tokens();
         if !params.group.is_empty() {
@@ -54,6 +55,7 @@ impl Tokens for AdminServices {
         if let Some(state) = state_from_proto(params.state()) {
             tokens = tokens.in_state(state, now_s);
         }
+
         let page = page.fetch(tokens).await?;
         let ids: Vec<_> = page.entries.iter().map(|token| token.group).collect();
         let groups = api.store.groups_by_id(&ids).await.map_err(Problem::from)?;
@@ -62,6 +64,7 @@ impl Tokens for AdminServices {
             .iter()
             .filter_map(|token| Some(token_to_proto(token, groups.get(&token.group)?, now_s)))
             .collect();
+
         Ok(Response::new(ListTokensResponse {
             tokens,
             next_page_token: page.next_page_token,
@@ -139,6 +142,7 @@ async fn create_token(
         .group(group.id)
         .are_members_offline()
         .await?;
+
     let now_s = now_s();
     let record = TokenRecord {
         id: TokenId::from_random(rand::random()),
@@ -157,62 +161,19 @@ async fn create_token(
         creator: Some(Creator::from(&api.user)),
         agent_metadata,
     };
-    let claims = TokenClaims {
-        id: record.id,
-        group: group.id,
-        customer: record.customer,
-        org_only: record.customer.is_none(),
-        issued_at: record.created_s,
-        not_before: None,
-        expires_at: record.expires_s,
-        max_uses: record.max_uses,
-        generation: record.generation,
-        ca_fingerprint: Some(
-            api.context
-                .ca
-                .current()
-                .gateway_root()
-                .fingerprint()
-                .to_string(),
-        ),
-    };
-    let token = api
-        .context
-        .key_ring
-        .registration_tokens()
-        .issue(&claims)
-        .map_err(|sign_error| {
-            error!(
-                error = error_chain(&sign_error),
-                "failed to sign registration token"
-            );
-            Problem::new(Code::Internal, sign_error.reason(), sign_error.to_string())
-        })?;
-    let uses = record
-        .max_uses
-        .map_or_else(|| "unlimited".to_owned(), |uses| uses.to_string());
-    api.audit.record_new_value(format_args!(
-        "token {}, max uses {uses}, expires {}{}{}",
-        record.id,
-        format_timestamp(record.expires_s),
-        if record.ephemeral { ", ephemeral" } else { "" },
-        if record.allow_relay {
-            ", relay allowed"
-        } else {
-            ""
-        },
-    ));
-    let expected_agents = group.expected_agents;
-    let has_site_key = request.site_key_placeholder;
+    let token = sign_token(&api, &record)?;
+    record_new_token(&api, &record);
+
     let install = InstallRequest {
         downloads: &list_downloads(&api.context.config).await,
         download_path: &download_path(&api.context.key_ring, record.id),
         token: &token,
         record: &record,
-        expected_agents,
-        has_site_key,
+        expected_agents: group.expected_agents,
+        has_site_key: request.site_key_placeholder,
     };
     let install = Some(build_install_commands(&api.context.config, &install));
+
     let response = CreateTokenResponse {
         info: Some(token_to_proto(&record, &group, now_s)),
         token,
@@ -223,41 +184,94 @@ async fn create_token(
     Ok(response)
 }
 
+fn sign_token(api: &ScopedApi, record: &TokenRecord) -> Result<String, Problem> {
+    let ca_fingerprint = api
+        .context
+        .ca
+        .current()
+        .gateway_root()
+        .fingerprint()
+        .to_string();
+    let claims = TokenClaims {
+        id: record.id,
+        group: record.group,
+        customer: record.customer,
+        org_only: record.customer.is_none(),
+        issued_at: record.created_s,
+        not_before: None,
+        expires_at: record.expires_s,
+        max_uses: record.max_uses,
+        generation: record.generation,
+        ca_fingerprint: Some(ca_fingerprint),
+    };
+
+    api.context
+        .key_ring
+        .registration_tokens()
+        .issue(&claims)
+        .map_err(|sign_error| {
+            error!(
+                error = error_chain(&sign_error),
+                "failed to sign registration token"
+            );
+            Problem::new(Code::Internal, sign_error.reason(), sign_error.to_string())
+        })
+}
+
+/// Describes the token in the request's audit entry.
+fn record_new_token(api: &ScopedApi, record: &TokenRecord) {
+    let uses = match record.max_uses {
+        Some(uses) => uses.to_string(),
+        None => "unlimited".to_owned(),
+    };
+    let ephemeral = if record.ephemeral { ", ephemeral" } else { "" };
+    let relay = if record.allow_relay {
+        ", relay allowed"
+    } else {
+        ""
+    };
+
+    api.audit.record_new_value(format_args!(
+        "token {}, max uses {uses}, expires {}{ephemeral}{relay}",
+        record.id,
+        format_timestamp(record.expires_s),
+    ));
+}
+
 /// Checks that the customer in the request, if any, owns the group.
 fn check_customer_owns_group(
     request: &CreateTokenRequest,
     group: &GroupRecord,
 ) -> Result<(), Problem> {
+    let message = match &group.customer {
+        _ if request.org_only && !request.customer.is_empty() => {
+            "cannot be combined with `customer`".to_owned()
+        }
+        Some(owner) if request.org_only => format!(
+            "group `{}` belongs to customer `{}`, but the request requires a group that has no customer",
+            group.name, owner.name
+        ),
+        Some(owner) if !request.customer.is_empty() => {
+            if owner.name.as_str() == request.customer || owner.id.to_string() == request.customer {
+                return Ok(());
+            }
+            format!(
+                "group `{}` belongs to customer `{}`, not `{}`",
+                group.name, owner.name, request.customer
+            )
+        }
+        None if !request.customer.is_empty() => {
+            format!("group `{}` does not belong to a customer", group.name)
+        }
+        _ => return Ok(()),
+    };
+
     let field = if request.org_only {
         "org_only"
     } else {
         "customer"
     };
-    let invalid =
-        |message: String| Err(Problem::invalid_field(field, message).with_reason("wrong_customer"));
-    if request.org_only && !request.customer.is_empty() {
-        return invalid("cannot be combined with `customer`".to_owned());
-    }
-    match &group.customer {
-        Some(owner) if request.org_only => invalid(format!(
-            "group `{}` belongs to customer `{}`, but the request requires a group that has no customer",
-            group.name, owner.name
-        )),
-        Some(owner) if !request.customer.is_empty() => {
-            if owner.name.as_str() == request.customer || owner.id.to_string() == request.customer {
-                return Ok(());
-            }
-            invalid(format!(
-                "group `{}` belongs to customer `{}`, not `{}`",
-                group.name, owner.name, request.customer
-            ))
-        }
-        None if !request.customer.is_empty() => invalid(format!(
-            "group `{}` does not belong to a customer",
-            group.name
-        )),
-        _ => Ok(()),
-    }
+    Err(Problem::invalid_field(field, message).with_reason("wrong_customer"))
 }
 
 const fn state_from_proto(state: TokenState) -> Option<warren_store::TokenState> {

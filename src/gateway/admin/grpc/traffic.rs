@@ -41,6 +41,7 @@ impl Traffic for AdminServices {
         let params = request.into_inner();
         let group = api.find_group(&params.group).await?;
         let names = agent_names_in(&api, &group).await?;
+
         let mut traffic = local_group_traffic(
             &api,
             &ListedGroup::from(&group),
@@ -48,10 +49,14 @@ impl Traffic for AdminServices {
             &names,
         );
         if let Some(fanout) = &api.fanout {
-            let on_response = |_, peer: GroupTraffic| merge::add_group_traffic(&mut traffic, peer);
-            let failures = api.query_all_peers(fanout, &params, on_response).await?;
+            let failures = api
+                .query_all_peers(fanout, &params, |_, peer: GroupTraffic| {
+                    merge::add_group_traffic(&mut traffic, peer)
+                })
+                .await?;
             traffic.unreachable = unreachable_gateways(failures);
         }
+
         traffic
             .agents
             .sort_by(|a, b| (&a.agent_name, &a.agent_id).cmp(&(&b.agent_name, &b.agent_id)));
@@ -81,21 +86,23 @@ fn local_group_traffic(
     let empty = GroupHistory::default();
     let history = traffic.group(group).unwrap_or(&empty);
     let timeline = traffic.timeline(range);
+
     let agents = history.agents().iter().filter_map(|(id, series)| {
         let steps = convert::sum_steps([series], range, &timeline);
-        steps
-            .iter()
-            .any(|step| *step != TrafficCounts::default())
-            .then(|| TrafficSeries {
-                agent_id: id.to_string(),
-                agent_name: names.get(*id),
-                ..convert::series(&steps, &timeline)
-            })
+        if steps.iter().all(|step| *step == TrafficCounts::default()) {
+            return None;
+        }
+        Some(TrafficSeries {
+            agent_id: id.to_string(),
+            agent_name: names.get(*id),
+            ..convert::series(&steps, &timeline)
+        })
     });
     let markers = history
         .markers()
         .filter(|marker| marker.time_ms >= timeline.start_s * 1_000);
     let failures = history.failures().iter();
+
     GroupTraffic {
         start_time: time::from_seconds(timeline.start_s),
         step: Some(time::seconds(timeline.step_s)),

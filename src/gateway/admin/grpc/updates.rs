@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use tonic::{Code, Request, Response};
 use warren_api::{
-    convert::update_state_to_proto,
+    convert::{string_or_empty, update_state_to_proto},
     time,
     v1::{
         GetUpdateStatusRequest, SetAgentVersionRequest, UpdateAttempt, UpdateStatus,
@@ -12,10 +12,7 @@ use warren_api::{
     },
 };
 use warren_control::runtime::{Releases, change_rollout, load_rollout};
-use warren_core::{
-    id::GroupId,
-    release::{Version, rollout::Rollout},
-};
+use warren_core::release::{Version, rollout::Rollout};
 use warren_problem::{Problem, RpcResult};
 use warren_store::Scope;
 
@@ -39,8 +36,8 @@ impl Updates for AdminServices {
         &self,
         request: Request<SetAgentVersionRequest>,
     ) -> RpcResult<UpdateStatus> {
-        let subject = |params: &SetAgentVersionRequest| params.version.clone();
-        self.run_change(request, set_version, subject).await
+        self.run_change(request, set_version, |params| params.version.clone())
+            .await
     }
 }
 
@@ -53,6 +50,7 @@ async fn set_version(
         let message = format!("name 1 to {MAX_GROUPS} groups, or else set `all_groups`");
         return Err(Problem::invalid_field("groups", message));
     }
+
     let version = match request.version.as_str() {
         "" => None,
         text => Some(validate::parse_field::<Version>("version", text)?),
@@ -64,31 +62,42 @@ async fn set_version(
     if let Some(version) = &version {
         check_release_exists(&api, version).await?;
     }
+
     let mut deleted: Vec<_> = load_rollout(store).await?.groups.into_keys().collect();
     let existing = api.store.groups_by_id(&deleted).await?;
     deleted.retain(|id| !existing.contains_key(id));
-    let change = |rollout: &mut Rollout| {
-        rollout.groups.retain(|id, _| !deleted.contains(id));
-        let groups = if request.all_groups {
-            None
-        } else {
-            Some(&groups[..])
-        };
-        rollout.set_version(groups, version.as_ref())
+
+    let action = match &version {
+        Some(version) => format!("version {version}"),
+        None => "hold".to_owned(),
     };
-    let action = version
-        .as_ref()
-        .map_or("hold".to_owned(), |version| format!("version {version}"));
-    let scope = match request.all_groups {
-        true => "all groups".to_owned(),
-        false => request.groups.join(", "),
+    let scope = if request.all_groups {
+        "all groups".to_owned()
+    } else {
+        request.groups.join(", ")
     };
     api.audit.record_new_value(format!("{action} for {scope}"));
-    let rollout = change_rollout(store, change).await?.ok_or_else(|| {
+
+    let selected = if request.all_groups {
+        None
+    } else {
+        Some(&groups[..])
+    };
+    let rollout = change_rollout(store, |rollout: &mut Rollout| {
+        rollout.groups.retain(|id, _| !deleted.contains(id));
+        rollout.set_version(selected, version.as_ref())
+    })
+    .await?;
+    let Some(rollout) = rollout else {
         let message = "the version has stopped, and this would also resume it for other groups; \
                        hold those first, or set it for all groups";
-        Problem::new(Code::FailedPrecondition, "rollout_stopped", message)
-    })?;
+        return Err(Problem::new(
+            Code::FailedPrecondition,
+            "rollout_stopped",
+            message,
+        ));
+    };
+
     describe(&api, &rollout).await
 }
 
@@ -111,15 +120,17 @@ async fn describe(api: &ScopedApi, rollout: &Rollout) -> Result<UpdateStatus, Pr
     let ids = rollout.groups.keys().chain(rollout.attempts.keys());
     let ids: Vec<_> = ids.copied().collect();
     let groups = api.store.groups_by_id(&ids).await?;
-    let name_of = |id: &GroupId| Some(groups.get(id)?.label());
-    let text_of = |version: &Option<Version>| version.as_ref().map(ToString::to_string);
+
     let mut group_versions = HashMap::new();
     for (id, version) in &rollout.groups {
-        group_versions.extend(name_of(id).zip(Some(text_of(version).unwrap_or_default())));
+        if let Some(group) = groups.get(id) {
+            group_versions.insert(group.label(), string_or_empty(version.as_ref()));
+        }
     }
+
     let attempts = rollout.attempts.iter().filter_map(|(id, attempt)| {
         Some(UpdateAttempt {
-            group: name_of(id)?,
+            group: groups.get(id)?.label(),
             agent: attempt.agent.to_string(),
             version: attempt.version.to_string(),
             state: update_state_to_proto(attempt.state).into(),
@@ -127,16 +138,19 @@ async fn describe(api: &ScopedApi, rollout: &Rollout) -> Result<UpdateStatus, Pr
             start_time: time::from_seconds(attempt.started_s),
         })
     });
-    let stopped = rollout.progress.iter();
-    let stopped =
-        stopped.filter_map(|(version, it)| Some((version.to_string(), it.stopped.clone()?)));
+    let stopped = rollout
+        .progress
+        .iter()
+        .filter_map(|(version, progress)| Some((version.to_string(), progress.stopped.clone()?)));
+
     let store = api.store.checked_for_scope(&Scope::All)?;
     let agent_counts = store.agents().count_by_version().await?;
     let releases = Releases(&api.context.config.release_dir())
         .list_signed()
         .await;
+
     Ok(UpdateStatus {
-        default_version: text_of(&rollout.default).unwrap_or_default(),
+        default_version: string_or_empty(rollout.default.as_ref()),
         group_versions,
         stopped_versions: stopped.collect(),
         attempts: attempts.collect(),

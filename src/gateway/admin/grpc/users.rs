@@ -39,14 +39,17 @@ pub(crate) const MAX_TOKEN_OVERLAP: Duration = Duration::from_secs(30 * 86_400);
 
 impl Users for AdminServices {
     async fn create(&self, request: Request<CreateUserRequest>) -> RpcResult<CreateUserResponse> {
-        let subject = |params: &CreateUserRequest| {
-            let scope = [&params.customer, &params.group]
-                .into_iter()
-                .find(|scope| !scope.is_empty());
-            let scope = scope.map(|scope| format!("{scope}/")).unwrap_or_default();
+        self.run_change(request, create_user, |params| {
+            let scope = if !params.customer.is_empty() {
+                format!("{}/", params.customer)
+            } else if !params.group.is_empty() {
+                format!("{}/", params.group)
+            } else {
+                String::new()
+            };
             format!("{scope}{} {}", params.name, params.role().json_name())
-        };
-        self.run_change(request, create_user, subject).await
+        })
+        .await
     }
 
     async fn list(&self, request: Request<ListUsersRequest>) -> RpcResult<ListUsersResponse> {
@@ -54,6 +57,7 @@ impl Users for AdminServices {
         let params = request.get_ref();
         let page = PageRequest::parse("users", params.page_size, &params.page_token)?;
         let filter = MetadataFilter::parse(&params.search, "", &[]).map_err(Problem::from)?;
+
         let page = page.fetch(api.store.users().matching(&filter)).await?;
         let now_s = now_s();
         let users = page
@@ -107,6 +111,7 @@ impl Users for AdminServices {
         // The auth middleware has already verified this token.
         let hash = bearer_secret::hash_secret(bearer_token(&request));
         let api = self.scoped_api(&request)?;
+
         let sessions = api
             .store
             .checked_for_scope(&api.user.scope)?
@@ -116,16 +121,20 @@ impl Users for AdminServices {
         if !own.iter().any(|session| session.token.hash == hash) {
             return Ok(Response::new(SignOutResponse {}));
         }
-        let apply = |api: ScopedApi, _| async move {
-            api.store
-                .checked_for_scope(&api.user.scope)?
-                .console_sessions()
-                .end(&hash)
-                .await?;
-            Ok(SignOutResponse {})
-        };
-        self.run_change(request, apply, |_| String::new()).await
+
+        self.run_change(
+            request,
+            |api, _| end_console_session(api, hash),
+            |_| String::new(),
+        )
+        .await
     }
+}
+
+async fn end_console_session(api: ScopedApi, hash: [u8; 32]) -> Result<SignOutResponse, Problem> {
+    let store = api.store.checked_for_scope(&api.user.scope)?;
+    store.console_sessions().end(&hash).await?;
+    Ok(SignOutResponse {})
 }
 
 async fn create_user(
@@ -135,6 +144,7 @@ async fn create_user(
     let limit_s = own_expiry(&api).await?;
     let ttl = validate::duration_seconds("ttl", params.ttl, MAX_TOKEN_LIFETIME)?;
     let (secret, token) = generate_token(limit_s, ttl, None)?;
+
     let user = UserRecord {
         id: UserId::from_random(rand::random()),
         name: validate::parse_field("name", &params.name)?,
@@ -156,10 +166,12 @@ async fn create_user(
         creator: Some(Creator::from(&api.user)),
     };
     api.check_quota(Quota::Users, 1).await?;
+
     api.audit.set_scope(&user.scope);
     let expiry = describe_expiry(user.token.expires_s);
     api.audit
         .record_new_value(format_args!("user {}, token {expiry}", user.id));
+
     let response = CreateUserResponse {
         user: Some(user_to_proto(&user, now_s())),
         token: secret,
@@ -180,6 +192,7 @@ async fn renew_user(
     let ttl = validate::duration_seconds("ttl", params.ttl, MAX_TOKEN_LIFETIME)?;
     let overlap = validate::duration_seconds("overlap", params.overlap, MAX_TOKEN_OVERLAP)?;
     let limit_s = own_expiry(&api).await?;
+
     let mut user = api.find_user(&params.user).await?;
     warn_if_owned(&api, "user", &user.label(), user.id).await?;
     if user.sso_name.is_some() {
@@ -189,6 +202,7 @@ async fn renew_user(
         );
         return Err(Problem::failed_precondition("sso_user", message));
     }
+
     api.audit.record_old_value(format_args!(
         "token {}",
         describe_expiry(user.token.expires_s)
@@ -197,6 +211,7 @@ async fn renew_user(
         .token
         .expires_s
         .map(|expires_s| expires_s.saturating_sub(user.token.created_s));
+
     let (secret, token) = generate_token(limit_s, ttl, previous_ttl_s)?;
     user.rotate_token(token, overlap.unwrap_or_default());
     // The token's holder could otherwise hide its origin by renewing it.
@@ -207,6 +222,7 @@ async fn renew_user(
         "token {}",
         describe_expiry(user.token.expires_s)
     ));
+
     let response = RenewUserResponse {
         user: Some(user_to_proto(&user, now_s())),
         token: secret,
@@ -243,6 +259,7 @@ async fn delete_user(
         }
         Err(problem) => return Err(problem),
     };
+
     list_or_revoke_issued_credentials(&api, id, params.revoke_tokens).await
 }
 
@@ -289,15 +306,17 @@ fn generate_token(
     default_s: Option<u64>,
 ) -> Result<(String, UserToken), Problem> {
     let now_s = now_s();
-    let wanted_s = ttl_s
-        .or(default_s)
-        .filter(|ttl_s| *ttl_s > 0)
-        .map(|ttl_s| now_s + ttl_s);
+    let wanted_s = match ttl_s.or(default_s) {
+        None | Some(0) => None,
+        Some(ttl_s) => Some(now_s + ttl_s),
+    };
+
     let expires_s = wanted_s.into_iter().chain(limit_s).min();
     if ttl_s.is_some() && expires_s != wanted_s {
         let message = "the token would outlive your own access; use a shorter lifetime, or an admin token that does not expire";
         return Err(Problem::invalid_field("ttl", message));
     }
+
     let secret = bearer_secret::generate_secret();
     let token = UserToken {
         hash: bearer_secret::hash_secret(&secret),
@@ -316,6 +335,7 @@ fn user_to_proto(user: &UserRecord, now_s: u64) -> User {
         Scope::Group(_) => (String::new(), scope),
         Scope::All | Scope::Customer(_) => (scope, String::new()),
     };
+
     User {
         id: user.id.to_string(),
         name: user.display_name().to_owned(),

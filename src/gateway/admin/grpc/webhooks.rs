@@ -104,6 +104,7 @@ impl Webhooks for AdminServices {
             v1::DeliveryState::Delivered => Some(DeliveryState::Delivered),
             v1::DeliveryState::Failed => Some(DeliveryState::Failed),
         };
+
         let webhook = api.find_webhook(&params.webhook).await?;
         let store = api.store.checked_for_scope(&webhook.scope())?;
         let destination = Destination::Webhook(webhook.id);
@@ -112,6 +113,7 @@ impl Webhooks for AdminServices {
             .list(&destination, state, page.previous, page.fetch_limit())
             .await;
         let mut deliveries = listed.map_err(Problem::from)?;
+
         let next_page_token = page.truncate(&mut deliveries, |delivery| &delivery.event);
         let deliveries = deliveries.into_iter().map(delivery_to_proto).collect();
         Ok(Response::new(ListDeliveriesResponse {
@@ -121,9 +123,10 @@ impl Webhooks for AdminServices {
     }
 
     async fn retry_delivery(&self, request: Request<RetryDeliveryRequest>) -> RpcResult<Delivery> {
-        let subject =
-            |params: &RetryDeliveryRequest| format!("{} {}", params.webhook, params.event);
-        self.run_change(request, retry_delivery, subject).await
+        self.run_change(request, retry_delivery, |params| {
+            format!("{} {}", params.webhook, params.event)
+        })
+        .await
     }
 }
 
@@ -148,6 +151,7 @@ async fn create_webhook(
         previous_expires_s: 0,
         creator: Some(Creator::from(&api.user)),
     };
+
     api.audit.record_new_value(audit_summary(&api, &webhook));
     let response = WebhookSecret {
         webhook: Some(webhook_to_proto(&api, webhook.clone(), 0)),
@@ -164,7 +168,11 @@ async fn create_webhook(
 
 async fn update_webhook(api: ScopedApi, params: UpdateWebhookRequest) -> Result<Webhook, Problem> {
     let old = find_webhook_to_change(&api, &params.webhook).await?;
-    let event_types = Some(params.event_types).filter(|types| !types.is_empty());
+    let event_types = if params.event_types.is_empty() {
+        None
+    } else {
+        Some(params.event_types)
+    };
     let change = WebhookChange {
         creator: params.url.is_some().then(|| Creator::from(&api.user)),
         url: params
@@ -175,17 +183,20 @@ async fn update_webhook(api: ScopedApi, params: UpdateWebhookRequest) -> Result<
         description: params.description.map(parse_description).transpose()?,
         paused: params.paused,
     };
+
     let mut new = old.clone();
     new.url = change.url.clone().unwrap_or(new.url);
     new.event_types = change.event_types.clone().unwrap_or(new.event_types);
     new.paused = change.paused.unwrap_or(new.paused);
     api.audit.record_old_value(audit_summary(&api, &old));
     api.audit.record_new_value(audit_summary(&api, &new));
+
     api.store
         .checked_for_scope(&old.scope())?
         .webhooks()
         .update(old.id, &change, now_ms())
         .await?;
+
     let new = api.find_webhook(&params.webhook).await?;
     describe(&api, new).await
 }
@@ -211,12 +222,14 @@ async fn rotate_webhook(
     let overlap_s = validate::duration_seconds("overlap", params.overlap, MAX_TOKEN_OVERLAP)?;
     let mut webhook = find_webhook_to_change(&api, &params.webhook).await?;
     let store = api.store.checked_for_scope(&webhook.scope())?;
+
     let secret = generate_secret(&api, webhook.id)?;
     webhook.previous_expires_s = match overlap_s.unwrap_or(DEFAULT_OVERLAP_S) {
         // Another gateway's clock may be behind.
         0 => 0,
         overlap_s => now_s() + overlap_s,
     };
+
     let id = webhook.id;
     let expires_s = webhook.previous_expires_s;
     let response = WebhookSecret {
@@ -249,16 +262,18 @@ async fn test_webhook(
 
 async fn retry_delivery(api: ScopedApi, params: RetryDeliveryRequest) -> Result<Delivery, Problem> {
     let webhook = api.find_webhook(&params.webhook).await?;
-    let unknown = || Problem::not_found("delivery", &params.event);
-    let event: EventId = params.event.parse().map_err(|_| unknown())?;
+    let Ok(event) = params.event.parse::<EventId>() else {
+        return Err(Problem::not_found("delivery", &params.event));
+    };
+
     let deliveries = api.store.checked_for_scope(&webhook.scope())?.deliveries();
     let destination = Destination::Webhook(webhook.id);
     deliveries.retry(&destination, event, now_ms()).await?;
-    deliveries
-        .get(&destination, event)
-        .await?
-        .map(delivery_to_proto)
-        .ok_or_else(unknown)
+
+    match deliveries.get(&destination, event).await? {
+        Some(delivery) => Ok(delivery_to_proto(delivery)),
+        None => Err(Problem::not_found("delivery", &params.event)),
+    }
 }
 
 async fn find_webhook_to_change(api: &ScopedApi, text: &str) -> Result<WebhookRecord, Problem> {
@@ -340,11 +355,12 @@ async fn describe_all(
         .deliveries()
         .count_pending_of(&ids)
         .await?;
-    let to_proto = |webhook: WebhookRecord| {
+
+    let described = webhooks.into_iter().map(|webhook| {
         let count = pending.get(&webhook.id).copied().unwrap_or_default();
         webhook_to_proto(api, webhook, count)
-    };
-    Ok(webhooks.into_iter().map(to_proto).collect())
+    });
+    Ok(described.collect())
 }
 
 fn webhook_to_proto(api: &ScopedApi, webhook: WebhookRecord, pending_deliveries: u32) -> Webhook {

@@ -141,6 +141,7 @@ impl ApiQuotas {
     ) -> Result<Arc<Semaphore>, QuotaExceeded> {
         let mut all = self.usage.lock();
         let usage = all.entry(tenant).or_default();
+
         let per_day = self.limit(tenant, Quota::AuditBytesPerDay);
         let allowed = if spec.removes_access {
             per_day * f64::from(REMOVAL_FACTOR)
@@ -150,6 +151,7 @@ impl ApiQuotas {
         if spec.is_mutating && *usage.audit_bytes.drain(per_day / DAY_S, now) >= allowed {
             return Err(self.exceeded(tenant, Quota::AuditBytesPerDay));
         }
+
         let lane = usage.lane(spec.removes_access);
         let per_second = self.limit(tenant, Quota::ApiRequestsPerSecond);
         let requests = lane.requests.drain(per_second, now);
@@ -157,6 +159,7 @@ impl ApiQuotas {
             return Err(self.exceeded(tenant, Quota::ApiRequestsPerSecond));
         }
         *requests += 1.0;
+
         let limit = self
             .registry
             .quotas()
@@ -165,11 +168,10 @@ impl ApiQuotas {
         let permits = usize::try_from(limit)
             .unwrap_or(usize::MAX)
             .min(Semaphore::MAX_PERMITS);
-        Ok(lane
+        let (_, slots) = lane
             .slots
-            .get_or_insert_with(|| (limit, Arc::new(Semaphore::new(permits))))
-            .1
-            .clone())
+            .get_or_insert_with(|| (limit, Arc::new(Semaphore::new(permits))));
+        Ok(slots.clone())
     }
 
     fn limit(&self, tenant: Tenant, quota: Quota) -> f64 {

@@ -60,6 +60,7 @@ impl DocumentWorkers {
             }
             (turn, Some(self.workers.clone().acquire_owned().await))
         };
+
         let Ok(permits) = timeout(self.timeouts.document_worker, acquire).await else {
             sampled!(
                 warn,
@@ -73,6 +74,7 @@ impl DocumentWorkers {
                 message,
             ));
         };
+
         // The thread keeps the permits, because it continues if the client disconnects.
         let result = account.run_blocking(move || {
             let _permits = permits;

@@ -6,6 +6,7 @@
 //! a gateway that still has the previous file during a rollout does not undo the new one.
 
 use std::{
+    collections::BTreeSet,
     fs, io,
     path::{Path, PathBuf},
     time::UNIX_EPOCH,
@@ -19,7 +20,9 @@ use tokio::{
 };
 use tracing::{info, warn};
 use warren_api::{enum_names::ApiEnum, v1::ApplyRequest};
-use warren_apply::{default_owner, list_external_sources, read_external_values};
+use warren_apply::{
+    conflicts::Section, default_owner, list_external_sources, read_external_values,
+};
 use warren_core::{condition::ConditionKind, group::timing::millis, limits::backoff::Backoff};
 use warren_fleet::metrics::set_setup_file_applied;
 use warren_fs::text_file;
@@ -48,104 +51,151 @@ enum ApplyFileError {
 /// Runs until it is dropped. Drops `first_attempt` after the first attempt, or at once if no file
 /// is configured.
 pub async fn run(context: AdminContext, first_attempt: oneshot::Sender<()>) {
-    let (Some(path), prune) = (
-        context.config.apply.file.clone(),
-        context.config.apply.prune,
-    ) else {
+    let Some(path) = context.config.apply.file.clone() else {
         return;
     };
-    let state = ApiState::new(context);
+
+    let mut watcher = FileWatcher::new(context, path);
     let mut first_attempt = Some(first_attempt);
-    let mut latest = ApplyRequest {
-        prune,
-        ..ApplyRequest::default()
-    };
-    let mut backoff = Backoff::SLOW;
-    let mut retry_at = Some(Instant::now());
-    let mut last_error = None;
-    let mut changed_ms = 0;
-    let mut incomplete = None;
     loop {
-        let result = match read_request(path.clone(), latest.clone()).await {
-            Ok((request, _))
-                if request == latest && retry_at.is_none_or(|at| Instant::now() < at) =>
-            {
-                None
-            }
-            Ok((request, modified_ms)) => {
-                if request != latest {
-                    backoff = Backoff::SLOW;
-                    incomplete = None;
-                }
-                let previous = std::mem::replace(&mut latest, request);
-                // A rollback may bring back the old time too, as `mv` does.
-                if !previous.document.is_empty() && previous.document != latest.document {
-                    changed_ms = now_ms();
-                }
-                let file = WatchedFile {
-                    modified_ms: modified_ms.max(changed_ms),
-                    only: incomplete.as_ref(),
-                };
-                let result = apply_request(&state, &path, &latest, file).await;
-                // A release waits for this metric, and no customer may be able to fail it.
-                let is_applied = result
-                    .as_ref()
-                    .is_ok_and(|it| it.error.is_none() || it.lacks_only_customers);
-                let result = result.and_then(|applied| match applied.error {
-                    None => Ok(()),
-                    Some(problem) if applied.incomplete.is_empty() => {
-                        Err(ApplyFileError::RevokedTokens(problem))
-                    }
-                    Some(problem) => {
-                        incomplete = Some(applied.incomplete);
-                        Err(problem.into())
-                    }
-                });
-                if previous.document != latest.document {
-                    set_setup_file_applied(&previous.document, None);
-                }
-                set_setup_file_applied(&latest.document, Some(is_applied));
-                Some(result)
-            }
-            Err(cause) => Some(Err(ApplyFileError::Read {
-                path: path.clone(),
-                cause,
-            })),
+        watcher.poll().await;
+        drop(first_attempt.take());
+        sleep(watcher.state.context.timeouts.setup_file_poll_interval).await;
+    }
+}
+
+/// What is known of the setup file between polls.
+struct FileWatcher {
+    state: ApiState,
+    path: PathBuf,
+    /// The version that was read last.
+    latest: ApplyRequest,
+    /// When the document was last seen to change, in Unix milliseconds.
+    changed_ms: Option<u64>,
+    /// The sections that a run of `latest` has skipped.
+    incomplete: Option<BTreeSet<Section>>,
+    backoff: Backoff,
+    /// When to apply `latest` again, even if it has not changed.
+    retry_at: Option<Instant>,
+    last_error: Option<String>,
+}
+
+impl FileWatcher {
+    fn new(context: AdminContext, path: PathBuf) -> Self {
+        let latest = ApplyRequest {
+            prune: context.config.apply.prune,
+            ..ApplyRequest::default()
         };
-        let conditions = state.context.registry.health().gateway_conditions();
+        Self {
+            state: ApiState::new(context),
+            path,
+            latest,
+            changed_ms: None,
+            incomplete: None,
+            backoff: Backoff::SLOW,
+            retry_at: Some(Instant::now()),
+            last_error: None,
+        }
+    }
+
+    /// Reads the file, and applies it if it has changed or a retry is due.
+    async fn poll(&mut self) {
+        let result = match read_request(self.path.clone(), self.latest.clone()).await {
+            Ok((request, modified_ms)) => {
+                if request == self.latest && self.retry_at.is_none_or(|at| Instant::now() < at) {
+                    return;
+                }
+                self.apply_version(request, modified_ms).await
+            }
+            Err(cause) => Err(ApplyFileError::Read {
+                path: self.path.clone(),
+                cause,
+            }),
+        };
+        self.record_result(result);
+    }
+
+    async fn apply_version(
+        &mut self,
+        request: ApplyRequest,
+        modified_ms: u64,
+    ) -> Result<(), ApplyFileError> {
+        if request != self.latest {
+            self.backoff = Backoff::SLOW;
+            self.incomplete = None;
+        }
+        let previous = std::mem::replace(&mut self.latest, request);
+        let has_changed = previous.document != self.latest.document;
+
+        // A rollback may bring back the old time too, as `mv` does.
+        if has_changed && !previous.document.is_empty() {
+            self.changed_ms = Some(now_ms());
+        }
+        let file = WatchedFile {
+            modified_ms: self
+                .changed_ms
+                .map_or(modified_ms, |at_ms| at_ms.max(modified_ms)),
+            only: self.incomplete.as_ref(),
+        };
+        let result = apply_request(&self.state, &self.path, &self.latest, file).await;
+
+        // A release waits for this metric, and no customer may be able to fail it.
+        let is_applied = result
+            .as_ref()
+            .is_ok_and(|applied| applied.error.is_none() || applied.lacks_only_customers);
+        if has_changed {
+            set_setup_file_applied(&previous.document, None);
+        }
+        set_setup_file_applied(&self.latest.document, Some(is_applied));
+
+        let applied = result?;
+        match applied.error {
+            None => Ok(()),
+            Some(problem) if applied.incomplete.is_empty() => {
+                Err(ApplyFileError::RevokedTokens(problem))
+            }
+            Some(problem) => {
+                self.incomplete = Some(applied.incomplete);
+                Err(problem.into())
+            }
+        }
+    }
+
+    /// Reports the result of an attempt, and schedules the next one if it may help.
+    fn record_result(&mut self, result: Result<(), ApplyFileError>) {
+        let conditions = self.state.context.registry.health().gateway_conditions();
         match result {
-            None => {}
-            Some(Ok(())) => {
-                retry_at = None;
-                last_error = None;
+            Ok(()) => {
+                self.retry_at = None;
+                self.last_error = None;
                 conditions.clear(ConditionKind::ApplyFailed);
             }
             // A retry could only undo what has been changed by hand since.
-            Some(Err(error @ ApplyFileError::RevokedTokens(_))) => {
+            Err(error @ ApplyFileError::RevokedTokens(_)) => {
                 let error = error.to_string();
                 warn!(
                     error,
                     "failed to apply the setup file, waiting for it to change"
                 );
                 conditions.raise(ConditionKind::ApplyFailed, &error);
-                retry_at = None;
-                last_error = Some(error);
+
+                self.retry_at = None;
+                self.last_error = Some(error);
             }
-            Some(Err(error)) => {
+            Err(error) => {
                 let error = error.to_string();
                 // A first failure may be a lost race with another gateway.
-                if last_error.is_some() {
+                if self.last_error.is_some() {
                     conditions.raise(ConditionKind::ApplyFailed, &error.replace("\n  ", "; "));
                 }
-                if last_error.as_ref() != Some(&error) {
+                if self.last_error.as_ref() != Some(&error) {
                     warn!(error, "failed to apply the setup file, retrying");
                 }
-                retry_at = Some(Instant::now() + backoff.next_delay(rand::random()));
-                last_error = Some(error);
+
+                self.retry_at = Some(Instant::now() + self.backoff.next_delay(rand::random()));
+                self.last_error = Some(error);
             }
         }
-        drop(first_attempt.take());
-        sleep(state.context.timeouts.setup_file_poll_interval).await;
     }
 }
 
@@ -153,20 +203,23 @@ pub async fn run(context: AdminContext, first_attempt: oneshot::Sender<()>) {
 /// `previous`. Also returns its modification time, in Unix milliseconds.
 #[allow(clippy::disallowed_methods, reason = "runs off the runtime")]
 async fn read_request(path: PathBuf, previous: ApplyRequest) -> io::Result<(ApplyRequest, u64)> {
-    let read = move || {
+    spawn_blocking(move || {
         // In this order, a file that is replaced meanwhile does not lend its time to the old text.
         let modified = fs::metadata(&path)?.modified()?;
         let modified_ms = millis(modified.duration_since(UNIX_EPOCH).unwrap_or_default());
         let document = text_file::read(&path)?;
-        let sources = match document == previous.document {
-            true => previous
+
+        let sources = if document == previous.document {
+            previous
                 .values
                 .into_iter()
                 .map(|value| value.source)
-                .collect(),
-            false => list_external_sources(&document),
+                .collect()
+        } else {
+            list_external_sources(&document)
         };
         let values = read_external_values(&sources, path.parent().unwrap_or(&path));
+
         let request = ApplyRequest {
             document,
             values,
@@ -175,8 +228,8 @@ async fn read_request(path: PathBuf, previous: ApplyRequest) -> io::Result<(Appl
             ..ApplyRequest::default()
         };
         Ok((request, modified_ms))
-    };
-    spawn_blocking(read).await?
+    })
+    .await?
 }
 
 async fn apply_request(
@@ -189,6 +242,7 @@ async fn apply_request(
     let Actor(user) = Actor::gateway();
     let api = ScopedApi::new(&state.context, &user);
     let applied = Box::pin(apply::run(state, &api, &file, request, Some(watched))).await?;
+
     let response = &applied.response;
     for change in &response.changes {
         info!(
@@ -205,5 +259,6 @@ async fn apply_request(
     if applied.error.is_none() {
         info!(file, changes = response.changes.len(), "setup file applied");
     }
+
     Ok(applied)
 }

@@ -16,6 +16,7 @@ pub async fn run(context: AdminContext) {
     let (Some(api), Some(name)) = (kubernetes.api(), &kubernetes.ca_config_map) else {
         return;
     };
+
     let id = deployment_id(&context.key_ring);
     loop {
         let bundle = context.ca.current().bundle_pem();
@@ -28,12 +29,13 @@ pub async fn run(context: AdminContext) {
             .health()
             .gateway_conditions()
             .set(ConditionKind::CaUnpublished, error.as_deref());
-        sleep(if error.is_some() {
+
+        let interval = if error.is_some() {
             context.timeouts.publish_ca_retry_interval
         } else {
             context.timeouts.publish_ca_interval
-        })
-        .await;
+        };
+        sleep(interval).await;
     }
 }
 

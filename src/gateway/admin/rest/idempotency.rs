@@ -14,7 +14,7 @@ use axum::{
     body::{Body, Bytes, to_bytes},
     extract::{Request, State},
     http::{
-        HeaderName, HeaderValue, StatusCode,
+        HeaderValue, StatusCode,
         header::{CONTENT_TYPE, IF_MATCH},
         request::Parts,
     },
@@ -146,6 +146,7 @@ async fn run_or_replay(
     let (user, token) = auth::authorize_request(&state, &head, &operation.name).await?;
     let account = RequestAccount::of(&head.extensions);
     auth::admit(&state, &account, &user, &operation.name).await?;
+
     let body = read_body(&state, body).await?;
     let keyed = IdempotentRequest {
         user: user.id,
@@ -154,6 +155,7 @@ async fn run_or_replay(
     };
     let seal_key =
         OperatorKey::from_text(&format!("{SEAL_CONTEXT} {token}")).map_err(internal_error)?;
+
     let claim = match find_spec(&operation.name) {
         Some(spec) if spec.acts_outside_store() => KeyClaim::BeforeRequest,
         Some(spec) if spec.concerns_leases() => KeyClaim::InTransactionUnchecked,
@@ -171,6 +173,7 @@ async fn run_or_replay(
     });
     head.extensions
         .insert::<Arc<dyn ResponseStager>>(sealer.clone());
+
     let request = Request::from_parts(head, body.into());
     let attempt = KeyedAttempt {
         state,
@@ -179,6 +182,7 @@ async fn run_or_replay(
         sealer,
         claim,
     };
+
     // Use a separate task, so that the response is saved even if the client disconnects.
     let task = threads.spawn(account, attempt.run(request, next));
     task.await.map_err(internal_error)?
@@ -226,6 +230,7 @@ impl KeyedAttempt {
         if self.claim == KeyClaim::BeforeRequest {
             keys.claim(&self.keyed, now_ms()).await?;
         }
+
         let response = next.run(request).await;
         let staged_bytes = *self.sealer.staged_bytes.lock();
         // The transaction has saved the response too.
@@ -235,6 +240,7 @@ impl KeyedAttempt {
             self.state.charge_audit_bytes(&self.user, bytes);
             return Ok(response);
         }
+
         let response = SavedResponse::capture(response).await?;
         if response.may_have_changed() {
             let sealed = self.sealer.seal(&response)?;
@@ -256,6 +262,7 @@ impl KeyedAttempt {
             // Another attempt has made the change, which may be why this one failed.
             return Ok(response);
         }
+
         response.try_into_response()
     }
 
@@ -345,9 +352,6 @@ impl SavedResponse {
 
     async fn capture(response: Response) -> Result<Self, Problem> {
         let (head, body) = response.into_parts();
-        let header = |(name, value): (&HeaderName, &HeaderValue)| {
-            Some((name.to_string(), value.to_str().ok()?.to_owned()))
-        };
         // The body is already in memory.
         let body = String::from_utf8(
             to_bytes(body, usize::MAX)
@@ -356,9 +360,15 @@ impl SavedResponse {
                 .into(),
         )
         .map_err(internal_error)?;
+
+        let headers = head
+            .headers
+            .iter()
+            .filter_map(|(name, value)| Some((name.to_string(), value.to_str().ok()?.to_owned())))
+            .collect();
         Ok(Self {
             status: head.status.as_u16(),
-            headers: head.headers.iter().filter_map(header).collect(),
+            headers,
             body,
         })
     }

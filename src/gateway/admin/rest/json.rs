@@ -51,6 +51,7 @@ fn check_message(
         }
         check_field(&field, value, &path)?;
     }
+
     for oneof in kind.oneofs() {
         let mut present = oneof
             .fields()
@@ -63,6 +64,7 @@ fn check_message(
             ));
         }
     }
+
     Ok(())
 }
 
@@ -130,18 +132,17 @@ fn check_value(kind: &Kind, value: &mut Value, path: &str) -> Result<(), Problem
 
 fn check_enum(kind: &EnumDescriptor, value: &mut Value, path: &str) -> Result<(), Problem> {
     // The zero value means "not set", so accepting it would silently apply the default.
-    let mut names = kind
+    let name = kind
         .values()
         .skip(1)
-        .map(|candidate| candidate.name().to_owned());
-    let found = names.find(|name| *value == **name || *value == json_name(kind.name(), name));
-    let expected = || {
-        Problem::invalid_field(
-            path,
-            format!("expected one of: {}", enum_names(kind).join(", ")),
-        )
+        .map(|candidate| candidate.name().to_owned())
+        .find(|name| *value == **name || *value == json_name(kind.name(), name));
+    let Some(name) = name else {
+        let message = format!("expected one of: {}", enum_names(kind).join(", "));
+        return Err(Problem::invalid_field(path, message));
     };
-    *value = found.ok_or_else(expected)?.into();
+
+    *value = name.into();
     Ok(())
 }
 
@@ -158,6 +159,7 @@ fn check_integer(value: &mut Value, max: u64, path: &str) -> Result<(), Problem>
         Value::String(text) if max == MAX_INTEGER => text.parse().ok(),
         other => return Err(wrong_type_error(path, "an integer", other)),
     };
+
     *value = match number {
         Some(number) if number <= max => number.into(),
         Some(_) => {
@@ -212,6 +214,7 @@ fn unknown_name_error(kind: &MessageDescriptor, name: &str, path: &str, noun: &s
     /// bounds the work for a huge name.
     const COMPARED_CHARS: usize = 64;
     const MIN_SIMILARITY: f64 = 0.6;
+
     let name = name
         .chars()
         .take(COMPARED_CHARS)
@@ -220,10 +223,11 @@ fn unknown_name_error(kind: &MessageDescriptor, name: &str, path: &str, noun: &s
     let valid: Vec<_> = request_fields(kind)
         .map(|field| field.name().to_owned())
         .collect();
+
     let scored = valid
         .iter()
         .map(|valid| (strsim::normalized_damerau_levenshtein(&name, valid), valid));
-    let hint = match scored.max_by(|one, other| one.0.total_cmp(&other.0)) {
+    let hint = match scored.max_by(|(a, _), (b, _)| a.total_cmp(b)) {
         Some((similarity, nearest)) if similarity >= MIN_SIMILARITY => {
             format!("did you mean `{nearest}`?")
         }
@@ -268,7 +272,20 @@ fn parse_parameter(
     let field = kind
         .get_field_by_name(name)
         .ok_or_else(|| unknown_name_error(kind, name, name, "parameter"))?;
-    let convert = |text: &String| match field.kind() {
+
+    match texts {
+        _ if field.is_list() => texts
+            .iter()
+            .map(|text| parse_parameter_value(&field, text))
+            .collect(),
+        [text] => parse_parameter_value(&field, text),
+        _ => Err(Problem::invalid_field(name, "must not be repeated")),
+    }
+}
+
+fn parse_parameter_value(field: &FieldDescriptor, text: &str) -> Result<Value, Problem> {
+    let name = field.name();
+    match field.kind() {
         Kind::Bool => text
             .parse()
             .map(Value::Bool)
@@ -279,12 +296,7 @@ fn parse_parameter(
             .map_err(|_| Problem::invalid_field(name, "expected a non-negative integer")),
         // An unescaped `+` in a UTC offset is decoded as a space.
         Kind::Message(kind) if kind.full_name() == TIMESTAMP => Ok(text.replace(' ', "+").into()),
-        _ => Ok(text.as_str().into()),
-    };
-    match texts {
-        _ if field.is_list() => texts.iter().map(convert).collect(),
-        [text] => convert(text),
-        _ => Err(Problem::invalid_field(name, "must not be repeated")),
+        _ => Ok(text.into()),
     }
 }
 

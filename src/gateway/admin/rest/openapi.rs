@@ -51,12 +51,15 @@ type Schemas = BTreeMap<String, Value>;
 pub(crate) fn build_document(ops: &[RestOperation]) -> Value {
     let mut paths = BTreeMap::<_, Map<_, _>>::new();
     let mut schemas = Schemas::new();
+
     // Requests come first, so a message that is used in both directions gets the schema for
     // requests.
     for op in ops {
-        request_fields(&op.input)
-            .for_each(|field| define_schemas(&field.kind(), true, &mut schemas));
+        for field in request_fields(&op.input) {
+            define_schemas(&field.kind(), true, &mut schemas);
+        }
     }
+
     let mut tags = Vec::new();
     for op in ops {
         let method = op.http_method.as_str().to_lowercase();
@@ -73,6 +76,7 @@ pub(crate) fn build_document(ops: &[RestOperation]) -> Value {
     }
     tags.dedup();
     schemas.insert("Problem".to_owned(), problem_schema());
+
     json!({
         "openapi": "3.1.0",
         "info": { "title": "Warren", "version": env!("CARGO_PKG_VERSION"), "description": DESCRIPTION },
@@ -98,6 +102,7 @@ fn operation_object(op: &RestOperation) -> Value {
         "parameters": parameter_objects(op, service),
         "responses": { "default": error_response_object() },
     });
+
     if op.takes_body {
         operation["requestBody"] = request_body_object(op);
     }
@@ -106,6 +111,7 @@ fn operation_object(op: &RestOperation) -> Value {
             json!({ "description": "Success. The response has no body." });
         return operation;
     }
+
     let content = json!({ "schema": schema_ref(schema_name(&op.output)), "example": examples::for_message(op.output.name()) });
     let success = &mut operation["responses"][op.success_status().as_str()];
     *success = json!({ "description": "Success.", "content": { "application/json": content } });
@@ -117,15 +123,18 @@ fn operation_object(op: &RestOperation) -> Value {
         success["headers"]["ETag"] =
             json!({ "description": description, "schema": { "type": "string" } });
     }
+
     operation
 }
 
 fn parameter_objects(op: &RestOperation, service: &str) -> Vec<Value> {
     let mut parameters = Vec::new();
-    for field in
-        request_fields(&op.input).filter(|field| !op.takes_body || op.is_path_param(field.name()))
-    {
+    for field in request_fields(&op.input) {
         let is_in_path = op.is_path_param(field.name());
+        if op.takes_body && !is_in_path {
+            continue;
+        }
+
         let mut parameter = json!({
             "name": field.name(),
             "in": if is_in_path { "path" } else { "query" },
@@ -138,6 +147,7 @@ fn parameter_objects(op: &RestOperation, service: &str) -> Vec<Value> {
         }
         parameters.push(parameter);
     }
+
     if method_table::find_spec(&op.name).is_some_and(|spec| spec.has_dry_run) {
         parameters.push(json!({
             "name": dry_run::PARAMETER,
@@ -146,6 +156,7 @@ fn parameter_objects(op: &RestOperation, service: &str) -> Vec<Value> {
             "schema": { "type": "boolean" },
         }));
     }
+
     if op.input.get_field_by_name(EXPECTED_REVISION).is_some() {
         parameters.push(json!({
             "name": "If-Match",
@@ -154,6 +165,7 @@ fn parameter_objects(op: &RestOperation, service: &str) -> Vec<Value> {
             "schema": { "type": "string", "pattern": constraints::REVISION_PATTERN },
         }));
     }
+
     if !op.http_method.is_safe() {
         parameters.push(json!({
             "name": idempotency::KEY_HEADER,
@@ -162,6 +174,7 @@ fn parameter_objects(op: &RestOperation, service: &str) -> Vec<Value> {
             "schema": { "type": "string" },
         }));
     }
+
     parameters
 }
 
@@ -221,19 +234,15 @@ fn define_schemas(kind: &Kind, is_request: bool, schemas: &mut Schemas) {
 fn enum_schema(kind: &EnumDescriptor) -> Value {
     let file = kind.parent_file();
     let names = enum_names(kind);
-    let values =
-        names
-            .iter()
-            .zip(kind.values().skip(1))
-            .map(|(name, value)| match leading_comment(&file, value.path()) {
-                text if text.is_empty() => format!("\n- `{name}`"),
-                text => format!("\n- `{name}`: {text}"),
-            });
-    let description = format!(
-        "{}\n{}",
-        leading_comment(&file, kind.path()),
-        values.collect::<String>()
-    );
+
+    let mut description = format!("{}\n", leading_comment(&file, kind.path()));
+    for (name, value) in names.iter().zip(kind.values().skip(1)) {
+        description += &match leading_comment(&file, value.path()) {
+            text if text.is_empty() => format!("\n- `{name}`"),
+            text => format!("\n- `{name}`: {text}"),
+        };
+    }
+
     json!({ "type": "string", "enum": names, "description": description })
 }
 
@@ -244,6 +253,7 @@ fn message_schema(kind: &MessageDescriptor, is_request: bool) -> Value {
         .map(|field| property_entry(&field, field_schema(&field)))
         .collect();
     let mut schema = json!({ "type": "object", "properties": properties });
+
     if is_request {
         schema["additionalProperties"] = false.into();
     } else {
@@ -257,6 +267,7 @@ fn message_schema(kind: &MessageDescriptor, is_request: bool) -> Value {
         });
         schema["required"] = required.map(|field| field.name().to_owned()).collect();
     }
+
     with_description(schema, leading_comment(&kind.parent_file(), kind.path()))
 }
 
@@ -278,17 +289,16 @@ fn with_description(mut schema: Value, description: String) -> Value {
 /// `oneOf` poorly.
 fn field_description(field: &FieldDescriptor) -> String {
     let text = leading_comment(&field.parent_file(), field.path());
-    let siblings = field.containing_oneof().map(|oneof| {
-        oneof
-            .fields()
-            .filter(|other| other != field)
-            .collect::<Vec<_>>()
-    });
-    let siblings: Vec<_> = siblings
-        .iter()
-        .flatten()
-        .map(|other| format!("`{}`", other.name()))
+    let Some(oneof) = field.containing_oneof() else {
+        return text;
+    };
+
+    let siblings: Vec<_> = oneof
+        .fields()
+        .filter(|sibling| sibling != field)
+        .map(|sibling| format!("`{}`", sibling.name()))
         .collect();
+
     if siblings.is_empty() {
         return text;
     }

@@ -87,16 +87,10 @@ impl RestOperation {
         let (_, rule) = options
             .extensions()
             .find(|(option, _)| option.full_name() == "google.api.http")?;
-        let text = |name| {
-            let value = rule.as_message()?.get_field_by_name(name)?;
-            value
-                .as_str()
-                .filter(|text| !text.is_empty())
-                .map(str::to_owned)
-        };
         let (http_method, path) = HTTP_METHODS
             .into_iter()
-            .find_map(|(name, http_method)| Some((http_method, text(name)?)))?;
+            .find_map(|(name, http_method)| Some((http_method, read_rule_field(rule, name)?)))?;
+
         let service = method.parent_service();
         let name = format!("{}/{}", service.name(), method.name());
         let required_fields = REQUIRED_FIELDS
@@ -104,6 +98,7 @@ impl RestOperation {
             .find(|(operation, _)| *operation == name);
         let comment = leading_comment(&service.parent_file(), method.path());
         let (summary, description) = comment.split_once("\n\n").unwrap_or((comment.as_str(), ""));
+
         Some(Self {
             name,
             required_fields: required_fields.map_or(&[], |(_, fields)| fields),
@@ -112,7 +107,7 @@ impl RestOperation {
             service_description: leading_comment(&service.parent_file(), service.path()),
             http_method,
             path,
-            takes_body: text("body").is_some(),
+            takes_body: read_rule_field(rule, "body").is_some(),
             input: method.input(),
             output: method.output(),
             grpc_path: format!("/{}/{}", service.full_name(), method.name())
@@ -134,6 +129,15 @@ impl RestOperation {
         self.path
             .split('/')
             .any(|part| part.strip_prefix('{').and_then(|p| p.strip_suffix('}')) == Some(field))
+    }
+}
+
+/// Returns a string field of a `google.api.http` option, unless it is empty.
+fn read_rule_field(rule: &Value, name: &str) -> Option<String> {
+    let value = rule.as_message()?.get_field_by_name(name)?;
+    match value.as_str()? {
+        "" => None,
+        text => Some(text.to_owned()),
     }
 }
 

@@ -29,7 +29,10 @@ pub(super) async fn find_by_scoped_name<T: ScopedRecord>(
     user_scope: &Scope,
 ) -> Result<T, Problem> {
     let mut labels = vec![text.to_owned()];
-    labels.extend(user_scope.label().map(|scope| format!("{scope}/{text}")));
+    if let Some(scope) = user_scope.label() {
+        labels.push(format!("{scope}/{text}"));
+    }
+
     // Every ID is also a valid name.
     let mut found = match text.parse::<Name>() {
         Ok(id) if text.starts_with(T::ID_PREFIX) => {
@@ -37,20 +40,19 @@ pub(super) async fn find_by_scoped_name<T: ScopedRecord>(
         }
         _ => records.clone().find_by_labels(&labels).await?,
     };
+
     if found.len() > 1 {
-        let names = found
+        let names: Vec<_> = found
             .iter()
             .map(T::id_and_name)
-            .map(|(id, name)| format!("{name} ({id})"));
-        return Err(Problem::ambiguous(
-            T::KIND,
-            text,
-            &names.collect::<Vec<_>>(),
-        ));
+            .map(|(id, name)| format!("{name} ({id})"))
+            .collect();
+        return Err(Problem::ambiguous(T::KIND, text, &names));
     }
     if let Some(record) = found.pop() {
         return Ok(record);
     }
+
     let mut problem = Problem::not_found(T::KIND, text);
     if let Ok(suffix) = MetadataFilter::parse(&format!("/{text}"), "", &[]) {
         // Only an SSO user has a name that is not valid, and that no index covers.
@@ -59,6 +61,7 @@ pub(super) async fn find_by_scoped_name<T: ScopedRecord>(
             Err(_) => records,
         };
         let others = others.matching(&suffix).page("", MAX_SUGGESTIONS).await?;
+
         let names: Vec<_> = others
             .entries
             .iter()
@@ -68,6 +71,7 @@ pub(super) async fn find_by_scoped_name<T: ScopedRecord>(
             problem.message += &format!("; did you mean `{}`?", names.join("` or `"));
         }
     }
+
     Err(problem)
 }
 

@@ -31,25 +31,23 @@ impl SsoIdentity {
             string_claim(claims, "email")
         };
 
-        let name = email
+        let name: String = email
             .or_else(|| string_claim(claims, "preferred_username"))
-            .unwrap_or(subject);
-        let name = name
+            .unwrap_or(subject)
             .chars()
-            .filter(|c| !c.is_control() && !c.is_whitespace());
-        let name = format!(
-            "{}:{}",
-            config.issuer_host(),
-            name.take(MAX_NAME_CHARS).collect::<String>()
-        );
+            .filter(|c| !c.is_control() && !c.is_whitespace())
+            .take(MAX_NAME_CHARS)
+            .collect();
+
         let hash = bearer_secret::hash_secret(&format!("{}\n{subject}", config.issuer));
         let number = hash
             .iter()
             .take(8)
             .fold(0, |number, byte| number << 8 | u64::from(*byte));
+
         Some(Self {
             id: UserId::from_random(number),
-            name,
+            name: format!("{}:{name}", config.issuer_host()),
         })
     }
 

@@ -83,20 +83,19 @@ impl ExchangeQueue {
             .addresses
             .lock()
             .get_or_insert(source, Semaphore::new(MAX_EXCHANGES_PER_ADDRESS));
+
         let permits = async {
             let connection = connection.acquire_owned().await.ok()?;
             let address = address.acquire_owned().await.ok()?;
-            Some(Arc::new([
-                connection,
-                address,
-                self.global.clone().acquire_owned().await.ok()?,
-            ]))
+            let global = self.global.clone().acquire_owned().await.ok()?;
+            Some(Arc::new([connection, address, global]))
         };
         let permits = tokio::select! {
             permits = timeout(self.timeouts.exchange_wait, permits) => permits.ok().flatten(),
             () = ticket.evicted() => None,
         };
         let permits = permits.ok_or(SignInError::Overloaded)?;
+
         if !self
             .used_attempts
             .lock()
@@ -104,12 +103,15 @@ impl ExchangeQueue {
         {
             return Err(SignInError::InvalidState);
         }
+
+        // Without a minimum time per permit, codes that fail quickly could flood the identity provider.
         let held = permits.clone();
         let min_time = self.timeouts.min_exchange_time;
         tokio::spawn(async move {
             sleep(min_time).await;
             drop(held);
         });
+
         Ok(permits)
     }
 }

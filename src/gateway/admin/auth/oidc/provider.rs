@@ -80,7 +80,7 @@ impl OidcClient {
         let metadata = self
             .with_timeout(self.metadata(self.timeouts.metadata_ttl))
             .await?;
-        let endpoint = &metadata.endpoints.authorization_endpoint;
+
         let mut query = Serializer::new(String::new());
         query
             .append_pair("response_type", "code")
@@ -91,11 +91,10 @@ impl OidcClient {
             .append_pair("nonce", &attempt.nonce())
             .append_pair("code_challenge", &attempt.pkce_challenge())
             .append_pair("code_challenge_method", "S256");
-        Ok(format!(
-            "{endpoint}{}{}",
-            if endpoint.contains('?') { '&' } else { '?' },
-            query.finish()
-        ))
+
+        let endpoint = &metadata.endpoints.authorization_endpoint;
+        let separator = if endpoint.contains('?') { '&' } else { '?' };
+        Ok(format!("{endpoint}{separator}{}", query.finish()))
     }
 
     /// Exchanges `code` for an ID token, verifies it and returns the user's claims.
@@ -111,6 +110,7 @@ impl OidcClient {
                 .exchange_code(&metadata.endpoints, code, attempt, redirect_uri)
                 .await?;
             let id_token = tokens["id_token"].as_str().ok_or(IdTokenError::Malformed)?;
+
             let nonce = attempt.nonce();
             let expected = ExpectedClaims {
                 issuer: &self.config.issuer,
@@ -120,6 +120,8 @@ impl OidcClient {
             let mut checked = metadata
                 .keys
                 .validate(id_token, expected, SystemTime::now());
+
+            // The provider may have rotated its keys since they were cached.
             if checked == Err(IdTokenError::UnknownKey) {
                 let metadata = self
                     .metadata(self.timeouts.min_key_refresh_interval)
@@ -128,6 +130,7 @@ impl OidcClient {
                     .keys
                     .validate(id_token, expected, SystemTime::now());
             }
+
             Ok(self
                 .add_userinfo_claims(&metadata.endpoints, checked?, &tokens)
                 .await)
@@ -146,13 +149,13 @@ impl OidcClient {
 
     /// Returns the provider's metadata, fetching it if the cached copy is older than `max_age`.
     async fn metadata(&self, max_age: Duration) -> Result<Arc<ProviderMetadata>, SignInError> {
-        let mut metadata = self.metadata.lock().await;
-        if let Some(metadata) = metadata
-            .as_ref()
-            .filter(|metadata| metadata.fetched_at.elapsed() < max_age)
+        let mut cached = self.metadata.lock().await;
+        if let Some(metadata) = cached.as_ref()
+            && metadata.fetched_at.elapsed() < max_age
         {
             return Ok(metadata.clone());
         }
+
         let issuer = &self.config.issuer;
         let url = format!(
             "{}/.well-known/openid-configuration",
@@ -161,6 +164,7 @@ impl OidcClient {
         let json = fetch_json(&self.config, ProviderRequest::get(&url)).await?;
         let endpoints =
             DiscoveryDocument::deserialize(json).map_err(|_| SignInError::InvalidDiscovery)?;
+
         if endpoints.issuer != *issuer {
             return Err(SignInError::IssuerMismatch(
                 super::provider_request::sanitize(&endpoints.issuer),
@@ -169,6 +173,7 @@ impl OidcClient {
         if !endpoints.authorization_endpoint.starts_with("https://") {
             return Err(SignInError::InvalidDiscovery);
         }
+
         let keys = Jwks::from_json(
             &fetch_json(&self.config, ProviderRequest::get(&endpoints.jwks_uri)).await?,
         );
@@ -177,7 +182,7 @@ impl OidcClient {
             endpoints,
             keys,
         });
-        *metadata = Some(fresh.clone());
+        *cached = Some(fresh.clone());
         Ok(fresh)
     }
 
@@ -196,11 +201,13 @@ impl OidcClient {
         if status == StatusCode::OK {
             return Ok(json);
         }
-        let text = |name: &str| json[name].as_str().unwrap_or_default().to_owned();
-        Err(match text("error") {
-            error if error.is_empty() => SignInError::Provider(status.to_string()),
-            error => SignInError::from_oauth_error(&error, &text("error_description")),
-        })
+
+        let error = json["error"].as_str().unwrap_or_default();
+        if error.is_empty() {
+            return Err(SignInError::Provider(status.to_string()));
+        }
+        let description = json["error_description"].as_str().unwrap_or_default();
+        Err(SignInError::from_oauth_error(error, description))
     }
 
     fn build_token_request<'a>(
@@ -217,14 +224,16 @@ impl OidcClient {
             .append_pair("code", code)
             .append_pair("redirect_uri", redirect_uri)
             .append_pair("code_verifier", &attempt.pkce_verifier());
+
         let methods = &endpoints.token_endpoint_auth_methods_supported;
         let use_basic_auth =
-            methods.is_empty() || methods.iter().any(|one| one == "client_secret_basic");
+            methods.is_empty() || methods.iter().any(|method| method == "client_secret_basic");
         let mut authorization = None;
         match secret {
             Some(secret) if use_basic_auth => {
-                let encode = |text: &str| byte_serialize(text.as_bytes()).collect::<String>();
-                let credentials = format!("{}:{}", encode(client_id), encode(secret));
+                let username: String = byte_serialize(client_id.as_bytes()).collect();
+                let password: String = byte_serialize(secret.as_bytes()).collect();
+                let credentials = format!("{username}:{password}");
                 authorization = Some(format!("Basic {}", STANDARD.encode(credentials)));
             }
             Some(secret) => {
@@ -235,6 +244,7 @@ impl OidcClient {
                 form.append_pair("client_id", client_id);
             }
         }
+
         ProviderRequest {
             url: &endpoints.token_endpoint,
             form: Some(form.finish()),
@@ -258,15 +268,17 @@ impl OidcClient {
             .roles
             .iter()
             .all(|rule| claim_mapping::find_claim(&claims, &rule.claim).is_some());
+        if has_names && has_all {
+            return claims;
+        }
+
         let (Some(url), Some(token)) = (
             &endpoints.userinfo_endpoint,
             tokens["access_token"].as_str(),
         ) else {
             return claims;
         };
-        if has_names && has_all {
-            return claims;
-        }
+
         let request = ProviderRequest {
             authorization: Some(format!("Bearer {token}")),
             ..ProviderRequest::get(url)
@@ -279,6 +291,7 @@ impl OidcClient {
                 return claims;
             }
         };
+
         // The response must describe the same user (OpenID Connect Core 1.0, section 5.3.2).
         if userinfo.get("sub") == claims.get("sub") {
             claim_mapping::merge_userinfo(&mut claims, userinfo);

@@ -72,12 +72,12 @@ pub(super) async fn send(
     config: &OidcConfig,
     provider_request: ProviderRequest<'_>,
 ) -> Result<(StatusCode, Value), ProviderRequestError> {
-    let invalid = || ProviderRequestError::InvalidUrl(sanitize(provider_request.url));
-    let uri: Uri = provider_request.url.parse().map_err(|_| invalid())?;
+    let url = provider_request.url;
+    let uri: Uri = url.parse().map_err(|_| invalid_url_error(url))?;
     if uri.scheme_str() != Some("https") {
-        return Err(invalid());
+        return Err(invalid_url_error(url));
     }
-    let authority = uri.authority().ok_or_else(invalid)?;
+    let authority = uri.authority().ok_or_else(|| invalid_url_error(url))?;
     let at = authority.to_string();
 
     let method = if provider_request.form.is_some() {
@@ -93,13 +93,15 @@ pub(super) async fn send(
         request = request.header(CONTENT_TYPE, "application/x-www-form-urlencoded");
     }
     if let Some(authorization) = &provider_request.authorization {
-        let mut value = HeaderValue::from_str(authorization).map_err(|_| invalid())?;
+        let mut value = HeaderValue::from_str(authorization).map_err(|_| invalid_url_error(url))?;
         value.set_sensitive(true);
         request = request.header(AUTHORIZATION, value);
     }
+
     let body = provider_request.form.unwrap_or_default().into_bytes();
     let trust = ServerTrust::CaFile(config.ca.as_deref());
     let response = http_client::send(request, body, trust, ProxySelection::Environment).await?;
+
     let status = response.status();
     let body = response.read_body(MAX_RESPONSE_BYTES).await?;
     match serde_json::from_slice(&body) {
@@ -107,6 +109,10 @@ pub(super) async fn send(
         Err(_) if status.is_success() => Err(ProviderRequestError::InvalidResponse(at)),
         Err(_) => Err(ProviderRequestError::Status { at, status }),
     }
+}
+
+fn invalid_url_error(url: &str) -> ProviderRequestError {
+    ProviderRequestError::InvalidUrl(sanitize(url))
 }
 
 /// Like [`send`], but fails unless the status is 200.

@@ -25,6 +25,7 @@ pub(super) async fn list_agents(
     let status = request.status();
     let page = PageRequest::parse("agents", request.page_size, &request.page_token)?;
     let filter = MetadataFilter::parse(&request.search, &request.external_id, &request.labels)?;
+
     let mut agents = api
         .store
         .agents()
@@ -71,6 +72,7 @@ async fn describe_agents(
     let ids: BTreeSet<_> = records.iter().map(|agent| agent.group).collect();
     let ids = Vec::from_iter(ids);
     let groups: Vec<_> = api.store.groups_by_id(&ids).await?.into_values().collect();
+
     let remote: Vec<_> = groups
         .iter()
         .filter(|group| api.is_served_by_peer(group.id))
@@ -80,25 +82,28 @@ async fn describe_agents(
         ..Default::default()
     };
     let mut remote: BTreeSet<_> = remote.into_iter().map(GroupRecord::label).collect();
+
     let mut of_groups = Vec::new();
     for overview in load_overviews(api, groups).await? {
         let agents = overview.agents.iter();
         of_groups.extend(agents.map(|agent| agent_to_proto(api, &overview, agent)));
     }
+
     // For a single group, the forwarding middleware has already tried the peer gateways.
     if let Some(fanout) = &api.fanout
         && request.group.is_empty()
         && !remote.is_empty()
     {
-        let merge = |_, peer: ListAgentsResponse| {
+        api.query_available_peers(fanout, &peer_request, |_, peer: ListAgentsResponse| {
             merge_peer_agents(&mut of_groups, peer.agents, &mut remote)
-        };
-        api.query_available_peers(fanout, &peer_request, merge)
-            .await;
+        })
+        .await;
     }
 
-    let by_id = of_groups.into_iter().map(|agent| (agent.id.clone(), agent));
-    let mut by_id: BTreeMap<_, _> = by_id.collect();
+    let mut by_id: BTreeMap<_, _> = of_groups
+        .into_iter()
+        .map(|agent| (agent.id.clone(), agent))
+        .collect();
     let agents = records
         .iter()
         .filter_map(|agent| by_id.remove(&agent.id.to_string()));

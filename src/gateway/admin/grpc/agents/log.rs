@@ -28,6 +28,7 @@ pub(crate) async fn fetch_agent_log(
         limit,
         verbose: params.debug,
     };
+
     let response =
         runtime::fetch_agent_log(&api.context.registry, agent.group, agent.id, request).await;
     let Some(response) = response else {
@@ -40,10 +41,15 @@ pub(crate) async fn fetch_agent_log(
         }
         _ => Problem::unavailable("unreachable", status.message()),
     })?;
-    let lines = response.lines.iter().take(limit as usize);
-    let lines = lines.map(|line| truncate(line, MAX_LINE_BYTES).into_owned());
+
+    let lines = response
+        .lines
+        .iter()
+        .take(limit as usize)
+        .map(|line| truncate(line, MAX_LINE_BYTES).into_owned())
+        .collect();
     Ok(AgentLog {
-        lines: lines.collect(),
+        lines,
         last_line: response.last,
     })
 }

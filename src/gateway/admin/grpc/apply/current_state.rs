@@ -17,8 +17,8 @@ use warren_enroll::service_account_rule::ServiceAccountRule;
 use warren_identity::bearer_secret::hash_secret;
 use warren_problem::Problem;
 use warren_store::{
-    CallerRecord, CustomerRecord, GroupRecord, LockRecord, LockTarget, Scope, SetupOwner,
-    TokenState, clock::now_s,
+    CallerRecord, CustomerRecord, GroupRecord, LockTarget, Scope, SetupOwner, TokenState,
+    clock::now_s,
 };
 
 use crate::{
@@ -38,45 +38,63 @@ pub(super) async fn load_current_state(
     };
     let customers = find_customers(api, document, &owned).await?;
 
-    let labels = Vec::from_iter(document.callers.iter().map(|it| label_of(api, &it.name)));
+    let labels: Vec<_> = document
+        .callers
+        .iter()
+        .map(|caller| label_of(api, &caller.name))
+        .collect();
     let ids = ids_of::<CallerId>(&owned);
     let callers = api
         .store
         .callers()
         .find_by_ids_or_labels(ids, &labels)
         .await?;
-    let labels = Vec::from_iter(document.users.iter().map(|it| user_label(api, it)));
+
+    let labels: Vec<_> = document
+        .users
+        .iter()
+        .map(|user| user_label(api, user))
+        .collect();
     let ids = ids_of::<UserId>(&owned);
     let users = api
         .store
         .users()
         .find_by_ids_or_labels(ids, &labels)
         .await?;
-    let labels = Vec::from_iter(document.webhooks.iter().map(|it| label_of(api, &it.name)));
+
+    let labels: Vec<_> = document
+        .webhooks
+        .iter()
+        .map(|webhook| label_of(api, &webhook.name))
+        .collect();
     let ids = ids_of::<WebhookId>(&owned);
     let webhooks = api
         .store
         .webhooks()
         .find_by_ids_or_labels(ids, &labels)
         .await?;
+
     let groups = find_groups(api, document, &customers, &callers, &owned).await?;
 
-    let mut objects = BTreeSet::from_iter(owned);
     // The groups' configs are read from this gateway's copy below.
     let ids: BTreeSet<_> = groups.iter().map(|group| group.id).collect();
     api.context
         .control
         .refresh_groups(|group| ids.contains(&group))
         .await?;
+
+    let mut objects = BTreeSet::from_iter(owned);
     let occupied = find_occupied(api, document, &customers, &groups, &objects).await?;
-    objects.extend(customers.iter().map(|it| it.id.to_string()));
-    objects.extend(groups.iter().map(|it| it.id.to_string()));
-    objects.extend(callers.iter().map(|it| it.id.to_string()));
-    objects.extend(users.iter().map(|it| it.id.to_string()));
-    objects.extend(webhooks.iter().map(|it| it.id.to_string()));
-    let own_expiry_s = match document.users.is_empty() {
-        true => None,
-        false => own_expiry(api).await?,
+    objects.extend(customers.iter().map(|customer| customer.id.to_string()));
+    objects.extend(groups.iter().map(|group| group.id.to_string()));
+    objects.extend(callers.iter().map(|caller| caller.id.to_string()));
+    objects.extend(users.iter().map(|user| user.id.to_string()));
+    objects.extend(webhooks.iter().map(|webhook| webhook.id.to_string()));
+
+    let own_expiry_s = if document.users.is_empty() {
+        None
+    } else {
+        own_expiry(api).await?
     };
     Ok(CurrentState {
         owners: store.owners().find(objects.into_iter().collect()).await?,
@@ -101,18 +119,23 @@ async fn find_locked_callers(
     if callers.is_empty() {
         return Ok(BTreeSet::new());
     }
-    let locks = api.store.locks_in_effect().await?.into_iter();
-    let caller_of = |lock: LockRecord| match lock.target {
-        LockTarget::Caller(id) => Some(id),
-        _ => None,
-    };
-    Ok(locks.filter_map(caller_of).collect())
+
+    let mut locked = BTreeSet::new();
+    for lock in api.store.locks_in_effect().await? {
+        if let LockTarget::Caller(id) = lock.target {
+            locked.insert(id);
+        }
+    }
+    Ok(locked)
 }
 
 /// Returns those of `objects` that are IDs of this type.
 fn ids_of<Id: FromStr>(objects: &[String]) -> Vec<String> {
-    let is_of_type = |id: &&String| id.parse::<Id>().is_ok();
-    objects.iter().filter(is_of_type).cloned().collect()
+    objects
+        .iter()
+        .filter(|id| id.parse::<Id>().is_ok())
+        .cloned()
+        .collect()
 }
 
 /// Returns the IDs of the `owned` customers and groups that have left the document, and have
@@ -125,37 +148,73 @@ async fn find_occupied(
     groups: &[GroupRecord],
     owned: &BTreeSet<String>,
 ) -> Result<BTreeSet<String>, Problem> {
-    let names: BTreeSet<_> = document.customers.iter().map(|it| &it.name).collect();
-    let labels = document.groups.iter().map(|it| label_of(api, &it.name));
-    let labels: BTreeSet<_> = labels.collect();
+    let names: BTreeSet<_> = document
+        .customers
+        .iter()
+        .map(|customer| &customer.name)
+        .collect();
+    let labels: BTreeSet<_> = document
+        .groups
+        .iter()
+        .map(|group| label_of(api, &group.name))
+        .collect();
     let mut containers = Vec::new();
-    for customer in customers.iter().filter(|it| !names.contains(&it.name)) {
-        let scope = Scope::Customer(customer.clone().into());
-        containers.push((customer.id.to_string(), scope, false));
+    for customer in customers {
+        if !names.contains(&customer.name) {
+            containers.push(Container {
+                id: customer.id.to_string(),
+                scope: Scope::Customer(customer.clone().into()),
+                has_secrets: false,
+            });
+        }
     }
-    for group in groups.iter().filter(|it| !labels.contains(&it.label())) {
-        let has_secrets = routing_table(api, group).config.secrets().next().is_some();
-        containers.push((group.id.to_string(), Scope::from(group), has_secrets));
+    for group in groups {
+        if !labels.contains(&group.label()) {
+            containers.push(Container {
+                id: group.id.to_string(),
+                scope: Scope::from(group),
+                has_secrets: routing_table(api, group).config.secrets().next().is_some(),
+            });
+        }
     }
-    containers.retain(|(id, ..)| owned.contains(id));
 
     let mut occupied = BTreeSet::new();
-    for (id, scope, has_secrets) in containers {
-        let tokens = api.store.tokens().within(&scope);
-        let has_tokens = tokens.in_state(TokenState::Active, now_s()).count().await? > 0;
-        let callers = api.store.callers().within(&scope).all().await?;
-        let users = api.store.users().within(&scope).all().await?;
-        let webhooks = api.store.webhooks().within(&scope).all().await?;
-        let callers = callers.iter().filter(|caller| !caller.is_lease);
-        let mut contents = callers
-            .map(|it| it.id.to_string())
-            .chain(users.iter().map(|it| it.id.to_string()))
-            .chain(webhooks.iter().map(|it| it.id.to_string()));
-        if has_secrets || has_tokens || contents.any(|id| !owned.contains(&id)) {
-            occupied.insert(id);
+    for container in containers {
+        if owned.contains(&container.id) && container.is_occupied(api, owned).await? {
+            occupied.insert(container.id);
         }
     }
     Ok(occupied)
+}
+
+/// A customer or a group that has left the document.
+struct Container {
+    id: String,
+    scope: Scope,
+    has_secrets: bool,
+}
+
+impl Container {
+    /// Whether it contains anything other than the `owned` objects.
+    async fn is_occupied(
+        &self,
+        api: &ScopedApi,
+        owned: &BTreeSet<String>,
+    ) -> Result<bool, Problem> {
+        let tokens = api.store.tokens().within(&self.scope);
+        let has_tokens = tokens.in_state(TokenState::Active, now_s()).count().await? > 0;
+        let callers = api.store.callers().within(&self.scope).all().await?;
+        let users = api.store.users().within(&self.scope).all().await?;
+        let webhooks = api.store.webhooks().within(&self.scope).all().await?;
+
+        let mut contents = callers
+            .iter()
+            .filter(|caller| !caller.is_lease)
+            .map(|caller| caller.id.to_string())
+            .chain(users.iter().map(|user| user.id.to_string()))
+            .chain(webhooks.iter().map(|webhook| webhook.id.to_string()));
+        Ok(self.has_secrets || has_tokens || contents.any(|id| !owned.contains(&id)))
+    }
 }
 
 /// Returns the customers that the document names or owns, or whose external IDs it declares.
@@ -212,6 +271,7 @@ async fn find_groups(
 ) -> Result<Vec<GroupRecord>, Problem> {
     let declared = &document.groups;
     let owners: Vec<_> = customers.iter().map(|customer| customer.id).collect();
+
     let mut labels: Vec<_> = declared
         .iter()
         .map(|group| label_of(api, &group.name))
@@ -219,6 +279,7 @@ async fn find_groups(
     let grants = document.callers.iter().flat_map(|caller| &caller.allow);
     labels.extend(grants.filter_map(|(_, grant)| Some(grant.rsplit_once('/')?.0.to_owned())));
     labels.extend(document.users.iter().filter_map(|user| user.group.clone()));
+
     let held = callers.iter().flat_map(|caller| &caller.allow);
     let granted: Vec<_> = held.map(|grant| grant.group).collect();
     let external_ids: Vec<_> = declared
@@ -228,24 +289,26 @@ async fn find_groups(
     let addresses = declared.iter().flat_map(|group| group.listen.values());
     let ports: Vec<_> = addresses.map(|address| address.port).collect();
 
-    let groups = || api.store.groups();
-    let mut found = groups().find_by_customers(&owners).await?;
-    found.extend(groups().find_by_labels(&labels).await?);
-    found.extend(groups().find_by_groups(&granted).await?);
-    found.extend(groups().find_by_ids(ids_of::<GroupId>(owned)).await?);
+    let store = &api.store;
+    let mut found = store.groups().find_by_customers(&owners).await?;
+    found.extend(store.groups().find_by_labels(&labels).await?);
+    found.extend(store.groups().find_by_groups(&granted).await?);
+    found.extend(store.groups().find_by_ids(ids_of::<GroupId>(owned)).await?);
     found.extend(
-        groups()
+        store
+            .groups()
             .without_customer()
             .find_by_external_ids(&external_ids)
             .await?,
     );
-    found.extend(groups().find_by_ports(&ports).await?);
+    found.extend(store.groups().find_by_ports(&ports).await?);
     if declared
         .iter()
         .any(|group| group.service_accounts.is_some())
     {
-        found.extend(groups().find_with_service_accounts().await?);
+        found.extend(store.groups().find_with_service_accounts().await?);
     }
+
     found.sort_by_cached_key(GroupRecord::label);
     found.dedup_by_key(|group| group.id);
     Ok(found)
@@ -263,6 +326,7 @@ async fn find_other_tokens(
         .filter_map(|caller| caller.token.as_deref());
     let mut hashes: Vec<_> = tokens.map(hash_secret).collect();
     hashes.extend(document.users.iter().map(|user| hash_secret(&user.token)));
+
     // A token is unique across all scopes.
     let store = api.store.checked_for_scope(api.store.scope())?;
     let holders = store
@@ -273,6 +337,7 @@ async fn find_other_tokens(
     for caller in callers {
         found.remove(&caller.token_hash);
     }
+
     let users = store
         .select_users(&Scope::All)
         .find_by_tokens(&hashes)
@@ -288,32 +353,36 @@ async fn load_setups(
     let store = api.store.checked_for_scope(api.store.scope())?;
     let ids: Vec<_> = records.iter().map(|group| group.id).collect();
     let rules = BTreeMap::from_iter(api.store.groups().service_accounts_of(&ids).await?);
+
     let mut agents = BTreeMap::<_, Vec<_>>::new();
     for agent in api.store.agents().unrevoked().find_by_groups(&ids).await? {
         agents.entry(agent.group).or_default().push(agent.id);
     }
+
     let mut connected = BTreeSet::new();
     if store.is_shared() {
         let all = agents.values().flatten().copied().collect();
         connected = store.connected_agents().filter_connected(all).await?;
     }
+
     let mut groups = Vec::new();
     for record in records {
         // Converting every group's config takes long enough to stall the sessions on this thread.
         yield_now().await;
+
         let table = routing_table(api, &record);
-        let assigned = table
+        let listen = table
             .config
             .resources()
-            .filter(|(_, known)| known.listen.port != 0);
-        let listen = assigned
-            .map(|(name, known)| {
+            .filter(|(_, entry)| entry.listen.port != 0)
+            .map(|(name, entry)| {
                 (
                     name.clone(),
-                    api.context.ingress.local_address(known.listen),
+                    api.context.ingress.local_address(entry.listen),
                 )
             })
             .collect();
+
         let own = agents.remove(&record.id).unwrap_or_default();
         let is_at_peer =
             api.is_served_by_peer(record.id) && own.iter().any(|id| connected.contains(id));

@@ -29,12 +29,15 @@ pub(super) async fn record_version(
     let settings = state.context.store.settings();
     let key = format!("setup_file {owner}");
     let hash = STANDARD.encode(hash_secret(document));
+
     let stored = settings.get(&key).await?.unwrap_or_default();
     let (latest_hash, latest_ms) = stored.split_once(' ').unwrap_or_default();
+    let latest_ms: u64 = latest_ms.parse().unwrap_or_default();
+
     let now_ms = now_ms();
     let modified_ms = modified_ms.filter(|at_ms| *at_ms >= MIN_REAL_TIME_MS);
     let time_ms = modified_ms.map_or(now_ms, |at_ms| at_ms.min(now_ms));
-    let latest_ms: u64 = latest_ms.parse().unwrap_or_default();
+
     let is_older = time_ms < latest_ms && latest_ms <= now_ms + MAX_CLOCK_SKEW_MS;
     if is_older && latest_hash == hash {
         return Ok(());
@@ -47,5 +50,6 @@ pub(super) async fn record_version(
         );
         return Err(Problem::invalid(message).with_field("document"));
     }
+
     Ok(settings.set(&key, &format!("{hash} {time_ms}")).await?)
 }

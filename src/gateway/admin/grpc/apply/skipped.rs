@@ -87,14 +87,16 @@ impl Skipped {
     ) -> Option<ConfigError> {
         let problems = ProblemCollector::default();
         for (section, conflicts) in &self.conflicts {
-            let (limit, note) = match self.has_several_sections() {
-                true => (MAX_ERRORS_PER_SECTION, format!(" (skipped {section})")),
-                false => (usize::MAX, String::new()),
+            let (limit, note) = if self.has_several_sections() {
+                (MAX_ERRORS_PER_SECTION, format!(" (skipped {section})"))
+            } else {
+                (usize::MAX, String::new())
             };
             for Conflict { path, message } in conflicts.iter().take(limit) {
                 problems.report(path, format_args!("{message}{note}"));
             }
         }
+
         for (section, problem) in &self.failures {
             problems.report(
                 "",

@@ -1,6 +1,6 @@
 //! Where and how a caller connects to each of its resources.
 
-use std::{fmt::Display, net::SocketAddr};
+use std::fmt::Display;
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use warren_api::{
@@ -60,52 +60,63 @@ pub(super) fn list_endpoints(
     token: &str,
 ) -> Vec<Endpoint> {
     groups.sort_by_cached_key(|group| ListedGroup::from(*group).sort_key());
+
     let mut endpoints = Vec::new();
     for group in groups {
         let table = routing_table(api, group);
-        let mut add = |name: &Name, resource: Option<&Resource>, address, auth: Auth| {
-            let user = match resource.and_then(Resource::protocol) {
-                Some(Protocol::Login(protocol)) => protocol.user_for(group.id, name),
-                // Basic authentication requires a user name, although the token alone identifies
-                // the caller.
-                Some(Protocol::Http) => caller.name.to_string(),
-                None => String::new(),
-            };
-            let endpoint = Endpoint {
-                resource: format!("{}/{name}", group.label()),
-                user,
-                auth: auth.into(),
-                ..Endpoint::default()
-            };
-            endpoints.push(complete_endpoint(endpoint, resource, address, token));
-        };
         for port in ports.iter().filter(|port| port.group == group.id) {
             let resource = table
                 .resources
                 .get(&port.resource)
                 .map(|entry| &entry.resource);
-            add(
-                &port.resource,
-                resource,
-                Some((dedicated_host(api), port.port)),
-                Auth::DedicatedPort,
-            );
+            let endpoint =
+                start_endpoint(caller, group, &port.resource, resource, Auth::DedicatedPort);
+            let address = Some((dedicated_host(api), port.port));
+            endpoints.push(complete_endpoint(endpoint, resource, address, token));
         }
         if caller.dedicated_port.is_some() {
             continue;
         }
-        let may_use = |name: &Name| {
-            caller
+
+        for (name, entry) in table.resources.iter() {
+            if !caller
                 .allow
                 .iter()
                 .any(|grant| grant.covers(group.id, name))
-        };
-        for (name, entry) in table.resources.iter().filter(|(name, _)| may_use(name)) {
+            {
+                continue;
+            }
+
             let (address, auth) = shared_endpoint(api, group, name, &entry.resource);
-            add(name, Some(&entry.resource), address, auth);
+            let resource = Some(&entry.resource);
+            let endpoint = start_endpoint(caller, group, name, resource, auth);
+            endpoints.push(complete_endpoint(endpoint, resource, address, token));
         }
     }
     endpoints
+}
+
+/// Returns an endpoint with its resource and user name, for [`complete_endpoint`] to finish.
+fn start_endpoint(
+    caller: &CallerRecord,
+    group: &GroupRecord,
+    name: &Name,
+    resource: Option<&Resource>,
+    auth: Auth,
+) -> Endpoint {
+    let user = match resource.and_then(Resource::protocol) {
+        Some(Protocol::Login(protocol)) => protocol.user_for(group.id, name),
+        // Basic authentication requires a user name, although the token alone identifies the caller.
+        Some(Protocol::Http) => caller.name.to_string(),
+        None => String::new(),
+    };
+
+    Endpoint {
+        resource: format!("{}/{name}", group.label()),
+        user,
+        auth: auth.into(),
+        ..Endpoint::default()
+    }
 }
 
 /// Returns the host and port that all of a resource's callers share, if any, and how they are
@@ -124,25 +135,25 @@ fn shared_endpoint(
         // networks.
         let is_trusted = api.context.config.trust_source_networks
             && matches!(resource.callers, SourceAcl::Networks(_));
-        return (
-            Some(host),
-            if is_trusted {
-                convert::auth(resource)
-            } else {
-                Auth::Token
-            },
-        );
+        let auth = if is_trusted {
+            convert::auth(resource)
+        } else {
+            Auth::Token
+        };
+        return (Some(host), auth);
     }
+
     // Omit a port that rejects all callers.
-    let is_open = |listen: &SocketAddr| {
-        !resource.is_port_closed() && !resource.needs_access_choice(listen.ip())
-    };
-    match api.context.ingress.address(group.id, name).filter(is_open) {
-        Some(listen) => (
-            Some((api.context.config.host_for_port(listen.ip()), listen.port())),
-            convert::auth(resource),
-        ),
-        None => (None, Auth::Token),
+    match api.context.ingress.address(group.id, name) {
+        Some(listen)
+            if !resource.is_port_closed() && !resource.needs_access_choice(listen.ip()) =>
+        {
+            (
+                Some((api.context.config.host_for_port(listen.ip()), listen.port())),
+                convert::auth(resource),
+            )
+        }
+        _ => (None, Auth::Token),
     }
 }
 
@@ -159,15 +170,16 @@ fn complete_endpoint(
     let database = resource
         .and_then(Resource::login_target)
         .and_then(LoginTarget::default_database);
+    let resource_type = match protocol {
+        None => ResourceType::Tcp,
+        Some(Protocol::Login(protocol)) => ResourceType::Login(protocol),
+        Some(Protocol::Http) => ResourceType::Http,
+    };
+
     let endpoint = Endpoint {
         host,
         port: port.into(),
-        protocol: convert::resource_type(match protocol {
-            None => ResourceType::Tcp,
-            Some(Protocol::Login(protocol)) => ResourceType::Login(protocol),
-            Some(Protocol::Http) => ResourceType::Http,
-        })
-        .into(),
+        protocol: convert::resource_type(resource_type).into(),
         password: protocol.map(|_| token.to_owned()).unwrap_or_default(),
         database: database.unwrap_or_default().to_owned(),
         ..endpoint

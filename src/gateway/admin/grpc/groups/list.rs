@@ -27,17 +27,16 @@ pub(super) async fn list_groups(
         state: request.state(),
         unhealthy: request.unhealthy,
     };
+
     let mut list = ListGroupsResponse::default();
     let overviews = if states.is_empty() {
-        let page = page
-            .fetch(
-                api.store
-                    .groups()
-                    .within(&owner)
-                    .matching(&filter)
-                    .in_groups(&wanted),
-            )
-            .await?;
+        let groups = api
+            .store
+            .groups()
+            .within(&owner)
+            .matching(&filter)
+            .in_groups(&wanted);
+        let page = page.fetch(groups).await?;
         list.next_page_token = page.next_page_token;
         list.total_size = page.total_size;
         load_overviews(api, page.entries).await?
@@ -46,6 +45,7 @@ pub(super) async fn list_groups(
         groups.retain(|group| wanted.is_empty() || wanted.contains(&group.id));
         let mut groups = assess_groups(api, &request.customer, groups).await;
         groups.retain(|entry| states.matches(entry.state));
+
         let page = page.take(groups, |entry| entry.group.sort_key());
         list.next_page_token = page.next_page_token;
         list.total_size = page.total_size;
@@ -64,12 +64,12 @@ pub(super) async fn list_groups(
     if let Some(fanout) = api.fanout.as_ref()
         && !remote.is_empty()
     {
-        let merge = |_, peer: ListGroupsResponse| {
+        api.query_available_peers(fanout, &peer_request, |_, peer: ListGroupsResponse| {
             merge_peer_groups(&mut list.groups, peer.groups, &mut remote)
-        };
-        api.query_available_peers(fanout, &peer_request, merge)
-            .await;
+        })
+        .await;
     }
+
     // A group's state may have changed since it was assessed.
     list.groups.retain(|group| states.matches(group.state()));
     Ok(list)

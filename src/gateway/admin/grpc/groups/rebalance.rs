@@ -19,17 +19,23 @@ pub(super) async fn rebalance_group(
     };
     let (open, _) = api.store.sessions(filter).await?;
     let open: Vec<_> = open.iter().map(SessionRecord::to_carried).collect();
+
     let count = rebalance(&api.context.registry, group, &open, request.dry_run);
     let mut response = RebalanceGroupResponse {
         count,
         unreachable: Vec::new(),
     };
+
     if let Some(mut fanout) = api.fanout.clone() {
         // An old process cannot tell, and would close all of its sessions.
         fanout.includes_predecessors &= !is_balanced(&api.context.registry, group);
-        let add = |_, peer: RebalanceGroupResponse| response.count += peer.count;
-        let failures = api.query_all_peers(&fanout, request, add).await?;
+        let failures = api
+            .query_all_peers(&fanout, request, |_, peer: RebalanceGroupResponse| {
+                response.count += peer.count
+            })
+            .await?;
         response.unreachable = unreachable_gateways(failures);
     }
+
     Ok(response)
 }

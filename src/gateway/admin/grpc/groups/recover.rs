@@ -18,14 +18,14 @@ pub(super) async fn recover_group(
     let group = api.find_group(&request.group).await?;
     let agents = api.store.agents_in(&group).await?;
     let handle = api.context.control.group(group.id);
-    let is_conclusive = |controller: &GroupController| {
-        let evidence = controller.evidence();
-        evidence.is_complete || evidence.has_quorum()
-    };
+
     handle
         .wait_until(
             started + api.context.timeouts.recovery_inquiry,
-            is_conclusive,
+            |controller| {
+                let evidence = controller.evidence();
+                evidence.is_complete || evidence.has_quorum()
+            },
         )
         .await;
     let evidence = handle.read(GroupController::evidence);
@@ -34,6 +34,7 @@ pub(super) async fn recover_group(
         let message = "another gateway has not said which of the group's agents it can reach; try again shortly";
         return Err(Problem::unavailable("gateway_not_responding", message));
     }
+
     let installed = handle.read(GroupController::installed_revision);
     let members = agents
         .iter()
@@ -53,6 +54,7 @@ pub(super) async fn recover_group(
     if request.dry_run {
         return Ok(plan);
     }
+
     api.audit
         .record_old_value(format_args!("epoch {}", plan.epoch));
     let store = api.store.checked_for_group(&group)?;
@@ -63,12 +65,13 @@ pub(super) async fn recover_group(
         let message = "the group changed while its recovery was being prepared; try again shortly";
         return Err(Problem::unavailable("recovering", message));
     };
-    let has_started =
-        |controller: &GroupController| controller.site().membership.set.epoch >= grant.epoch;
-    if !handle
-        .wait_until(started + api.context.timeouts.recovery, has_started)
-        .await
-    {
+
+    let has_started = handle
+        .wait_until(started + api.context.timeouts.recovery, |controller| {
+            controller.site().membership.set.epoch >= grant.epoch
+        })
+        .await;
+    if !has_started {
         let message = format!(
             "agent {seed} has not taken over yet, but may still do so; check the group's status"
         );
@@ -77,6 +80,7 @@ pub(super) async fn recover_group(
             ..Problem::new(Code::DeadlineExceeded, "timeout", message)
         });
     }
+
     Ok(RecoverGroupResponse {
         recovered: true,
         epoch: grant.epoch,
@@ -94,6 +98,7 @@ fn find_preferred(
     if text.is_empty() {
         return Ok(None);
     }
+
     let named = agents
         .iter()
         .filter(|agent| agent.name.as_str() == text || agent.id.to_string() == text);
@@ -104,12 +109,11 @@ fn find_preferred(
         let candidates: Vec<String> = connected.iter().map(ToString::to_string).collect();
         return Err(Problem::ambiguous("agent", text, &candidates));
     }
-    connected
-        .into_iter()
-        .chain(offline)
-        .next()
-        .map(Some)
-        .ok_or_else(|| Problem::not_found("agent", text))
+
+    match connected.first().or(offline.first()) {
+        Some(agent) => Ok(Some(*agent)),
+        None => Err(Problem::not_found("agent", text)),
+    }
 }
 
 fn describe_agent(agent: &AgentRecord, evidence: &Evidence) -> RecoveryCandidate {

@@ -29,14 +29,17 @@ pub(super) async fn list_resources(
 ) -> Result<ListResourcesResponse, Problem> {
     let page = PageRequest::parse("resources", request.page_size, &request.page_token)?;
     let filter = MetadataFilter::parse(&request.search, &request.external_id, &request.labels)?;
+
     let mut owner = api.find_customer_scope(&request.customer).await?;
     if request.group.is_empty() {
         let directory = api.context.registry.directory();
-        let is_listed = |group| {
-            let customer = directory.customer(group);
-            owner.covers_group(group, customer) && api.user.scope.covers_group(group, customer)
-        };
-        api.context.control.refresh_groups(is_listed).await?;
+        api.context
+            .control
+            .refresh_groups(|group| {
+                let customer = directory.customer(group);
+                owner.covers_group(group, customer) && api.user.scope.covers_group(group, customer)
+            })
+            .await?;
     } else {
         let group = api.find_group(&request.group).await?;
         if !owner.contains_group(&group) {
@@ -45,6 +48,7 @@ pub(super) async fn list_resources(
         read_config(api, &group).await?;
         owner = Scope::from(&group);
     }
+
     let states = StateFilter {
         state: request.state(),
         unhealthy: request.unhealthy,
@@ -57,10 +61,12 @@ pub(super) async fn list_resources(
     let ids: Vec<_> = page.entries.iter().map(|(group, _)| group.id).collect();
     let groups: Vec<_> = api.store.groups_by_id(&ids).await?.into_values().collect();
     let metadata = api.store.resource_metadata(&groups).await?;
-    let overviews = load_overviews(api, groups).await?.into_iter();
-    let overviews: BTreeMap<_, _> = overviews
+    let overviews: BTreeMap<_, _> = load_overviews(api, groups)
+        .await?
+        .into_iter()
         .map(|overview| (overview.group.id, overview))
         .collect();
+
     let resources = page.entries.iter().filter_map(|(group, name)| {
         let overview = overviews.get(&group.id)?;
         let resource = overview.table.resources.get(name)?;
@@ -73,12 +79,14 @@ pub(super) async fn list_resources(
         ))
     });
     let mut resources: Vec<_> = resources.collect();
+
     // For a single group, the forwarding middleware has already tried the peer gateways.
     if request.group.is_empty() {
         let remote = overviews
             .values()
-            .filter(|overview| api.is_served_by_peer(overview.group.id));
-        let remote = remote.map(|overview| overview.group.label()).collect();
+            .filter(|overview| api.is_served_by_peer(overview.group.id))
+            .map(|overview| overview.group.label())
+            .collect();
         ask_peers_for_health(api, &request, &remote, &mut resources).await;
     }
 
@@ -110,11 +118,12 @@ async fn ask_peers_for_health(
         return;
     }
 
-    let merge = |_, peer: ListResourcesResponse| {
+    api.query_available_peers(fanout, request, |_, peer: ListResourcesResponse| {
         for theirs in peer.resources {
             if theirs.reason == StateReason::AgentsElsewhere.as_str() {
                 continue;
             }
+
             // A third gateway knows of failed sessions too, but not of the agents' health.
             let own = remote.get_mut(&(theirs.group.clone(), theirs.name.clone()));
             if let Some(own) = own
@@ -123,8 +132,8 @@ async fn ask_peers_for_health(
                 **own = theirs;
             }
         }
-    };
-    api.query_available_peers(fanout, request, merge).await;
+    })
+    .await;
 }
 
 /// Returns the resources within `owner` that match both filters, in no particular order.

@@ -43,50 +43,37 @@ pub(crate) async fn test_resource(
             .record_passed_test(group.id, &name);
     }
 
-    let results = view
-        .members
-        .iter()
-        .filter(|(id, _)| view.selects(**id, &name))
-        .map(|(id, member)| {
-            let agent_id = id.to_string();
-            let agent_name = member.name.clone();
-            let Some(probe) = probes.remove(id) else {
-                let message = "the agent is not connected to this gateway".to_owned();
-                return ProbeResult {
-                    agent_id,
-                    agent_name,
-                    result: NO_TUNNEL.to_owned(),
-                    message,
-                    duration: None,
-                    advice: advice_for_outcome(NO_TUNNEL).to_owned(),
-                };
-            };
-            // The agent's result is untrusted, so accept only a short identifier.
-            let is_identifier = probe.result.len() <= 20
-                && probe
-                    .result
-                    .bytes()
-                    .all(|byte| byte.is_ascii_lowercase() || byte == b'_');
-            let result = if is_identifier {
-                probe.result
-            } else {
-                "unknown".to_owned()
-            };
-            let message = truncate(&probe.detail, MAX_MESSAGE_BYTES).into();
-            let duration = Duration::from_micros(probe.duration_us)
-                .min(MAX_PROBE_DURATION)
-                .try_into()
-                .ok();
-            ProbeResult {
+    let mut results = Vec::new();
+    for (id, member) in view.members.iter() {
+        if !view.selects(*id, &name) {
+            continue;
+        }
+
+        let agent_id = id.to_string();
+        let agent_name = member.name.clone();
+        let Some(probe) = probes.remove(id) else {
+            results.push(ProbeResult {
                 agent_id,
                 agent_name,
-                advice: advice_for_outcome(&result).to_owned(),
-                result,
-                message,
-                duration,
-            }
+                result: NO_TUNNEL.to_owned(),
+                message: "the agent is not connected to this gateway".to_owned(),
+                duration: None,
+                advice: advice_for_outcome(NO_TUNNEL).to_owned(),
+            });
+            continue;
+        };
+
+        let result = sanitize_result(probe.result);
+        let duration = Duration::from_micros(probe.duration_us).min(MAX_PROBE_DURATION);
+        results.push(ProbeResult {
+            agent_id,
+            agent_name,
+            advice: advice_for_outcome(&result).to_owned(),
+            result,
+            message: truncate(&probe.detail, MAX_MESSAGE_BYTES).into(),
+            duration: duration.try_into().ok(),
         });
-    let mut results: Vec<_> = results.collect();
+    }
 
     let health = api
         .context
@@ -98,7 +85,23 @@ pub(crate) async fn test_resource(
             apply_gateway_refusal(result, status.reason);
         }
     }
+
     Ok(TestResourceResponse { results })
+}
+
+/// Accepts only a short identifier, because an agent's result is untrusted.
+fn sanitize_result(result: String) -> String {
+    const MAX_RESULT_BYTES: usize = 20;
+
+    let is_identifier = result.len() <= MAX_RESULT_BYTES
+        && result
+            .bytes()
+            .all(|byte| byte.is_ascii_lowercase() || byte == b'_');
+    if is_identifier {
+        result
+    } else {
+        "unknown".to_owned()
+    }
 }
 
 /// Fails a result that has passed at the agent, if the gateway would not let a session get that far.

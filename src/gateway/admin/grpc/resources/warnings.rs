@@ -1,6 +1,6 @@
 //! Warnings about agent selections that are valid but probably not intended.
 
-use warren_core::config::{AgentRef, Resource, ResourceKind};
+use warren_core::config::{Resource, ResourceKind};
 use warren_fleet::registry::RoutingTable;
 
 /// Returns the warnings for a resource that selects `selected` agents, of which `healthy` can serve
@@ -17,15 +17,18 @@ pub(super) fn agent_selection_warnings(
             "no agent in the group matches the agent selector ({selector}), so sessions fail until one does"
         )];
     }
-    let exists = |listed: &AgentRef| {
-        view.members
+
+    let mut warnings = Vec::new();
+    for listed in &selector.names {
+        let exists = view
+            .members
             .iter()
-            .any(|(id, member)| listed.matches(*id, &member.name))
-    };
-    let unknown = selector.names.iter().filter(|listed| !exists(listed));
-    let mut warnings: Vec<_> = unknown
-        .map(|listed| format!("agent `{listed}` is not in the group"))
-        .collect();
+            .any(|(id, member)| listed.matches(*id, &member.name));
+        if !exists {
+            warnings.push(format!("agent `{listed}` is not in the group"));
+        }
+    }
+
     if let Some(target) = resource.targets().find(|target| target.is_host_relative())
         && selected > 1
     {
@@ -35,6 +38,7 @@ pub(super) fn agent_selection_warnings(
              target's host"
         ));
     }
+
     // An agent that does not define the command set is unhealthy and gets no sessions. Agents
     // compare folders themselves.
     if matches!(resource.kind, ResourceKind::Commands(_)) && healthy > 1 {
@@ -43,5 +47,6 @@ pub(super) fn agent_selection_warnings(
             resource.kind
         ));
     }
+
     warnings
 }

@@ -25,6 +25,7 @@ pub(super) async fn terminate(
             "set at least one of `group`, `resource`, `agent`, `caller` and `outdated`",
         ));
     }
+
     let BatchTerminateSessionsRequest {
         group,
         resource,
@@ -46,24 +47,33 @@ pub(super) async fn terminate(
         ..build_session_filter(api, &list).await?
     };
     let (sessions, _) = api.store.sessions(filter).await?;
+
     let detail = format!("terminated by {user}");
     let mut response = BatchTerminateSessionsResponse::default();
     // A forwarded session counts at the gateway that knows its agent.
     for session in sessions.iter().filter(|session| session.member.is_some()) {
-        response.count += u32::from(
-            dry_run
-                || api
-                    .context
-                    .registry
-                    .reset_session(&session.to_carried(), &detail),
-        );
+        if dry_run
+            || api
+                .context
+                .registry
+                .reset_session(&session.to_carried(), &detail)
+        {
+            response.count += 1;
+        }
     }
+
     if let Some(mut fanout) = api.fanout.clone() {
         fanout.head.uri = Uri::from_static(GRPC_PATH);
-        let add = |_, peer: BatchTerminateSessionsResponse| response.count += peer.count;
-        let failures = api.query_all_peers(&fanout, request, add).await?;
+        let failures = api
+            .query_all_peers(
+                &fanout,
+                request,
+                |_, peer: BatchTerminateSessionsResponse| response.count += peer.count,
+            )
+            .await?;
         response.unreachable = unreachable_gateways(failures);
     }
+
     Ok(response)
 }
 

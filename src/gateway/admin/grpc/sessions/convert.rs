@@ -33,6 +33,7 @@ impl GatewayHandles {
             self.agent_names(record.group)
         };
         let (resource_type, activity) = self.describe_open_session(&record).unwrap_or_default();
+
         let mut session = Session {
             resource_type: resource_type.to_owned(),
             activity: activity.to_owned(),
@@ -62,12 +63,15 @@ impl GatewayHandles {
             gateway: self.gateway.to_string(),
             id: record.id.to_string(),
         };
+
         if record.group == NO_GROUP {
-            (session.group, session.resource) = Default::default();
+            session.group.clear();
+            session.resource.clear();
         }
         if record.caller.ip().is_unspecified() {
             session.caller_address.clear();
         }
+
         self.identify_session(session, self.gateway)
     }
 

@@ -32,12 +32,14 @@ pub(super) fn counting_filter(filter: &SessionFilter, interval_s: NonZeroU64) ->
 }
 
 pub(super) fn counts_to_proto(counts: SessionCounts) -> Vec<SessionCount> {
-    let convert = |((start_s, outcome), count): ((u64, &str), u32)| SessionCount {
-        start_time: time::from_seconds(start_s),
-        outcome: outcome.to_owned(),
-        count,
-    };
-    counts.into_iter().map(convert).collect()
+    counts
+        .into_iter()
+        .map(|((start_s, outcome), count)| SessionCount {
+            start_time: time::from_seconds(start_s),
+            outcome: outcome.to_owned(),
+            count,
+        })
+        .collect()
 }
 
 /// Adds up the counts that several gateways report for the same interval and outcome.

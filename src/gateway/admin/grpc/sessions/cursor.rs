@@ -42,20 +42,21 @@ impl FromStr for SessionCursor {
     type Err = Problem;
 
     fn from_str(text: &str) -> Result<Self, Problem> {
-        let parse_entry = |part: &str| {
-            let (gateway, rest) = part.split_once('.')?;
-            let (id, closed_ms) = rest.split_once('.')?;
-            Some((
-                gateway.parse().ok()?,
-                SessionListPosition {
-                    id: id.parse().ok()?,
-                    closed_ms: closed_ms.parse().ok()?,
-                },
-            ))
-        };
         let positions: Option<_> = text.split_terminator('_').map(parse_entry).collect();
         positions.map(Self).ok_or_else(validate::invalid_page_token)
     }
+}
+
+/// Parses one `GATEWAY.ID.CLOSED_MS` entry of a page token.
+fn parse_entry(text: &str) -> Option<(GatewayId, SessionListPosition)> {
+    let (gateway, rest) = text.split_once('.')?;
+    let (id, closed_ms) = rest.split_once('.')?;
+
+    let position = SessionListPosition {
+        id: id.parse().ok()?,
+        closed_ms: closed_ms.parse().ok()?,
+    };
+    Some((gateway.parse().ok()?, position))
 }
 
 impl fmt::Display for SessionCursor {

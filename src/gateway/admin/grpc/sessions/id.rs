@@ -24,6 +24,7 @@ impl FromStr for SessionRef {
         if let Ok(trace) = text.parse() {
             return Ok(Self::Trace(trace));
         }
+
         let (number, gateway) = match text.split_once('@') {
             Some((number, gateway)) => (number, Some(gateway)),
             None => (text, None),

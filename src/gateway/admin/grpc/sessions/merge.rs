@@ -20,38 +20,41 @@ pub(super) fn merge_peer_sessions(
 ) {
     list.total_open = list.total_open.saturating_add(remote.total_open);
     list.counts = sum_counts(mem::take(&mut list.counts).into_iter().chain(remote.counts));
+
     let mut local = mem::take(&mut list.sessions).into_iter().peekable();
     let mut remote = remote.sessions.into_iter().peekable();
-    let key = |session: &Session| match time::to_millis(session.end_time) {
-        0 => (false, Reverse(time::to_millis(session.start_time))),
-        closed => (true, Reverse(closed)),
-    };
+
     // Merge instead of sorting: the next page relies on each gateway's own order.
-    let merged = iter::from_fn(|| {
-        remote
-            .next_if(|other| {
-                local
-                    .peek()
-                    .is_none_or(|next_local| key(other) < key(next_local))
-            })
-            .or_else(|| local.next())
+    let merged = iter::from_fn(|| match (local.peek(), remote.peek()) {
+        (Some(own), Some(theirs)) if sort_key(theirs) < sort_key(own) => remote.next(),
+        (Some(_), _) => local.next(),
+        (None, _) => remote.next(),
     });
     list.sessions = merged.take(limit).collect();
 }
 
+/// Returns whether the session is closed, and then its end time or else its start time.
+fn sort_key(session: &Session) -> (bool, Reverse<u64>) {
+    match time::to_millis(session.end_time) {
+        0 => (false, Reverse(time::to_millis(session.start_time))),
+        closed => (true, Reverse(closed)),
+    }
+}
+
 /// Picks one of two records of the same session: the one that lists connection attempts, or else
 /// the newer.
-pub(super) fn pick_fuller_record(one: Option<Session>, other: Session) -> Session {
-    let rank = |session: &Session| {
-        (
-            !session.attempts.is_empty(),
-            time::to_millis(session.start_time),
-        )
-    };
-    match one {
-        Some(one) if rank(&one) >= rank(&other) => one,
-        _ => other,
+pub(super) fn pick_fuller_record(current: Option<Session>, candidate: Session) -> Session {
+    match current {
+        Some(current) if rank_record(&current) >= rank_record(&candidate) => current,
+        _ => candidate,
     }
+}
+
+fn rank_record(session: &Session) -> (bool, u64) {
+    (
+        !session.attempts.is_empty(),
+        time::to_millis(session.start_time),
+    )
 }
 
 /// The error for a session that no gateway reported. It is "not found" only if all gateways

@@ -80,26 +80,35 @@ pub(super) fn sum_steps<'a>(
 }
 
 pub(super) fn series(steps: &[TrafficCounts], timeline: &Timeline) -> v1::TrafficSeries {
-    let rates = |count: fn(&TrafficCounts) -> u64| -> Vec<f64> {
-        let steps = steps.iter().enumerate();
-        steps
-            .map(|(index, step)| per_second(count(step), timeline.recorded_s(index, 1)))
-            .collect()
-    };
-    let total =
-        |count: fn(&TrafficCounts) -> u64| steps.iter().map(count).fold(0, u64::saturating_add);
     v1::TrafficSeries {
-        sessions: rates(|step| step.session_seconds.into()),
-        opened_per_second: rates(|step| step.opened.into()),
-        failed_per_second: rates(|step| step.failed.into()),
-        to_target_bytes_per_second: rates(|step| step.bytes_to_target),
-        to_caller_bytes_per_second: rates(|step| step.bytes_to_caller),
-        opened: total(|step| step.opened.into()),
-        failed: total(|step| step.failed.into()),
-        bytes_to_target: total(|step| step.bytes_to_target),
-        bytes_to_caller: total(|step| step.bytes_to_caller),
+        sessions: step_rates(steps, timeline, |step| step.session_seconds.into()),
+        opened_per_second: step_rates(steps, timeline, |step| step.opened.into()),
+        failed_per_second: step_rates(steps, timeline, |step| step.failed.into()),
+        to_target_bytes_per_second: step_rates(steps, timeline, |step| step.bytes_to_target),
+        to_caller_bytes_per_second: step_rates(steps, timeline, |step| step.bytes_to_caller),
+        opened: sum_counter(steps, |step| step.opened.into()),
+        failed: sum_counter(steps, |step| step.failed.into()),
+        bytes_to_target: sum_counter(steps, |step| step.bytes_to_target),
+        bytes_to_caller: sum_counter(steps, |step| step.bytes_to_caller),
         ..Default::default()
     }
+}
+
+/// Returns the rate per second of one counter in each step.
+fn step_rates(
+    steps: &[TrafficCounts],
+    timeline: &Timeline,
+    count: fn(&TrafficCounts) -> u64,
+) -> Vec<f64> {
+    steps
+        .iter()
+        .enumerate()
+        .map(|(index, step)| per_second(count(step), timeline.recorded_s(index, 1)))
+        .collect()
+}
+
+fn sum_counter(steps: &[TrafficCounts], count: fn(&TrafficCounts) -> u64) -> u64 {
+    steps.iter().map(count).fold(0, u64::saturating_add)
 }
 
 /// Returns the throughput in both directions, at a lower resolution than that of `steps`.
@@ -132,6 +141,7 @@ pub(super) fn marker(marker: &Marker, group: &ListedGroup, names: &AgentNames) -
         GroupChange::QuorumLost => (MarkerKind::QuorumLost, "quorum lost"),
         GroupChange::QuorumRestored => (MarkerKind::QuorumRestored, "quorum restored"),
     };
+
     let mut converted = v1::Marker {
         time: time::from_millis(marker.time_ms),
         kind: kind.into(),
@@ -140,6 +150,7 @@ pub(super) fn marker(marker: &Marker, group: &ListedGroup, names: &AgentNames) -
         message: what.to_owned(),
         ..Default::default()
     };
+
     if let GroupChange::ConfigChanged(revision) = marker.change {
         converted.revision = revision;
         converted.message = format!("{what} {revision}");
@@ -172,6 +183,7 @@ pub(super) fn failure(
             warren_records::advice_for_outcome(&failure.reason)
         }
     };
+
     v1::RecentFailure {
         advice: advice.to_owned(),
         source: source.into(),

@@ -23,23 +23,23 @@ pub(super) fn add_group_traffic(own: &mut GroupTraffic, peer: GroupTraffic) {
         &peer.total.unwrap_or_default(),
         offset,
     );
+
     for series in &peer.agents {
-        let known = own
+        let position = own
             .agents
             .iter()
-            .position(|known| known.agent_id == series.agent_id);
-        let index = known.unwrap_or(own.agents.len());
-        if known.is_none() {
-            let agent_id = series.agent_id.clone();
-            let agent_name = series.agent_name.clone();
+            .position(|agent| agent.agent_id == series.agent_id);
+        let index = position.unwrap_or(own.agents.len());
+        if position.is_none() {
             own.agents.push(TrafficSeries {
-                agent_id,
-                agent_name,
+                agent_id: series.agent_id.clone(),
+                agent_name: series.agent_name.clone(),
                 ..Default::default()
             });
         }
         add_series(&mut own.agents[index], series, offset);
     }
+
     add_markers(&mut own.markers, peer.markers);
     add_failures(&mut own.failures, peer.failures);
 }
@@ -82,6 +82,7 @@ pub(super) fn add_series(own: &mut TrafficSeries, peer: &TrafficSeries, offset: 
         &peer.to_caller_bytes_per_second,
         offset,
     );
+
     own.opened = own.opened.saturating_add(peer.opened);
     own.failed = own.failed.saturating_add(peer.failed);
     own.bytes_to_target = own.bytes_to_target.saturating_add(peer.bytes_to_target);
@@ -115,31 +116,36 @@ pub(super) fn keep_earlier(own: &mut Option<Timestamp>, peer: Option<Timestamp>)
 }
 
 pub(super) fn add_markers(own: &mut Vec<Marker>, mut peer: Vec<Marker>) {
-    let is_same = |a: &Marker, b: &Marker| {
-        (a.kind, &a.group_id, &a.agent_id, a.revision)
-            == (b.kind, &b.group_id, &b.agent_id, b.revision)
-            && time::to_millis(a.time).abs_diff(time::to_millis(b.time)) <= SAME_CHANGE_WINDOW_MS
-    };
-    peer.retain(|marker| !own.iter().any(|known| is_same(known, marker)));
+    peer.retain(|marker| !own.iter().any(|known| is_same_change(known, marker)));
     own.extend(peer);
 }
 
+fn is_same_change(a: &Marker, b: &Marker) -> bool {
+    (a.kind, &a.group_id, &a.agent_id, a.revision) == (b.kind, &b.group_id, &b.agent_id, b.revision)
+        && time::to_millis(a.time).abs_diff(time::to_millis(b.time)) <= SAME_CHANGE_WINDOW_MS
+}
+
 pub(super) fn add_failures(own: &mut Vec<RecentFailure>, peer: Vec<RecentFailure>) {
-    let is_same = |a: &RecentFailure, b: &RecentFailure| {
-        (a.source, &a.group_id, &a.resource, &a.reason)
-            == (b.source, &b.group_id, &b.resource, &b.reason)
-    };
     for failure in peer {
-        let Some(known) = own.iter_mut().find(|known| is_same(known, &failure)) else {
+        let Some(known) = own
+            .iter_mut()
+            .find(|known| is_same_failure(known, &failure))
+        else {
             own.push(failure);
             continue;
         };
+
         let count = known.count.saturating_add(failure.count);
         if time::to_millis(failure.last_time) > time::to_millis(known.last_time) {
             *known = failure;
         }
         known.count = count;
     }
+}
+
+fn is_same_failure(a: &RecentFailure, b: &RecentFailure) -> bool {
+    (a.source, &a.group_id, &a.resource, &a.reason)
+        == (b.source, &b.group_id, &b.resource, &b.reason)
 }
 
 pub(super) fn sort_newest_first(markers: &mut [Marker], failures: &mut [RecentFailure]) {

@@ -43,6 +43,7 @@ pub(super) async fn load_traffic_overview(
         state: request.state(),
         unhealthy: request.unhealthy,
     };
+
     let owner = api.find_customer_scope(&request.customer).await?;
     let groups = api.store.list_groups(&owner, &filter).await?;
     let mut all = assess_groups(api, &request.customer, groups).await;
@@ -58,6 +59,7 @@ pub(super) async fn load_traffic_overview(
     });
     let ids: Vec<_> = page.entries.iter().map(|entry| entry.group.id).collect();
     let next_page_token = page.next_page_token;
+
     let overviews = load_overviews_by_id(api, &ids).await?;
     let markers = local_markers(api, &all).await?;
     let health = api.context.registry.health();
@@ -65,6 +67,7 @@ pub(super) async fn load_traffic_overview(
         .iter()
         .map(|entry| health.agent_count(entry.group.id))
         .sum();
+
     let mut overview = Overview {
         groups: local_activities(api, &overviews, convert::range(request.range())),
         next_page_token,
@@ -77,14 +80,21 @@ pub(super) async fn load_traffic_overview(
     }
 
     count_groups(&mut overview, &mut all);
+
     // A group's state may have changed since it was ranked.
-    let state = |row: &GroupActivity| row.group.as_ref().map(v1::Group::state).unwrap_or_default();
-    overview.groups.retain(|row| states.matches(state(row)));
-    overview.groups.sort_by_key(|row| severity_rank(state(row)));
+    overview.groups.retain(|row| states.matches(state_of(row)));
+    overview
+        .groups
+        .sort_by_key(|row| severity_rank(state_of(row)));
+
     merge::sort_newest_first(&mut overview.markers, &mut overview.failures);
     overview.markers.truncate(MAX_RECENT);
     overview.failures.truncate(MAX_RECENT);
     Ok(overview)
+}
+
+fn state_of(row: &GroupActivity) -> ServiceState {
+    row.group.as_ref().map(v1::Group::state).unwrap_or_default()
 }
 
 fn list_connected_groups(all: &[AssessedGroup]) -> Overview {
@@ -110,6 +120,7 @@ async fn add_peer_overviews(
 ) -> Result<(), Problem> {
     let remote = page.iter().filter(|id| api.is_served_by_peer(**id));
     let mut remote: BTreeSet<_> = remote.map(ToString::to_string).collect();
+
     let request = GetOverviewRequest {
         range: request.range,
         customer: request.customer,
@@ -119,8 +130,12 @@ async fn add_peer_overviews(
         page_size: page.is_empty().into(),
         ..Default::default()
     };
-    let on_response = |_, peer: Overview| add_peer_overview(overview, peer, &mut remote);
-    let failures = api.query_all_peers(fanout, &request, on_response).await?;
+
+    let failures = api
+        .query_all_peers(fanout, &request, |_, peer: Overview| {
+            add_peer_overview(overview, peer, &mut remote)
+        })
+        .await?;
     overview.unreachable = unreachable_gateways(failures);
     Ok(())
 }
@@ -163,14 +178,16 @@ fn local_totals(api: &ScopedApi, all: &[AssessedGroup], request: &GetOverviewReq
     let traffic = api.store.traffic();
     let range = convert::range(request.range());
     let timeline = traffic.timeline(range);
-    let histories = all
+
+    let histories: Vec<_> = all
         .iter()
-        .filter_map(|entry| Some((&entry.group, traffic.group(&entry.group)?)));
-    let histories: Vec<_> = histories.collect();
+        .filter_map(|entry| Some((&entry.group, traffic.group(&entry.group)?)))
+        .collect();
     let mut current = CurrentCounts::default();
-    histories
-        .iter()
-        .for_each(|(_, history)| current += history.current());
+    for (_, history) in &histories {
+        current += history.current();
+    }
+
     let is_unfiltered = request.customer.is_empty() && request.search.is_empty();
     let steps = match traffic.total() {
         Some(total) if is_unfiltered => convert::sum_steps([total], range, &timeline),
@@ -186,6 +203,7 @@ fn local_totals(api: &ScopedApi, all: &[AssessedGroup], request: &GetOverviewReq
     } else {
         &[]
     };
+
     // The newest failures are all in the groups that failed last.
     let failing = histories
         .iter()
@@ -199,6 +217,7 @@ fn local_totals(api: &ScopedApi, all: &[AssessedGroup], request: &GetOverviewReq
         })
         .chain(ungrouped.iter().map(|failure| (None, failure)));
     let failures = keep_newest(failures.map(|entry| (entry.1.last_ms, entry)));
+
     Overview {
         rates: Some(convert::rates(current, traffic.current_window_s())),
         start_time: time::from_seconds(timeline.start_s),
@@ -221,6 +240,7 @@ fn local_activities(
     let empty = GroupHistory::default();
     let timeline = traffic.timeline(range);
     let window_s = traffic.current_window_s();
+
     let activities = overviews.iter().map(|overview| {
         let history = traffic
             .group(&ListedGroup::from(&overview.group))
@@ -250,22 +270,29 @@ fn keep_newest<T>(entries: impl Iterator<Item = (u64, T)>) -> impl Iterator<Item
 /// Sets the counts of groups and online agents. The groups of the page have just been evaluated, so
 /// their entries replace those in `all`.
 fn count_groups(overview: &mut Overview, all: &mut [AssessedGroup]) {
-    let listed = overview.groups.iter().filter_map(|row| row.group.as_ref());
-    let listed = listed.filter_map(|group| Some((group.id.parse().ok()?, group)));
-    let listed: BTreeMap<GroupId, _> = listed.collect();
+    let listed: BTreeMap<GroupId, _> = overview
+        .groups
+        .iter()
+        .filter_map(|row| row.group.as_ref())
+        .filter_map(|group| Some((group.id.parse().ok()?, group)))
+        .collect();
     for entry in all.iter_mut() {
         if let Some(group) = listed.get(&entry.group.id) {
             entry.state = group.state();
             entry.online_agents = group.online_agents;
         }
     }
-    let count = |state| count_u32(all.iter().filter(|entry| entry.state == state));
+
     overview.total_size = count_u32(all.iter());
     overview.unhealthy_size = count_u32(all.iter().filter(|entry| is_unhealthy(entry.state)));
-    overview.healthy_size = count(ServiceState::Healthy);
-    overview.down_size = count(ServiceState::Down);
-    overview.awaiting_setup_size = count(ServiceState::AwaitingSetup);
+    overview.healthy_size = count_in_state(all, ServiceState::Healthy);
+    overview.down_size = count_in_state(all, ServiceState::Down);
+    overview.awaiting_setup_size = count_in_state(all, ServiceState::AwaitingSetup);
     overview.online_agents = all.iter().map(|entry| entry.online_agents).sum();
+}
+
+fn count_in_state(groups: &[AssessedGroup], state: ServiceState) -> u32 {
+    count_u32(groups.iter().filter(|entry| entry.state == state))
 }
 
 /// Adds a peer gateway's overview. `remote` holds the IDs of the groups that have no tunnel to any
@@ -281,11 +308,12 @@ fn add_peer_overview(own: &mut Overview, peer: Overview, remote: &mut BTreeSet<S
     );
     merge::add_markers(&mut own.markers, peer.markers);
     merge::add_failures(&mut own.failures, peer.failures);
-    let rows = peer
+
+    let mut rows: BTreeMap<_, _> = peer
         .groups
         .into_iter()
-        .filter_map(|row| Some((row.group.as_ref()?.id.clone(), row)));
-    let mut rows: BTreeMap<_, _> = rows.collect();
+        .filter_map(|row| Some((row.group.as_ref()?.id.clone(), row)))
+        .collect();
     for row in &mut own.groups {
         let Some(group) = &mut row.group else {
             continue;
@@ -298,6 +326,7 @@ fn add_peer_overview(own: &mut Overview, peer: Overview, remote: &mut BTreeSet<S
         else {
             continue;
         };
+
         merge::add_rates(&mut row.rates, rates);
         merge::add_values(&mut row.sparkline, &sparkline, 0);
         let online_agents = group.online_agents.max(theirs.online_agents);

@@ -28,21 +28,24 @@ pub(super) async fn load_topology(
 ) -> Result<Topology, Problem> {
     let group = api.find_group(&request.group).await?;
     let names = agent_names_in(api, &group).await?;
+
     let observed = api.context.registry.group(group.id);
     let mut topology = Topology {
         edges: local_edges(api, &ListedGroup::from(&group), &names),
         ..local_links(&api.context.gateway.to_string(), observed.as_deref())
     };
     if let Some(fanout) = &api.fanout {
-        let on_response = |_, peer: Topology| {
-            topology.gateways.extend(peer.gateways);
-            topology.tunnels.extend(peer.tunnels);
-            topology.peer_links.extend(peer.peer_links);
-            topology.edges.extend(peer.edges);
-        };
-        let failures = api.query_all_peers(fanout, &request, on_response).await?;
+        let failures = api
+            .query_all_peers(fanout, &request, |_, peer: Topology| {
+                topology.gateways.extend(peer.gateways);
+                topology.tunnels.extend(peer.tunnels);
+                topology.peer_links.extend(peer.peer_links);
+                topology.edges.extend(peer.edges);
+            })
+            .await?;
         topology.unreachable = unreachable_gateways(failures);
     }
+
     // Peers respond in any order, and the console must not redraw its diagram for that.
     topology.gateways.sort();
     topology.tunnels.sort_by(|a, b| a.gateway.cmp(&b.gateway));
@@ -84,6 +87,7 @@ fn local_links(gateway: &str, observed: Option<&GroupObservation>) -> Topology {
     let Some(observed) = observed else {
         return topology;
     };
+
     // The agreed view says who is a member. One agent's report cannot add any.
     let members: Vec<AgentId> = observed
         .view
@@ -100,6 +104,7 @@ fn local_links(gateway: &str, observed: Option<&GroupObservation>) -> Topology {
         if count == 0 {
             continue;
         }
+
         let rtt = agent.rtt().map(time::duration);
         topology.tunnels.push(AgentTunnels {
             gateway: gateway.to_owned(),
@@ -107,18 +112,18 @@ fn local_links(gateway: &str, observed: Option<&GroupObservation>) -> Topology {
             count,
             rtt,
         });
+
         let peers = members.iter().filter(|peer| *peer != id);
         let remaining = MAX_PEER_LINKS - topology.peer_links.len();
-        topology
-            .peer_links
-            .extend(peers.take(remaining).filter_map(|peer| {
-                let path = reported_path(agent, *peer)?.into();
-                Some(PeerLink {
+        for peer in peers.take(remaining) {
+            if let Some(path) = reported_path(agent, *peer) {
+                topology.peer_links.push(PeerLink {
                     agent_id: id.to_string(),
                     peer_id: peer.to_string(),
-                    path,
-                })
-            }));
+                    path: path.into(),
+                });
+            }
+        }
     }
     topology
 }
