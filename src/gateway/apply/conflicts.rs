@@ -91,8 +91,12 @@ impl Conflicts {
 
     pub fn section_at(&self, path: &str) -> Section {
         let placed = self.placed.borrow();
-        let of_parent = || placed.get(path.rsplit_once('.')?.0);
-        if let Some(section) = placed.get(path).or_else(of_parent) {
+        if let Some(section) = placed.get(path) {
+            return section.clone();
+        }
+        if let Some((parent, _)) = path.rsplit_once('.')
+            && let Some(section) = placed.get(parent)
+        {
             return section.clone();
         }
 

@@ -21,19 +21,25 @@ pub fn default_owner(file: &Path) -> String {
             _ => absolute.push(component),
         }
     }
+
     let is_stream = ["/dev", "/proc"]
         .iter()
         .any(|dir| absolute.starts_with(dir));
     if file == Path::new("-") || is_stream || !file.is_file() {
         return String::new();
     }
-    let checkout = absolute.ancestors().find(|dir| dir.join(".git").exists());
-    let in_repository = |checkout: &Path| {
-        let repository = repository_name(&fs::read_to_string(find_git_config(checkout)).ok()?)?;
-        Some(Path::new(&repository).join(absolute.strip_prefix(checkout).ok()?))
-    };
-    let name = checkout.and_then(in_repository).unwrap_or(absolute.clone());
+
+    let name = path_in_repository(&absolute).unwrap_or(absolute);
     name.to_string_lossy().replace(path::MAIN_SEPARATOR, "/")
+}
+
+/// Returns `REPOSITORY/PATH` if the absolute path `file` is in a Git clone.
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
+fn path_in_repository(file: &Path) -> Option<PathBuf> {
+    let checkout = file.ancestors().find(|dir| dir.join(".git").exists())?;
+    let config = fs::read_to_string(find_git_config(checkout)).ok()?;
+    let repository = repository_name(&config)?;
+    Some(Path::new(&repository).join(file.strip_prefix(checkout).ok()?))
 }
 
 /// In a linked worktree, `.git` is a file that names a directory two levels below the config.

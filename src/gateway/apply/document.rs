@@ -192,6 +192,7 @@ impl SetupDocument {
                 return Self::default();
             }
         }
+
         let by_source = values
             .iter()
             .map(|value| (value.source.as_str(), value))
@@ -200,27 +201,33 @@ impl SetupDocument {
             by_source,
             resolved_bytes: Cell::new(0),
         };
+
         let mut root = SectionReader::root(tree, problems);
         root.reject_null("owner");
         let owner = root.read_key("owner");
         let customers = read_customers(&mut root);
-        let groups = root.entries("groups").into_iter();
-        let groups = groups
+        let groups = root
+            .entries("groups")
+            .into_iter()
             .filter_map(|(name, value)| read_group(&name, value, values, problems))
             .collect();
-        let callers = root.entries("callers").into_iter();
-        let callers = callers
+        let callers = root
+            .entries("callers")
+            .into_iter()
             .filter_map(|(name, value)| read_caller(&name, value, values, problems))
             .collect();
-        let users = root.entries("users").into_iter();
-        let users = users
+        let users = root
+            .entries("users")
+            .into_iter()
             .filter_map(|(name, value)| read_user(&name, value, values, problems))
             .collect();
-        let webhooks = root.entries("webhooks").into_iter();
-        let webhooks = webhooks
+        let webhooks = root
+            .entries("webhooks")
+            .into_iter()
             .filter_map(|(name, value)| read_webhook(&name, value, values, problems))
             .collect();
         root.finish();
+
         Self {
             owner,
             customers,
@@ -267,6 +274,7 @@ impl DeclaredMetadata {
             external_id,
             labels,
         } = fields.read().unwrap_or_default();
+
         let update = MetadataUpdate::new(
             display_name.as_deref(),
             external_id.as_deref(),
@@ -290,13 +298,17 @@ impl DeclaredMetadata {
 fn read_customers(root: &mut SectionReader<'_>) -> Vec<DeclaredCustomer> {
     if !root.get("customers").is_some_and(Value::is_object) {
         let names: Vec<Name> = root.read_key("customers").unwrap_or_default();
-        let declare = |(index, name)| DeclaredCustomer {
-            path: format!("customers[{index}]"),
-            name,
-            metadata: DeclaredMetadata::default(),
-        };
-        return names.into_iter().enumerate().map(declare).collect();
+        return names
+            .into_iter()
+            .enumerate()
+            .map(|(index, name)| DeclaredCustomer {
+                path: format!("customers[{index}]"),
+                name,
+                metadata: DeclaredMetadata::default(),
+            })
+            .collect();
     }
+
     let problems = root.problems();
     root.entries("customers")
         .into_iter()
@@ -331,43 +343,11 @@ fn read_group(
     problems: &ProblemCollector,
 ) -> Option<DeclaredGroup> {
     let path = format!("groups.{name}");
-    let mut config = value.as_object().cloned().unwrap_or_default();
-    // The gateway keeps these keys, so they are not part of the group's config.
-    let is_metadata = |key: &str| keys_of::<DeclaredMetadata>().contains(&key);
-    config.retain(|key, _| {
-        !is_metadata(key) && key != "service_accounts" && key != "expected_agents"
-    });
-    let resources = config
-        .get_mut("resources")
-        .and_then(Value::as_object_mut)
-        .into_iter()
-        .flatten();
-    for resource in resources.filter_map(|(_, resource)| resource.as_object_mut()) {
-        resource.retain(|key, _| !is_metadata(key));
-    }
+    let config = extract_config(&value);
+
     let mut fields = SectionReader::at_path(path.clone(), value, problems);
-    // Deleting the last entry of a YAML list leaves a null.
-    let is_emptied = fields.get("service_accounts").is_some();
-    let service_accounts = match fields.value("service_accounts") {
-        None => is_emptied.then(Vec::new),
-        Some(Value::Array(rules)) if rules.len() <= MAX_SERVICE_ACCOUNTS => {
-            let rules = rules.into_iter().enumerate().filter_map(|(index, rule)| {
-                let path = format!("{path}.service_accounts[{index}]");
-                Some((
-                    path.clone(),
-                    read_service_account(SectionReader::at_path(path, rule, problems), values)?,
-                ))
-            });
-            Some(rules.collect())
-        }
-        Some(_) => {
-            fields.report(
-                "service_accounts",
-                format!("expected a list of at most {MAX_SERVICE_ACCOUNTS} entries"),
-            );
-            None
-        }
-    };
+    let service_accounts = read_service_accounts(&mut fields, &path, values);
+
     let metadata = DeclaredMetadata::read(&mut fields);
     let expected_agents = fields.read_key("expected_agents");
     if expected_agents.is_some_and(|count| count > MAX_EXPECTED_AGENTS) {
@@ -376,12 +356,16 @@ fn read_group(
             format!("expected an integer from 0 to {MAX_EXPECTED_AGENTS}"),
         );
     }
+
     let mut resource_metadata = BTreeMap::new();
-    let mut read_metadata = |name: &str, fields: &mut SectionReader<'_>| {
+    let listen = GroupDocument::read(fields, &mut |name: &str, fields: &mut SectionReader<'_>| {
         let declared = DeclaredMetadata::read(fields);
-        resource_metadata.extend(name.parse::<Name>().ok().map(|name| (name, declared)));
-    };
-    let listen = GroupDocument::read(fields, &mut read_metadata).listen;
+        if let Ok(name) = name.parse::<Name>() {
+            resource_metadata.insert(name, declared);
+        }
+    })
+    .listen;
+
     let name = name
         .parse::<ScopedName>()
         .map_err(|error| problems.report(&path, error))
@@ -398,6 +382,57 @@ fn read_group(
     })
 }
 
+/// Returns a declared group without the keys that the gateway keeps, which are not part of the
+/// group's config.
+fn extract_config(group: &Value) -> ConfigTree {
+    let metadata_keys = keys_of::<DeclaredMetadata>();
+    let mut config = group.as_object().cloned().unwrap_or_default();
+    config.retain(|key, _| {
+        !metadata_keys.contains(&key.as_str())
+            && key != "service_accounts"
+            && key != "expected_agents"
+    });
+
+    if let Some(Value::Object(resources)) = config.get_mut("resources") {
+        for resource in resources.values_mut().filter_map(Value::as_object_mut) {
+            resource.retain(|key, _| !metadata_keys.contains(&key.as_str()));
+        }
+    }
+    config
+}
+
+/// Reads the rules of the group at `path`, and returns each with its own path.
+fn read_service_accounts(
+    fields: &mut SectionReader<'_>,
+    path: &str,
+    values: &ExternalValues<'_>,
+) -> Option<Vec<(String, ServiceAccountRule)>> {
+    // Deleting the last entry of a YAML list leaves a null.
+    let has_key = fields.get("service_accounts").is_some();
+    let entries = match fields.value("service_accounts") {
+        None if has_key => Vec::new(),
+        None => return None,
+        Some(Value::Array(entries)) if entries.len() <= MAX_SERVICE_ACCOUNTS => entries,
+        Some(_) => {
+            fields.report(
+                "service_accounts",
+                format!("expected a list of at most {MAX_SERVICE_ACCOUNTS} entries"),
+            );
+            return None;
+        }
+    };
+
+    let mut rules = Vec::new();
+    for (index, entry) in entries.into_iter().enumerate() {
+        let path = format!("{path}.service_accounts[{index}]");
+        let entry = SectionReader::at_path(path.clone(), entry, fields.problems());
+        if let Some(rule) = read_service_account(entry, values) {
+            rules.push((path, rule));
+        }
+    }
+    Some(rules)
+}
+
 fn read_service_account(
     mut fields: SectionReader<'_>,
     values: &ExternalValues<'_>,
@@ -405,6 +440,7 @@ fn read_service_account(
     let rule = fields.read::<ServiceAccountKeys>();
     let keys = fields.value("keys");
     fields.finish();
+
     let rule = rule?;
     for (key, name) in [("namespace", &rule.namespace), ("name", &rule.name)] {
         if !is_object_name(name) {
@@ -417,23 +453,26 @@ fn read_service_account(
             fields.report(key, "must not be empty");
         }
     }
+
     let cluster = match (rule.cluster.as_deref(), rule.issuer, keys) {
-        (Some("local"), None, None) => Some(None),
-        (None, Some(issuer), Some(keys)) => {
-            read_keys(&fields, &keys, values).map(|keys| Some(RemoteCluster { issuer, keys }))
-        }
+        (Some("local"), None, None) => None,
+        (None, Some(issuer), Some(keys)) => Some(RemoteCluster {
+            issuer,
+            keys: read_keys(&fields, &keys, values)?,
+        }),
         _ => {
             fields.report(
                 "cluster",
                 "expected either `cluster: local`, or both `issuer` and `keys`",
             );
-            None
+            return None;
         }
     };
+
     Some(ServiceAccountRule {
         account: format!("{}/{}", rule.namespace, rule.name),
         audience: rule.audience.unwrap_or_else(|| DEFAULT_AUDIENCE.to_owned()),
-        cluster: cluster?,
+        cluster,
         allow_relay: rule.allow_relay,
     })
 }
@@ -470,6 +509,7 @@ fn read_caller(
         .value("token")
         .and_then(|reference| read_token(&fields, &reference, values));
     fields.finish();
+
     let CallerKeys { allow, expires_at } = caller?;
     if !(1..=MAX_GRANTS).contains(&allow.len()) {
         fields.report(
@@ -478,6 +518,7 @@ fn read_caller(
         );
     }
     let expires_s = expires_at.and_then(|text| parse_expiry(&fields, &text));
+
     let name = name
         .parse::<ScopedName>()
         .map_err(|error| problems.report(&path, error))
@@ -488,8 +529,12 @@ fn read_caller(
             format!("must not start with `{SCRAM_USER_PREFIX}`, which is reserved"),
         );
     }
-    let with_path = |(index, grant)| (format!("{path}.allow[{index}]"), grant);
-    let allow = allow.into_iter().enumerate().map(with_path).collect();
+
+    let allow = allow
+        .into_iter()
+        .enumerate()
+        .map(|(index, grant)| (format!("{path}.allow[{index}]"), grant))
+        .collect();
     Some(DeclaredCaller {
         path,
         name,
@@ -514,11 +559,13 @@ fn read_user(
     let token = fields.value("token").unwrap_or_default();
     let token = read_token(&fields, &token, values);
     fields.finish();
+
     let user = user?;
     let expires_s = user
         .expires_at
         .and_then(|text| parse_expiry(&fields, &text));
     let name = name.parse().map_err(|error| fields.report_section(error));
+
     Some(DeclaredUser {
         name: name.ok()?,
         role: user.role,
@@ -538,6 +585,7 @@ fn read_webhook(
     let path = format!("webhooks.{name}");
     let mut fields = SectionReader::at_path(path.clone(), value, problems);
     let webhook = fields.read::<WebhookKeys>();
+
     let url = match fields.value("url").unwrap_or_default() {
         Value::String(url) => Some(url),
         Value::Null => {
@@ -546,21 +594,22 @@ fn read_webhook(
         }
         reference => resolve(&fields, "url", &reference, values),
     };
+
     let secret = fields.value("secret").unwrap_or_default();
     let secret = resolve(&fields, "secret", &secret, values);
     fields.finish();
+
     if let Some(Err(error)) = secret.as_deref().map(check_secret) {
         fields.report("secret", error);
     }
-    let report = |problem: Problem| {
-        let field = problem.field.unwrap_or_default();
-        let message = problem.message.trim_start_matches(&format!("{field}: "));
-        fields.report(&field, message);
-    };
+
     let webhook = webhook?;
-    let event_types = parse_event_types(webhook.event_types).map_err(report);
-    let description = parse_description(webhook.description).map_err(report);
+    let event_types =
+        parse_event_types(webhook.event_types).map_err(|problem| report_problem(&fields, problem));
+    let description =
+        parse_description(webhook.description).map_err(|problem| report_problem(&fields, problem));
     let name = name.parse().map_err(|error| fields.report_section(error));
+
     Some(DeclaredWebhook {
         name: name.ok()?,
         url: url?,
@@ -569,6 +618,13 @@ fn read_webhook(
         description: description.ok()?,
         path,
     })
+}
+
+/// Reports `problem` at the field that it names.
+fn report_problem(fields: &SectionReader<'_>, problem: Problem) {
+    let field = problem.field.unwrap_or_default();
+    let message = problem.message.trim_start_matches(&format!("{field}: "));
+    fields.report(&field, message);
 }
 
 fn read_token(

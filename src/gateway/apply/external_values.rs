@@ -15,18 +15,15 @@ const MAX_VALUE_BYTES: u64 = 64 << 10;
 /// to.
 pub fn list_external_sources(document: &str) -> Vec<String> {
     let root = parse_yaml("document", document).unwrap_or_default();
-    let entries = |key: &str| {
-        root[key]
-            .as_object()
-            .into_iter()
-            .flat_map(|map| map.values())
-    };
-    let holders = entries("callers").chain(entries("users"));
+
+    let holders = entries_of(&root["callers"]).chain(entries_of(&root["users"]));
     let tokens = holders.map(|holder| &holder["token"]);
-    let webhooks = entries("webhooks").flat_map(|webhook| [&webhook["url"], &webhook["secret"]]);
-    let rules = entries("groups")
+    let webhooks =
+        entries_of(&root["webhooks"]).flat_map(|webhook| [&webhook["url"], &webhook["secret"]]);
+    let rules = entries_of(&root["groups"])
         .filter_map(|group| group["service_accounts"].as_array())
         .flatten();
+
     tokens
         .chain(webhooks)
         .chain(rules.map(|rule| &rule["keys"]))
@@ -34,22 +31,16 @@ pub fn list_external_sources(document: &str) -> Vec<String> {
         .collect()
 }
 
+/// Returns the values of a mapping, or nothing if `section` is not one.
+fn entries_of(section: &Value) -> impl Iterator<Item = &Value> {
+    section.as_object().into_iter().flat_map(|map| map.values())
+}
+
 /// Reads each of `sources`. Relative paths start at `directory`, and surrounding whitespace is
 /// removed.
-#[allow(clippy::disallowed_methods, reason = "blocking API")]
 pub fn read_external_values(sources: &[String], directory: &Path) -> Vec<ExternalValue> {
-    let read = |source: &str| match source.split_once(':') {
-        Some(("file", path)) => {
-            text_file::read_limited(File::open(directory.join(path))?, MAX_VALUE_BYTES)
-        }
-        // The error of a variable that is not Unicode would quote it.
-        Some(("env", name)) => {
-            env::var(name).map_err(|_| io::Error::other("the variable is not set"))
-        }
-        _ => Err(io::ErrorKind::InvalidInput.into()),
-    };
     let values = sources.iter().map(|source| {
-        let (value, error) = match read(source) {
+        let (value, error) = match read_source(source, directory) {
             Ok(value) => (value.trim().to_owned(), String::new()),
             Err(error) => (String::new(), error.to_string()),
         };
@@ -60,6 +51,20 @@ pub fn read_external_values(sources: &[String], directory: &Path) -> Vec<Externa
         }
     });
     values.collect()
+}
+
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
+fn read_source(source: &str, directory: &Path) -> io::Result<String> {
+    match source.split_once(':') {
+        Some(("file", path)) => {
+            text_file::read_limited(File::open(directory.join(path))?, MAX_VALUE_BYTES)
+        }
+        // The error of a variable that is not Unicode would quote it.
+        Some(("env", name)) => {
+            env::var(name).map_err(|_| io::Error::other("the variable is not set"))
+        }
+        _ => Err(io::ErrorKind::InvalidInput.into()),
+    }
 }
 
 /// Returns the source that `{file: PATH}` or `{env: NAME}` names, or `None` for any other value.

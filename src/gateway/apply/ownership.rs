@@ -91,6 +91,7 @@ impl<'a> Ownership<'a> {
                 format!("managed by the setup file `{name}`; {advice}"),
             );
         }
+
         self.declared.insert(key);
     }
 
@@ -132,8 +133,14 @@ impl<'a> Ownership<'a> {
 
     /// Returns the keys that the file gains in this run.
     pub(crate) fn gained(&self) -> Vec<OwnedKey> {
-        let is_gained = |key: &&OwnedKey| self.owner.is_some() && !self.owns(key);
-        self.declared.iter().filter(is_gained).cloned().collect()
+        if self.owner.is_none() {
+            return Vec::new();
+        }
+        self.declared
+            .iter()
+            .filter(|key| !self.owns(key))
+            .cloned()
+            .collect()
     }
 
     /// Returns the keys that the file gives up in this run.

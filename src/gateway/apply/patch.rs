@@ -58,24 +58,33 @@ impl ConfigPatch {
         host: IpAddr,
     ) -> Vec<Setting> {
         let declared = read_tree(self.config.clone()).config;
-        let removed = self.removed_resources.iter();
-        let mut settings: Vec<_> = removed
+        let mut settings: Vec<_> = self
+            .removed_resources
+            .iter()
             .filter(|name| base.resource(name).is_some())
             .map(|name| Setting::Resource(name.clone(), None))
             .collect();
+
         for (name, resource) in declared.resources {
-            let named = listen
-                .get(&name)
-                .map(|address| ListenAddress::from_local(*address, host));
-            let listen = named.unwrap_or_else(|| base.kept_address(&name, &resource));
+            let listen = match listen.get(&name) {
+                Some(address) => ListenAddress::from_local(*address, host),
+                None => base.kept_address(&name, &resource),
+            };
             settings.push(Setting::resource(name, resource, listen));
         }
-        let is_set =
-            |key: &str| self.removed_settings.contains(&key) || has_setting(&self.config, key);
+
+        if self.affects_setting("destinations") {
+            settings.push(Setting::Destinations(declared.destinations));
+        }
+        if self.affects_setting("bandwidth") {
+            settings.push(Setting::Bandwidth(declared.bandwidth));
+        }
         settings
-            .extend(is_set("destinations").then_some(Setting::Destinations(declared.destinations)));
-        settings.extend(is_set("bandwidth").then_some(Setting::Bandwidth(declared.bandwidth)));
-        settings
+    }
+
+    /// Whether the patch declares or removes the setting `key`.
+    fn affects_setting(&self, key: &str) -> bool {
+        self.removed_settings.contains(&key) || has_setting(&self.config, key)
     }
 }
 

@@ -185,16 +185,13 @@ struct Draft<'a> {
 impl Draft<'_> {
     /// Describes a change of a caller, or its creation.
     fn diff_callers(&self, old: Option<&CallerRecord>, new: &CallerRecord) -> Vec<String> {
-        let describe = |grant: &ResourceGrant| {
-            let label = self.group_labels.get(&grant.group).cloned();
-            let group = label.unwrap_or_else(|| grant.group.to_string());
-            let resource = grant.resource.as_ref().map_or("*", Name::as_str);
-            format!("allow {group}/{resource}")
-        };
         let held = old.map_or(&[][..], |old| &old.allow);
         let lost = held.iter().filter(|grant| !new.allow.contains(grant));
         let gained = new.allow.iter().filter(|grant| !held.contains(grant));
-        let mut diff = diff_lines(lost.map(describe), gained.map(describe));
+        let mut diff = diff_lines(
+            lost.map(|grant| self.describe_grant(grant)),
+            gained.map(|grant| self.describe_grant(grant)),
+        );
 
         if old.and_then(|old| old.expires_s) != new.expires_s {
             diff.extend(diff_lines(
@@ -209,6 +206,14 @@ impl Draft<'_> {
             diff.push("+ declared token".to_owned());
         }
         diff
+    }
+
+    fn describe_grant(&self, grant: &ResourceGrant) -> String {
+        let resource = grant.resource.as_ref().map_or("*", Name::as_str);
+        match self.group_labels.get(&grant.group) {
+            Some(label) => format!("allow {label}/{resource}"),
+            None => format!("allow {}/{resource}", grant.group),
+        }
     }
 
     /// Returns the section of the group with this label, which need not exist.
@@ -347,14 +352,59 @@ impl Operation {
     }
 }
 
+/// How one resource changes.
+struct PlannedResource {
+    diff: Vec<String>,
+    /// Its listen address, if that changes.
+    address: Option<SocketAddr>,
+}
+
 impl Planner<'_> {
     /// Returns the steps in order. They may be carried out only if no problem was reported, and
     /// only for the customers without a conflict.
     pub fn plan(&self, document: &SetupDocument) -> SetupPlan {
+        let mut draft = self.start_draft();
+
+        for customer in &document.customers {
+            let is_new = !draft.customers.contains_key(&customer.name);
+            self.plan_customer(&mut draft, customer);
+            let key = OwnedKey::object(draft.customers[&customer.name].id);
+            draft.ownership.declare_container(key, is_new);
+        }
+
+        let declared: Vec<_> = document
+            .groups
+            .iter()
+            .filter(|group| self.plan_group(&mut draft, group))
+            .collect();
+        draft.plan.groups = draft
+            .groups
+            .iter()
+            .map(|group| (group.record.id, group.record.label()))
+            .collect();
+        self.plan_undeclared_groups(&mut draft);
+        self.check_service_accounts(&draft, &declared);
+        self.claim_ports(&mut draft, &declared);
+
+        self.plan_callers(&mut draft, &document.callers);
+        self.plan_users(&mut draft, &document.users);
+        self.plan_webhooks(&mut draft, &document.webhooks);
+        self.plan_undeclared_customers(&mut draft, document);
+
+        draft.plan.sections = ObjectSections::new(self.current, &draft.plan.steps);
+        self.plan_owner(&mut draft);
+
+        let steps = &mut draft.plan.steps;
+        steps.sort_by_key(|step| (!step.removes_access, step.operation.phase()));
+        draft.plan
+    }
+
+    /// Returns a draft of the current state, without any steps.
+    fn start_draft(&self) -> Draft<'_> {
         let CurrentState {
             customers, groups, ..
         } = self.current;
-        let mut draft = Draft {
+        Draft {
             customers: customers
                 .iter()
                 .map(|customer| (customer.name.clone(), customer.clone()))
@@ -382,51 +432,7 @@ impl Planner<'_> {
             group_positions: BTreeMap::new(),
             callers: BTreeMap::new(),
             token_hashes: BTreeSet::new(),
-        };
-        for customer in &document.customers {
-            let is_new = !draft.customers.contains_key(&customer.name);
-            self.plan_customer(&mut draft, customer);
-            let key = OwnedKey::object(draft.customers[&customer.name].id);
-            draft.ownership.declare_container(key, is_new);
         }
-        let declared: Vec<_> = document
-            .groups
-            .iter()
-            .filter(|group| self.plan_group(&mut draft, group))
-            .collect();
-        draft.plan.groups = draft
-            .groups
-            .iter()
-            .map(|group| (group.record.id, group.record.label()))
-            .collect();
-        self.plan_undeclared_groups(&mut draft);
-        self.check_service_accounts(&draft, &declared);
-        self.claim_ports(&mut draft, &declared);
-        let callers = document.callers.iter().filter_map(|caller| {
-            let customer = self.resolve_customer(&mut draft, &caller.path, &caller.name)?;
-            Some((caller, customer.map_or(Scope::All, Scope::Customer)))
-        });
-        let callers: Vec<_> = callers.collect();
-        self.plan_undeclared_callers(&mut draft, &callers);
-        let mut labels = BTreeSet::new();
-        for (caller, scope) in callers {
-            // A customer's own user can write both `NAME` and `CUSTOMER/NAME`.
-            if !labels.insert((scope.label(), &caller.name.name)) {
-                self.problems
-                    .report(&caller.path, "the caller is declared twice");
-                continue;
-            }
-            self.plan_caller(&mut draft, caller, scope);
-        }
-        self.plan_users(&mut draft, &document.users);
-        self.plan_webhooks(&mut draft, &document.webhooks);
-        self.plan_undeclared_customers(&mut draft, document);
-        draft.plan.sections = ObjectSections::new(self.current, &draft.plan.steps);
-        self.plan_owner(&mut draft);
-
-        let steps = &mut draft.plan.steps;
-        steps.sort_by_key(|step| (!step.removes_access, step.operation.phase()));
-        draft.plan
     }
 
     fn plan_owner(&self, draft: &mut Draft<'_>) {
@@ -543,12 +549,14 @@ impl Planner<'_> {
         if existing.is_none() && name.as_str().parse::<CustomerId>().is_ok() {
             self.problems.report(path, NAME_IS_ID);
         }
+
         let key = OwnedKey::object(old.id);
         // A customer's own users cannot change its metadata, so it is not theirs to prune.
         let prune = self.prune && self.user.scope == Scope::All;
         let metadata = draft.resolve_metadata(path, &key, metadata, &old.metadata, prune);
         let diff = old.metadata.diff(&metadata);
         let update = old.metadata.update_to(&metadata);
+
         let others = self
             .current
             .customers
@@ -561,6 +569,7 @@ impl Planner<'_> {
             "customer",
             others.map(|other| (&other.name, &other.metadata)),
         );
+
         let record = CustomerRecord { metadata, ..old };
         draft.customers.insert(name.clone(), record.clone());
         let (action, operation) = match existing {
@@ -599,16 +608,22 @@ impl Planner<'_> {
     }
 
     fn plan_undeclared_customers(&self, draft: &mut Draft<'_>, document: &SetupDocument) {
-        let declared: BTreeSet<_> = document.customers.iter().map(|it| &it.name).collect();
+        let declared: BTreeSet<_> = document
+            .customers
+            .iter()
+            .map(|customer| &customer.name)
+            .collect();
         let with_groups: BTreeSet<_> = draft
             .groups
             .iter()
             .filter_map(|group| Some(group.record.customer.as_ref()?.id))
             .collect();
+
         for customer in &self.current.customers {
             if declared.contains(&customer.name) || !draft.ownership.owns_any_of(customer.id) {
                 continue;
             }
+
             let name = &customer.name;
             let has_left = draft.ownership.has_left(&OwnedKey::object(customer.id));
             let is_in_use =
@@ -623,6 +638,7 @@ impl Planner<'_> {
                 );
                 continue;
             }
+
             let empty = DeclaredCustomer {
                 path: "customers".to_owned(),
                 name: name.clone(),
@@ -678,6 +694,7 @@ impl Planner<'_> {
         let Some(customer) = self.resolve_customer(draft, path, &declared.name) else {
             return false;
         };
+
         let id = GroupId::from_random(rand::random());
         let record = GroupRecord::new(id, declared.name.name.clone(), customer, self.now_s);
         let label = record.label();
@@ -685,22 +702,21 @@ impl Planner<'_> {
             self.problems.report(path, "the group is declared twice");
             return false;
         }
+
         let existing = draft.current_groups.get(&label).copied().cloned();
         let is_new = existing.is_none();
         if is_new && declared.name.name.as_str().parse::<GroupId>().is_ok() {
             self.problems.report(path, NAME_IS_ID);
         }
-        let group = existing.unwrap_or_else(|| {
-            let (config, listen, service_accounts) = Default::default();
-            GroupSetup {
-                record,
-                config,
-                listen,
-                service_accounts,
-                agent_count: 0,
-                is_offline: true,
-            }
+        let group = existing.unwrap_or_else(|| GroupSetup {
+            record,
+            config: ConfigTree::new(),
+            listen: BTreeMap::new(),
+            service_accounts: Vec::new(),
+            agent_count: 0,
+            is_offline: true,
         });
+
         draft
             .ownership
             .declare_container(OwnedKey::object(group.record.id), is_new);
@@ -732,6 +748,7 @@ impl Planner<'_> {
         let old = record.clone();
         let path = &declared.path;
         let key = OwnedKey::object(old.id);
+
         record.metadata =
             draft.resolve_metadata(path, &key, &declared.metadata, &old.metadata, self.prune);
         record.expected_agents = draft.ownership.resolve(
@@ -741,6 +758,7 @@ impl Planner<'_> {
             &old.expected_agents,
             self.prune,
         );
+
         let others = self
             .current
             .groups
@@ -754,14 +772,18 @@ impl Planner<'_> {
             "group",
             others.map(|other| (&other.name, &other.metadata)),
         );
+
         let diff = record.diff_from(Some(&old));
-        let (action, operation) = match is_new {
-            true => (ChangeAction::Create, Operation::CreateGroup(record.clone())),
-            false if diff.is_empty() => return,
-            false => (
+        let (action, operation) = if is_new {
+            (ChangeAction::Create, Operation::CreateGroup(record.clone()))
+        } else if diff.is_empty() {
+            return;
+        } else {
+            let update = old.metadata.update_to(&record.metadata);
+            (
                 ChangeAction::Update,
-                Operation::UpdateGroup(record.clone(), old.metadata.update_to(&record.metadata)),
-            ),
+                Operation::UpdateGroup(record.clone(), update),
+            )
         };
         self.add_step(
             draft,
@@ -778,26 +800,33 @@ impl Planner<'_> {
         declared: &DeclaredGroup,
         group: &GroupSetup,
     ) {
-        let current = |name: &Name| self.current.resource_metadata.get(group.record.id, name);
+        let stored = &self.current.resource_metadata;
         let names = resources_of(&group.config)
             .into_iter()
             .flatten()
             .filter_map(|(name, _)| name.parse::<Name>().ok());
-        let plan = |name: Name| {
+        let mut planned = BTreeMap::new();
+        for name in names.take(MAX_RESOURCES) {
+            let old = stored.get(group.record.id, &name);
             let metadata = match declared.resource_metadata.get(&name) {
                 Some(metadata) => {
                     let path = format!("{}.resources.{name}", declared.path);
                     let key = OwnedKey::resource(group.record.id, &name);
-                    draft.resolve_metadata(&path, &key, metadata, current(&name), self.prune)
+                    draft.resolve_metadata(&path, &key, metadata, old, self.prune)
                 }
-                None => current(&name).clone(),
+                None => old.clone(),
             };
-            (name, metadata)
-        };
-        let planned: BTreeMap<_, _> = names.take(MAX_RESOURCES).map(plan).collect();
+            planned.insert(name, metadata);
+        }
+
         let mut updates = BTreeMap::new();
         let mut changes = Vec::new();
-        for (name, new) in planned.iter().filter(|(name, new)| current(name) != *new) {
+        for (name, new) in &planned {
+            let old = stored.get(group.record.id, name);
+            if old == new {
+                continue;
+            }
+
             let others = planned.iter().filter(|(other, _)| *other != name);
             self.check_external_id(
                 &format!("{}.resources.{name}", declared.path),
@@ -805,15 +834,17 @@ impl Planner<'_> {
                 "resource",
                 others,
             );
+
             let label = format!("{}/{name}", group.record.label());
             changes.push(change(
                 ChangeAction::Update,
                 ObjectKind::Resource,
                 label,
-                current(name).diff(new),
+                old.diff(new),
             ));
-            updates.insert(name.clone(), current(name).update_to(new));
+            updates.insert(name.clone(), old.update_to(new));
         }
+
         if !changes.is_empty() {
             self.add_step(
                 draft,
@@ -839,6 +870,7 @@ impl Planner<'_> {
                 OwnedKey::resource(group, name),
             );
         }
+
         let mut removed_resources = Vec::new();
         for (name, resource) in &current.resources {
             // A quick-start resource was not added by hand, and its agent would add it again.
@@ -848,6 +880,7 @@ impl Planner<'_> {
                 removed_resources.push(name.clone());
             }
         }
+
         let mut removed_settings = Vec::new();
         for name in SETTINGS {
             let key = OwnedKey::object(group).setting(name);
@@ -857,6 +890,7 @@ impl Planner<'_> {
                 removed_settings.push(name);
             }
         }
+
         ConfigPatch {
             config: declared.config.clone(),
             removed_resources,
@@ -875,110 +909,40 @@ impl Planner<'_> {
                 format!("the group would have more than {MAX_RESOURCES} resources"),
             );
         }
+
         let label = group.record.label();
         let mut changes = Vec::new();
         let mut listen = BTreeMap::new();
-        for name in before
+        let names: BTreeSet<_> = before
             .resources
             .keys()
             .chain(after.resources.keys())
-            .collect::<BTreeSet<_>>()
-        {
+            .collect();
+        for name in names {
             let old = before.resources.get(name);
             let new = after.resources.get(name);
-            let mut diff = if old == new {
-                Vec::new()
-            } else {
-                diff_lines(old, new)
-            };
+            let PlannedResource { diff, address } =
+                self.plan_resource(declared, group, name, old, new);
+            if let Some(address) = address {
+                listen.insert(name.clone(), address);
+            }
+            if diff.is_empty() {
+                continue;
+            }
 
-            let held = group.listen.get(name).copied();
-            let wanted = declared
-                .listen
-                .get(name)
-                .map(|listen| listen.with_default_host(self.config.ingress.host));
-            // The listener has the IPv4 form of an IPv4-mapped address.
-            let wanted = wanted.map(|mut address| {
-                address.set_ip(address.ip().to_canonical());
-                address
-            });
-            if let Some(resource) = new
-                && let Err(problem) = check_access_choice(
-                    old.map(|resource| Exposure {
-                        resource,
-                        listen: held,
-                    }),
-                    Exposure {
-                        resource,
-                        listen: wanted.or(held),
-                    },
-                    self.config.ingress.host,
-                )
-            {
-                self.conflicts.report(
-                    format!("{}.resources.{name}", declared.path),
-                    problem.message,
-                );
-            }
-            let is_retyped = old
-                .zip(new)
-                .is_some_and(|(old, new)| old.resource_type() != new.resource_type());
-            if is_retyped && let Some(held) = group.listen.remove(name) {
-                if wanted.is_some_and(|wanted| wanted.port() == held.port()) {
-                    let error = IngressError::TypeChanged {
-                        address: held,
-                        resource: name.clone(),
-                    };
-                    self.conflicts
-                        .report(format!("{}.resources.{name}.listen", declared.path), error);
-                } else if wanted.is_none() {
-                    diff.push(format!("- listen {held}"));
-                }
-            }
-            // As in an update, a resource that needs a token loses that protection only on request.
-            if old.is_some_and(Resource::requires_token)
-                && new.is_some_and(|new| !new.requires_token() && new.callers.is_auto())
-            {
-                let message = "this change would allow connections without a token; set `callers` to `token` to \
-                               require a token, or to `open` to confirm the change";
-                self.conflicts
-                    .report(format!("{}.resources.{name}", declared.path), message);
-            }
-            let is_held = |wanted: &SocketAddr| {
-                held.is_some_and(|held| {
-                    !is_retyped
-                        && held.ip() == wanted.ip()
-                        && [0, held.port()].contains(&wanted.port())
-                })
-            };
-            // A resource that needs no port stays without one.
-            let is_portless =
-                held.is_none() && old.is_some() && new.is_some_and(Resource::is_port_closed);
-            let is_settled =
-                |wanted: &SocketAddr| is_held(wanted) || is_portless && wanted.port() == 0;
-            if let Some(wanted) = wanted.filter(|wanted| !is_settled(wanted)) {
-                let describe = |address| format!("listen {address}");
-                diff.extend(diff_lines(held.map(describe), Some(describe(wanted))));
-                listen.insert(name.clone(), wanted);
-                group.listen.insert(name.clone(), wanted);
-            }
             let action = match (old, new) {
                 (None, _) => ChangeAction::Create,
                 (_, None) => ChangeAction::Delete,
                 _ => ChangeAction::Update,
             };
-            if new.is_none() {
-                group.listen.remove(name);
-            }
-            if !diff.is_empty() {
-                changes.push(change(
-                    action,
-                    ObjectKind::Resource,
-                    format!("{label}/{name}"),
-                    diff,
-                ));
-            }
+            changes.push(change(
+                action,
+                ObjectKind::Resource,
+                format!("{label}/{name}"),
+                diff,
+            ));
         }
+
         let [old, new] = [&before, &after].map(|config| GroupConfig {
             resources: BTreeMap::new(),
             ..config.clone()
@@ -991,10 +955,11 @@ impl Planner<'_> {
                 old.diff(&new),
             ));
         }
+
         if !changes.is_empty() {
-            changes
-                .iter_mut()
-                .for_each(|change| change.pending = group.is_offline);
+            for change in &mut changes {
+                change.pending = group.is_offline;
+            }
             let operation = Operation::SetConfig {
                 group: group.record.clone(),
                 patch,
@@ -1002,6 +967,101 @@ impl Planner<'_> {
             };
             self.add_step(draft, &declared.path, operation, changes);
         }
+    }
+
+    /// Checks the change of a resource from `old` to `new`, and updates its address in `group`.
+    fn plan_resource(
+        &self,
+        declared: &DeclaredGroup,
+        group: &mut GroupSetup,
+        name: &Name,
+        old: Option<&Resource>,
+        new: Option<&Resource>,
+    ) -> PlannedResource {
+        let path = format!("{}.resources.{name}", declared.path);
+        let host = self.config.ingress.host;
+        let mut diff = if old == new {
+            Vec::new()
+        } else {
+            diff_lines(old, new)
+        };
+
+        let held = group.listen.get(name).copied();
+        let wanted = declared.listen.get(name).map(|listen| {
+            let mut address = listen.with_default_host(host);
+            // The listener has the IPv4 form of an IPv4-mapped address.
+            address.set_ip(address.ip().to_canonical());
+            address
+        });
+
+        if let Some(resource) = new {
+            let before = old.map(|resource| Exposure {
+                resource,
+                listen: held,
+            });
+            let after = Exposure {
+                resource,
+                listen: wanted.or(held),
+            };
+            if let Err(problem) = check_access_choice(before, after, host) {
+                self.conflicts.report(&path, problem.message);
+            }
+        }
+
+        let is_retyped = match (old, new) {
+            (Some(old), Some(new)) => old.resource_type() != new.resource_type(),
+            _ => false,
+        };
+        if is_retyped && let Some(held) = group.listen.remove(name) {
+            match wanted {
+                Some(wanted) if wanted.port() == held.port() => {
+                    let error = IngressError::TypeChanged {
+                        address: held,
+                        resource: name.clone(),
+                    };
+                    self.conflicts.report(format!("{path}.listen"), error);
+                }
+                Some(_) => {}
+                None => diff.push(format!("- listen {held}")),
+            }
+        }
+
+        // As in an update, a resource that needs a token loses that protection only on request.
+        if old.is_some_and(Resource::requires_token)
+            && new.is_some_and(|new| !new.requires_token() && new.callers.is_auto())
+        {
+            let message = "this change would allow connections without a token; set `callers` to `token` to \
+                           require a token, or to `open` to confirm the change";
+            self.conflicts.report(path, message);
+        }
+
+        let mut address = None;
+        if let Some(wanted) = wanted {
+            let is_settled = match held {
+                Some(held) => {
+                    !is_retyped
+                        && held.ip() == wanted.ip()
+                        && [0, held.port()].contains(&wanted.port())
+                }
+                // A resource that needs no port stays without one.
+                None => {
+                    wanted.port() == 0 && old.is_some() && new.is_some_and(Resource::is_port_closed)
+                }
+            };
+            if !is_settled {
+                diff.extend(diff_lines(
+                    held.map(|held| format!("listen {held}")),
+                    Some(format!("listen {wanted}")),
+                ));
+                group.listen.insert(name.clone(), wanted);
+                address = Some(wanted);
+            }
+        }
+        if new.is_none() {
+            group.listen.remove(name);
+        }
+
+        PlannedResource { diff, address }
     }
 
     fn plan_service_accounts(
@@ -1013,6 +1073,7 @@ impl Planner<'_> {
         let rules = declared.service_accounts.as_ref();
         let rules = rules.map(|rules| Vec::from_iter(rules.iter().map(|(_, rule)| rule.clone())));
         let key = OwnedKey::object(group.record.id);
+
         // A token does not name its group, so a tenant could otherwise claim another tenant's pods.
         let may_change = self.user.role == UserRole::Admin && self.user.scope == Scope::All;
         let rules = match rules {
@@ -1029,6 +1090,7 @@ impl Planner<'_> {
                 self.prune && self.user.scope == Scope::All,
             ),
         };
+
         let old = std::mem::replace(&mut group.service_accounts, rules.clone());
         let (kept, removed): (Vec<_>, Vec<_>) =
             old.into_iter().partition(|rule| rules.contains(rule));
@@ -1046,22 +1108,15 @@ impl Planner<'_> {
             return self.report_denial(Some(section), &path, message);
         }
 
-        let describe = |removed: &[_], added: &[_]| {
-            let diff = diff_lines::<&ServiceAccountRule>(removed, added);
-            vec![change(
-                ChangeAction::Update,
-                ObjectKind::Group,
-                record.label(),
-                diff,
-            )]
-        };
         if !removed.is_empty() {
             let operation = Operation::SetServiceAccounts(record.clone(), kept);
-            self.add_removal(draft, &path, operation, describe(&removed, &[]));
+            let changes = vec![service_account_change(record, &removed, &[])];
+            self.add_removal(draft, &path, operation, changes);
         }
         if !added.is_empty() {
             let operation = Operation::SetServiceAccounts(record.clone(), rules);
-            self.add_step(draft, &path, operation, describe(&[], &added));
+            let changes = vec![service_account_change(record, &[], &added)];
+            self.add_step(draft, &path, operation, changes);
         }
     }
 
@@ -1078,18 +1133,23 @@ impl Planner<'_> {
                 draft.add_group(group.clone());
                 continue;
             }
+
             let has_left = draft.ownership.has_left(&OwnedKey::object(record.id));
             let resources = read_tree(group.config.clone()).config.resources;
-            let is_owned = |name| draft.ownership.owns(&OwnedKey::resource(record.id, name));
             // Deleting a group would revoke its agents for good, which a typo must not do.
             let is_in_use = group.agent_count > 0
-                || !resources.keys().all(is_owned)
+                || !resources
+                    .keys()
+                    .all(|name| draft.ownership.owns(&OwnedKey::resource(record.id, name)))
                 || self.is_used_by_others(draft, record.id);
             if has_left && !is_in_use {
                 let label = record.label();
                 let mut changes = vec![deletion(ObjectKind::Group, &label)];
-                let delete = |name| deletion(ObjectKind::Resource, format!("{label}/{name}"));
-                changes.extend(resources.keys().map(delete));
+                changes.extend(
+                    resources
+                        .keys()
+                        .map(|name| deletion(ObjectKind::Resource, format!("{label}/{name}"))),
+                );
                 self.add_step(
                     draft,
                     "groups",
@@ -1098,8 +1158,12 @@ impl Planner<'_> {
                 );
                 continue;
             }
+
             let empty = DeclaredGroup::empty(ScopedName {
-                customer: record.customer.as_ref().map(|it| it.name.clone()),
+                customer: record
+                    .customer
+                    .as_ref()
+                    .map(|customer| customer.name.clone()),
                 name: record.name.clone(),
             });
             self.without_prune()
@@ -1119,13 +1183,15 @@ impl Planner<'_> {
                         "this gateway does not run in Kubernetes; set `issuer` and `keys` instead";
                     self.problems.report(format!("{path}.cluster"), message);
                 }
-                let mut others = draft
-                    .groups
-                    .iter()
-                    .filter(|other| other.record.id != group.record.id);
-                if let Some(other) =
-                    others.find(|other| other.service_accounts.iter().any(|it| it.overlaps(rule)))
-                {
+
+                let overlapping = draft.groups.iter().find(|other| {
+                    other.record.id != group.record.id
+                        && other
+                            .service_accounts
+                            .iter()
+                            .any(|theirs| theirs.overlaps(rule))
+                });
+                if let Some(other) = overlapping {
                     let other = other.record.label();
                     self.conflicts.report(
                         path,
@@ -1140,23 +1206,29 @@ impl Planner<'_> {
     fn claim_ports(&self, draft: &mut Draft<'_>, declared: &[&DeclaredGroup]) {
         let before = owners_by_port(&self.current.groups);
         let after = owners_by_port(&draft.groups);
+
         for (declared, group) in declared.iter().zip(&draft.groups) {
             let resources = read_tree(declared.config.clone()).config.resources;
             for name in declared.listen.keys() {
                 let Some(&address) = group.listen.get(name) else {
                     continue;
                 };
-                let path = format!("{}.resources.{name}.listen", declared.path);
-                let is_other = |(owner, resource): &&(&GroupRecord, &Name)| {
-                    (owner.id, *resource) != (group.record.id, name)
-                };
+                let claimant = (group.record.id, name);
                 let holders = before.get(&address).map(Vec::as_slice).unwrap_or_default();
-                if holders.iter().any(|holder| !is_other(&holder)) {
+                if holders
+                    .iter()
+                    .any(|(owner, resource)| (owner.id, *resource) == claimant)
+                {
                     continue;
                 }
-                if let Some((owner, resource)) =
-                    after.get(&address).into_iter().flatten().find(is_other)
-                {
+
+                let path = format!("{}.resources.{name}.listen", declared.path);
+                let rival = after
+                    .get(&address)
+                    .into_iter()
+                    .flatten()
+                    .find(|(owner, resource)| (owner.id, *resource) != claimant);
+                if let Some((owner, resource)) = rival {
                     self.conflicts.report(
                         path,
                         format!(
@@ -1166,6 +1238,7 @@ impl Planner<'_> {
                     );
                     continue;
                 }
+
                 // The port of another resource is quarantined for everyone but global users.
                 let previous = if self.user.scope == Scope::All {
                     holders.first()
@@ -1174,14 +1247,15 @@ impl Planner<'_> {
                 };
                 let previous_owner =
                     previous.map(|(owner, resource)| (owner.id, Name::clone(resource)));
-                let Some(known) = resources.get(name) else {
+
+                let Some(resource) = resources.get(name) else {
                     continue;
                 };
                 let owner = PortOwner {
                     tenant: group.record.tenant(),
                     group: group.record.id,
                     resource: name.clone(),
-                    resource_type: known.resource_type(),
+                    resource_type: resource.resource_type(),
                 };
                 draft.plan.ports.push(PortClaim {
                     path,
@@ -1191,6 +1265,7 @@ impl Planner<'_> {
                 });
             }
         }
+
         // A request for any free port must not get one that another resource names.
         draft
             .plan
@@ -1198,53 +1273,76 @@ impl Planner<'_> {
             .sort_by_key(|claim| claim.address.port() == 0);
     }
 
+    fn plan_callers(&self, draft: &mut Draft<'_>, declared: &[DeclaredCaller]) {
+        let mut callers = Vec::new();
+        for caller in declared {
+            if let Some(customer) = self.resolve_customer(draft, &caller.path, &caller.name) {
+                callers.push((caller, customer.map_or(Scope::All, Scope::Customer)));
+            }
+        }
+        self.plan_undeclared_callers(draft, &callers);
+
+        let mut labels = BTreeSet::new();
+        for (caller, scope) in callers {
+            // A customer's own user can write both `NAME` and `CUSTOMER/NAME`.
+            if !labels.insert((scope.label(), &caller.name.name)) {
+                self.problems
+                    .report(&caller.path, "the caller is declared twice");
+                continue;
+            }
+            self.plan_caller(draft, caller, scope);
+        }
+    }
+
     fn plan_undeclared_callers(
         &self,
         draft: &mut Draft<'_>,
         declared: &[(&DeclaredCaller, Scope)],
     ) {
-        let unexpired = declared
+        let declared_tokens: BTreeMap<_, _> = declared
             .iter()
-            .filter(|(it, _)| it.expires_s.is_none_or(|at_s| at_s > self.now_s));
-        let declared_tokens: BTreeMap<_, _> = unexpired
-            .filter_map(|(it, _)| Some((hash_secret(it.token.as_deref()?), &it.path)))
+            .filter(|(caller, _)| caller.expires_s.is_none_or(|at_s| at_s > self.now_s))
+            .filter_map(|(caller, _)| Some((hash_secret(caller.token.as_deref()?), &caller.path)))
             .collect();
         let declared: BTreeMap<_, _> = declared
             .iter()
-            .map(|(it, scope)| ((scope.label(), &it.name.name), scope))
+            .map(|(caller, scope)| ((scope.label(), &caller.name.name), scope))
             .collect();
+
         for caller in &self.current.callers {
             let is_declared =
                 declared.get(&(caller.scope.label(), &caller.name)) == Some(&&caller.scope);
-            if !is_declared && draft.ownership.owns(&OwnedKey::object(caller.id)) {
-                let changes = vec![deletion(ObjectKind::Caller, caller.label())];
-                let new_path = declared_tokens.get(&caller.token_hash);
-                if let Some(&new_path) = new_path
-                    && self.current.locked_callers.contains(&caller.id)
-                {
-                    let message = format!(
-                        "caller `{}` is locked, so its token cannot pass to another name",
-                        caller.label()
-                    );
-                    self.conflicts.report(new_path, message);
-                    // The new name may be in another section than the deletion.
-                    draft.ownership.keep(OwnedKey::object(caller.id));
-                    continue;
-                }
-                let operation = match new_path {
-                    Some(_) => Operation::DeleteRenamedCaller(caller.clone()),
-                    None => Operation::DeleteCaller(caller.clone()),
-                };
-                self.add_step(draft, "callers", operation, changes);
-            } else {
+            if is_declared || !draft.ownership.owns(&OwnedKey::object(caller.id)) {
                 draft.add_caller(caller.clone());
+                continue;
             }
+
+            let new_path = declared_tokens.get(&caller.token_hash);
+            if let Some(&new_path) = new_path
+                && self.current.locked_callers.contains(&caller.id)
+            {
+                let message = format!(
+                    "caller `{}` is locked, so its token cannot pass to another name",
+                    caller.label()
+                );
+                self.conflicts.report(new_path, message);
+                // The new name may be in another section than the deletion.
+                draft.ownership.keep(OwnedKey::object(caller.id));
+                continue;
+            }
+
+            let operation = match new_path {
+                Some(_) => Operation::DeleteRenamedCaller(caller.clone()),
+                None => Operation::DeleteCaller(caller.clone()),
+            };
+            let changes = vec![deletion(ObjectKind::Caller, caller.label())];
+            self.add_step(draft, "callers", operation, changes);
         }
     }
 
     fn plan_caller(&self, draft: &mut Draft<'_>, declared: &DeclaredCaller, scope: Scope) {
         let path = &declared.path;
-        let max = self.config.max_caller_lifetime;
+
         // A customer and a group without a customer can have the same label.
         let namesakes = draft
             .callers
@@ -1254,42 +1352,37 @@ impl Planner<'_> {
             .flatten()
             .find(|caller| caller.scope == scope)
             .cloned();
-        if existing
-            .as_ref()
-            .is_some_and(|caller| caller.is_lease || caller.dedicated_port.is_some())
+        if let Some(caller) = &existing
+            && (caller.is_lease || caller.dedicated_port.is_some())
         {
             return self.conflicts.report(
                 path,
                 "a lease or a caller with dedicated ports has this name; choose another name",
             );
         }
+
         let mut hash = declared.token.as_deref().map(hash_secret);
-        let mut new_hash = hash.filter(|hash| {
-            existing
-                .as_ref()
-                .is_none_or(|caller| caller.token_hash != *hash)
-        });
-        if new_hash.is_some_and(|hash| !self.check_new_token(draft, path, hash)) {
+        let old_hash = existing.as_ref().map(|caller| caller.token_hash);
+        let mut new_hash = if hash == old_hash { None } else { hash };
+        if let Some(candidate) = new_hash
+            && !self.check_new_token(draft, path, candidate)
+        {
             if existing.is_none() {
                 return;
             }
-            (hash, new_hash) = (None, None);
+            hash = None;
+            new_hash = None;
         }
-        if let Some(max) = max.filter(|max| declared.expires_s > Some(self.now_s + max.as_secs())) {
-            let message = format!(
-                "must be within {}, this gateway's maximum caller lifetime",
-                format_duration(max)
-            );
-            self.problems.report(format!("{path}.expires_at"), message);
-        }
-        // Applying a document again must not extend a token beyond the maximum lifetime.
-        let capped_s = match existing.as_ref() {
-            Some(caller) if max.is_some() && new_hash.is_none() => caller.expires_s,
-            _ => None,
+
+        let unrotated = if new_hash.is_none() {
+            existing.as_ref()
+        } else {
+            None
         };
-        let expires_s = cap_expiry(declared.expires_s.or(capped_s), max, self.now_s);
+        let expires_s = self.resolve_caller_expiry(declared, unrotated);
         let held = existing.as_ref().map_or(&[][..], |caller| &caller.allow);
         let allow = self.resolve_grants(draft, declared, &scope, held);
+
         let mut record = existing.clone().unwrap_or_else(|| CallerRecord {
             id: CallerId::from_random(rand::random()),
             name: declared.name.name.clone(),
@@ -1304,6 +1397,7 @@ impl Planner<'_> {
             creator: Some(Creator::from(self.user)),
             dedicated_port: None,
         });
+
         // An expired caller is deleted after a while, and must not come back then.
         if existing.is_none() && record.is_expired(self.now_s) {
             return;
@@ -1327,6 +1421,32 @@ impl Planner<'_> {
         self.add_caller_steps(draft, path, existing, record, token);
     }
 
+    /// Returns when a caller is to expire. `unrotated` is its current record, if it keeps its token.
+    fn resolve_caller_expiry(
+        &self,
+        declared: &DeclaredCaller,
+        unrotated: Option<&CallerRecord>,
+    ) -> Option<u64> {
+        let max = self.config.max_caller_lifetime;
+        if let Some(max) = max
+            && declared.expires_s > Some(self.now_s + max.as_secs())
+        {
+            let message = format!(
+                "must be within {}, this gateway's maximum caller lifetime",
+                format_duration(max)
+            );
+            self.problems
+                .report(format!("{}.expires_at", declared.path), message);
+        }
+
+        // Applying a document again must not extend a token beyond the maximum lifetime.
+        let capped_s = match unrotated {
+            Some(caller) if max.is_some() => caller.expires_s,
+            _ => None,
+        };
+        cap_expiry(declared.expires_s.or(capped_s), max, self.now_s)
+    }
+
     /// Adds the steps that lead from `old` to `new`. `token` is set if that has a new, declared one.
     fn add_caller_steps(
         &self,
@@ -1336,12 +1456,17 @@ impl Planner<'_> {
         new: CallerRecord,
         mut token: Option<String>,
     ) {
-        let describe = |action, diff| vec![change(action, ObjectKind::Caller, new.label(), diff)];
         let Some(mut old) = old else {
             let diff = draft.diff_callers(None, &new);
             if !diff.is_empty() {
                 let operation = Operation::CreateCaller(new.clone(), token);
-                self.add_step(draft, path, operation, describe(ChangeAction::Create, diff));
+                let changes = vec![change(
+                    ChangeAction::Create,
+                    ObjectKind::Caller,
+                    new.label(),
+                    diff,
+                )];
+                self.add_step(draft, path, operation, changes);
                 draft.add_caller(new);
             }
             return;
@@ -1354,14 +1479,26 @@ impl Planner<'_> {
         if let Some(narrowed) = sections::narrow_caller(&old, &new) {
             let diff = draft.diff_callers(Some(&old), &narrowed);
             let operation = Operation::UpdateCaller(narrowed.clone(), token.take());
-            self.add_removal(draft, path, operation, describe(ChangeAction::Update, diff));
+            let changes = vec![change(
+                ChangeAction::Update,
+                ObjectKind::Caller,
+                new.label(),
+                diff,
+            )];
+            self.add_removal(draft, path, operation, changes);
             old = narrowed;
         }
 
         let diff = draft.diff_callers(Some(&old), &new);
         if !diff.is_empty() {
             let operation = Operation::UpdateCaller(new.clone(), token);
-            self.add_step(draft, path, operation, describe(ChangeAction::Update, diff));
+            let changes = vec![change(
+                ChangeAction::Update,
+                ObjectKind::Caller,
+                new.label(),
+                diff,
+            )];
+            self.add_step(draft, path, operation, changes);
         }
         draft.add_caller(new);
     }
@@ -1450,17 +1587,19 @@ impl Planner<'_> {
             resource: resource.parse().ok(),
         };
         let exists = resources_of(&group.config).is_some_and(|all| all.contains_key(resource));
+        if resource == "*" || exists {
+            return Ok(Some(grant));
+        }
+
         // A customer who has deleted a resource by hand must not hold up the callers that had it.
-        let was_deleted_by_hand = || {
-            let before = draft
-                .current_groups
-                .get(&label)
-                .and_then(|it| resources_of(&it.config));
-            grant.resource.is_some()
-                && held.contains(&grant)
-                && !before.is_some_and(|all| all.contains_key(resource))
-        };
-        if resource != "*" && !exists && !was_deleted_by_hand() {
+        let before = draft
+            .current_groups
+            .get(&label)
+            .and_then(|group| resources_of(&group.config));
+        let was_deleted_by_hand = grant.resource.is_some()
+            && held.contains(&grant)
+            && !before.is_some_and(|all| all.contains_key(resource));
+        if !was_deleted_by_hand {
             return Err(format!("resource `{text}` not found"));
         }
         Ok(Some(grant))
@@ -1514,4 +1653,13 @@ fn diff_lines<T: std::fmt::Display>(
     removed
         .chain(new.into_iter().map(|value| format!("+ {value}")))
         .collect()
+}
+
+fn service_account_change(
+    group: &GroupRecord,
+    removed: &[ServiceAccountRule],
+    added: &[ServiceAccountRule],
+) -> AppliedChange {
+    let diff = diff_lines::<&ServiceAccountRule>(removed, added);
+    change(ChangeAction::Update, ObjectKind::Group, group.label(), diff)
 }

@@ -39,6 +39,7 @@ pub(super) fn describe_owner_changes(
         let Some((kind, label)) = objects.get(&key.object) else {
             continue;
         };
+
         let (resource, setting) = key.split_part();
         let subject = match resource {
             Some(resource) => (ObjectKind::Resource, format!("{label}/{resource}")),
@@ -49,11 +50,15 @@ pub(super) fn describe_owner_changes(
             _ => format!("{line} of {setting}"),
         });
     }
+
     for shown in steps.iter().flat_map(|step| &step.changes) {
         diffs.remove(&(shown.kind(), shown.name.clone()));
     }
-    let to_change = |((kind, name), diff)| change(ChangeAction::Update, kind, name, diff);
-    diffs.into_iter().map(to_change).collect()
+
+    diffs
+        .into_iter()
+        .map(|((kind, name), diff)| change(ChangeAction::Update, kind, name, diff))
+        .collect()
 }
 
 /// Returns the kind and label of each object, by ID.

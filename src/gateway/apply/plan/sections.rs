@@ -19,41 +19,33 @@ pub struct ObjectSections {
 
 impl ObjectSections {
     pub(super) fn new(current: &CurrentState, steps: &[Step]) -> Self {
-        let customers = current
-            .customers
-            .iter()
-            .map(|it| (it.id.to_string(), Section::Customer(it.name.clone())));
-        let groups = current.groups.iter().map(|it| {
-            (
-                it.record.id.to_string(),
-                of_owner(it.record.customer.as_ref()),
-            )
-        });
-        let callers = current
-            .callers
-            .iter()
-            .map(|it| (it.id.to_string(), of_scope(&it.scope)));
-        let users = current
-            .users
-            .iter()
-            .map(|it| (it.id.to_string(), of_scope(&it.scope)));
-        let webhooks = current
-            .webhooks
-            .iter()
-            .map(|it| (it.id.to_string(), of_owner(it.customer.as_ref())));
-        let created = steps.iter().filter_map(|step| step.operation.object());
+        let mut by_id = BTreeMap::new();
+        for customer in &current.customers {
+            by_id.insert(
+                customer.id.to_string(),
+                Section::Customer(customer.name.clone()),
+            );
+        }
+        for group in current.groups.iter().map(|group| &group.record) {
+            by_id.insert(group.id.to_string(), of_owner(group.customer.as_ref()));
+        }
+        for caller in &current.callers {
+            by_id.insert(caller.id.to_string(), of_scope(&caller.scope));
+        }
+        for user in &current.users {
+            by_id.insert(user.id.to_string(), of_scope(&user.scope));
+        }
+        for webhook in &current.webhooks {
+            by_id.insert(webhook.id.to_string(), of_owner(webhook.customer.as_ref()));
+        }
+        by_id.extend(steps.iter().filter_map(|step| step.operation.object()));
 
-        let existing = customers
-            .chain(groups)
-            .chain(callers)
-            .chain(users)
-            .chain(webhooks);
         let new_groups = steps.iter().filter_map(|step| match &step.operation {
             Operation::CreateGroup(group) => Some((group.id, group.label())),
             _ => None,
         });
         Self {
-            by_id: existing.chain(created).collect(),
+            by_id,
             new_groups: new_groups.collect(),
         }
     }
@@ -91,11 +83,12 @@ impl ObjectSections {
             return Some(step);
         };
 
-        let is_skipped = |group| self.get(group).is_some_and(|it| skipped.contains(it));
         let mut missing = Vec::new();
         caller.allow.retain(|grant| {
             if let Some(label) = self.new_groups.get(&grant.group)
-                && is_skipped(grant.group)
+                && self
+                    .get(grant.group)
+                    .is_some_and(|section| skipped.contains(section))
             {
                 missing.push(format!("+ allow {label}/"));
                 return false;
@@ -110,7 +103,7 @@ impl ObjectSections {
 
         let is_update = matches!(step.operation, Operation::UpdateCaller(..));
         let is_idle = is_update && step.changes.iter().all(|change| change.diff.is_empty());
-        (!is_idle).then_some(step)
+        if is_idle { None } else { Some(step) }
     }
 }
 
@@ -155,9 +148,6 @@ impl Operation {
 /// Returns `new` without the access that `old` lacks, or `None` if `old` loses nothing. Replacing a
 /// token takes access away.
 pub(super) fn narrow_caller(old: &CallerRecord, new: &CallerRecord) -> Option<CallerRecord> {
-    let allows = |caller: &CallerRecord, grant: &ResourceGrant| {
-        caller.allow.iter().any(|it| it.includes(grant))
-    };
     let is_rotation = new.token_hash != old.token_hash;
     let is_shortened = expires_sooner(new.expires_s, old.expires_s);
     if !is_rotation && !is_shortened && old.allow.iter().all(|grant| allows(new, grant)) {
@@ -167,14 +157,19 @@ pub(super) fn narrow_caller(old: &CallerRecord, new: &CallerRecord) -> Option<Ca
     let mut narrowed = new.clone();
     narrowed.allow.retain(|grant| allows(old, grant));
     for grant in &old.allow {
-        if allows(new, grant) && !narrowed.allow.iter().any(|it| it.includes(grant)) {
+        if allows(new, grant) && !allows(&narrowed, grant) {
             narrowed.allow.push(grant.clone());
         }
     }
+
     if !is_rotation && !is_shortened {
         narrowed.expires_s = old.expires_s;
     }
     Some(narrowed)
+}
+
+fn allows(caller: &CallerRecord, grant: &ResourceGrant) -> bool {
+    caller.allow.iter().any(|held| held.includes(grant))
 }
 
 /// Returns whether `old` loses anything. Unlike a caller, a user depends on no other step, so the

@@ -19,13 +19,20 @@ const IS_OWN_USER: &str = "a setup file cannot change or delete the user who app
 
 impl Planner<'_> {
     pub(super) fn plan_users(&self, draft: &mut Draft<'_>, users: &[DeclaredUser]) {
-        let current = self.current.users.iter();
-        let current: BTreeMap<_, _> = current.map(|it| (identify(it), it)).collect();
+        let existing = &self.current.users;
+        let current: BTreeMap<_, _> = existing.iter().map(|user| (identify(user), user)).collect();
+        let holders: BTreeMap<_, _> = existing
+            .iter()
+            .map(|user| (user.token.hash, identify(user)))
+            .collect();
         // A deleted caller's token is revoked, so it cannot pass to a user.
-        let caller_tokens = self.current.callers.iter().map(|it| it.token_hash);
-        let caller_tokens: BTreeSet<_> = caller_tokens.collect();
-        let holders = self.current.users.iter();
-        let holders: BTreeMap<_, _> = holders.map(|it| (it.token.hash, identify(it))).collect();
+        let caller_tokens: BTreeSet<_> = self
+            .current
+            .callers
+            .iter()
+            .map(|caller| caller.token_hash)
+            .collect();
+
         let mut seen = BTreeSet::new();
         for declared in users {
             // A declaration that has a conflict must not get its user deleted.
@@ -33,6 +40,7 @@ impl Planner<'_> {
             if let Some(holder) = holders.get(&hash_secret(&declared.token)) {
                 draft.ownership.keep(OwnedKey::object(current[holder].id));
             }
+
             let Some(user) = self.build_user(draft, declared) else {
                 continue;
             };
@@ -60,6 +68,11 @@ impl Planner<'_> {
                 self.plan_user(draft, path, existing, user);
             }
         }
+
+        self.plan_undeclared_users(draft);
+    }
+
+    fn plan_undeclared_users(&self, draft: &mut Draft<'_>) {
         for user in &self.current.users {
             if !draft.ownership.has_left(&OwnedKey::object(user.id)) {
                 continue;
@@ -67,6 +80,7 @@ impl Planner<'_> {
             if user.id == self.user.id {
                 self.problems.report("users", IS_OWN_USER);
             }
+
             let changes = vec![deletion(ObjectKind::User, user.label())];
             self.add_step(draft, "users", Operation::DeleteUser(user.clone()), changes);
         }
@@ -95,6 +109,7 @@ impl Planner<'_> {
             };
             scope = Scope::from(group);
         }
+
         Some(UserRecord {
             id: UserId::from_random(rand::random()),
             name: declared.name.name.clone(),
@@ -121,17 +136,15 @@ impl Planner<'_> {
     ) {
         user.id = existing.map_or(user.id, |old| old.id);
         draft.ownership.declare(path, OwnedKey::object(user.id));
-        let describe = |user: &UserRecord| {
-            format!(
-                "role {}, {}",
-                user.role,
-                describe_expiry(user.token.expires_s)
-            )
+
+        let before = existing.map(describe_access);
+        let after = Some(describe_access(&user));
+        let mut diff = if before == after {
+            Vec::new()
+        } else {
+            diff_lines(before, after)
         };
-        let mut diff = Vec::new();
-        if existing.map(describe) != Some(describe(&user)) {
-            diff = diff_lines(existing.map(describe), Some(describe(&user)));
-        }
+
         let is_new_token = existing.is_none_or(|old| old.token.hash != user.token.hash);
         if is_new_token && self.check_new_token(draft, path, user.token.hash) {
             diff.push("+ new token".to_owned());
@@ -144,6 +157,7 @@ impl Planner<'_> {
         if diff.is_empty() {
             return;
         }
+
         if user.id == self.user.id {
             self.problems.report(path, IS_OWN_USER);
         }
@@ -161,6 +175,7 @@ impl Planner<'_> {
             );
             self.problems.report(format!("{path}.expires_at"), message);
         }
+
         let label = user.label();
         let is_narrower = existing.is_some_and(|old| sections::narrows_user(old, &user));
         let (action, operation) = match existing {
@@ -180,4 +195,12 @@ impl Planner<'_> {
 fn identify(user: &UserRecord) -> (bool, Option<String>, String) {
     let is_in_group = matches!(user.scope, Scope::Group(_));
     (is_in_group, user.scope.label(), user.name.to_string())
+}
+
+fn describe_access(user: &UserRecord) -> String {
+    format!(
+        "role {}, {}",
+        user.role,
+        describe_expiry(user.token.expires_s)
+    )
 }

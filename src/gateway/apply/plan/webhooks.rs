@@ -12,8 +12,12 @@ use crate::{document::DeclaredWebhook, rules::origin};
 
 impl Planner<'_> {
     pub(super) fn plan_webhooks(&self, draft: &mut Draft<'_>, webhooks: &[DeclaredWebhook]) {
-        let current = self.current.webhooks.iter();
-        let current: BTreeMap<_, _> = current.map(|it| (it.label(), it)).collect();
+        let current: BTreeMap<_, _> = self
+            .current
+            .webhooks
+            .iter()
+            .map(|webhook| (webhook.label(), webhook))
+            .collect();
         let mut seen = BTreeSet::new();
         for declared in webhooks {
             let path = &declared.path;
@@ -25,6 +29,7 @@ impl Planner<'_> {
                 self.problems.report(path, "the webhook is declared twice");
                 continue;
             }
+
             let existing = current.get(&blank.label()).copied();
             let old = existing.cloned().unwrap_or(blank);
             draft.ownership.declare(path, OwnedKey::object(old.id));
@@ -33,6 +38,7 @@ impl Planner<'_> {
                     .report(path, format!("failed to encrypt the webhook: {error}"));
             }
         }
+
         for webhook in &self.current.webhooks {
             if draft.ownership.has_left(&OwnedKey::object(webhook.id)) {
                 let changes = vec![deletion(ObjectKind::Webhook, webhook.label())];
@@ -83,6 +89,7 @@ impl Planner<'_> {
                 return Ok(());
             }
         };
+
         let mut diff = Vec::new();
         let mut update = WebhookChange::default();
         let old_url = self.sender.decrypt_url(&old).ok();
@@ -92,31 +99,27 @@ impl Planner<'_> {
             update.url = Some(self.sender.encrypt_url(old.id, &url)?);
             update.creator = Some(Creator::from(self.user));
         }
+
         let mut secret = None;
         if !self.sender.has_secret(&old, &declared.secret) {
             diff.push("+ new secret".to_owned());
             secret = Some(self.sender.encrypt_secret(old.id, &declared.secret)?);
         }
-        for (name, before, after) in [
-            (
-                "event_types",
-                old.event_types.join(" "),
-                declared.event_types.join(" "),
-            ),
-            (
-                "description",
-                old.description.clone(),
-                declared.description.clone(),
-            ),
-        ] {
-            let describe = |value: &str| (!value.is_empty()).then(|| format!("{name} {value}"));
-            if before != after {
-                diff.extend(diff_lines(describe(&before), describe(&after)));
-            }
-        }
+
+        diff.extend(diff_field(
+            "event_types",
+            &old.event_types.join(" "),
+            &declared.event_types.join(" "),
+        ));
+        diff.extend(diff_field(
+            "description",
+            &old.description,
+            &declared.description,
+        ));
         if diff.is_empty() {
             return Ok(());
         }
+
         let label = old.label();
         let is_rotation = !is_new && (update.url.is_some() || secret.is_some());
         let (action, operation) = if is_new {
@@ -136,6 +139,7 @@ impl Planner<'_> {
                 Operation::UpdateWebhook(old, update, secret),
             )
         };
+
         let changes = vec![change(action, ObjectKind::Webhook, label, diff)];
         if is_rotation {
             self.add_removal(draft, path, operation, changes);
@@ -144,4 +148,17 @@ impl Planner<'_> {
         }
         Ok(())
     }
+}
+
+/// Returns the diff of the field `name`. An empty value has no line.
+fn diff_field(name: &str, before: &str, after: &str) -> Vec<String> {
+    if before == after {
+        return Vec::new();
+    }
+
+    let [removed, added] = [before, after].map(|value| match value {
+        "" => None,
+        value => Some(format!("{name} {value}")),
+    });
+    diff_lines(removed, added)
 }

@@ -30,15 +30,25 @@ pub fn check_access_choice(
     after: Exposure<'_>,
     default_host: IpAddr,
 ) -> Result<(), Problem> {
-    let host = |exposure: &Exposure<'_>| exposure.listen.map_or(default_host, |listen| listen.ip());
-    let needs_choice =
-        |exposure: &Exposure<'_>| exposure.resource.needs_access_choice(host(exposure));
-    if !needs_choice(&after) || before.as_ref().is_some_and(needs_choice) {
+    if !after.needs_choice(default_host)
+        || before.is_some_and(|before| before.needs_choice(default_host))
+    {
         return Ok(());
     }
+
     let message = format!(
         "the resource would accept connections on {} without authentication; {ACCESS_ADVICE}",
-        host(&after)
+        after.host(default_host)
     );
     Err(Problem::new(Code::InvalidArgument, "access_required", message).with_field("callers"))
+}
+
+impl Exposure<'_> {
+    fn host(&self, default_host: IpAddr) -> IpAddr {
+        self.listen.map_or(default_host, |listen| listen.ip())
+    }
+
+    fn needs_choice(&self, default_host: IpAddr) -> bool {
+        self.resource.needs_access_choice(self.host(default_host))
+    }
 }
