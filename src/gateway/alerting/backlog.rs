@@ -28,6 +28,14 @@ struct TenantQueue {
     served: usize,
 }
 
+impl TenantQueue {
+    /// Returns the work that it will have had after its next group.
+    fn served_after_next<E>(&self, groups: &BTreeMap<GroupId, (Instant, Vec<E>)>) -> usize {
+        let (_, events) = &groups[&self.groups[0]];
+        self.served + 1 + events.len()
+    }
+}
+
 impl<E> Backlog<E> {
     pub(crate) const fn new() -> Self {
         Self {
@@ -75,20 +83,17 @@ impl<E> Backlog<E> {
     }
 
     fn take_next(&mut self) -> Option<(GroupId, Vec<E>)> {
-        let served_after = |queue: &TenantQueue| {
-            let (_, events) = &self.groups[&queue.groups[0]];
-            queue.served + 1 + events.len()
-        };
         let (&tenant, queue) = self
             .tenants
             .iter_mut()
-            .min_by_key(|(_, queue)| served_after(queue))?;
+            .min_by_key(|(_, queue)| queue.served_after_next(&self.groups))?;
 
-        queue.served = served_after(queue);
+        queue.served = queue.served_after_next(&self.groups);
         let group = queue.groups.pop_front()?;
         if queue.groups.is_empty() {
             self.tenants.remove(&tenant);
         }
+
         self.groups
             .remove(&group)
             .map(|(_, events)| (group, events))

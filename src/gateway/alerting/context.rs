@@ -32,22 +32,29 @@ impl EventContext {
     pub(crate) fn own_conditions(&self, filter: impl Fn(ConditionKind) -> bool) -> KeyedConditions {
         let id = self.gateway.to_string();
         let all = self.registry.health().gateway_conditions().current();
-        let describe = |one: &Condition| EventCondition::new(&id, &format!("gateway {id}"), one);
+        let subject = format!("gateway {id}");
+
         let mut keyed = KeyedConditions::new();
-        for one in all
-            .iter()
-            .filter(|one| one.kind.severity() > Severity::Info && filter(one.kind))
-        {
+        for condition in all.iter() {
+            let kind = condition.kind;
+            if kind.severity() <= Severity::Info || !filter(kind) {
+                continue;
+            }
+
             if matches!(
-                one.kind,
+                kind,
                 ConditionKind::PeerGatewayOffline | ConditionKind::TokensExpiring
             ) {
                 // Each gateway or token in the list is a problem of its own.
-                for item in one.detail.split(", ") {
-                    keyed.insert(item.to_owned(), describe(&Condition::new(one.kind, item)));
+                for item in condition.detail.split(", ") {
+                    let single = Condition::new(kind, item);
+                    keyed.insert(item.to_owned(), EventCondition::new(&id, &subject, &single));
                 }
             } else {
-                keyed.insert(one.kind.code().to_owned(), describe(one));
+                keyed.insert(
+                    kind.code().to_owned(),
+                    EventCondition::new(&id, &subject, condition),
+                );
             }
         }
         keyed

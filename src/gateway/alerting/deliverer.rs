@@ -39,6 +39,7 @@ struct Deliverer {
 pub(crate) async fn run(context: &Arc<EventContext>, recorded: &Notify) {
     let mut deliverer = Deliverer::default();
     let mut has_failed = false;
+
     loop {
         let result = deliverer.save_and_start(context).await;
         warn_once(
@@ -46,6 +47,7 @@ pub(crate) async fn run(context: &Arc<EventContext>, recorded: &Notify) {
             result,
             "store unavailable, deliveries paused",
         );
+
         tokio::select! {
             Some(first) = deliverer.requests.join_next() => {
                 let mut ended = vec![first];
@@ -111,6 +113,7 @@ impl Deliverer {
             if matches!(due.destination, Destination::Receiver(_)) && context.receivers.is_empty() {
                 continue;
             }
+
             if self.in_flight.may_start(&due)
                 && let Some(delivery) = deliveries.get(&due.destination, due.event).await?
             {
@@ -133,6 +136,7 @@ async fn attempt(
         Box::pin(send(&context, &destination, &delivery)),
     )
     .await;
+
     let now_ms = now_ms();
     // A jump of the clock ends every retry period. It can also cause the failure, by making the
     // receiver's certificate look expired.
@@ -142,6 +146,7 @@ async fn attempt(
     {
         delivery.retry_until_ms += now_ms.saturating_sub(time.trusted_s * 1_000);
     }
+
     let attempt = decide_outcome(destination, &delivery, &result, now_ms, rand::random());
     report_attempt(&attempt, result.as_ref().err());
     attempt
@@ -184,6 +189,7 @@ fn decide_outcome(
         Err(_) if now_ms >= delivery.retry_until_ms => DeliveryState::Failed,
         Err(_) => DeliveryState::Pending,
     };
+
     let (status, retry_after) = match result {
         Ok(accepted) => (accepted.status, None),
         Err(DeliveryError::Status {
@@ -202,10 +208,12 @@ fn decide_outcome(
         Err(DeliveryError::Email { remaining, .. }) => remaining,
         _ => &delivery.remaining,
     };
+
     // Equal jitter: wait at least half of the backoff, so that retries are never immediate.
     let half_ms = millis(BACKOFF.ceiling(delivery.attempts)) / 2;
     let delay_ms = millis(retry_after.unwrap_or_default().min(BACKOFF.cap))
         .max(half_ms + random % (half_ms + 1));
+
     AttemptRecord {
         destination,
         event: delivery.event.id,
@@ -225,6 +233,7 @@ fn report_attempt(attempt: &AttemptRecord, error: Option<&DeliveryError>) {
         state,
         ..
     } = attempt;
+
     if let Destination::Receiver(receiver) = destination {
         let result = match state {
             DeliveryState::Delivered => "sent",
@@ -232,11 +241,13 @@ fn report_attempt(attempt: &AttemptRecord, error: Option<&DeliveryError>) {
             DeliveryState::Failed => "dropped",
         };
         metrics::count_notification(receiver, result);
-        return match attempt.error.as_str() {
+        match attempt.error.as_str() {
             "" => debug!(%receiver, "notification sent"),
             error => warn!(%receiver, result, error, "notification did not reach all recipients"),
-        };
+        }
+        return;
     }
+
     metrics::count_webhook_attempts(error.map_or("delivered", DeliveryError::metric_label), 1);
     let error = error.map(|error| error as &dyn Error);
     match state {

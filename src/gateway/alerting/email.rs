@@ -88,6 +88,14 @@ impl<'a> Recipients<'a> {
             Self::Deferred(deferred) => deferred.to_vec(),
         }
     }
+
+    /// Returns the error of an attempt that reached none of these recipients.
+    fn failure(self, reason: String) -> DeliveryError {
+        DeliveryError::Email {
+            reason,
+            remaining: self.to_record(),
+        }
+    }
 }
 
 /// Emails the notification.
@@ -103,21 +111,21 @@ pub(crate) async fn send(
         .filter(|to| recipients.contains(to))
         .collect();
     let server = format!("{}:{}", config.server.host, config.server.port);
-    let failed = |reason| DeliveryError::Email {
-        reason,
-        remaining: recipients.to_record(),
-    };
-    let email = build_email(config, event).map_err(|error| failed(error.to_string()))?;
-    let connected = connect(config, ca).await;
-    let mut connection = connected.map_err(|error| {
-        failed(format!(
+    let email =
+        build_email(config, event).map_err(|error| recipients.failure(error.to_string()))?;
+
+    let mut connection = connect(config, ca).await.map_err(|error| {
+        recipients.failure(format!(
             "failed to connect to mail server {server}: {error}"
         ))
     })?;
     let outcome = submit_email(&mut connection, config, &to, &email).await;
     // The outcome is already known, so a failed QUIT does not matter.
     drop(connection.quit().await);
-    outcome.map_err(|error| failed(format!("failed to send email through {server}: {error}")))?
+
+    outcome.map_err(|error| {
+        recipients.failure(format!("failed to send email through {server}: {error}"))
+    })?
 }
 
 /// Returns the server's decision about the recipients, or fails if the transaction did not get that
@@ -132,6 +140,7 @@ async fn submit_email(
     connection
         .command(MailFrom::new(Some(from), Vec::new()))
         .await?;
+
     let mut accepted = 0;
     let mut problems = Vec::new();
     let mut remaining = Vec::new();
@@ -151,10 +160,12 @@ async fn submit_email(
             Err(error) => return Err(error.into()),
         }
     }
+
     if accepted > 0 {
         connection.command(Data).await?;
         connection.message(email).await?;
     }
+
     let reason = problems.join("; ");
     Ok(if !remaining.is_empty() {
         Err(DeliveryError::Email { reason, remaining })
@@ -179,9 +190,9 @@ async fn connect(
         tls,
     } = &config.server;
     let hello = ClientId::Domain(domain_of(&config.from).to_owned());
-    let parameters = || tls_parameters(host, ca);
+
     let implicit_tls = if *tls == SmtpTlsMode::Implicit {
-        Some(parameters().await?)
+        Some(tls_parameters(host, ca).await?)
     } else {
         None
     };
@@ -194,9 +205,13 @@ async fn connect(
         None,
     )
     .await?;
+
     if *tls == SmtpTlsMode::StartTls {
-        connection.starttls(parameters().await?, &hello).await?;
+        connection
+            .starttls(tls_parameters(host, ca).await?, &hello)
+            .await?;
     }
+
     if let (Some(user), Some(file)) = (user, &config.password_file) {
         // Read for every notification, so that a rotated password takes effect without a restart.
         let password = read_file(file)
@@ -208,6 +223,7 @@ async fn connect(
             .auth(&[Mechanism::Plain, Mechanism::Login], &credentials)
             .await?;
     }
+
     Ok(connection)
 }
 
@@ -226,12 +242,10 @@ async fn tls_parameters(host: &str, ca: Option<&Path>) -> Result<TlsParameters, 
 /// Formats the email. Every attempt has the same `Message-ID`, so that mail clients can drop
 /// duplicates.
 fn build_email(config: &EmailConfig, event: &EventRecord) -> Result<Vec<u8>, MailError> {
-    let mailbox =
-        |address: &EmailAddress| parse_address(address).map(|address| Mailbox::new(None, address));
     let message = TextMessage::new(event);
     let date = std::time::UNIX_EPOCH + Duration::from_millis(event.created_ms);
     let mut email = Email::builder()
-        .from(mailbox(&config.from)?)
+        .from(Mailbox::new(None, parse_address(&config.from)?))
         .subject(format!("[Warren] {}", message.subject))
         .date(date)
         .message_id(Some(format!("<{}@{}>", event.id, domain_of(&config.from))))
@@ -241,9 +255,11 @@ fn build_email(config: &EmailConfig, event: &EventRecord) -> Result<Vec<u8>, Mai
             header::HeaderName::new_from_ascii_str("Auto-Submitted"),
             "auto-generated".to_owned(),
         ));
+
     for to in &config.to {
-        email = email.to(mailbox(to)?);
+        email = email.to(Mailbox::new(None, parse_address(to)?));
     }
+
     Ok(email.body(message.body)?.formatted())
 }
 

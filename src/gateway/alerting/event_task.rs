@@ -25,19 +25,21 @@ use crate::{
 /// delivers lifecycle events. Once `stop` is canceled, releases the lease for another gateway.
 pub async fn run_events(context: EventContext, stop: CancellationToken) {
     // Prometheus cannot compute a rate from a counter's first sample.
-    EVENT_TYPES
-        .into_iter()
-        .for_each(|kind| metrics::count_lifecycle_event(kind, 0));
+    for kind in EVENT_TYPES {
+        metrics::count_lifecycle_event(kind, 0);
+    }
     metrics::count_webhook_attempts("delivered", 0);
-    ["failed", "evicted"]
-        .into_iter()
-        .for_each(|reason| metrics::count_abandoned_deliveries(reason, 0));
+    for reason in ["failed", "evicted"] {
+        metrics::count_abandoned_deliveries(reason, 0);
+    }
+
     let context = Arc::new(context);
     let observer = Observer::new(context.clone(), now_ms());
     let mut outage_reporters = JoinSet::new();
     for receiver in context.receivers.subscribed_to(&EventData::default()) {
         outage_reporters.spawn(store_outage::report(context.clone(), receiver));
     }
+
     let progress = Progress::default();
     let work = async {
         tokio::join!(
@@ -47,14 +49,14 @@ pub async fn run_events(context: EventContext, stop: CancellationToken) {
         )
     };
     stop.run_until_cancelled(work).await;
+
     if context.store.is_shared() {
-        drop(
-            timeout(
-                context.timeouts.tick_interval,
-                context.store.lease().release(context.gateway),
-            )
-            .await,
-        );
+        // If the release fails, the lease expires by itself.
+        let _ = timeout(
+            context.timeouts.tick_interval,
+            context.store.lease().release(context.gateway),
+        )
+        .await;
     }
 }
 
@@ -62,16 +64,18 @@ async fn run_while_leased(context: &Arc<EventContext>, observer: &Observer, prog
     let mut held_at = Instant::now();
     loop {
         metrics::set_pending_deliveries(0);
-        let acquired = acquire_lease(context, observer).await;
+        let lease = acquire_lease(context, observer).await;
         // A gateway that is stuck as well would have lost the lease again by now.
-        if acquired == Some(false) && held_at.elapsed() > context.timeouts.lease_ttl * 3 {
+        if lease == LeaseState::NotHeld && held_at.elapsed() > context.timeouts.lease_ttl * 3 {
             progress.hand_over();
         }
-        if acquired == Some(true) {
+
+        if lease == LeaseState::Held {
             progress.take_over();
             if context.store.is_shared() {
                 info!("event lease acquired; this gateway now sends lifecycle events");
             }
+
             let recorded = Notify::new();
             tokio::select! {
                 () = renew_lease_until_lost(context, observer) => {}
@@ -79,6 +83,7 @@ async fn run_while_leased(context: &Arc<EventContext>, observer: &Observer, prog
                 () = Box::pin(deliverer::run(context, &recorded)) => {}
                 () = Box::pin(retention::run(context)) => {}
             }
+
             context
                 .receivers
                 .names()
@@ -86,6 +91,7 @@ async fn run_while_leased(context: &Arc<EventContext>, observer: &Observer, prog
             held_at = Instant::now();
             info!("event lease lost; this gateway no longer sends lifecycle events");
         }
+
         sleep(context.timeouts.tick_interval).await;
     }
 }
@@ -95,37 +101,46 @@ async fn renew_lease_until_lost(context: &EventContext, observer: &Observer) {
     loop {
         sleep(context.timeouts.lease_ttl / 4).await;
         let started = Instant::now();
-        let acquired = acquire_lease(context, observer).await;
+        let lease = acquire_lease(context, observer).await;
+
         // Even if this renewal succeeded, another gateway may have held the lease since it
         // expired.
-        if acquired == Some(false)
+        if lease == LeaseState::NotHeld
             || context.store.is_shared() && renewed_at.elapsed() >= context.timeouts.lease_ttl
         {
             return;
         }
-        if acquired.is_some() {
+        if lease == LeaseState::Held {
             renewed_at = started;
         }
     }
 }
 
-/// Returns `None` if the store is unavailable, which the store's monitor reports.
-async fn acquire_lease(context: &EventContext, observer: &Observer) -> Option<bool> {
+/// Whether this gateway holds the lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum LeaseState {
+    Held,
+    NotHeld,
+    /// The store is unavailable, which the store's monitor reports.
+    Unknown,
+}
+
+async fn acquire_lease(context: &EventContext, observer: &Observer) -> LeaseState {
     // Nobody would notify operators while a gateway without receivers held the lease.
     if context.receivers.is_empty() && observer.peer_has_receivers() {
-        return Some(false);
+        return LeaseState::NotHeld;
     }
-    let acquired = context
-        .store
-        .lease()
-        .acquire(context.gateway, context.timeouts.lease_ttl.as_secs())
-        .await;
-    acquired
-        .inspect_err(|error| {
+
+    let ttl_s = context.timeouts.lease_ttl.as_secs();
+    match context.store.lease().acquire(context.gateway, ttl_s).await {
+        Ok(true) => LeaseState::Held,
+        Ok(false) => LeaseState::NotHeld,
+        Err(error) => {
             debug!(
-                error = error as &dyn Error,
+                error = &error as &dyn Error,
                 "failed to acquire the event lease"
-            )
-        })
-        .ok()
+            );
+            LeaseState::Unknown
+        }
+    }
 }

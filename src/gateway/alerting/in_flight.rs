@@ -45,30 +45,37 @@ impl InFlight {
         {
             return false;
         }
-        let count = |matches: &dyn Fn(&DueDelivery) -> bool| {
-            self.deliveries
-                .values()
-                .filter(|other| matches(other))
-                .count()
-        };
-        let same_lane =
-            count(&|other| other.destination == due.destination && other.customer == due.customer);
-        let has_room = if due.is_global {
+
+        let same_lane = self.count_matching(|other| {
+            other.destination == due.destination && other.customer == due.customer
+        });
+        if same_lane >= MAX_PER_WEBHOOK_AND_CUSTOMER as usize {
+            return false;
+        }
+
+        if due.is_global {
             let limit = match due.destination {
                 Destination::Webhook(_) => MAX_PER_GLOBAL_WEBHOOK,
                 Destination::Receiver(_) => MAX_PER_RECEIVER,
             };
-            count(&|other| other.destination == due.destination) < limit
+            return self.count_matching(|other| other.destination == due.destination) < limit;
+        }
+
+        let limit = if due.attempts == 0 {
+            MAX_REQUESTS
         } else {
-            count(&|other| !other.is_global && other.customer == due.customer) < MAX_PER_CUSTOMER
-                && count(&|other| !other.is_global)
-                    < if due.attempts == 0 {
-                        MAX_REQUESTS
-                    } else {
-                        MAX_REQUESTS_FOR_RETRY
-                    }
+            MAX_REQUESTS_FOR_RETRY
         };
-        has_room && same_lane < MAX_PER_WEBHOOK_AND_CUSTOMER as usize
+        self.count_matching(|other| !other.is_global && other.customer == due.customer)
+            < MAX_PER_CUSTOMER
+            && self.count_matching(|other| !other.is_global) < limit
+    }
+
+    fn count_matching(&self, matches: impl Fn(&DueDelivery) -> bool) -> usize {
+        self.deliveries
+            .values()
+            .filter(|other| matches(other))
+            .count()
     }
 
     pub(crate) fn start(&mut self, due: DueDelivery) {

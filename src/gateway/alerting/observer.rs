@@ -67,6 +67,7 @@ impl Observer {
         let mut ticks = interval(self.context.timeouts.tick_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut has_failed = false;
+
         loop {
             ticks.tick().await;
             let is_complete = match &mut exchange {
@@ -76,6 +77,7 @@ impl Observer {
             if matches!(is_complete, Ok(true)) {
                 self.rounds.send_replace(());
             }
+
             let result = is_complete.map(drop);
             warn_once(
                 &mut has_failed,

@@ -7,7 +7,7 @@ use thiserror::Error;
 use warren_api::{time, v1};
 use warren_core::{id::Name, message_formatting::join};
 use warren_gateway_config::config::notify::{ReceiverConfig, ReceiverTransport};
-use warren_store::{DeliveryState, Destination, EventRecord, EventSubject, Result, Store};
+use warren_store::{DeliveryState, Destination, EventRecord, Result, Store};
 
 use crate::{
     email::{self, Recipients},
@@ -70,6 +70,7 @@ impl Receivers {
                 .await?
                 .pop();
             let attempted = store.deliveries().last_attempted(&key).await?;
+
             let (kind, destination) = match transport {
                 ReceiverTransport::Webhook(config) => (
                     v1::ReceiverType::Webhook,
@@ -80,6 +81,7 @@ impl Receivers {
                     (v1::ReceiverType::Email, to.join(", "))
                 }
             };
+
             list.push(v1::Receiver {
                 name: name.to_string(),
                 r#type: kind.into(),
@@ -100,17 +102,22 @@ impl Receivers {
     ///
     /// Fails if no receiver is called `name`, or if the delivery fails or times out.
     pub async fn send_test(&self, name: &str) -> Result<Option<String>, TestNotificationError> {
-        let receiver = self.names().find(|known| known.as_str() == name);
-        let receiver = receiver.ok_or_else(|| TestNotificationError::UnknownReceiver {
-            name: name.to_owned(),
-            known: match self.is_empty() {
-                true => "none".to_owned(),
-                false => join(self.names(), ", "),
-            },
-        })?;
+        let Some(receiver) = self.names().find(|receiver| receiver.as_str() == name) else {
+            let known = if self.is_empty() {
+                "none".to_owned()
+            } else {
+                join(self.names(), ", ")
+            };
+            return Err(TestNotificationError::UnknownReceiver {
+                name: name.to_owned(),
+                known,
+            });
+        };
+
         let event = unrecorded_event(TEST, name, &self.url, &EventData::default());
         match with_timeout(TEST_TIMEOUT, self.send(receiver, &event, Recipients::All)).await {
-            Ok(accepted) => Ok(Some(accepted.warning).filter(|text| !text.is_empty())),
+            Ok(accepted) if accepted.warning.is_empty() => Ok(None),
+            Ok(accepted) => Ok(Some(accepted.warning)),
             Err(error) => Err(TestNotificationError::DeliveryFailed {
                 name: receiver.clone(),
                 reason: error.to_string(),
@@ -143,11 +150,17 @@ fn is_subscribed(receiver: &ReceiverConfig, event: &EventData) -> bool {
     let ReceiverConfig {
         groups, customers, ..
     } = receiver;
-    let has_group =
-        |group: &EventSubject| groups.contains(&group.id) || groups.contains(&event.group_label());
-    let has_customer =
-        |customer: &EventSubject| customers.iter().any(|name| name.as_str() == customer.name);
-    groups.is_empty() && customers.is_empty()
-        || event.group.as_ref().is_some_and(has_group)
-        || event.customer.as_ref().is_some_and(has_customer)
+    if groups.is_empty() && customers.is_empty() {
+        return true;
+    }
+
+    if let Some(group) = &event.group
+        && (groups.contains(&group.id) || groups.contains(&event.group_label()))
+    {
+        return true;
+    }
+    event
+        .customer
+        .as_ref()
+        .is_some_and(|customer| customers.iter().any(|name| name.as_str() == customer.name))
 }

@@ -74,12 +74,9 @@ pub(crate) async fn run(
                 Some(current) => current,
                 None => Recorder::load(context, progress).await?,
             };
-            recorder = current
-                .record(observer, &rounds, recorded)
-                .await?
-                .then_some(current);
-            if let Some(recorder) = &recorder {
-                progress.complete_round(recorder.backlog.waiting_since());
+            if current.record(observer, &rounds, recorded).await? {
+                progress.complete_round(current.backlog.waiting_since());
+                recorder = Some(current);
             }
             Ok(())
         };
@@ -107,6 +104,7 @@ impl<'a> Recorder<'a> {
             });
             loaded.version = saved.version;
         }
+
         let store_changes = context
             .store
             .changes()
@@ -267,20 +265,24 @@ impl<'a> Recorder<'a> {
         if transitions.is_empty() {
             return None;
         }
-        let build = |change| {
-            route_event(
-                self.context,
-                change,
-                GATEWAYS_SUBJECT.to_owned(),
-                &change.data,
-            )
-        };
+
+        let events = transitions
+            .iter()
+            .map(|change| {
+                route_event(
+                    self.context,
+                    change,
+                    GATEWAYS_SUBJECT.to_owned(),
+                    &change.data,
+                )
+            })
+            .collect();
         *version += 1;
         Some(LifecycleChange {
             group: None,
             version: *version - 1,
             state: Some(serde_json::to_string(&tracker.reported).unwrap_or_default()),
-            events: transitions.iter().map(build).collect(),
+            events,
         })
     }
 
@@ -298,13 +300,13 @@ impl<'a> Recorder<'a> {
         id: GroupId,
         transitions: &[Transition],
     ) -> Result<LifecycleChange> {
-        let agents = transitions
+        let agents: Vec<_> = transitions
             .iter()
             .filter_map(|change| match change.subject {
                 Subject::Agent(agent) => Some(agent),
                 Subject::Resource(_) | Subject::Group => None,
-            });
-        let agents: Vec<_> = agents.collect();
+            })
+            .collect();
         let store = &self.context.store;
         let subjects = match store
             .view()
@@ -313,6 +315,7 @@ impl<'a> Recorder<'a> {
             Some(subjects) => subjects,
             None => store.lifecycle_events().read_subjects(id, &agents).await?,
         };
+
         let group = Keys::Only([id].into());
         let mut resources = store
             .view()
@@ -325,10 +328,12 @@ impl<'a> Recorder<'a> {
             .iter()
             .map(|change| build_event(self.context, change, &subjects, &resources, reported))
             .collect();
+
         remember_metadata(reported, &resources);
         reported
             .resource_metadata
             .retain(|name, _| reported.resources.contains_key(name));
+
         let mut change = LifecycleChange {
             group: Some(id),
             version: *version,
@@ -336,6 +341,7 @@ impl<'a> Recorder<'a> {
             events,
         };
         *version += 1;
+
         if self.finished.contains(&id) {
             self.groups.remove(&id);
             change.state = None;
@@ -371,6 +377,7 @@ fn build_event(
         group: Some(subjects.group.clone()),
         ..change.data.clone()
     };
+
     let subject = match &change.subject {
         Subject::Group => subjects.group.id.clone(),
         Subject::Agent(agent) => {
@@ -404,6 +411,7 @@ fn build_event(
             id
         }
     };
+
     route_event(context, change, subject, &data)
 }
 

@@ -26,6 +26,7 @@ impl TextMessage {
             Severity::Warning => format!("Warning: {}", summarize(&data)),
             Severity::Info => format!("Resolved: {}", summarize(&data)),
         };
+
         let mut body = String::new();
         for condition in data.conditions.iter().take(MAX_LISTED_CONDITIONS) {
             let _ = writeln!(body, "- {}: {}", condition.name, condition.message);
@@ -40,10 +41,12 @@ impl TextMessage {
         if omitted > 0 {
             let _ = writeln!(body, "- and at least {omitted} more");
         }
+
         let time = to_timestamp(event.created_ms).strftime("%Y-%m-%d %H:%M:%S UTC");
         let page = data.group.map(|group| format!("#/groups/{}", group.id));
         let console = format!("{}/console/{}", event.source, page.unwrap_or_default());
         let _ = writeln!(body, "\nTime: {time}\nConsole: {console}");
+
         Self { subject, body }
     }
 

@@ -39,6 +39,7 @@ async fn prune_periodically(store: &Store) {
 async fn prune(store: &Store) -> Result<()> {
     let trusted_ms = read_retention_time(store).await?.trusted_s * 1_000;
     let before_ms = trusted_ms.saturating_sub(RETENTION_MS);
+
     loop {
         let deleted = store
             .lifecycle_events()
@@ -47,6 +48,7 @@ async fn prune(store: &Store) -> Result<()> {
         if deleted.events == 0 {
             return Ok(());
         }
+
         log_purge("old lifecycle events", deleted.events);
         if deleted.pending_deliveries > 0 {
             metrics::count_abandoned_deliveries("evicted", deleted.pending_deliveries);
@@ -55,6 +57,7 @@ async fn prune(store: &Store) -> Result<()> {
                 "undelivered lifecycle events evicted"
             );
         }
+
         sleep(BATCH_PAUSE).await;
     }
 }
@@ -74,6 +77,7 @@ async fn report_pending_periodically(context: &EventContext) {
                 "failed to count pending webhook deliveries"
             ),
         }
+
         sleep(context.timeouts.gauge_interval).await;
     }
 }

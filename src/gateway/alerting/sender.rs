@@ -177,6 +177,7 @@ impl WebhookSender {
             .resolve(&Url::parse(&text).map_err(internal)?, owner_of(webhook))
             .await?;
         let url: WebhookUrl = text.parse().map_err(internal)?;
+
         let body = render_body(event);
         let now_s = now_s();
         let request = signed_post(
@@ -187,6 +188,7 @@ impl WebhookSender {
             &self.signers(webhook, now_s)?,
         );
         let request = request.header(CONTENT_TYPE, CLOUD_EVENT_CONTENT_TYPE);
+
         let trust = ServerTrust::CaFile(self.config.ca.as_deref());
         let proxy = if self.config.use_proxy {
             ProxySelection::Environment
@@ -221,6 +223,7 @@ impl WebhookSender {
             .lookups
             .try_acquire_up_to(owner, limit)
             .map_err(|_| DeliveryError::Overloaded)?;
+
         let name = host.clone();
         let lookup = spawn_blocking(move || {
             let _permit = permit;
@@ -233,16 +236,17 @@ impl WebhookSender {
                 host: host.clone(),
                 source,
             })?;
+
         // A connection to the gateway's own public address would bypass its firewall.
         let egress = &self.config.egress;
         let uses_tls = url.scheme() == "https";
-        let is_permitted = |address: &IpAddr| {
-            // Only the allowed networks are permitted without TLS.
-            let is_listed = egress.permits(*address, false);
-            is_listed || (egress.permits(*address, uses_tls) && !is_own_address(*address))
-        };
         let (permitted, forbidden): (Vec<_>, Vec<_>) =
-            resolved.map(|address| address.ip()).partition(is_permitted);
+            resolved.map(|address| address.ip()).partition(|address| {
+                // Only the allowed networks are permitted without TLS.
+                let is_listed = egress.permits(*address, false);
+                is_listed || (egress.permits(*address, uses_tls) && !is_own_address(*address))
+            });
+
         // A proxy chooses among the addresses by itself.
         if permitted.is_empty() || self.config.use_proxy && !forbidden.is_empty() {
             return Err(DeliveryError::Forbidden { host });
@@ -255,26 +259,38 @@ impl WebhookSender {
         webhook: &WebhookRecord,
         now_s: u64,
     ) -> Result<Vec<WebhookSigner>, DeliveryError> {
-        let previous = (now_s < webhook.previous_expires_s).then_some(&webhook.previous_secret);
-        let signer = |encrypted: &String| {
-            let secret = self
-                .key
-                .open(&WebhookRecord::secret_purpose(webhook.id), encrypted)
-                .map_err(internal)?;
-            WebhookSigner::new(&String::from_utf8_lossy(&secret)).map_err(internal)
-        };
-        [&webhook.secret]
-            .into_iter()
-            .chain(previous)
-            .map(signer)
-            .collect()
+        let mut signers = vec![self.decrypt_signer(webhook.id, &webhook.secret)?];
+        if now_s < webhook.previous_expires_s {
+            signers.push(self.decrypt_signer(webhook.id, &webhook.previous_secret)?);
+        }
+        Ok(signers)
+    }
+
+    fn decrypt_signer(
+        &self,
+        id: WebhookId,
+        encrypted: &str,
+    ) -> Result<WebhookSigner, DeliveryError> {
+        let secret = self
+            .key
+            .open(&WebhookRecord::secret_purpose(id), encrypted)
+            .map_err(internal)?;
+        WebhookSigner::new(&String::from_utf8_lossy(&secret)).map_err(internal)
     }
 }
 
 /// Whether `address` belongs to this host. Sends no packet. If there is no descriptor or port with
 /// which to find out, it counts as one of this host's.
 fn is_own_address(address: IpAddr) -> bool {
-    let (unspecified, unassigned): (IpAddr, IpAddr) = match address.to_canonical() {
+    probe_address(address.to_canonical())
+        .unwrap_or_else(|error| is_exhausted(&error) || error.kind() == io::ErrorKind::AddrInUse)
+}
+
+/// Fails if `address` cannot be bound. Otherwise returns whether it belongs to this host.
+fn probe_address(address: IpAddr) -> io::Result<bool> {
+    const DISCARD_PORT: u16 = 9;
+
+    let (unspecified, unassigned): (IpAddr, IpAddr) = match address {
         IpAddr::V4(_) => (
             Ipv4Addr::UNSPECIFIED.into(),
             Ipv4Addr::new(192, 0, 2, 213).into(),
@@ -284,16 +300,17 @@ fn is_own_address(address: IpAddr) -> bool {
             Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0xd5).into(),
         ),
     };
-    let bind = |address: IpAddr| UdpSocket::bind((address.to_canonical(), 0));
+
+    let _bound = UdpSocket::bind((address, 0))?;
+    if UdpSocket::bind((unassigned, 0)).is_err() {
+        return Ok(true);
+    }
+
     // With `ip_nonlocal_bind`, every address can be bound. The route to an own address then has it
     // as its source.
-    let is_route_source = || {
-        let socket = bind(unspecified)?;
-        socket.connect((address.to_canonical(), 9))?;
-        io::Result::Ok(socket.local_addr()?.ip() == address.to_canonical())
-    };
-    let is_own = bind(address).and_then(|_| Ok(bind(unassigned).is_err() || is_route_source()?));
-    is_own.unwrap_or_else(|error| is_exhausted(&error) || error.kind() == io::ErrorKind::AddrInUse)
+    let socket = UdpSocket::bind((unspecified, 0))?;
+    socket.connect((address, DISCARD_PORT))?;
+    Ok(socket.local_addr()?.ip() == address)
 }
 
 fn host_of(url: &Url) -> &str {

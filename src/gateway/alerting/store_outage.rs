@@ -40,10 +40,14 @@ async fn watch_store(context: &EventContext, events: mpsc::Sender<EventRecord>) 
     let mut tracker = EventTracker::default();
     let started = Instant::now();
     let delay = Timing::current().settle_delay;
+
     loop {
         // With one key, an outage whose symptom changes stays one outage.
         let conditions = context.own_conditions(|kind| context.is_store_outage(kind));
-        let outage = conditions.into_values().map(|one| (String::new(), one));
+        let outage = conditions
+            .into_values()
+            .map(|condition| (String::new(), condition));
+
         let now_ms = millis(started.elapsed());
         let changes = tracker.update_gateways(&outage.collect(), delay, now_ms);
         for change in changes {
@@ -51,6 +55,7 @@ async fn watch_store(context: &EventContext, events: mpsc::Sender<EventRecord>) 
             let event = unrecorded_event(change.kind, GATEWAYS_SUBJECT, source, &change.data);
             events.send(event).await.ok();
         }
+
         sleep(context.timeouts.tick_interval).await;
     }
 }

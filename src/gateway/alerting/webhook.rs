@@ -35,6 +35,7 @@ pub(crate) async fn send(
         WebhookFormat::CloudEvents => (CLOUD_EVENT_CONTENT_TYPE, render_body(event)),
         WebhookFormat::Slack => ("application/json", TextMessage::new(event).to_slack_json()),
     };
+
     let mut signers = Vec::new();
     if let Some(file) = &webhook.secret_file {
         // Read for every notification, so that a rotated secret takes effect without a restart.
@@ -46,6 +47,7 @@ pub(crate) async fn send(
         })?;
         signers.push(signer);
     }
+
     let request = signed_post(&url, &event.id.to_string(), now_s(), &body, &signers)
         .header(CONTENT_TYPE, content_type);
     let response = http_client::send(
@@ -94,6 +96,7 @@ pub(crate) fn check_status(
             ..Accepted::default()
         });
     }
+
     let retry_after = response
         .headers()
         .get(RETRY_AFTER)

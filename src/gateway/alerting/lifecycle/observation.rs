@@ -81,17 +81,21 @@ impl GroupReport {
         names: &BTreeMap<AgentId, Name>,
     ) -> Self {
         let view = group.view.as_deref();
-        let is_member = |id: &AgentId| view.is_some_and(|view| view.members.contains_key(id));
-        let agents = group.members.iter();
-        let resources = health.resources.iter();
+        let mut agents = BTreeMap::new();
+        for (id, agent) in &group.members {
+            if !agent.tunnels.is_empty() {
+                let is_member = view.is_some_and(|view| view.members.contains_key(id));
+                agents.insert(*id, is_member && agent.snapshot.is_some());
+            }
+        }
+
         Self {
-            agents: agents
-                .filter(|(_, agent)| !agent.tunnels.is_empty())
-                .map(|(id, agent)| (*id, is_member(id) && agent.snapshot.is_some()))
-                .collect(),
+            agents,
             status: health.group.into(),
             revision: view.map(|view| view.revision),
-            resources: resources
+            resources: health
+                .resources
+                .iter()
                 .filter(|(_, status)| status.reason != StateReason::Ok)
                 .map(|(name, status)| (name.clone(), status.reason.into()))
                 .collect(),
@@ -126,23 +130,32 @@ impl ObservedGroup {
         for (id, has_joined) in reports.iter().flat_map(|report| &report.agents) {
             *agents.entry(*id).or_default() |= *has_joined;
         }
+
         let authority = reports.iter().filter_map(|report| report.authority()).max();
         reports.retain(|report| report.authority() == authority);
-        let conditions = reports.iter().flat_map(|report| report.conditions.clone());
-        let mut conditions: KeyedConditions = conditions.collect();
+
+        let mut conditions: KeyedConditions = reports
+            .iter()
+            .flat_map(|report| report.conditions.clone())
+            .collect();
         // A gateway that is cut off from a peer does not count that peer's tunnels.
         for id in agents.keys() {
             conditions.remove(&condition_key(id, ConditionKind::NoTunnel));
         }
+
         let resources = table.map(|table| {
-            let merge = |name: &Name| {
-                let each = reports
-                    .iter()
-                    .map(|report| report.resource_status(name, table.revision));
-                (name.clone(), most_severe(each))
-            };
-            table.resources.keys().map(merge).collect()
+            table
+                .resources
+                .keys()
+                .map(|name| {
+                    let each = reports
+                        .iter()
+                        .map(|report| report.resource_status(name, table.revision));
+                    (name.clone(), most_severe(each))
+                })
+                .collect()
         });
+
         Self {
             agents,
             status: most_severe(reports.iter().map(|report| report.status.clone())),
@@ -171,32 +184,56 @@ fn collect_conditions(
 ) -> KeyedConditions {
     let mut all = KeyedConditions::new();
     // A condition is no more urgent than its subject's state, which may be an unfinished setup.
-    let mut add = |subject: &str, name: &str, conditions: &ConditionSet, limit: Severity| {
-        for condition in conditions.iter() {
-            if condition.kind.severity() > Severity::Info && all.len() < MAX_CONDITIONS {
-                let mut described = EventCondition::new(subject, name, condition);
-                described.severity = described.severity.min(limit);
-                all.insert(condition_key(subject, condition.kind), described);
-            }
-        }
-    };
-    add(
+    let limit = health.site.severity().max(Severity::Warning);
+    add_conditions(
+        &mut all,
         &group.group.to_string(),
         &group.label,
         &health.conditions,
-        health.site.severity().max(Severity::Warning),
+        limit,
     );
+
     for (name, status) in &health.resources {
-        let limit = status.reason.severity().max(Severity::Warning);
         if !status.is_opted_out {
-            add(name.as_str(), name.as_str(), &status.conditions, limit);
+            let limit = status.reason.severity().max(Severity::Warning);
+            add_conditions(
+                &mut all,
+                name.as_str(),
+                name.as_str(),
+                &status.conditions,
+                limit,
+            );
         }
     }
+
     for (id, agent) in &health.members {
         let name = names.get(id).map_or("", Name::as_str);
-        add(&id.to_string(), name, &agent.conditions, Severity::Critical);
+        add_conditions(
+            &mut all,
+            &id.to_string(),
+            name,
+            &agent.conditions,
+            Severity::Critical,
+        );
     }
     all
+}
+
+/// Adds the warning and critical conditions of one subject, with a severity of at most `limit`.
+fn add_conditions(
+    all: &mut KeyedConditions,
+    subject: &str,
+    name: &str,
+    conditions: &ConditionSet,
+    limit: Severity,
+) {
+    for condition in conditions.iter() {
+        if condition.kind.severity() > Severity::Info && all.len() < MAX_CONDITIONS {
+            let mut described = EventCondition::new(subject, name, condition);
+            described.severity = described.severity.min(limit);
+            all.insert(condition_key(subject, condition.kind), described);
+        }
+    }
 }
 
 fn is_in_maintenance(group: &GroupObservation, health: &HealthEvaluation) -> bool {

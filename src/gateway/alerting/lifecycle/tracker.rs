@@ -170,10 +170,12 @@ impl EventTracker {
                     .timers
                     .observe(PendingChange::Gone(Subject::Agent(*id)));
                 let has_grace = since_ms <= clock.disrupted_ms;
-                let delay = match has_grace {
-                    true => Timing::current().reconnect_grace,
-                    false => self.timeouts.outage_delay,
+                let delay = if has_grace {
+                    Timing::current().reconnect_grace
+                } else {
+                    self.timeouts.outage_delay
                 };
+
                 if clock.now_ms >= since_ms + millis(delay) {
                     *is_connected = false;
                     self.due.push(disconnection(*id, ConditionKind::NoTunnel));
@@ -182,6 +184,7 @@ impl EventTracker {
             }
             !is_revoked(*id)
         });
+
         for (id, has_joined) in &observed.agents {
             if *has_joined && !is_revoked(*id) {
                 match self.reported.agents.insert(*id, true) {
@@ -190,6 +193,7 @@ impl EventTracker {
                 }
             }
         }
+
         is_in_grace
     }
 
@@ -197,27 +201,35 @@ impl EventTracker {
         let Some(resources) = &observed.resources else {
             return;
         };
+
         self.reported.resources.retain(|name, status| {
-            let subject = || Subject::Resource(name.clone());
-            let is_deleted = !resources.contains_key(name)
-                && self
-                    .timers
-                    .has_lasted(PendingChange::Gone(subject()), self.timeouts.deletion_delay);
-            if is_deleted && self.due.len() >= MAX_DUE {
-                self.timers.observe(PendingChange::Gone(subject()));
+            if resources.contains_key(name) {
                 return true;
             }
-            if is_deleted {
-                self.due.push(deletion(RESOURCE_DELETED, subject(), status));
+
+            let subject = Subject::Resource(name.clone());
+            if !self.timers.has_lasted(
+                PendingChange::Gone(subject.clone()),
+                self.timeouts.deletion_delay,
+            ) {
+                return true;
             }
-            !is_deleted
+            if self.due.len() >= MAX_DUE {
+                self.timers.observe(PendingChange::Gone(subject));
+                return true;
+            }
+
+            self.due.push(deletion(RESOURCE_DELETED, subject, status));
+            false
         });
+
         for (name, status) in resources {
             let previous = self.reported.resources.get(name);
             let comes_up = is_up(status) && !previous.is_some_and(is_up);
             // Without health checks, an idle resource would never be reported as up.
             let is_known = status.state != ServiceState::Unknown
                 || comes_up && status.reason == StateReason::HealthChecksOff.as_str();
+
             let subject = Subject::Resource(name.clone());
             let pending = PendingChange::Status(subject.clone(), status.severity);
             let is_due = match previous {
@@ -230,22 +242,29 @@ impl EventTracker {
                         .has_settled(&subject, previous, status, self.timeouts)
                 }
             };
-            if is_due && self.due.len() >= MAX_DUE {
+            if !is_due {
+                continue;
+            }
+            if self.due.len() >= MAX_DUE {
                 self.timers
                     .observe(PendingChange::Status(subject, status.severity));
-            } else if is_due {
-                let kind = if is_up(status) {
-                    RESOURCE_UP
-                } else {
-                    RESOURCE_DOWN
-                };
-                let mut change = status_change(kind, subject, previous, status);
-                let conditions = observed.conditions.values();
-                let own = conditions.filter(|condition| condition.subject == name.as_str());
-                change.data.conditions = own.cloned().collect();
-                self.due.push(change);
-                self.reported.resources.insert(name.clone(), status.clone());
+                continue;
             }
+
+            let kind = if is_up(status) {
+                RESOURCE_UP
+            } else {
+                RESOURCE_DOWN
+            };
+            let mut change = status_change(kind, subject, previous, status);
+            change.data.conditions = observed
+                .conditions
+                .values()
+                .filter(|condition| condition.subject == name.as_str())
+                .cloned()
+                .collect();
+            self.due.push(change);
+            self.reported.resources.insert(name.clone(), status.clone());
         }
     }
 
@@ -258,6 +277,7 @@ impl EventTracker {
         {
             return;
         }
+
         let mut change = status_change(GROUP_STATE_CHANGED, Subject::Group, Some(previous), status);
         change.data.conditions = observed.conditions.values().cloned().collect();
         if change.notifies_operators() {
@@ -265,6 +285,7 @@ impl EventTracker {
                 self.reported.conditions.entry(key.clone()).or_default();
             }
         }
+
         self.due.push(change);
         self.reported.status = status.clone();
     }
@@ -282,9 +303,12 @@ impl EventTracker {
                 && self
                     .timers
                     .has_lasted(PendingChange::Condition(key.clone()), delay);
-            cleared.extend(reported.take_if(|_| has_ended));
+            if has_ended {
+                cleared.extend(reported.take());
+            }
             !has_ended
         });
+
         let mut raised = Vec::new();
         for (key, condition) in observed {
             let delay = match condition.severity {
@@ -294,6 +318,7 @@ impl EventTracker {
                 }
                 _ => delay,
             };
+
             if !self.reported.conditions.contains_key(key)
                 && self
                     .timers
@@ -305,6 +330,7 @@ impl EventTracker {
                 raised.push(condition.clone());
             }
         }
+
         self.due
             .extend(condition_change(CONDITION_CLEARED, cleared));
         self.due.extend(condition_change(CONDITION_RAISED, raised));
@@ -358,17 +384,20 @@ impl Debouncer {
         timeouts: DebounceTimeouts,
     ) -> bool {
         use Severity::{Critical, Info, Warning};
+
         // A group whose resources are all down can still lose its agents, which someone else repairs.
         let is_same_party = *subject != Subject::Group || is_site_down(from) == is_site_down(to);
         if from.state == to.state && from.severity == to.severity && is_same_party {
             return false;
         }
+
         let delay = match (from.severity, to.severity) {
             (Info, Info) => timeouts.outage_delay,
             (Info, Warning) if self.is_in_maintenance => timeouts.maintenance_delay,
             (Info | Warning, Critical) if !self.is_in_maintenance => timeouts.outage_delay,
             _ => Timing::current().settle_delay,
         };
+
         let is_due = self.has_lasted(PendingChange::Status(subject.clone(), to.severity), delay);
         if !is_due && from.severity == Info && to.severity == Critical {
             // Alternating between warning and critical must not restart both delays forever.

@@ -93,13 +93,16 @@ impl<'a> Exchange<'a> {
             );
             self.unapplied.insert(group);
         }
+
         self.save().await?;
         let is_complete = self.load_peers().await?;
+
         self.apply_gateways();
         for (index, group) in std::mem::take(&mut self.unapplied).into_iter().enumerate() {
             yield_periodically(index).await;
             self.apply_group(group);
         }
+
         self.observer.context.registry.confirm_peer_reports();
         Ok(is_complete)
     }
@@ -131,6 +134,7 @@ impl<'a> Exchange<'a> {
                 }
             }
         };
+
         // A save that fails may have been committed all the same.
         self.saved = None;
         let subjects = std::mem::take(&mut self.unsaved);
@@ -139,6 +143,7 @@ impl<'a> Exchange<'a> {
             let text = self.published.get(subject).map_or("", String::as_str);
             changes.push((subject.as_str(), text));
         }
+
         let context = &self.observer.context;
         let is_saved = context
             .store
@@ -154,6 +159,7 @@ impl<'a> Exchange<'a> {
         let live = observer.context.store.observations().list().await?;
         let mut gone: BTreeSet<_> = observer.peers.read().keys().copied().collect();
         let mut is_complete = true;
+
         for summary in live {
             gone.remove(&summary.gateway);
             if summary.gateway == observer.context.gateway {
@@ -166,24 +172,28 @@ impl<'a> Exchange<'a> {
                 is_complete = false;
             }
         }
-        gone.into_iter()
-            .for_each(|gateway| self.forget_peer(gateway));
+
+        for gateway in gone {
+            self.forget_peer(gateway);
+        }
+
         let peers = observer.peers.read();
         Ok(is_complete && peers.values().all(|peer| peer.unreadable.is_empty()))
     }
 
     async fn load_peer(&mut self, gateway: GatewayId, version: ObservationVersion) -> Result<()> {
         let observer = self.observer;
-        let known = observer
+        let loaded = observer
             .peers
             .read()
             .get(&gateway)
             .and_then(|peer| peer.version);
-        if known == Some(version) {
+        if loaded == Some(version) {
             return Ok(());
         }
+
         let base =
-            known.filter(|known| known.epoch == version.epoch && known.number < version.number);
+            loaded.filter(|loaded| loaded.epoch == version.epoch && loaded.number < version.number);
         let after = base.map_or(0, |base| base.number);
         let changes = observer
             .context
@@ -191,12 +201,14 @@ impl<'a> Exchange<'a> {
             .observations()
             .list_changes(gateway, after)
             .await?;
+
         if base.is_none() {
             self.forget_peer(gateway);
         }
         let mut peers = observer.peers.write();
         let peer = peers.entry(gateway).or_default();
         peer.version = Some(version);
+
         for (subject, text) in changes {
             if let Ok(group) = subject.parse() {
                 self.touch(group);
@@ -231,6 +243,7 @@ impl<'a> Exchange<'a> {
             .iter()
             .map(|peer| peer.gateway)
             .collect();
+
         let mut port_errors = PortErrors::new();
         let mut with_agents = BTreeSet::new();
         for (gateway, peer) in observer.peers.read().iter() {
@@ -247,6 +260,7 @@ impl<'a> Exchange<'a> {
                 port_errors.entry(*group).or_default().extend(errors);
             }
         }
+
         self.available = available;
         context.registry.health().set_peer_port_errors(port_errors);
         context.peers.set_peers_with_agents(with_agents);
@@ -258,32 +272,36 @@ impl<'a> Exchange<'a> {
             let Some(report) = peer.groups.get(&group) else {
                 continue;
             };
+
             for (id, part) in &report.usage {
                 all.usage.entry(*id).or_default().merge(part);
             }
             for (name, part) in &report.outcomes {
                 all.outcomes.entry(name.clone()).or_default().merge(part);
             }
+
             if !self.available.contains(gateway) {
                 all.unreachable_agents.extend(report.agents.keys());
-            } else {
-                for (id, agent) in &report.agents {
-                    // Of two peers that have the agent, each gets half of such agents.
-                    let rank = |gateway: GatewayId| gateway.number() ^ id.number();
-                    let chosen = all.agents.get(id).and_then(|known| known.gateway);
-                    if chosen.map(rank) < Some(rank(*gateway)) {
-                        let gateway = Some(*gateway);
-                        all.agents.insert(
-                            *id,
-                            RemoteAgent {
-                                gateway,
-                                ..agent.clone()
-                            },
-                        );
-                    }
+                continue;
+            }
+
+            for (id, agent) in &report.agents {
+                // Of two peers that have the agent, each gets half of such agents.
+                let chosen = all.agents.get(id).and_then(|remote| remote.gateway);
+                if chosen.is_none_or(|chosen| {
+                    (chosen.number() ^ id.number()) < (gateway.number() ^ id.number())
+                }) {
+                    all.agents.insert(
+                        *id,
+                        RemoteAgent {
+                            gateway: Some(*gateway),
+                            ..agent.clone()
+                        },
+                    );
                 }
             }
         }
+
         self.observer.context.registry.set_peer_reports(group, all);
     }
 }
