@@ -566,17 +566,20 @@ impl GatewayConfig {
         if !root.has("operator_key_file") {
             self.operator_key = default_operator_key(&self.data_dir);
         }
+
         if let Some(certificate) = self.caller_cert.clone() {
             let key = self.caller_key.get_or_insert(certificate.clone()).clone();
             self.caller_certificate = Some(CertificateFiles { certificate, key });
         } else if self.caller_key.is_some() {
             root.report("caller_key", "requires caller_cert");
         }
+
         for label in &self.metrics_labels {
             if let Err(message) = check_metrics_label(label) {
                 root.report("metrics_labels", format!("`{label}` {message}"));
             }
         }
+
         // The minimum is not a constant, because tests shorten it.
         let lifetimes = Timing::current().min_certificate_lifetime..=MAX_CERTIFICATE_LIFETIME;
         if !lifetimes.contains(&self.certificate_lifetime) {
@@ -586,6 +589,7 @@ impl GatewayConfig {
                 format!("expected a duration from {min} to {max}"),
             );
         }
+
         for (&quota, &limit) in &self.quota_limits {
             if limit.is_some_and(|limit| !(1..=MAX_LIMIT).contains(&limit)) {
                 root.report(
@@ -593,8 +597,11 @@ impl GatewayConfig {
                     format!("expected an integer from 1 to {MAX_LIMIT}"),
                 );
             }
-            self.quotas.0.extend(limit.map(|limit| (quota, limit)));
+            if let Some(limit) = limit {
+                self.quotas.0.insert(quota, limit);
+            }
         }
+
         self.notify = notify::collect_receivers(root, &mut self.notify_sections);
         root.reject_null("max_caller_lifetime");
         self.ingress.validate(&root.section("ingress"));
@@ -604,6 +611,7 @@ impl GatewayConfig {
         if let Some(oidc) = &self.oidc {
             oidc.validate(&root.section("oidc"));
         }
+
         self.check_domain_conflicts(root);
         if let Some(conflict) = self.find_acme_conflict() {
             root.report("acme.enabled", conflict);
@@ -613,6 +621,7 @@ impl GatewayConfig {
     /// Rejects a `domain` in which a resource's hostname could equal one of the gateway's own.
     fn check_domain_conflicts(&self, root: &SectionReader<'_>) {
         let Some(domain) = &self.domain else { return };
+
         let urls = self
             .public_url
             .iter()
@@ -624,6 +633,7 @@ impl GatewayConfig {
             .chain(&self.advertised_host)
             .map(Alias::as_str)
             .filter(|alias| !alias.starts_with("*."));
+
         for host in urls.chain(aliases).filter(|host| domain.is_reserved(host)) {
             root.report(
                 "domain",
@@ -650,12 +660,14 @@ impl GatewayConfig {
             }
             _ => {}
         }
+
         if let Some(text) = &overrides.operator_key {
             if let Err(error) = OperatorKey::from_text(text) {
                 root.report("WARREN_OPERATOR_KEY", error);
             }
             self.operator_key = OperatorKeySource::Inline(text.clone());
         }
+
         let kubernetes = &mut self.kubernetes;
         if kubernetes.api_server.is_none() {
             kubernetes

@@ -194,26 +194,30 @@ impl GatewayState {
         if store.read_setting(KEY_RING_SETTING).await?.is_none() {
             known.require_none()?;
         }
+
         let operator_key = load_operator_key(
             &config.operator_key,
             store.read_setting(CA_SETTING).await?.is_some(),
         )?;
+        let key_ring = load_or_create_key_ring(&store, &operator_key).await?;
+        known.confirm(&key_ring, &config.data_dir)?;
+        store.pin_deployment(&deployment_id(&key_ring)).await?;
+
         let ca_path = config.data_dir.join("ca.pem");
+        let ca = Ca::open(&store, operator_key, &ca_path, now).await?;
+        let gateway_id =
+            load_or_create_gateway_id(&store, &config.data_dir.join(GATEWAY_ID_KEY)).await?;
+
         let token_path = config
             .admin_token_file
             .clone()
             .unwrap_or_else(|| config.data_dir.join(TOKEN_FILE));
-        let key_ring = load_or_create_key_ring(&store, &operator_key).await?;
-        known.confirm(&key_ring, &config.data_dir)?;
-        store.pin_deployment(&deployment_id(&key_ring)).await?;
-        let ca = Ca::open(&store, operator_key, &ca_path, now).await?;
-        let gateway_id =
-            load_or_create_gateway_id(&store, &config.data_dir.join(GATEWAY_ID_KEY)).await?;
         if config.admin_token_file.is_some() {
             set_admin_token(&store, &token_path).await?;
         } else {
             create_initial_admin(&store, &token_path).await?;
         }
+
         Ok(Self {
             gateway_id,
             store,
@@ -302,30 +306,32 @@ async fn load_or_create_key_ring(
 /// so the gateway keeps it if the file is lost.
 #[allow(clippy::disallowed_methods, reason = "runs before serving")]
 async fn load_or_create_gateway_id(store: &Store, path: &Path) -> Result<GatewayId, SetupError> {
-    let corrupt = |_| SetupError::CorruptSetting {
-        key: GATEWAY_ID_KEY,
-    };
     match fs::read_to_string(path) {
-        Ok(stored) => return stored.trim().parse().map_err(corrupt),
+        Ok(stored) => return parse_gateway_id(stored.trim()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(io_error("read", path)(error)),
     }
+
     let mut id = GatewayId::from_random(rand::rng().random());
     if !store.is_shared() {
         let stored = store
             .settings()
             .get_or_insert(GATEWAY_ID_KEY, &id.to_string())
             .await?;
-        id = stored.parse().map_err(corrupt)?;
+        id = parse_gateway_id(&stored)?;
     }
+
     // If two processes start at once, the first one's ID wins.
     owner_only_file::create_private(path, format!("{id}\n").as_bytes())
         .map_err(SetupError::SaveGatewayId)?;
-    fs::read_to_string(path)
-        .map_err(io_error("read", path))?
-        .trim()
-        .parse()
-        .map_err(corrupt)
+    let stored = fs::read_to_string(path).map_err(io_error("read", path))?;
+    parse_gateway_id(stored.trim())
+}
+
+fn parse_gateway_id(text: &str) -> Result<GatewayId, SetupError> {
+    text.parse().map_err(|_| SetupError::CorruptSetting {
+        key: GATEWAY_ID_KEY,
+    })
 }
 
 #[allow(clippy::disallowed_methods, reason = "blocking API")]

@@ -35,7 +35,6 @@ pub(super) fn validate(section: &SectionReader<'_>) {
 impl GatewayConfig {
     /// Returns why ACME is enabled but cannot work with the other settings.
     pub(super) fn find_acme_conflict(&self) -> Option<&'static str> {
-        let is_ip_address = |name: &String| name.parse::<IpAddr>().is_ok();
         if !self.acme.enabled {
             None
         } else if self.caller_cert.is_some() {
@@ -44,7 +43,11 @@ impl GatewayConfig {
             Some("cannot get the wildcard certificate that `domain` needs; use caller_cert instead")
         } else if self.public_url.is_none() {
             Some("requires public_url, whose host the certificate is for")
-        } else if self.caller_facing_names().iter().any(is_ip_address) {
+        } else if self
+            .caller_facing_names()
+            .iter()
+            .any(|name| name.parse::<IpAddr>().is_ok())
+        {
             Some("requires DNS names, not IP addresses, in public_url and advertised_host")
         } else {
             None

@@ -43,6 +43,7 @@ impl GatewayConfig {
         } else {
             is_default_address && !address.is_loopback() && !is_loopback(&host)
         };
+
         if leads_to_address {
             host
         } else {

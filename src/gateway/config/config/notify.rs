@@ -171,6 +171,7 @@ pub(super) fn collect_receivers(
             ),
         );
     }
+
     let mut names = BTreeSet::new();
     let mut receivers = Vec::new();
     for (index, section) in sections.iter_mut().enumerate() {
@@ -190,6 +191,7 @@ fn uses_tls_by_default() -> bool {
 impl ReceiverSection {
     fn validate(&mut self, section: &SectionReader<'_>) -> Option<ReceiverConfig> {
         section.check("ca", check_ca_file);
+
         // The receiver would get the alerts of every customer.
         if self.groups.is_empty() && self.customers.is_empty() {
             for key in ["groups", "customers"] {
@@ -199,6 +201,7 @@ impl ReceiverSection {
                 );
             }
         }
+
         let transport = match (&mut self.webhook, &mut self.email) {
             (Some(webhook), None) => {
                 ReceiverTransport::Webhook(webhook.validate(&section.section("webhook"))?)
@@ -212,6 +215,7 @@ impl ReceiverSection {
                 return None;
             }
         };
+
         Some(ReceiverConfig {
             name: self.name.clone(),
             transport,
@@ -236,11 +240,13 @@ impl WebhookSection {
                 return None;
             }
         };
+
         // Unless requests are signed, the URL may be the webhook's only credential, so a dump must
         // omit it.
         if self.secret_file.is_none() {
             self.url = None;
         }
+
         Some(WebhookConfig {
             url,
             secret_file: self.secret_file.clone(),
@@ -255,6 +261,7 @@ impl EmailConfig {
         if !self.tls {
             self.server.tls = SmtpTlsMode::Off;
         }
+
         match (&self.server.user, &self.password_file) {
             (Some(_), None) => section.report(
                 "password_file",
@@ -323,20 +330,21 @@ impl FromStr for EmailAddress {
     type Err = ReceiverConfigError;
 
     fn from_str(text: &str) -> Result<Self, ReceiverConfigError> {
-        let invalid = || ReceiverConfigError::Address(text.to_owned());
-        let (name, host) = text.rsplit_once('@').ok_or_else(invalid)?;
-        let is_plain = |part: &str| {
-            !part.is_empty()
-                && part
-                    .chars()
-                    .all(|c| c.is_ascii_graphic() && !"<>()[],;:\\\"@".contains(c))
-        };
-        if is_plain(name) && is_plain(host) {
-            Ok(Self(text.to_owned()))
-        } else {
-            Err(invalid())
+        match text.rsplit_once('@') {
+            Some((name, host)) if is_plain_address_part(name) && is_plain_address_part(host) => {
+                Ok(Self(text.to_owned()))
+            }
+            _ => Err(ReceiverConfigError::Address(text.to_owned())),
         }
     }
+}
+
+/// Whether `part` can stand on either side of the `@` without quoting.
+fn is_plain_address_part(part: &str) -> bool {
+    !part.is_empty()
+        && part
+            .chars()
+            .all(|c| c.is_ascii_graphic() && !"<>()[],;:\\\"@".contains(c))
 }
 
 #[cfg(test)]

@@ -32,6 +32,7 @@ pub(super) async fn create_initial_admin(
     if !list_users(store).await?.is_empty() {
         return Ok(());
     }
+
     // Write the file first: a crash in between must not leave a user with an unknown token.
     let hash = write_new_token(token_path)?;
     match store.users().create(&new_admin_record(hash)).await {
@@ -57,11 +58,16 @@ pub(super) async fn set_admin_token(store: &Store, path: &Path) -> Result<(), Se
             path: path.to_owned(),
         });
     }
+
     let hash = bearer_secret::hash_secret(token);
-    let has_token = |user: &UserRecord| user.matching_token_expiry(|own| *own == hash).is_some();
-    if list_users(store).await?.iter().any(has_token) {
+    let is_in_use = list_users(store)
+        .await?
+        .iter()
+        .any(|user| user.matching_token_expiry(|own| *own == hash).is_some());
+    if is_in_use {
         return Ok(());
     }
+
     match replace_admin_token(store, hash).await {
         Ok(()) => {
             info!(path = %path.display(), "set the admin user's token from a file");

@@ -221,6 +221,7 @@ impl Ca {
                     .await?
             }
         };
+
         let current = CaSnapshot::from_stored(StoredCa::from_json(&text)?, &operator_key)?;
         let trust = TrustStore::from_pem(&current.bundle_pem())?;
         if let Err(error) = write_public_file(path, &current.bundle_pem()) {
@@ -229,6 +230,7 @@ impl Ca {
                 "failed to write the CA certificate file, retrying"
             );
         }
+
         let current = ArcSwap::from_pointee(current);
         Ok(Self(Arc::new(CaInner {
             operator_key,
@@ -242,6 +244,7 @@ impl Ca {
     pub async fn reload(&self, store: &Store) -> Result<bool, SetupError> {
         let text = read_setting(store, CA_SETTING).await?;
         let stored = StoredCa::from_json(&text)?;
+
         // Re-encrypting with another operator key changes the setting but not the generation.
         let has_changed = stored.generation != self.current().generation;
         if has_changed {
@@ -251,6 +254,7 @@ impl Ca {
                 .swap(tls::roots_from_pem(&current.bundle_pem())?)?;
             self.0.current.store(Arc::new(current));
         }
+
         // The file is only for users, so the disk must not hold up a rotation. The next call
         // retries.
         let path = self.0.bundle_path.clone();
@@ -262,6 +266,7 @@ impl Ca {
                 "failed to write the CA certificate file"
             );
         }
+
         Ok(has_changed)
     }
 
@@ -309,6 +314,7 @@ impl CaSnapshot {
             }
             gateway_issuer.add_trusted_root(&root.certificate_pem)?;
         }
+
         let cross_chain = stored.cross_certificates.concat();
         let former_roots = stored.former_roots.concat();
         let distributing = stored.next.is_some_and(|next| !next.signs);

@@ -62,15 +62,16 @@ impl RotationStatus {
             Some(next) if next.signs => RotationStage::Signing,
             Some(_) => RotationStage::Distributing,
         };
+
         // Under a wrong clock, the rotation would leave agents behind whose certificates are valid.
         let trusted_s = read_retention_time(store).await?.trusted_s;
-        let is_pending = |agent: &AgentRecord| {
+        let mut pending_agents = store.agents().list().await?;
+        pending_agents.retain(|agent| {
             agent.is_admitted()
                 && agent.not_after_s > trusted_s
                 && agent.ca_generation < stored.generation
-        };
-        let mut pending_agents = store.agents().list().await?;
-        pending_agents.retain(is_pending);
+        });
+
         Ok(Self {
             stage,
             pending_agents,
@@ -103,32 +104,30 @@ async fn run_rotation_command(
     config: &GatewayConfig,
     command: RotationCommand,
 ) -> Result<RotationStatus, SetupError> {
-    let no_gateway = || SetupError::NotInitialized {
-        path: config.data_dir.clone(),
+    let Some(text) = store.settings().get(CA_SETTING).await? else {
+        return Err(SetupError::NotInitialized {
+            path: config.data_dir.clone(),
+        });
     };
-    let text = store
-        .settings()
-        .get(CA_SETTING)
-        .await?
-        .ok_or_else(no_gateway)?;
     let stored = StoredCa::from_json(&text)?;
+
     let (action, updated) = match command {
         RotationCommand::Status => return RotationStatus::load(store, &stored).await,
         RotationCommand::Begin => {
             if stored.root.sealed_key.contains(' ') {
                 return Err(SetupError::OperatorKeyRotationInProgress);
             }
+
             let operator = load_operator_key(&config.operator_key, true)?;
             // Verify the key first: no gateway could decrypt a new root encrypted with the wrong
             // one.
             CertificateAuthority::import(&stored.root, &operator)?;
-            let updated = CertificateAuthority::generate(SystemTime::now())?.export(&operator)?;
-            (
-                "ca.begin-rotation",
-                stored
-                    .begin_rotation(updated)
-                    .ok_or(SetupError::RotationInProgress)?,
-            )
+
+            let new_root = CertificateAuthority::generate(SystemTime::now())?.export(&operator)?;
+            let updated = stored
+                .begin_rotation(new_root)
+                .ok_or(SetupError::RotationInProgress)?;
+            ("ca.begin-rotation", updated)
         }
         RotationCommand::Finish { force } => {
             let RotationStatus {
@@ -147,12 +146,14 @@ async fn run_rotation_command(
             ("ca.finish-rotation", updated)
         }
     };
+
     let audit_subject = if command == (RotationCommand::Finish { force: true }) {
         "forced"
     } else {
         ""
     };
     let entry = audit_writer::new_entry(LOCAL_ADMIN_ACTOR, action, audit_subject, "ok");
+
     let json = updated.to_json()?;
     let audited = store.audited(entry);
     let swap = audited
@@ -161,6 +162,7 @@ async fn run_rotation_command(
     if !swap.await? {
         return Err(SetupError::ConcurrentUpdate);
     }
+
     RotationStatus::load(store, &updated).await
 }
 
@@ -173,19 +175,23 @@ pub async fn advance_rotation(store: &Store, ca: &Ca) -> Result<(), SetupError> 
     if !ca.current().is_distributing_new_root() {
         return Ok(());
     }
+
     let text = read_setting(store, CA_SETTING).await?;
     let stored = StoredCa::from_json(&text)?;
     let Some(updated) = stored.clone().start_signing_with_new_root() else {
         return Ok(());
     };
-    if RotationStatus::load(store, &stored)
+
+    let status = RotationStatus::load(store, &stored).await?;
+    if !status.pending_agents.is_empty() {
+        return Ok(());
+    }
+
+    let json = updated.to_json()?;
+    if store
+        .settings()
+        .compare_and_swap(CA_SETTING, &text, &json)
         .await?
-        .pending_agents
-        .is_empty()
-        && store
-            .settings()
-            .compare_and_swap(CA_SETTING, &text, &updated.to_json()?)
-            .await?
     {
         info!("all agents trust the new CA, which now issues agent certificates");
         ca.reload(store).await?;

@@ -50,14 +50,20 @@ pub fn check_certificate(
 ) -> Result<(), CertificateProblem> {
     let leaf = certificate.leaf();
     let parsed = ParsedCertificate::try_from(&leaf);
-    let covers = |name: &str| match (&parsed, ServerName::try_from(name)) {
-        (Ok(parsed), Ok(name)) => verify_server_name(parsed, &name).is_ok(),
-        _ => false,
-    };
-    let missing: Vec<_> = names.iter().filter(|name| !covers(name)).cloned().collect();
+    let mut missing = Vec::new();
+    for name in names {
+        let is_covered = match (&parsed, ServerName::try_from(name.as_str())) {
+            (Ok(parsed), Ok(name)) => verify_server_name(parsed, &name).is_ok(),
+            _ => false,
+        };
+        if !is_covered {
+            missing.push(name.clone());
+        }
+    }
     if !missing.is_empty() {
         return Err(CertificateProblem::MissingNames(missing));
     }
+
     match certificate.validity() {
         Ok(validity) if !validity.contains(now) => {
             Err(CertificateProblem::NotValidNow { validity })
@@ -83,12 +89,13 @@ impl CallerCertificate {
     /// Fails if a file cannot be read or parsed, or if the key does not match the certificate.
     pub fn open(files: CertificateFiles) -> Result<Self, CallerCertificateError> {
         let certificate = read_file(&files.certificate)?;
-        let invalid = |source| CallerCertificateError::Invalid {
-            files: files.clone(),
-            source,
-        };
-        let key = SwappableKey::key_from_pem(&read_file(&files.key)?).map_err(invalid)?;
-        let key = SwappableKey::new(&certificate, key).map_err(invalid)?;
+        let key = SwappableKey::key_from_pem(&read_file(&files.key)?)
+            .and_then(|key| SwappableKey::new(&certificate, key))
+            .map_err(|source| CallerCertificateError::Invalid {
+                files: files.clone(),
+                source,
+            })?;
+
         Ok(Self {
             key,
             files,
@@ -108,12 +115,14 @@ impl CallerCertificate {
         if certificate == *loaded_pem {
             return Ok(false);
         }
-        let invalid = |source| CallerCertificateError::Invalid {
-            files: self.files.clone(),
-            source,
-        };
-        let key = SwappableKey::key_from_pem(&read_file(&self.files.key)?).map_err(invalid)?;
-        self.key.swap(&certificate, key).map_err(invalid)?;
+
+        SwappableKey::key_from_pem(&read_file(&self.files.key)?)
+            .and_then(|key| self.key.swap(&certificate, key))
+            .map_err(|source| CallerCertificateError::Invalid {
+                files: self.files.clone(),
+                source,
+            })?;
+
         *loaded_pem = certificate;
         Ok(true)
     }

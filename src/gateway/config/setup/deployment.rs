@@ -74,18 +74,21 @@ impl KnownDeployment {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(io_error("read", &path)(error)),
         }
+
         let (Some(api), Some(name)) = (config.kubernetes.api(), &config.kubernetes.ca_config_map)
         else {
             return Ok(known);
         };
+
         match api.get(&name.api_path()).await {
             Ok(body) => {
                 let object: Value = serde_json::from_slice(&body).unwrap_or_default();
-                let id = object["data"][DEPLOYMENT_ID_KEY].as_str();
-                known.records.extend(id.map(|id| DeploymentRecord {
-                    id: id.to_owned(),
-                    location: format!("the key `{DEPLOYMENT_ID_KEY}` of ConfigMap {name}"),
-                }));
+                if let Some(id) = object["data"][DEPLOYMENT_ID_KEY].as_str() {
+                    known.records.push(DeploymentRecord {
+                        id: id.to_owned(),
+                        location: format!("the key `{DEPLOYMENT_ID_KEY}` of ConfigMap {name}"),
+                    });
+                }
             }
             // The ConfigMap is not set up yet, which the condition `ca_unpublished` reports.
             Err(KubernetesError::Status { status, .. }) if matches!(status.as_u16(), 403 | 404) => {

@@ -51,6 +51,7 @@ pub async fn rotate_keys(
     let store = Store::open_existing(&config.store).await?;
     create_data_dir(&config.data_dir)?;
     let new_key = OperatorKey::load_or_create(path).map_err(SetupError::OperatorKey)?;
+
     let sealed_ring = read_setting(&store, KEY_RING_SETTING).await?;
     let old_key = match new_key.find_own_ciphertext(&sealed_ring) {
         "" => &load_operator_key(&config.operator_key, true)?,
@@ -59,6 +60,7 @@ pub async fn rotate_keys(
     let old_ring = KeyRing::import(&sealed_ring, old_key)?;
     let new_ring = old_ring.rotate()?;
     let version = new_ring.version();
+
     let sealed_ca = read_setting(&store, CA_SETTING).await?;
     let root = CertificateAuthority::generate(SystemTime::now())?;
     let new_ca = StoredCa::from_json(&sealed_ca)?.revoke_for(&root, old_key, &new_key)?;
@@ -77,6 +79,7 @@ pub async fn rotate_keys(
         let plaintext = old_ring.row_key().open(purpose, sealed).ok()?;
         new_ring.row_key().seal(purpose, &plaintext).ok()
     };
+
     let subject = format!("version {version}");
     let entry = audit_writer::new_entry(LOCAL_ADMIN_ACTOR, "keys.rotate", &subject, "ok");
     let audited = store.audited(entry);
@@ -86,12 +89,16 @@ pub async fn rotate_keys(
     if !Box::pin(rotate).await? {
         return Err(SetupError::ConcurrentUpdate);
     }
+
     let credentials = store.settings().list_credentials(now_s()).await?;
     store.close().await;
-    let admin_token = match revokes_tokens {
-        true => Some(reset_admin_token(config).await?),
-        false => None,
+
+    let admin_token = if revokes_tokens {
+        Some(reset_admin_token(config).await?)
+    } else {
+        None
     };
+
     Ok(RotatedKeys {
         version,
         reuses_operator_key: old_key.fingerprint() == new_key.fingerprint(),

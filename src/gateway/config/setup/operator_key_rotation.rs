@@ -36,25 +36,23 @@ pub(super) async fn seal_with_new_key(
     key: &OperatorKey,
     new_key: &OperatorKey,
 ) -> Result<(), SetupError> {
-    let seal = |root: SealedCa| {
-        let added = CertificateAuthority::import(&root, key)?
-            .export(new_key)?
-            .sealed_key;
-        Ok(SealedCa {
-            sealed_key: append_ciphertext(&root.sealed_key, new_key, &added),
-            ..root
-        })
-    };
-    let seal_key_ring = |sealed: &str| {
-        let added = KeyRing::import(sealed, key)?.export(new_key)?;
-        Ok(append_ciphertext(sealed, new_key, &added))
-    };
     update_secrets(
         location,
         "operator-key.add",
         &new_key.fingerprint(),
-        seal,
-        seal_key_ring,
+        |root| {
+            let added = CertificateAuthority::import(&root, key)?
+                .export(new_key)?
+                .sealed_key;
+            Ok(SealedCa {
+                sealed_key: append_ciphertext(&root.sealed_key, new_key, &added),
+                ..root
+            })
+        },
+        |key_ring| {
+            let added = KeyRing::import(key_ring, key)?.export(new_key)?;
+            Ok(append_ciphertext(key_ring, new_key, &added))
+        },
     )
     .await
 }
@@ -68,26 +66,24 @@ pub(super) async fn seal_with_new_key(
 /// concurrently.
 pub async fn drop_other_operator_keys(config: &GatewayConfig) -> Result<String, SetupError> {
     let key = load_operator_key(&config.operator_key, true)?;
-    let current_ciphertext = |sealed: &str| key.find_own_ciphertext(sealed).to_owned();
-    let keep = |root: SealedCa| {
-        CertificateAuthority::import(&root, &key)?;
-        Ok(SealedCa {
-            sealed_key: current_ciphertext(&root.sealed_key),
-            ..root
-        })
-    };
-    let keep_key_ring = |sealed: &str| {
-        KeyRing::import(sealed, &key)?;
-        Ok(current_ciphertext(sealed))
-    };
     update_secrets(
         &config.store,
         "operator-key.drop-others",
         &key.fingerprint(),
-        keep,
-        keep_key_ring,
+        |root| {
+            CertificateAuthority::import(&root, &key)?;
+            Ok(SealedCa {
+                sealed_key: key.find_own_ciphertext(&root.sealed_key).to_owned(),
+                ..root
+            })
+        },
+        |key_ring| {
+            KeyRing::import(key_ring, &key)?;
+            Ok(key.find_own_ciphertext(key_ring).to_owned())
+        },
     )
     .await?;
+
     Ok(key.fingerprint())
 }
 
@@ -110,14 +106,9 @@ async fn update_secrets(
     change_key_ring: impl Fn(&str) -> Result<String, SetupError>,
 ) -> Result<(), SetupError> {
     let store = Store::open_existing(location).await?;
-    let read = async |name| {
-        let text = store.settings().get(name).await?;
-        text.ok_or_else(|| StoreError::NotInitialized {
-            path: location.to_string(),
-        })
-    };
-    let authority = read(CA_SETTING).await?;
-    let key_ring = read(KEY_RING_SETTING).await?;
+    let authority = require_setting(&store, location, CA_SETTING).await?;
+    let key_ring = require_setting(&store, location, KEY_RING_SETTING).await?;
+
     let mut stored = StoredCa::from_json(&authority)?;
     stored.root = change_root(stored.root)?;
     if let Some(next) = &mut stored.next {
@@ -131,6 +122,7 @@ async fn update_secrets(
             change_key_ring(&key_ring)?,
         ),
     ];
+
     let store = store.audited(audit_writer::new_entry(
         LOCAL_ADMIN_ACTOR,
         action,
@@ -143,6 +135,18 @@ async fn update_secrets(
             return Err(SetupError::ConcurrentUpdate);
         }
     }
+
     store.close().await;
     Ok(())
+}
+
+async fn require_setting(
+    store: &Store,
+    location: &StoreLocation,
+    name: &'static str,
+) -> Result<String, StoreError> {
+    let text = store.settings().get(name).await?;
+    text.ok_or_else(|| StoreError::NotInitialized {
+        path: location.to_string(),
+    })
 }

@@ -27,6 +27,7 @@ pub async fn move_store(config: &GatewayConfig, file: &Path) -> Result<(), Setup
     let location = StoreLocation::Sqlite(file.to_owned());
     let source = Store::open_existing(&location).await?;
     let target = Store::open(&config.store).await?;
+
     if !has_moved(&source).await? {
         let key = load_operator_key(&config.operator_key, true)?;
         let sealed = source.settings().get(KEY_RING_SETTING).await?;
@@ -37,6 +38,7 @@ pub async fn move_store(config: &GatewayConfig, file: &Path) -> Result<(), Setup
         }
         relocate::move_store(&source, &target, file).await?;
     }
+
     source.close().await;
     target.close().await;
     drop_other_operator_keys(config).await.map(drop)
