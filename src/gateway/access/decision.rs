@@ -54,11 +54,12 @@ pub(super) fn decide(
     if request.entry == EntryPoint::Internal {
         return Ok(());
     }
+
     let from = request.from.ip();
     let resource = policy
         .resources
         .get(&request.key.resource)
-        .map(|known| &known.resource);
+        .map(|routed| &routed.resource);
     if let Some(resource) = resource {
         require(resource.protocol() == request.protocol, Denial::TypeChanged)?;
         require(resource.callers.allows(from), Denial::SourceNotAllowed)?;
@@ -67,8 +68,11 @@ pub(super) fn decide(
             Denial::TokenRequired,
         )?;
     }
+
     if let Some(CallerState { principal, ended }) = caller {
-        ended.map_or(Ok(()), Err)?;
+        if let Some(denial) = *ended {
+            return Err(denial);
+        }
         require(
             principal.networks.allows(from),
             Denial::SourceNotAllowedForCaller,
@@ -78,6 +82,7 @@ pub(super) fn decide(
             Denial::NotGranted,
         )?;
     }
+
     let ResourceKey {
         group,
         resource: name,
@@ -97,6 +102,7 @@ pub(super) fn decide(
     {
         return Err(Denial::Locked(locked.kind()));
     }
+
     require(resource.is_some(), Denial::ResourceDeleted)
 }
 

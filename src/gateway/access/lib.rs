@@ -127,10 +127,12 @@ impl Access {
             .as_ref()
             .map(|credential| credential.subscribe());
         policy.mark_unchanged();
+
         loop {
             if let Err(denial) = self.check() {
                 return denial;
             }
+
             tokio::select! {
                 Ok(()) = policy.changed() => {}
                 Ok(()) = store_state.changed() => {}

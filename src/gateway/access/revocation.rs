@@ -99,6 +99,7 @@ impl RevocationTracker {
             .lock()
             .retain(|_, token| token.strong_count() > 0);
         let tokens: Vec<_> = self.connected.lock().values().cloned().collect();
+
         let mut revoked = Vec::new();
         for token in tokens.iter().filter_map(Weak::upgrade) {
             let hash = token.principal().token_hash;
@@ -117,11 +118,13 @@ impl RevocationTracker {
                 }
             }
         }
+
         if !revoked.is_empty() {
             // The journal learns of a rotation before the view has the new token.
             view.try_refresh().await;
             view.read(|records| self.start_grace_of_rotated(records, &revoked));
         }
+
         self.update_renewable(Instant::now());
     }
 

@@ -6,7 +6,7 @@ use axum::http::{HeaderMap, header};
 use warren_core::id::Name;
 use warren_identity::{AccessKeys, bearer_secret};
 use warren_protocols::{frontend::TokenProof, http::parse_token};
-use warren_store::{CallerRecord, Store, TokenOwner, clock::now_s};
+use warren_store::{Store, TokenOwner, clock::now_s};
 
 use super::revocation::RevocationTracker;
 use crate::{
@@ -73,14 +73,18 @@ impl Authenticator {
         proof: &dyn TokenProof,
     ) -> Result<Principal, AuthError> {
         let name: Name = name.parse().map_err(|_| AuthError::InvalidProof)?;
-        let is_proven = |caller: &Arc<CallerRecord>| {
-            let verifier = caller.scram_verifier.as_deref();
-            verifier.is_some_and(|verifier| proof.verify(&caller.token_hash, verifier))
-        };
+
         let view = self.store.view();
-        let found = view.find(|records| records.callers_named(&name).find(is_proven));
-        let caller = found.await.map_err(AuthError::Store)?;
-        let caller = caller.ok_or(AuthError::InvalidProof)?;
+        let lookup = view.find(|records| {
+            records.callers_named(&name).find(|caller| {
+                let verifier = caller.scram_verifier.as_deref();
+                verifier.is_some_and(|verifier| proof.verify(&caller.token_hash, verifier))
+            })
+        });
+        let Some(caller) = lookup.await.map_err(AuthError::Store)? else {
+            return Err(AuthError::InvalidProof);
+        };
+
         to_principal(caller.token_hash, &TokenOwner::Caller(caller))
     }
 

@@ -33,6 +33,7 @@ pub enum AuthError {
 pub(crate) fn to_principal(hash: [u8; 32], owner: &TokenOwner) -> Result<Principal, AuthError> {
     let expires_s = owner.expires_s(&hash);
     let is_expired = expires_s <= now_s();
+
     match owner {
         TokenOwner::Caller(caller) if is_expired => Err(AuthError::TokenExpired {
             caller: caller.label(),
