@@ -32,6 +32,7 @@ pub fn from_status(status: Status, is_conditional: bool) -> Response {
         .get(REASON_HEADER)
         .and_then(|reason| reason.to_str().ok())
         .unwrap_or_default();
+
     let code = match status.code() {
         _ if reason == "revision_conflict" && is_conditional => StatusCode::PRECONDITION_FAILED,
         _ if reason == DRY_RUN => StatusCode::PRECONDITION_FAILED,
@@ -51,6 +52,7 @@ pub fn from_status(status: Status, is_conditional: bool) -> Response {
         Code::DeadlineExceeded | Code::Cancelled => StatusCode::GATEWAY_TIMEOUT,
         _ => StatusCode::INTERNAL_SERVER_ERROR,
     };
+
     let mut body = json!({
         "title": code.canonical_reason(),
         "status": code.as_u16(),
@@ -65,6 +67,7 @@ pub fn from_status(status: Status, is_conditional: bool) -> Response {
     {
         body["field"] = field.into();
     }
+
     let mut response = (code, Json(body)).into_response();
     response.headers_mut().insert(CONTENT_TYPE, PROBLEM_JSON);
     if code == StatusCode::UNAUTHORIZED {

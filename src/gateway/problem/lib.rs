@@ -156,6 +156,7 @@ impl Problem {
 impl From<Problem> for Status {
     fn from(problem: Problem) -> Self {
         let mut status = Self::new(problem.code, truncate(&problem.message, MAX_MESSAGE_BYTES));
+
         // A reason code from an agent may not be a valid header value. The message still explains
         // the error.
         if let Ok(reason) = MetadataValue::try_from(problem.reason.as_ref()) {
@@ -172,6 +173,7 @@ impl From<Problem> for Status {
                 .metadata_mut()
                 .insert(MAYBE_APPLIED_KEY, MetadataValue::from_static("1"));
         }
+
         status
     }
 }
@@ -179,11 +181,10 @@ impl From<Problem> for Status {
 impl From<StoreError> for Problem {
     fn from(error: StoreError) -> Self {
         let message = error.to_string();
-        let reason_for = |kind: &str, suffix: &str| format!("{}_{suffix}", kind.replace(' ', "_"));
         match error {
             StoreError::AlreadyExists { what: kind, .. } => {
-                Self::new(Code::AlreadyExists, reason_for(kind, "exists"), message)
-                    .with_field("name")
+                let reason = format!("{}_exists", kind.replace(' ', "_"));
+                Self::new(Code::AlreadyExists, reason, message).with_field("name")
             }
             StoreError::ExternalIdInUse { .. } => Self {
                 code: Code::AlreadyExists,
@@ -299,6 +300,7 @@ impl From<CommitError> for Problem {
             CommitError::Port(error) => return error.into(),
             CommitError::Read(error) | CommitError::Write(error) => return error.into(),
         };
+
         let code = match error {
             EditError::NoQuorum { .. }
             | EditError::InConflict(_)
@@ -313,6 +315,7 @@ impl From<CommitError> for Problem {
             | EditError::Contended
             | EditError::Unconfirmed { .. } => Code::Unavailable,
         };
+
         let maybe_applied = matches!(error, EditError::Unconfirmed { .. });
         Self {
             maybe_applied,
