@@ -28,9 +28,7 @@ impl CertificateAttributes {
     }
 
     pub(super) fn parse(text: &str) -> Option<Self> {
-        let value = |key: &str| text.split(' ').find_map(|word| word.strip_prefix(key));
-        let has_flag = |flag: &str| text.split(' ').any(|word| word == flag);
-        let customer = match value("customer=") {
+        let customer = match find_value(text, "customer=") {
             Some(customer) => {
                 let (id, name) = customer.split_once('/')?;
                 Some(CustomerRef {
@@ -40,12 +38,13 @@ impl CertificateAttributes {
             }
             None => None,
         };
-        let group_name = value("group=")?.parse().ok()?;
+
+        let group_name = find_value(text, "group=")?.parse().ok()?;
         Some(Self {
             group_name,
             customer,
-            ephemeral: has_flag("ephemeral"),
-            allow_relay: has_flag("allow-relay"),
+            ephemeral: has_flag(text, "ephemeral"),
+            allow_relay: has_flag(text, "allow-relay"),
         })
     }
 }
@@ -59,6 +58,15 @@ impl fmt::Display for CertificateAttributes {
         f.write_str(if self.ephemeral { " ephemeral" } else { "" })?;
         f.write_str(if self.allow_relay { " allow-relay" } else { "" })
     }
+}
+
+/// Returns the rest of the first word that starts with `key`.
+fn find_value<'a>(text: &'a str, key: &str) -> Option<&'a str> {
+    text.split(' ').find_map(|word| word.strip_prefix(key))
+}
+
+fn has_flag(text: &str, flag: &str) -> bool {
+    text.split(' ').any(|word| word == flag)
 }
 
 #[cfg(test)]

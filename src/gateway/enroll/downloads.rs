@@ -109,8 +109,10 @@ async fn download(
         return Err((StatusCode::FORBIDDEN, message));
     };
     client.auth_state.mark_authenticated(Some(tenant));
+
     let busy = (StatusCode::TOO_MANY_REQUESTS, "too many downloads\n");
     let permit = limiter.try_acquire(tenant).map_err(|_| busy)?;
+
     let not_found = (
         StatusCode::NOT_FOUND,
         "this gateway does not have the binary; if it was upgraded, ask for a new install command\n",
@@ -119,6 +121,7 @@ async fn download(
     let dir = context.config.release_dir();
     let mut binaries = Releases(&dir).find_installable(&name.version).await;
     let path = binaries.remove(&name).ok_or(not_found)?;
+
     let opening = async {
         let file = File::open(path).await?;
         std::io::Result::Ok((file.metadata().await?.len(), file))
@@ -128,6 +131,7 @@ async fn download(
         sampled!(warn, release = %name, error, "failed to read a release");
         not_found
     })?;
+
     let headers = [
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
         (header::CONTENT_LENGTH, length.to_string()),

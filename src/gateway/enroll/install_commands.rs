@@ -19,6 +19,8 @@ const SITE_KEY_PLACEHOLDER: &str = "<SITE_KEY>";
 const EGRESS_CHOICE: &str =
     "${WARREN_EGRESS_ALLOW:?set it to the destinations that the agent may connect to}";
 const EGRESS_INSTRUCTIONS: &str = " First set WARREN_EGRESS_ALLOW to the destinations that the agent may connect to, such as db.corp:5432,10.20.0.0/16.";
+const LOOPBACK_WARNING: &str =
+    " The gateway's URL is a loopback address, which other hosts and containers cannot reach.";
 /// The site cannot verify the gateway yet, so the checksum stands in for TLS verification.
 const CURL_OPTIONS: &str = "-sSk --connect-timeout 10 --retry 2 -w '%{http_code}'";
 const WRONG_CHECKSUM: &str =
@@ -68,15 +70,7 @@ pub fn build_install_commands(
         });
     let host = url.url.host();
     let is_loopback = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-    let finish = |(command, mut instructions): (String, String)| {
-        if is_loopback {
-            instructions += " The gateway's URL is a loopback address, which other hosts and containers cannot reach.";
-        }
-        Some(InstallCommand {
-            command,
-            instructions,
-        })
-    };
+
     let builder = CommandBuilder {
         config: &config.install,
         request,
@@ -85,11 +79,24 @@ pub fn build_install_commands(
         download_url: format!("{}{}", url.url, request.download_path),
         version: config.install.version(),
     };
+
+    let commands = [
+        builder.linux(),
+        builder.docker(),
+        builder.helm(),
+        builder.windows(),
+    ];
+    let [linux, docker, helm, windows] = commands.map(|mut command| {
+        if is_loopback {
+            command.instructions += LOOPBACK_WARNING;
+        }
+        Some(command)
+    });
     InstallCommands {
-        linux: finish(builder.linux()),
-        docker: finish(builder.docker()),
-        helm: finish(builder.helm()),
-        windows: finish(builder.windows()),
+        linux,
+        docker,
+        helm,
+        windows,
         gateway_url: builder.url,
     }
 }
@@ -109,22 +116,27 @@ impl CommandBuilder<'_> {
     /// Uses neither sudo, which would log the token, nor a pipe, which would skip the prompt for an
     /// egress policy. The site can append flags to the function's arguments. The download goes
     /// next to the installed binary, because /tmp may be `noexec`.
-    fn linux(&self) -> (String, String) {
+    fn linux(&self) -> InstallCommand {
         let arguments = format!("--gateway {}", quote_posix(&self.url));
         let secrets = self.posix_secrets();
-        let downloads = self.request.downloads.iter();
-        let cases = downloads.filter_map(|Download { name, sha256 }| {
-            let architecture = name.platform.strip_prefix("linux/")?;
-            Some(format!("{architecture}) sum={sha256};;"))
-        });
-        let cases: Vec<_> = cases.collect();
+
+        let cases: Vec<_> = self
+            .request
+            .downloads
+            .iter()
+            .filter_map(|Download { name, sha256 }| {
+                let architecture = name.platform.strip_prefix("linux/")?;
+                Some(format!("{architecture}) sum={sha256};;"))
+            })
+            .collect();
         if cases.is_empty() {
             let instructions = "Copy the warren binary to /usr/local/bin on a host with systemd, then run this in a root shell.";
-            return (
-                format!("{secrets} warren agent install {arguments}"),
-                instructions.to_owned(),
-            );
+            return InstallCommand {
+                command: format!("{secrets} warren agent install {arguments}"),
+                instructions: instructions.to_owned(),
+            };
         }
+
         let cases = cases.join(" ");
         let url = quote_posix(&format!(
             "{}/warren-{}-linux-",
@@ -150,17 +162,20 @@ impl CommandBuilder<'_> {
             r#"chmod 700 "$file""#,
             &format!(r#"{secrets} "$file" agent install "$@""#),
         ];
+
         let steps = steps.join("; ");
-        (
-            format!("install_warren() ({steps}); install_warren {arguments}"),
-            "Run this in a root shell on a host with systemd and curl. It downloads the agent from the gateway, and verifies its checksum.".to_owned(),
-        )
+        let instructions = "Run this in a root shell on a host with systemd and curl. It downloads the agent from the gateway, and verifies its checksum.";
+        InstallCommand {
+            command: format!("install_warren() ({steps}); install_warren {arguments}"),
+            instructions: instructions.to_owned(),
+        }
     }
 
-    fn docker(&self) -> (String, String) {
+    fn docker(&self) -> InstallCommand {
         let name = self.deployment_name();
         let version = self.version;
         let secrets = self.posix_secrets();
+
         let mut command = format!(
             "{secrets} docker run --detach --name {name} --restart unless-stopped --stop-timeout 45 --read-only --cap-drop ALL \
              --volume {name}:/var/lib/warren --env \"NAME=$(uname -n)\" --env \"WARREN_EGRESS_ALLOW={EGRESS_CHOICE}\""
@@ -172,6 +187,7 @@ impl CommandBuilder<'_> {
         for (variable, _) in self.secrets() {
             command += &format!(" --env {variable}");
         }
+
         let (image, mut instructions) = match &self.config.image {
             Some(image) => (
                 quote_posix(&format!("{image}:{version}")),
@@ -189,16 +205,21 @@ impl CommandBuilder<'_> {
         if !self.request.record.allow_relay {
             instructions += " The container publishes no port, so a second agent needs approval to join through the gateway's relay.";
         }
-        (format!("{command} {image} agent"), instructions)
+
+        InstallCommand {
+            command: format!("{command} {image} agent"),
+            instructions,
+        }
     }
 
-    fn helm(&self) -> (String, String) {
+    fn helm(&self) -> InstallCommand {
         let InstallRequest {
             token,
             record,
             expected_agents,
             ..
         } = *self.request;
+
         let wanted = if expected_agents == 0 {
             DEFAULT_REPLICAS
         } else {
@@ -207,33 +228,37 @@ impl CommandBuilder<'_> {
         let replicas = wanted
             .min(record.max_uses.unwrap_or(u32::MAX))
             .min(MAX_REPLICAS);
+
         let chart = match &self.config.helm_chart {
             Some(chart) => format!("{} --version {}", quote_posix(chart), self.version),
             None => LOCAL_CHART.to_owned(),
         };
+
         // `printf` is built into the shell.
         let site_key = quote_posix(self.site_key().unwrap_or_default());
         let secrets = format!(
             r#"printf '{{"token":{{"value":"%s"}},"siteKey":{{"value":"%s"}}}}' {} {site_key}"#,
             quote_posix(token)
         );
+
         // Unlike --set, --set-json does not interpret the brackets of an IPv6 address.
         let mut command = format!(
             "{secrets} | helm upgrade --install {} {chart} --values - --namespace warren --create-namespace --set replicas={replicas} --set-json {}",
             self.deployment_name(),
             quote_posix(&format!("gateways={}", serde_json::json!([self.url]))),
         );
-        let values = [
-            ("image.repository", self.config.image.as_deref()),
-            ("image.tag", Some(self.version)),
-        ];
-        for (key, value) in values
-            .into_iter()
-            .filter_map(|(key, value)| Some((key, value?)))
-        {
-            command += &format!(" --set-string {}", quote_posix(&format!("{key}={value}")));
+        if let Some(image) = &self.config.image {
+            command += &format!(
+                " --set-string {}",
+                quote_posix(&format!("image.repository={image}"))
+            );
         }
+        command += &format!(
+            " --set-string {}",
+            quote_posix(&format!("image.tag={}", self.version))
+        );
         command += &format!(r#" --set-string "config.egress.allow={{{EGRESS_CHOICE}}}""#);
+
         let mut instructions = match self.config.helm_chart {
             Some(_) => "Run this with access to a Kubernetes cluster.".to_owned(),
             None => {
@@ -247,11 +272,16 @@ impl CommandBuilder<'_> {
                 self.version
             );
         }
-        (command, instructions + EGRESS_INSTRUCTIONS)
+        instructions += EGRESS_INSTRUCTIONS;
+
+        InstallCommand {
+            command,
+            instructions,
+        }
     }
 
     /// PowerShell parses an appended `a,b` as an array, which must become one argument again.
-    fn windows(&self) -> (String, String) {
+    fn windows(&self) -> InstallCommand {
         let arguments = format!("--gateway {}", quote_powershell(&self.url));
         let mut set = String::new();
         let mut unset = String::new();
@@ -260,18 +290,20 @@ impl CommandBuilder<'_> {
             unset += &format!("$env:{variable} = $null; ");
         }
         let install = "agent install @($args | ForEach-Object { $_ -join ',' })";
+
         let mut downloads = self.request.downloads.iter();
         let Some(Download { name, sha256 }) =
-            downloads.find(|it| it.name.platform == "windows/x86_64")
+            downloads.find(|download| download.name.platform == "windows/x86_64")
         else {
             let instructions = "Copy warren.exe to the host, then run this in its folder, in PowerShell as an administrator.";
-            return (
-                format!(
+            return InstallCommand {
+                command: format!(
                     r"& {{ try {{ {set}.\warren.exe {install} }} finally {{ {unset}}} }} {arguments}"
                 ),
-                instructions.to_owned(),
-            );
+                instructions: instructions.to_owned(),
+            };
         };
+
         let url = quote_powershell(&format!("{}/{name}", self.download_url));
         let unreachable = quote_powershell(
             &self.unreachable_message("set $env:https_proxy to a proxy that works"),
@@ -286,10 +318,11 @@ impl CommandBuilder<'_> {
              {set}& $file {install} }} \
              finally {{ {unset}Remove-Item -Recurse $dir }} }} {arguments}"
         );
-        (
+
+        InstallCommand {
             command,
-            "Run this in PowerShell as an administrator.".to_owned(),
-        )
+            instructions: "Run this in PowerShell as an administrator.".to_owned(),
+        }
     }
 
     fn unreachable_message(&self, set_proxy: &str) -> String {
@@ -308,8 +341,11 @@ impl CommandBuilder<'_> {
 
     /// Returns the assignments that put the secrets in one command's environment.
     fn posix_secrets(&self) -> String {
-        let assign = |(variable, value)| format!("{variable}={}", quote_posix(value));
-        let assignments: Vec<_> = self.secrets().into_iter().map(assign).collect();
+        let assignments: Vec<_> = self
+            .secrets()
+            .into_iter()
+            .map(|(variable, value)| format!("{variable}={}", quote_posix(value)))
+            .collect();
         assignments.join(" ")
     }
 
@@ -326,8 +362,10 @@ impl CommandBuilder<'_> {
 
 /// Quotes one word for a POSIX shell, unless it needs no quotes.
 fn quote_posix(word: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:=".contains(&byte);
-    if word.starts_with(|first| first != '=') && word.bytes().all(is_plain) {
+    let is_plain = word
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-_./:=".contains(&byte));
+    if is_plain && word.starts_with(|first| first != '=') {
         return word.to_owned();
     }
     format!("'{}'", word.replace('\'', r"'\''"))

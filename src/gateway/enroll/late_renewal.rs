@@ -44,20 +44,21 @@ impl EnrollmentService {
             UnverifiedCertificate::parse(&params.certificate).map_err(identity_error)?;
         let claimed = &certificate.identity;
         let is_genuine = self.ca.trust().has_issued(&params.certificate);
+
         // Anyone can forge a certificate for any ID, so those share one limit per source address.
-        self.check_rate_limit(
-            if is_genuine {
-                claimed.agent.to_string()
-            } else {
-                String::new()
-            },
-            from,
-        )?;
+        let limit_key = if is_genuine {
+            claimed.agent.to_string()
+        } else {
+            String::new()
+        };
+        self.check_rate_limit(limit_key, from)?;
+
         let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
         if certificate.key_hash != request.key_hash() {
             let message = "the certificate signing request is not for the certificate's key";
             return Err(Problem::permission_denied("key_mismatch", message));
         }
+
         let agent = match self.store.read_agent(claimed.group, claimed.agent).await? {
             Some(agent) if is_genuine || agent.history.key_hash == certificate.key_hash => agent,
             // The record of a swept agent is deleted after its certificate has expired.
@@ -70,22 +71,8 @@ impl EnrollmentService {
             _ => return Err(unknown_agent_error(claimed.agent)),
         };
         self.require_unrevoked(&agent)?;
-        let claimed_expiry_s = unix_seconds(claimed.validity.not_after);
-        let expiry_s = if is_genuine {
-            claimed_expiry_s
-        } else {
-            claimed_expiry_s.min(agent.not_after_s)
-        };
-        // Only a restored store can be unaware of a certificate. If the agent has connected since
-        // then, this one is self-made, perhaps with the key from an old backup.
-        let is_self_made = !is_genuine
-            && claimed.serial != agent.serial
-            && agent
-                .history
-                .last_seen_s
-                .is_some_and(|seen_s| seen_s >= self.started_s);
-        let is_within_grace =
-            !is_self_made && now_s() <= expiry_s + self.certificate_grace_period.as_secs();
+
+        let is_within_grace = self.is_within_grace(&agent, claimed, is_genuine);
         let is_being_adopted = agent.history.is_adopted && agent.serial.is_empty();
         if agent.awaits_approval() {
             let group = self
@@ -102,6 +89,7 @@ impl EnrollmentService {
             }
             self.store.agents().waive_approval(agent.id).await?;
         }
+
         let is_unrecorded = serial_sequence(&claimed.serial) > serial_sequence(&agent.serial);
         let presented = if !is_being_adopted && (is_genuine || !is_unrecorded) {
             Some(claimed)
@@ -111,6 +99,7 @@ impl EnrollmentService {
         if self.tracker.observe(&agent, instance, presented).await == IdentityAccess::Refused {
             return Err(cloned_error(agent.id));
         }
+
         if !(is_within_grace || is_being_adopted || agent.history.is_renewal_approved) {
             return Err(self.request_approval(&agent).await?);
         }
@@ -121,12 +110,37 @@ impl EnrollmentService {
                 .report(IdentityEvent::CertificateAdopted, &agent, detail)
                 .await;
         }
+
         let request = if is_genuine {
             request.with_predecessor(&claimed.serial)
         } else {
             request
         };
         Ok((agent, request))
+    }
+
+    /// Whether `agent` may still renew the `claimed` certificate without an admin's approval.
+    fn is_within_grace(
+        &self,
+        agent: &AgentRecord,
+        claimed: &PeerIdentity,
+        is_genuine: bool,
+    ) -> bool {
+        let mut expiry_s = unix_seconds(claimed.validity.not_after);
+        if !is_genuine {
+            // Only a restored store can be unaware of a certificate. If the agent has connected since
+            // then, this one is self-made, perhaps with the key from an old backup.
+            let has_connected = agent
+                .history
+                .last_seen_s
+                .is_some_and(|seen_s| seen_s >= self.started_s);
+            if claimed.serial != agent.serial && has_connected {
+                return false;
+            }
+            expiry_s = expiry_s.min(agent.not_after_s);
+        }
+
+        now_s() <= expiry_s + self.certificate_grace_period.as_secs()
     }
 
     /// Records that an agent needs approval to renew, and returns the error that makes it retry.
@@ -166,6 +180,7 @@ impl EnrollmentService {
         } = attributes;
         let name = parse_agent_name(name)?;
         let subject = (group, id, &name);
+
         if self.store.groups().get(group).await?.is_none() {
             let record = GroupRecord {
                 is_adopted: true,
@@ -174,13 +189,16 @@ impl EnrollmentService {
             let event = IdentityEvent::GroupAdopted;
             let detail = "recreated the agent's group, which the store had forgotten; approve the agent, or delete \
                           the group if it was deleted after the backup";
-            let adopt = |store| Box::pin(Self::adopt_group(store, &record));
-            if let Err(problem) = self.tracker.record(event, subject, detail, adopt).await {
+            let adoption = self.tracker.record(event, subject, detail, |store| {
+                Box::pin(Self::adopt_group(store, &record))
+            });
+            if let Err(problem) = adoption.await {
                 self.audit_rejection(group, &Actor::Agent(id), "renew", &record.label(), &problem)
                     .await;
                 return Err(problem);
             }
         }
+
         let forgotten = ForgottenAgent {
             id,
             group,
@@ -191,8 +209,12 @@ impl EnrollmentService {
         };
         let event = IdentityEvent::AgentAdopted;
         let detail = "recreated the record of an agent that has a valid certificate";
-        let adopt = |store: Store| async move { store.agents().adopt(&forgotten, now_s()).await };
-        self.tracker.record(event, subject, detail, adopt).await?;
+        self.tracker
+            .record(event, subject, detail, |store: Store| async move {
+                store.agents().adopt(&forgotten, now_s()).await
+            })
+            .await?;
+
         let agent = self.store.agents().get(id).await?;
         agent.ok_or_else(|| unknown_agent_error(id))
     }
@@ -201,6 +223,7 @@ impl EnrollmentService {
         // The entry may commit with the customer, before the store knows the group.
         let customer = group.customer.as_ref().map(|owner| owner.id);
         store.amend_audit_entry(|entry| entry.customer = customer);
+
         let create = async {
             if let Some(owner) = &group.customer
                 && store.customers().get(owner.id).await?.is_none()
@@ -210,6 +233,7 @@ impl EnrollmentService {
             }
             store.groups().create(group).await
         };
+
         match create.await {
             Ok(()) => store.view().refresh().await?,
             // Another agent of the group was faster.
@@ -233,24 +257,29 @@ impl EnrollmentService {
         agent: &AgentRecord,
         group: &GroupRecord,
     ) -> Result<bool, StoreError> {
-        let is_member = |id| self.registry.is_member(group.id, id);
-        if is_member(agent.id) {
+        if self.registry.is_member(group.id, agent.id) {
             return Ok(true);
         }
         if group.is_adopted {
             return Ok(false);
         }
+
         let mut others = self.store.agents().list_in_group(group.id).await?;
         others.retain(AgentRecord::is_admitted);
         let ids = others.iter().map(|other| other.id).collect();
         let connected = self.store.connected_agents().filter_connected(ids).await?;
-        let is_witness = |other: &AgentRecord| {
+        if others.is_empty() {
+            return Ok(true);
+        }
+        if now_s() < agent.enrolled_s + Timing::current().witness_wait.as_secs() {
+            return Ok(false);
+        }
+
+        let has_witness = others.iter().any(|other| {
             let is_connected = connected.contains(&other.id)
                 || self.registry.is_agent_connected(group.id, other.id);
-            is_connected && is_member(other.id) && !other.history.is_adopted
-        };
-        let has_waited = now_s() >= agent.enrolled_s + Timing::current().witness_wait.as_secs();
-        let is_abandoned = has_waited && !others.iter().any(is_witness);
-        Ok(others.is_empty() || is_abandoned)
+            is_connected && self.registry.is_member(group.id, other.id) && !other.history.is_adopted
+        });
+        Ok(!has_witness)
     }
 }

@@ -44,8 +44,9 @@ use warren_fleet::{
 };
 use warren_gateway_config::setup::Ca;
 use warren_identity::{
-    AgentCsr, CaError, IdentityError, IssuedCertificate, KeyRing, PeerIdentity, TokenClaims,
-    TokenError, service_account_token::ServiceAccountToken, verify_site_key_proof,
+    AgentCsr, CaError, CertificateAuthority, IdentityError, IssuedCertificate, KeyRing,
+    PeerIdentity, TokenClaims, TokenError, service_account_token::ServiceAccountToken,
+    verify_site_key_proof,
 };
 use warren_problem::{Problem, RpcResult, missing_address_error};
 use warren_records::{
@@ -166,11 +167,13 @@ impl EnrollmentService {
         if let Some(token) = ServiceAccountToken::parse(&params.token) {
             return Box::pin(self.enroll_pod(&token, &params, from)).await;
         }
+
         let now = warren_store::clock::now();
         let (claims, expired) = self.verify_token(&params.token, now)?;
         self.check_rate_limit(claims.id.to_string(), from)?;
         let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
         let new_agent = describe_new_agent(&params, &request, claims.group)?;
+
         // Only holders of a correctly signed token get audit entries. Anyone else could flood the
         // log.
         let actor = Actor::Token(claims.id);
@@ -187,12 +190,14 @@ impl EnrollmentService {
                 return Err(self.record_rejected_token(&claims, problem));
             }
         };
+
         if enrolled.awaits_approval {
             if !enrolled.already_enrolled {
                 info!(agent = %enrolled.agent, group = enrolled.group.label(), name = %new_agent.name, remote_addr = %from, "agent is awaiting approval");
             }
             return Err(awaiting_approval_error(enrolled.agent, &enrolled.group));
         }
+
         self.complete_enrollment(request, enrolled, &new_agent.name, from)
             .await
     }
@@ -226,8 +231,10 @@ impl EnrollmentService {
             .authorize(token, &params.token, from)
             .await?;
         self.check_rate_limit(format!("{group} {}", rule.account), from)?;
+
         let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
         let new_agent = describe_new_agent(params, &request, group)?;
+
         let actor = service_accounts::audit_actor(token);
         let store = self.enrollment_store(&new_agent, &actor);
         let agents = store.agents();
@@ -264,6 +271,7 @@ impl EnrollmentService {
         let (issued, bundle) = self
             .issue_certificate(self.store.clone(), request, &record)
             .await?;
+
         let agent = enrolled.agent;
         let group = enrolled.group;
         info!(%agent, group = group.label(), %name, remote_addr = %from, repeated = enrolled.already_enrolled, "agent enrolled");
@@ -330,22 +338,24 @@ impl EnrollmentService {
             Box::pin(self.authorize_late_renewal(&params, client.address, instance)).await?
         } else {
             let (agent, identity, _) = self.authenticate_agent(client, instance).await?;
-            (
-                agent,
-                AgentCsr::parse(&params.csr)
-                    .map_err(certificate_error)?
-                    .with_predecessor(&identity.serial),
-            )
+            let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
+            (agent, request.with_predecessor(&identity.serial))
         };
-        let issue = |store| Box::pin(self.issue_certificate(store, request, &agent));
+
         let (issued, bundle) = if is_late {
             let detail = "renewed an expired or unknown certificate, because the agent has its key";
             self.tracker
-                .record(IdentityEvent::RenewedLate, agent.subject(), detail, issue)
+                .record(
+                    IdentityEvent::RenewedLate,
+                    agent.subject(),
+                    detail,
+                    |store| Box::pin(self.issue_certificate(store, request, &agent)),
+                )
                 .await?
         } else {
-            issue(self.store.clone()).await?
+            Box::pin(self.issue_certificate(self.store.clone(), request, &agent)).await?
         };
+
         debug!(agent = %agent.id, serial = issued.serial, "certificate renewed");
         Ok(RenewResponse {
             not_after_s: unix_seconds(issued.validity.not_after),
@@ -362,6 +372,7 @@ impl EnrollmentService {
     ) -> Result<DiscoverResponse, Problem> {
         check_peer_address(&request.peer_address)?;
         let (mut agent, ..) = self.authenticate_agent(client, instance).await?;
+
         if let Some(key) = verify_site_key_proof(&request.site_key_proof, agent.id)
             && agent.history.proven_site_key.as_ref() != Some(&key)
         {
@@ -375,24 +386,19 @@ impl EnrollmentService {
             .agents()
             .set_peer_address(agent.id, &request.peer_address)
             .await?;
-        if !request.name.is_empty() {
-            let name = parse_agent_name(&request.name)?;
-            if name != agent.name {
-                info!(agent = %agent.id, old_name = %agent.name, %name, "agent renamed");
-                self.store.agents().rename(agent.id, &name).await?;
-            }
-        }
-        let first_join = match request.has_log {
-            true => FirstJoin::Join(Vec::new()),
-            false => {
-                let mut entry = agent_entry(&agent, "groups.bootstrap", "ok");
-                entry.subject = format!("{} {}", agent.group, agent.id);
-                let group = self.control.group(agent.group);
-                group
-                    .plan_first_join(&self.store.audited(entry), &agent)
-                    .await?
-            }
+        self.update_agent_name(&agent, &request.name).await?;
+
+        let first_join = if request.has_log {
+            FirstJoin::Join(Vec::new())
+        } else {
+            let mut entry = agent_entry(&agent, "groups.bootstrap", "ok");
+            entry.subject = format!("{} {}", agent.group, agent.id);
+            let group = self.control.group(agent.group);
+            group
+                .plan_first_join(&self.store.audited(entry), &agent)
+                .await?
         };
+
         let (epoch, log_holders) = match first_join {
             FirstJoin::Bootstrap(epoch) => (epoch, Vec::new()),
             FirstJoin::Join(log_holders) => (0, log_holders),
@@ -408,22 +414,12 @@ impl EnrollmentService {
         if bootstrap {
             info!(agent = %agent.id, group = %agent.group, "selected this agent as the first member of its group");
         }
-        let other_agents = self
-            .store
-            .agents()
-            .list_in_group(agent.group)
-            .await?
-            .into_iter()
-            .filter(|other| other.id != agent.id && !other.is_revoked());
-        let peers = other_agents.filter_map(|other| {
-            Some(Peer {
-                id: other.id.to_string(),
-                address: other.peer_address?,
-            })
-        });
+
+        let peers = self.list_peers(&agent).await?;
+
         Ok(DiscoverResponse {
             bootstrap,
-            peers: peers.collect(),
+            peers,
             epoch,
             signers: self
                 .key_ring
@@ -433,6 +429,35 @@ impl EnrollmentService {
                 .collect(),
             log_holders: to_strings(&log_holders),
         })
+    }
+
+    /// Saves the name that `agent` reports, if it reports one.
+    async fn update_agent_name(&self, agent: &AgentRecord, name: &str) -> Result<(), Problem> {
+        if name.is_empty() {
+            return Ok(());
+        }
+
+        let name = parse_agent_name(name)?;
+        if name != agent.name {
+            info!(agent = %agent.id, old_name = %agent.name, %name, "agent renamed");
+            self.store.agents().rename(agent.id, &name).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the other unrevoked agents of the group whose address is known.
+    async fn list_peers(&self, agent: &AgentRecord) -> Result<Vec<Peer>, Problem> {
+        let agents = self.store.agents().list_in_group(agent.group).await?;
+        let peers = agents
+            .into_iter()
+            .filter(|other| other.id != agent.id && !other.is_revoked())
+            .filter_map(|other| {
+                Some(Peer {
+                    id: other.id.to_string(),
+                    address: other.peer_address?,
+                })
+            });
+        Ok(peers.collect())
     }
 
     /// Revokes the calling agent at its own request. A background task then removes it from its
@@ -475,6 +500,7 @@ impl EnrollmentService {
             .check_validity(SystemTime::now())
             .map_err(identity_error)?;
         self.check_rate_limit(identity.agent.to_string(), client.address)?;
+
         let agent = self
             .store
             .read_agent(identity.group, identity.agent)
@@ -485,6 +511,7 @@ impl EnrollmentService {
         if agent.awaits_approval() {
             return Err(unknown_agent_error(agent.id));
         }
+
         let access = Box::pin(self.tracker.observe(&agent, instance, Some(identity))).await;
         if access == IdentityAccess::Refused {
             return Err(cloned_error(agent.id));
@@ -511,17 +538,19 @@ impl EnrollmentService {
         client: &ClientInfo,
         result: Result<T, Problem>,
     ) -> RpcResult<T> {
-        let reason = result
-            .as_ref()
-            .err()
-            .map_or("ok", |problem| &*problem.reason);
+        let reason = match &result {
+            Ok(_) => "ok",
+            Err(problem) => &*problem.reason,
+        };
         metrics::count_enrollment_request(method, reason);
+
         if let Err(problem) = &result {
             if problem.reason != AWAITING_APPROVAL {
                 count_rejected_request(&problem.reason);
             }
             let agent = client.identity.as_ref().ok().map(|identity| identity.agent);
             debug!(remote_addr = %client.address, agent = agent.map(tracing::field::display), method = method, reason = &*problem.reason, error = problem.message, "agent request rejected");
+
             if let Ok(PeerIdentity { group, agent, .. }) = &client.identity
                 && problem.code == Code::PermissionDenied
             {
@@ -535,6 +564,7 @@ impl EnrollmentService {
                 .await;
             }
         }
+
         Ok(Response::new(result?))
     }
 
@@ -573,20 +603,10 @@ impl EnrollmentService {
         let request = request
             .with_predecessor(&agent.serial)
             .with_attributes(attributes);
+
         let authority = self.ca.current();
-        let issue = |request: &AgentCsr| {
-            authority
-                .agent_root()
-                .issue_agent(
-                    request,
-                    agent.group,
-                    agent.id,
-                    SystemTime::now(),
-                    self.certificate_lifetime,
-                )
-                .map_err(certificate_error)
-        };
-        let mut issued = issue(&request)?;
+        let mut issued = self.sign_request(authority.agent_root(), &request, agent)?;
+
         let expires_s = unix_seconds(issued.validity.not_after);
         let generation = authority.generation();
         match store
@@ -601,10 +621,29 @@ impl EnrollmentService {
             // next presented.
             Err(error) => {
                 warn!(agent = %agent.id, error = error_chain(&error), "issued a certificate that the store could not record");
-                issued = issue(&request.with_predecessor(&issued.serial).unrecorded())?;
+                let request = request.with_predecessor(&issued.serial).unrecorded();
+                issued = self.sign_request(authority.agent_root(), &request, agent)?;
             }
         }
+
         Ok((issued, authority.agent_bundle()))
+    }
+
+    fn sign_request(
+        &self,
+        issuer: &CertificateAuthority,
+        request: &AgentCsr,
+        agent: &AgentRecord,
+    ) -> Result<IssuedCertificate, Problem> {
+        issuer
+            .issue_agent(
+                request,
+                agent.group,
+                agent.id,
+                SystemTime::now(),
+                self.certificate_lifetime,
+            )
+            .map_err(certificate_error)
     }
 }
 

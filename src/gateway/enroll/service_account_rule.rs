@@ -27,14 +27,10 @@ pub struct RemoteCluster {
 impl ServiceAccountRule {
     /// Decodes a group's rules from the store.
     pub fn decode_all(stored: &str) -> Result<Vec<Self>, Problem> {
-        let corrupt = |_| {
-            Problem::new(
-                Code::Internal,
-                "store_failed",
-                "a group's service accounts are corrupt",
-            )
-        };
-        serde_json::from_str(stored).map_err(corrupt)
+        serde_json::from_str(stored).map_err(|_| {
+            let message = "a group's service accounts are corrupt";
+            Problem::new(Code::Internal, "store_failed", message)
+        })
     }
 
     /// Encodes a group's rules for the store.
@@ -47,16 +43,19 @@ impl ServiceAccountRule {
 
     /// Returns whether a token can match both rules.
     pub fn overlaps(&self, other: &Self) -> bool {
-        (&self.account, &self.audience) == (&other.account, &other.audience)
-            && match (&self.cluster, &other.cluster) {
-                (Some(own), Some(other)) => {
-                    let keys = |cluster: &RemoteCluster| {
-                        parse_cluster_keys(&cluster.keys).unwrap_or_default()
-                    };
-                    own.issuer == other.issuer && keys(own).shares_key_with(&keys(other))
-                }
-                (own, other) => own == other,
+        if self.account != other.account || self.audience != other.audience {
+            return false;
+        }
+
+        match (&self.cluster, &other.cluster) {
+            (Some(own), Some(other)) if own.issuer == other.issuer => {
+                let own_keys = parse_cluster_keys(&own.keys).unwrap_or_default();
+                let other_keys = parse_cluster_keys(&other.keys).unwrap_or_default();
+                own_keys.shares_key_with(&other_keys)
             }
+            (None, None) => true,
+            _ => false,
+        }
     }
 }
 
@@ -67,6 +66,7 @@ impl fmt::Display for ServiceAccountRule {
             "service account {}, audience {}, ",
             self.account, self.audience
         )?;
+
         match &self.cluster {
             None => f.write_str("local cluster")?,
             Some(RemoteCluster { issuer, keys }) => {
@@ -78,11 +78,11 @@ impl fmt::Display for ServiceAccountRule {
                 )?;
             }
         }
-        f.write_str(if self.allow_relay {
-            ", relay allowed"
-        } else {
-            ""
-        })
+
+        if self.allow_relay {
+            f.write_str(", relay allowed")?;
+        }
+        Ok(())
     }
 }
 

@@ -117,21 +117,24 @@ impl RuleIndex {
                     index.local.push((group, rule));
                     continue;
                 };
-                let parse = || {
-                    (
-                        parse_cluster_keys(&cluster.keys).unwrap_or_default(),
-                        Vec::new(),
-                    )
-                };
-                index
-                    .remote
-                    .entry(cluster.clone())
-                    .or_insert_with(parse)
-                    .1
-                    .push((group, rule));
+
+                let (_, rules) = index.remote.entry(cluster.clone()).or_insert_with(|| {
+                    let keys = parse_cluster_keys(&cluster.keys).unwrap_or_default();
+                    (keys, Vec::new())
+                });
+                rules.push((group, rule));
             }
         }
+
         Ok(Self { stored, ..index })
+    }
+}
+
+impl LocalCluster {
+    /// Returns whether the cluster signed `token`, or `None` if its keys are not known.
+    fn has_signed(&self, token: &ServiceAccountToken<'_>) -> Option<bool> {
+        let (issuer, keys) = self.signer.as_ref()?;
+        Some(token.is_signed_by(issuer, keys))
     }
 }
 
@@ -167,6 +170,7 @@ impl ServiceAccountVerifier {
                 trusted.extend(rules);
             }
         }
+
         let is_local = if index.local.is_empty() {
             Some(false)
         } else {
@@ -175,10 +179,12 @@ impl ServiceAccountVerifier {
         if is_local == Some(true) {
             trusted.extend(&index.local);
         }
+
         let rejection = match select_rule(token, &trusted, SystemTime::now()) {
             Ok(accepted) => return Ok(accepted.clone()),
             Err(rejection) => rejection,
         };
+
         self.audit(token, text, &rejection, from).await;
         if is_local.is_none() && rejection == PodRejection::UnknownCluster {
             let message = "the gateway cannot verify ServiceAccount tokens now; see the gateway log for details";
@@ -214,14 +220,9 @@ impl ServiceAccountVerifier {
         let Some(api) = self.api.clone() else {
             return Some(false);
         };
+
         let mut local = self.local.clone().lock_owned().await;
-        let verify = |local: &LocalCluster| {
-            local
-                .signer
-                .as_ref()
-                .map(|(issuer, keys)| token.is_signed_by(issuer, keys))
-        };
-        let is_signed = verify(&local);
+        let is_signed = local.has_signed(token);
         let max_age = if is_signed == Some(true) {
             KEYS_MAX_AGE
         } else {
@@ -230,6 +231,7 @@ impl ServiceAccountVerifier {
         if local.attempted_at.is_some_and(|at| at.elapsed() < max_age) {
             return is_signed;
         }
+
         // In its own task, so that a client cannot keep the keys stale by canceling its requests.
         let refresh = tokio::spawn(async move {
             match fetch_signer(&api).await {
@@ -244,8 +246,9 @@ impl ServiceAccountVerifier {
             local.attempted_at = Some(Instant::now());
             local
         });
+
         let local = refresh.await.ok()?;
-        verify(&local)
+        local.has_signed(token)
     }
 
     /// Audits each rejected token once an hour, within rate limits.
@@ -256,29 +259,13 @@ impl ServiceAccountVerifier {
         rejection: &PodRejection,
         from: SocketAddr,
     ) {
-        let is_verified = *rejection != PodRejection::UnknownCluster;
-        let now = Instant::now();
-        {
-            let key = (hash_secret(text), rejection.reason());
-            let mut limits = self.audit_limits.lock();
-            if !limits
-                .per_source
-                .admit((is_verified, client_source_address(from.ip())), now)
-            {
-                return count_dropped_entries(AuditDropReason::RateLimited, 1);
-            }
-            if limits.dedup.is_exhausted(&key, now) {
-                return;
-            }
-            if !limits.total.admit(is_verified, now) {
-                return count_dropped_entries(AuditDropReason::RateLimited, 1);
-            }
-            limits.dedup.admit(key, now);
+        if !self.admit_audit_entry(text, rejection, from) {
+            return;
         }
-        let actor = if is_verified {
-            audit_actor(token)
-        } else {
-            Actor::Anonymous
+
+        let actor = match rejection {
+            PodRejection::UnknownCluster => Actor::Anonymous,
+            _ => audit_actor(token),
         };
         let outcome = rejection.to_string();
         let entry = match rejection {
@@ -296,8 +283,33 @@ impl ServiceAccountVerifier {
                 )
             },
         };
+
         warn!(actor = actor.to_string(), remote_addr = %from, reason = rejection.reason(), "ServiceAccount token rejected");
         audit_writer::append(&self.store.for_client(from), entry).await;
+    }
+
+    /// Charges an entry for the token `text` to the audit limits. Returns whether to write it.
+    fn admit_audit_entry(&self, text: &str, rejection: &PodRejection, from: SocketAddr) -> bool {
+        let is_verified = *rejection != PodRejection::UnknownCluster;
+        let now = Instant::now();
+        let key = (hash_secret(text), rejection.reason());
+        let source = client_source_address(from.ip());
+
+        let mut limits = self.audit_limits.lock();
+        if !limits.per_source.admit((is_verified, source), now) {
+            count_dropped_entries(AuditDropReason::RateLimited, 1);
+            return false;
+        }
+        if limits.dedup.is_exhausted(&key, now) {
+            return false;
+        }
+        if !limits.total.admit(is_verified, now) {
+            count_dropped_entries(AuditDropReason::RateLimited, 1);
+            return false;
+        }
+
+        limits.dedup.admit(key, now);
+        true
     }
 }
 
@@ -318,6 +330,7 @@ fn select_rule<'r>(
     if trusted.is_empty() {
         return Err(PodRejection::UnknownCluster);
     }
+
     let of_account: Vec<_> = trusted
         .iter()
         .copied()
@@ -326,6 +339,7 @@ fn select_rule<'r>(
     let Some((group, rule)) = of_account.first() else {
         return Err(PodRejection::UnknownAccount(token.account().to_owned()));
     };
+
     let mut accepting = of_account
         .iter()
         .copied()
@@ -339,6 +353,7 @@ fn select_rule<'r>(
             expected: rule.audience.clone(),
         });
     };
+
     token
         .check_lifetime(now)
         .map_err(|cause| PodRejection::Lifetime {
