@@ -55,22 +55,27 @@ impl AccessLog {
     /// Returns the file's path and the I/O error if the file cannot be opened.
     pub fn open(to: &AccessLogTarget, gateway: GatewayId) -> Result<Self, (PathBuf, io::Error)> {
         // Register every result up front. `rate()` misses the first increment of a new series.
-        LineResult::ALL
-            .into_iter()
-            .for_each(|result| count_access_log_entries(result, 0));
+        for result in LineResult::ALL {
+            count_access_log_entries(result, 0);
+        }
+
         match to {
             AccessLogTarget::Off => Ok(Self::Off),
             AccessLogTarget::Log => Ok(Self::Log),
             AccessLogTarget::File(path) => {
-                let line =
-                    move |line: &AccessLogEntry, text: &mut Vec<u8>| line.write_json(gateway, text);
                 let options = AppenderOptions {
                     rotation: LogRotation::External,
                     queue_capacity: 16_384,
                     count: count_access_log_entries,
                     format_gap: |_, _| {},
                 };
-                let file = LineAppender::start(path, options, line);
+                let file = LineAppender::start(
+                    path,
+                    options,
+                    move |entry: &AccessLogEntry, text: &mut Vec<u8>| {
+                        entry.write_json(gateway, text)
+                    },
+                );
                 file.map(Self::File).map_err(|error| (path.clone(), error))
             }
         }

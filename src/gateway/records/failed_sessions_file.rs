@@ -28,24 +28,18 @@ pub(super) fn load_and_open(
     path: &Path,
     now: SystemTime,
 ) -> (Vec<SessionRecord>, Option<LineAppender<SessionRecord>>) {
-    let failed = |error: &io::Error| {
-        warn!(
-            path = %path.display(),
-            error = error as &dyn Error,
-            "cannot save the history of failed sessions; this history will be lost on restart"
-        );
-    };
     let mut records = Vec::new();
-    for path in [&rotated_path(path, 1), path] {
-        match fs::read(path) {
+    for file in [&rotated_path(path, 1), path] {
+        match fs::read(file) {
             Ok(text) => records.extend(
                 text.split(|byte| *byte == b'\n')
                     .filter_map(|line| parse_line(line, now)),
             ),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => failed(&error),
+            Err(error) => warn_not_saved(path, &error),
         }
     }
+
     let options = AppenderOptions {
         rotation: LogRotation::BySize {
             max_bytes: MAX_FILE_BYTES as u64,
@@ -57,7 +51,20 @@ pub(super) fn load_and_open(
         format_gap: |_, _| {},
     };
     let appender = LineAppender::start(path, options, format_line);
-    (records, appender.inspect_err(failed).ok())
+    (
+        records,
+        appender
+            .inspect_err(|error| warn_not_saved(path, error))
+            .ok(),
+    )
+}
+
+fn warn_not_saved(path: &Path, error: &io::Error) {
+    warn!(
+        path = %path.display(),
+        error = error as &dyn Error,
+        "cannot save the history of failed sessions; this history will be lost on restart"
+    );
 }
 
 /// Returns a copy of the record with shorter candidate lists. Each attempt lists every agent, and a

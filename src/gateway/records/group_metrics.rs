@@ -137,6 +137,7 @@ impl GroupMetrics {
         let Some(entry) = self.registry.get_group(group) else {
             return;
         };
+
         let evaluation = &report.evaluation;
         // Without group labels, sums need every series.
         let mut is_idle =
@@ -167,6 +168,7 @@ impl GroupMetrics {
         if !entry.can_serve_locally() && self.registry.has_member_at_peer(group) {
             return;
         }
+
         scrape.add_tunnels(&observed);
         scrape.add_group(&routing, &observed, evaluation);
         for (name, status) in &evaluation.resources {
@@ -183,6 +185,7 @@ impl GroupMetrics {
                 scrape.add_resource(&routing, &observed, name, status);
             }
         }
+
         if evaluation.group != StateReason::AgentsElsewhere {
             scrape.add_agents(&observed, evaluation, &health.agent_names(group), is_idle);
         }
@@ -364,17 +367,20 @@ impl Scrape<'_> {
                 "",
             );
         }
+
         let enrolled = names
             .iter()
             .filter_map(|(id, name)| Some((id, name, evaluation.members.get(id)?)));
         for (id, name, member) in enrolled.take(MAX_AGENT_SERIES) {
-            let role = observed
-                .view
-                .as_ref()
-                .and_then(|view| match view.leader == Some(*id) {
-                    true => Some("leader"),
-                    false => Some(view.members.get(id)?.role?.into_str()),
-                });
+            let role = match &observed.view {
+                Some(view) if view.leader == Some(*id) => Some("leader"),
+                Some(view) => view
+                    .members
+                    .get(id)
+                    .and_then(|member| member.role)
+                    .map(|role| role.into_str()),
+                None => None,
+            };
             let is_spare = role == Some(MembershipRole::Learner.into_str())
                 && member.status == MemberStatus::Active
                 && member.conditions.severity() <= Some(Severity::Info);
@@ -382,6 +388,7 @@ impl Scrape<'_> {
             if is_idle && is_spare {
                 continue;
             }
+
             let sessions = evaluation.usage.get(id).map_or(0, |usage| usage.sessions);
             let id = id.to_string();
             let labels = [
@@ -392,6 +399,7 @@ impl Scrape<'_> {
                 ("role", role.unwrap_or("none")),
             ];
             let agent = &labels[..3];
+
             self.add_gauge(AGENT_STATUS, &labels, 1.0);
             for condition in member.conditions.iter() {
                 // Only an agent's peers can say why it is offline.
@@ -422,6 +430,7 @@ impl Scrape<'_> {
             let labels = [group, ("result", result)];
             self.add_sample(SESSIONS_TOTAL, "", &labels, count as f64);
         }
+
         for (direction, bytes) in [
             ("to_target", totals.bytes_to_target),
             ("to_caller", totals.bytes_to_caller),
@@ -429,6 +438,7 @@ impl Scrape<'_> {
             let labels = [group, ("direction", direction)];
             self.add_sample(SESSION_BYTES_TOTAL, "", &labels, bytes as f64);
         }
+
         let bounds = BUCKETS_SECONDS.iter().map(f64::to_string);
         let buckets = bounds.zip(totals.opened_within);
         for (bound, count) in buckets.chain([("+Inf".to_owned(), totals.opened)]) {
@@ -530,6 +540,7 @@ impl Scrape<'_> {
         for ((name, labels), value) in self.sums {
             *self.lines.entry(name).or_default() += &format!("{name}{labels} {value}\n");
         }
+
         let mut text = String::new();
         for metric in CATALOG {
             let name = metric.name;

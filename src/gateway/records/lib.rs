@@ -331,6 +331,7 @@ impl SessionLog {
             log.last_id += 1;
             log.last_id
         };
+
         let active = ActiveSession {
             record: Box::new(SessionRecord::new(id, key.clone(), caller, trace)),
             group: key.group,
@@ -344,6 +345,7 @@ impl SessionLog {
             bytes_in_metrics: (0, 0),
             is_counted_as_opened: false,
         };
+
         let unlisted = Mutex::new(Some(active));
         SessionRecorder {
             log: self.clone(),
@@ -455,6 +457,7 @@ impl ActiveSession {
         if self.is_counted_by_peer() {
             return None;
         }
+
         let is_open = self.meter.is_some();
         let key = EdgeKey {
             agent: self.record.member,
@@ -464,6 +467,7 @@ impl ActiveSession {
         let counts = &mut edge.counts;
         counts.bytes_to_target += bytes_to_target;
         counts.bytes_to_caller += bytes_to_caller;
+
         // Until then, the session may still move to another agent.
         if !self.is_counted_as_opened && (is_open || self.record.closed.is_some()) {
             self.is_counted_as_opened = true;

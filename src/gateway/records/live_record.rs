@@ -77,6 +77,7 @@ impl ActiveSession {
         let SessionOutcome::NotOpened(failure) = record.outcome else {
             return None;
         };
+
         match failure {
             UnknownResource | Stopping => None,
             // The sessions that fill a limit work, so it is not down.
@@ -130,14 +131,15 @@ impl ActiveSession {
 
     /// Returns the bytes sent to the target and to the caller so far.
     pub(super) fn bytes_transferred(&self) -> (u64, u64) {
-        let (up, down) = self.bytes_before_reuse;
-        let count = |meter: &Arc<SessionMeter>| {
-            (
-                meter.sent().saturating_sub(up),
-                meter.received().saturating_sub(down),
-            )
+        let Some(meter) = &self.meter else {
+            return (0, 0);
         };
-        self.meter.as_ref().map_or((0, 0), count)
+
+        let (up, down) = self.bytes_before_reuse;
+        (
+            meter.sent().saturating_sub(up),
+            meter.received().saturating_sub(down),
+        )
     }
 
     pub(super) fn compressed_bytes(&self) -> Option<NonZeroU64> {

@@ -202,30 +202,18 @@ impl SessionRecorder {
 
     /// Like [`Self::end`]. Later calls of either have no effect.
     pub fn close(&self, outcome: SessionOutcome, detail: String) {
-        let closed = Some(SystemTime::now());
+        let closed = SystemTime::now();
         let is_sampled = self.log.spans.is_sampled(self.trace);
+
         let mut log = self.log.state.lock();
         let Some(mut active) = log.remove_open(self.id) else {
             return;
         };
-        (active.record.bytes_up, active.record.bytes_down) = active.bytes_transferred();
-        active.record.compressed_bytes = active.compressed_bytes();
+
         // The request's path must not reach metrics.
         let error = outcome.is_failure().then(|| detail.clone());
-        let request = &active.record.detail;
-        let detail = if detail.starts_with(request) {
-            detail
-        } else {
-            format!("{request}: {detail}")
-        };
-        active.record.closed = closed;
-        active.record.outcome = outcome;
-        active.record.http_status = match self.http_status.load(Relaxed) {
-            0 => None,
-            status => Some(status),
-        };
-        active.record.detail = detail;
-        active.record.is_counted_by_peer = active.is_counted_by_peer();
+        self.finish_record(&mut active, outcome, detail, closed);
+
         let is_rejection = outcome.is_rejection();
         let is_listed = !is_rejection || log.rejections.admit(&mut active.record, Instant::now());
         active.count_ended(&mut log.sample, is_listed);
@@ -235,6 +223,7 @@ impl SessionRecorder {
         } else {
             None
         };
+
         // Sessions that fail during shutdown would push out the failures that operators look for.
         let should_persist =
             outcome.is_failure() && !is_rejection && !self.log.shutting_down.load(Relaxed);
@@ -254,18 +243,21 @@ impl SessionRecorder {
         let event = active.failure_event(error.as_deref().unwrap_or_default());
         let event =
             event.map(|event| (log.registry.clone(), active.record.resource.clone(), event));
+
         let oldest = if is_listed {
             log.add_ended(active.record)
         } else {
             None
         };
         drop(log);
+
         // The gateway that forwarded a session may try it elsewhere, and reports its end itself.
         if let Some((registry, resource, event)) = event
             && active.meters.is_some()
         {
             registry.record_session_event(active.group, &resource, event);
         }
+
         if let Some((resource, caller, detail)) = failure {
             sampled!(
                 in failed_session_sampler(caller.is_some()),
@@ -280,12 +272,14 @@ impl SessionRecorder {
                 "session failed"
             );
         }
+
         if let Some((failed_log, record)) = failed_log {
             failed_log.append(record);
         }
         if let Some(meters) = &active.meters {
             meters.count_ended(outcome.as_str());
         }
+
         if let Some(traced) = traced {
             if active.meter.is_none() {
                 self.log.spans.emit_attempt_spans(&traced);
@@ -295,7 +289,35 @@ impl SessionRecorder {
         if let Some(line) = line {
             self.log.access_log.write(line);
         }
+
         drop(oldest);
+    }
+
+    /// Fills in the fields of the record that are known only once the session has ended.
+    fn finish_record(
+        &self,
+        active: &mut ActiveSession,
+        outcome: SessionOutcome,
+        detail: String,
+        closed: SystemTime,
+    ) {
+        (active.record.bytes_up, active.record.bytes_down) = active.bytes_transferred();
+        active.record.compressed_bytes = active.compressed_bytes();
+
+        let request = &active.record.detail;
+        active.record.detail = if detail.starts_with(request) {
+            detail
+        } else {
+            format!("{request}: {detail}")
+        };
+
+        active.record.closed = Some(closed);
+        active.record.outcome = outcome;
+        active.record.http_status = match self.http_status.load(Relaxed) {
+            0 => None,
+            status => Some(status),
+        };
+        active.record.is_counted_by_peer = active.is_counted_by_peer();
     }
 }
 

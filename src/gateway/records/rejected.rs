@@ -55,6 +55,7 @@ impl RejectionLimits {
         else {
             return false;
         };
+
         if similar + others > 0 {
             record.detail += &format!(" (earlier rejections not listed: {})", similar + others);
         }
@@ -95,15 +96,19 @@ impl SessionLog {
         reason: &'static str,
         detail: &str,
     ) -> String {
-        let unknown = || {
-            Some(ResourceKey {
-                group: NO_GROUP,
-                resource: "unknown".parse().ok()?,
-            })
+        let key = match resource_key {
+            Some(key) => key.clone(),
+            None => {
+                let Ok(resource) = "unknown".parse() else {
+                    return String::new();
+                };
+                ResourceKey {
+                    group: NO_GROUP,
+                    resource,
+                }
+            }
         };
-        let Some(key) = resource_key.cloned().or_else(unknown) else {
-            return String::new();
-        };
+
         if let Some(event) = rejection_event(reason) {
             let registry = self.state.lock().registry.clone();
             registry.record_session_event(key.group, &key.resource, event);
@@ -114,6 +119,7 @@ impl SessionLog {
         record.outcome = SessionOutcome::NotOpened(SessionFailure::Rejected(reason));
         record.detail = detail.to_owned();
         record.caller_name = caller_name.map(Into::into);
+
         let mut log = self.state.lock();
         log.last_id += 1;
         record.id = log.last_id;
@@ -123,6 +129,7 @@ impl SessionLog {
         if is_listed {
             log.add_ended(record);
         }
+
         self.public_id(log.last_id)
     }
 }

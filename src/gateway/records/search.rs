@@ -52,18 +52,20 @@ impl<'a> SessionSearch<'a> {
     pub(super) fn new(log: &'a SessionLog, filter: &'a SessionFilter) -> Self {
         let is_past_open = filter.after.is_some_and(|page_end| page_end.closed_ms > 0);
         let state = log.state.lock();
-        let has_open = || {
-            state
+
+        // Open sessions never match a filter for failed ones.
+        let wants_open = !is_past_open && !filter.failed && !filter.omit_open;
+        let phase = if wants_open
+            && state
                 .counts
                 .keys()
                 .any(|group| filter.matches_group(*group))
-        };
-        // Open sessions never match a filter for failed ones.
-        let phase = if !is_past_open && !filter.failed && !filter.omit_open && has_open() {
+        {
             SearchPhase::Open(filter.after.map_or(u64::MAX, |page_end| page_end.id))
         } else {
             SearchPhase::after_open_sessions(&state, filter)
         };
+
         Self {
             log,
             filter,
@@ -140,6 +142,7 @@ impl<'a> SessionSearch<'a> {
             if self.has_enough() {
                 return SearchPhase::Done;
             }
+
             next = Some(*id);
             if self.filter.matches_group(active.group) && self.filter.matches(&active.record) {
                 self.add_match(&active.record, active.is_counted_by_peer(), || {
@@ -148,10 +151,11 @@ impl<'a> SessionSearch<'a> {
                 self.open.insert(*id);
             }
         }
-        next.map_or_else(
-            || SearchPhase::after_open_sessions(log, self.filter),
-            SearchPhase::Open,
-        )
+
+        match next {
+            Some(id) => SearchPhase::Open(id),
+            None => SearchPhase::after_open_sessions(log, self.filter),
+        }
     }
 
     fn scan_ended(&mut self, log: &SessionLogState, mut cursor: HistoryCursor) -> SearchPhase {
@@ -191,6 +195,7 @@ impl SearchPhase {
             let Some(record) = log.history.next_older(&mut cursor) else {
                 return Self::Ended(by_time);
             };
+
             let closed = record
                 .closed
                 .and_then(|closed| closed.duration_since(UNIX_EPOCH).ok());
@@ -198,6 +203,7 @@ impl SearchPhase {
                 .unwrap_or_default()
                 .as_millis()
                 .cmp(&page_end.closed_ms.into());
+
             if order.is_eq() && record.id == page_end.id {
                 return Self::Ended(cursor);
             }
@@ -205,6 +211,7 @@ impl SearchPhase {
                 by_time = cursor;
             }
         }
+
         Self::Seeking {
             page_end,
             cursor,

@@ -95,6 +95,7 @@ impl TracedSession {
             ("client.address", record.caller.ip().to_string().into()),
             ("client.port", u64::from(record.caller.port()).into()),
         ];
+
         let optional = [
             (
                 "warren.gateway.id",
@@ -111,22 +112,23 @@ impl TracedSession {
             ),
             ("warren.message", Some(record.detail.clone())),
         ];
-        let present = optional
-            .into_iter()
-            .filter_map(|(key, text)| Some((key, text?)));
-        attributes.extend(
-            present
-                .filter(|(_, text)| !text.is_empty())
-                .map(|(key, text)| (key, text.into())),
-        );
-        let failed = record.outcome.is_failure();
-        if failed {
-            attributes.push(("error.type", record.outcome.as_str().into()));
+        for (key, text) in optional {
+            if let Some(text) = text
+                && !text.is_empty()
+            {
+                attributes.push((key, text.into()));
+            }
         }
-        let failure = failed.then(|| match record.detail.as_str() {
-            "" => record.outcome.as_str().to_owned(),
-            detail => detail.to_owned(),
-        });
+
+        let mut failure = None;
+        if record.outcome.is_failure() {
+            attributes.push(("error.type", record.outcome.as_str().into()));
+            failure = Some(match record.detail.as_str() {
+                "" => record.outcome.as_str().to_owned(),
+                detail => detail.to_owned(),
+            });
+        }
+
         Span {
             trace: self.trace_id(),
             id: self.span_id(),
@@ -155,6 +157,7 @@ impl TracedSession {
             None => SpanId::for_unsent_attempt(trace, gateway, self.record.id, index as u64),
         };
         let start = self.record.opened + attempt.after;
+
         let mut attributes: Vec<(&'static str, AttributeValue)> = vec![
             ("warren.agent.id", attempt.chosen.to_string().into()),
             ("warren.routing.rule", attempt.rule.as_str().into()),
@@ -165,6 +168,7 @@ impl TracedSession {
             ("warren.result", attempt.result.into()),
         ];
         let failure = add_error_attribute_if_failed(attempt.result, &mut attributes);
+
         Span {
             trace,
             id,

@@ -191,12 +191,14 @@ impl TrafficHistory {
             self.total = TrafficSeries::default();
             self.groups.values_mut().for_each(|group| group.clear());
         }
+
         let is_sweep_due = now_s / SWEEP_INTERVAL_S > self.sampled_at_s / SWEEP_INTERVAL_S;
         // Nothing is known about the open sessions during a longer gap.
         let elapsed_s = now_s
             .saturating_sub(self.sampled_at_s)
             .min(SAMPLE_INTERVAL_S) as u32;
         self.sampled_at_s = self.sampled_at_s.max(now_s);
+
         // A sample describes the time before it was taken.
         let time_s = self.sampled_at_s.saturating_sub(1);
         self.active.retain(|id| {
@@ -210,11 +212,12 @@ impl TrafficHistory {
                 .values_mut()
                 .for_each(|group| group.expire(time_s));
         }
-        for (id, group_sample) in sample
-            .groups
-            .into_iter()
-            .filter(|(id, _)| group_exists(*id))
-        {
+
+        for (id, group_sample) in sample.groups {
+            if !group_exists(id) {
+                continue;
+            }
+
             let counts = self
                 .groups
                 .entry(id)

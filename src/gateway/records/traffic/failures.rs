@@ -52,29 +52,30 @@ impl FailureTable {
         if failure.message.len() > MAX_MESSAGE_BYTES {
             failure.message = truncate(&failure.message, MAX_MESSAGE_BYTES).into_owned();
         }
-        let is_same = |known: &RecentFailure| {
-            known.source == failure.source
-                && known.resource == failure.resource
-                && known.reason == failure.reason
-        };
-        if let Some(index) = self.entries.iter().position(is_same) {
-            let known = &mut self.entries[index];
-            let count = known.count + failure.count;
-            let session = failure.session.or(known.session);
-            *known = RecentFailure {
-                count,
-                session,
+
+        let same_cause = self.entries.iter_mut().find(|entry| {
+            entry.source == failure.source
+                && entry.resource == failure.resource
+                && entry.reason == failure.reason
+        });
+        if let Some(entry) = same_cause {
+            *entry = RecentFailure {
+                count: entry.count + failure.count,
+                session: failure.session.or(entry.session),
                 ..failure
             };
-            self.last_ms = self.last_ms.max(known.last_ms);
+            self.last_ms = self.last_ms.max(entry.last_ms);
             return;
         }
-        let rank = |entry: &RecentFailure| (entry.source, entry.last_ms);
+
         if self.entries.len() < MAX_ENTRIES {
             self.last_ms = self.last_ms.max(failure.last_ms);
             self.entries.push(failure);
-        } else if let Some(lowest) = self.entries.iter_mut().min_by_key(|entry| rank(entry))
-            && rank(lowest) <= rank(&failure)
+        } else if let Some(lowest) = self
+            .entries
+            .iter_mut()
+            .min_by_key(|entry| retention_rank(entry))
+            && retention_rank(lowest) <= retention_rank(&failure)
         {
             self.last_ms = self.last_ms.max(failure.last_ms);
             *lowest = failure;
@@ -92,4 +93,9 @@ impl FailureTable {
         self.entries
             .retain(|entry| entry.last_ms + RETENTION_MS > now_ms);
     }
+}
+
+/// A full table drops the entry with the lowest rank.
+fn retention_rank(failure: &RecentFailure) -> (FailureSource, u64) {
+    (failure.source, failure.last_ms)
 }

@@ -81,30 +81,27 @@ impl MarkerLog {
             AgentPhase::Unseen
         };
         self.has_observed = true;
+
         for (id, status) in &state.agents {
-            changes.extend(
-                self.agents
-                    .entry(*id)
-                    .or_insert(initial)
-                    .advance(*id, *status),
-            );
+            let phase = self.agents.entry(*id).or_insert(initial);
+            changes.extend(phase.advance(*id, *status));
         }
+
         if let Some(revision) = state.revision
-            && self
-                .revision
-                .replace(revision)
-                .is_some_and(|before| before != revision)
+            && let Some(before) = self.revision.replace(revision)
+            && before != revision
         {
             changes.push(GroupChange::ConfigChanged(revision));
         }
+
         if let Some(leader) = state.leader
-            && self
-                .leader
-                .replace(leader)
-                .is_some_and(|before| before != leader)
+            && let Some(before) = self.leader.replace(leader)
+            && before != leader
         {
             changes.push(GroupChange::LeaderChanged(leader));
         }
+
+        // A group that has never had a quorum cannot lose or restore one.
         if (state.quorum || self.quorum.is_some())
             && self.quorum.replace(state.quorum) == Some(!state.quorum)
         {
@@ -114,6 +111,7 @@ impl MarkerLog {
                 GroupChange::QuorumLost
             });
         }
+
         for change in changes {
             if self.markers.len() == MAX_MARKERS {
                 self.markers.pop_front();
