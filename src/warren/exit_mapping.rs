@@ -23,6 +23,7 @@ fn exit_code_of_cause(cause: &(dyn Error + 'static)) -> Option<Exit> {
     if let Some(rpc_error) = cause.downcast_ref::<RpcError>() {
         return Some(rpc_error.exit_code());
     }
+
     if let Some(error) = cause.downcast_ref::<warren_agent::StartError>() {
         return Some(match error.exit_code() {
             2 => Exit::Usage,
@@ -30,6 +31,7 @@ fn exit_code_of_cause(cause: &(dyn Error + 'static)) -> Option<Exit> {
             _ => Exit::Failed,
         });
     }
+
     if let Some(GatewayStartError::AccessLog { .. } | GatewayStartError::AuditLog { .. }) =
         cause.downcast_ref()
     {
@@ -38,6 +40,7 @@ fn exit_code_of_cause(cause: &(dyn Error + 'static)) -> Option<Exit> {
     if let Some(error) = cause.downcast_ref() {
         return Some(setup_error_exit_code(error));
     }
+
     match cause.downcast_ref() {
         Some(StoreError::OpenUnavailable { .. } | StoreError::Unavailable { .. }) => {
             return Some(Exit::Unreachable);
@@ -45,6 +48,7 @@ fn exit_code_of_cause(cause: &(dyn Error + 'static)) -> Option<Exit> {
         Some(StoreError::NotEmpty { .. }) => return Some(Exit::Refused),
         _ => {}
     }
+
     let config_error =
         cause.is::<ConfigError>() || cause.is::<warren_gateway::config::ConfigLoadError>();
     config_error.then_some(Exit::Usage)

@@ -45,9 +45,11 @@ fn main() -> ExitCode {
         output::print_stderr(format_args!("error: {input} is not valid UTF-8"));
         return Exit::Usage.into();
     }
+
     if env::var_os("WARREN_TEST_SHORT_TIMERS").is_some_and(|value| value == "1") {
         Timing::SHORT.install();
     }
+
     let cli = match parse_args(env::args_os()) {
         Ok(cli) => cli,
         Err(code) => return code,
@@ -55,9 +57,11 @@ fn main() -> ExitCode {
     let Err(error) = cli::dispatch::run(cli) else {
         return Exit::Success.into();
     };
+
     if let Some(exit::ChildExitCode(code)) = error.downcast_ref() {
         return (*code).into();
     }
+
     let exit = exit_mapping::exit_code_of(&error);
     if exit != Exit::Success {
         output::print_stderr(format_args!("error: {error:#}"));
@@ -78,6 +82,7 @@ fn find_non_utf8_input() -> Option<String> {
     if let Some(index) = arguments.position(|argument| argument.to_str().is_none()) {
         return Some(format!("argument {}", index + 1));
     }
+
     let invalid = env::vars_os().filter(|(_, value)| value.to_str().is_none());
     let name = invalid
         .filter_map(|(name, _)| name.into_string().ok())
@@ -91,13 +96,10 @@ fn find_non_utf8_input() -> Option<String> {
 
 /// Treats empty environment variables as unset. Compose files and service managers often pass them.
 fn ignore_empty_env_vars(command: Command) -> Command {
-    let is_empty = |arg: &Arg| {
-        let value = arg.get_env().and_then(env::var_os);
-        value.is_some_and(|value| value.to_string_lossy().trim().is_empty())
-    };
     command
         .mut_args(|arg| {
-            if is_empty(&arg) {
+            let value = arg.get_env().and_then(env::var_os);
+            if value.is_some_and(|value| value.to_string_lossy().trim().is_empty()) {
                 arg.env(Resettable::Reset)
             } else {
                 arg
@@ -109,21 +111,24 @@ fn ignore_empty_env_vars(command: Command) -> Command {
 /// Rejects an empty value for the flags whose absence means everything, or the saved credentials.
 /// It is usually an unset shell variable.
 fn reject_empty_selectors(command: Command) -> Command {
-    let is_selector = |arg: &Arg| match arg.get_long() {
-        Some("customer" | "group" | "agent" | "resource" | "caller") => true,
-        Some("api" | "token" | "context") => arg.is_global_set(),
-        _ => false,
-    };
-    let is_text = |arg: &Arg| arg.get_value_parser().type_id() == TypeId::of::<String>();
     command
         .mut_args(|arg| {
-            if is_selector(&arg) && is_text(&arg) {
+            if is_text_selector(&arg) {
                 arg.value_parser(NonEmptyStringValueParser::new())
             } else {
                 arg
             }
         })
         .mut_subcommands(reject_empty_selectors)
+}
+
+fn is_text_selector(arg: &Arg) -> bool {
+    let is_selector = match arg.get_long() {
+        Some("customer" | "group" | "agent" | "resource" | "caller") => true,
+        Some("api" | "token" | "context") => arg.is_global_set(),
+        _ => false,
+    };
+    is_selector && arg.get_value_parser().type_id() == TypeId::of::<String>()
 }
 
 /// Makes `--help` use the compact `-h` layout for commands that have no long help.

@@ -60,6 +60,7 @@ pub(crate) fn with_sections(root: Command) -> Command {
         .map(|command| command.get_name().len())
         .max()
         .unwrap_or_default();
+
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
     for (heading, names) in SECTIONS {
         let _ = writeln!(template, "\n{header}{heading}:{header:#}");
@@ -75,6 +76,7 @@ pub(crate) fn with_sections(root: Command) -> Command {
             );
         }
     }
+
     template.push_str("\nOn an agent's host, start with `sudo warren agent status`.");
     template.push_str("\nRun `warren <COMMAND> --help` for details on a command.\n");
     let _ = write!(

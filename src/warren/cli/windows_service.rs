@@ -58,6 +58,7 @@ fn service_main(_arguments: Vec<OsString>) {
     else {
         return;
     };
+
     let name = agent.run.service.clone().unwrap_or_default();
     if let Err(error) = service_control_handler::register(&name, handle_control)
         .map(|handle| STATUS_HANDLE.set(handle))
@@ -67,12 +68,14 @@ fn service_main(_arguments: Vec<OsString>) {
         ));
         process::exit(Exit::Failed as i32);
     }
+
     report_status(ServiceState::Running, ServiceExitCode::NO_ERROR);
     let result = serve::agent(&agent.run);
     let exit = result.as_ref().err().map_or(Exit::Success, exit_code_of);
     if let Err(error) = result {
         log_file::write_fatal_error(&format!("error: {error:#}"));
     }
+
     match exit {
         Exit::Success => report_status(ServiceState::Stopped, ServiceExitCode::NO_ERROR),
         // A restart would fail the same way, so stay stopped until an administrator intervenes.
@@ -124,6 +127,7 @@ fn report_status(state: ServiceState, exit_code: ServiceExitCode) {
         },
         process_id: None,
     };
+
     if let Some(Err(error)) = STATUS_HANDLE
         .get()
         .map(|handle| handle.set_service_status(status))

@@ -127,6 +127,7 @@ pub(crate) async fn run(
     format: OutputFormat,
 ) -> anyhow::Result<()> {
     let api = command.api.connect().await?;
+
     match command.subcommand {
         AgentsCommand::List {
             group,
@@ -249,6 +250,7 @@ async fn revoke(
         Ok(id) if selector.group.is_none() => id.to_string(),
         _ => selector.resolve_id(api).await?,
     };
+
     if !force
         && !confirm(
             format_args!("Permanently revoke agent {}? [y/N]", selector.agent),
@@ -257,6 +259,7 @@ async fn revoke(
     {
         return Err(CliError::usage("canceled; use --force to revoke without confirmation").into());
     }
+
     let response =
         with_deadline(api.agents().revoke(v1::RevokeAgentRequest { agent, force })).await?;
     if format.is_table() && !response.removal_error.is_empty() {
@@ -275,17 +278,16 @@ impl AgentSelector {
     async fn resolve_id(&self, api: &AdminClient) -> anyhow::Result<String> {
         let Some(group) = &self.group else {
             let agent = self.agent.clone();
-            return Ok(
-                with_deadline(api.agents().get(v1::GetAgentRequest { agent }))
-                    .await?
-                    .id,
-            );
+            let agent = with_deadline(api.agents().get(v1::GetAgentRequest { agent })).await?;
+            return Ok(agent.id);
         };
+
         let request = v1::ListAgentsRequest {
             group: group.clone(),
             ..Default::default()
         };
         let response = with_deadline(api.agents().list(request)).await?;
+
         let matching = matching_agents(&response.agents, &self.agent);
         match matching[..] {
             [agent] => Ok(agent.id.clone()),

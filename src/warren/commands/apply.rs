@@ -64,6 +64,7 @@ pub(crate) async fn run(args: ApplyArgs, format: OutputFormat) -> anyhow::Result
     let document = document::read(&args.file)?;
     let origin = document::display_name(&args.file);
     parse_yaml(&origin, &document)?;
+
     let directory = args.file.parent().unwrap_or(&args.file);
     let values = read_external_values(&list_external_sources(&document), directory);
     let request = v1::ApplyRequest {
@@ -74,6 +75,7 @@ pub(crate) async fn run(args: ApplyArgs, format: OutputFormat) -> anyhow::Result
         owner: default_owner(&args.file),
         take_over: args.take_over,
     };
+
     let api = args.api.connect().await?;
     // Only a dry run returns every error, however many there are.
     let mut response = send(&api, request.clone()).await?;
@@ -81,26 +83,27 @@ pub(crate) async fn run(args: ApplyArgs, format: OutputFormat) -> anyhow::Result
     if !response.errors.is_empty() && (args.dry_run || response.changes.is_empty()) {
         return Err(to_error(response.errors, origin).into());
     }
+
     if !args.dry_run && !response.changes.is_empty() {
-        response = send(
-            &api,
-            v1::ApplyRequest {
-                dry_run: false,
-                ..request
-            },
-        )
-        .await?;
+        let request = v1::ApplyRequest {
+            dry_run: false,
+            ..request
+        };
+        response = send(&api, request).await?;
     }
+
     super::sessions::print_outdated_sessions(response.outdated_sessions, None);
     for warning in &response.warnings {
         print_stderr(format_args!("warning: {warning}"));
     }
+
     let has_drifted = args.exit_code && !response.changes.is_empty();
     let errors = response.errors.clone();
     format.show(&ApplyReport {
         response,
         dry_run: args.dry_run,
     })?;
+
     if !errors.is_empty() {
         return Err(to_error(errors, origin).into());
     }
@@ -162,13 +165,15 @@ impl View for ApplyReport {
                 lines.push(format!("  token (shown only once): {}", change.token));
             }
         }
+
         let count = self.response.changes.len();
         let changes = format!("{count} change{}", if count == 1 { "" } else { "s" });
-        lines.push(match (count, self.dry_run) {
-            (0, _) => "No changes.".to_owned(),
-            (_, true) => format!("Dry run: {changes} would be made."),
-            (_, false) => format!("Applied {changes}."),
+        lines.push(match count {
+            0 => "No changes.".to_owned(),
+            _ if self.dry_run => format!("Dry run: {changes} would be made."),
+            _ => format!("Applied {changes}."),
         });
+
         if !self.response.pending_groups.is_empty() {
             let groups = self.response.pending_groups.join(", ");
             lines.push(format!(

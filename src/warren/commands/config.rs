@@ -142,32 +142,7 @@ pub(crate) async fn run(
             expect_revision,
         } => {
             let api = command.api.connect().await?;
-            // Used only to choose the message, so errors are ignored.
-            let before = get_config(&api, &target.group, None)
-                .await
-                .ok()
-                .map(|current| current.revision);
-            let mut config = api.config();
-            let group = target.group.clone();
-            let request = v1::RollbackConfigRequest {
-                group,
-                revision,
-                expected_revision: expect_revision,
-            };
-            let changed = with_deadline(config.rollback(request)).await?;
-            print_outdated_sessions(changed.outdated_sessions, Some(&target.group));
-            let message = if changed.revision == revision || before == Some(changed.revision) {
-                format!(
-                    "No changes made: group {} already matches revision {revision}.",
-                    target.group
-                )
-            } else {
-                format!(
-                    "Rolled group {} back to revision {revision} (new revision: {}).",
-                    target.group, changed.revision
-                )
-            };
-            format.show_result(&changed, message)
+            roll_back(&api, &target.group, revision, expect_revision, format).await
         }
     }
 }
@@ -199,6 +174,7 @@ async fn set_config(
         expected_revision,
     };
     let changed = with_deadline(api.config().set(request)).await?;
+
     for (name, resource) in &config.resources {
         if let Some(warning) = warren_core::status::target_usage::device_warning(resource) {
             print_stderr(format_args!(
@@ -206,6 +182,7 @@ async fn set_config(
             ));
         }
     }
+
     // The change has succeeded, so a failure to fetch its warnings is ignored.
     let request = v1::ListResourcesRequest {
         group: group.clone(),
@@ -226,10 +203,43 @@ async fn set_config(
             ));
         }
     }
+
     print_outdated_sessions(changed.outdated_sessions, Some(&group));
     let message = format!(
         "Applied the configuration to group {group} (revision {}).",
         changed.revision
     );
+    format.show_result(&changed, message)
+}
+
+async fn roll_back(
+    api: &AdminClient,
+    group: &str,
+    revision: u64,
+    expected_revision: Option<u64>,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
+    // Used only to choose the message, so errors are ignored.
+    let before = get_config(api, group, None)
+        .await
+        .ok()
+        .map(|current| current.revision);
+
+    let request = v1::RollbackConfigRequest {
+        group: group.to_owned(),
+        revision,
+        expected_revision,
+    };
+    let changed = with_deadline(api.config().rollback(request)).await?;
+    print_outdated_sessions(changed.outdated_sessions, Some(group));
+
+    let message = if changed.revision == revision || before == Some(changed.revision) {
+        format!("No changes made: group {group} already matches revision {revision}.")
+    } else {
+        format!(
+            "Rolled group {group} back to revision {revision} (new revision: {}).",
+            changed.revision
+        )
+    };
     format.show_result(&changed, message)
 }

@@ -97,9 +97,11 @@ pub(crate) async fn run(args: ConnectArgs, format: OutputFormat) -> anyhow::Resu
     if let Some(file) = &args.ready_file {
         block_in_place!(ready_file::remove(file))?;
     }
+
     let tunnel =
         ClientTunnel::connect_with_bbr(&args.api.connection_config()?, !args.no_bbr).await?;
     let result = serve(&args, format, &tunnel).await;
+
     // After `--exec` or `--stdio`, data may still be in flight. After a signal, the drain has
     // waited for it.
     if !args.exec.is_empty() || args.stdio {
@@ -108,6 +110,7 @@ pub(crate) async fn run(args: ConnectArgs, format: OutputFormat) -> anyhow::Resu
             .run_until_cancelled(tunnel.flush(LINGER_TIMEOUT))
             .await;
     }
+
     tunnel.close(STOP_TIMEOUT).await;
     result
 }
@@ -123,11 +126,13 @@ async fn serve(
         };
         return forward::forward_stdio(tunnel, resource).await;
     }
+
     let signals = if args.exec.is_empty() {
         Some(ShutdownSignals::listen()?)
     } else {
         None
     };
+
     let allowed = tunnel.allowed_resources().await?;
     let selected = select_resources(args, &allowed)?;
     if args.listen.len() > selected.len() {
@@ -136,19 +141,8 @@ async fn serve(
         )
         .into());
     }
-    let mut endpoints = Vec::new();
-    for (index, endpoint) in selected.into_iter().enumerate() {
-        let listen =
-            forward::listen_and_forward(tunnel, endpoint, args.listen.get(index).copied()).await?;
-        let resource = endpoint.resource.clone();
-        let protocol = endpoint.parsed_protocol();
-        endpoints.push(LocalEndpoint {
-            resource,
-            listen,
-            target_port: endpoint.port,
-            protocol,
-        });
-    }
+
+    let endpoints = forward_resources(tunnel, selected, &args.listen).await?;
     let proxy = match args.proxy {
         Some(address) => Some(proxy::serve(tunnel, address)?),
         None => None,
@@ -160,6 +154,7 @@ async fn serve(
     addresses
         .filter_map(non_loopback_warning)
         .for_each(print_stderr);
+
     let ready = ConnectReadyFile {
         endpoints: &endpoints,
         proxy,
@@ -167,24 +162,17 @@ async fn serve(
     if let Some(file) = &args.ready_file {
         block_in_place!(ready_file::write(file, &ready))?;
     }
+
     if format.is_table() {
-        endpoints.iter().for_each(|endpoint| {
-            print_stderr(format_args!(
-                "Forwarding {} -> {}",
-                endpoint.listen, endpoint.resource
-            ))
-        });
-        if let Some(proxy) = proxy {
-            print_stderr(format_args!(
-                "Proxy listening on socks5h://{proxy} and http://{proxy}"
-            ));
-        }
+        print_addresses(&endpoints, proxy);
     } else {
         format.show_result(&ready, "")?;
     }
+
     let Some(signals) = signals else {
         return exec::run(&args.exec, &endpoints, proxy).await;
     };
+
     signals.drain.cancelled().await;
     let shut_down = async {
         sleep(args.linger.unwrap_or_default()).await;
@@ -194,28 +182,65 @@ async fn serve(
     Ok(())
 }
 
+/// Opens a local port for each resource, at the address that has the same position in `addresses`.
+async fn forward_resources(
+    tunnel: &ClientTunnel,
+    resources: Vec<&AllowedResource>,
+    addresses: &[SocketAddr],
+) -> Result<Vec<LocalEndpoint>, CliError> {
+    let mut endpoints = Vec::new();
+    for (index, resource) in resources.into_iter().enumerate() {
+        let address = addresses.get(index).copied();
+        let listen = forward::listen_and_forward(tunnel, resource, address).await?;
+        endpoints.push(LocalEndpoint {
+            resource: resource.resource.clone(),
+            listen,
+            target_port: resource.port,
+            protocol: resource.parsed_protocol(),
+        });
+    }
+    Ok(endpoints)
+}
+
+fn print_addresses(endpoints: &[LocalEndpoint], proxy: Option<SocketAddr>) {
+    for LocalEndpoint {
+        listen, resource, ..
+    } in endpoints
+    {
+        print_stderr(format_args!("Forwarding {listen} -> {resource}"));
+    }
+    if let Some(proxy) = proxy {
+        print_stderr(format_args!(
+            "Proxy listening on socks5h://{proxy} and http://{proxy}"
+        ));
+    }
+}
+
 fn select_resources<'a>(
     args: &ConnectArgs,
     allowed: &'a AllowedResources,
 ) -> Result<Vec<&'a AllowedResource>, CliError> {
-    if args.resources.is_empty() {
-        if allowed.endpoints.is_empty() && args.proxy.is_none() {
-            let message = format!(
-                "no resources are currently available to `{}`",
-                allowed.caller
-            );
-            return Err(CliError::usage(message));
-        }
-        // With `--proxy` and no named resources, open no local ports.
-        if args.proxy.is_some() {
-            return Ok(Vec::new());
-        }
-        return Ok(allowed.endpoints.iter().collect());
+    if !args.resources.is_empty() {
+        return args
+            .resources
+            .iter()
+            .map(|name| find_resource(name, allowed))
+            .collect();
     }
-    args.resources
-        .iter()
-        .map(|name| find_resource(name, allowed))
-        .collect()
+
+    // With `--proxy` and no named resources, open no local ports.
+    if args.proxy.is_some() {
+        return Ok(Vec::new());
+    }
+
+    if allowed.endpoints.is_empty() {
+        let message = format!(
+            "no resources are currently available to `{}`",
+            allowed.caller
+        );
+        return Err(CliError::usage(message));
+    }
+    Ok(allowed.endpoints.iter().collect())
 }
 
 /// Finds a resource by name. The customer prefix may be omitted if the rest is unambiguous.
@@ -230,27 +255,22 @@ fn find_resource<'a>(
     {
         return Ok(exact);
     }
+
     let suffix = format!("/{name}");
-    let found: Vec<_> = allowed
+    let matching: Vec<_> = allowed
         .endpoints
         .iter()
         .filter(|endpoint| endpoint.resource.ends_with(&suffix))
         .collect();
-    let names = |endpoints: &[&AllowedResource]| {
-        endpoints
-            .iter()
-            .map(|endpoint| &*endpoint.resource)
-            .collect::<Vec<_>>()
-            .join(", ")
-    };
-    match *found {
+
+    match *matching {
         [only] => Ok(only),
         [] => {
             let all: Vec<_> = allowed.endpoints.iter().collect();
             let all = if all.is_empty() {
                 "none".to_owned()
             } else {
-                names(&all)
+                join_names(&all)
             };
             let message = format!(
                 "resource `{name}` does not exist or `{}` is not allowed to use it; available resources: {all}",
@@ -260,9 +280,14 @@ fn find_resource<'a>(
         }
         _ => Err(CliError::usage(format!(
             "resource name `{name}` is ambiguous; specify one of: {}",
-            names(&found)
+            join_names(&matching)
         ))),
     }
+}
+
+fn join_names(resources: &[&AllowedResource]) -> String {
+    let names: Vec<_> = resources.iter().map(|allowed| &*allowed.resource).collect();
+    names.join(", ")
 }
 
 /// Returns a warning if other machines can reach `address`, because local ports are

@@ -81,6 +81,7 @@ pub(crate) async fn run(
     format: OutputFormat,
 ) -> anyhow::Result<()> {
     let mut customers = command.api.connect().await?.customers();
+
     match command.subcommand {
         CustomersCommand::Create { name, metadata } => {
             let request = v1::CreateCustomerRequest {

@@ -2,7 +2,7 @@
 
 use clap::{Subcommand, ValueEnum};
 use warren_api::v1;
-use warren_client::{ConnectionArgs, with_deadline};
+use warren_client::{AdminClient, ConnectionArgs, with_deadline};
 use warren_core::{
     bandwidth::BandwidthLimit,
     config::{GroupConfig, GroupDocument},
@@ -165,7 +165,9 @@ pub(crate) async fn run(
             .watch(async || fetch_status(&command.api, group).await)
             .await;
     }
-    let mut groups = command.api.connect().await?.groups();
+
+    let api = command.api.connect().await?;
+    let mut groups = api.groups();
     match command.subcommand {
         GroupsCommand::Create {
             name,
@@ -180,6 +182,7 @@ pub(crate) async fn run(
                 );
                 return Err(CliError::usage(message).into());
             }
+
             let request = v1::CreateGroupRequest {
                 name,
                 customer: customer.unwrap_or_default(),
@@ -224,33 +227,13 @@ pub(crate) async fn run(
             metadata,
         } => {
             let request = v1::UpdateGroupRequest {
-                group: group.clone(),
+                group,
                 expected_agents,
                 labels: metadata.labels(),
                 display_name: metadata.display_name,
                 external_id: metadata.external_id,
             };
-            // An operator with group scope may set only the bandwidth limit.
-            if request
-                != (v1::UpdateGroupRequest {
-                    group: group.clone(),
-                    ..Default::default()
-                })
-            {
-                let updated = with_deadline(groups.update(request)).await?;
-                if bandwidth.is_none() {
-                    return format.show(&updated);
-                }
-            }
-            let Some(bandwidth) = bandwidth else {
-                return Ok(());
-            };
-            let changed = set_bandwidth(&command.api, &group, bandwidth).await?;
-            let message = format!(
-                "Set the bandwidth limit of group {group} to {bandwidth} (revision {}).",
-                changed.revision
-            );
-            format.show_result(&changed, message)
+            update(&api, &command.api, request, bandwidth, format).await
         }
         GroupsCommand::Delete { group, force } => {
             let response = with_deadline(groups.delete(v1::DeleteGroupRequest {
@@ -262,22 +245,62 @@ pub(crate) async fn run(
         }
         GroupsCommand::Recover(args) => recover::run(&command.api, args, format).await,
         GroupsCommand::Rebalance { group, dry_run } => {
-            let response =
-                with_deadline(groups.rebalance(v1::RebalanceGroupRequest { group, dry_run }))
-                    .await?;
-            let count = response.count;
-            let message = match (count, dry_run) {
-                (0, _) => "No database sessions need to move.".to_owned(),
-                (_, true) => format!("Would close {} at the next pause.", count_sessions(count)),
-                (_, false) => format!("Closing {} at the next pause.", count_sessions(count)),
-            };
-            format.show_result(&response, message)?;
-            fail_if_unreachable(&response.unreachable)
+            rebalance(&api, group, dry_run, format).await
         }
         GroupsCommand::Status { group, .. } => {
             format.show(&fetch_status(&command.api, &group).await?)
         }
     }
+}
+
+async fn update(
+    api: &AdminClient,
+    connection: &ConnectionArgs,
+    request: v1::UpdateGroupRequest,
+    bandwidth: Option<BandwidthLimit>,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
+    let group = request.group.clone();
+
+    // An operator with group scope may set only the bandwidth limit.
+    let empty_request = v1::UpdateGroupRequest {
+        group: group.clone(),
+        ..Default::default()
+    };
+    if request != empty_request {
+        let updated = with_deadline(api.groups().update(request)).await?;
+        if bandwidth.is_none() {
+            return format.show(&updated);
+        }
+    }
+
+    let Some(bandwidth) = bandwidth else {
+        return Ok(());
+    };
+    let changed = set_bandwidth(connection, &group, bandwidth).await?;
+    let message = format!(
+        "Set the bandwidth limit of group {group} to {bandwidth} (revision {}).",
+        changed.revision
+    );
+    format.show_result(&changed, message)
+}
+
+async fn rebalance(
+    api: &AdminClient,
+    group: String,
+    dry_run: bool,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
+    let request = v1::RebalanceGroupRequest { group, dry_run };
+    let response = with_deadline(api.groups().rebalance(request)).await?;
+
+    let message = match response.count {
+        0 => "No database sessions need to move.".to_owned(),
+        count if dry_run => format!("Would close {} at the next pause.", count_sessions(count)),
+        count => format!("Closing {} at the next pause.", count_sessions(count)),
+    };
+    format.show_result(&response, message)?;
+    fail_if_unreachable(&response.unreachable)
 }
 
 /// Changes the limit in the group's configuration, unless someone else changes that meanwhile.
@@ -292,12 +315,14 @@ async fn set_bandwidth(
         revision: None,
     }))
     .await?;
+
     // Resources keep their listen addresses if the document has none.
     let document = GroupConfig {
         bandwidth,
         ..GroupDocument::parse(group, &current.document)?.config
     }
     .to_yaml();
+
     let request = v1::SetConfigRequest {
         group: group.to_owned(),
         document,

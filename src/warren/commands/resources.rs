@@ -323,6 +323,7 @@ impl ResourceFlags {
             description: self.description.clone(),
             ..ResourceSpec::default()
         };
+
         match &self.callers {
             Some(callers) => spec.with_callers(callers),
             None => spec,
@@ -376,15 +377,17 @@ pub(crate) async fn run(
 ) -> anyhow::Result<()> {
     let api = command.api.connect().await?;
     let mut resources = api.resources();
+
     match command.subcommand {
         ResourcesCommand::Create(args) => {
             let request = args.settings.into_request(args.group, args.name)?;
             let note = port_hint::hint_for_target(request.target());
-            show_resource(
-                &Box::pin(with_deadline(resources.create(request))).await?,
-                format,
-            )?;
-            note.into_iter().for_each(print_stderr);
+            let created = Box::pin(with_deadline(resources.create(request))).await?;
+
+            show_resource(&created, format)?;
+            if let Some(note) = note {
+                print_stderr(note);
+            }
             Ok(())
         }
         ResourcesCommand::List {
@@ -438,10 +441,8 @@ pub(crate) async fn run(
         ResourcesCommand::Update(args) => {
             let group = resolve_group(&api, args.group, &args.name).await?;
             let request = args.settings.into_request(group, args.name)?;
-            show_resource(
-                &Box::pin(with_deadline(resources.update(request))).await?,
-                format,
-            )
+            let updated = Box::pin(with_deadline(resources.update(request))).await?;
+            show_resource(&updated, format)
         }
         ResourcesCommand::Delete {
             name,
@@ -451,11 +452,10 @@ pub(crate) async fn run(
         } => {
             let group = resolve_group(&api, group, &name).await?;
             if !force && !confirm_delete(&api, &group, &name).await? {
-                return Err(CliError::usage(
-                    "deletion canceled; use --force to skip the confirmation",
-                )
-                .into());
+                let message = "deletion canceled; use --force to skip the confirmation";
+                return Err(CliError::usage(message).into());
             }
+
             let request = v1::DeleteResourceRequest {
                 group,
                 name: name.clone(),

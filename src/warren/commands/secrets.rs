@@ -80,6 +80,7 @@ pub(crate) async fn run(
     format: OutputFormat,
 ) -> anyhow::Result<()> {
     let api = command.api.connect().await?;
+
     match command.subcommand {
         SecretsCommand::Set(args) => set(&api, *args, format).await,
         SecretsCommand::List { group } => {
@@ -106,9 +107,11 @@ async fn set(api: &AdminClient, args: SetSecretArgs, format: OutputFormat) -> an
         site_key,
         policy: flags,
     } = args;
+
     let explicit_key = sealing_key::read_key_from_flag(site_key.as_deref())?;
     // Validate the flags before prompting for anything.
     let policy = flags.policy()?;
+
     let listed = with_deadline(api.secrets().list(v1::ListSecretsRequest {
         group: group.clone(),
     }))
@@ -118,9 +121,11 @@ async fn set(api: &AdminClient, args: SetSecretArgs, format: OutputFormat) -> an
         Some(key) => key,
         None => sealing_key::confirm_reported_key(&group, group_id, &listed.site_keys)?,
     };
+
     let value = read_secret_value(from_file.as_deref())?;
     let policy = flags.adapt_uses_to_value(policy, ValueKind::classify(&value))?;
     let sealed_value = key.seal(&format!("{group_id}/{name}"), &value, &policy)?;
+
     let request = v1::SetSecretRequest {
         group: group.clone(),
         name: name.to_string(),
@@ -128,6 +133,7 @@ async fn set(api: &AdminClient, args: SetSecretArgs, format: OutputFormat) -> an
     };
     let stored = with_deadline(api.secrets().set(request)).await?;
     sealing_key::replace_changed_pin(&group, group_id, &key)?;
+
     // Show what was sealed here, not what the gateway says about it.
     let secret = v1::Secret {
         name: name.to_string(),
@@ -142,31 +148,32 @@ async fn set(api: &AdminClient, args: SetSecretArgs, format: OutputFormat) -> an
 #[allow(clippy::disallowed_methods, reason = "one-shot command")]
 fn read_secret_value(from: Option<&Path>) -> anyhow::Result<Zeroizing<Vec<u8>>> {
     let mut secret = Zeroizing::new(Vec::new());
-    match from.filter(|path| *path != Path::new("-")) {
-        Some(path) => {
+    match from {
+        Some(path) if path != Path::new("-") => {
             let unreadable = format!("failed to read `{}`", path.display());
             let file = fs::File::open(path).or_usage(&unreadable)?;
             let read = file.take(MAX_SECRET_BYTES + 1).read_to_end(&mut secret);
             read.or_usage(&unreadable)?;
         }
-        None => {
-            if from.is_none() && stdin().is_terminal() {
-                let typed =
-                    rpassword::prompt_password("Secret (input is hidden): ").map(Zeroizing::new)?;
-                secret.extend_from_slice(typed.as_bytes());
-            } else {
-                stdin()
-                    .lock()
-                    .take(MAX_SECRET_BYTES + 1)
-                    .read_to_end(&mut secret)?;
-            }
+        None if stdin().is_terminal() => {
+            let typed =
+                rpassword::prompt_password("Secret (input is hidden): ").map(Zeroizing::new)?;
+            secret.extend_from_slice(typed.as_bytes());
+        }
+        _ => {
+            stdin()
+                .lock()
+                .take(MAX_SECRET_BYTES + 1)
+                .read_to_end(&mut secret)?;
         }
     }
+
     // Check the size first, because the input was cut off at the limit.
     if secret.len() as u64 > MAX_SECRET_BYTES {
         let message = format!("the secret exceeds the size limit of {MAX_SECRET_BYTES} bytes");
         return Err(CliError::usage(message).into());
     }
+
     *secret = decode_secret(std::mem::take(&mut *secret)).or_usage("invalid secret")?;
     while secret
         .last()
@@ -174,6 +181,7 @@ fn read_secret_value(from: Option<&Path>) -> anyhow::Result<Zeroizing<Vec<u8>>> 
     {
         secret.pop();
     }
+
     if secret.is_empty() {
         return Err(CliError::usage("the secret must not be empty").into());
     }

@@ -98,6 +98,7 @@ pub(crate) async fn run(
     format: OutputFormat,
 ) -> anyhow::Result<()> {
     let mut sessions = command.api.connect().await?.sessions();
+
     match command.subcommand {
         SessionsCommand::List {
             filter:
@@ -137,24 +138,9 @@ pub(crate) async fn run(
             if follow {
                 return follow::run(sessions, request, format).await;
             }
+
             let response = paginate::list_all(&mut sessions, request).await?;
-            if format.is_table() {
-                print_stderr(format_args!(
-                    "{} open, {} shown",
-                    response.total_open,
-                    response.sessions.len()
-                ));
-            }
-            for v1::UnreachableGateway {
-                gateway,
-                message: reason,
-            } in &response.unreachable
-            {
-                print_stderr(format_args!(
-                    "warning: sessions on gateway {gateway} are not included: {reason}"
-                ));
-            }
-            format.show(&response)
+            show_list(&response, format)
         }
         SessionsCommand::Terminate {
             id: None,
@@ -170,6 +156,7 @@ pub(crate) async fn run(
                 dry_run,
             };
             let response = with_deadline(sessions.batch_terminate(request)).await?;
+
             let verb = if dry_run {
                 "Would terminate"
             } else {
@@ -189,6 +176,23 @@ pub(crate) async fn run(
             format.show(&with_deadline(sessions.get(v1::GetSessionRequest { id })).await?)
         }
     }
+}
+
+fn show_list(response: &v1::ListSessionsResponse, format: OutputFormat) -> anyhow::Result<()> {
+    if format.is_table() {
+        print_stderr(format_args!(
+            "{} open, {} shown",
+            response.total_open,
+            response.sessions.len()
+        ));
+    }
+    for v1::UnreachableGateway { gateway, message } in &response.unreachable {
+        print_stderr(format_args!(
+            "warning: sessions on gateway {gateway} are not included: {message}"
+        ));
+    }
+
+    format.show(response)
 }
 
 /// Fails if a command has missed the sessions on a gateway.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::anyhow;
+use anyhow::bail;
 use clap::Args;
 use serde::Serialize;
 use tokio::time::timeout;
@@ -61,6 +61,7 @@ pub(crate) async fn run(args: VersionArgs, format: OutputFormat) -> anyhow::Resu
             Err(error) => print_stderr(format_args!("warning: {error:#}")),
         }
     }
+
     let versions = VersionReport {
         client: ClientVersion {
             version: warren_core::release::version(),
@@ -82,17 +83,14 @@ async fn gateway_version(args: &ConnectionArgs) -> anyhow::Result<String> {
     let connection = args.connection_config()?;
     let fetch =
         async { CurrentUser::fetch(&AdminClient::connect(&connection).await?, &connection).await };
-    let timed_out = |_| {
-        anyhow!(
+    let Ok(user) = timeout(GATEWAY_TIMEOUT, fetch).await else {
+        bail!(
             "the gateway did not respond within {}s",
             GATEWAY_TIMEOUT.as_secs()
-        )
+        );
     };
-    Ok(timeout(GATEWAY_TIMEOUT, fetch)
-        .await
-        .map_err(timed_out)??
-        .gateway()
-        .version)
+
+    Ok(user?.gateway().version)
 }
 
 impl View for VersionReport {

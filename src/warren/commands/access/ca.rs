@@ -27,16 +27,16 @@ pub(crate) struct CaArgs {
 #[allow(clippy::disallowed_methods, reason = "one-shot command")]
 pub(crate) fn run(args: &CaArgs) -> anyhow::Result<()> {
     let path = args.data_dir.join("ca.pem");
-    let missing = || {
+    let pem = warren_fs::text_file::read(&path).with_context(|| {
         format!(
             "failed to read CA certificate `{}` (the gateway writes it at startup)",
             path.display()
         )
-    };
-    let pem = warren_fs::text_file::read(&path).with_context(missing)?;
+    })?;
     if !args.fingerprint {
         return output::print(&pem);
     }
+
     let fingerprint = CaFingerprint::of_first(&pem)
         .with_context(|| format!("no certificate found in `{}`", path.display()))?;
     output::print(&fingerprint.to_string())

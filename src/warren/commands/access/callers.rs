@@ -89,6 +89,7 @@ pub(crate) async fn run(
     format: OutputFormat,
 ) -> anyhow::Result<()> {
     let mut callers = command.api.connect().await?.callers();
+
     match command.subcommand {
         CallersCommand::Create(args) => {
             let request = v1::CreateCallerRequest {
@@ -142,6 +143,7 @@ fn print_new_token(new: v1::CallerToken, format: OutputFormat) -> anyhow::Result
         json["expires"] = json["caller"]["expire_time"].clone();
         return format.show_result(&json, "");
     }
+
     let caller = new.caller.unwrap_or_default();
     let expiry = match caller.expire_time {
         Some(_) => format!("expires {}", long_time(caller.expire_time)),
@@ -151,6 +153,7 @@ fn print_new_token(new: v1::CallerToken, format: OutputFormat) -> anyhow::Result
         "Created a token for caller {}. The token {expiry}. It will not be shown again.",
         caller.name
     ));
+
     for port in &caller.dedicated_ports {
         print_stderr(format_args!("Dedicated port: {}", describe_port(port)));
     }
@@ -163,6 +166,7 @@ fn print_new_token(new: v1::CallerToken, format: OutputFormat) -> anyhow::Result
             }
         }
     }
+
     print(&new.token)
 }
 

@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 use serde::Serialize;
-use warren_client::context_file::{self, ContextFile, SavedContext};
+use warren_client::context_file::{self, ContextFile};
 use warren_terminal::output::{OutputFormat, TableRow, print_stderr};
 
 #[derive(Debug, Subcommand)]
@@ -27,16 +27,19 @@ struct ContextRow {
 pub(crate) fn run(command: &ContextCommand, format: OutputFormat) -> anyhow::Result<()> {
     let file = context_file::path()?;
     let mut contexts = ContextFile::load(&file)?;
+
     match command {
         ContextCommand::List => format.show(&context_rows(&contexts)),
         ContextCommand::Use { name } => {
             contexts.select(Some(name))?;
             contexts.current = Some(name.clone());
             contexts.save(&file)?;
+
             format.show_result(
                 &context_rows(&contexts),
                 format_args!("Switched to context {name}."),
             )?;
+
             if let Some(variable) = ["WARREN_API", "WARREN_TOKEN"]
                 .into_iter()
                 .find(|name| is_env_var_set(name))
@@ -55,13 +58,16 @@ fn is_env_var_set(variable: &str) -> bool {
 }
 
 fn context_rows(contexts: &ContextFile) -> Vec<ContextRow> {
-    let to_row = |(name, context): (&String, &SavedContext)| ContextRow {
-        name: name.clone(),
-        current: contexts.current.as_ref() == Some(name),
-        api: context.api.clone(),
-        ca: context.ca.as_ref().map(|path| path.display().to_string()),
-    };
-    contexts.contexts.iter().map(to_row).collect()
+    contexts
+        .contexts
+        .iter()
+        .map(|(name, context)| ContextRow {
+            name: name.clone(),
+            current: contexts.current.as_ref() == Some(name),
+            api: context.api.clone(),
+            ca: context.ca.as_ref().map(|path| path.display().to_string()),
+        })
+        .collect()
 }
 
 impl TableRow for ContextRow {

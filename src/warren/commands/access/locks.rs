@@ -60,6 +60,7 @@ pub(crate) enum Target {
 
 pub(crate) async fn lock(args: LockArgs, format: OutputFormat) -> anyhow::Result<()> {
     let mut locks = args.command.api.connect().await?.locks();
+
     match args.command.subcommand {
         LockCommand::Target(target) => {
             let (kind, target) = target.into_parts();
@@ -69,6 +70,7 @@ pub(crate) async fn lock(args: LockArgs, format: OutputFormat) -> anyhow::Result
                 reason: args.reason.unwrap_or_default(),
             };
             let lock = with_deadline(locks.create(request)).await?;
+
             let kind = lock.kind().json_name();
             let target = &lock.target;
             let message = format!(

@@ -74,9 +74,11 @@ struct LoggedOut<'a> {
 pub(crate) async fn login(args: LoginArgs, format: OutputFormat) -> anyhow::Result<()> {
     let file = context_file::path()?;
     let (name, mut context) = select_context(&args, &ContextFile::load(&file)?)?;
+
     // Detect a wrong URL or CA certificate before prompting for a token.
     let mut connection = ConnectionConfig::new(&context.api, "", context.ca.clone())?;
     AdminClient::connect(&connection).await?;
+
     connection.token = read_token(args.token.as_deref(), &connection.api)?;
     let api = AdminClient::connect(&connection).await?;
     let identity = CurrentUser::fetch(&api, &connection)
@@ -90,11 +92,13 @@ pub(crate) async fn login(args: LoginArgs, format: OutputFormat) -> anyhow::Resu
             anyhow::Error::new(CliError::new(rpc.exit_code(), message))
         })?;
     context.token = Some(connection.token);
+
     // The file may have changed while the prompt was open.
     let mut contexts = ContextFile::load(&file)?;
     contexts.contexts.insert(name.clone(), context);
     contexts.current = Some(name.clone());
     contexts.save(&file)?;
+
     let message = format!(
         "Logged in to {} as {} (role: {}, scope: {}).\nSaved as the current context, {name}, in {}",
         connection.api,
@@ -110,6 +114,7 @@ pub(crate) async fn login(args: LoginArgs, format: OutputFormat) -> anyhow::Resu
         },
         message,
     )?;
+
     for (variable, saved) in [
         ("WARREN_API", Some(&connection.api)),
         ("WARREN_TOKEN", None),
@@ -127,18 +132,24 @@ pub(crate) fn logout(args: &LogoutArgs, format: OutputFormat) -> anyhow::Result<
     let file = context_file::path()?;
     let mut contexts = ContextFile::load(&file)?;
     contexts.select(args.context.as_deref())?;
+
     let name = args.context.clone().or_else(|| contexts.current.clone());
-    let context = name
-        .as_ref()
-        .and_then(|name| contexts.contexts.get_mut(name));
-    let url = context.and_then(|context| context.token.take().map(|_| context.api.clone()));
+    let mut url = None;
+    if let Some(name) = &name
+        && let Some(context) = contexts.contexts.get_mut(name)
+        && context.token.take().is_some()
+    {
+        url = Some(context.api.clone());
+        contexts.save(&file)?;
+    }
+
     let message = match &url {
         Some(url) => {
-            contexts.save(&file)?;
             format!("Logged out of {url}. The token remains valid until it expires or is revoked.")
         }
         None => "Not logged in.".to_owned(),
     };
+
     format.show_result(
         &LoggedOut {
             context: name.as_deref(),
@@ -146,6 +157,7 @@ pub(crate) fn logout(args: &LogoutArgs, format: OutputFormat) -> anyhow::Result<
         },
         message,
     )?;
+
     if nonempty_env_var("WARREN_TOKEN").is_some() {
         print_stderr(
             "warning: WARREN_TOKEN is set, so commands in this shell will continue to use that token",
@@ -167,48 +179,53 @@ fn select_context(
             format!("https://{url}")
         }
     });
-    let has_url = |context: &SavedContext, url: &str| context.api.trim_end_matches('/') == url;
     let name = match (&args.context, &url) {
         (Some(name), _) => Some(name.clone()),
         (None, None) => contexts.current.clone(),
-        (None, Some(url)) => {
-            let mut names = contexts.current.iter().chain(contexts.contexts.keys());
-            let saved = names.find(|name| {
-                contexts
-                    .contexts
-                    .get(*name)
-                    .is_some_and(|saved| has_url(saved, url))
-            });
-            Some(
-                saved
-                    .map_or(
-                        url.trim_start_matches("https://")
-                            .trim_start_matches("wss://"),
-                        String::as_str,
-                    )
-                    .to_owned(),
-            )
-        }
+        (None, Some(url)) => Some(context_name_for(contexts, url).to_owned()),
     };
+
     let saved = name.as_ref().and_then(|name| contexts.contexts.get(name));
     // A CA certificate is trusted only for the gateway that it was saved for.
     let saved = saved.filter(|saved| url.as_deref().is_none_or(|url| has_url(saved, url)));
-    let (Some(name), Some(api)) = (name, url.or_else(|| saved.map(|saved| saved.api.clone())))
-    else {
+    let api = url.or_else(|| saved.map(|saved| saved.api.clone()));
+    let (Some(name), Some(api)) = (name, api) else {
         return Err(CliError::usage(
             "missing gateway URL; for example, run `warren login https://gateway.example.com`",
         ));
     };
-    // Later commands may run in another directory.
-    let ca = args.ca.as_ref().map(absolute);
+
+    let ca = match &args.ca {
+        // Later commands may run in another directory.
+        Some(path) => Some(absolute(path)),
+        None => saved.and_then(|saved| saved.ca.clone()),
+    };
     Ok((
         name,
         SavedContext {
             api,
             token: None,
-            ca: ca.or_else(|| saved?.ca.clone()),
+            ca,
         },
     ))
+}
+
+/// Returns the name of a context that has `url`, preferring the current one, or else a new name.
+fn context_name_for<'a>(contexts: &'a ContextFile, url: &'a str) -> &'a str {
+    for name in contexts.current.iter().chain(contexts.contexts.keys()) {
+        if let Some(saved) = contexts.contexts.get(name)
+            && has_url(saved, url)
+        {
+            return name;
+        }
+    }
+
+    url.trim_start_matches("https://")
+        .trim_start_matches("wss://")
+}
+
+fn has_url(context: &SavedContext, url: &str) -> bool {
+    context.api.trim_end_matches('/') == url
 }
 
 fn read_token(flag: Option<&str>, url: &str) -> anyhow::Result<String> {

@@ -95,6 +95,7 @@ pub(crate) async fn run(
     format: OutputFormat,
 ) -> anyhow::Result<()> {
     let api = command.api.connect().await?;
+
     match command.subcommand {
         TokensCommand::Create(args) => create(&api, *args, format).await,
         TokensCommand::List { group } => {
@@ -152,6 +153,7 @@ async fn create(
     if !format.is_table() {
         return format.show_result(&created, "");
     }
+
     let info = created.info.unwrap_or_default();
     let agents = describe_max_uses(info.max_uses);
     print_stderr(format_args!(
@@ -165,6 +167,7 @@ async fn create(
             "Agents that use this token need approval. Find them with `warren agents list`, then run `warren agents approve`.",
         );
     }
+
     let commands = created.install.unwrap_or_default();
     let install = match args.install {
         None => return print(&created.token),

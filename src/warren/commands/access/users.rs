@@ -86,6 +86,7 @@ pub(crate) async fn run(
     format: OutputFormat,
 ) -> anyhow::Result<()> {
     let mut users = command.api.connect().await?.users();
+
     match command.subcommand {
         UsersCommand::Create {
             name,
@@ -151,12 +152,14 @@ fn describe_deletion(user: &str, deleted: &v1::DeleteUserResponse, is_revoked: b
             ));
         }
     }
+
     if !is_revoked && lines.len() > 1 {
         lines.push(format!(
             "To revoke them, run: warren users delete {} --revoke-tokens",
             deleted.id
         ));
     }
+
     if !deleted.users.is_empty() {
         lines.push(format!(
             "This user issued the API tokens of these users, so consider renewing or deleting them: {}",

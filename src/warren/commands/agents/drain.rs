@@ -194,6 +194,7 @@ impl Progress {
             ];
             *counts.entry(row).or_default() += 1;
         }
+
         let rows = counts.into_iter().map(|(row, count)| {
             let cells = row.map(str::to_owned);
             [count.to_string()].into_iter().chain(cells).collect()

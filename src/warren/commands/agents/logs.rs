@@ -43,6 +43,7 @@ pub(super) async fn run(
         debug: args.level >= Some(Level::DEBUG),
     };
     let mut log = with_deadline(api.agents().get_log(request.clone())).await?;
+
     loop {
         if args.level.is_some() {
             // `None` sorts first, so lines without a level are shown.
@@ -53,6 +54,7 @@ pub(super) async fn run(
         } else if !log.lines.is_empty() {
             print(&log.lines.join("\n"))?;
         }
+
         if !args.follow {
             return Ok(());
         }

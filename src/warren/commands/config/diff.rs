@@ -2,6 +2,8 @@
 
 use std::{
     net::{IpAddr, SocketAddr},
+    num::ParseIntError,
+    path::Path,
     str::FromStr,
 };
 
@@ -32,16 +34,21 @@ impl FromStr for RevisionRange {
     type Err = ParseRangeError;
 
     fn from_str(text: &str) -> Result<Self, ParseRangeError> {
-        let invalid = || ParseRangeError(text.to_owned());
-        let (from, to) = text.split_once("..").ok_or_else(invalid)?;
-        let parse_bound = |text: &str| match text {
-            "" => Ok(None),
-            digits => digits.parse().map(Some).map_err(|_| invalid()),
-        };
-        Ok(Self {
-            from: parse_bound(from)?,
-            to: parse_bound(to)?,
-        })
+        if let Some((from, to)) = text.split_once("..")
+            && let Ok(from) = parse_bound(from)
+            && let Ok(to) = parse_bound(to)
+        {
+            return Ok(Self { from, to });
+        }
+        Err(ParseRangeError(text.to_owned()))
+    }
+}
+
+/// Parses one end of a range, which may be omitted.
+fn parse_bound(text: &str) -> Result<Option<u64>, ParseIntError> {
+    match text {
+        "" => Ok(None),
+        digits => digits.parse().map(Some),
     }
 }
 
@@ -51,38 +58,72 @@ pub(super) async fn run(
     format: OutputFormat,
 ) -> anyhow::Result<()> {
     let group = &args.target.group;
-    let (from, to, diff) = if let Some(file) = &args.file {
-        let origin = document::display_name(file);
-        let desired = GroupDocument::parse(&origin, &document::read(file)?)?;
-        let api = api.connect().await?;
-        let current = get_config(&api, group, None).await?;
-        let existing = GroupDocument::parse("group configuration", &current.document)?;
-        let default_listen_host = default_listen_host(&api, group, &existing, &desired).await?;
-        let mut diff = existing.config.diff(&desired.config);
-        diff.extend(listen_diff(&existing, &desired, default_listen_host));
-        (current.revision.to_string(), origin, diff)
-    } else {
-        let range = args.range.unwrap_or(RevisionRange {
-            from: None,
-            to: None,
-        });
-        let api = api.connect().await?;
-        let newer = get_config(&api, group, range.to).await?;
-        let from = range.from.or(newer.revision.checked_sub(1));
-        let from = from.ok_or_else(|| CliError::usage("there is no revision before revision 0"))?;
-        // Revision 0 is the empty configuration, which has no history entry.
-        let older = match from {
-            0 => "{}".to_owned(),
-            from => get_config(&api, group, Some(from)).await?.document,
-        };
-        let config = |document: &str| document::validate("group configuration", document);
-        let diff = config(&older)?.diff(&config(&newer.document)?);
-        (from.to_string(), newer.revision.to_string(), diff)
+    let view = match &args.file {
+        Some(file) => compare_with_file(api, group, file).await?,
+        None => {
+            let range = args.range.unwrap_or(RevisionRange {
+                from: None,
+                to: None,
+            });
+            compare_revisions(api, group, range).await?
+        }
     };
-    if diff.is_empty() && format.is_table() {
-        print_stderr(format_args!("No differences between {from} and {to}."));
+
+    if view.diff.is_empty() && format.is_table() {
+        print_stderr(format_args!(
+            "No differences between {} and {}.",
+            view.from, view.to
+        ));
     }
-    format.show(&ConfigDiffView { from, to, diff })
+    format.show(&view)
+}
+
+async fn compare_with_file(
+    api: &ConnectionArgs,
+    group: &str,
+    file: &Path,
+) -> anyhow::Result<ConfigDiffView> {
+    let origin = document::display_name(file);
+    let desired = GroupDocument::parse(&origin, &document::read(file)?)?;
+
+    let api = api.connect().await?;
+    let current = get_config(&api, group, None).await?;
+    let existing = GroupDocument::parse("group configuration", &current.document)?;
+    let default_listen_host = default_listen_host(&api, group, &existing, &desired).await?;
+
+    let mut diff = existing.config.diff(&desired.config);
+    diff.extend(listen_diff(&existing, &desired, default_listen_host));
+    Ok(ConfigDiffView {
+        from: current.revision.to_string(),
+        to: origin,
+        diff,
+    })
+}
+
+async fn compare_revisions(
+    api: &ConnectionArgs,
+    group: &str,
+    range: RevisionRange,
+) -> anyhow::Result<ConfigDiffView> {
+    let api = api.connect().await?;
+    let newer = get_config(&api, group, range.to).await?;
+    let Some(from) = range.from.or(newer.revision.checked_sub(1)) else {
+        return Err(CliError::usage("there is no revision before revision 0").into());
+    };
+
+    // Revision 0 is the empty configuration, which has no history entry.
+    let older = match from {
+        0 => "{}".to_owned(),
+        from => get_config(&api, group, Some(from)).await?.document,
+    };
+
+    let old_config = document::validate("group configuration", &older)?;
+    let new_config = document::validate("group configuration", &newer.document)?;
+    Ok(ConfigDiffView {
+        from: from.to_string(),
+        to: newer.revision.to_string(),
+        diff: old_config.diff(&new_config),
+    })
 }
 
 /// Fetches the host on which the gateway listens by default, which config documents omit. Returns

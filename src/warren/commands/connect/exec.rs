@@ -28,6 +28,7 @@ pub(super) async fn run(
     let [program, args @ ..] = argv else {
         return Ok(());
     };
+
     let mut command = Command::new(program);
     // The child does not need the token.
     command.args(args).env_remove("WARREN_TOKEN");
@@ -36,6 +37,7 @@ pub(super) async fn run(
             command.envs(values.values().map(|value| (&name, value)));
             continue;
         }
+
         let resources = values.into_keys().collect::<Vec<_>>().join(" and ");
         print_stderr(format_args!(
             "warning: {name} is not set, because it could refer to {resources}; forward only one of them, or \
@@ -44,6 +46,7 @@ pub(super) async fn run(
         // An inherited value would point to yet another server.
         command.env_remove(name);
     }
+
     // The terminal also sends Ctrl-C to the child.
     survive_interrupts()?;
     let child = command.kill_on_drop(true).spawn();
@@ -52,6 +55,7 @@ pub(super) async fn run(
     let status = sigterm::forward_until_exit(&mut child).await?;
     #[cfg(not(unix))]
     let status = child.wait().await?;
+
     if status.success() {
         Ok(())
     } else {
@@ -78,6 +82,7 @@ fn collect_env_vars(endpoints: &[LocalEndpoint], proxy: Option<SocketAddr>) -> E
                 .insert(&endpoint.resource, value);
         }
     }
+
     if let Some(proxy) = proxy {
         let values = candidates
             .entry("WARREN_ADDR_PROXY".to_owned())
@@ -91,8 +96,13 @@ fn collect_env_vars(endpoints: &[LocalEndpoint], proxy: Option<SocketAddr>) -> E
 /// `WARREN_ADDR_<GROUP>_<NAME>`, and standard ones such as `PGHOST`. These are chosen by protocol
 /// or, for a TCP resource, by the target's port. With `is_only_resource`, all of them are set.
 fn env_vars(endpoint: &LocalEndpoint, is_only_resource: bool) -> Vec<(String, String)> {
+    const POSTGRES_PORT: u16 = 5432;
+    const MYSQL_PORT: u16 = 3306;
+    const REDIS_PORT: u16 = 6379;
+
     let host = endpoint.listen.ip().to_string();
     let port = endpoint.listen.port().to_string();
+
     let names = [
         endpoint.resource.rsplit('/').next().unwrap_or_default(),
         &endpoint.resource,
@@ -103,20 +113,22 @@ fn env_vars(endpoint: &LocalEndpoint, is_only_resource: bool) -> Vec<(String, St
             .replace(|c: char| !c.is_ascii_alphanumeric(), "_");
         (format!("WARREN_ADDR_{name}"), endpoint.listen.to_string())
     });
+
     let standard_port = match endpoint.protocol {
         None => Some(endpoint.target_port),
-        Some(Protocol::Login(LoginProtocol::Postgres)) => Some(5432),
-        Some(Protocol::Login(LoginProtocol::Mysql)) => Some(3306),
+        Some(Protocol::Login(LoginProtocol::Postgres)) => Some(POSTGRES_PORT),
+        Some(Protocol::Login(LoginProtocol::Mysql)) => Some(MYSQL_PORT),
         Some(_) => None,
     };
     let url = format!("redis://{}", endpoint.listen);
     let well_known = [
-        (5432, "PGHOST", &host),
-        (5432, "PGPORT", &port),
-        (3306, "MYSQL_HOST", &host),
-        (3306, "MYSQL_TCP_PORT", &port),
-        (6379, "REDIS_URL", &url),
+        (POSTGRES_PORT, "PGHOST", &host),
+        (POSTGRES_PORT, "PGPORT", &port),
+        (MYSQL_PORT, "MYSQL_HOST", &host),
+        (MYSQL_PORT, "MYSQL_TCP_PORT", &port),
+        (REDIS_PORT, "REDIS_URL", &url),
     ];
+
     let applicable = well_known
         .into_iter()
         .filter(|(server_port, ..)| is_only_resource || Some(*server_port) == standard_port);

@@ -60,6 +60,7 @@ pub(super) async fn listen_and_forward(
             .await
             .or_usage("failed to find a free local port")?,
     };
+
     let port = Arc::new(ForwardedPort {
         tunnel: tunnel.clone(),
         resource: endpoint.resource.clone(),
@@ -76,6 +77,7 @@ pub(super) async fn listen_and_forward(
             }
         });
     }
+
     Ok(local_addr)
 }
 
@@ -118,6 +120,7 @@ async fn bind_with_both_loopbacks(
         IpAddr::V6(Ipv6Addr::LOCALHOST) => IpAddr::V4(Ipv4Addr::LOCALHOST),
         _ => return Ok((vec![listener], local_addr)),
     };
+
     match TcpListener::bind((other_loopback, local_addr.port())).await {
         Ok(other) => Ok((vec![listener, other], local_addr)),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse && address.port() == 0 => {
@@ -184,6 +187,7 @@ pub(super) async fn forward_stdio(tunnel: &ClientTunnel, resource: &str) -> anyh
     let (session, _) =
         opened.map_err(|failure| CliError::unreachable(format!("{resource}: {failure}")))?;
     let (mut reader, mut writer) = split(session);
+
     let upload = async {
         copy(&mut stdin(), &mut writer).await?;
         writer.shutdown().await?;
@@ -194,6 +198,7 @@ pub(super) async fn forward_stdio(tunnel: &ClientTunnel, resource: &str) -> anyh
         copy(&mut reader, &mut out).await?;
         out.flush().await
     };
+
     tokio::select! {
         done = download => done?,
         failed = upload => failed?,

@@ -36,6 +36,7 @@ pub(super) fn serve(tunnel: &ClientTunnel, address: SocketAddr) -> Result<Socket
 
 async fn proxy_connection(tunnel: ClientTunnel, mut socket: TcpStream) {
     let _ = socket.set_nodelay(true);
+
     // Close the connection after a timeout or an unsupported request.
     let (destination, protocol, early_data) =
         match timeout(REQUEST_TIMEOUT, read_request(&mut socket)).await {
@@ -45,6 +46,7 @@ async fn proxy_connection(tunnel: ClientTunnel, mut socket: TcpStream) {
             }
             _ => return,
         };
+
     let destination = strip_trailing_dot(&destination);
     let opened = match tunnel.open(&destination, None).await {
         Ok((session, _)) => Ok(session),
@@ -56,11 +58,13 @@ async fn proxy_connection(tunnel: ClientTunnel, mut socket: TcpStream) {
         }
         Err(OpenFailure::NoTunnel(failure)) => Err((None, failure.to_string())),
     };
+
     match opened {
         Ok(session) => {
-            let sent = match early_data.is_empty() {
-                true => socket.write_all(protocol.success_reply()).await,
-                false => session.send_bytes(early_data.into()).await,
+            let sent = if early_data.is_empty() {
+                socket.write_all(protocol.success_reply()).await
+            } else {
+                session.send_bytes(early_data.into()).await
             };
             if sent.is_ok() {
                 let report = splice(session, socket, ResetReason::CallerDisconnected).await;

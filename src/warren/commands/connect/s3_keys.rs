@@ -37,10 +37,12 @@ pub(crate) async fn run(args: S3KeysArgs, format: OutputFormat) -> anyhow::Resul
     let tunnel = ClientTunnel::connect(&args.api.connection_config()?).await?;
     let keys = tunnel.control_request::<S3KeysResponse>(KEYS_SESSION).await;
     tunnel.close(STOP_TIMEOUT).await;
+
     let S3KeysResponse {
         access_key,
         secret_key,
     } = keys.context("failed to get S3 credentials from the gateway")?;
+
     if !format.is_table() {
         let keys = AwsProcessCredentials {
             version: 1,
@@ -49,6 +51,7 @@ pub(crate) async fn run(args: S3KeysArgs, format: OutputFormat) -> anyhow::Resul
         };
         return format.show_result(&keys, "");
     }
+
     print_stderr("These S3 credentials are valid until the caller's token expires or is revoked.");
     print(&format!(
         "export AWS_ACCESS_KEY_ID={access_key}\nexport AWS_SECRET_ACCESS_KEY={secret_key}\nexport AWS_REGION=us-east-1\n"

@@ -142,6 +142,7 @@ impl ClientTunnel {
         let drivers = TaskTracker::new();
         let draining = CancellationToken::new();
         let config = Arc::new(config.clone());
+
         let dialer = ClientTunnelDialer {
             config: config.clone(),
             gateway: GatewayDialer::new(&config)?,
@@ -165,10 +166,12 @@ impl ClientTunnel {
             },
             timeouts: ConnectTimeouts::DEFAULT,
         };
+
         let first = dialer.dial(GatewaySelector::Any).await?;
         let (sender, tunnel) = watch::channel(ClientTunnelState::Up(first.clone()));
         let bundles = dialer.bundles.clone();
         let reconnect_task = tokio::spawn(dialer.reconnect_loop(first, sender)).abort_handle();
+
         Ok(Self {
             tunnel,
             config,
@@ -225,20 +228,29 @@ impl ClientTunnel {
     pub(crate) async fn close(self, drain_timeout: Duration) {
         self.sessions.close();
         // The close frame would overtake data that is still on a bulk connection.
-        let is_delivering = || matches!(&*self.tunnel.borrow(), ClientTunnelState::Up(tunnel) if tunnel.stats().sessions > 0);
         let finished = async {
             self.sessions.wait().await;
-            while is_delivering() {
+            while self.is_delivering() {
                 sleep(self.timeouts.flush_poll_interval).await;
             }
         };
         drop(timeout(drain_timeout, finished).await);
+
         self.reconnect_task.abort();
         if let ClientTunnelState::Up(tunnel) = &*self.tunnel.borrow() {
             tunnel.close(CloseReason::Shutdown, "client exited");
         }
+
         self.drivers.close();
         drop(timeout(self.timeouts.close, self.drivers.wait()).await);
+    }
+
+    /// Whether the current tunnel still has sessions.
+    fn is_delivering(&self) -> bool {
+        match &*self.tunnel.borrow() {
+            ClientTunnelState::Up(tunnel) => tunnel.stats().sessions > 0,
+            _ => false,
+        }
     }
 
     /// Fetches the resources that the caller may use.
@@ -277,6 +289,7 @@ impl ClientTunnel {
             let mut early = Vec::new();
             let opened = open_with_early_data(&tunnel, name, client, &mut early).await;
             let opened = opened.map(|session| (session, early.len()));
+
             let may_retry = match &opened {
                 Ok(_) => false,
                 Err(OpenError::Rejected { result, .. }) => *result == OpenResult::Draining,
@@ -301,6 +314,7 @@ impl ClientTunnel {
                 block_in_place!(self.config.reread_token()).is_none_or(|current| current == *token)
             }
         });
+
         let settled = timeout(self.timeouts.reconnect_wait, settled).await;
         match settled.ok().and_then(Result::ok).as_deref() {
             Some(ClientTunnelState::Up(tunnel)) => Ok(tunnel.clone()),
@@ -323,6 +337,7 @@ async fn open_with_early_data(
         ..OpenRequest::resource(name)
     };
     let (session, mut response) = tunnel.open_early(request).await?;
+
     let peek = async {
         let client = client?;
         let mut data = vec![0; MAX_EARLY_BYTES];
@@ -333,6 +348,7 @@ async fn open_with_early_data(
         opened = &mut response => return opened.map(|()| session),
         data = peek => data.unwrap_or_default(),
     };
+
     early.clone_from(&data);
     // If this fails, so does the response or the next use of the session.
     drop(session.send_bytes(data.into()).await);
@@ -394,12 +410,14 @@ impl ClientTunnelDialer {
     async fn dial(&self, selector: GatewaySelector) -> Result<TunnelHandle, CliError> {
         let dialed = self.dial_stream(selector, self.authorization()?).await;
         let dialed = dialed.map_err(|error| self.gateway.explain_error(error))?;
+
         let handshake = self
             .bundles
             .handshake(dialed.stream, dialed.read_buf, self.hello)
             .await;
         let handshake =
             handshake.map_err(|error| self.gateway.unreachable("").with_source(error))?;
+
         let gateway = handshake.peer.gateway_id;
         let (handle, driver) = self.bundles.join(gateway, handshake.with_socket_features());
         self.drivers.spawn(driver.into_task());
@@ -408,6 +426,7 @@ impl ClientTunnelDialer {
             self.draining.clone(),
             self.timeouts.drain,
         ));
+
         Ok(handle)
     }
 
@@ -425,8 +444,10 @@ impl ClientTunnelDialer {
                 reason = Self::wait_until_unusable(&tunnel) => reason,
                 never = self.renew_token_on_change(&tunnel) => match never {},
             };
+
             backoff.record_uptime(connected_at.elapsed());
             state.send_replace(ClientTunnelState::Down);
+
             let mut delay = Duration::ZERO;
             if let Some(reason) = &reason {
                 print_stderr(format_args!(
@@ -435,12 +456,12 @@ impl ClientTunnelDialer {
                 ));
                 delay = backoff.next_delay(rand::random());
             }
+
             let previous = tunnel.status().borrow().peer;
             let replacement = self.reconnect(previous, delay, &mut backoff, &state).await;
-            resume_tasks.spawn(
-                self.clone()
-                    .finish_sessions(std::mem::replace(&mut tunnel, replacement), previous),
-            );
+            let old = std::mem::replace(&mut tunnel, replacement);
+            resume_tasks.spawn(self.clone().finish_sessions(old, previous));
+
             if reason.is_some() {
                 print_stderr(format_args!("Reconnected to {}", self.config.api));
             }
@@ -453,13 +474,15 @@ impl ClientTunnelDialer {
     async fn finish_sessions(mut self, old: TunnelHandle, gateway: Option<Hello>) {
         self.keep_until_idle(&old).await;
         let Some(gateway) = &gateway else { return };
+
         // Each attempt needs the token to which the previous one has switched.
         let bundles = self.bundles.clone();
         let dialer = Mutex::new(self);
         let dialer = &dialer;
-        let run_tunnel =
-            move || async move { dialer.lock().await.run_tunnel_until_idle(gateway).await };
-        resume_sessions(&bundles, gateway, false, run_tunnel).await;
+        resume_sessions(&bundles, gateway, false, move || async move {
+            dialer.lock().await.run_tunnel_until_idle(gateway).await
+        })
+        .await;
     }
 
     async fn run_tunnel_until_idle(&mut self, gateway: &Hello) {
@@ -494,15 +517,18 @@ impl ClientTunnelDialer {
         loop {
             sleep(delay).await;
             block_in_place!(self.reload_ca());
-            let selector =
-                match previous.filter(|previous| self.bundles.has_parked_resources(previous)) {
-                    Some(previous) => GatewaySelector::Prefer(previous.gateway_id),
-                    None => GatewaySelector::Any,
-                };
+
+            let selector = match previous {
+                Some(previous) if self.bundles.has_parked_resources(&previous) => {
+                    GatewaySelector::Prefer(previous.gateway_id)
+                }
+                _ => GatewaySelector::Any,
+            };
             let failure = match self.dial(selector).await {
                 Ok(tunnel) => return tunnel,
                 Err(failure) => failure,
             };
+
             if failure.exit_code() == Exit::Unreachable {
                 delay = backoff.next_delay(rand::random());
                 report_once(
@@ -512,9 +538,11 @@ impl ClientTunnelDialer {
                 state.send_replace(ClientTunnelState::Down);
                 continue;
             }
-            let remedy = match block_in_place!(self.config.is_token_replaceable()) {
-                true => "waiting for a new token in the token file or saved context",
-                false => "restart the command with a new token",
+
+            let remedy = if block_in_place!(self.config.is_token_replaceable()) {
+                "waiting for a new token in the token file or saved context"
+            } else {
+                "restart the command with a new token"
             };
             let message = format!("the gateway rejected the tunnel's token: {failure}; {remedy}");
             report_once(&mut reported, message.clone());
@@ -522,6 +550,7 @@ impl ClientTunnelDialer {
                 token: self.token.clone(),
                 message,
             });
+
             let replaced = timeout(
                 self.timeouts.rejected_retry_delay,
                 self.wait_for_token_other_than(&self.token),
@@ -543,6 +572,7 @@ impl ClientTunnelDialer {
                 token = self.wait_for_token_other_than(&self.token) => token,
                 never = self.dial_bulk_connections(tunnel) => match never {},
             };
+
             let response = control_request::<RenewalResponse>(
                 tunnel,
                 RENEW_TOKEN_SESSION,
@@ -550,10 +580,12 @@ impl ClientTunnelDialer {
                 self.timeouts.control,
             )
             .await;
-            match response.map_or_else(
-                |error| Some(format!("{error:#}")),
-                |response| response.error,
-            ) {
+            let error = match response {
+                Ok(response) => response.error,
+                Err(error) => Some(format!("{error:#}")),
+            };
+
+            match error {
                 None => {
                     self.token = token;
                     reported.clear();
@@ -602,10 +634,11 @@ impl ClientTunnelDialer {
     /// restart of the gateway. Open sessions continue until the gateway's process stops.
     async fn wait_until_unusable(tunnel: &TunnelHandle) -> Option<String> {
         let mut status = tunnel.status();
-        let is_unusable = |status: &TunnelStatus| {
+        let unusable = status.wait_for(|status| {
             status.closed.is_some() || status.peer_drain.is_some() || status.has_peer_handed_over
-        };
-        match status.wait_for(is_unusable).await.as_deref() {
+        });
+
+        match unusable.await.as_deref() {
             Ok(TunnelStatus {
                 closed: Some(closed),
                 ..
@@ -640,6 +673,7 @@ async fn control_request<T: DeserializeOwned>(
             session.write_all(body).await?;
             session.shutdown().await?;
         }
+
         let mut text = String::new();
         session
             .take(MAX_RESPONSE_BYTES)
@@ -647,6 +681,7 @@ async fn control_request<T: DeserializeOwned>(
             .await?;
         Ok::<_, anyhow::Error>(serde_json::from_str(&text)?)
     };
+
     timeout(control_timeout, exchange).await?
 }
 

@@ -37,6 +37,7 @@ pub(super) async fn run(
         dry_run,
         yes,
     } = args;
+
     let request = v1::RecoverGroupRequest {
         group: group.clone(),
         agent: agent.unwrap_or_default(),
@@ -47,12 +48,14 @@ pub(super) async fn run(
     if dry_run {
         return format.show(&plan);
     }
+
     for line in explain_recovery(&plan) {
         print_stderr(line);
     }
     if !yes && !confirm("Recover the group? [y/N]", false)? {
         return Err(CliError::usage("canceled; use --yes to recover without confirmation").into());
     }
+
     // Name the survivor, so that the gateway carries out the plan that was confirmed.
     let request = v1::RecoverGroupRequest {
         agent: plan.survivor,
@@ -60,6 +63,7 @@ pub(super) async fn run(
         ..request
     };
     let result = with_deadline(groups.recover(request)).await?;
+
     format.show_result(
         &result,
         format_args!(

@@ -71,6 +71,7 @@ pub(crate) async fn run(
         failed: args.failed,
     };
     let response = with_deadline(command.api.connect().await?.audit().list(request)).await?;
+
     let is_full = u32::try_from(response.entries.len()).is_ok_and(|count| count >= args.limit);
     if is_full
         && format.is_table()
@@ -81,6 +82,7 @@ pub(crate) async fn run(
             last.id
         ));
     }
+
     format.show(&response)
 }
 

@@ -69,10 +69,12 @@ pub(crate) async fn run(
         page_size: page.limit,
         page_token: page.page_token,
     };
+
     let api = command.api.connect().await?;
     if follow {
         return follow::run(&api, request, format).await;
     }
+
     let response = with_deadline(api.lifecycle_events().list(request)).await?;
     PaginationArgs::print_next_page_hint(&response.next_page_token);
     format.show(&response)

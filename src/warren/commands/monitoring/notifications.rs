@@ -23,6 +23,7 @@ pub(crate) async fn run(
     format: OutputFormat,
 ) -> anyhow::Result<()> {
     let mut notifications = command.api.connect().await?.notifications();
+
     match command.subcommand {
         NotificationsCommand::List => {
             let response = with_deadline(notifications.list(v1::ListReceiversRequest {})).await?;
@@ -33,6 +34,7 @@ pub(crate) async fn run(
                 receiver: receiver.clone(),
             };
             let response = with_deadline(notifications.test(request)).await?;
+
             let message = match response.warning.as_str() {
                 "" => format!("Test notification delivered to {receiver}."),
                 warning => {

@@ -71,6 +71,7 @@ pub(crate) async fn run(args: ProbeArgs) -> anyhow::Result<()> {
             Ok(report) => return output::print(&report),
             Err(error) => error,
         };
+
         // The wait for a setup file to reach the gateways does not count toward `--wait`. The
         // resources in that file need all of it to come up.
         let is_unread = error.downcast_ref::<SetupFileError>() == Some(&SetupFileError::NotRead);
@@ -98,6 +99,7 @@ async fn check(args: &ProbeArgs) -> anyhow::Result<String> {
             _ => format!("{address}: {}", body.with_context(|| address.clone())?),
         };
     }
+
     if args.resources || args.setup_sha256.is_some() {
         let Scrape { pages, failures } = scrape(&args.metrics).await?;
         if let Some(sha256) = &args.setup_sha256 {
@@ -107,6 +109,7 @@ async fn check(args: &ProbeArgs) -> anyhow::Result<String> {
                 result => result?,
             }
         }
+
         if args.resources {
             let unserved = unserved::find(&pages);
             ensure!(unserved.is_empty(), unserved.join("\n"));
@@ -117,6 +120,7 @@ async fn check(args: &ProbeArgs) -> anyhow::Result<String> {
                 .map(|error| format!("not checked: {error}\n")),
         );
     }
+
     report.extend(try_join_all(args.connect.iter().map(String::as_str).map(open_session)).await?);
     Ok(report)
 }
@@ -141,6 +145,7 @@ async fn scrape(names: &[String]) -> anyhow::Result<Scrape> {
             }
         }
     }
+
     if scrape.pages.is_empty()
         && let Some(error) = scrape.failures.pop()
     {
@@ -152,28 +157,28 @@ async fn scrape(names: &[String]) -> anyhow::Result<Scrape> {
 /// Connects to a resource's port. The gateway refuses or resets a session that does not reach its
 /// target.
 async fn open_session(address: &str) -> anyhow::Result<String> {
-    let failed = || format!("failed to open a session to {address}");
     let connected = timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await;
     let connected = connected.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
-    let mut stream = connected.with_context(failed)?;
+    let mut stream = connected.with_context(|| describe_failed_session(address))?;
+
     match timeout(SESSION_OBSERVATION, stream.read(&mut [0; 1])).await {
-        Ok(Err(error)) => Err(error).with_context(failed),
+        Ok(Err(error)) => Err(error).context(describe_failed_session(address)),
         Ok(Ok(_)) | Err(_) => Ok(format!("{address}: session opened\n")),
     }
 }
 
+fn describe_failed_session(address: &str) -> String {
+    format!("failed to open a session to {address}")
+}
+
 /// Returns the body of a successful response.
 async fn fetch(address: &str, path: &str) -> anyhow::Result<String> {
-    let no_response = || {
-        CliError::unreachable(format!(
-            "no response from {address} (check that the process is running with --metrics)"
-        ))
-    };
     let response = match timeout(PROBE_TIMEOUT, http_get(address, path)).await {
         Ok(Ok(response)) => response,
-        Ok(Err(error)) => return Err(no_response().with_source(error).into()),
-        Err(_) => return Err(no_response().into()),
+        Ok(Err(error)) => return Err(no_response_error(address).with_source(error).into()),
+        Err(_) => return Err(no_response_error(address).into()),
     };
+
     let (status, body) = parse_response(&response).with_context(|| {
         format!("invalid HTTP response from {address}; check that this is a Warren metrics address")
     })?;
@@ -182,6 +187,12 @@ async fn fetch(address: &str, path: &str) -> anyhow::Result<String> {
         503 => bail!("{}", body.trim_end()),
         other => bail!("http://{address}{path} returned status {other}"),
     }
+}
+
+fn no_response_error(address: &str) -> CliError {
+    CliError::unreachable(format!(
+        "no response from {address} (check that the process is running with --metrics)"
+    ))
 }
 
 /// Sends a GET request and returns the raw response. An unspecified address, such as 0.0.0.0,

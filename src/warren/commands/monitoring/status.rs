@@ -84,15 +84,16 @@ pub(crate) async fn run(args: StatusArgs, format: OutputFormat) -> anyhow::Resul
     let connection = args.api.connection_config()?;
     let api = AdminClient::connect(&connection).await?;
     let gateway = CurrentUser::fetch(&api, &connection).await?.gateway();
+
     let list = match args.group {
         Some(group) => {
             let group = with_deadline(api.groups().get(v1::GetGroupRequest { group })).await?;
-            let count = |state| (group.state() == state).into();
+            let state = group.state();
             let counts = GroupCounts {
                 total_groups: 1,
-                healthy_groups: count(v1::ServiceState::Healthy),
-                down_groups: count(v1::ServiceState::Down),
-                awaiting_setup_groups: count(v1::ServiceState::AwaitingSetup),
+                healthy_groups: (state == v1::ServiceState::Healthy).into(),
+                down_groups: (state == v1::ServiceState::Down).into(),
+                awaiting_setup_groups: (state == v1::ServiceState::AwaitingSetup).into(),
             };
             RankedGroups {
                 groups: vec![group],
@@ -103,11 +104,13 @@ pub(crate) async fn run(args: StatusArgs, format: OutputFormat) -> anyhow::Resul
         None => rank_groups(&api, args.state).await?,
     };
     let groups = try_join_all(list.groups.iter().map(|group| summarize_group(&api, group))).await?;
+
     let deployment = match with_deadline(api.gateways().list(v1::ListGatewaysRequest {})).await {
         // Only users with global scope may list the gateways.
         Err(error) if error.exit_code() == Exit::Refused => None,
         listed => Some(listed?),
     };
+
     let gateways = deployment.iter().flat_map(|all| &all.gateways);
     format.show(&StatusOverview {
         gateway,
@@ -170,12 +173,14 @@ impl GroupSummary {
         if status.state() != v1::ServiceState::Healthy {
             problems.push(describe_state(status.state(), &status.message));
         }
+
         for member in &status.members {
             if member.status() != v1::AgentStatus::Active {
                 let subject = format!("Agent {}: {}", member.name, member.status().label());
                 problems.push(describe(subject, &member.message));
             }
         }
+
         for resource in &status.resources {
             // The group's row stands for the resources that share its state.
             if resource.state() != v1::ServiceState::Healthy && resource.reason != status.reason {
@@ -186,6 +191,7 @@ impl GroupSummary {
                 problems.push(format!("Resource {}: {explanation}", resource.name));
             }
         }
+
         Self {
             group,
             state: status.state().json_name(),
@@ -248,24 +254,26 @@ impl View for StatusOverview {
             page.field("gateway problem", problem);
         }
         page.field("groups", self.counts.describe());
+
         if self.counts.total_groups == 0 {
             return page.lines(["", "To create a group, run `warren groups create NAME`."]);
         }
         if self.groups.is_empty() {
             return page.lines(["", "No groups are in this state."]);
         }
+
         let columns = ["GROUP", "STATE", "AGENTS ONLINE", "RESOURCES", "SINCE"];
         page.table(&columns, self.groups.iter().map(GroupSummary::cells));
         if self.has_more {
             page.lines(["... and more (see `warren groups list --state STATE`)"]);
         }
-        let problems = self.groups.iter().flat_map(|summary| {
-            summary
-                .problems
-                .iter()
-                .map(|problem| vec![summary.group.clone(), problem.clone()])
-        });
-        let problems: Vec<_> = problems.collect();
+
+        let mut problems = Vec::new();
+        for summary in &self.groups {
+            for problem in &summary.problems {
+                problems.push(vec![summary.group.clone(), problem.clone()]);
+            }
+        }
         let hidden = problems.len().saturating_sub(MAX_PROBLEM_ROWS);
         if problems.is_empty() {
             let is_partial = self.groups.len() < self.counts.total_groups as usize;
@@ -276,6 +284,7 @@ impl View for StatusOverview {
             };
             return page.lines(["", message]);
         }
+
         page.table(
             &["GROUP", "PROBLEM"],
             problems.into_iter().take(MAX_PROBLEM_ROWS),

@@ -109,6 +109,7 @@ pub(crate) async fn run(
     format: OutputFormat,
 ) -> anyhow::Result<()> {
     let mut webhooks = command.api.connect().await?.webhooks();
+
     match command.subcommand {
         WebhooksCommand::Create {
             url,
@@ -116,13 +117,11 @@ pub(crate) async fn run(
             event_types,
             description,
         } => {
-            let customer = customer.unwrap_or_default();
-            let description = description.unwrap_or_default();
             let request = v1::CreateWebhookRequest {
                 url,
-                customer,
+                customer: customer.unwrap_or_default(),
                 event_types,
-                description,
+                description: description.unwrap_or_default(),
             };
             print_secret(with_deadline(webhooks.create(request)).await?, format)
         }
@@ -143,7 +142,7 @@ pub(crate) async fn run(
             resume,
         } => {
             let message = format!("Updated webhook {webhook}.");
-            let paused = (pause || resume).then_some(pause);
+            let paused = if pause || resume { Some(pause) } else { None };
             let request = v1::UpdateWebhookRequest {
                 webhook,
                 url,
@@ -158,44 +157,31 @@ pub(crate) async fn run(
             overlap,
             no_overlap,
         } => {
-            let overlap = overlap
-                .or(no_overlap.then_some(Duration::ZERO))
-                .map(time::duration);
-            print_secret(
-                with_deadline(webhooks.rotate(v1::RotateWebhookRequest { webhook, overlap }))
-                    .await?,
-                format,
-            )
+            let overlap = match overlap {
+                None if no_overlap => Some(Duration::ZERO),
+                overlap => overlap,
+            };
+            let request = v1::RotateWebhookRequest {
+                webhook,
+                overlap: overlap.map(time::duration),
+            };
+            print_secret(with_deadline(webhooks.rotate(request)).await?, format)
         }
         WebhooksCommand::Test { webhook } => {
-            let response = with_deadline(webhooks.test(v1::TestWebhookRequest {
-                webhook: webhook.clone(),
-            }))
-            .await?;
-            format.show_result(
-                &response,
-                format_args!("Test event delivered to {webhook}."),
-            )
+            let message = format!("Test event delivered to {webhook}.");
+            let request = v1::TestWebhookRequest { webhook };
+            format.show_result(&with_deadline(webhooks.test(request)).await?, message)
         }
         WebhooksCommand::Deliveries {
             webhook,
             state,
             page,
         } => {
-            let state = match state {
-                None => v1::DeliveryState::Unspecified,
-                Some(DeliveryStateArg::Pending) => v1::DeliveryState::Pending,
-                Some(DeliveryStateArg::Delivered) => v1::DeliveryState::Delivered,
-                Some(DeliveryStateArg::Failed) => v1::DeliveryState::Failed,
-            };
-            let state = state.into();
-            let page_size = page.limit;
-            let page_token = page.page_token;
             let request = v1::ListDeliveriesRequest {
                 webhook,
-                state,
-                page_size,
-                page_token,
+                state: state_to_proto(state).into(),
+                page_size: page.limit,
+                page_token: page.page_token,
             };
             let response = with_deadline(webhooks.list_deliveries(request)).await?;
             PaginationArgs::print_next_page_hint(&response.next_page_token);
@@ -203,18 +189,26 @@ pub(crate) async fn run(
         }
         WebhooksCommand::Retry { webhook, event } => {
             let message = format!("Queued {event} for delivery to {webhook}.");
-            let delivery =
-                with_deadline(webhooks.retry_delivery(v1::RetryDeliveryRequest { webhook, event }))
-                    .await?;
-            format.show_result(&delivery, message)
+            let request = v1::RetryDeliveryRequest { webhook, event };
+            format.show_result(
+                &with_deadline(webhooks.retry_delivery(request)).await?,
+                message,
+            )
         }
         WebhooksCommand::Delete { webhook } => {
-            let response = with_deadline(webhooks.delete(v1::DeleteWebhookRequest {
-                webhook: webhook.clone(),
-            }))
-            .await?;
-            format.show_result(&response, format_args!("Deleted webhook {webhook}."))
+            let message = format!("Deleted webhook {webhook}.");
+            let request = v1::DeleteWebhookRequest { webhook };
+            format.show_result(&with_deadline(webhooks.delete(request)).await?, message)
         }
+    }
+}
+
+fn state_to_proto(state: Option<DeliveryStateArg>) -> v1::DeliveryState {
+    match state {
+        None => v1::DeliveryState::Unspecified,
+        Some(DeliveryStateArg::Pending) => v1::DeliveryState::Pending,
+        Some(DeliveryStateArg::Delivered) => v1::DeliveryState::Delivered,
+        Some(DeliveryStateArg::Failed) => v1::DeliveryState::Failed,
     }
 }
 

@@ -24,6 +24,7 @@ pub(super) fn render(resources: &[v1::Resource]) -> String {
         let Ok(address) = resource.listen().parse::<SocketAddr>() else {
             continue;
         };
+
         if address.port().to_string() != port {
             skipped.push(format!(
                 "# skipped {host}:{port}: the gateway listens on a different port ({address})"
@@ -38,6 +39,7 @@ pub(super) fn render(resources: &[v1::Resource]) -> String {
             ));
         }
     }
+
     let hosts = hosts
         .into_iter()
         .map(|(host, address)| format!("{address} {host}"));

@@ -16,6 +16,7 @@ impl Args for LoginFlags {
     fn augment_args(command: Command) -> Command {
         let http = command.get_arguments().find(|arg| arg.get_id() == "http");
         let position = http.map(Arg::get_display_order).unwrap_or_default();
+
         command.args(LoginProtocol::ALL.map(|protocol| {
             let help = protocol.info().flag_help;
             let keys = LoginConfig::flag_keys(protocol);

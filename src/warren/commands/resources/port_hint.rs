@@ -70,6 +70,7 @@ pub(super) fn hint_for_target(target: &str) -> Option<String> {
              works only if the server accepts TCP on that port"
         ));
     }
+
     let (_, server, behavior) = REDIRECTING_SERVERS
         .iter()
         .find(|(default_port, ..)| *default_port == port)?;

@@ -48,14 +48,15 @@ pub(super) async fn resolve_group(
     if let Some(group) = explicit {
         return Ok(group);
     }
-    let found = with_deadline(api.resources().list(v1::ListResourcesRequest::default()))
-        .await?
-        .resources;
-    let groups: Vec<_> = found
+
+    let response = with_deadline(api.resources().list(v1::ListResourcesRequest::default())).await?;
+    let groups: Vec<_> = response
+        .resources
         .into_iter()
         .filter(|view| view.name == resource)
         .map(|view| view.group)
         .collect();
+
     match <[String; 1]>::try_from(groups) {
         Ok([group]) => Ok(group),
         Err(groups) if groups.is_empty() => Err(CliError::not_found(format!(

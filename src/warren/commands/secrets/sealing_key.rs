@@ -65,6 +65,7 @@ pub(super) fn confirm_reported_key(
     let mut pins = SiteKeyPins::load()?;
     let new_pin = new_pin(id, &key);
     let fingerprint = key.fingerprint();
+
     match pins.status(group, &new_pin) {
         PinStatus::Confirmed => {}
         PinStatus::Changed => {
@@ -86,10 +87,12 @@ pub(super) fn confirm_reported_key(
             if !confirm("Do the fingerprints match? [y/N]", false)? {
                 return Err(CliError::usage("canceled; the site key was not confirmed").into());
             }
+
             pins.insert(group, new_pin);
             pins.save()?;
         }
     }
+
     Ok(key)
 }
 
@@ -126,25 +129,31 @@ fn unanimous_site_key(reported: &[v1::AgentSiteKey]) -> anyhow::Result<SitePubli
             "failed to get the site key: no agent in the group is connected to this gateway";
         return Err(CliError::unreachable(message).into());
     };
+
     if reported
         .iter()
         .any(|agent| agent.public_key != first.public_key)
     {
-        let describe = |agent: &v1::AgentSiteKey| match agent.public_key.parse::<SitePublicKey>() {
-            Ok(key) => format!("{} {}", agent.agent_name, key.fingerprint()),
-            Err(_) => format!("{} none", agent.agent_name),
-        };
-        let keys = reported.iter().map(describe).collect::<Vec<_>>().join(", ");
+        let keys: Vec<_> = reported.iter().map(describe_reported_key).collect();
+        let keys = keys.join(", ");
         let message =
             format!("the agents have different site keys ({keys}); choose one with --site-key");
         return Err(CliError::refused(message).into());
     }
+
     if first.public_key.is_empty() {
         let message = "no connected agent has loaded a site key; set `site_key` in each agent's config file and \
                        reload the agents; if the site has no key yet, create one with `warren site-key new`";
         return Err(CliError::usage(message).into());
     }
     Ok(first.public_key.parse()?)
+}
+
+fn describe_reported_key(agent: &v1::AgentSiteKey) -> String {
+    match agent.public_key.parse::<SitePublicKey>() {
+        Ok(key) => format!("{} {}", agent.agent_name, key.fingerprint()),
+        Err(_) => format!("{} none", agent.agent_name),
+    }
 }
 
 #[cfg(test)]

@@ -28,6 +28,7 @@ pub(super) async fn run(
             v1::Session::COLUMNS.iter().map(ToString::to_string),
         ))?;
     }
+
     loop {
         // Fetch open sessions separately, so that closed ones cannot push them past the limit.
         let open = v1::ListSessionsRequest {
@@ -35,6 +36,7 @@ pub(super) async fn run(
             ..request.clone()
         };
         let open = paginate::list_all(&mut sessions, open).await?;
+
         let since = time::to_millis(request.since_time).max(earliest_ms);
         let all = v1::ListSessionsRequest {
             include_closed: true,
@@ -42,17 +44,21 @@ pub(super) async fn run(
             ..request.clone()
         };
         let all = paginate::list_all(&mut sessions, all).await?;
+
         let current: Vec<_> = open.sessions.into_iter().chain(all.sessions).collect();
         for session in current.iter().rev() {
             let before = printed.insert(session.id.clone(), session.outcome.clone());
-            if before.as_ref() != Some(&session.outcome) {
-                print(&if format.is_table() {
-                    format_row(session.cells().into_iter())
-                } else {
-                    serde_json::to_string(session)?
-                })?;
+            if before.as_ref() == Some(&session.outcome) {
+                continue;
+            }
+
+            if format.is_table() {
+                print(&format_row(session.cells().into_iter()))?;
+            } else {
+                print(&serde_json::to_string(session)?)?;
             }
         }
+
         // Forget the sessions that the gateways no longer report.
         printed.retain(|id, _| current.iter().any(|session| session.id == *id));
         sleep(POLL_INTERVAL).await;

@@ -18,6 +18,7 @@ pub(crate) async fn list_all(
         .iter()
         .map(|session| session.id.clone())
         .collect();
+
     while all.sessions.len() < limit && !all.next_page_token.is_empty() {
         let next = ListSessionsRequest {
             page_token: all.next_page_token.clone(),
@@ -25,14 +26,16 @@ pub(crate) async fn list_all(
             ..request.clone()
         };
         let page = with_deadline(sessions.list(next)).await?;
-        all.sessions.extend(
-            page.sessions
-                .into_iter()
-                .filter(|session| seen.insert(session.id.clone())),
-        );
+
+        for session in page.sessions {
+            if seen.insert(session.id.clone()) {
+                all.sessions.push(session);
+            }
+        }
         all.unreachable
             .retain(|gateway| !page.unreachable.contains(gateway));
         all.unreachable.extend(page.unreachable);
+
         // Stop if the page token does not advance.
         all.next_page_token = if page.next_page_token == all.next_page_token {
             String::new()

@@ -143,21 +143,24 @@ fn find_editable_config<'a>(
 }
 
 fn approve(data_dir: &Path, targets: &[DestinationPattern]) -> anyhow::Result<()> {
-    let failed = || {
-        format!(
-            "failed to update `{}`",
-            approved_targets::path(data_dir).display()
-        )
-    };
-    let _lock = config_file::lock_directory(data_dir).with_context(failed)?;
+    add_approved_targets(data_dir, targets).with_context(|| {
+        let path = approved_targets::path(data_dir);
+        format!("failed to update `{}`", path.display())
+    })
+}
 
-    let mut approved = approved_targets::load(data_dir).with_context(failed)?;
+fn add_approved_targets(data_dir: &Path, targets: &[DestinationPattern]) -> anyhow::Result<()> {
+    let _lock = config_file::lock_directory(data_dir)?;
+
+    let mut approved = approved_targets::load(data_dir)?;
     for target in targets {
         if !approved.contains(target) {
             approved.push(target.clone());
         }
     }
-    approved_targets::store(data_dir, &approved).with_context(failed)
+
+    approved_targets::store(data_dir, &approved)?;
+    Ok(())
 }
 
 /// Reloads the agent, and waits until it has `patterns`. Returns `false` if no agent can be reloaded.

@@ -92,6 +92,7 @@ pub(super) fn search(args: &SearchArgs, format: OutputFormat) -> anyhow::Result<
         ))
         .into());
     }
+
     loop {
         // An error has no time, so it comes first.
         let next_times = files.iter_mut().enumerate().filter_map(|(index, file)| {
@@ -100,6 +101,7 @@ pub(super) fn search(args: &SearchArgs, format: OutputFormat) -> anyhow::Result<
         let Some(entry) = next_times.min().and_then(|(_, index)| files[index].next()) else {
             return Ok(());
         };
+
         let entry = entry.context("failed to read the audit log")?;
         if args.matches(&entry) {
             output::print(&if format.is_table() {
@@ -132,45 +134,55 @@ fn open_copies(file: AuditFile, dir: &Path) -> io::Result<Vec<File>> {
 }
 
 fn read_entries(file: File) -> impl Iterator<Item = io::Result<LogEntry>> {
-    let parse_or_warn = |line: Vec<u8>| {
-        let entry = LogEntry::parse(line);
-        if entry.is_none() {
-            print_stderr("Skipped an incomplete entry, which a crash or a full disk has left.");
-        }
-        entry
-    };
     BufReader::new(file)
         .split(b'\n')
-        .filter_map(move |line| line.map(parse_or_warn).transpose())
+        .filter_map(|line| line.map(parse_or_warn).transpose())
+}
+
+fn parse_or_warn(line: Vec<u8>) -> Option<LogEntry> {
+    let entry = LogEntry::parse(line);
+    if entry.is_none() {
+        print_stderr("Skipped an incomplete entry, which a crash or a full disk has left.");
+    }
+    entry
 }
 
 impl SearchArgs {
     /// A gap in the period always matches, since it may hide a match.
     fn matches(&self, entry: &LogEntry) -> bool {
-        let event = entry.text("event");
-        let caller = entry
-            .fields
-            .get("gateway_claims")
-            .and_then(|claims| claims["caller"].as_str())
-            .unwrap_or_default();
-        let is_caller = |name: &String| caller == name || caller.rsplit('/').next() == Some(name);
-        let has_content = self
-            .event
-            .as_ref()
-            .is_none_or(|prefix| event.starts_with(prefix))
-            && self
-                .resource
-                .as_ref()
-                .is_none_or(|name| entry.text("resource") == name)
-            && self.caller.as_ref().is_none_or(is_caller)
-            && self
-                .search
-                .as_ref()
-                .is_none_or(|text| entry.line.contains(text));
         let start = entry.text("first").parse().unwrap_or(entry.time);
-        self.since.is_none_or(|since| entry.time >= since)
-            && self.until.is_none_or(|until| start < until)
-            && (has_content || event == "gap")
+        let is_in_period = self.since.is_none_or(|since| entry.time >= since)
+            && self.until.is_none_or(|until| start < until);
+
+        is_in_period && (entry.text("event") == "gap" || self.matches_content(entry))
+    }
+
+    fn matches_content(&self, entry: &LogEntry) -> bool {
+        if let Some(prefix) = &self.event
+            && !entry.text("event").starts_with(prefix)
+        {
+            return false;
+        }
+        if let Some(name) = &self.resource
+            && entry.text("resource") != name
+        {
+            return false;
+        }
+
+        if let Some(name) = &self.caller {
+            let caller = entry
+                .fields
+                .get("gateway_claims")
+                .and_then(|claims| claims["caller"].as_str())
+                .unwrap_or_default();
+            if caller != name && caller.rsplit('/').next() != Some(name.as_str()) {
+                return false;
+            }
+        }
+
+        self.search
+            .as_ref()
+            .is_none_or(|text| entry.line.contains(text))
     }
 }
 

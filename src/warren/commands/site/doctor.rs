@@ -89,16 +89,12 @@ async fn diagnose(
 ) -> anyhow::Result<()> {
     let bundle_path = args.bundle.clone().flatten();
     let prints_report = bundle_path.as_deref() != Some(Path::new(bundle::STDOUT));
-    let mut print_error = None;
-    let mut layout = CheckLayout::default();
-    // Keep checking if stdout is closed, because the exit code still reports the result.
-    let mut print_check = |check: &CheckResult| {
-        if prints_report && format.is_table() && print_error.is_none() {
-            let mut page = TextPage::new(false);
-            page.lines(layout.lines(check));
-            print_error = output::print(&page.finish()).err();
-        }
+    let mut printer = CheckPrinter {
+        is_enabled: prints_report && format.is_table(),
+        layout: CheckLayout::default(),
+        error: None,
     };
+
     let options = DoctorOptions {
         total_timeout: args.timeout,
         test_throughput: args.throughput,
@@ -106,11 +102,13 @@ async fn diagnose(
     let config = load_config(&args, file.as_deref(), unit.is_some())?;
     let mut report = match &config {
         Ok(config) => run_as_owner(&config.data_dir, async || {
-            Ok(run_doctor(config, options, &mut print_check).await)
+            Ok(run_doctor(config, options, &mut |check| printer.print(check)).await)
         })?,
         Err(error) => {
             let report = invalid_config_report(error);
-            report.checks.iter().for_each(&mut print_check);
+            for check in &report.checks {
+                printer.print(check);
+            }
             report
         }
     };
@@ -118,13 +116,16 @@ async fn diagnose(
         && let Some(service) = UnitStatus::read(unit).await
         && let Some(stopped) = service.explain_stop()
     {
-        print_check(report.add_stopped_service_failure(&stopped.message, &stopped.fix));
+        printer.print(report.add_stopped_service_failure(&stopped.message, &stopped.fix));
     }
+
+    let mut print_error = printer.error;
     if prints_report && !format.is_table() {
         print_error = format.show(&ReportView(&report)).err();
     } else if prints_report && report.ok && print_error.is_none() {
         print_error = output::print(&format!("\n{}\n", success_summary(&report))).err();
     }
+
     if args.bundle.is_some() {
         let data_dir = match &config {
             Ok(config) => Some(config.data_dir.clone()),
@@ -141,8 +142,29 @@ async fn diagnose(
         };
         bundle::write(bundle_path, sources).await?;
     }
+
     report_to_result(&report)?;
     print_error.map_or(Ok(()), Err)
+}
+
+/// Prints each check as it completes.
+struct CheckPrinter {
+    is_enabled: bool,
+    layout: CheckLayout,
+    /// The first failure to print. The checks go on, because the exit code still reports the result.
+    error: Option<anyhow::Error>,
+}
+
+impl CheckPrinter {
+    fn print(&mut self, check: &CheckResult) {
+        if !self.is_enabled || self.error.is_some() {
+            return;
+        }
+
+        let mut page = TextPage::new(false);
+        page.lines(self.layout.lines(check));
+        self.error = output::print(&page.finish()).err();
+    }
 }
 
 /// Returns the given config file, or the installed agent's unless the flags describe another agent.
@@ -165,9 +187,13 @@ fn load_config(
     file: Option<&Path>,
     is_service: bool,
 ) -> io::Result<Result<AgentConfig, ConfigError>> {
-    let load = || AgentConfig::load(file, overrides_from_site_and_env(&args.site));
-    match load() {
-        Ok(config) if is_service => as_owner(&config.data_dir, || Ok(load())),
+    match AgentConfig::load(file, overrides_from_site_and_env(&args.site)) {
+        Ok(config) if is_service => as_owner(&config.data_dir, || {
+            Ok(AgentConfig::load(
+                file,
+                overrides_from_site_and_env(&args.site),
+            ))
+        }),
         loaded => Ok(loaded),
     }
 }
@@ -227,10 +253,13 @@ impl CheckLayout {
         let mut lines = Vec::new();
         let section_heading = section_heading(check);
         if self.section_heading.as_ref() != Some(&section_heading) {
-            lines.extend(self.section_heading.is_some().then(String::new));
+            if self.section_heading.is_some() {
+                lines.push(String::new());
+            }
             lines.push(section_heading.clone());
             self.section_heading = Some(section_heading);
         }
+
         let mut text = match &check.subject {
             Some(subject)
                 if !is_gateway_check(check.name) && !mentions_address(&check.message, subject) =>
@@ -250,6 +279,7 @@ impl CheckLayout {
         {
             text.push_str(&format!("\nhint: {hint}"));
         }
+
         let mut labels = (check.status.into_str(), check.name.into_str());
         for line in text.lines() {
             let (status, name) = std::mem::take(&mut labels);

@@ -24,20 +24,21 @@ pub(super) async fn request(
     dir: &Path,
     format: OutputFormat,
 ) -> anyhow::Result<()> {
-    let failed = || {
-        format!(
-            "failed to access `{}`; run this as root or as the agent's user",
-            dir.display()
-        )
-    };
-    if !dir.join("agent.json").try_exists().with_context(failed)? {
+    let is_enrolled = dir
+        .join("agent.json")
+        .try_exists()
+        .with_context(|| describe_inaccessible(dir))?;
+    if !is_enrolled {
         let message = format!(
             "`{}` is not the data directory of an enrolled agent; check --data-dir",
             dir.display()
         );
         return Err(CliError::not_found(message).into());
     }
-    request.submit(dir).with_context(failed)?;
+
+    request
+        .submit(dir)
+        .with_context(|| describe_inaccessible(dir))?;
     let deadline = Instant::now() + TIMEOUT;
     while PauseRequest::pending(dir).is_some() {
         if Instant::now() > deadline {
@@ -47,10 +48,11 @@ pub(super) async fn request(
         }
         sleep(timeouts::LOCAL_POLL).await;
     }
-    let mut state = PauseState::load(dir).with_context(failed)?;
+
+    let mut state = PauseState::load(dir).with_context(|| describe_inaccessible(dir))?;
     while !state.unconfirmed.is_empty() && Instant::now() < deadline {
         sleep(timeouts::LOCAL_POLL).await;
-        state = PauseState::load(dir).with_context(failed)?;
+        state = PauseState::load(dir).with_context(|| describe_inaccessible(dir))?;
     }
 
     let paused = state.ledger.current().is_some();
@@ -59,6 +61,7 @@ pub(super) async fn request(
             "the agent could not store the result, or another request has replaced this one; check its conditions"
         );
     }
+
     let status = if paused { "Paused" } else { "Resumed" };
     let message = match state.unconfirmed.join(", ") {
         others if others.is_empty() => format!("{status} this agent and its group."),
@@ -72,5 +75,12 @@ pub(super) async fn request(
             unconfirmed_agents: state.unconfirmed,
         },
         message,
+    )
+}
+
+fn describe_inaccessible(dir: &Path) -> String {
+    format!(
+        "failed to access `{}`; run this as root or as the agent's user",
+        dir.display()
     )
 }

@@ -43,6 +43,7 @@ pub(crate) fn run(command: &SiteKeyCommand, format: OutputFormat) -> anyhow::Res
         }
         SiteKeyCommand::Show { file } => (parse_site_key(file, &read_key_file(file)?)?, None),
     };
+
     let public = key.public().to_string();
     let fingerprint = key.public().fingerprint();
     if !format.is_table() {
@@ -55,6 +56,7 @@ pub(crate) fn run(command: &SiteKeyCommand, format: OutputFormat) -> anyhow::Res
             "",
         );
     }
+
     print_stderr(format_args!("Fingerprint: {fingerprint}"));
     // Print only the key on stdout, for use in a redirection or another command.
     print(&format!("{}\n", text.unwrap_or(&public)))

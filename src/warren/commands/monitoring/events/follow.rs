@@ -21,6 +21,7 @@ pub(super) async fn run(
         request.after = fetch_latest_id(api).await?;
     }
     request.newest_first = false;
+
     loop {
         let page = list_until_answered(api, &request).await?;
         for event in page.events {
@@ -31,6 +32,7 @@ pub(super) async fn run(
             }
             request.after = event.id;
         }
+
         if page.next_page_token.is_empty() {
             sleep(POLL_INTERVAL).await;
         }

@@ -28,12 +28,14 @@ pub(super) fn find(pages: &[String]) -> Vec<String> {
             if !value.parse().is_ok_and(|value: f64| value > 0.0) {
                 continue;
             }
-            let get = |key| label(labels, key).unwrap_or_default();
-            let group = get("group");
-            let resource = get("resource");
-            let kind = ConditionKind::from_code(get("condition"));
-            let is_unserved =
-                get("severity") == "critical" || kind.is_some_and(ConditionKind::stops_service);
+
+            let group = label(labels, "group").unwrap_or_default();
+            let resource = label(labels, "resource").unwrap_or_default();
+            let code = label(labels, "condition").unwrap_or_default();
+            let kind = ConditionKind::from_code(code);
+            let is_unserved = label(labels, "severity") == Some("critical")
+                || kind.is_some_and(ConditionKind::stops_service);
+
             let subject = match name {
                 GROUP_CONDITION if is_unserved => format!("group {group}"),
                 RESOURCE_CONDITION if is_unserved => format!("resource {group}/{resource}"),
@@ -46,17 +48,18 @@ pub(super) fn find(pages: &[String]) -> Vec<String> {
                 }
                 _ => continue,
             };
-            failing.entry(subject).or_insert(get("condition"));
+            failing.entry(subject).or_insert(code);
         }
     }
+
     failing.retain(|subject, _| !healthy.contains(subject));
-    let describe = |(subject, code): (String, &str)| {
-        format!(
-            "{subject}: {} [{code}]",
-            ConditionKind::from_code(code).map_or("down", ConditionKind::summary)
-        )
-    };
-    failing.into_iter().map(describe).collect()
+    failing
+        .into_iter()
+        .map(|(subject, code)| {
+            let summary = ConditionKind::from_code(code).map_or("down", ConditionKind::summary);
+            format!("{subject}: {summary} [{code}]")
+        })
+        .collect()
 }
 
 /// Returns a label's value. Names of groups, resources and conditions contain no commas or quotes,

@@ -23,14 +23,13 @@ pub(super) fn add_to_allow_list(
     patterns: &[DestinationPattern],
 ) -> anyhow::Result<()> {
     let name = path.display().to_string();
-    let unreadable = || format!("failed to read `{name}`");
 
     // A link stays a link.
-    let path = fs::canonicalize(path).with_context(unreadable)?;
-    let dir = path.parent().with_context(unreadable)?;
-    let _lock = lock_directory(dir).with_context(unreadable)?;
+    let path = fs::canonicalize(path).with_context(|| describe_unreadable(&name))?;
+    let dir = path.parent().with_context(|| describe_unreadable(&name))?;
+    let _lock = lock_directory(dir).with_context(|| describe_unreadable(&name))?;
 
-    let old = text_file::read(&path).with_context(unreadable)?;
+    let old = text_file::read(&path).with_context(|| describe_unreadable(&name))?;
     let new = add_patterns(&name, &old, patterns)?;
     if new == old {
         return Ok(());
@@ -50,6 +49,10 @@ pub(super) fn add_to_allow_list(
     })
 }
 
+fn describe_unreadable(name: &str) -> String {
+    format!("failed to read `{name}`")
+}
+
 /// Waits for other `allow` commands, which would otherwise lose each other's entries.
 pub(super) fn lock_directory(dir: &Path) -> io::Result<Option<File>> {
     // Windows cannot open a directory as a file.
@@ -64,22 +67,17 @@ pub(super) fn lock_directory(dir: &Path) -> io::Result<Option<File>> {
 
 /// Returns `text` with the patterns that it lacks at the end of its allow list.
 fn add_patterns(name: &str, text: &str, patterns: &[DestinationPattern]) -> anyhow::Result<String> {
-    let uneditable = || {
-        CliError::usage(format!(
-            "cannot edit `{name}` safely; add the target to the list `egress.allow` by hand, and reload the agent"
-        ))
-    };
-
     let mut expected = parse_yaml(name, text)?;
     let entries = expected
         .pointer_mut("/egress/allow")
-        .and_then(Value::as_array_mut);
-    let entries = entries.ok_or_else(uneditable)?;
+        .and_then(Value::as_array_mut)
+        .ok_or_else(|| uneditable_error(name))?;
 
-    let file: YamlFile = text.parse().map_err(|_| uneditable())?;
+    let file: YamlFile = text.parse().map_err(|_| uneditable_error(name))?;
     let root = file.document().and_then(|document| document.as_mapping());
-    let list = root.and_then(|root| root.get_mapping("egress")?.get_sequence("allow"));
-    let list = list.ok_or_else(uneditable)?;
+    let list = root
+        .and_then(|root| root.get_mapping("egress")?.get_sequence("allow"))
+        .ok_or_else(|| uneditable_error(name))?;
 
     for pattern in patterns {
         let mut listed = entries.iter().filter_map(Value::as_str);
@@ -93,9 +91,15 @@ fn add_patterns(name: &str, text: &str, patterns: &[DestinationPattern]) -> anyh
     // The agent's own parser has the last word. An anchor, for example, could spread the change.
     let edited = file.to_string();
     if parse_yaml(name, &edited).ok() != Some(expected) {
-        return Err(uneditable().into());
+        return Err(uneditable_error(name).into());
     }
     Ok(edited)
+}
+
+fn uneditable_error(name: &str) -> CliError {
+    CliError::usage(format!(
+        "cannot edit `{name}` safely; add the target to the list `egress.allow` by hand, and reload the agent"
+    ))
 }
 
 /// Atomically replaces the file at `path`, which is in `dir`, and keeps its owner, mode and ACL.

@@ -66,17 +66,25 @@ struct BundlePart {
     text: anyhow::Result<String>,
 }
 
+impl BundlePart {
+    fn new(name: &'static str, text: anyhow::Result<String>) -> Self {
+        Self { name, text }
+    }
+}
+
 /// Writes the bundle to `path`, which must not exist, or to a new file in the working directory.
 pub(super) async fn write(path: Option<PathBuf>, sources: BundleSources<'_>) -> anyhow::Result<()> {
     let now = Timestamp::now();
     let name = format!("warren-support-{}", now.strftime("%Y%m%dT%H%M%SZ"));
     let archive = pack(&name, now, collect(&sources).await)?;
+
     let path = path.unwrap_or_else(|| format!("{name}.tar.gz").into());
     if path == Path::new(STDOUT) {
         let mut stdout = io::stdout();
         let written = stdout.write_all(&archive).and_then(|()| stdout.flush());
         return written.context("failed to write the support bundle to stdout");
     }
+
     permissions::with_private_mode(OpenOptions::new().write(true).create_new(true))
         .open(&path)
         .and_then(|mut file| file.write_all(&archive))
@@ -89,27 +97,30 @@ pub(super) async fn write(path: Option<PathBuf>, sources: BundleSources<'_>) -> 
 }
 
 async fn collect(sources: &BundleSources<'_>) -> Vec<BundlePart> {
-    let mut parts = Vec::new();
-    let mut add = |name, text| parts.push(BundlePart { name, text });
     let report = redact::json(json!(sources.report));
-    add("doctor.json", Ok(format!("{report:#}\n")));
-    match sources.config {
-        Ok(config) => add("config.yaml", Ok(redact::config(config))),
-        Err(error) => add("config-errors.txt", Ok(redact::config_errors(error))),
-    }
-    add("journal.log", with_limits(read_journal(sources.unit)).await);
+    let mut parts = vec![
+        BundlePart::new("doctor.json", Ok(format!("{report:#}\n"))),
+        match sources.config {
+            Ok(config) => BundlePart::new("config.yaml", Ok(redact::config(config))),
+            Err(error) => BundlePart::new("config-errors.txt", Ok(redact::config_errors(error))),
+        },
+    ];
+
+    let journal = with_limits(read_journal(sources.unit)).await;
+    parts.push(BundlePart::new("journal.log", journal));
+
     for (name, path, filter) in AGENT_PARTS {
         let text = with_limits(sources.query_agent(path)).await;
-        add(name, text.map(|text| filter(&text)));
+        parts.push(BundlePart::new(name, text.map(|text| filter(&text))));
     }
-    add(
-        "data-dir.txt",
-        with_limits(sources.read_data_dir(list_files)).await,
-    );
+
+    let listing = with_limits(sources.read_data_dir(list_files)).await;
+    parts.push(BundlePart::new("data-dir.txt", listing));
     for (name, filter) in DATA_FILES {
         let text = with_limits(sources.read_data_dir(move |dir| read_tail(&dir.join(name)))).await;
-        add(name, text.map(|text| filter(&text)));
+        parts.push(BundlePart::new(name, text.map(|text| filter(&text))));
     }
+
     parts
 }
 
@@ -197,6 +208,7 @@ fn list_files(dir: &Path) -> io::Result<String> {
         let Ok(metadata) = entry.metadata() else {
             continue;
         };
+
         let modified = Timestamp::try_from(metadata.modified()?).unwrap_or_default();
         let name = entry.file_name();
         let line = format!(
@@ -216,6 +228,7 @@ fn list_files(dir: &Path) -> io::Result<String> {
         };
         lines.push(line + "\n");
     }
+
     lines.sort();
     Ok(lines.concat())
 }
@@ -223,24 +236,18 @@ fn list_files(dir: &Path) -> io::Result<String> {
 /// Returns a gzipped tar archive with the parts and a manifest, in the directory `dir`.
 fn pack(dir: &str, now: Timestamp, parts: Vec<BundlePart>) -> io::Result<Vec<u8>> {
     let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
-    let mut append = |name: &str, text: &str| {
-        let mut header = tar::Header::new_gnu();
-        header.set_size(text.len() as u64);
-        header.set_mode(0o600);
-        header.set_mtime(now.as_second().unsigned_abs());
-        archive.append_data(&mut header, format!("{dir}/{name}"), text.as_bytes())
-    };
     let mut included = Vec::new();
     let mut missing = json!({});
     for BundlePart { name, text } in parts {
         match text {
             Ok(text) => {
-                append(name, &text)?;
+                append_file(&mut archive, &format!("{dir}/{name}"), &text, now)?;
                 included.push(name);
             }
             Err(error) => missing[name] = Value::from(format!("{error:#}")),
         }
     }
+
     let manifest = json!({
         "create_time": format!("{now:.0}"),
         "version": release::version(),
@@ -249,8 +256,27 @@ fn pack(dir: &str, now: Timestamp, parts: Vec<BundlePart>) -> io::Result<Vec<u8>
         "included": included,
         "missing": missing,
     });
-    append("manifest.json", &format!("{manifest:#}\n"))?;
+    append_file(
+        &mut archive,
+        &format!("{dir}/manifest.json"),
+        &format!("{manifest:#}\n"),
+        now,
+    )?;
+
     archive.into_inner()?.finish()
+}
+
+fn append_file(
+    archive: &mut tar::Builder<impl Write>,
+    path: &str,
+    text: &str,
+    modified: Timestamp,
+) -> io::Result<()> {
+    let mut header = tar::Header::new_gnu();
+    header.set_size(text.len() as u64);
+    header.set_mode(0o600);
+    header.set_mtime(modified.as_second().unsigned_abs());
+    archive.append_data(&mut header, path, text.as_bytes())
 }
 
 fn kernel_release() -> Option<String> {

@@ -74,12 +74,12 @@ pub(super) fn config_errors(error: &ConfigError) -> String {
     let mut text = String::new();
     for problem in &error.problems {
         let section = problem.path.split(['.', '[']).next();
-        let mut known = PUBLIC_KEYS
+        let section = PUBLIC_KEYS
             .split(' ')
-            .filter_map(|key| key.split('.').next());
-        let section = known
-            .find(|known| Some(*known) == section)
+            .filter_map(|key| key.split('.').next())
+            .find(|public| Some(*public) == section)
             .unwrap_or(OMITTED);
+
         let location = match &problem.location {
             ProblemLocation::Line { line, .. } => format!("line {line}"),
             ProblemLocation::Override => "flag or environment variable".to_owned(),
@@ -91,10 +91,10 @@ pub(super) fn config_errors(error: &ConfigError) -> String {
 }
 
 pub(super) fn log(text: &str) -> String {
-    let is_public =
-        |line: &&str| PUBLIC_LOG_LINE.is_match(line) && !line.contains(COMMAND_OUTPUT_EVENT);
-    let public = text.lines().filter(is_public);
-    public.map(|line| message(line) + "\n").collect()
+    text.lines()
+        .filter(|line| PUBLIC_LOG_LINE.is_match(line) && !line.contains(COMMAND_OUTPUT_EVENT))
+        .map(|line| message(line) + "\n")
+        .collect()
 }
 
 pub(super) fn lines(text: &str) -> String {
