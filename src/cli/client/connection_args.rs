@@ -70,20 +70,23 @@ impl ConnectionArgs {
     pub fn connection_config(&self) -> anyhow::Result<ConnectionConfig> {
         let SavedContext { api, token, ca } =
             self.resolve(|name| env::var(name).ok(), ContextFile::load_default)?;
-        let missing =
-            "no gateway configured; run `warren login`, pass --api URL, or set WARREN_API";
-        let api = Some(api)
-            .filter(|api| !api.is_empty())
-            .ok_or_else(|| CliError::usage(missing))?;
+        if api.is_empty() {
+            let message =
+                "no gateway configured; run `warren login`, pass --api URL, or set WARREN_API";
+            return Err(CliError::usage(message).into());
+        }
         let token = token.ok_or_else(|| {
             CliError::usage(format!(
                 "no token configured for {api}; run `warren login`, pass --token, or set WARREN_TOKEN (the initial admin token is in admin.token in the gateway's data directory)"
             ))
         })?;
+
         let mut config = ConnectionConfig::new(&api, &token, ca)?;
         if self.token.as_ref() != Some(&token) {
-            let current = || ContextFile::load_default().ok()?.current;
-            config.token_context = self.context.clone().or_else(current);
+            config.token_context = self
+                .context
+                .clone()
+                .or_else(|| ContextFile::load_default().ok()?.current);
         }
         Ok(config)
     }
@@ -99,6 +102,7 @@ impl ConnectionArgs {
             token: self.token.clone(),
             ca: self.ca.clone(),
         };
+
         // Read the context file only if necessary, so that a corrupt file does not break other
         // commands.
         if self.context.is_none() && self.api.is_some() && self.token.is_some() {
@@ -107,6 +111,7 @@ impl ConnectionArgs {
         let Some(stored) = load()?.select(self.context.as_deref())?.cloned() else {
             return Ok(explicit);
         };
+
         if self.context.is_none() {
             // Never send a saved token to a gateway other than the one it was saved for.
             let is_other_gateway = self.api.as_ref().is_some_and(|api| *api != stored.api);
@@ -116,18 +121,21 @@ impl ConnectionArgs {
                 explicit.with_fallback(stored)
             });
         }
+
         // clap fills in missing flags from the environment, so treat a value that equals its
         // variable as not passed.
-        let from_flags = |name: &str, value: &Option<String>| {
-            value
-                .clone()
-                .filter(|value| environment(name).as_ref() != Some(value))
-        };
         let ca = self.ca.as_ref().map(|path| path.display().to_string());
+        let [api, token, ca] = [
+            ("WARREN_API", self.api.clone()),
+            ("WARREN_TOKEN", self.token.clone()),
+            ("WARREN_CA", ca),
+        ]
+        .map(|(name, value)| value.filter(|value| environment(name).as_ref() != Some(value)));
+
         let from_flags = SavedContext {
-            api: from_flags("WARREN_API", &self.api).unwrap_or_default(),
-            token: from_flags("WARREN_TOKEN", &self.token),
-            ca: from_flags("WARREN_CA", &ca).map(PathBuf::from),
+            api: api.unwrap_or_default(),
+            token,
+            ca: ca.map(PathBuf::from),
         };
         Ok(from_flags.with_fallback(stored).with_fallback(explicit))
     }
@@ -227,6 +235,7 @@ pub fn resolve_token(text: &str) -> Result<String, CliError> {
         }
         return Ok(text.trim().to_owned());
     };
+
     let content = warren_fs::text_file::read(path).map_err(|error| {
         // With a shared store, only the gateway that started first has this file.
         let hint = if path.ends_with("admin.token") && error.kind() == std::io::ErrorKind::NotFound
@@ -237,6 +246,7 @@ pub fn resolve_token(text: &str) -> Result<String, CliError> {
         };
         CliError::usage(format!("failed to read token file `{path}`{hint}")).with_source(error)
     })?;
+
     match content.trim() {
         "" => Err(CliError::usage(format!("token file `{path}` is empty"))),
         token => Ok(token.to_owned()),

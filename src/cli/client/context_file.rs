@@ -81,48 +81,49 @@ impl ContextFile {
         let Some(name) = name.or(self.current.as_deref()) else {
             return Ok(None);
         };
-        let available = || {
-            self.contexts
-                .keys()
-                .map(String::as_str)
-                .collect::<Vec<_>>()
-                .join(", ")
-        };
+
         match self.contexts.get(name) {
             Some(context) => Ok(Some(context)),
             None if self.contexts.is_empty() => Err(CliError::usage(format!(
                 "context `{name}` not found; create it with `warren login URL --context {name}`"
             ))),
-            None => Err(CliError::usage(format!(
-                "context `{name}` not found; available contexts: {}",
-                available()
-            ))),
+            None => {
+                let available: Vec<_> = self.contexts.keys().map(String::as_str).collect();
+                Err(CliError::usage(format!(
+                    "context `{name}` not found; available contexts: {}",
+                    available.join(", ")
+                )))
+            }
         }
     }
 }
 
 /// Returns the path of the context file.
 pub fn path() -> Result<PathBuf, CliError> {
-    let variable = |name| {
-        env::var_os(name)
-            .filter(|value| !value.is_empty())
-            .map(PathBuf::from)
-    };
-    let dir = variable("XDG_CONFIG_HOME")
-        .or_else(|| {
-            if cfg!(windows) {
-                variable("APPDATA")
-            } else {
-                None
-            }
-        })
-        .or_else(|| variable("HOME").map(|home| home.join(".config")));
-    let dir = dir.ok_or_else(|| {
+    let dir = find_config_dir().ok_or_else(|| {
         CliError::usage(
             "failed to locate the config directory; set XDG_CONFIG_HOME or HOME (APPDATA on Windows)",
         )
     })?;
     Ok(dir.join("warren").join("config.yaml"))
+}
+
+fn find_config_dir() -> Option<PathBuf> {
+    if let Some(dir) = path_from_env("XDG_CONFIG_HOME") {
+        return Some(dir);
+    }
+    if cfg!(windows)
+        && let Some(dir) = path_from_env("APPDATA")
+    {
+        return Some(dir);
+    }
+    Some(path_from_env("HOME")?.join(".config"))
+}
+
+fn path_from_env(name: &str) -> Option<PathBuf> {
+    env::var_os(name)
+        .filter(|value| !value.is_empty())
+        .map(PathBuf::from)
 }
 
 #[cfg(test)]

@@ -43,16 +43,21 @@ impl GatewayDialer {
         let unusable = "failed to configure TLS";
         let trust = TrustStore::new(load_roots(config)?).or_usage(unusable)?;
         let mut tls = tls::agent_client_config(trust.clone(), None, &[]).or_usage(unusable)?;
+
+        let verifier = if config.is_websocket {
+            trust.internal_server_verifier()
+        } else {
+            with_self_signed_roots(trust.server_verifier(), trust.roots())
+        };
         Arc::make_mut(&mut tls)
             .dangerous()
-            .set_certificate_verifier(match config.is_websocket {
-                true => trust.internal_server_verifier(),
-                false => with_self_signed_roots(trust.server_verifier(), trust.roots()),
-            });
-        let tls = match config.is_websocket {
-            true => DialTls::for_websocket(tls, trust.roots().roots.clone()),
-            false => tls.into(),
+            .set_certificate_verifier(verifier);
+        let tls = if config.is_websocket {
+            DialTls::for_websocket(tls, trust.roots().roots.clone())
+        } else {
+            tls.into()
         };
+
         let selected = proxy_from_environment(config)?;
         let proxy = selected
             .as_ref()
@@ -63,6 +68,7 @@ impl GatewayDialer {
             }
             None => Arc::new(Direct),
         };
+
         Ok(Self {
             api: config.api.clone(),
             tls,
@@ -99,6 +105,7 @@ impl GatewayDialer {
     /// Converts a failure to dial. Only the gateway's own rejection of the token exits as refused.
     pub fn explain_error(&self, error: DialError) -> CliError {
         const CHECK_URL: &str = "check the URL and that the gateway is running";
+
         match error {
             DialError::Rejected {
                 status: 401 | 403,

@@ -58,12 +58,14 @@ impl From<Status> for RpcError {
             .get(REASON_METADATA_KEY)
             .and_then(|value| value.to_str().ok());
         let reason = reason.unwrap_or_default().to_owned();
+
         // The outer layers of a transport error only repeat its root cause, in debug format.
         let cause = if reason.is_empty() {
             successors(status.source(), |&error| error.source()).last()
         } else {
             None
         };
+
         let message = match (cause, status.message()) {
             (Some(cause), _) if cause.is::<TimeoutExpired>() => {
                 "the gateway did not respond".to_owned()
@@ -75,6 +77,7 @@ impl From<Status> for RpcError {
             ),
             (None, message) => message.to_owned(),
         };
+
         let source = cause.map(|cause| Box::<dyn Error + Send + Sync>::from(cause.to_string()));
         Self {
             code: status.code(),
@@ -93,6 +96,7 @@ fn exit_code_for(code: Code, reason: &str, is_transport_error: bool) -> Exit {
     if NO_QUORUM_REASONS.contains(&reason) {
         return Exit::Refused;
     }
+
     match code {
         Code::Ok => Exit::Success,
         Code::InvalidArgument | Code::OutOfRange => Exit::Usage,

@@ -90,6 +90,7 @@ impl AdminClient {
             .ok_or_else(|| CliError::usage("the API token contains invalid characters"))?;
         let dialer = GatewayDialer::new(config)?;
         let connector = dialer.into_connector().await?;
+
         // The connector handles TLS. An https URI would make tonic require its own TLS
         // configuration.
         let endpoint = Endpoint::from_shared(format!("http://{}", config.authority()))
@@ -106,6 +107,7 @@ impl AdminClient {
                 ))
                 .with_source(error)
             })?;
+
         let auth = BearerAuth {
             config: Arc::new(config.clone()),
             header,
