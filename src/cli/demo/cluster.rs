@@ -69,6 +69,7 @@ impl<'a> DemoCluster<'a> {
             agent_ids: Vec::new(),
         };
         let token = demo.create_group().await?;
+
         for name in AGENTS {
             demo.spawn_agent(name, &["--token", &format!("@{}", token.display())])?;
         }
@@ -76,6 +77,7 @@ impl<'a> DemoCluster<'a> {
             let DemoAgentReady { id } = processes.wait_ready(name).await?;
             demo.agent_ids.push(id);
         }
+
         display.begin_step("Waiting for the agents to form a group");
         let leader = demo.agent_name(&demo.wait_until(is_group_formed).await?.leader);
         display.print_event(&format!(
@@ -104,6 +106,7 @@ impl<'a> DemoCluster<'a> {
                 }
                 Err(status) => return Err(status.into()),
             }
+
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -145,12 +148,12 @@ impl<'a> DemoCluster<'a> {
             listen: Some("127.0.0.1:0".into()),
             ..Default::default()
         };
-        (self
-            .call_with_retry(async |api| {
-                ignore_already_exists(api.resources().create(request.clone()).await)
-            })
-            .await)
-            .with_context(|| format!("failed to create resource {name}"))?;
+        self.call_with_retry(async |api| {
+            ignore_already_exists(api.resources().create(request.clone()).await)
+        })
+        .await
+        .with_context(|| format!("failed to create resource {name}"))?;
+
         loop {
             let status = self.wait_until(is_group_formed).await?;
             let mut resources = status.resources.into_iter();
@@ -200,12 +203,12 @@ impl<'a> DemoCluster<'a> {
             customer: String::new(),
             ..Default::default()
         };
-        (self
-            .call_with_retry(async |api| {
-                ignore_already_exists(api.groups().create(request.clone()).await)
-            })
-            .await)
-            .context("failed to create the group")?;
+        self.call_with_retry(async |api| {
+            ignore_already_exists(api.groups().create(request.clone()).await)
+        })
+        .await
+        .context("failed to create the group")?;
+
         let request = v1::CreateTokenRequest {
             group: GROUP.into(),
             org_only: true,
@@ -218,6 +221,7 @@ impl<'a> DemoCluster<'a> {
         let token = response
             .context("failed to create a registration token")?
             .token;
+
         let path = self.processes.directory().join("agents.jwt");
         fs::write(&path, token)
             .with_context(|| format!("failed to write token file {}", path.display()))?;
@@ -271,14 +275,13 @@ pub(super) fn has_leader(status: &v1::GroupStatus) -> bool {
 /// Returns whether the group has a leader and every agent is a connected, up-to-date voter. The
 /// agents need not be healthy: on an overloaded machine, they may stay degraded and still work.
 fn is_group_formed(status: &v1::GroupStatus) -> bool {
-    let is_ready = |agent: &v1::GroupMember| {
-        agent.tunnels > 0
-            && agent.revision >= status.revision
-            && matches!(agent.role(), v1::MemberRole::Leader | v1::MemberRole::Voter)
-    };
     has_leader(status)
         && status.members.len() == AGENTS.len()
-        && status.members.iter().all(is_ready)
+        && status.members.iter().all(|agent| {
+            agent.tunnels > 0
+                && agent.revision >= status.revision
+                && matches!(agent.role(), v1::MemberRole::Leader | v1::MemberRole::Voter)
+        })
 }
 
 #[cfg(test)]

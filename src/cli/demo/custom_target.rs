@@ -38,23 +38,21 @@ pub(super) async fn publish(
 ) -> anyhow::Result<(DemoEndpoint, PublishReport)> {
     demo.display.begin_step(&format!("Publishing {target}"));
     let endpoint = demo.create_resource(RESOURCE, target.to_string()).await?;
+
     demo.display
         .begin_step(&format!("Checking that the agents can reach {target}"));
     check_reachable(demo, target).await?;
     let status = demo.wait_until(has_leader).await?;
     demo.display
         .print_event(&format!("{target} is now reachable at {}", endpoint.listen));
-    let leader = demo.agent_name(&status.leader);
-    let target = target.to_string();
-    Ok((
-        endpoint,
-        PublishReport {
-            members: AGENTS.len(),
-            leader,
-            revision: status.revision,
-            target,
-        },
-    ))
+
+    let report = PublishReport {
+        members: AGENTS.len(),
+        leader: demo.agent_name(&status.leader),
+        revision: status.revision,
+        target: target.to_string(),
+    };
+    Ok((endpoint, report))
 }
 
 /// Checks that the agents can reach `target`, using their TCP health check, which sends it no data.
@@ -63,11 +61,7 @@ async fn check_reachable(demo: &DemoCluster<'_>, target: &Target) -> anyhow::Res
         group: GROUP.into(),
         name: RESOURCE.into(),
     };
-    let is_definite = |result: &str| {
-        DEFINITE_FAILURES
-            .iter()
-            .any(|failure| failure.as_str() == result)
-    };
+
     loop {
         let response = demo
             .call_with_retry(async |api| api.resources().test(request.clone()).await)
@@ -75,6 +69,7 @@ async fn check_reachable(demo: &DemoCluster<'_>, target: &Target) -> anyhow::Res
         let results = response
             .with_context(|| format!("failed to test the connection to {target}"))?
             .results;
+
         // The agents share one machine, so one agent's answer holds for all of them.
         if results
             .iter()
@@ -82,7 +77,13 @@ async fn check_reachable(demo: &DemoCluster<'_>, target: &Target) -> anyhow::Res
         {
             return Ok(());
         }
-        let error = match results.iter().find(|agent| is_definite(&agent.result)) {
+
+        let definite = results.iter().find(|agent| {
+            DEFINITE_FAILURES
+                .iter()
+                .any(|failure| failure.as_str() == agent.result)
+        });
+        let error = match definite {
             Some(agent) => Some(agent.message.clone()),
             None => health_check_error(&demo.group_status().await?),
         };
@@ -93,6 +94,7 @@ async fn check_reachable(demo: &DemoCluster<'_>, target: &Target) -> anyhow::Res
             ))
             .into());
         }
+
         if let Some(agent) = results.first() {
             demo.display
                 .set_detail(&format!("retrying: {}", agent.message));
@@ -103,14 +105,13 @@ async fn check_reachable(demo: &DemoCluster<'_>, target: &Target) -> anyhow::Res
 
 /// Returns the health check error, if every agent has marked the resource as down.
 fn health_check_error(status: &v1::GroupStatus) -> Option<String> {
-    let error = |agent: &v1::GroupMember| {
+    let mut error = None;
+    for agent in &status.members {
         let health = agent.problems.first()?.health.as_ref()?;
-        (health.status() == v1::HealthStatus::Down).then(|| health.message.clone())
-    };
-    status
-        .members
-        .iter()
-        .map(error)
-        .collect::<Option<Vec<_>>>()?
-        .pop()
+        if health.status() != v1::HealthStatus::Down {
+            return None;
+        }
+        error = Some(&health.message);
+    }
+    error.cloned()
 }

@@ -59,6 +59,7 @@ pub(super) async fn run(
     display.begin_step("Opening connections to keep the agents busy");
     let background = BackgroundLoad::start(&client);
     wait_for_attempts(demo, &stats, stats.open_attempts(), CONNECTIONS_PER_PHASE).await;
+
     let victim_id = busiest_agent(demo).await?;
     let victim = demo.agent_name(&victim_id);
     let killed = Instant::now();
@@ -78,6 +79,7 @@ pub(super) async fn run(
     display.print_event(&format!(
         "Failed over: first new connection after {session_ms} ms, first config change after {config_ms} ms"
     ));
+
     display.begin_step(&format!("Opening connections while {victim} is down"));
     wait_for_attempts(demo, &stats, stats.open_attempts(), CONNECTIONS_PER_PHASE).await;
 
@@ -95,6 +97,7 @@ pub(super) async fn run(
     record_all_sessions(demo, &stats).await?;
     let status = demo.wait_until(has_leader).await?;
     let totals = stats.totals(Some(&kill), |id| demo.agent_name(id));
+
     let report = FailoverReport {
         members: AGENTS.len(),
         leader: demo.agent_name(&status.leader),
@@ -126,20 +129,22 @@ async fn demonstrate_balancing(
         wait_for_attempts(demo, stats, 0, sessions.into())
     );
     record_all_sessions(demo, stats).await?;
+
     let spread = stats.sessions_per_agent();
-    let share = |id: &String| {
-        format!(
-            "{} on {}",
-            spread.get(id).unwrap_or(&0),
-            demo.agent_name(id)
-        )
-    };
-    let shares: Vec<_> = demo.agent_ids.iter().map(share).collect();
+    let shares: Vec<_> = demo
+        .agent_ids
+        .iter()
+        .map(|id| {
+            let count = spread.get(id).unwrap_or(&0);
+            format!("{count} on {}", demo.agent_name(id))
+        })
+        .collect();
     let total: u64 = spread.values().sum();
     demo.display.print_event(&format!(
         "Load balanced {total} connections: {}",
         shares.join(", ")
     ));
+
     Ok(())
 }
 

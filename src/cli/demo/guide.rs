@@ -53,21 +53,19 @@ impl DemoGuide {
         let env_file = demo.processes.directory().join("env");
         fs::write(&env_file, env_script(&gateway))
             .with_context(|| format!("failed to write {}", env_file.display()))?;
+
         let token = resolve_token(&format!("@{}", gateway.token.display()))?;
         let console_url = format!(
             "{}/console/#token={token}",
             gateway.url.trim_end_matches('/')
         );
-        let agent = |name| {
-            Ok(DemoAgent {
-                name,
-                pid: demo.processes.pid(name)?,
-            })
-        };
-        let agents = AGENTS
-            .into_iter()
-            .map(agent)
-            .collect::<anyhow::Result<_>>()?;
+
+        let mut agents = Vec::new();
+        for name in AGENTS {
+            let pid = demo.processes.pid(name)?;
+            agents.push(DemoAgent { name, pid });
+        }
+
         Ok(Self {
             gateway,
             console_url,
@@ -85,48 +83,47 @@ impl DemoGuide {
             "curl"
         };
         let listen = &self.endpoints[0].listen;
-        let agent = &self.agents[0];
+        let mut rows = match target {
+            Some(target) => vec![
+                (
+                    "Endpoint",
+                    format!("{listen} (use this address instead of {target})"),
+                ),
+                ("Example", client_command(target, listen, curl)),
+            ],
+            None => vec![("Connect", format!("{curl} http://{listen}/"))],
+        };
+
+        let env_file = shell_quote(&self.env_file.display().to_string());
+        rows.push((
+            "CLI",
+            format!("source {env_file} && warren groups status {GROUP}"),
+        ));
+
+        let DemoAgent { name, pid } = &self.agents[0];
+        let kill = kill_command(*pid);
+        let seconds = RESTART_DELAY.as_secs();
+        rows.push((
+            "Failover",
+            format!("{kill}  # kills {name}, which restarts after {seconds} seconds"),
+        ));
+        if target.is_some() {
+            let note = "New connections fail over. Existing connections through the killed agent are reset.";
+            rows.push(("", note.into()));
+        }
+
+        let note =
+            "Expect a certificate warning (the demo has its own CA): click Advanced to continue.";
+        rows.push(("Console", self.console_url.clone()));
+        rows.push(("", note.into()));
+
         let mut lines = vec![
             String::new(),
             "The demo runs until you press Ctrl-C. In another terminal, try:".into(),
         ];
-        let mut add = |label: &str, text: String| lines.push(format!("  {label:<10}{text}"));
-        match target {
-            Some(target) => {
-                add(
-                    "Endpoint",
-                    format!("{listen} (use this address instead of {target})"),
-                );
-                add("Example", client_command(target, listen, curl));
-            }
-            None => add("Connect", format!("{curl} http://{listen}/")),
+        for (label, text) in rows {
+            lines.push(format!("  {label:<10}{text}"));
         }
-        let env_file = shell_quote(&self.env_file.display().to_string());
-        add(
-            "CLI",
-            format!("source {env_file} && warren groups status {GROUP}"),
-        );
-        let kill = kill_command(agent.pid);
-        let seconds = RESTART_DELAY.as_secs();
-        add(
-            "Failover",
-            format!(
-                "{kill}  # kills {}, which restarts after {seconds} seconds",
-                agent.name
-            ),
-        );
-        if target.is_some() {
-            add(
-                "",
-                "New connections fail over. Existing connections through the killed agent are reset.".into(),
-            );
-        }
-        add("Console", self.console_url.clone());
-        add(
-            "",
-            "Expect a certificate warning (the demo has its own CA): click Advanced to continue."
-                .into(),
-        );
         lines
     }
 }
@@ -146,6 +143,7 @@ fn env_script(gateway: &DemoGateway) -> String {
         shell_quote(&format!("@{}", gateway.token.display())),
         shell_quote(&gateway.ca.display().to_string()),
     );
+
     if has_proxy() {
         script += "export WARREN_PROXY=none\n";
     }
@@ -157,36 +155,39 @@ fn env_script(gateway: &DemoGateway) -> String {
             shell_quote(&directory.display().to_string())
         );
     }
+
     script
 }
 
 /// A client command for the endpoint at `listen`, guessed from the target's port.
 fn client_command(target: &Target, listen: &str, curl: &str) -> String {
     let (host, port) = listen.rsplit_once(':').unwrap_or((listen, ""));
-    let is_local_ip = |ip: IpAddr| ip.is_loopback() || ip.is_unspecified();
-    let is_local = target.host() == "localhost" || target.host().parse().is_ok_and(is_local_ip);
-    // `--connect-to` keeps the target's name in the Host header and in TLS.
-    let by_name = |scheme| {
-        format!(
-            "{curl} --connect-to ::{listen} {}",
-            shell_quote(&format!("{scheme}://{target}/"))
-        )
-    };
+    let is_local = target.host() == "localhost"
+        || target
+            .host()
+            .parse()
+            .is_ok_and(|ip: IpAddr| ip.is_loopback() || ip.is_unspecified());
     let http = if is_local {
         format!("{curl} http://{listen}/")
     } else {
-        by_name("http")
+        curl_by_name(curl, listen, &format!("http://{target}/"))
     };
+
     match target.port() {
         22 => format!("ssh -p {port} {host}"),
         80 | 3000 | 5000 | 8000 | 8080 | 8888 => http,
-        443 | 8443 => by_name("https"),
+        443 | 8443 => curl_by_name(curl, listen, &format!("https://{target}/")),
         1433 => format!("sqlcmd -S {host},{port} -U sa"),
         3306 => format!("mysql -h {host} -P {port} -u root -p"),
         5432 | 5433 => format!("psql -h {host} -p {port} -U postgres"),
         6379 => format!("redis-cli -h {host} -p {port}"),
         _ => format!("{http}  # if the service uses HTTP; otherwise, use its own client"),
     }
+}
+
+/// Requests `url` from `listen`. `--connect-to` keeps the target's name in the Host header and in TLS.
+fn curl_by_name(curl: &str, listen: &str, url: &str) -> String {
+    format!("{curl} --connect-to ::{listen} {}", shell_quote(url))
 }
 
 #[cfg(test)]

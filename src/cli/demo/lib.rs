@@ -104,10 +104,12 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<()> {
             .await;
         return Ok(());
     }
+
     let directory = create_private_temp_dir().context("failed to create a temporary directory")?;
     let processes = ChildProcesses::new(directory.path());
     let display = ProgressOutput::new(args.json);
     let mut is_ready = false;
+
     let finished = tokio::select! {
         biased;
         () = signals.drain.cancelled() => None,
@@ -116,6 +118,7 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<()> {
         result = run_demo(&args, &processes, &display, &mut is_ready) => Some(result),
         never = display.report_slow_steps() => match never {},
     };
+
     display.end_step();
     processes.kill_all().await;
     if let Err(error) = directory.close() {
@@ -123,13 +126,12 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<()> {
             "warning: failed to delete the temporary directory: {error}"
         ));
     }
-    finished.unwrap_or_else(|| {
-        if is_ready {
-            Ok(())
-        } else {
-            Err(anyhow!("interrupted"))
-        }
-    })
+
+    match finished {
+        Some(result) => result,
+        None if is_ready => Ok(()),
+        None => Err(anyhow!("interrupted")),
+    }
 }
 
 /// Starts the cluster, runs the demo and then supervises the agents. Sets `is_ready` once the demo
@@ -140,39 +142,52 @@ async fn run_demo(
     display: &ProgressOutput,
     is_ready: &mut bool,
 ) -> anyhow::Result<()> {
-    let run_to_result = async {
-        let demo = DemoCluster::start(processes, display).await?;
-        if let Some(target) = &args.target {
-            let (endpoint, report) = custom_target::publish(&demo, target).await?;
-            print_result(args, &demo, (!args.once).then(|| vec![endpoint]), report)?;
-            *is_ready = true;
-            return anyhow::Ok((!args.once).then_some((demo, None)));
-        }
-        let samples = SampleServices::start().await?;
-        let (endpoints, report) = failover::run(&demo, &samples, args.sessions).await?;
-        display.print_lines(&report.summary());
-        let has_passed =
-            report.sessions.failed_open == 0 && report.sessions.unexpected_failures.is_empty();
-        *is_ready = has_passed;
-        let may_ask = !args.once && !args.json;
-        let keeps_running =
-            args.keep_running || (may_ask && stay_prompt::ask_to_keep_running(display).await);
-        print_result(args, &demo, keeps_running.then_some(endpoints), report)?;
-        ensure!(
-            keeps_running || has_passed,
-            "connections failed during the failover test"
-        );
-        *is_ready = true;
-        Ok(keeps_running.then_some((demo, Some(samples))))
-    };
     let running = tokio::select! {
-        result = run_to_result => result?,
+    result = run_to_result(args, processes, display, is_ready) => result?,
         exited = processes.next_exit() => bail!("{}", exited?),
     };
     let Some((demo, _samples)) = running else {
         return Ok(());
     };
+
     match restart_killed_agents(&demo).await? {}
+}
+
+/// Runs the demo and prints its result. Returns what is to keep running, if anything.
+async fn run_to_result<'a>(
+    args: &DemoArgs,
+    processes: &'a ChildProcesses,
+    display: &'a ProgressOutput,
+    is_ready: &mut bool,
+) -> anyhow::Result<Option<(DemoCluster<'a>, Option<SampleServices>)>> {
+    let demo = DemoCluster::start(processes, display).await?;
+
+    if let Some(target) = &args.target {
+        let keeps_running = !args.once;
+        let (endpoint, report) = custom_target::publish(&demo, target).await?;
+        print_result(args, &demo, keeps_running.then(|| vec![endpoint]), report)?;
+        *is_ready = true;
+        return Ok(keeps_running.then_some((demo, None)));
+    }
+
+    let samples = SampleServices::start().await?;
+    let (endpoints, report) = failover::run(&demo, &samples, args.sessions).await?;
+    display.print_lines(&report.summary());
+    let has_passed =
+        report.sessions.failed_open == 0 && report.sessions.unexpected_failures.is_empty();
+    *is_ready = has_passed;
+
+    let may_ask = !args.once && !args.json;
+    let keeps_running =
+        args.keep_running || (may_ask && stay_prompt::ask_to_keep_running(display).await);
+    print_result(args, &demo, keeps_running.then_some(endpoints), report)?;
+    ensure!(
+        keeps_running || has_passed,
+        "connections failed during the failover test"
+    );
+
+    *is_ready = true;
+    Ok(keeps_running.then_some((demo, Some(samples))))
 }
 
 /// Prints the JSON result if it was requested. `endpoints` is set if the demo keeps running, and
@@ -215,6 +230,7 @@ async fn restart_killed_agents(demo: &DemoCluster<'_>) -> anyhow::Result<Infalli
                     demo.display.print_event(&exited.to_string());
                     continue;
                 }
+
                 let name = exited.name;
                 let seconds = RESTART_DELAY.as_secs();
                 demo.display.print_event(&format!("{name} stopped; restarting it in {seconds} seconds"));

@@ -45,11 +45,10 @@ pub(super) struct BackgroundLoad {
 
 /// Runs `count` short sessions, [`CONCURRENT_CLIENTS`] at a time.
 pub(super) async fn run_sessions(client: &LoadClient, count: u32) {
-    let run = |number| async move {
-        client.run_short_session(number).await;
-    };
     stream::iter(0..count)
-        .for_each_concurrent(CONCURRENT_CLIENTS as usize, run)
+        .for_each_concurrent(CONCURRENT_CLIENTS as usize, |number| async move {
+            client.run_short_session(number).await;
+        })
         .await;
 }
 
@@ -90,6 +89,7 @@ impl LoadClient {
                 }
             };
         }
+
         let Some(mut session) = self.open_echo_session(started).await else {
             return false;
         };
@@ -100,6 +100,7 @@ impl LoadClient {
                 return false;
             }
         }
+
         true
     }
 
@@ -132,6 +133,7 @@ impl LoadClient {
                 };
                 self.stats.record_failure(started, last_failure, true);
             }
+
             sleep(FAILURE_BACKOFF).await;
         }
     }

@@ -64,6 +64,7 @@ impl ChildProcesses {
         ready_file::remove(&ready_file)?;
         let log = (OpenOptions::new().create(true).append(true).open(&log))
             .with_context(|| format!("failed to open log file {}", log.display()))?;
+
         let mut command = Command::new(system::current_binary()?);
         // The user's own settings must not affect the demo's processes.
         let unprefixed = ["REGISTRATION_JWT", "NAME", "APP_HOST", "APP_PORT"];
@@ -76,6 +77,7 @@ impl ChildProcesses {
                 command.env_remove(variable);
             }
         }
+
         command
             .arg(role)
             .args(["--data-dir".as_ref(), self.directory.join(name).as_os_str()])
@@ -88,6 +90,7 @@ impl ChildProcesses {
             .kill_on_drop(true);
         // Ctrl-C at the terminal must reach only the demo, which then stops its processes.
         system::use_new_process_group(&mut command);
+
         let child = command
             .spawn()
             .with_context(|| format!("failed to start {name}"))?;
@@ -106,13 +109,13 @@ impl ChildProcesses {
     /// Waits for the process's ready file. Run this alongside [`Self::next_exit`], since it has no
     /// timeout.
     pub(super) async fn wait_ready<T: DeserializeOwned>(&self, name: &str) -> anyhow::Result<T> {
-        let context = || format!("failed to read the ready file for {name}");
+        let context = format!("failed to read the ready file for {name}");
         loop {
-            let read = if_exists(fs::read(self.file_path(name, "ready")));
-            if let Some(text) = read.with_context(context)? {
-                return serde_json::from_slice(&text).with_context(context);
+            match if_exists(fs::read(self.file_path(name, "ready"))) {
+                Ok(Some(text)) => return serde_json::from_slice(&text).context(context),
+                Ok(None) => sleep(timeouts::LOCAL_POLL).await,
+                Err(error) => return Err(error).context(context),
             }
-            sleep(timeouts::LOCAL_POLL).await;
         }
     }
 

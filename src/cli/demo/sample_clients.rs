@@ -82,6 +82,7 @@ async fn round_trip(stream: &mut TcpStream, number: u64) -> io::Result<()> {
         .take(MESSAGE_BYTES)
         .collect();
     stream.write_all(&message).await?;
+
     let mut response = vec![0; MESSAGE_BYTES];
     stream.read_exact(&mut response).await?;
     if response == message {
@@ -96,11 +97,13 @@ async fn round_trip(stream: &mut TcpStream, number: u64) -> io::Result<()> {
 async fn http_get(stream: &mut TcpStream, address: &str) -> io::Result<()> {
     let request = format!("GET / HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
+
     let mut response = String::new();
     stream.read_to_string(&mut response).await?;
     if response.starts_with("HTTP/1.1 200") && response.ends_with(PAGE) {
         return Ok(());
     }
+
     let kind = if response.is_empty() {
         io::ErrorKind::UnexpectedEof
     } else {

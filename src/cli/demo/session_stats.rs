@@ -103,6 +103,7 @@ impl SessionStats {
                 ..
             } = session;
             let opened_ms = time::to_millis(start_time);
+
             // The record names the last agent tried, which served the session only if that attempt
             // succeeded.
             let was_served = attempts
@@ -113,6 +114,7 @@ impl SessionStats {
             } else {
                 String::new()
             };
+
             inner.records.insert(
                 id,
                 GatewayRecord {
@@ -164,6 +166,7 @@ impl SessionStats {
             opened: inner.opened,
             ..SessionTotals::default()
         };
+
         for failure in &inner.failures {
             if kill.is_some_and(|kill| inner.is_caused_by_kill(kill, failure)) {
                 totals.cut_by_kill += 1;
