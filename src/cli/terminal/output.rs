@@ -67,9 +67,8 @@ impl<T: TableRow + Serialize> View for Vec<T> {
 
 /// Returns whether `stream` is a terminal and styling is not disabled by `NO_COLOR` or `TERM=dumb`.
 pub fn supports_color(stream: &impl IsTerminal) -> bool {
-    let is = |name, value: &str| env::var_os(name).is_some_and(|found| found == value);
-    let is_disabled =
-        env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty()) || is("TERM", "dumb");
+    let is_disabled = env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty())
+        || env::var_os("TERM").is_some_and(|value| value == "dumb");
     stream.is_terminal() && !is_disabled
 }
 
@@ -200,11 +199,13 @@ impl OutputFormat {
     ) -> anyhow::Result<()> {
         let is_screen = self.is_table() && io::stdout().is_terminal();
         let mut view = load().await?;
+
         loop {
             if is_screen {
                 io::stdout().write_all(CLEAR_SCREEN)?;
             }
             self.show(&view)?;
+
             sleep(REFRESH_INTERVAL).await;
             view = loop {
                 match load().await {

@@ -43,6 +43,7 @@ pub fn write(path: &Path, contents: &impl Serialize) -> anyhow::Result<()> {
 /// server.
 pub async fn write_when_possible(path: &Path, contents: &impl Serialize) -> anyhow::Result<()> {
     let contents = serde_json::to_value(contents)?;
+
     let mut has_warned = false;
     loop {
         let path = path.to_owned();
@@ -58,6 +59,7 @@ pub async fn write_when_possible(path: &Path, contents: &impl Serialize) -> anyh
             }
             result => return result,
         }
+
         sleep(RETRY_INTERVAL).await;
     }
 }

@@ -48,13 +48,7 @@ impl TextPage {
     pub fn table(&mut self, columns: &[&str], rows: impl IntoIterator<Item = Vec<String>>) {
         self.flush_fields();
         self.blank_line();
-        let display_cell = |cell: String| {
-            if cell.is_empty() {
-                "-".into()
-            } else {
-                escape_control_chars(&cell).into_owned()
-            }
-        };
+
         let (columns, rows) = columns::without_unused(columns, rows.into_iter().collect());
         let rows: Vec<Vec<String>> = rows
             .into_iter()
@@ -62,12 +56,14 @@ impl TextPage {
             .collect();
         let fitted = columns::fit_to_width(&columns, &rows, self.width);
         let kept: Vec<_> = fitted.iter().map(|column| column.index).collect();
+
         let mut table = Table::new();
         table.load_style(presets::NOTHING);
         table.set_header(kept.iter().map(|column| columns[*column]));
         for row in &rows {
             table.add_row(kept.iter().filter_map(|column| row.get(*column)));
         }
+
         for (column, fitted) in table.column_iter_mut().zip(&fitted) {
             column.set_padding((0, 2));
             if let Some(width) = fitted
@@ -77,6 +73,7 @@ impl TextPage {
                 column.set_constraint(ColumnConstraint::Absolute(Width::Fixed(width)));
             }
         }
+
         for (number, line) in table.lines().enumerate() {
             let line = line.trim_end();
             if number == 0 && self.bold {
@@ -85,6 +82,7 @@ impl TextPage {
                 self.text.push_str(&format!("{line}\n"));
             }
         }
+
         let hidden: Vec<_> = (0..columns.len())
             .filter(|column| !kept.contains(column))
             .collect();
@@ -141,6 +139,7 @@ impl TextPage {
         if fields.is_empty() {
             return;
         }
+
         self.blank_line();
         let width = fields
             .iter()
@@ -148,6 +147,7 @@ impl TextPage {
             .max()
             .unwrap_or_default()
             .min(MAX_NAME_WIDTH);
+
         for (name, value) in fields {
             let mut lines = value.lines();
             self.text.push_str(&format!(
@@ -164,6 +164,14 @@ impl TextPage {
         if !self.text.is_empty() {
             self.text.push('\n');
         }
+    }
+}
+
+fn display_cell(cell: String) -> String {
+    if cell.is_empty() {
+        "-".into()
+    } else {
+        escape_control_chars(&cell).into_owned()
     }
 }
 

@@ -50,6 +50,7 @@ pub(super) fn listen_for_reloads(has_reload: bool) -> anyhow::Result<mpsc::Recei
     } else {
         register_unless_ignored(kind)?
     };
+
     let (sender, reloads) = mpsc::channel(1);
     if let Some(mut hangups) = hangups {
         tokio::spawn(async move {

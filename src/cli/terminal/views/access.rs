@@ -52,7 +52,7 @@ impl View for v1::Customer {
 
 impl View for v1::CustomerUsage {
     fn render(&self, page: &mut TextPage) {
-        let row = |day: &v1::DailyUsage| {
+        let rows = self.days.iter().map(|day| {
             let start = jiff::Timestamp::from_second(day.start_time.unwrap_or_default().seconds);
             vec![
                 start.unwrap_or_default().strftime("%F").to_string(),
@@ -61,7 +61,8 @@ impl View for v1::CustomerUsage {
                 format_bytes(day.bytes_to_target),
                 format_bytes(day.bytes_to_caller),
             ]
-        };
+        });
+
         let columns = [
             "DAY (UTC)",
             "SESSIONS",
@@ -69,7 +70,7 @@ impl View for v1::CustomerUsage {
             "TO TARGETS",
             "TO CALLERS",
         ];
-        page.table(&columns, self.days.iter().map(row));
+        page.table(&columns, rows);
     }
 }
 
@@ -179,9 +180,15 @@ impl TableRow for v1::Token {
         } else {
             ""
         };
+
         let mut options = Vec::new();
-        options.extend(self.ephemeral.then_some("ephemeral"));
-        options.extend(self.allow_relay.then_some("allow-relay"));
+        if self.ephemeral {
+            options.push("ephemeral");
+        }
+        if self.allow_relay {
+            options.push("allow-relay");
+        }
+
         cells![
             self.id,
             self.group,

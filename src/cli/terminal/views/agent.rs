@@ -67,6 +67,7 @@ impl View for v1::Agent {
         page.field("name", &self.name);
         render_metadata(page, &self.display_name, &self.external_id, &self.labels);
         page.field("group", &self.group);
+
         page.field("status", self.status().label());
         if let Some(drain) = self.drain {
             page.field("closes quiet sessions", long_time(drain.close_quiet_time));
@@ -77,12 +78,14 @@ impl View for v1::Agent {
             };
             page.field(end, long_time(drain.end_time));
         }
+
         page.field("routing labels", self.routing_labels.join(", "));
         page.field("tunnels", describe_tunnels(self.tunnels, &self.conditions));
         page.field("sessions", self.sessions);
         page.field("version", &self.version);
         page.field("gateway URLs", self.gateway_urls.join(", "));
         page.field("peer address", &self.peer_address);
+
         page.field("enrolled", long_time(self.enroll_time));
         page.field(
             "certificate expires",
@@ -96,6 +99,7 @@ impl View for v1::Agent {
         }
         page.field("restore detected", long_time(self.restore_detect_time));
         page.field("clone detected", long_time(self.clone_detect_time));
+
         let title = format!("agent {}", self.name);
         render_conditions(page, &title, &self.conditions, &self.group, &self.id);
     }

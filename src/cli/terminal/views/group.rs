@@ -75,6 +75,7 @@ impl View for v1::GroupStatus {
             page.field("expected agents", self.expected_agents);
         }
         page.field("bandwidth", describe_bandwidth(self));
+
         page.rows(&self.members);
         if !self.resources.is_empty() {
             page.table(
@@ -82,14 +83,17 @@ impl View for v1::GroupStatus {
                 self.resources.iter().map(TableRow::cells),
             );
         }
+
         let tunnels: Vec<_> = self.members.iter().flat_map(tunnel_rows).collect();
         if !tunnels.is_empty() {
             page.table(TUNNEL_COLUMNS, tunnels);
         }
+
         let problems: Vec<_> = self.members.iter().flat_map(problem_rows).collect();
         if !problems.is_empty() {
             page.table(&["AGENT", "CHECK", "STATUS", "SINCE", "DETAIL"], problems);
         }
+
         render_group_conditions(page, self);
     }
 }
@@ -100,19 +104,23 @@ fn render_group_conditions(page: &mut TextPage, status: &v1::GroupStatus) {
         .resources
         .first()
         .map_or(&status.group_id, |resource| &resource.group);
+
     render_conditions(page, "gateway", &status.gateway_conditions, group, "");
     render_conditions(page, "group", &status.conditions, group, "");
     for member in &status.members {
         let title = format!("agent {} ({})", member.name, member.id);
         render_conditions(page, &title, &member.conditions, group, &member.id);
     }
+
     // A resource that shares the group's state would repeat its condition.
-    for resource in status.resources.iter().filter(|one| {
-        !one.conditions
+    for resource in &status.resources {
+        let has_own_condition = resource
+            .conditions
             .iter()
-            .all(|own| status.conditions.contains(own))
-    }) {
-        resource.render_notes(page);
+            .any(|condition| !status.conditions.contains(condition));
+        if has_own_condition {
+            resource.render_notes(page);
+        }
     }
 }
 

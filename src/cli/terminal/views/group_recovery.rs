@@ -48,11 +48,14 @@ impl TableRow for v1::RecoveryCandidate {
 
     fn cells(&self) -> Vec<String> {
         let role = if self.voter { "voter" } else { "learner" };
-        let status = match (self.revoked, self.connected) {
-            (true, _) => "revoked",
-            (false, true) => "connected",
-            (false, false) => "unreachable",
+        let status = if self.revoked {
+            "revoked"
+        } else if self.connected {
+            "connected"
+        } else {
+            "unreachable"
         };
+
         let mut row = cells![self.id, self.name, role, status];
         if self.connected {
             row.extend(cells![

@@ -50,6 +50,7 @@ impl TableRow for v1::GroupMember {
             0 => String::new(),
             reporting => format!("{} of {reporting}", self.reachable_from),
         };
+
         cells![
             self.id,
             self.name,
@@ -86,6 +87,7 @@ pub(super) fn tunnel_rows(member: &v1::GroupMember) -> Vec<Vec<String>> {
     // The agent's own measurements come last, and so replace the gateway's.
     let all = member.inbound_tcp.iter().chain(&member.outbound_tcp);
     let tunnels: BTreeMap<_, _> = all.map(|stats| (&stats.tunnel, stats)).collect();
+
     let mut rows = Vec::new();
     for (tunnel, stats) in tunnels {
         let name = match stats.connections {
@@ -127,11 +129,13 @@ pub(super) fn problem_rows(member: &v1::GroupMember) -> Vec<Vec<String>> {
             member.message
         ]);
     }
+
     if let Some(health) = &member.health
         && is_unhealthy(health.status())
     {
         rows.push(health_row(member, "peers", health));
     }
+
     for usage in &member.usage {
         // Usage reports are stale while the agent has no tunnel.
         if member.tunnels > 0 && is_unhealthy(usage.status()) {
@@ -146,6 +150,7 @@ pub(super) fn problem_rows(member: &v1::GroupMember) -> Vec<Vec<String>> {
             ]);
         }
     }
+
     for problem in &member.problems {
         let health = problem.health.clone().unwrap_or_default();
         rows.push(health_row(member, &problem.resource, &health));

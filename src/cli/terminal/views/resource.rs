@@ -69,21 +69,25 @@ impl View for v1::Resource {
         let spec = self.to_spec().unwrap_or_default();
         let mut listen = self.listen().to_owned();
         if self.r#type() == v1::ResourceType::Tcp && self.auth() == v1::Auth::Token {
-            listen += match listen.is_empty() {
-                true => "none (use a lease, or `warren connect` with a token)",
-                false => " (closed; use `warren connect` with a token)",
+            listen += if listen.is_empty() {
+                "none (use a lease, or `warren connect` with a token)"
+            } else {
+                " (closed; use `warren connect` with a token)"
             };
         }
+
         page.field("resource", &self.name);
         render_metadata(page, self.display_name(), self.external_id(), &self.labels);
         page.field("group", &self.group);
         page.field("type", or_empty(&spec.r#type));
         page.field("description", self.description());
+
         page.field("listen", listen);
         if self.host != self.listen() {
             page.field("public address", &self.host);
         }
         page.field("auth", describe_auth(self));
+
         render_target(page, &spec);
         page.field(
             "agents",
@@ -91,6 +95,7 @@ impl View for v1::Resource {
         );
         page.field("policy", effective_policy(self));
         render_other_settings(page, &spec);
+
         page.field("state", super::describe_state(self.state(), &self.message));
         render_health(page, self, &spec);
         page.field("revision", self.revision);
@@ -120,6 +125,7 @@ fn render_target(page: &mut TextPage, spec: &ResourceSpec) {
     if let Some(commands) = &spec.commands {
         page.field("command set", or_empty(&commands.name));
     }
+
     for login in spec.logins.values() {
         page.field("user", or_empty(&login.user));
         page.field("password", describe_secret(&login.password));
@@ -133,6 +139,7 @@ fn render_target(page: &mut TextPage, spec: &ResourceSpec) {
         );
         page.field("implicit TLS", or_empty(&login.implicit_tls));
     }
+
     if let Some(http) = &spec.http {
         let host = if http.preserve_host {
             "preserved".to_owned()
@@ -164,9 +171,11 @@ fn render_other_settings(page: &mut TextPage, spec: &ResourceSpec) {
         "when_down",
         "proxy_protocol",
     ];
+
     let Ok(Value::Object(settings)) = serde_json::to_value(spec) else {
         return;
     };
+
     for (key, value) in settings {
         let text = match value {
             _ if SHOWN_ELSEWHERE.contains(&key.as_str()) => continue,
@@ -196,6 +205,7 @@ fn render_health(page: &mut TextPage, resource: &v1::Resource, spec: &ResourceSp
             ),
         );
     }
+
     page.field(
         "health check",
         describe_health_check(&spec.health_check.clone().unwrap_or_default()),
@@ -309,6 +319,7 @@ fn describe_target_auth(auth: &AuthSpec) -> Option<String> {
         header,
         oauth,
     } = auth;
+
     if let Some(account) = basic.as_ref().or(ntlm.as_ref()) {
         let scheme = if basic.is_some() { "Basic" } else { "NTLM" };
         let user = or_empty(&account.user);

@@ -31,12 +31,14 @@ impl View for v1::Secret {
     fn render(&self, page: &mut TextPage) {
         const DEFAULT_TLS: &str =
             "verify for methods that send the value, and for all with a CA or a pin";
+
         let policy = self.policy.clone().unwrap_or_default();
         let weak_auth = if policy.allow_weak_auth {
             "allowed"
         } else {
             "refused"
         };
+
         page.field("secret", &self.name);
         page.field("group", &self.group);
         page.field("site key", &self.site_key_fingerprint);
@@ -46,6 +48,7 @@ impl View for v1::Secret {
             "virtual hosts",
             or(&policy.virtual_hosts.join(", "), "the target's own host"),
         );
+
         page.field("token URL", &policy.token_url);
         page.field("minimum TLS", or(&policy.min_tls, DEFAULT_TLS));
         page.field(
@@ -53,6 +56,7 @@ impl View for v1::Secret {
             or(&trust_anchors(&policy).join(", "), "system CA certificates"),
         );
         page.field("weak auth", weak_auth);
+
         page.field("users", policy.users.join("; "));
         page.field("methods", policy.methods.join("; "));
         page.field("paths", policy.paths.join("; "));
@@ -93,6 +97,7 @@ fn non_default_options(policy: &v1::SecretPolicy) -> Vec<String> {
             options.push(format!("{flag}={value}"));
         }
     }
+
     for (flag, is_set) in [
         ("server-ca", policy.server_ca_count > 0),
         ("server-pin", !policy.server_pins.is_empty()),

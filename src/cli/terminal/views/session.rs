@@ -45,6 +45,7 @@ impl View for v1::Session {
             "agent",
             name_with_detail(&self.agent_name, or(&self.agent_id, "none")),
         );
+
         page.field("opened", long_time(self.start_time));
         page.field("closed", long_time(self.end_time));
         page.field("caller to target", format_bytes(self.bytes_to_target));
@@ -55,12 +56,14 @@ impl View for v1::Session {
                 format!("{:.1}", self.compression_ratio),
             );
         }
+
         page.field("outcome", describe_outcome(self));
         page.field("activity", &self.activity);
         page.field("detail", &self.message);
         page.field("fix", &self.advice);
         page.field("trace ID", &self.trace_id);
         page.field("gateway", or(&self.gateway, "unknown"));
+
         let rows = self
             .attempts
             .iter()
@@ -97,6 +100,7 @@ fn name_with_detail(name: &str, detail: &str) -> String {
 fn attempt_rows(attempt: &v1::Attempt, number: usize) -> Vec<Vec<String>> {
     let selected = format!("selected ({}): {}", attempt.rule, attempt.result);
     let duration = millis(attempt.duration);
+
     let mut rows = Vec::new();
     for candidate in &attempt.candidates {
         let agent = or(&candidate.agent_name, &candidate.agent_id);
@@ -113,6 +117,7 @@ fn attempt_rows(attempt: &v1::Attempt, number: usize) -> Vec<Vec<String>> {
         });
         rows.push(row);
     }
+
     // An attempt can be forwarded to a peer gateway, or find no agent at all.
     if attempt
         .candidates

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use warren_api::{enum_names::ApiEnum, v1};
 
+use super::or;
 use crate::{
     output::{TextPage, View, cells},
     timestamp::short_time,
@@ -11,21 +12,21 @@ use crate::{
 
 impl View for v1::UpdateStatus {
     fn render(&self, page: &mut TextPage) {
-        let or_held = |version: &str| match version {
-            "" => "no updates".to_owned(),
-            version => version.to_owned(),
-        };
-        page.field("default", or_held(&self.default_version));
+        const NO_UPDATES: &str = "no updates";
+
+        page.field("default", or(&self.default_version, NO_UPDATES));
         for (group, version) in BTreeMap::from_iter(&self.group_versions) {
-            page.field(&format!("group {group}"), or_held(version));
+            page.field(&format!("group {group}"), or(version, NO_UPDATES));
         }
         for (version, reason) in BTreeMap::from_iter(&self.stopped_versions) {
             page.field("stopped", format!("{version} ({reason})"));
         }
         page.field("releases", self.releases.join(", "));
+
         let counts = BTreeMap::from_iter(&self.agent_counts).into_iter();
         let counts = counts.map(|(version, count)| cells![version, count]);
         page.table(&["VERSION", "AGENTS"], counts);
+
         let attempts = self.attempts.iter().map(|attempt| {
             cells![
                 attempt.group,

@@ -79,10 +79,15 @@ pub(super) fn without_unused<'a>(
 ) -> (Vec<&'a str>, Vec<Vec<String>>) {
     let mut headings = headings.to_vec();
     for index in (0..headings.len()).rev() {
-        let is_empty = |row: &Vec<String>| row.get(index).is_some_and(String::is_empty);
-        if OPTIONAL.contains(&headings[index]) && rows.iter().all(is_empty) {
+        if OPTIONAL.contains(&headings[index])
+            && rows
+                .iter()
+                .all(|row| row.get(index).is_some_and(String::is_empty))
+        {
             headings.remove(index);
-            rows.iter_mut().for_each(|row| drop(row.remove(index)));
+            for row in &mut rows {
+                row.remove(index);
+            }
         }
     }
     (headings, rows)
@@ -106,67 +111,95 @@ pub(super) fn fit_to_width(
     rows: &[Vec<String>],
     width: Option<usize>,
 ) -> Vec<FittedColumn> {
-    let mut kept: Vec<usize> = (0..headings.len()).collect();
     let Some(width) = width else {
-        return kept
-            .into_iter()
+        return (0..headings.len())
             .map(|index| FittedColumn { index, wrap: None })
             .collect();
     };
-    let full_width = |index: usize| {
-        let lines = rows
+
+    let mut kept: Vec<_> = headings
+        .iter()
+        .enumerate()
+        .map(|(index, heading)| MeasuredColumn::new(index, heading, rows))
+        .collect();
+    while narrowest_table_width(&kept) > width {
+        let droppable = kept
             .iter()
-            .filter_map(|row| row.get(index))
-            .flat_map(|cell| cell.lines());
-        lines
-            .chain([headings[index]])
-            .map(|line| line.chars().count())
-            .max()
-            .unwrap_or_default()
-    };
-    let full: Vec<_> = kept.iter().map(|index| full_width(*index)).collect();
-    let is_in = |list: &[&str], index: usize| list.contains(&headings[index]);
-    let narrowest = |index: usize| {
-        if is_in(FREE_TEXT, index) {
-            full[index].min(MIN_WRAP_WIDTH)
-        } else {
-            full[index]
-        }
-    };
-    let total = |kept: &[usize]| {
-        kept.iter()
-            .map(|index| narrowest(*index) + GAP)
-            .sum::<usize>()
-            .saturating_sub(GAP)
-    };
-    let is_uniform = |index: usize| {
-        rows.len() > 1
-            && rows
-                .windows(2)
-                .all(|pair| pair[0].get(index) == pair[1].get(index))
-    };
-    while total(&kept) > width {
-        let optional = kept
-            .iter()
-            .copied()
-            .filter(|index| *index >= IDENTIFYING && !is_in(ESSENTIAL, *index));
-        let Some(dropped) =
-            optional.max_by_key(|index| (is_in(MINOR, *index), is_uniform(*index), *index))
+            .enumerate()
+            .filter(|(_, column)| column.is_droppable);
+        let Some((position, _)) =
+            droppable.max_by_key(|(_, column)| (column.is_minor, column.is_uniform, column.index))
         else {
             break;
         };
-        kept.retain(|index| *index != dropped);
+        kept.remove(position);
     }
-    let mut spare = width.saturating_sub(total(&kept));
-    let column = |index: usize| {
-        let extra = spare.min(full[index] - narrowest(index));
+
+    let mut spare = width.saturating_sub(narrowest_table_width(&kept));
+    let mut fitted = Vec::new();
+    for column in kept {
+        let extra = spare.min(column.full_width - column.min_width);
         spare -= extra;
-        FittedColumn {
+
+        let granted = column.min_width + extra;
+        let wrap = if granted < column.full_width {
+            Some(granted)
+        } else {
+            None
+        };
+        fitted.push(FittedColumn {
+            index: column.index,
+            wrap,
+        });
+    }
+    fitted
+}
+
+fn narrowest_table_width(columns: &[MeasuredColumn]) -> usize {
+    let padded: usize = columns.iter().map(|column| column.min_width + GAP).sum();
+    padded.saturating_sub(GAP)
+}
+
+/// How much room a column needs, and how readily it is dropped.
+struct MeasuredColumn {
+    index: usize,
+    full_width: usize,
+    /// Less than `full_width` if the text can be wrapped.
+    min_width: usize,
+    is_droppable: bool,
+    is_minor: bool,
+    /// Whether there are several rows, all with the same value.
+    is_uniform: bool,
+}
+
+impl MeasuredColumn {
+    fn new(index: usize, heading: &str, rows: &[Vec<String>]) -> Self {
+        let full_width = rows
+            .iter()
+            .filter_map(|row| row.get(index))
+            .flat_map(|cell| cell.lines())
+            .chain([heading])
+            .map(|line| line.chars().count())
+            .max()
+            .unwrap_or_default();
+        let min_width = if FREE_TEXT.contains(&heading) {
+            full_width.min(MIN_WRAP_WIDTH)
+        } else {
+            full_width
+        };
+
+        Self {
             index,
-            wrap: Some(narrowest(index) + extra).filter(|wrap| *wrap < full[index]),
+            full_width,
+            min_width,
+            is_droppable: index >= IDENTIFYING && !ESSENTIAL.contains(&heading),
+            is_minor: MINOR.contains(&heading),
+            is_uniform: rows.len() > 1
+                && rows
+                    .windows(2)
+                    .all(|pair| pair[0].get(index) == pair[1].get(index)),
         }
-    };
-    kept.into_iter().map(column).collect()
+    }
 }
 
 #[cfg(test)]
