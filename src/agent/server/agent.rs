@@ -161,11 +161,12 @@ impl Agent {
     pub fn wait_until_ready(&self) -> impl Future<Output = AgentInfo> + Send + 'static {
         let info = self.info().clone();
         let mut conditions = self.handover.conditions.subscribe();
-        let is_ready = |now: &ConditionSet| {
-            !now.contains(ConditionKind::NotJoined) && !now.contains(ConditionKind::NoTunnel)
-        };
+
         async move {
-            if conditions.wait_for(is_ready).await.is_err() {
+            let ready = conditions.wait_for(|now: &ConditionSet| {
+                !now.contains(ConditionKind::NotJoined) && !now.contains(ConditionKind::NoTunnel)
+            });
+            if ready.await.is_err() {
                 std::future::pending::<()>().await;
             }
             info
@@ -227,84 +228,10 @@ impl Agent {
             background,
             timeouts,
         } = self;
-        let AgentHandover {
-            group,
-            sessions,
-            tunnels,
-            uplink,
-            conditions,
-            ..
-        } = &handover;
-        // Each of these ends earlier than the one before: at the exit, at a handover, and when a
-        // drain starts.
-        let serving = CancellationToken::new();
-        let owning = serving.child_token();
-        let dialing = owning.child_token();
-        let tasks = TaskTracker::new();
-        let as_owner = |stop: &CancellationToken, task| {
-            handover
-                .clone()
-                .after_taking_over(stop.clone(), task)
-                .boxed()
-        };
-        for task in [
-            run_until(&serving, sessions.clone().enforce_rules()),
-            run_until(&serving, handover.clone().follow_ca_revocations()),
-            run_until(&serving, background.bandwidth.run()),
-            background.vault_client.run(serving.clone()).boxed(),
-            run_until(
-                &owning,
-                record_config_changes(
-                    audit_log.clone(),
-                    background.initial_config,
-                    group.watch_view(),
-                ),
-            ),
-            run_until(
-                &owning,
-                background.sealed_counters.save_changes(group.watch_view()),
-            ),
-            as_owner(&owning, run_until(&owning, background.pause.run())),
-            handover
-                .clone()
-                .serve_peers(background.listener, owning.clone())
-                .boxed(),
-            run_until(
-                &owning,
-                background
-                    .peer_paths
-                    .report(group.watch_view(), conditions.clone()),
-            ),
-            run_until(
-                &owning,
-                record_lock_changes(background.locks, audit_log.clone(), config.data_dir.clone()),
-            ),
-            run_until(&owning, background.usage_monitor.run()),
-            run_until(&owning, background.disk_monitor.run()),
-            run_until(
-                &owning,
-                descriptors::report_exhaustion(conditions.clone(), ConditionKind::OutOfDescriptors),
-            ),
-            run_until(&owning, background.condition_task.run()),
-            run_until(&owning, background.login_state.map(drop)),
-            as_owner(&owning, run_until(&owning, background.renewal.run())),
-            background
-                .uplink
-                .run(background.renewed, dialing.clone())
-                .boxed(),
-            as_owner(
-                &dialing,
-                handover
-                    .clone()
-                    .run_health_checks(background.health_checker, dialing.clone())
-                    .boxed(),
-            ),
-            as_owner(&dialing, background.update.run(dialing.clone()).boxed()),
-            as_owner(&dialing, run_until(&dialing, background.membership.run())),
-            as_owner(&dialing, run_until(&dialing, background.declaration.run())),
-        ] {
-            tasks.spawn(task);
-        }
+
+        let scopes = TaskScopes::new();
+        let tasks = background.spawn(&scopes, &config, &handover, &audit_log);
+
         loop {
             tokio::select! {
                 () = drain.cancelled() => break,
@@ -313,17 +240,18 @@ impl Agent {
                 Some(()) = reload.recv() => {
                     let result = reload_config(&config, &reloadable_config);
                     let is_rejected = matches!(result, AuditEntry::ConfigFileRejected { .. });
-                    conditions.set(ConditionKind::ConfigFileRejected, is_rejected.then_some(""));
+                    handover.conditions.set(ConditionKind::ConfigFileRejected, is_rejected.then_some(""));
                     audit_log.record(result);
                 }
             }
         }
+
         let has_handed_over = *handover.phase.borrow() == Phase::Lingering;
         let mut leave_reason = None;
         if has_handed_over {
-            owning.cancel();
+            scopes.owning.cancel();
             tokio::select! {
-                () = linger(sessions) => {}
+                () = linger(&handover.sessions) => {}
                 () = drain.cancelled() => {}
                 () = stop.cancelled() => {}
             }
@@ -335,87 +263,38 @@ impl Agent {
             );
             leave_reason = stop.run_until_cancelled(leaving).await.flatten();
         }
+
+        let shutdown = Shutdown {
+            config: &config,
+            handover: &handover,
+            timeouts: &timeouts,
+            stop: &stop,
+        };
         let drain_timeout = reloadable_config.borrow().drain_timeout;
-        let has_successor = || async {
-            has_handed_over || {
-                let peers = group.announce_shutdown().await;
-                current_view(group).can_hand_over_to(&peers)
-            }
-        };
-        let is_idle = || *sessions.watch_open_count().borrow() == 0;
-        let replacement_is_blocked = || async {
-            let Some(kubernetes) = &config.kubernetes else {
-                return std::future::pending().await;
-            };
-            Box::pin(wait_until_drain_blocks_service(kubernetes, || {
-                current_view(group)
-            }))
+        let remaining = shutdown
+            .wait_until_replaceable(drain_timeout, has_handed_over)
             .await;
-        };
-        let deadline = tokio::select! {
-            remaining = serve_until_replaceable(drain_timeout, has_successor, is_idle) => remaining,
-            () = replacement_is_blocked() => Duration::ZERO,
-            () = stop.cancelled() => Duration::ZERO,
-        };
-        conditions.raise(ConditionKind::ShuttingDown, "draining");
-        dialing.cancel();
-        sessions.start_draining();
-        let mut terminated = 0;
-        let mut cut_short = 0;
-        if !stop.is_cancelled() {
-            tracing::info!(timeout = %message_formatting::display_duration(deadline), sessions = *sessions.watch_open_count().borrow(), "draining");
-            let finish = async {
-                terminated = tunnels.drain(deadline, "agent is draining").await;
-                // Received data may still be on its way to a target.
-                sessions.wait_until_idle().await;
-            };
-            let yield_to_replacement = async {
-                replacement_is_blocked().await;
-                tracing::warn!("ending the drain early, because no other agent takes new sessions");
-                tunnels.drain(Duration::ZERO, "agent is restarting").await
-            };
-            let finished = async {
-                tokio::select! {
-                    reset = yield_to_replacement => cut_short = reset,
-                    () = finish => {}
-                    () = sleep(deadline + timeouts.drain_grace_period) => {}
-                    () = stop.cancelled() => {}
-                }
-            };
-            // Transfer leadership while sessions drain, so that config changes do not have to wait,
-            // and so that this member can still vote for its successor.
-            let resigned = stop.run_until_cancelled(group.transfer_leadership());
-            tokio::join!(finished, resigned);
-        }
-        let still_open = *sessions.watch_open_count().borrow();
-        match terminated.max(cut_short).max(still_open) {
-            0 => tracing::info!("shutting down without interrupting any sessions"),
-            terminated => {
-                tracing::warn!(
-                    sessions = terminated,
-                    "shutting down, terminating open sessions"
-                );
-                // Closing a tunnel discards queued frames. Let the resets go out first, so that
-                // callers learn why.
-                sleep(timeouts.reset_flush_delay).await;
-            }
-        }
+
+        handover
+            .conditions
+            .raise(ConditionKind::ShuttingDown, "draining");
+        scopes.dialing.cancel();
+        handover.sessions.start_draining();
+
+        let interrupted = shutdown.drain_sessions(remaining).await;
+        shutdown.report_interrupted_sessions(interrupted).await;
+
         // Leave first, because the tunnels may carry the only path to the peers.
         if let Some(reason) = leave_reason {
-            let is_revoked = uplink.borrow().revoked;
+            let is_revoked = handover.uplink.borrow().revoked;
             stop.run_until_cancelled(Box::pin(decommission.run(reason, is_revoked)))
                 .await;
         }
-        tunnels.close(timeouts.tunnel_close).await;
-        serving.cancel();
-        tasks.close();
-        let stopped = async {
-            tasks.wait().await;
-            group.shutdown().await;
-        };
-        if timeout(timeouts.tasks, stopped).await.is_err() {
-            tracing::warn!("timed out waiting for background tasks to stop");
-        }
+        handover.tunnels.close(timeouts.tunnel_close).await;
+
+        scopes.serving.cancel();
+        shutdown.wait_for_tasks(&tasks).await;
+
         audit_log.record(AuditEntry::AgentStopped);
         if timeout(timeouts.tasks, audit_log.flush(true))
             .await
@@ -425,6 +304,249 @@ impl Agent {
         }
         tracing::info!(agent = %status_reader.info.id, "agent stopped");
     }
+}
+
+/// The tokens that stop the background tasks. Canceling one also cancels those listed after it.
+struct TaskScopes {
+    /// Canceled at the exit.
+    serving: CancellationToken,
+    /// Canceled at a handover.
+    owning: CancellationToken,
+    /// Canceled when a drain starts.
+    dialing: CancellationToken,
+}
+
+impl TaskScopes {
+    fn new() -> Self {
+        let serving = CancellationToken::new();
+        let owning = serving.child_token();
+        let dialing = owning.child_token();
+        Self {
+            serving,
+            owning,
+            dialing,
+        }
+    }
+}
+
+impl BackgroundTasks {
+    /// Starts each task in the scope that it belongs to.
+    fn spawn(
+        self,
+        scopes: &TaskScopes,
+        config: &AgentConfig,
+        handover: &AgentHandover,
+        audit_log: &AuditLog,
+    ) -> TaskTracker {
+        let TaskScopes {
+            serving,
+            owning,
+            dialing,
+        } = scopes;
+        let AgentHandover {
+            group,
+            sessions,
+            conditions,
+            ..
+        } = handover;
+
+        let tasks = TaskTracker::new();
+        for task in [
+            run_until(serving, sessions.clone().enforce_rules()),
+            run_until(serving, handover.clone().follow_ca_revocations()),
+            run_until(serving, self.bandwidth.run()),
+            self.vault_client.run(serving.clone()).boxed(),
+            run_until(
+                owning,
+                record_config_changes(audit_log.clone(), self.initial_config, group.watch_view()),
+            ),
+            run_until(
+                owning,
+                self.sealed_counters.save_changes(group.watch_view()),
+            ),
+            run_as_owner(handover, owning, run_until(owning, self.pause.run())),
+            handover
+                .clone()
+                .serve_peers(self.listener, owning.clone())
+                .boxed(),
+            run_until(
+                owning,
+                self.peer_paths
+                    .report(group.watch_view(), conditions.clone()),
+            ),
+            run_until(
+                owning,
+                record_lock_changes(self.locks, audit_log.clone(), config.data_dir.clone()),
+            ),
+            run_until(owning, self.usage_monitor.run()),
+            run_until(owning, self.disk_monitor.run()),
+            run_until(
+                owning,
+                descriptors::report_exhaustion(conditions.clone(), ConditionKind::OutOfDescriptors),
+            ),
+            run_until(owning, self.condition_task.run()),
+            run_until(owning, self.login_state.map(drop)),
+            run_as_owner(handover, owning, run_until(owning, self.renewal.run())),
+            self.uplink.run(self.renewed, dialing.clone()).boxed(),
+            run_as_owner(
+                handover,
+                dialing,
+                handover
+                    .clone()
+                    .run_health_checks(self.health_checker, dialing.clone())
+                    .boxed(),
+            ),
+            run_as_owner(handover, dialing, self.update.run(dialing.clone()).boxed()),
+            run_as_owner(handover, dialing, run_until(dialing, self.membership.run())),
+            run_as_owner(
+                handover,
+                dialing,
+                run_until(dialing, self.declaration.run()),
+            ),
+        ] {
+            tasks.spawn(task);
+        }
+        tasks
+    }
+}
+
+/// The steps of a graceful shutdown.
+struct Shutdown<'a> {
+    config: &'a AgentConfig,
+    handover: &'a AgentHandover,
+    timeouts: &'a ShutdownTimeouts,
+    /// Cuts short the waits for a successor and for sessions.
+    stop: &'a CancellationToken,
+}
+
+impl Shutdown<'_> {
+    /// Keeps serving until it is time to drain, and returns what is left of `drain_timeout`.
+    async fn wait_until_replaceable(
+        &self,
+        drain_timeout: Duration,
+        has_handed_over: bool,
+    ) -> Duration {
+        let AgentHandover {
+            group, sessions, ..
+        } = self.handover;
+        let replaceable = serve_until_replaceable(
+            drain_timeout,
+            || async {
+                if has_handed_over {
+                    return true;
+                }
+                let peers = group.announce_shutdown().await;
+                current_view(group).can_hand_over_to(&peers)
+            },
+            || *sessions.watch_open_count().borrow() == 0,
+        );
+
+        tokio::select! {
+            remaining = replaceable => remaining,
+            () = self.wait_until_replacement_is_blocked() => Duration::ZERO,
+            () = self.stop.cancelled() => Duration::ZERO,
+        }
+    }
+
+    /// Resolves once draining only keeps this pod's replacement from starting. Never resolves
+    /// outside Kubernetes.
+    async fn wait_until_replacement_is_blocked(&self) {
+        let Some(kubernetes) = &self.config.kubernetes else {
+            return std::future::pending().await;
+        };
+
+        let group = &self.handover.group;
+        Box::pin(wait_until_drain_blocks_service(kubernetes, || {
+            current_view(group)
+        }))
+        .await;
+    }
+
+    /// Gives open sessions `deadline` to finish, and returns how many the tunnels had to reset.
+    async fn drain_sessions(&self, deadline: Duration) -> usize {
+        if self.stop.is_cancelled() {
+            return 0;
+        }
+
+        let AgentHandover {
+            group,
+            sessions,
+            tunnels,
+            ..
+        } = self.handover;
+        tracing::info!(timeout = %message_formatting::display_duration(deadline), sessions = *sessions.watch_open_count().borrow(), "draining");
+
+        let mut terminated = 0;
+        let mut cut_short = 0;
+        let finish = async {
+            terminated = tunnels.drain(deadline, "agent is draining").await;
+            // Received data may still be on its way to a target.
+            sessions.wait_until_idle().await;
+        };
+        let yield_to_replacement = async {
+            self.wait_until_replacement_is_blocked().await;
+            tracing::warn!("ending the drain early, because no other agent takes new sessions");
+            tunnels.drain(Duration::ZERO, "agent is restarting").await
+        };
+        let finished = async {
+            tokio::select! {
+                reset = yield_to_replacement => cut_short = reset,
+                () = finish => {}
+                () = sleep(deadline + self.timeouts.drain_grace_period) => {}
+                () = self.stop.cancelled() => {}
+            }
+        };
+
+        // Transfer leadership while sessions drain, so that config changes do not have to wait,
+        // and so that this member can still vote for its successor.
+        let resigned = self.stop.run_until_cancelled(group.transfer_leadership());
+        tokio::join!(finished, resigned);
+
+        terminated.max(cut_short)
+    }
+
+    /// Logs how many sessions the shutdown ends, given that the drain has `reset` some.
+    async fn report_interrupted_sessions(&self, reset: usize) {
+        let still_open = *self.handover.sessions.watch_open_count().borrow();
+        let terminated = reset.max(still_open);
+        if terminated == 0 {
+            tracing::info!("shutting down without interrupting any sessions");
+            return;
+        }
+
+        tracing::warn!(
+            sessions = terminated,
+            "shutting down, terminating open sessions"
+        );
+        // Closing a tunnel discards queued frames. Let the resets go out first, so that callers
+        // learn why.
+        sleep(self.timeouts.reset_flush_delay).await;
+    }
+
+    /// Waits for the canceled background tasks, then shuts down the group.
+    async fn wait_for_tasks(&self, tasks: &TaskTracker) {
+        tasks.close();
+        let stopped = async {
+            tasks.wait().await;
+            self.handover.group.shutdown().await;
+        };
+
+        if timeout(self.timeouts.tasks, stopped).await.is_err() {
+            tracing::warn!("timed out waiting for background tasks to stop");
+        }
+    }
+}
+
+/// Starts `task` once this process is sure to stay, unless `stop` is canceled first.
+fn run_as_owner(
+    handover: &AgentHandover,
+    stop: &CancellationToken,
+    task: BoxFuture<'static, ()>,
+) -> BoxFuture<'static, ()> {
+    handover
+        .clone()
+        .after_taking_over(stop.clone(), task)
+        .boxed()
 }
 
 /// Runs a task that needs no cleanup, and drops it when `stop` is canceled.
@@ -464,11 +586,13 @@ fn reload_config(
                 }
                 is_changed
             });
+
             tracing::info!(changed, "config file reloaded");
             if !reload.needs_restart.is_empty() {
                 let keys = reload.needs_restart.join(", ");
                 tracing::warn!(keys, "restart required to apply these settings");
             }
+
             AuditEntry::ConfigFileReloaded {
                 changed,
                 egress: reloadable_config.borrow().egress.clone(),

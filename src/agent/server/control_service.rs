@@ -60,6 +60,8 @@ pub(crate) mod tunnel_verified_flag;
 
 /// Maximum number of log lines in one response.
 const MAX_LOG_LINES: u32 = 1_000;
+/// The largest config, and room for the rest of the request that carries it.
+const MAX_REQUEST_BYTES: usize = MAX_CONFIG_BYTES + (1 << 20);
 /// Maximum number of concurrent on-demand health checks.
 pub(crate) const MAX_ON_DEMAND_PROBES: usize = 16;
 
@@ -110,7 +112,8 @@ impl ControlContext {
             verification,
             other_agents,
         })
-        .max_decoding_message_size(MAX_CONFIG_BYTES + (1 << 20));
+        .max_decoding_message_size(MAX_REQUEST_BYTES);
+
         // The server starts a task for each connection, and returns when there are no more
         // connections.
         let sessions = tokio_stream::once(Ok::<_, std::io::Error>(session));
@@ -126,6 +129,7 @@ impl ControlContext {
     fn self_report(&self) -> v1::SelfReport {
         let validity = self.identity.validity();
         let expires_ms = validity.map_or(0, |validity| unix_ms(validity.not_after));
+
         // A guard in the struct expression would live to its end. A second read lock then deadlocks
         // if a writer has begun to wait in between.
         let config = self.config.borrow().clone();
@@ -136,6 +140,7 @@ impl ControlContext {
             .site_key
             .as_ref()
             .map(|key| key.public().to_string());
+
         let mut report = v1::SelfReport {
             resident_bytes: system_usage::resident_bytes().unwrap_or_default(),
             sessions: u32::try_from(sessions).unwrap_or(u32::MAX),
@@ -162,6 +167,7 @@ impl ControlContext {
             conditions,
             ..Default::default()
         };
+
         convert::set_usage(&mut report, &self.usage.borrow());
         report
     }
@@ -179,30 +185,40 @@ impl ControlContext {
             self.timeouts.snapshot_poll_interval,
         );
         let mut filter = SnapshotFilter::default();
+
         loop {
             // Reserve capacity first, so that a slow gateway gets the latest view rather than a
             // backlog.
             let Ok(permit) = snapshots.reserve().await else {
                 return;
             };
+
             let view: Arc<GroupView> = views.borrow_and_update().clone();
             self.health.mark_unchanged();
             self.config.mark_unchanged();
             self.conditions.mark_unchanged();
+
             let mut snapshot = convert::snapshot_to_proto(&view, self.self_report());
             self.health.borrow().add_to_snapshot(&view, &mut snapshot);
             if filter.admit(&snapshot, Instant::now()) {
                 permit.send(Ok(snapshot));
             }
+
             let revision = view.replicated_config.revision();
             drop(view);
+
             // Send the first change immediately, and coalesce the ones that follow closely.
             let next = tokio::time::Instant::now() + self.timeouts.min_snapshot_interval;
             tokio::select! {
-                changed = views.changed() => match changed {
-                    Ok(()) => drop(timeout_at(next, views.wait_for(|view| view.replicated_config.revision() != revision)).await),
-                    Err(_) => return,
-                },
+                changed = views.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+
+                    // A new revision does not wait for the interval to pass.
+                    let revised = views.wait_for(|view| view.replicated_config.revision() != revision);
+                    drop(timeout_at(next, revised).await);
+                }
                 Ok(()) = self.health.changed() => sleep_until(next).await,
                 Ok(()) = self.config.changed() => sleep_until(next).await,
                 Ok(()) = self.conditions.changed() => sleep_until(next).await,
@@ -227,11 +243,14 @@ impl SnapshotFilter {
     /// Returns whether to send `snapshot`.
     fn admit(&mut self, snapshot: &v1::GroupSnapshot, now: Instant) -> bool {
         let next = without_gauges(snapshot.clone());
-        let is_repeat =
-            |(last, at): &(_, Instant)| *last == next && now < *at + self.timeouts.gauge_interval;
-        if snapshot.quorum && self.last.as_ref().is_some_and(is_repeat) {
+        if snapshot.quorum
+            && let Some((last, sent_at)) = &self.last
+            && *last == next
+            && now < *sent_at + self.timeouts.gauge_interval
+        {
             return false;
         }
+
         self.last = Some((next, now));
         true
     }
@@ -244,6 +263,7 @@ fn without_gauges(mut snapshot: v1::GroupSnapshot) -> v1::GroupSnapshot {
         report.time_ms = 0;
         report.resident_bytes = 0;
         report.tcp_stats.clear();
+
         let usages = [
             &mut report.cpu,
             &mut report.memory,
@@ -297,6 +317,7 @@ impl Control for ControlService {
         } = request.into_inner();
         let update: ConfigUpdate = serde_json::from_slice(&update)
             .map_err(|error| Status::invalid_argument(error_chain(&error)))?;
+
         let head = update.head.clone();
         let group = &self.context.group;
         let result = if is_catch_up {
@@ -314,6 +335,7 @@ impl Control for ControlService {
                 )
                 .await
         };
+
         tracing::info!(
             revision = head.version.revision,
             actor = head.author,
@@ -366,6 +388,7 @@ impl Control for ControlService {
             group: request.get_ref().group_locked,
             resources: locked.filter_map(|name| name.parse().ok()).collect(),
         };
+
         self.context
             .prober
             .targets
@@ -377,12 +400,14 @@ impl Control for ControlService {
         self.context
             .gateways
             .receive_advertisement(&request.get_ref().gateway_urls);
-        let updated = self
-            .context
+
+        let update = parse_trust_update(request.get_ref());
+        self.context
             .group
-            .update_trust(&parse_trust_update(request.get_ref()))
-            .await;
-        updated.map_err(|error| Status::unavailable(error.to_string()))?;
+            .update_trust(&update)
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))?;
+
         let path = self.context.identity.revocations_path();
         let received = request.into_inner().revocation_proofs;
         let exchanged = offload!(revocation_proofs::exchange(&path, &received)).await;
@@ -409,16 +434,19 @@ impl Control for ControlService {
                 "remote log access is disabled on this agent (`remote_logs: false`)",
             ));
         }
+
         self.context.record_request("read_log", None);
         let v1::LogRequest {
             after,
             limit,
             verbose,
         } = *request.get_ref();
+
         let log_buffer = &self.context.log_buffer;
         if verbose {
             log_buffer.enable_verbose();
         }
+
         let (lines, last) = log_buffer.lines_after(after, limit.clamp(1, MAX_LOG_LINES) as usize);
         Ok(Response::new(v1::LogResponse { lines, last }))
     }
@@ -440,14 +468,18 @@ impl Control for ControlService {
                 "too many health checks are in progress on this agent",
             ));
         };
-        let name = request.get_ref().resource.parse::<Name>();
-        let name = name.map_err(|error| Status::invalid_argument(error_chain(&error)))?;
+
+        let name = request
+            .get_ref()
+            .resource
+            .parse::<Name>()
+            .map_err(|error| Status::invalid_argument(error_chain(&error)))?;
         self.context
             .record_request("check_resource", Some(name.clone()));
+
         let start = Instant::now();
-        let test = request.get_ref();
-        let testing = self.context.prober.test_by_name(&name, test.test_id);
-        let (result, detail) = match testing.await {
+        let test_id = request.get_ref().test_id;
+        let (result, detail) = match self.context.prober.test_by_name(&name, test_id).await {
             Ok(failures) if failures.is_empty() => (OpenResult::Ok, String::new()),
             Ok(failures) => {
                 let messages: Vec<_> = failures.iter().map(ToString::to_string).collect();
@@ -458,6 +490,7 @@ impl Control for ControlService {
             }
             Err(failure) => (failure.open_result(), failure.to_string()),
         };
+
         let duration_us = u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX);
         Ok(Response::new(v1::ProbeResponse {
             result: result.as_str().to_owned(),
@@ -470,11 +503,6 @@ impl Control for ControlService {
 /// Converts a trust update. Malformed IDs and grants are skipped, so that the valid ones still take
 /// effect.
 fn parse_trust_update(request: &v1::UpdateTrustRequest) -> TrustUpdate {
-    let parse_ids = |ids: &[String]| {
-        ids.iter()
-            .filter_map(|id| id.parse().ok())
-            .collect::<Vec<AgentId>>()
-    };
     TrustUpdate {
         revoked: parse_ids(&request.revoked),
         epoch: request.epoch,
@@ -488,6 +516,11 @@ fn parse_trust_update(request: &v1::UpdateTrustRequest) -> TrustUpdate {
         grant: request.grant.parse().ok(),
         committed_index: request.committed_index,
     }
+}
+
+/// Parses agent IDs, and skips the malformed ones.
+fn parse_ids(ids: &[String]) -> Vec<AgentId> {
+    ids.iter().filter_map(|id| id.parse().ok()).collect()
 }
 
 fn to_propose_response(result: Result<ProposalResult, ProposeError>) -> v1::ProposeResponse {

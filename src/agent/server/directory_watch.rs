@@ -58,7 +58,7 @@ impl DirectoryWatch {
 
 #[cfg(target_os = "linux")]
 mod system {
-    use std::{io, path::Path};
+    use std::{io, os::fd::OwnedFd, path::Path};
 
     use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
     use tokio::{io::AsyncReadExt, net::unix::pipe};
@@ -70,14 +70,15 @@ mod system {
     impl Notifications {
         pub(super) async fn subscribe(directory: &Path) -> io::Result<Self> {
             let directory = directory.to_owned();
-            let subscribe = move || {
-                let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
-                inotify::add_watch(&inotify, &directory, WatchFlags::CREATE)?;
-                io::Result::Ok(inotify)
-            };
-
-            let inotify = warren_net::offload!(subscribe()).await?;
+            let inotify = warren_net::offload!(Self::watch_creations(&directory)).await?;
             pipe::Receiver::from_owned_fd_unchecked(inotify).map(Self)
+        }
+
+        /// Returns an inotify descriptor that reports the files created in `directory`.
+        fn watch_creations(directory: &Path) -> io::Result<OwnedFd> {
+            let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
+            inotify::add_watch(&inotify, directory, WatchFlags::CREATE)?;
+            Ok(inotify)
         }
 
         /// Waits for events, and discards them.

@@ -41,20 +41,27 @@ impl GatewayList {
         } else {
             read_file(&path)
         };
-        let stored = stored.filter(|stored| {
-            stored
+
+        let addresses = match stored {
+            Some(stored)
+                if stored
+                    .iter()
+                    .filter(|address| address.is_configured)
+                    .map(|address| &address.url)
+                    .eq(&config.gateways) =>
+            {
+                stored
+            }
+            _ => config
+                .gateways
                 .iter()
-                .filter(|address| address.is_configured)
-                .map(|address| &address.url)
-                .eq(&config.gateways)
-        });
-        let configured = config
-            .gateways
-            .iter()
-            .cloned()
-            .map(GatewayAddress::configured);
+                .cloned()
+                .map(GatewayAddress::configured)
+                .collect(),
+        };
+
         Self {
-            addresses: watch::Sender::new(stored.unwrap_or_else(|| configured.collect())),
+            addresses: watch::Sender::new(addresses),
             in_use: watch::Sender::default(),
             advertised: watch::Sender::default(),
             is_pinned: config.pin_gateways,

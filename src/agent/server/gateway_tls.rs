@@ -105,29 +105,33 @@ impl GatewayTls {
         gateway: &GatewayUrl,
         observer: &HandshakeObserver,
     ) -> Arc<ClientConfig> {
-        let (gateway_cas, extra_cas) = match gateway.is_websocket() {
-            true => (trusted.internal_server_verifier(), None),
-            false => (
+        let (gateway_cas, extra_cas) = if gateway.is_websocket() {
+            (trusted.internal_server_verifier(), None)
+        } else {
+            (
                 with_self_signed_roots(trusted.server_verifier(), trusted.roots()),
                 self.extra_cas
                     .as_ref()
                     .map(|extra_cas| extra_cas.server_verifier()),
-            ),
+            )
         };
         let verifier = RecordingVerifier {
             gateway_cas,
             extra_cas,
             observer: observer.clone(),
         };
+
         let mut config = ClientConfig::clone(&self.config);
         config
             .dangerous()
             .set_certificate_verifier(Arc::new(verifier));
+
         let inner = config.client_auth_cert_resolver.clone();
         config.client_auth_cert_resolver = Arc::new(RecordingResolver {
             inner,
             observer: observer.clone(),
         });
+
         Arc::new(config)
     }
 }
@@ -231,6 +235,7 @@ impl ServerCertVerifier for RecordingVerifier {
         // A gateway presents its internal certificate to every client that names its CA.
         let mut is_foreign = self.root_hint_subjects().is_some()
             && !issuer_name(leaf).is_ok_and(|issuer| issuer.contains(ca::ROOT_NAME_PREFIX));
+
         // `BadSignature` means a CA with the same name but a different key.
         if let Err(Error::InvalidCertificate(
             CertificateError::UnknownIssuer | CertificateError::BadSignature,
@@ -240,6 +245,7 @@ impl ServerCertVerifier for RecordingVerifier {
             result = extra_cas.verify_server_cert(leaf, intermediates, name, ocsp, now);
             is_foreign = true;
         }
+
         let mut observed = self.observer.0.lock();
         observed.chain = [leaf]
             .into_iter()
@@ -249,6 +255,7 @@ impl ServerCertVerifier for RecordingVerifier {
         observed.is_trusted = result.is_ok();
         observed.has_foreign_certificate = is_foreign;
         drop(observed);
+
         if self.observer.is_terminated() {
             return Err(CertificateError::ApplicationVerificationFailure.into());
         }

@@ -105,6 +105,16 @@ pub enum StoredIdentityError {
     Tls(#[from] TlsError),
 }
 
+impl StoredIdentityError {
+    fn io(action: &'static str, path: &Path, source: io::Error) -> Self {
+        Self::Io {
+            action,
+            path: path.to_owned(),
+            source,
+        }
+    }
+}
+
 /// The IDs that the gateway assigned at enrollment, stored in `agent.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentIds {
@@ -130,18 +140,15 @@ pub struct DataDir(PathBuf);
 impl DataDir {
     /// Creates the directory if necessary, and restricts it to its owner.
     pub fn open(path: &Path) -> Result<Self, StoredIdentityError> {
-        let failed = |action| {
-            move |source| StoredIdentityError::Io {
-                action,
-                path: path.to_owned(),
-                source,
-            }
-        };
-        permissions::create_private_dir(path).map_err(failed("create"))?;
+        permissions::create_private_dir(path)
+            .map_err(|source| StoredIdentityError::io("create", path, source))?;
+
         // This fails on a read-only disk. The mode of each secret file is checked when it is read.
         warn_if_not_saved(
-            permissions::restrict_dir_to_owner(path).map_err(failed("set permissions on")),
+            permissions::restrict_dir_to_owner(path)
+                .map_err(|source| StoredIdentityError::io("set permissions on", path, source)),
         );
+
         Ok(Self(path.to_owned()))
     }
 
@@ -181,10 +188,12 @@ impl DataDir {
         let Some(ids) = self.load_ids()? else {
             return Ok(None);
         };
+
         let key_path = self.path("agent.key");
         let key =
             PrivateKey::load(&key_path)?.ok_or(StoredIdentityError::Missing { path: key_path })?;
         let issued = self.load_certificate()?;
+
         let identity = AgentIdentity {
             certificate: SwappableKey::new(&issued.certificate, key.to_rustls())?,
             peer_cas: TrustStore::from_pem(&issued.bundle)?,
@@ -198,6 +207,7 @@ impl DataDir {
             key,
             timeouts: IdentityTimeouts::DEFAULT,
         };
+
         identity.check_agent_id(&identity.certificate, SystemTime::now())?;
         Ok(Some(identity))
     }
@@ -333,20 +343,19 @@ impl DataDir {
         let left = match fs::read_to_string(&path) {
             Ok(left) => left.trim().to_owned(),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(source) => {
-                return Err(StoredIdentityError::Io {
-                    action: "read",
-                    path,
-                    source,
-                });
-            }
+            Err(source) => return Err(StoredIdentityError::io("read", &path, source)),
         };
-        let failed = |source| StoredIdentityError::Io {
-            action: "remove the previous agent's state from",
-            path: self.0.clone(),
-            source,
-        };
-        Group::delete_log(&self.0).map_err(failed)?;
+
+        self.delete_agent_state().map_err(|source| {
+            StoredIdentityError::io("remove the previous agent's state from", &self.0, source)
+        })?;
+        Ok(Some(left))
+    }
+
+    /// Deletes the Raft log, the identity and finally the marker.
+    fn delete_agent_state(&self) -> io::Result<()> {
+        Group::delete_log(&self.0)?;
+
         for name in [
             "agent.json",
             "agent.key",
@@ -356,9 +365,9 @@ impl DataDir {
             PENDING_APPROVAL_FILE,
             LEFT_GROUP_FILE,
         ] {
-            remove_if_present(&self.path(name)).map_err(failed)?;
+            remove_if_present(&self.path(name))?;
         }
-        Ok(Some(left))
+        Ok(())
     }
 
     fn load_certificate(&self) -> Result<IssuedCertificate, StoredIdentityError> {

@@ -16,7 +16,7 @@ use futures_util::{FutureExt, future::join_all};
 use open_sessions::SessionTracker;
 use tokio::{
     net::TcpStream,
-    sync::{Semaphore, watch},
+    sync::{Semaphore, SemaphorePermit, watch},
     time::timeout,
 };
 use warren_agent_config::ReloadableConfig;
@@ -214,9 +214,11 @@ impl SessionHandler {
         let mut config = self.0.config.clone();
         let mut denied_names = self.0.targets.watch_denied_names();
         let mut is_paused = self.0.targets.watch_pause();
+
         loop {
             let version = view.borrow_and_update().state.signed_config.version();
             self.0.rules_changed.send_replace(());
+
             let open = self.0.tracker.list_grants();
             self.with_rules(|rules| {
                 for (grant, resetter) in open {
@@ -225,6 +227,7 @@ impl SessionHandler {
                     }
                 }
             });
+
             tokio::select! {
                 Ok(_) = view.wait_for(|view| view.state.signed_config.version() != version) => {}
                 Ok(()) = config.changed() => {}
@@ -301,56 +304,36 @@ impl SessionHandler {
         let sampler = failed_session_sampler(!incoming.request().caller_name.is_empty());
         let logged_request =
             tracing::enabled!(tracing::Level::DEBUG).then(|| Box::new(incoming.request().clone()));
+
         let opened = tokio::select! {
             opened = self.open_target(&incoming, traced.as_deref()) => opened,
             () = incoming.canceled() => {
-                tracing::debug!(session = %public_id, trace_id = %trace, "caller disconnected before the target connection was established");
-                sessions_counter("cancelled").increment(1);
-                if let Some(traced) = traced {
-                    traced.export_session_span(&SessionSummary::canceled());
-                }
-                self.0.tracker.record_rejected(incoming.request(), SessionSummary::canceled());
+                self.record_canceled(incoming.request(), traced.as_deref());
                 return None;
             }
         };
-        let (
-            permit,
-            OpenedBackend {
-                mut backend,
-                kind,
-                grant,
-            },
-        ) = match opened {
+        let (permit, opened) = match opened {
             Ok(opened) => opened,
-            Err(OpenRejection { result, detail }) => {
-                let resource = &*incoming.request().name;
-                sampled!(
-                    in sampler,
-                    info,
-                    session = %public_id,
-                    resource,
-                    trace_id = %trace,
-                    %result,
-                    error = detail,
-                    "failed to open session"
-                );
-                sessions_counter(result.as_str()).increment(1);
-                let summary = SessionSummary::rejected(result, &detail);
-                if let Some(traced) = traced {
-                    traced.export_session_span(&summary);
-                }
-                self.0.tracker.record_rejected(incoming.request(), summary);
-                incoming.reject(result, &detail);
+            Err(rejection) => {
+                self.reject(incoming, rejection, traced.as_deref());
                 return None;
             }
         };
+        let OpenedBackend {
+            mut backend,
+            kind,
+            grant,
+        } = opened;
+
         self.0.metrics.opened.increment(1);
         let grant = Arc::new(grant);
         let (tracked, session) = self.0.tracker.accept(incoming, &kind, grant.clone());
+
         // The rules may have changed while the session was opening, when it was not listed yet.
         if let Err(error) = self.with_rules(|rules| grant.check(rules)) {
             session.reset(ResetReason::Revoked, &error.to_string());
         }
+
         let session = self.0.shapers.attach(session, Some(&grant.resource));
         let connection = grant.occupied_target().map(|target| {
             self.0
@@ -365,6 +348,7 @@ impl SessionHandler {
         if grant.is_compressed && !matches!(backend, SessionBackend::Login(_)) {
             session.start_compression();
         }
+
         let relaying = match backend {
             // Plain TCP is the common case. Box the other kinds, so that they do not enlarge its
             // future.
@@ -373,11 +357,13 @@ impl SessionHandler {
                 .relay(session, public_id.clone(), grant.is_compressed)
                 .boxed(),
         };
+
         Some(async move {
             let report = relaying.await;
             // Before the permit, which a shutdown waits for.
             tracked.finish(SessionSummary::from_report(&report));
             drop((permit, connection));
+
             if let SpliceOutcome::Socket(error) = &report.end {
                 sampled!(in sampler, info, session = %public_id, trace_id = %trace, %error, "session failed");
             }
@@ -390,16 +376,58 @@ impl SessionHandler {
         })
     }
 
+    /// Records a session whose caller left while it was opening.
+    fn record_canceled(&self, request: &OpenRequest, traced: Option<&SessionTrace>) {
+        let session = request.public_id.as_str();
+        let trace_id = TraceId(request.trace);
+        tracing::debug!(%session, %trace_id, "caller disconnected before the target connection was established");
+        sessions_counter("cancelled").increment(1);
+
+        if let Some(traced) = traced {
+            traced.export_session_span(&SessionSummary::canceled());
+        }
+        self.0
+            .tracker
+            .record_rejected(request, SessionSummary::canceled());
+    }
+
+    /// Records why a session was not opened, and sends the reason to the gateway.
+    fn reject(
+        &self,
+        incoming: IncomingSession,
+        rejection: OpenRejection,
+        traced: Option<&SessionTrace>,
+    ) {
+        let OpenRejection { result, detail } = rejection;
+        let request = incoming.request();
+        let sampler = failed_session_sampler(!request.caller_name.is_empty());
+        sampled!(
+            in sampler,
+            info,
+            session = %request.public_id.as_str(),
+            resource = &*request.name,
+            trace_id = %TraceId(request.trace),
+            %result,
+            error = detail,
+            "failed to open session"
+        );
+        sessions_counter(result.as_str()).increment(1);
+
+        let summary = SessionSummary::rejected(result, &detail);
+        if let Some(traced) = traced {
+            traced.export_session_span(&summary);
+        }
+        self.0.tracker.record_rejected(request, summary);
+
+        incoming.reject(result, &detail);
+    }
+
     async fn open_target(
         &self,
         incoming: &IncomingSession,
         traced: Option<&SessionTrace>,
     ) -> Result<(SessionPermit, OpenedBackend), OpenRejection> {
         let request = incoming.request();
-        let busy = |detail: &str| OpenRejection {
-            result: OpenResult::Busy,
-            detail: detail.to_owned(),
-        };
         if *self.0.is_on_hold.borrow() {
             // This cannot fail: we hold the sender.
             let _ = self
@@ -409,51 +437,34 @@ impl SessionHandler {
                 .wait_for(|is_on_hold| !is_on_hold)
                 .await;
         }
-        if self.0.draining.load(Ordering::Relaxed) {
-            let detail = "the agent is draining".to_owned();
-            return Err(OpenRejection {
-                result: OpenResult::Draining,
-                detail,
-            });
-        }
-        let mut permit = self
-            .try_acquire_session_permit()
-            .ok_or_else(|| busy("the agent has reached its session limit"))?;
-        descriptors::check_available().map_err(|error| busy(&format!("the agent is {error}")))?;
-        let _dial_permit = self
-            .0
-            .dial_permits
-            .try_acquire()
-            .map_err(|_| busy("too many pending connection attempts"))?;
+
+        let (mut permit, _dial_permit) = self.acquire_permits()?;
         if !self.wait_for_revision(request.min_revision).await {
-            return Err(busy(
+            return Err(OpenRejection::busy(
                 "the agent has not applied the latest config revision yet",
             ));
         }
+
         let time_limit = request.deadline.min(self.0.config.borrow().dial_timeout);
         let name: Name = request
             .name
             .parse()
             .map_err(|_| DialFailure::UnknownResource(request.name.clone()))?;
-        // A gateway that opens a session knows of no lock, so its removal may be on the way.
-        let mut locks = self.0.targets.locks().current.subscribe();
-        drop(
-            timeout(
-                REVISION_WAIT_TIMEOUT,
-                locks.wait_for(|locks| !locks.covers(&name)),
-            )
-            .await,
-        );
+
+        self.wait_for_unlock(&name).await;
+
         let resource = &self.0.targets.selected_resource(&name)?;
         self.0
             .targets
             .check_auditable(AuditSource::Resource(name.as_str()))?;
         let name = &name;
+
         if let Some(resume_timeout) = resource.resume_timeout {
             incoming
                 .set_resume_timeout(resume_timeout)
-                .map_err(|error| busy(&error.to_string()))?;
+                .map_err(|error| OpenRejection::busy(error.to_string()))?;
         }
+
         if resource.login_target().is_some() && request.caller_name.is_empty() {
             let backend = self
                 .serve_cached_greeting_or_deny(incoming, name, resource)
@@ -469,6 +480,7 @@ impl SessionHandler {
                 },
             ));
         }
+
         let preface = read_preface(incoming, resource).await?;
         let is_cancel = matches!(
             preface,
@@ -477,18 +489,20 @@ impl SessionHandler {
                 ..
             }
         );
+        // A cancel request needs no slot, because the query that it cancels may hold the last one.
         if !is_cancel {
             let slot = self
                 .0
                 .resource_slots
                 .acquire_slot(name, resource.max_sessions)
-                .await;
-            let result = OpenResult::MaxSessions;
-            permit.resource_slot = Some(slot.map_err(|error| OpenRejection {
-                result,
-                detail: error.to_string(),
-            })?);
+                .await
+                .map_err(|error| OpenRejection {
+                    result: OpenResult::MaxSessions,
+                    detail: error.to_string(),
+                })?;
+            permit.resource_slot = Some(slot);
         }
+
         let request = &TargetRequest {
             open: request,
             name,
@@ -496,23 +510,64 @@ impl SessionHandler {
             preface,
             traced,
         };
-        let opened = if is_cancel {
-            self.cancel_on_all_targets(request, time_limit).await
+        let mut opened = if is_cancel {
+            self.cancel_on_all_targets(request, time_limit).await?
         } else {
-            let failover = TargetFailover {
-                states: &self.0.targets.states,
-                name,
-                resource,
-            };
-            let attempt =
-                |one, time_limit| Box::pin(self.check_and_open(request, failover, one, time_limit));
-            failover.open(time_limit, attempt).await
+            self.open_with_failover(request, time_limit).await?
         };
-        let mut opened = opened?;
+
         opened.grant.is_compressed = request.open.offers_compression
             && resource.compression.is_on()
             && self.0.config.borrow().allow_compression;
         Ok((permit, opened))
+    }
+
+    /// Admits a session under the agent's limits. The second permit is for its connection attempt.
+    fn acquire_permits(&self) -> Result<(SessionPermit, SemaphorePermit<'_>), OpenRejection> {
+        if self.0.draining.load(Ordering::Relaxed) {
+            return Err(OpenRejection {
+                result: OpenResult::Draining,
+                detail: "the agent is draining".to_owned(),
+            });
+        }
+
+        let permit = self
+            .try_acquire_session_permit()
+            .ok_or_else(|| OpenRejection::busy("the agent has reached its session limit"))?;
+        descriptors::check_available()
+            .map_err(|error| OpenRejection::busy(format!("the agent is {error}")))?;
+        let dial_permit = self
+            .0
+            .dial_permits
+            .try_acquire()
+            .map_err(|_| OpenRejection::busy("too many pending connection attempts"))?;
+        Ok((permit, dial_permit))
+    }
+
+    /// Waits briefly for a lock on the resource to end. A gateway that opens a session knows of no
+    /// lock, so its removal may be on the way.
+    async fn wait_for_unlock(&self, name: &Name) {
+        let mut locks = self.0.targets.locks().current.subscribe();
+        let unlocked = locks.wait_for(|locks| !locks.covers(name));
+        drop(timeout(REVISION_WAIT_TIMEOUT, unlocked).await);
+    }
+
+    /// Tries the resource's targets in the order of its failover.
+    async fn open_with_failover(
+        &self,
+        request: &TargetRequest<'_>,
+        time_limit: Duration,
+    ) -> Result<OpenedBackend, LoginFailure> {
+        let failover = TargetFailover {
+            states: &self.0.targets.states,
+            name: request.name,
+            resource: request.resource,
+        };
+        failover
+            .open(time_limit, |one, time_limit| {
+                Box::pin(self.check_and_open(request, failover, one, time_limit))
+            })
+            .await
     }
 
     /// Like [`Self::open_backend`], but first runs the application check unless the target is known
@@ -545,6 +600,7 @@ impl SessionHandler {
             failover.record_pass(target);
             time_limit = time_limit.saturating_sub(started.elapsed());
         }
+
         self.open_backend(request, one, time_limit).await
     }
 
@@ -559,6 +615,7 @@ impl SessionHandler {
         let kind = one.kind.clone();
         let mut grant =
             self.with_rules(|rules| SessionGrant::new(request.name.clone(), &kind, rules));
+
         if let SessionPreface::Http(preface) = request.preface {
             let exchange = self
                 .open_http_exchange(request, &one, preface, time_limit)
@@ -570,6 +627,7 @@ impl SessionHandler {
                 grant,
             });
         }
+
         let mut login = None;
         if let Some(target) = one.login_target() {
             let proxy_source = one
@@ -583,6 +641,7 @@ impl SessionHandler {
             };
             login = Some(self.0.logins.prepare(target, caller, time_limit).await?);
         }
+
         let start = SystemTime::now();
         let started = Instant::now();
         let dial_result = self
@@ -591,13 +650,16 @@ impl SessionHandler {
             .connect_resource(request.name, Some(&*one), &request.open.caller, time_limit)
             .await;
         let elapsed = started.elapsed();
+
         if let Some(traced) = request.traced {
             let peer = dial_result.as_ref().map(|socket| socket.peer_addr().ok());
             traced.export_dial_span(one.target(), peer, start..start + elapsed);
         }
+
         let socket = dial_result?;
         grant.address = socket.peer_addr().ok().map(|peer| peer.ip());
         self.0.metrics.dial_duration.record(elapsed);
+
         let (Some(login), SessionPreface::Login { bytes, .. }) = (login, &request.preface) else {
             return Ok(OpenedBackend {
                 backend: SessionBackend::Socket(socket),
@@ -605,6 +667,7 @@ impl SessionHandler {
                 grant,
             });
         };
+
         let remaining = time_limit.saturating_sub(elapsed);
         let login = LoginClient::log_in(socket, *login, bytes, remaining).await?;
         Ok(OpenedBackend {
@@ -643,6 +706,7 @@ impl SessionHandler {
         if incoming.request().preface == 0 {
             return Err(config_mismatch_rejection());
         }
+
         let preface = incoming.read_preface().await;
         if !preface.is_ok_and(|preface| *preface == *CACHED_GREETING) {
             let detail = "database sessions require an authenticated caller".to_owned();
@@ -651,6 +715,7 @@ impl SessionHandler {
                 detail,
             });
         }
+
         let greeting = match self.0.targets.states.current(name, resource) {
             Some(target) => {
                 self.0
@@ -677,6 +742,7 @@ impl SessionHandler {
         let upstream = applications
             .upstream_for_resource(request.name, one, preface.is_http2)
             .ok_or_else(|| DialFailure::UnknownResource(name.to_owned()))?;
+
         let targets = self.0.targets.clone();
         let key = request.name.clone();
         let original = request.resource.clone();
@@ -690,9 +756,11 @@ impl SessionHandler {
                     .check_auditable(AuditSource::Resource(key.as_str()))
                     .is_ok()
         });
+
         let mut exchange = applications
             .open_http_session(name, upstream, preface, time_limit, is_current)
             .await?;
+
         // An idle connection would occupy one of the target's slots.
         exchange.may_pool = one.max_sessions.is_none();
         if let (Some(first), ResourceKind::Http(target, http)) =
@@ -701,6 +769,7 @@ impl SessionHandler {
         {
             exchange.fallback_rewriter = Some(OriginRewriter::for_fallback(first, target, http));
         }
+
         Ok(exchange)
     }
 
@@ -812,11 +881,12 @@ async fn read_preface(
     if !has_preface && matches!(resource.kind, ResourceKind::Tcp(_) | ResourceKind::Http(..)) {
         return Ok(SessionPreface::None);
     }
-    let bytes = incoming.read_preface().await;
-    let bytes = bytes.map_err(|reset| OpenRejection {
-        result: OpenResult::Busy,
-        detail: reset.to_string(),
-    })?;
+
+    let bytes = incoming
+        .read_preface()
+        .await
+        .map_err(|reset| OpenRejection::busy(reset.to_string()))?;
+
     let preface = match &resource.kind {
         ResourceKind::Tcp(_) => None,
         ResourceKind::Login(server) => {
@@ -871,6 +941,15 @@ impl Drop for SessionPermit {
 struct OpenRejection {
     result: OpenResult,
     detail: String,
+}
+
+impl OpenRejection {
+    fn busy(detail: impl Into<String>) -> Self {
+        Self {
+            result: OpenResult::Busy,
+            detail: detail.into(),
+        }
+    }
 }
 
 impl From<LoginFailure> for OpenRejection {

@@ -10,6 +10,9 @@ pub(crate) mod sampler;
 
 pub(crate) use memory::memory_usage;
 
+/// The field of `/proc/self/stat` with the start of the process, in clock ticks since boot.
+const START_TIME_FIELD: usize = 22;
+
 /// The resource usage of this process at one point in time.
 #[derive(Debug, Clone, Copy)]
 pub struct ProcessUsage {
@@ -33,16 +36,22 @@ pub struct DiskSpace {
 impl ProcessUsage {
     pub fn now() -> Self {
         let stat = read_proc("self/stat").unwrap_or_default();
-        let seconds = |ticks: u64| ticks as f64 / clock_ticks_per_second() as f64;
         let boot_time = read_proc("stat").as_deref().and_then(parse_boot_time);
+        let started_s = match (boot_time, stat_field(&stat, START_TIME_FIELD)) {
+            (Some(boot), Some(ticks)) => Some(boot as f64 + Self::ticks_to_seconds(ticks)),
+            _ => None,
+        };
+
         Self {
             resident_bytes: resident_bytes(),
             open_fds: count_open_fds().ok(),
-            cpu_seconds: parse_process_ticks(&stat).map(seconds),
-            started_s: stat_field(&stat, 22)
-                .zip(boot_time)
-                .map(|(ticks, boot)| boot as f64 + seconds(ticks)),
+            cpu_seconds: parse_process_ticks(&stat).map(Self::ticks_to_seconds),
+            started_s,
         }
+    }
+
+    fn ticks_to_seconds(ticks: u64) -> f64 {
+        ticks as f64 / clock_ticks_per_second() as f64
     }
 }
 
@@ -52,11 +61,15 @@ impl DiskSpace {
     #[cfg(unix)]
     pub fn of(path: &Path) -> Option<Self> {
         let stat = rustix::fs::statvfs(path).ok()?;
-        let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
+        let block_size = stat.f_frsize;
+
         Some(Self {
-            used_bytes: bytes(stat.f_blocks.saturating_sub(stat.f_bfree)),
-            available_bytes: bytes(stat.f_bavail),
-            size_bytes: bytes(stat.f_blocks),
+            used_bytes: stat
+                .f_blocks
+                .saturating_sub(stat.f_bfree)
+                .saturating_mul(block_size),
+            available_bytes: stat.f_bavail.saturating_mul(block_size),
+            size_bytes: stat.f_blocks.saturating_mul(block_size),
         })
     }
 

@@ -180,8 +180,12 @@ impl UpdateProgress {
             warn!(%error, "failed to read the state of updates");
             UpdateRecord::default()
         });
-        let is_own = |trial: &Trial| trial.version == release::own_version();
-        let is_on_trial = is_successor && record.trial.as_ref().is_some_and(is_own);
+        let is_on_trial = is_successor
+            && record
+                .trial
+                .as_ref()
+                .is_some_and(|trial| trial.version == release::own_version());
+
         let attempt = watch::Sender::new(record.attempt.clone());
         let (sender, offers) = mpsc::channel(1);
         let updates = Updates {
@@ -189,6 +193,7 @@ impl UpdateProgress {
             attempt: attempt.subscribe(),
             obstacle,
         };
+
         let progress = Self {
             dir,
             record,
@@ -248,6 +253,7 @@ impl UpdateTask {
             self.serve_offers().await;
         };
         stop.run_until_cancelled(updating).await;
+
         if self.state.is_on_trial.load(Relaxed)
             && let Some(trial) = self.state.record.trial.clone()
             && trial.problem.is_none()
@@ -274,14 +280,21 @@ impl UpdateTask {
                     continue;
                 }
             };
+
             // The gateway waits for the response, so this paces it.
             self.shaper.charge(request.data.len()).await;
-            transfer = match transfer.take_if(|it| it.attempt == request.attempt) {
-                _ if !request.version.is_empty() => self.begin_attempt(request).await,
-                Some(transfer) => self.continue_attempt(transfer, &request.data).await,
-                None => continue,
+
+            // Only the first part of a transfer names the version.
+            let current = transfer.take_if(|transfer| transfer.attempt == request.attempt);
+            transfer = if !request.version.is_empty() {
+                self.begin_attempt(request).await
+            } else if let Some(current) = current {
+                self.continue_attempt(current, &request.data).await
+            } else {
+                continue;
             };
-            let _ = reply.send(transfer.as_ref().map_or(0, |it| it.remaining));
+
+            let _ = reply.send(transfer.as_ref().map_or(0, |transfer| transfer.remaining));
         }
     }
 
@@ -325,6 +338,7 @@ impl UpdateTask {
         if let Some(reason) = disabled_reason(self.state.obstacle, &config) {
             return Err(UpdateError::Disabled(reason));
         }
+
         // This process is older than the current release if that one has failed to start.
         let is_downgrade = self.state.record.current.as_ref() > Some(version);
         if is_downgrade || version.cmp_precedence(&release::own_version()).is_le() {
@@ -337,15 +351,18 @@ impl UpdateTask {
             return Err(UpdateError::TooLarge);
         }
         signature::check_claims(&config.release_keys, version, &first.signature)?;
+
         self.remove_unused_releases(Some(version)).await;
         let dir = self.state.dir.clone();
         let saved = dir.resume(version, &first.signature).await?;
+
         let remaining = first.size.saturating_sub(saved);
         let needed = remaining + RESERVED_BYTES;
         let space = offload!(DiskSpace::of(dir.data_dir())).await;
         if space.is_some_and(|space| space.available_bytes < needed) {
             return Err(UpdateError::DiskFull(needed));
         }
+
         Ok(Transfer {
             attempt: first.attempt,
             version: version.clone(),
@@ -371,6 +388,7 @@ impl UpdateTask {
             }
             accepted => accepted?,
         };
+
         let trial = Trial {
             version: transfer.version.clone(),
             passing: self.health.borrow().resources_with(true),
@@ -379,6 +397,7 @@ impl UpdateTask {
         self.state.record.trial = Some(trial.clone());
         self.state.dir.save(self.state.record.clone()).await?;
         self.log(&trial.version, UpdateState::InProgress, "");
+
         let (state, reason) = match self.restart(Some(program)).await {
             (UpdateState::RolledBack, reason) => self.judge_rollback(&trial, reason).await,
             failure => failure,
@@ -393,6 +412,7 @@ impl UpdateTask {
         let _watchdog = exit_unless_dropped_within(period * TRIAL_PERIODS + self.timeouts.rollback);
         let deadline = Instant::now() + period * TRIAL_PERIODS;
         let mut healthy_since = Instant::now();
+
         let problem = loop {
             sleep(period / 10).await;
             let mut problem = self.find_problem(&trial.passing);
@@ -407,15 +427,18 @@ impl UpdateTask {
                     Err(error) => problem = Some(error_chain(&UpdateError::Io(error))),
                 }
             }
+
             match problem {
                 Some(problem) if Instant::now() >= deadline => break problem,
                 Some(_) => healthy_since = Instant::now(),
                 None => {}
             }
         };
+
         warn!(problem, "the release is not healthy, rolling back");
         trial.problem = Some(problem);
         self.state.record.trial = Some(trial);
+
         // Keep trying, because the watchdog would reset every session.
         loop {
             // The rollback does not depend on this.
@@ -484,6 +507,7 @@ impl UpdateTask {
                 (UpdateState::RolledBack, reason.to_owned())
             }
         };
+
         self.finish(&trial.version, state, reason).await;
     }
 

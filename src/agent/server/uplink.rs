@@ -155,6 +155,7 @@ impl Uplink {
             Instant::now(),
         )
         .spread_by(rand::random());
+
         let uplink = Self {
             context,
             machine,
@@ -179,11 +180,13 @@ impl Uplink {
         let mut advertised = self.context.gateways.watch_advertisements();
         let _saving = AbortOnDropHandle::new(tokio::spawn(self.context.gateways.save_changes()));
         self.machine.handle_timeout(Instant::now());
+
         loop {
             while let Some(command) = self.machine.poll_command() {
                 self.execute_command(command);
             }
             self.publish_status();
+
             let due = self.machine.poll_timeout();
             tokio::select! {
                 () = stop.cancelled() => break,
@@ -194,6 +197,7 @@ impl Uplink {
             }
             self.machine.handle_timeout(Instant::now());
         }
+
         self.machine.stop_dialing();
     }
 
@@ -263,6 +267,7 @@ impl Uplink {
         } = update;
         let now = Instant::now();
         let random = rand::random();
+
         match event {
             TunnelEvent::Connected => {
                 self.refusal = None;
@@ -310,18 +315,19 @@ impl Uplink {
                     DisconnectReason::VersionMismatch => Some(ConditionKind::VersionMismatch),
                     _ => None,
                 };
+
                 self.machine
                     .on_disconnected(slot, connection_seq, reason, now, random);
+
                 let wait = self
                     .machine
                     .next_dial_time(slot)
                     .map(|next| next.saturating_duration_since(now));
                 log_tunnel_end(slot, reason, &detail, wait);
                 self.outage.send_if_modified(|outage| {
-                    outage
-                        .as_mut()
-                        .map(|outage| outage.error = detail)
-                        .is_some()
+                    let Some(outage) = outage else { return false };
+                    outage.error = detail;
+                    true
                 });
             }
         }
@@ -331,12 +337,14 @@ impl Uplink {
         self.context
             .gateways
             .publish(self.machine.addresses(), self.machine.urls_in_use());
+
         let status = UplinkStatus {
             verified: self.machine.verified_tunnel_count(),
             revoked: self.machine.is_revoked(),
             refusal: self.refusal,
             is_displaced: self.is_displaced,
         };
+
         let changed = self
             .status
             .send_if_modified(|current| std::mem::replace(current, status) != status);
@@ -346,9 +354,12 @@ impl Uplink {
                 .control
                 .group
                 .set_has_tunnel(status.verified > 0);
-            self.outage.send_modify(|outage| match status.verified {
-                0 => drop(outage.get_or_insert_with(GatewayOutage::starting_now)),
-                _ => *outage = None,
+            self.outage.send_modify(|outage| {
+                if status.verified > 0 {
+                    *outage = None;
+                } else if outage.is_none() {
+                    *outage = Some(GatewayOutage::starting_now());
+                }
             });
         }
     }

@@ -75,8 +75,8 @@ use crate::{
         BandwidthTimeouts, ControlServiceTimeouts, DecommissionTimeouts, DiskTimeouts,
         HandoverTimeouts, MembershipTimeouts, ShutdownTimeouts, UpdateTimeouts,
     },
-    update::{UpdateProgress, UpdateTask},
-    uplink::{self, TunnelContext, Uplink},
+    update::{RestartRequest, UpdateProgress, UpdateTask},
+    uplink::{self, TunnelContext, Uplink, UplinkStatus},
 };
 
 /// The agent failed to start.
@@ -221,49 +221,17 @@ pub(super) async fn build(
     } = GatewayAccess::new(&config, &identity, extra_ca, &instance, egress)?;
     let bundles = tunnel_bundles(&config);
 
-    let (renewed_tx, renewed) = mpsc::channel(1);
     let (certificate_rejected, rejections) = watch::channel(());
-    let renewal = RenewalTask {
-        identity: identity.clone(),
-        client: client.clone(),
-        late_client: client_without_certificate,
-        token: config.token.clone(),
-        name: config.name.clone(),
+    let (renewal, renewed) = shared.renewal_task(
+        &identity,
+        client.clone(),
+        client_without_certificate,
         rejections,
-        conditions: conditions.clone(),
-        renewed: renewed_tx,
-        swept: CancellationToken::new(),
-    };
+    );
 
-    let (restarts, restart_requests) = mpsc::channel(1);
-    let update = UpdateTask {
-        state: update_progress,
-        restarts,
-        config: live.subscribe(),
-        config_file: config.clone(),
-        shaper: sessions.shapers().inbound(),
-        view: group.watch_view(),
-        health: health_report.clone(),
-        conditions: conditions.clone(),
-        audit_log: audit_log.clone(),
-        timeouts: UpdateTimeouts::DEFAULT,
-    };
-
-    let bandwidth = BandwidthTask {
-        shapers: sessions.shapers(),
-        group: group.clone(),
-        view: group.watch_view(),
-        config: live.subscribe(),
-        timeouts: BandwidthTimeouts::DEFAULT,
-    };
-    let disk_monitor = DiskMonitor {
-        data_dir: data_dir.clone(),
-        identity: identity.clone(),
-        instance: instance.clone(),
-        audit_log: audit_log.clone(),
-        conditions: conditions.clone(),
-        timeouts: DiskTimeouts::DEFAULT,
-    };
+    let (update, restart_requests) = shared.update_task(update_progress, &sessions, &health_report);
+    let bandwidth = shared.bandwidth_task(&sessions);
+    let disk_monitor = shared.disk_monitor(&data_dir, &identity, &instance);
 
     let (usage_monitor, usage) = UsageMonitor::new(config.data_dir.clone());
     let (expected_agents_tx, expected_agents) = watch::channel(0);
@@ -318,19 +286,8 @@ pub(super) async fn build(
         uplink: uplink_status.clone(),
         timeouts: MembershipTimeouts::DEFAULT,
     };
-    let declaration = DeclarationTask {
-        group: group.clone(),
-        attributes: config.attributes(),
-        conditions: conditions.clone(),
-        uplink: uplink_status.clone(),
-    };
-    let decommission = Decommission {
-        group: group.clone(),
-        enrollment_client: client,
-        data_dir,
-        agent_id: info.id,
-        timeouts: DecommissionTimeouts::DEFAULT,
-    };
+    let declaration = shared.declaration_task(&uplink_status);
+    let decommission = shared.decommission(client, data_dir);
 
     let listener = PeerListener::new(socket, relayed_streams, &identity)?;
     let status_reader = StatusReader {
@@ -472,6 +429,97 @@ impl Shared<'_> {
         let mut targets = TargetDialer::new(self.group.watch_view(), site);
         targets.report_dns_failures_to(self.conditions.clone());
         targets
+    }
+
+    /// Returns the task, and a channel that reports each renewal.
+    fn renewal_task(
+        &self,
+        identity: &Arc<AgentIdentity>,
+        client: FailoverClient,
+        late_client: FailoverClient,
+        rejections: watch::Receiver<()>,
+    ) -> (RenewalTask, mpsc::Receiver<()>) {
+        let (renewed_tx, renewed) = mpsc::channel(1);
+        let task = RenewalTask {
+            identity: identity.clone(),
+            client,
+            late_client,
+            token: self.config.token.clone(),
+            name: self.config.name.clone(),
+            rejections,
+            conditions: self.conditions.clone(),
+            renewed: renewed_tx,
+            swept: CancellationToken::new(),
+        };
+        (task, renewed)
+    }
+
+    /// Returns the task, and the channel on which it requests hot restarts.
+    fn update_task(
+        &self,
+        state: UpdateProgress,
+        sessions: &SessionHandler,
+        health: &watch::Receiver<HealthReport>,
+    ) -> (UpdateTask, mpsc::Receiver<RestartRequest>) {
+        let (restarts, restart_requests) = mpsc::channel(1);
+        let task = UpdateTask {
+            state,
+            restarts,
+            config: self.live.subscribe(),
+            config_file: self.config.clone(),
+            shaper: sessions.shapers().inbound(),
+            view: self.group.watch_view(),
+            health: health.clone(),
+            conditions: self.conditions.clone(),
+            audit_log: self.audit_log.clone(),
+            timeouts: UpdateTimeouts::DEFAULT,
+        };
+        (task, restart_requests)
+    }
+
+    fn bandwidth_task(&self, sessions: &SessionHandler) -> BandwidthTask {
+        BandwidthTask {
+            shapers: sessions.shapers(),
+            group: self.group.clone(),
+            view: self.group.watch_view(),
+            config: self.live.subscribe(),
+            timeouts: BandwidthTimeouts::DEFAULT,
+        }
+    }
+
+    fn disk_monitor(
+        &self,
+        data_dir: &DataDir,
+        identity: &Arc<AgentIdentity>,
+        instance: &AgentInstance,
+    ) -> DiskMonitor {
+        DiskMonitor {
+            data_dir: data_dir.clone(),
+            identity: identity.clone(),
+            instance: instance.clone(),
+            audit_log: self.audit_log.clone(),
+            conditions: self.conditions.clone(),
+            timeouts: DiskTimeouts::DEFAULT,
+        }
+    }
+
+    fn declaration_task(&self, uplink: &watch::Receiver<UplinkStatus>) -> DeclarationTask {
+        DeclarationTask {
+            group: self.group.clone(),
+            attributes: self.config.attributes(),
+            conditions: self.conditions.clone(),
+            uplink: uplink.clone(),
+        }
+    }
+
+    fn decommission(&self, enrollment_client: FailoverClient, data_dir: DataDir) -> Decommission {
+        Decommission {
+            group: self.group.clone(),
+            enrollment_client,
+            data_dir,
+            agent_id: self.info.id,
+            timeouts: DecommissionTimeouts::DEFAULT,
+        }
     }
 
     fn secret_store(&self, counters: SealedCounters) -> SecretStore {
@@ -638,6 +686,7 @@ fn bind_peer_listener(
     let Some(address) = config.peer_listen.0 else {
         return Ok(None);
     };
+
     let bound = PeerListener::bind(address, data_dir.last_peer_port())
         .and_then(|socket| socket.local_addr().map(|bound| (socket, bound)));
     let (socket, bound) = match bound {
@@ -651,6 +700,7 @@ fn bind_peer_listener(
         }
         Err(source) => return Err(StartError::Listen { address, source }),
     };
+
     if address.port() == 0 {
         data_dir.store_peer_port(bound.port());
     }

@@ -92,31 +92,44 @@ impl ConditionTask {
     fn update(&mut self) {
         let view = self.views.borrow_and_update().clone();
         let uplink = *self.uplink.borrow_and_update();
-        let error = self
-            .outage
-            .borrow_and_update()
+        let outage = self.outage.borrow_and_update();
+        let tunnel_error = outage
             .as_ref()
-            .map(|outage| outage.error.clone());
-        let mut current = derive_conditions(&view, uplink, &error.unwrap_or_default());
+            .map(|outage| outage.error.clone())
+            .unwrap_or_default();
+        drop(outage);
+        let mut current = derive_conditions(&view, uplink, &tunnel_error);
+
+        // A brief loss of quorum, such as an election, is not reported.
         let now = Instant::now();
         let due = self.no_quorum_at.unwrap_or(now + NO_QUORUM_DELAY);
-        self.no_quorum_at = current.contains(ConditionKind::NoQuorum).then_some(due);
+        self.no_quorum_at = if current.contains(ConditionKind::NoQuorum) {
+            Some(due)
+        } else {
+            None
+        };
         if now < due {
             current.clear(ConditionKind::NoQuorum);
         }
+
         let has_caught_up = view.quorum && view.applied >= view.committed;
-        self.catch_up_deadline = self
-            .catch_up_deadline
-            .filter(|deadline| now < *deadline && !has_caught_up);
+        if has_caught_up
+            || self
+                .catch_up_deadline
+                .is_some_and(|deadline| now >= deadline)
+        {
+            self.catch_up_deadline = None;
+        }
         if self.catch_up_deadline.is_some() && can_catch_up(&view) {
             current.raise(ConditionKind::CatchingUp, "");
         }
+
         let online = view
             .state
             .members
             .keys()
-            .filter(|id| **id == view.me || view.reachable_peers.contains(*id));
-        let online = online.count();
+            .filter(|id| **id == view.me || view.reachable_peers.contains(*id))
+            .count();
         let expected = *self.expected_agents.borrow_and_update();
         if (1..expected as usize).contains(&online) {
             current.raise(
@@ -124,6 +137,7 @@ impl ConditionTask {
                 &format!("{online} of {expected}"),
             );
         }
+
         // Raise first, so that the agent does not look ready between two critical conditions.
         for condition in current.iter() {
             self.conditions.raise(condition.kind, &condition.detail);
@@ -158,40 +172,36 @@ fn can_catch_up(view: &GroupView) -> bool {
 /// `tunnel_error`.
 fn derive_conditions(view: &GroupView, uplink: UplinkStatus, tunnel_error: &str) -> ConditionSet {
     let mut conditions = view.conditions.clone();
-    let mut raise_if = |applies: bool, kind, detail: &str| {
-        if applies {
-            conditions.raise(kind, detail);
+
+    if uplink.revoked {
+        conditions.raise(ConditionKind::Revoked, "");
+    }
+    if uplink.verified == 0 {
+        if let Some(refusal) = uplink.refusal {
+            conditions.raise(refusal, tunnel_error);
         }
-    };
+        conditions.raise(ConditionKind::NoTunnel, tunnel_error);
+    }
+
     let members = &view.state.members;
-    let own = members
-        .get(&view.me)
-        .map(|member| member.settings.admin_state);
+    let Some(own) = members.get(&view.me) else {
+        conditions.raise(ConditionKind::NotJoined, "");
+        return conditions;
+    };
+
+    if own.settings.admin_state != MemberAdminState::Enabled {
+        conditions.raise(ConditionKind::OutOfService, "");
+    }
     let any_enabled = members
         .values()
         .any(|member| member.settings.admin_state == MemberAdminState::Enabled);
-    raise_if(uplink.revoked, ConditionKind::Revoked, "");
-    if let Some(refusal) = uplink.refusal {
-        raise_if(uplink.verified == 0, refusal, tunnel_error);
+    if !any_enabled {
+        conditions.raise(ConditionKind::AllAgentsDrained, "");
     }
-    raise_if(uplink.verified == 0, ConditionKind::NoTunnel, tunnel_error);
-    raise_if(own.is_none(), ConditionKind::NotJoined, "");
-    raise_if(
-        own.is_some_and(|own| own != MemberAdminState::Enabled),
-        ConditionKind::OutOfService,
-        "",
-    );
+    if !view.quorum {
+        conditions.raise(ConditionKind::NoQuorum, "as seen by this agent");
+    }
 
-    raise_if(
-        own.is_some() && !any_enabled,
-        ConditionKind::AllAgentsDrained,
-        "",
-    );
-    raise_if(
-        own.is_some() && !view.quorum,
-        ConditionKind::NoQuorum,
-        "as seen by this agent",
-    );
     conditions
 }
 

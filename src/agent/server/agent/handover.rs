@@ -46,6 +46,12 @@ pub(super) enum Phase {
     Lingering,
 }
 
+impl Phase {
+    const fn has_raft(self) -> bool {
+        matches!(self, Self::Starting | Self::Owner)
+    }
+}
+
 /// Takes a running agent through a hot restart, as the old process or as the new one. Cheap to
 /// clone.
 #[derive(Debug, Clone)]
@@ -93,6 +99,7 @@ impl AgentHandover {
             denied_names: self.sessions.denied_names(),
             ..ReleasedState::after_session(self.sessions.last_session_number())
         };
+
         self.identity.clone().try_save_certificate().await;
         let pause_files = self.pause_files.clone().lock_owned().await;
         let log = self.group.release_log().await;
@@ -100,6 +107,7 @@ impl AgentHandover {
             _log: log,
             _pause: pause_files,
         });
+
         self.phase.send_replace(Phase::Released);
         state
     }
@@ -126,20 +134,14 @@ impl AgentHandover {
         predecessor: &ReleasedState,
     ) -> Result<(), String> {
         let mut conditions = self.conditions.subscribe();
-        let can_serve = |now: &ConditionSet| {
-            (predecessor.tunnels == 0 || !now.contains(ConditionKind::NoTunnel))
-                && (!predecessor.is_member || self.is_member(now))
-        };
         let has_lost_peer_port = !predecessor.lacks_peer_port
             && self
                 .conditions
                 .current()
                 .contains(ConditionKind::PeerPortUnavailable);
-        if timeout(self.timeouts.ready, conditions.wait_for(can_serve))
-            .await
-            .is_err()
-            || has_lost_peer_port
-        {
+
+        let can_serve = conditions.wait_for(|now| self.can_serve_like(predecessor, now));
+        if timeout(self.timeouts.ready, can_serve).await.is_err() || has_lost_peer_port {
             let conditions = self.conditions.current().without_symptoms();
             return Err(conditions
                 .to_readiness_text()
@@ -147,6 +149,8 @@ impl AgentHandover {
                 .collect::<Vec<_>>()
                 .join("; "));
         }
+
+        // This process can serve already, so a timeout here does not fail the restart.
         let settled = async {
             let _ = self
                 .uplink
@@ -159,6 +163,12 @@ impl AgentHandover {
         };
         let _ = timeout(self.timeouts.settle, settled).await;
         Ok(())
+    }
+
+    /// Returns whether this process has a tunnel and is a member, as far as `predecessor` did.
+    fn can_serve_like(&self, predecessor: &ReleasedState, conditions: &ConditionSet) -> bool {
+        (predecessor.tunnels == 0 || !conditions.contains(ConditionKind::NoTunnel))
+            && (!predecessor.is_member || self.is_member(conditions))
     }
 
     /// Completes the hot restart in the new process.
@@ -238,19 +248,19 @@ impl AgentHandover {
     /// Serves peers whenever this process has Raft. In between, they reconnect and reach the
     /// successor.
     pub(super) async fn serve_peers(self, mut listener: PeerListener, stop: CancellationToken) {
-        let has_raft = |phase| matches!(phase, Phase::Starting | Phase::Owner);
         while stop
-            .run_until_cancelled(self.wait_for_phase(has_raft))
+            .run_until_cancelled(self.wait_for_phase(Phase::has_raft))
             .await
             .is_some()
         {
             let serving = stop.child_token();
             let stop_when_released = async {
                 serving
-                    .run_until_cancelled(self.wait_for_phase(|phase| !has_raft(phase)))
+                    .run_until_cancelled(self.wait_for_phase(|phase| !phase.has_raft()))
                     .await;
                 serving.cancel();
             };
+
             tokio::join!(
                 listener.run(self.group.clone(), serving.clone()),
                 stop_when_released

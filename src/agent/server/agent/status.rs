@@ -16,7 +16,7 @@ use warren_core::{
         state::{HealthState, MemberAdminState, MemberRecord},
         view::GroupView,
     },
-    id::{AgentId, GroupId},
+    id::{AgentId, GroupId, Name},
     status::MemberStatus,
 };
 
@@ -235,47 +235,66 @@ impl StatusReader {
     fn resource_statuses(&self, view: &GroupView) -> Vec<LocalResourceStatus> {
         let health_results = self.health_results.borrow();
         let resources = view.state.config.resources.iter().take(MAX_LISTED);
-        let statuses = resources.map(|(name, resource)| {
-            let own = health_results
-                .health
-                .get(name)
-                .map(|found| (&view.me, found.clone()));
-            let others = view
-                .state
-                .members
-                .keys()
-                .filter(|id| **id != view.me && view.state.selects(**id, name));
-            let reported = |id| view.state.resource_health.get(id)?.get(name);
-            let unhealthy = others.clone().filter_map(|id| {
-                reported(id).map(|reported| (id, (reported.status, reported.detail.clone())))
-            });
-            // Agents report only problems, and only with quorum. So silence means healthy only if
-            // there is quorum.
-            let healthy = others
-                .filter(|id| view.quorum && reported(id).is_none())
-                .map(|id| (id, (HealthState::Up, String::new())));
-            let by_agent = unhealthy
-                .chain(healthy)
-                .take(MAX_PEERS_PER_RESOURCE)
-                .chain(own);
-            let by_agent = by_agent.map(|(id, (health, message))| {
-                (
-                    id.to_string(),
-                    LocalHealthStatus {
+
+        resources
+            .map(|(name, resource)| {
+                let own = health_results
+                    .health
+                    .get(name)
+                    .map(|health| (view.me, health.clone()));
+                let by_agent = peer_health(view, name)
+                    .take(MAX_PEERS_PER_RESOURCE)
+                    .chain(own);
+                let agent_health = by_agent.map(|(id, (health, message))| {
+                    let status = LocalHealthStatus {
                         health: health.into_str(),
                         message,
-                    },
-                )
-            });
-            LocalResourceStatus {
-                name: name.to_string(),
-                description: resource.description.clone(),
-                target: resource.kind.to_string(),
-                agent_health: by_agent.collect(),
-            }
-        });
-        statuses.collect()
+                    };
+                    (id.to_string(), status)
+                });
+
+                LocalResourceStatus {
+                    name: name.to_string(),
+                    description: resource.description.clone(),
+                    target: resource.kind.to_string(),
+                    agent_health: agent_health.collect(),
+                }
+            })
+            .collect()
     }
+}
+
+/// Returns the health of `resource` on the other agents that serve it, with problems first.
+fn peer_health(
+    view: &GroupView,
+    resource: &Name,
+) -> impl Iterator<Item = (AgentId, (HealthState, String))> {
+    let state = &view.state;
+    let reports = state
+        .members
+        .keys()
+        .copied()
+        .filter(move |id| *id != view.me && state.selects(*id, resource))
+        .map(move |id| {
+            (
+                id,
+                state
+                    .resource_health
+                    .get(&id)
+                    .and_then(|reports| reports.get(resource)),
+            )
+        });
+
+    let unhealthy = reports.clone().filter_map(|(id, report)| {
+        report.map(|report| (id, (report.status, report.detail.clone())))
+    });
+    // Agents report only problems, and only with quorum. So silence means healthy only if there is
+    // quorum.
+    let healthy = reports
+        .filter(move |(_, report)| view.quorum && report.is_none())
+        .map(|(id, _)| (id, (HealthState::Up, String::new())));
+
+    unhealthy.chain(healthy)
 }
 
 /// Returns a member's status as this agent sees it, with an explanation. Ignores tunnels, because
@@ -286,42 +305,54 @@ fn member_status(
     id: AgentId,
     member: &MemberRecord,
 ) -> (MemberStatus, String) {
-    let with_message = |status, reason: &str| (status, reason.to_owned());
     match member.settings.admin_state {
         MemberAdminState::Disabled => {
-            return with_message(MemberStatus::Disabled, "disabled by an operator");
+            return (MemberStatus::Disabled, "disabled by an operator".to_owned());
         }
         MemberAdminState::Draining => {
-            return with_message(MemberStatus::Draining, "drained by an operator");
+            return (MemberStatus::Draining, "drained by an operator".to_owned());
         }
         MemberAdminState::Enabled => {}
     }
+
     if id == view.me {
-        if let Some(pause) = own.get(ConditionKind::Paused) {
-            return (MemberStatus::Paused, pause.to_string());
-        }
-        let mut own = own
-            .iter()
-            .filter(|condition| condition.kind.scope() == ConditionScope::Agent);
-        return match own
-            .find(|one| one.kind.stops_service() || one.kind.severity() > Severity::Info)
-        {
-            None => with_message(MemberStatus::Active, "this agent"),
-            Some(condition) => (MemberStatus::Degraded, condition.to_string()),
-        };
+        return own_status(own);
     }
+
     if view.exited_peers.contains(&id) {
-        return with_message(MemberStatus::NoResponse, "process exited");
+        return (MemberStatus::NoResponse, "process exited".to_owned());
     }
     if !view.reachable_peers.contains(&id) {
-        return with_message(MemberStatus::NoResponse, "unreachable from this agent");
+        return (
+            MemberStatus::NoResponse,
+            "unreachable from this agent".to_owned(),
+        );
     }
+
     match member.health.status {
-        HealthState::Up => with_message(MemberStatus::Active, ""),
+        HealthState::Up => (MemberStatus::Active, String::new()),
         health => (
             MemberStatus::Degraded,
             format!("reported as {} by its peers", health.into_str()),
         ),
+    }
+}
+
+/// Returns the status that follows from this agent's own conditions, with an explanation.
+fn own_status(conditions: &ConditionSet) -> (MemberStatus, String) {
+    if let Some(pause) = conditions.get(ConditionKind::Paused) {
+        return (MemberStatus::Paused, pause.to_string());
+    }
+
+    let problem = conditions
+        .iter()
+        .filter(|condition| condition.kind.scope() == ConditionScope::Agent)
+        .find(|condition| {
+            condition.kind.stops_service() || condition.kind.severity() > Severity::Info
+        });
+    match problem {
+        Some(condition) => (MemberStatus::Degraded, condition.to_string()),
+        None => (MemberStatus::Active, "this agent".to_owned()),
     }
 }
 

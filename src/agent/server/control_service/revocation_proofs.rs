@@ -32,28 +32,36 @@ pub(crate) fn exchange(path: &Path, received: &[Bytes]) -> Vec<Bytes> {
             return Vec::new();
         }
     };
+
     // A damaged line must not cost the others.
     let text = String::from_utf8_lossy(&bytes);
     let stored: BTreeSet<&str> = text.lines().collect();
-    let received = received
+
+    let received: Vec<String> = received
         .iter()
         .take(MAX_PER_MESSAGE)
-        .filter(|proof| proof.len() <= MAX_PROOF_BYTES);
-    let received: Vec<String> = received.map(|proof| STANDARD.encode(proof)).collect();
-    let known: BTreeSet<&str> = received.iter().map(String::as_str).collect();
-    let others: Vec<&str> = text.lines().filter(|line| !known.contains(line)).collect();
-    if !known.is_subset(&stored) {
+        .filter(|proof| proof.len() <= MAX_PROOF_BYTES)
+        .map(|proof| STANDARD.encode(proof))
+        .collect();
+    let on_gateway: BTreeSet<&str> = received.iter().map(String::as_str).collect();
+    let only_here: Vec<&str> = text
+        .lines()
+        .filter(|line| !on_gateway.contains(line))
+        .collect();
+
+    if !on_gateway.is_subset(&stored) {
         let lines: Vec<&str> = received
             .iter()
             .map(String::as_str)
-            .chain(others.iter().copied())
+            .chain(only_here.iter().copied())
             .take(MAX_STORED)
             .collect();
         if let Err(error) = owner_only_file::write_private(path, lines.join("\n").as_bytes()) {
             tracing::warn!(%error, "failed to save the proofs of revocation");
         }
     }
-    others
+
+    only_here
         .iter()
         .take(MAX_PER_MESSAGE)
         .filter_map(|line| STANDARD.decode(line).ok())

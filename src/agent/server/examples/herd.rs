@@ -78,17 +78,19 @@ async fn run(args: HerdArgs) -> Result<(), Box<dyn std::error::Error>> {
             else {
                 return Ok(());
             };
+
             let _ = started_tx.send(agent.watch_uplink()).await;
             let (_reload, reloads) = mpsc::channel(1);
             Box::pin(agent.run(stop.clone(), stop, reloads)).await;
             Ok::<(), String>(())
         });
     }
+
     let mut stdin = tokio::io::stdin();
     let mut byte = [0];
     let mut ticker = time::interval(REPORT_INTERVAL);
     let mut watched = Vec::new();
-    let mut last = (0, 0, 0);
+    let mut last = Progress::default();
     loop {
         tokio::select! {
             _ = ticker.tick() => {}
@@ -99,43 +101,62 @@ async fn run(args: HerdArgs) -> Result<(), Box<dyn std::error::Error>> {
             Some(ended) = agents.join_next() => ended??,
             read = stdin.read(&mut byte) => if read? == 0 { break },
         }
-        let tunnels = || watched.iter().map(|agent| agent.borrow().verified);
-        let counts = (
-            watched.len(),
-            tunnels().filter(|count| *count > 0).count(),
-            tunnels().sum::<usize>(),
-        );
+
+        let mut counts = Progress {
+            agents: watched.len(),
+            ..Progress::default()
+        };
+        for agent in &watched {
+            let tunnels = agent.borrow().verified;
+            counts.reached += usize::from(tunnels > 0);
+            counts.tunnels += tunnels;
+        }
+
         if counts != last {
             last = counts;
             println!(
                 "{{\"agents\":{},\"reached\":{},\"tunnels\":{}}}",
-                counts.0, counts.1, counts.2
+                counts.agents, counts.reached, counts.tunnels
             );
         }
     }
+
     stop.cancel();
     while agents.join_next().await.is_some() {}
     Ok(())
 }
 
+/// One line of the report on standard output.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Progress {
+    agents: usize,
+    /// The agents that have a verified tunnel.
+    reached: usize,
+    tunnels: usize,
+}
+
+fn usage_error() -> io::Error {
+    io::Error::other(USAGE)
+}
+
 impl HerdArgs {
     fn parse() -> io::Result<Self> {
-        let usage_error = || io::Error::other(USAGE);
         let args: Vec<String> = std::env::args().skip(1).collect();
         let Ok([gateway, ca, tokens, data_dir, first, count]) = <[String; 6]>::try_from(args)
         else {
             return Err(usage_error());
         };
+
         let tokens: Vec<String> = fs::read_to_string(tokens)?
             .lines()
             .map(String::from)
             .collect();
-        let number = |text: String| text.parse().map_err(|_| usage_error());
-        let first = number(first)?;
-        let count = number(count)?;
+        let first = first.parse().map_err(|_| usage_error())?;
+        let count = count.parse().map_err(|_| usage_error())?;
         if tokens.is_empty() {
             return Err(usage_error());
         }
+
         Ok(Self {
             gateway,
             ca: ca.into(),

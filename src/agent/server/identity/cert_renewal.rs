@@ -35,6 +35,8 @@ use crate::identity::{
 const SWEPT: &str = "swept";
 /// Minimum interval between renewals, however short the certificate's lifetime.
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+/// Longest pause after a renewal that a rejected certificate has caused.
+const MAX_REJECTION_PAUSE: Duration = Duration::from_secs(300);
 /// Number of attempts to confirm a renewal. If all fail, the next tunnel's handshake confirms it.
 const CONFIRM_ATTEMPTS: u32 = 3;
 
@@ -91,8 +93,9 @@ impl RenewalTask {
     async fn renew_loop(&self) {
         let mut rejections = self.rejections.clone();
         // If new certificates are rejected too, renewing faster will not help.
-        let mut pause = Backoff::new(MIN_RENEWAL_INTERVAL, Duration::from_secs(300));
+        let mut pause = Backoff::new(MIN_RENEWAL_INTERVAL, MAX_REJECTION_PAUSE);
         let mut checked_at = tokio::time::Instant::now();
+
         while let Some(schedule) = self.compute_renewal_schedule() {
             let mut is_rejected = false;
             while !is_rejected && let Some(wait) = schedule.time_until_due(SystemTime::now()) {
@@ -101,6 +104,7 @@ impl RenewalTask {
                     &mut rejections,
                 )
                 .await;
+
                 if !is_rejected
                     && checked_at.elapsed() >= Timing::current().configured_url_check_interval
                 {
@@ -108,6 +112,7 @@ impl RenewalTask {
                     checked_at = tokio::time::Instant::now();
                 }
             }
+
             if self
                 .renew_with_retry(&schedule, is_rejected, &mut rejections)
                 .await
@@ -119,6 +124,7 @@ impl RenewalTask {
                     sleep(pause.next_delay(rand::random())).await;
                 }
             }
+
             sleep(MIN_RENEWAL_INTERVAL).await;
         }
     }
@@ -157,6 +163,7 @@ impl RenewalTask {
             self.conditions
                 .raise(ConditionKind::CertificateExpired, "renewing it");
         }
+
         loop {
             let urgency = schedule.urgency(SystemTime::now());
             let is_late = is_rejected || urgency == RenewalUrgency::Expired;
@@ -168,6 +175,7 @@ impl RenewalTask {
                 self.renew().await
             };
             let Err(error) = result else { return true };
+
             let refusal = match &error {
                 RenewalError::Gateway(GatewayRequestError::Rejected { reason, .. }) => {
                     Some(reason.as_str())
@@ -177,16 +185,19 @@ impl RenewalTask {
             if refusal == Some(SWEPT) {
                 self.prepare_to_enroll_again();
             }
+
             let error = error_chain(&error);
             let now = SystemTime::now();
             let remaining = schedule.validity.remaining(now);
-            let wait = match is_late {
-                true => urgent_backoff.next_delay(rand::random()),
-                false => backoff.next_delay(rand::random()).min(remaining),
+            let wait = if is_late {
+                urgent_backoff.next_delay(rand::random())
+            } else {
+                backoff.next_delay(rand::random()).min(remaining)
             };
             let wait = wait.max(MIN_RENEWAL_INTERVAL);
             let retry_in = message_formatting::display_duration(wait);
             let expires_in = message_formatting::display_duration(remaining);
+
             match urgency {
                 RenewalUrgency::Expired => {
                     self.conditions
@@ -194,6 +205,7 @@ impl RenewalTask {
                     tracing::error!(error, %retry_in, "certificate has expired and renewal failed, retrying");
                 }
                 _ if refusal.is_some() => {
+                    // Once the renewal is due, keep trying, or the certificate would expire.
                     tracing::error!(error, %expires_in, "gateway refused to renew the certificate");
                     if schedule.time_until_due(now).is_some() {
                         return false;
@@ -206,6 +218,7 @@ impl RenewalTask {
                     tracing::warn!(error, %retry_in, %expires_in, "certificate expires soon and renewal failed, retrying");
                 }
             }
+
             is_rejected |= sleep_unless_rejected(wait, rejections).await;
         }
     }
@@ -218,6 +231,7 @@ impl RenewalTask {
                 "this ephemeral agent was removed; restart it with a registration token"
             );
         }
+
         match self.identity.abandon() {
             Ok(()) => {
                 tracing::warn!(
@@ -269,10 +283,9 @@ impl RenewalTask {
             ..Default::default()
         };
         let result = self.request_renewal(client, request).await;
-        if let (
-            Err(RenewalError::Gateway(GatewayRequestError::AwaitingApproval { .. })),
-            Some(token),
-        ) = (&result, &self.token)
+
+        if let Err(RenewalError::Gateway(GatewayRequestError::AwaitingApproval { .. })) = &result
+            && let Some(token) = &self.token
         {
             match self.reenroll(token).await {
                 Ok(()) => return Ok(()),
@@ -284,6 +297,7 @@ impl RenewalTask {
                 }
             }
         }
+
         result
     }
 
@@ -296,16 +310,19 @@ impl RenewalTask {
             csr: self.identity.create_csr()?.into(),
             ..request
         };
-        let response = client.call_any_gateway(|mut client| {
-            let request = request.clone();
-            async move { client.renew(request).await }
-        });
-        let response = response.await?;
+        let response = client
+            .call_any_gateway(|mut client| {
+                let request = request.clone();
+                async move { client.renew(request).await }
+            })
+            .await?;
+
         let issued = IssuedCertificate {
             certificate: response.certificate,
             bundle: response.bundle,
         };
         self.install_certificate(&issued).await?;
+
         let expires = i64::try_from(response.not_after_s)
             .ok()
             .and_then(|at| Timestamp::from_second(at).ok());

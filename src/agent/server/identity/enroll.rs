@@ -30,6 +30,9 @@ mod gateway_ca;
 
 pub use gateway_ca::discover_ca;
 
+/// A floor for the backoff, whose full jitter can yield no delay at all.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
+
 /// Enrollment failed.
 #[derive(Debug, Error)]
 #[non_exhaustive]
@@ -80,10 +83,12 @@ pub(crate) async fn enroll(
         .csr_der()
         .map_err(StoredIdentityError::from)?;
     let waits_for_token = config.kubernetes_api.is_some() && token.file().is_some();
+
     let mut backoff = Backoff::default();
     let mut approval = Backoff::SLOW;
     let mut pending_approval = None;
     conditions.raise(ConditionKind::NotEnrolled, "");
+
     let response = loop {
         match Box::pin(attempt_enrollment(config, token, csr.clone(), ca, extra_ca)).await {
             Ok(response) => break response,
@@ -101,9 +106,7 @@ pub(crate) async fn enroll(
                 | EnrollError::CaUnavailable(_)),
             ) => {
                 conditions.raise(ConditionKind::NotEnrolled, &error.to_string());
-                let wait = backoff
-                    .next_delay(rand::random())
-                    .max(Duration::from_millis(50));
+                let wait = backoff.next_delay(rand::random()).max(MIN_RETRY_DELAY);
                 tracing::warn!(%error, retry_in = %message_formatting::display_duration(wait), "enrollment failed, retrying");
                 sleep(wait).await;
             }
@@ -121,6 +124,7 @@ pub(crate) async fn enroll(
                 if !waits_for_token || matches!(error, EnrollError::Tls(_)) {
                     return Err(error);
                 }
+
                 let error = error_chain(&error);
                 let wait = approval.next_delay(rand::random());
                 conditions.raise(ConditionKind::NotEnrolled, &error);
@@ -129,11 +133,13 @@ pub(crate) async fn enroll(
             }
         }
     };
+
     let (ids, issued) = parse_enroll_response(response)?;
     data_dir.store_identity(&ids, &issued)?;
     data_dir.set_pending_approval(None)?;
     conditions.clear(ConditionKind::AwaitingApproval);
     conditions.clear(ConditionKind::NotEnrolled);
+
     tracing::info!(agent = %ids.agent, group = %ids.group, group_name = ids.group_name, "agent enrolled");
     Ok(())
 }
@@ -147,6 +153,7 @@ async fn attempt_enrollment(
     extra_ca: Option<&Arc<TrustStore>>,
 ) -> Result<v1::EnrollResponse, EnrollError> {
     let request = build_enroll_request(token, csr, &config.name)?;
+
     let discovered = if ca.is_none() {
         discover_ca(config, &request.token, extra_ca).await?
     } else {
@@ -159,9 +166,11 @@ async fn attempt_enrollment(
             extra_ca.cloned(),
         ),
     };
+
     let connector = config.proxy.connector(extra_ca.iter().chain([&roots]));
     let tls = GatewayTls::new(roots, extra_ca, None, ALPN)?;
     let client = FailoverClient::new(config.gateways.clone(), connector, tls);
+
     send_enroll_request(&client, &request)
         .await
         .map_err(|error| match error {
@@ -192,12 +201,14 @@ pub(crate) async fn send_enroll_request(
     client: &FailoverClient,
     request: &v1::EnrollRequest,
 ) -> Result<v1::EnrollResponse, GatewayRequestError> {
-    let call = |mut client: v1::enrollment_client::EnrollmentClient<_>| {
-        let request = request.clone();
-        async move { client.enroll(request).await }
-    };
     // The site alone decides where its token is sent.
-    client.without_learned_urls().call_any_gateway(call).await
+    client
+        .without_learned_urls()
+        .call_any_gateway(|mut client| {
+            let request = request.clone();
+            async move { client.enroll(request).await }
+        })
+        .await
 }
 
 /// Returns the token's text, reading its file if necessary. An empty token is an error, and so
@@ -219,14 +230,20 @@ pub fn read_registration_token(token: &RegistrationToken) -> Result<String, Enro
 pub(crate) fn parse_enroll_response(
     response: v1::EnrollResponse,
 ) -> Result<(AgentIds, IssuedCertificate), EnrollError> {
-    let invalid = |error: warren_core::id::IdError| EnrollError::InvalidResponse(error.to_string());
-    let agent: AgentId = response.agent_id.parse().map_err(invalid)?;
-    let group: GroupId = response.group_id.parse().map_err(invalid)?;
+    let agent = response
+        .agent_id
+        .parse::<AgentId>()
+        .map_err(|error| EnrollError::InvalidResponse(error.to_string()))?;
+    let group = response
+        .group_id
+        .parse::<GroupId>()
+        .map_err(|error| EnrollError::InvalidResponse(error.to_string()))?;
     let ids = AgentIds {
         agent,
         group,
         group_name: response.group_name,
     };
+
     Ok((
         ids,
         IssuedCertificate {

@@ -180,12 +180,14 @@ impl FailoverClient {
         let mut first_rejection = None;
         let mut last_error = None;
         let learned = self.learned.as_ref().map(GatewayList::proven_urls);
+
         for gateway in learned.as_ref().unwrap_or(&self.gateways) {
             let error = match self.call_gateway(gateway, &call).await {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
             tracing::debug!(%gateway, %error, "gateway request failed");
+
             match error {
                 _ if error.is_revoked() => {
                     return Err(error);
@@ -199,6 +201,7 @@ impl FailoverClient {
                 | GatewayRequestError::ProxyRejected { .. } => last_error = Some(error),
             }
         }
+
         Err(first_rejection
             .or(last_error)
             .unwrap_or_else(|| GatewayRequestError::Unreachable {
@@ -215,6 +218,8 @@ impl FailoverClient {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
+        // Subscribe before dialing, so that a revocation at any point of the call discards the
+        // response.
         let ca_revoked = self.ca_revocations.subscribe();
         let stream = self.dial(gateway).await?;
         let channel = timeout(self.timeouts.handshake, Box::pin(channel(gateway, stream)))
@@ -223,10 +228,12 @@ impl FailoverClient {
             .map_err(|error| unreachable_error(gateway, error_chain(&error)))?;
         let client =
             EnrollmentClient::with_interceptor(GatewayChannel(channel), self.instance.clone());
+
         let response = timeout(self.timeouts.request, call(client)).await;
         if ca_revoked.is_cancelled() {
             return Err(unreachable_error(gateway, "its CA was revoked".to_owned()));
         }
+
         let response =
             response.map_err(|_| timeout_error(gateway, "request", self.timeouts.request))?;
         response
@@ -242,16 +249,18 @@ impl FailoverClient {
         if let Some(cause) = observer.describe_termination(gateway) {
             return Err(unreachable_error(gateway, cause));
         }
+
         dialed.map_err(|error| {
             let cause = observer
                 .describe_untrusted(gateway, &error)
                 .unwrap_or_else(|| error_chain(&error));
-            match error.is_proxy_rejection() {
-                true => GatewayRequestError::ProxyRejected {
+            if error.is_proxy_rejection() {
+                GatewayRequestError::ProxyRejected {
                     gateway: gateway.to_string(),
                     cause,
-                },
-                false => unreachable_error(gateway, cause),
+                }
+            } else {
+                unreachable_error(gateway, cause)
             }
         })
     }
@@ -333,6 +342,7 @@ fn grpc_status_to_error(gateway: &GatewayUrl, status: &Status) -> GatewayRequest
             | Code::Unimplemented
             | Code::OutOfRange
     );
+
     match reason {
         Some(AWAITING_APPROVAL) => GatewayRequestError::AwaitingApproval {
             message: add_approval_hint(status.message()),

@@ -38,6 +38,7 @@ impl DeclarationTask {
         let mut views = self.group.watch_view();
         let mut backoff = Backoff::STANDARD;
         let mut tracker = DeclarationTracker::default();
+
         loop {
             let view = views.borrow_and_update().clone();
             if !tracker.must_declare(&view, &self.attributes) {
@@ -46,6 +47,7 @@ impl DeclarationTask {
                     declared.and_then(|declared| describe_conflict(&view.state, declared));
                 self.conditions
                     .set(ConditionKind::QuickStartConflict, conflict.as_deref());
+
                 drop(view);
                 if views.changed().await.is_err() {
                     return;
@@ -53,6 +55,7 @@ impl DeclarationTask {
                 backoff = Backoff::STANDARD;
                 continue;
             }
+
             // Only a gateway can tell whether this process is a clone, which must not replace the
             // original's labels.
             if self.uplink.borrow().verified == 0 {
@@ -68,6 +71,7 @@ impl DeclarationTask {
                 }
                 continue;
             }
+
             let command = GroupCommand::Declare {
                 member: view.me,
                 attributes: self.attributes.clone(),
@@ -85,6 +89,7 @@ impl DeclarationTask {
                     tracing::warn!(%error, "failed to declare labels and quick-start resource, retrying")
                 }
             }
+
             sleep(backoff.next_delay(rand::random())).await;
         }
     }
@@ -116,9 +121,13 @@ fn describe_conflict(state: &GroupState, declared: &QuickStartDeclaration) -> Op
     } = declared;
     let status = state.declarations().status(declared);
     let Some(resource) = state.config.resources.get(name) else {
+        if status != QuickStartStatus::NoRoom {
+            return None;
+        }
         let detail = "the group has too many resources, or too many quick-start resources without agents; delete some";
-        return (status == QuickStartStatus::NoRoom).then(|| detail.to_owned());
+        return Some(detail.to_owned());
     };
+
     match (status, &resource.agents.quick_start) {
         (QuickStartStatus::Conflict, Some(other)) => Some(format!(
             "another agent declares resource `{name}` with target {other}, not {target}"

@@ -96,6 +96,7 @@ impl MembershipTask {
                 () = self.join_and_advertise() => return,
                 () = self.suspend_while_displaced() => return,
             };
+
             tracing::info!(
                 address = new_address,
                 previous_address = self.address,
@@ -126,10 +127,12 @@ impl MembershipTask {
         self.join_with_retry().await;
         wait_until_member(self.group.watch_view(), self.me).await;
         tracing::info!(agent = %self.me, address = self.address, "joined the group");
+
         let mut discovered_at = Instant::now();
         let mut config = self.config.clone();
         loop {
             sleep(self.timeouts.cut_off_discovery_interval).await;
+
             // A reload may have brought a site key, which the gateway must know of.
             let has_reloaded = config.borrow_and_update().has_changed();
             if has_reloaded
@@ -153,6 +156,7 @@ impl MembershipTask {
             let Err(error) = self.try_join().await else {
                 return;
             };
+
             if matches!(
                 error,
                 MembershipError::Gateway(GatewayRequestError::Rejected { .. })
@@ -163,6 +167,7 @@ impl MembershipTask {
                 let _ = timeout(wait, new_tunnel).await;
                 continue;
             }
+
             let wait = backoff.next_delay(rand::random());
             if is_member(&current_view(&self.group)) {
                 // This is not urgent: the group works, only an address may be stale.
@@ -182,6 +187,7 @@ impl MembershipTask {
             Err(rejection @ GatewayRequestError::Rejected { .. }) => return Err(rejection.into()),
             discovered => discovered,
         };
+
         let needs_approval = matches!(
             discovered,
             Err(GatewayRequestError::AwaitingApproval { .. })
@@ -190,41 +196,24 @@ impl MembershipTask {
             ConditionKind::ReplacementApprovalRequired,
             needs_approval.then_some(""),
         );
+
         if let Ok(discovery) = &discovered {
             self.group.set_peer_hints(&discovery.peers);
         }
+
         if !has_log {
             // Without a log, only a gateway can decide between bootstrapping and joining. A guess
             // could start a second group.
-            let discovery = discovered?;
-            if discovery.bootstrap {
-                tracing::info!("bootstrapping the group");
-                return Ok(self.group.bootstrap_at(discovery.epoch).await?);
-            }
-            if discovery.peers.is_empty() {
-                return Err(match discovery.log_holders {
-                    holders if holders.is_empty() => MembershipError::NoPeers,
-                    holders => MembershipError::HoldersUnreachable(holders),
-                });
-            }
-            let join_result = self.group.join(&discovery.peers, self.timeouts.join).await;
-            return join_result.map_err(|error| match discovery.log_holders {
-                // The gateway asks for an approval only if a member is connected, so none needs
-                // revoking.
-                log_holders
-                    if log_holders.is_empty() || error.to_string().contains(APPROVAL_REQUIRED) =>
-                {
-                    error.into()
-                }
-                log_holders => MembershipError::FirstJoin { error, log_holders },
-            });
+            return self.bootstrap_or_join(discovered?).await;
         }
+
         let view = current_view(&self.group);
         if self.is_member_record_current(&view) {
             // The group's record is current. Registering with the gateway only helps new agents
             // find this one.
             return Ok(discovered.map(|_| ())?);
         }
+
         // Use both sources: the gateway has the newest addresses, and the local log works without a
         // gateway.
         let (mut peers, gateway_result) = match discovered {
@@ -233,10 +222,37 @@ impl MembershipTask {
         };
         let others = view.state.members.iter().filter(|(id, _)| **id != self.me);
         peers.extend(others.map(|(id, member)| (*id, member.peer_address.clone())));
+
         // The only member of a group needs no peers for this.
         self.group.join(&peers, self.timeouts.join).await?;
         // Retry until the gateway also has the address, because new agents get their peers from it.
         Ok(gateway_result?)
+    }
+
+    /// Starts the group or joins it for the first time, as the gateway has decided.
+    async fn bootstrap_or_join(&self, discovery: Discovery) -> Result<(), MembershipError> {
+        if discovery.bootstrap {
+            tracing::info!("bootstrapping the group");
+            return Ok(self.group.bootstrap_at(discovery.epoch).await?);
+        }
+
+        let log_holders = discovery.log_holders;
+        if discovery.peers.is_empty() {
+            if log_holders.is_empty() {
+                return Err(MembershipError::NoPeers);
+            }
+            return Err(MembershipError::HoldersUnreachable(log_holders));
+        }
+
+        let Err(error) = self.group.join(&discovery.peers, self.timeouts.join).await else {
+            return Ok(());
+        };
+
+        // The gateway asks for an approval only if a member is connected, so none needs revoking.
+        if log_holders.is_empty() || error.to_string().contains(APPROVAL_REQUIRED) {
+            return Err(error.into());
+        }
+        Err(MembershipError::FirstJoin { error, log_holders })
     }
 
     /// Returns whether the group's record has this agent's current name, address and version.
@@ -257,17 +273,21 @@ impl MembershipTask {
             .map(|key| key.prove_possession(self.me))
             .unwrap_or_default()
             .into();
+
         let request = v1::DiscoverRequest {
             peer_address,
             has_log,
             name,
             site_key_proof,
         };
-        let response = self.enrollment_client.call_any_gateway(|mut client| {
-            let request = request.clone();
-            async move { client.discover(request).await }
-        });
-        let response = response.await?;
+        let response = self
+            .enrollment_client
+            .call_any_gateway(|mut client| {
+                let request = request.clone();
+                async move { client.discover(request).await }
+            })
+            .await?;
+
         let keys: Vec<[u8; 32]> = response
             .signers
             .iter()
@@ -285,10 +305,9 @@ fn wait_for_new_tunnel(mut uplink: watch::Receiver<UplinkStatus>) -> impl Future
     async move {
         // Compare with the latest count, not the first, so that a tunnel that replaces a lost one
         // counts too.
-        let has_increased = |status: &UplinkStatus| {
-            std::mem::replace(&mut previous, status.verified) < status.verified
-        };
-        if uplink.wait_for(has_increased).await.is_err() {
+        let increased = uplink
+            .wait_for(|status| std::mem::replace(&mut previous, status.verified) < status.verified);
+        if increased.await.is_err() {
             std::future::pending().await
         }
     }
@@ -304,27 +323,24 @@ async fn wait_for_address_change(
     let Some(address_detector) = address_detector else {
         return std::future::pending().await;
     };
+
     // Accept an address only after seeing it twice in a row. While one interface comes up, another
     // may briefly carry the route.
     let mut candidate = None;
     loop {
         sleep(address_check_interval).await;
+
         // A new route to the gateway is no reason to move, as long as this host still has the
         // advertised address.
         if is_local_address(current) {
             continue;
         }
-        let detected = address_detector
-            .detect()
-            .await
-            .filter(|detected| detected != current);
-        if let Some(detected) = detected
-            .clone()
-            .filter(|detected| candidate.as_ref() == Some(detected))
-        {
-            return detected;
+
+        match address_detector.detect().await {
+            Some(detected) if detected == current => candidate = None,
+            Some(detected) if candidate.as_ref() == Some(&detected) => return detected,
+            detected => candidate = detected,
         }
-        candidate = detected;
     }
 }
 

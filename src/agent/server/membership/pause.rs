@@ -134,33 +134,37 @@ impl PauseTask {
         let publishing = publish_whenever_needed(self.group.clone(), notice);
         let mut views = self.group.watch_view();
         let mut requests = DirectoryWatch::new(&self.data_dir, REQUEST_POLL_INTERVAL).await;
+
         let following = async {
             loop {
                 let files = self.files_lock.clone().lock_owned().await;
                 let dir = self.data_dir.clone();
                 let request = offload!(PauseRequest::pending(&dir)).await;
-                let known = views.borrow_and_update().state.clone();
+                let seen = views.borrow_and_update().state.clone();
                 self.update(request);
+
                 let notice = self.state.ledger.notice();
                 if *notice_tx.borrow() != *notice {
                     notice_tx.send_replace(notice.clone());
                 }
+
                 self.store_and_confirm(request).await;
                 drop(files);
 
                 // A command creates its file before it removes the opposite one.
                 let must_retry = request.is_some() || self.state != self.stored;
-                let has_changed = |view: &Arc<GroupView>| {
-                    view.state.pause_notices != known.pause_notices
-                        || view.state.members != known.members
-                };
+                let group_changed = views.wait_for(|view| {
+                    view.state.pause_notices != seen.pause_notices
+                        || view.state.members != seen.members
+                });
                 tokio::select! {
                     () = requests.changed() => {}
                     () = sleep(REQUEST_POLL_INTERVAL), if must_retry => {}
-                    Ok(_) = views.wait_for(has_changed) => {}
+                    Ok(_) = group_changed => {}
                 }
             }
         };
+
         tokio::select! {
             () = following => {}
             () = publishing => {}
@@ -225,16 +229,22 @@ impl PauseTask {
         if self.state == self.stored && request.is_none() {
             return;
         }
+
         let state = self.state.clone();
         let dir = self.data_dir.clone();
         let storing = offload!({
             let stored = state.store(&dir);
+
             // If storing failed, keep a pause request, so that a restart pauses again. Never keep a
             // resume request, which would end a later pause.
-            let done = request.filter(|request| stored.is_ok() || *request == PauseRequest::Resume);
-            done.map_or(Ok(()), |request| remove_if_present(&request.path(&dir)))
-                .and(stored)
+            if let Some(request) = request
+                && (stored.is_ok() || request == PauseRequest::Resume)
+            {
+                remove_if_present(&request.path(&dir))?;
+            }
+            stored
         });
+
         match storing.await {
             Ok(()) => {
                 self.stored = self.state.clone();
@@ -270,23 +280,23 @@ async fn publish_whenever_needed(group: Group, mut notices: watch::Receiver<Paus
     loop {
         let notice = notices.borrow_and_update().clone();
         let view = views.borrow_and_update().clone();
+
         if view.quorum && view.state.members.contains_key(&view.me) && !is_published(&view, &notice)
         {
             let command = GroupCommand::Pause {
                 member: view.me,
                 notice,
             };
-            if !matches!(
-                group
-                    .propose(RequestId(rand::random()), command, timeouts::PROPOSAL)
-                    .await,
-                Ok(Ok(_))
-            ) {
+            let result = group
+                .propose(RequestId(rand::random()), command, timeouts::PROPOSAL)
+                .await;
+            if !matches!(result, Ok(Ok(_))) {
                 tracing::warn!("failed to tell the group about a pause or its end, retrying");
             }
             sleep(REQUEST_POLL_INTERVAL).await;
             continue;
         }
+
         drop(view);
         tokio::select! {
             Ok(()) = notices.changed() => {}

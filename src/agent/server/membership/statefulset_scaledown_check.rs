@@ -71,11 +71,13 @@ pub(crate) async fn wait_until_drain_blocks_service(
 ) {
     loop {
         sleep(POLL_INTERVAL).await;
+
         // The scale-down check has reported any error. Without an answer, the drain takes its full
         // time.
         let Ok(desired) = fetch_desired_pods(config).await else {
             continue;
         };
+
         let view = view();
         let peers = view
             .reachable_peers

@@ -108,6 +108,7 @@ impl PeerDialer for TlsPeerDialer {
     fn channel(&self, peer: AgentId, address: &str) -> Channel {
         let inner = self.inner.clone();
         let address = address.to_owned();
+
         // The URL only sets `:authority`. The connector supplies the real address.
         Endpoint::from_static("http://peer.warren.internal")
             .connect_timeout(self.inner.timeouts.connect)
@@ -180,6 +181,7 @@ impl TlsPeerDialerInner {
         if PeerAddress::decode(address) == PeerAddress::RelayOnly {
             return Err(io::Error::other(format!("agent {peer} has no peer port")));
         }
+
         if let Some(error) = self
             .backoffs
             .lock()
@@ -187,10 +189,10 @@ impl TlsPeerDialerInner {
         {
             return Err(io::Error::other(error));
         }
-        let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "connection timed out");
+
         let connected = timeout(self.timeouts.connect, self.dial(peer, address))
             .await
-            .map_err(timed_out)
+            .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "connection timed out"))
             .flatten();
         match connected {
             Ok(stream) => {

@@ -8,10 +8,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::{
     Method, Request, Response, Uri,
     client::conn::http2::{self, SendRequest},
+    http::request::Parts,
 };
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use parking_lot::Mutex;
@@ -100,6 +102,18 @@ impl Drop for AppendTimer<'_> {
     }
 }
 
+/// A request whose body is in memory, so that it can be sent on both paths.
+struct BufferedRequest {
+    head: Parts,
+    body: Bytes,
+}
+
+impl BufferedRequest {
+    fn copy(&self) -> Request<Body> {
+        Request::from_parts(self.head.clone(), Body::new(Full::new(self.body.clone())))
+    }
+}
+
 impl PeerLink {
     pub(super) fn new(peer: AgentId, address: &str, direct: PeerChannel) -> Self {
         let state = LinkState {
@@ -174,31 +188,37 @@ impl PeerLink {
         if path == PeerPath::Relay {
             return self.send_relayed(request).await;
         }
+
+        // Only a request that is safe to deliver twice may take both paths.
         if !IDEMPOTENT_METHODS.contains(&request.uri().path()) {
             return self.send_direct(&direct, request).await;
         }
+
         let (head, body) = request.into_parts();
         let body = body.collect().await?.to_bytes();
         let is_small = body.len() <= MAX_HEDGED_BYTES;
-        let copy = move || Request::from_parts(head.clone(), Body::new(Full::new(body.clone())));
-        let mut first = pin!(self.send_direct(&direct, copy()));
+        let request = BufferedRequest { head, body };
+        let mut first = pin!(self.send_direct(&direct, request.copy()));
         if !is_small {
             return first.await;
         }
+
         let early = timeout(hedge_delay, first.as_mut()).await.ok();
         // Never wait for the relay to connect after an error: a dead LAN peer must fail fast.
         match early {
-            Some(Err(_)) if self.is_relay_up() => return self.send_relayed(copy()).await,
+            Some(Err(_)) if self.is_relay_up() => return self.send_relayed(request.copy()).await,
             Some(result) => return result,
             None => self.record_stall(None),
         }
+
         // The copy outlives this request's timeout, because a late heartbeat still prevents an
         // election.
-        let mut second = tokio::spawn(self.clone().send_when_relay_is_up(copy()));
+        let mut second = tokio::spawn(self.clone().send_when_relay_is_up(request.copy()));
         let result = tokio::select! {
             result = first => result,
             Ok(Some(response)) = &mut second => return Ok(response),
         };
+
         if result.is_err()
             && self.is_relay_up()
             && !second.is_finished()
@@ -223,10 +243,12 @@ impl PeerLink {
             }
             Err(status) => status,
         };
+
         // A request's own deadline can be shorter than this peer's usual response time.
         if status.code() != Code::Cancelled {
             self.record_stall(Some(status.message()));
         }
+
         let state = self.state.lock();
         if state.selector.is_refusal_an_exit() {
             return Err(status);
@@ -252,27 +274,33 @@ impl PeerLink {
     }
 
     async fn send_relayed(&self, mut request: Request<Body>) -> PeerResult {
-        let failed =
-            |cause: &str| Status::unavailable(format!("relay to {} failed: {cause}", self.peer));
         let connection = self.relay.borrow().clone();
-        let mut connection = connection.ok_or_else(|| failed("not connected"))?;
+        let mut connection = connection.ok_or_else(|| self.relay_failure("not connected"))?;
+
         let ping_start = (request.uri().path() == PING_METHOD).then(Instant::now);
         let _timer = (request.uri().path() == APPEND_METHOD).then(|| AppendTimer {
             link: self,
             start: Instant::now(),
         });
+
         // HTTP/2 requires a scheme and an authority, which a gRPC client leaves to its channel.
         let uri = format!("http://peer.warren.internal{}", request.uri().path());
         *request.uri_mut() = uri
             .parse::<Uri>()
-            .map_err(|_| failed("invalid method name"))?;
+            .map_err(|_| self.relay_failure("invalid method name"))?;
+
         let response = connection
             .send_request(request)
             .await
-            .map_err(|error| failed(&error_chain(&error)))?;
+            .map_err(|error| self.relay_failure(&error_chain(&error)))?;
+
         let rtt = ping_start.map(|start| start.elapsed());
         self.update_selector(|selector| selector.record_relay_response(rtt));
         Ok(response.map(Body::new))
+    }
+
+    fn relay_failure(&self, cause: &str) -> Status {
+        Status::unavailable(format!("relay to {} failed: {cause}", self.peer))
     }
 
     fn is_relay_up(&self) -> bool {
@@ -311,22 +339,27 @@ impl PeerLink {
                 changed.await;
                 continue;
             }
-            let timed_out = |_| {
-                io::Error::new(
-                    io::ErrorKind::TimedOut,
-                    "no response from a gateway or the peer",
-                )
-            };
+
             let connected = timeout(
                 self.timeouts.relay_connect,
                 self.connect_relay(endpoint, tls),
             )
-            .await;
-            match connected.map_err(timed_out).flatten() {
+            .await
+            .map_err(|_| {
+                io::Error::new(
+                    io::ErrorKind::TimedOut,
+                    "no response from a gateway or the peer",
+                )
+            })
+            .flatten();
+            match connected {
                 Ok(connection) => {
                     let since = Instant::now();
                     self.hold_while_wanted(connection).await;
                     self.mark_relay_down();
+
+                    // A connection that ends at once backs off like a failure, or this would be a
+                    // busy loop.
                     if since.elapsed() > self.timeouts.poll_interval {
                         backoff = Backoff::FAST;
                         continue;
@@ -334,6 +367,7 @@ impl PeerLink {
                 }
                 Err(error) => self.record_relay_error(&error),
             }
+
             sleep(backoff.next_delay(rand::random())).await;
         }
     }
@@ -351,8 +385,10 @@ impl PeerLink {
             .await
             .map_err(warren_net::tls::describe_tls_error)?;
         let rtt = started.elapsed();
+
         let proofs = endpoint.binding.proofs(stream.get_ref().1, true)?;
         proofs.exchange(&mut stream).await?;
+
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder
             .timer(TokioTimer::new())
@@ -362,6 +398,7 @@ impl PeerLink {
             .handshake::<_, Body>(TokioIo::new(stream))
             .await
             .map_err(io::Error::other)?;
+
         self.relay.send_replace(Some(sender));
         let mut state = self.state.lock();
         state.selector.record_relay_up(rtt);
@@ -369,6 +406,7 @@ impl PeerLink {
         state.needs_approval = false;
         drop(state);
         self.changed.notify_waiters();
+
         let peer = self.peer;
         Ok(AbortOnDropHandle::new(tokio::spawn(async move {
             if let Err(error) = connection.await {
@@ -414,6 +452,7 @@ impl PeerLink {
         let mut request = Request::new(Body::empty());
         *request.method_mut() = Method::POST;
         *request.uri_mut() = Uri::from_static(PROBE_METHOD);
+
         let direct = self.state.lock().direct.clone();
         let started = Instant::now();
         let error = match timeout(self.timeouts.probe, direct.oneshot(request)).await {
@@ -421,6 +460,7 @@ impl PeerLink {
             Ok(Err(status)) => Some(status.message().to_owned()),
             Err(_) => Some(format!("no response from {}", self.address)),
         };
+
         let peer = self.peer;
         let address = self.address.as_str();
         let mut state = self.state.lock();
@@ -431,6 +471,7 @@ impl PeerLink {
         if let Some(error) = error {
             state.direct_error = error;
         }
+
         match (before, state.selector.active_path()) {
             (PeerPath::Direct, PeerPath::Relay) => {
                 let error = state.direct_error.as_str();

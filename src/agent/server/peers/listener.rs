@@ -66,18 +66,18 @@ impl PeerListener {
     /// Binds `address`. If its port is 0, tries `previous_port` first, so that a restarted agent
     /// keeps its address.
     pub(crate) fn bind(address: SocketAddr, previous_port: Option<u16>) -> io::Result<Listener> {
-        let bind = |address| Listener::bind("peer", address, |_| Ok(()));
         if address.port() == 0
             && let Some(port) = previous_port
         {
-            match bind(SocketAddr::new(address.ip(), port)) {
+            match Listener::bind("peer", SocketAddr::new(address.ip(), port), |_| Ok(())) {
                 Ok(socket) => return Ok(socket),
                 Err(error) => {
                     tracing::warn!(port, %error, "the previous peer port is unavailable; choosing a new port")
                 }
             }
         }
-        bind(address)
+
+        Listener::bind("peer", address, |_| Ok(()))
     }
 
     /// `socket` is `None` without a peer port, and `relayed` is `None` if the relay is turned off.
@@ -113,6 +113,7 @@ impl PeerListener {
     pub(crate) async fn run(&mut self, group: Group, stop: CancellationToken) {
         let mut relayed = self.relayed.take();
         let (ready, connections) = mpsc::channel(ACCEPT_QUEUE_LEN);
+
         let serving = Server::builder()
             .max_connection_age(self.timeouts.max_connection_age)
             .max_concurrent_streams(MAX_CONCURRENT_RPCS)
@@ -121,6 +122,7 @@ impl PeerListener {
             .http2_keepalive_timeout(Some(self.timeouts.keepalive_interval))
             .add_service(group.peer_service())
             .serve_with_incoming(ReceiverStream::new(connections));
+
         tokio::select! {
             () = stop.cancelled() => {}
             () = self.accept_direct(&ready, &stop) => {}
@@ -131,6 +133,7 @@ impl PeerListener {
                 }
             }
         }
+
         self.relayed = relayed;
     }
 
@@ -142,6 +145,7 @@ impl PeerListener {
         let Some(listener) = &self.socket else {
             return std::future::pending().await;
         };
+
         let handshakes = Pool::for_sockets(MAX_HANDSHAKES);
         loop {
             let (socket, from) = accept_with_retry(|| listener.accept()).await;
@@ -195,12 +199,14 @@ impl PeerListener {
         let inbound = self.inbound.clone();
         let abort_on = [stop.clone(), self.ca_revocations.subscribe()];
         let limit = self.timeouts.handshake;
+
         tokio::spawn(async move {
             let handshake = tokio::select! {
                 result = timeout(limit, authenticate_peer(acceptor, socket, binding, group, inbound, abort_on)) => result,
                 () = ticket.evicted() => return record_rejection("handshake_evicted", from, "too many concurrent handshakes"),
             };
             drop(ticket);
+
             match handshake {
                 // If the server has stopped, the stream is not needed.
                 Ok(Ok(stream)) => _ = ready.send(Ok(stream)).await,
@@ -237,15 +243,17 @@ async fn authenticate_peer(
         let proofs = binding.proofs(stream.get_ref().1, false)?;
         proofs.exchange(&mut stream).await?;
     }
+
     let chain = stream.get_ref().1.peer_certificates();
     let peer = PeerIdentity::from_chain(chain, SystemTime::now()).map_err(io::Error::other)?;
     peer.expect_group(group).map_err(io::Error::other)?;
+
     let caller = PeerCaller {
         group: peer.group,
         agent: peer.agent,
     };
-    let permit = inbound.admit(peer.agent, path);
-    let permit = permit
+    let permit = inbound
+        .admit(peer.agent, path)
         .ok_or_else(|| io::Error::other(format!("too many connections from {}", peer.agent)))?;
     Ok(PeerStream::new(stream, (caller, permit), abort_on))
 }

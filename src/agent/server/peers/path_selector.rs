@@ -115,21 +115,15 @@ impl PathSelector {
 
     /// Records a probe of the direct path: its round-trip time, or `None` if it failed.
     pub(super) fn record_probe(&mut self, rtt: Option<Duration>, now: Instant) {
-        self.next_probe_at = Some(
-            now + if rtt.is_some() {
-                self.timeouts.probe_interval
-            } else {
-                self.timeouts.failed_probe_interval
-            },
-        );
-        self.direct_rtt = rtt.map_or(self.direct_rtt, |sample| {
-            track_peak(self.direct_rtt, sample)
-        });
-        self.passed_probes = if rtt.is_some() {
-            self.passed_probes.saturating_add(1)
+        if let Some(sample) = rtt {
+            self.next_probe_at = Some(now + self.timeouts.probe_interval);
+            self.direct_rtt = track_peak(self.direct_rtt, sample);
+            self.passed_probes = self.passed_probes.saturating_add(1);
         } else {
-            0
-        };
+            self.next_probe_at = Some(now + self.timeouts.failed_probe_interval);
+            self.passed_probes = 0;
+        }
+
         match (self.path, rtt) {
             (PeerPath::Direct, None) if self.is_suspect && self.is_relay_up => {
                 let is_flap = self
@@ -143,6 +137,9 @@ impl PathSelector {
                 self.path = PeerPath::Relay;
             }
             (PeerPath::Direct, Some(_)) => self.use_direct(now),
+
+            // Each flap doubles the probes that must pass, so that an unstable path is not retried
+            // constantly.
             (PeerPath::Relay, Some(_)) if self.passed_probes >= PROBES_TO_RETURN << self.flaps => {
                 self.use_direct(now);
             }

@@ -51,6 +51,7 @@ impl PeerPaths {
         let Some(endpoint) = &self.endpoint else {
             return direct;
         };
+
         let key = (peer, address.to_owned());
         let mut links = self.links.lock();
         if let Some(link) = links.get(&key) {
@@ -59,9 +60,11 @@ impl PeerPaths {
         if links.len() >= MAX_LINKS {
             return direct;
         }
+
         let link = Arc::new(PeerLink::new(peer, address, direct.clone()));
         links.insert(key.clone(), link.clone());
         let channel = link.channel(direct);
+
         let all = self.links.clone();
         let endpoint = endpoint.clone();
         let tls = tls.clone();
@@ -123,6 +126,7 @@ impl PeerPaths {
                 unapproved = Some(status.direct_error);
             }
         }
+
         let direct = view
             .reachable_peers
             .iter()
@@ -130,6 +134,7 @@ impl PeerPaths {
             .count();
         ::metrics::gauge!(metrics::PEERS, "path" => "direct").set(direct as f64);
         ::metrics::gauge!(metrics::PEERS, "path" => "relay").set(relayed.len() as f64);
+
         let detail = relayed.into_values().collect::<Vec<_>>().join(", ");
         conditions.set(
             ConditionKind::PeerRelayed,

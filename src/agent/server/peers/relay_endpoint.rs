@@ -82,14 +82,14 @@ impl RelayEndpoint {
     fn take_offer(&self) -> Option<SessionStream> {
         let mut offers = self.offers.lock();
         offers.retain(|(tunnel, _)| tunnel.status().borrow().closed.is_none());
-        let rank = |tunnel: &TunnelHandle| {
+
+        // `false` sorts first, so a tunnel that is alive and is staying wins.
+        let best = (0..offers.len()).min_by_key(|index| {
+            let (tunnel, _) = &offers[*index];
             let stats = tunnel.stats();
-            (
-                stats.liveness != Liveness::Alive,
-                stats.peer_draining || tunnel.status().borrow().has_peer_handed_over,
-            )
-        };
-        let best = (0..offers.len()).min_by_key(|index| rank(&offers[*index].0))?;
+            let is_leaving = stats.peer_draining || tunnel.status().borrow().has_peer_handed_over;
+            (stats.liveness != Liveness::Alive, is_leaving)
+        })?;
         offers.remove(best).map(|(_, stream)| stream)
     }
 }

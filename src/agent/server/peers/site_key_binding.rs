@@ -43,10 +43,15 @@ impl SiteKeyBinding {
 
 impl Proofs {
     fn new(key: Option<&SiteKey>, binding: &[u8], is_client: bool) -> Self {
-        let prove = |is_client| key.map(|key| key.prove_to_peer(is_client, binding));
-        Self {
-            own: prove(is_client).unwrap_or_else(|| "0".repeat(PROOF_LEN)),
-            expected: prove(!is_client),
+        match key {
+            Some(key) => Self {
+                own: key.prove_to_peer(is_client, binding),
+                expected: Some(key.prove_to_peer(!is_client, binding)),
+            },
+            None => Self {
+                own: "0".repeat(PROOF_LEN),
+                expected: None,
+            },
         }
     }
 

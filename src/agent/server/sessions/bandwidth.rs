@@ -58,14 +58,27 @@ struct AgentProcesses {
 
 impl AgentProcesses {
     fn rates_of(&self, process: Option<u32>) -> Rates {
-        let divide = |(key, rate): &(LimitKey, u64)| {
-            let demand = |report: &DemandReport| report.get(key).copied().unwrap_or_default();
-            let own = self.demands.get(&process).map(demand).unwrap_or_default();
-            let others = self.demands.iter().filter(|(id, _)| **id != process);
-            let share = process_share(*rate, own, others.map(|(_, report)| demand(report)));
-            (key.clone(), share.max(MIN_SHARE))
-        };
-        self.rates.iter().map(divide).collect()
+        self.rates
+            .iter()
+            .map(|(key, rate)| (key.clone(), self.share_of(process, key, *rate)))
+            .collect()
+    }
+
+    /// Returns the part of `rate` that `process` gets, given the demands of all processes.
+    fn share_of(&self, process: Option<u32>, key: &LimitKey, rate: u64) -> u64 {
+        let own = self
+            .demands
+            .get(&process)
+            .and_then(|report| report.get(key))
+            .copied()
+            .unwrap_or_default();
+        let others = self
+            .demands
+            .iter()
+            .filter(|(id, _)| **id != process)
+            .map(|(_, report)| report.get(key).copied().unwrap_or_default());
+
+        process_share(rate, own, others).max(MIN_SHARE)
     }
 
     /// Returns the demand of all processes, for a limit of `ceiling` wire bytes per second.
@@ -191,6 +204,7 @@ impl BandwidthTask {
         let mut measured_at = Instant::now();
         let mut reported_at = Instant::now();
         self.apply_config(&mut limits);
+
         loop {
             apply_shares(
                 &limits,
@@ -198,6 +212,7 @@ impl BandwidthTask {
                 &mut self.shapers.processes.lock(),
                 self.timeouts.report_lifetime,
             );
+
             let is_idle = limits.is_empty();
             tokio::select! {
                 Ok(()) = self.view.changed() => self.apply_config(&mut limits),
@@ -215,6 +230,9 @@ impl BandwidthTask {
                 }
                 else => return,
             }
+
+            // Otherwise, the first measurement after a limit appears would cover all of the idle
+            // time.
             if is_idle {
                 measured_at = Instant::now();
             }
@@ -227,9 +245,12 @@ impl BandwidthTask {
             .map(|(key, limit)| (key.clone(), limit.measure(period)));
         let mut processes = self.shapers.processes.lock();
         processes.demands.insert(None, own.collect());
+
         for (key, limit) in limits {
-            let total = |_| processes.total_demand(key, limit.ceiling());
-            limit.measured = limit.rates.shared.map(total).unwrap_or_default();
+            limit.measured = match limit.rates.shared {
+                Some(_) => processes.total_demand(key, limit.ceiling()),
+                None => Demand::default(),
+            };
         }
     }
 
@@ -248,13 +269,15 @@ impl BandwidthTask {
         if let Some(rates) = &*self.shapers.assigned.borrow() {
             return self.apply_assigned_rates(limits, rates);
         }
+
         let view = self.view.borrow().clone();
         let local = self.config.borrow().bandwidth;
         let config = &view.state.config;
         let resources = config
             .resources
             .iter()
-            .map(|(name, one)| (Some(name), one.bandwidth, BandwidthLimit::default()));
+            .map(|(name, resource)| (Some(name), resource.bandwidth, BandwidthLimit::default()));
+
         let mut previous = std::mem::take(limits);
         for (resource, shared, local) in resources.chain([(None, config.bandwidth, local)]) {
             for direction in TrafficDirection::ALL {
@@ -265,6 +288,7 @@ impl BandwidthTask {
                 if rates == ConfiguredRates::default() {
                     continue;
                 }
+
                 let key = LimitKey {
                     resource: resource.cloned(),
                     direction,
@@ -278,9 +302,10 @@ impl BandwidthTask {
                 limits.insert(key, limit);
             }
         }
-        previous
-            .into_keys()
-            .for_each(|key| log_limit(&key, ConfiguredRates::default()));
+
+        for removed in previous.into_keys() {
+            log_limit(&removed, ConfiguredRates::default());
+        }
         self.shapers.remove_unused();
     }
 }
@@ -309,6 +334,7 @@ fn apply_shares(
     let current = peers
         .values()
         .filter(|(received_at, _)| received_at.elapsed() < report_lifetime);
+
     processes.rates.clear();
     for (key, limit) in limits {
         let others = current
@@ -321,6 +347,7 @@ fn apply_shares(
         let rate = share.unwrap_or(u64::MAX).min(limit.ceiling());
         processes.rates.push((key.clone(), rate));
     }
+
     for (key, rate) in processes.rates_of(None) {
         limits[&key].shaper.set_rate(Some(rate));
         limits[&key].share.set(rate as f64);
@@ -330,27 +357,31 @@ fn apply_shares(
 /// Returns the report to send, if the demand has changed or a refresh is due and the agent is not
 /// idle.
 fn next_report(limits: &mut ActiveLimits, is_refresh_due: bool) -> Option<DemandReport> {
-    let needs_report = |limit: &ActiveLimit| {
-        limit
-            .rates
-            .shared
-            .is_some_and(|shared| limit.measured.differs_from(limit.reported, shared))
-            || (is_refresh_due && limit.measured != Demand::default())
-    };
-    if !limits.values().any(needs_report) {
+    if !limits
+        .values()
+        .any(|limit| needs_report(limit, is_refresh_due))
+    {
         return None;
     }
-    limits
-        .values_mut()
-        .for_each(|limit| limit.reported = limit.measured);
-    let in_use = limits
-        .iter()
-        .filter(|(_, limit)| limit.reported != Demand::default());
-    Some(
-        in_use
-            .map(|(key, limit)| (key.clone(), limit.reported))
-            .collect(),
-    )
+
+    let mut report = DemandReport::default();
+    for (key, limit) in limits {
+        limit.reported = limit.measured;
+        if limit.reported != Demand::default() {
+            report.insert(key.clone(), limit.reported);
+        }
+    }
+    Some(report)
+}
+
+fn needs_report(limit: &ActiveLimit, is_refresh_due: bool) -> bool {
+    if let Some(shared) = limit.rates.shared
+        && limit.measured.differs_from(limit.reported, shared)
+    {
+        return true;
+    }
+
+    is_refresh_due && limit.measured != Demand::default()
 }
 
 impl ActiveLimit {

@@ -70,19 +70,19 @@ pub(super) enum GrantError {
 impl SessionGrant {
     /// Records what a session is about to use. The caller adds the address once it has connected.
     pub(super) fn new(resource: Name, kind: &ResourceKind, rules: CurrentRules<'_>) -> Self {
-        let with_policy = |name: &Name| {
-            // Certificates are large, and matter only during a handshake.
-            let policy = SecretPolicy {
-                server_ca: None,
-                ..(rules.secret_policy)(name)?
-            };
-            Some((name.clone(), policy))
-        };
         let secrets = kind
             .credential_secrets()
             .into_iter()
-            .filter_map(with_policy)
+            .filter_map(|name| {
+                // Certificates are large, and matter only during a handshake.
+                let policy = SecretPolicy {
+                    server_ca: None,
+                    ..(rules.secret_policy)(name)?
+                };
+                Some((name.clone(), policy))
+            })
             .collect();
+
         let service = match kind {
             ResourceKind::Folder(name) => {
                 let folder = rules.site.folders.get(name);
@@ -95,6 +95,7 @@ impl SessionGrant {
             ResourceKind::Commands(name) => Some(ServiceGrant::Commands(name.clone())),
             ResourceKind::Tcp(_) | ResourceKind::Login(_) | ResourceKind::Http(..) => None,
         };
+
         Self {
             resource,
             resource_type: kind.resource_type().as_str().into(),
@@ -122,6 +123,7 @@ impl SessionGrant {
         if self.is_compressed && !rules.site.allow_compression {
             return Err(GrantError::Compression);
         }
+
         let current = rules.group.resources.get(&self.resource);
         if current.is_none_or(|current| current.kind.resource_type().as_str() != self.resource_type)
         {
@@ -130,6 +132,7 @@ impl SessionGrant {
         if let Some(service) = &self.service {
             service.check(rules.site)?;
         }
+
         let Some(target) = &self.target else {
             return Ok(());
         };
@@ -141,11 +144,13 @@ impl SessionGrant {
             &rules.site.egress,
             rules.denied_names,
         )?;
+
         for (name, old) in &self.secrets {
             if !(rules.secret_policy)(name).is_some_and(|policy| policy.still_allows(old, target)) {
                 return Err(GrantError::Secret(name.clone()));
             }
         }
+
         Ok(())
     }
 }

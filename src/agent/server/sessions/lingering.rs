@@ -61,6 +61,7 @@ impl SessionHandler {
         link: impl AsyncRead + AsyncWrite,
     ) -> io::Result<()> {
         let (reader, mut writer) = split(link);
+
         let reporting = async {
             let mut reported = BTreeMap::new();
             loop {
@@ -73,10 +74,12 @@ impl SessionHandler {
                 let demand = self.0.shapers.own_demand().into_iter().collect();
                 updates.push(SessionUpdate::Bandwidth(demand));
                 write_json_lines(&mut writer, &updates).await?;
+
                 reported = current;
                 sleep(handover::SESSION_REPORT_INTERVAL).await;
             }
         };
+
         let obeying = async {
             let mut lines = BufReader::new(reader).lines();
             while let Some(line) = lines.next_line().await? {
@@ -89,6 +92,7 @@ impl SessionHandler {
             }
             Ok(())
         };
+
         tokio::select! {
             result = reporting => result,
             result = obeying => result,
@@ -111,6 +115,7 @@ impl SessionHandler {
             shapers,
             generation,
         };
+
         loop {
             let instructions = tokio::select! {
                 line = lines.next_line() => {
@@ -130,6 +135,7 @@ impl SessionHandler {
     ) -> Vec<SessionUpdate> {
         let closed = reported.keys().filter(|id| !current.contains_key(id));
         let mut updates: Vec<_> = closed.map(|id| SessionUpdate::Closed(*id)).collect();
+
         for (&id, &bytes) in current {
             if !reported.contains_key(&id) {
                 updates.extend(
@@ -172,6 +178,7 @@ impl SessionHandler {
     /// Counts a session toward the limits, even beyond them, since it is already open.
     async fn import(&self, id: u64, exported: ExportedSession) -> SupervisedSession {
         let grant = exported.grant.clone();
+
         let resource_slot = self
             .0
             .resource_slots
@@ -184,12 +191,14 @@ impl SessionHandler {
             resource_slot,
             is_in_metrics: false,
         };
+
         let connection = grant.occupied_target().map(|target| {
             self.0
                 .targets
                 .connections
                 .track(target.clone(), Arc::default())
         });
+
         SupervisedSession {
             grant,
             _connection: connection,

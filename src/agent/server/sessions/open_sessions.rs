@@ -138,6 +138,7 @@ impl SessionTracker {
             grant.address,
         );
         let session = incoming.accept();
+
         let mut table = self.table.lock();
         let id = table.next_id();
         target.session = id;
@@ -150,6 +151,7 @@ impl SessionTracker {
             audit,
         };
         table.sessions.insert(id, open);
+
         (
             TrackedSession {
                 tracker: self.clone(),
@@ -236,6 +238,7 @@ impl SessionTracker {
             opened_ms,
             trace_id: TraceId(trace_id),
         };
+
         self.table
             .lock()
             .lingering
@@ -282,6 +285,7 @@ impl SessionTracker {
             .iter()
             .rev()
             .map(|(id, (info, bytes))| (*id, info, *bytes));
+
         let open = own
             .chain(lingering)
             .take(max)
@@ -290,6 +294,7 @@ impl SessionTracker {
                 info: info.clone(),
                 summary: SessionSummary::in_progress(bytes.to_target, bytes.to_caller),
             });
+
         SessionLists {
             sessions: open.collect(),
             ended: table.ended.clone().into(),

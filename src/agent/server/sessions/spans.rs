@@ -75,6 +75,7 @@ impl SessionTrace {
             attributes.push(("client.address", caller.ip().to_string().into()));
             attributes.push(("client.port", u64::from(caller.port()).into()));
         }
+
         let is_success = !summary.is_failure();
         let failure = add_error_attributes(
             is_success,
@@ -82,6 +83,7 @@ impl SessionTrace {
             &summary.detail,
             &mut attributes,
         );
+
         Span {
             trace: self.trace_id(),
             id: self.gateway_span.server_span(self.trace_id()),
@@ -106,6 +108,7 @@ impl SessionTrace {
             Ok(_) => (OpenResult::Ok, String::new()),
             Err(failure) => (failure.open_result(), failure.to_string()),
         };
+
         let mut attributes: Vec<(&'static str, AttributeValue)> = vec![
             ("warren.resource.name", self.request.name.as_str().into()),
             ("warren.result", result.as_str().into()),
@@ -118,8 +121,10 @@ impl SessionTrace {
             attributes.push(("network.peer.address", peer.ip().to_string().into()));
             attributes.push(("network.peer.port", u64::from(peer.port()).into()));
         }
+
         let failure =
             add_error_attributes(outcome.is_ok(), result.as_str(), &detail, &mut attributes);
+
         let session = self.gateway_span.server_span(self.trace_id());
         Span {
             trace: self.trace_id(),

@@ -38,21 +38,25 @@ impl DiskMonitor {
             written_at = match timeout(self.timeouts.probe_interval, &mut probing).await {
                 Ok(probed) => probed,
                 Err(_) => {
+                    // Wait for this probe instead of starting another, which would block one more
+                    // thread.
                     self.conditions
                         .raise(ConditionKind::DiskUnwritable, "the disk does not respond");
                     probing.await
                 }
             };
+
             // This syncs the log, and writes the marker for a gap if the disk allows it again.
             let is_stalled = timeout(self.timeouts.probe_interval, self.audit_log.flush(false))
                 .await
                 .is_err();
-            let gap = self
-                .audit_log
-                .describe_gap()
-                .or_else(|| is_stalled.then(|| "the disk does not respond".to_owned()));
+            let mut gap = self.audit_log.describe_gap();
+            if gap.is_none() && is_stalled {
+                gap = Some("the disk does not respond".to_owned());
+            }
             self.conditions
                 .set(ConditionKind::AuditLogIncomplete, gap.as_deref());
+
             sleep(self.timeouts.probe_interval).await;
         }
     }
@@ -66,6 +70,7 @@ impl DiskMonitor {
             Some(at) if !is_low && at.elapsed() < self.timeouts.healthy_write_interval => Ok(at),
             _ => self.data_dir.check_writable().map(|()| Instant::now()),
         };
+
         let error = match &written {
             Ok(_) => {
                 let saved = self
@@ -79,6 +84,8 @@ impl DiskMonitor {
                     _ => None,
                 }
             }
+
+            // A lack of file descriptors says nothing about the disk, and has its own condition.
             Err(error) if descriptors::is_exhausted(error) => return None,
             Err(error) => Some(error.to_string()),
         };

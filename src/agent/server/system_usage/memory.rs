@@ -40,33 +40,34 @@ pub(crate) fn memory_usage() -> Option<(u64, u64)> {
 }
 
 fn parse_meminfo(meminfo: &str) -> Option<(u64, u64)> {
-    let bytes = |name: &str| {
-        let line = meminfo.lines().find_map(|line| line.strip_prefix(name))?;
-        line.trim()
-            .trim_end_matches("kB")
-            .trim_end()
-            .parse::<u64>()
-            .ok()
-            .map(|kib| kib << 10)
-    };
-    let total = bytes("MemTotal:")?;
-    let available = bytes("MemAvailable:")?;
+    let total = parse_meminfo_bytes(meminfo, "MemTotal:")?;
+    let available = parse_meminfo_bytes(meminfo, "MemAvailable:")?;
     Some((total.saturating_sub(available), total))
 }
 
+/// Returns the value of the line that starts with `name`, converted from KiB to bytes.
+fn parse_meminfo_bytes(meminfo: &str, name: &str) -> Option<u64> {
+    let line = meminfo.lines().find_map(|line| line.strip_prefix(name))?;
+    let kib: u64 = line.trim().trim_end_matches("kB").trim_end().parse().ok()?;
+    Some(kib << 10)
+}
+
 /// Returns the cgroup's usage and limit in bytes, or `None` if it has no limit.
-#[allow(clippy::disallowed_methods, reason = "reads only /proc and /sys")]
 fn read_cgroup(root: &Path) -> Option<(u64, u64)> {
-    let text = |name: &str| fs::read_to_string(root.join(name)).ok();
-    let number = |name: &str| text(name)?.trim().parse::<u64>().ok();
     CGROUP_LAYOUTS.iter().find_map(|layout| {
-        let used = number(layout.used)?;
-        let limit = number(layout.limit)?;
-        Some((
-            used.saturating_sub(parse_stat_value(&text(layout.stat)?, layout.inactive_key)),
-            limit,
-        ))
+        let used: u64 = read_cgroup_file(root, layout.used)?.trim().parse().ok()?;
+        let limit: u64 = read_cgroup_file(root, layout.limit)?.trim().parse().ok()?;
+
+        // The kernel can reclaim inactive page cache, so it does not count as used.
+        let stat = read_cgroup_file(root, layout.stat)?;
+        let inactive = parse_stat_value(&stat, layout.inactive_key);
+        Some((used.saturating_sub(inactive), limit))
     })
+}
+
+#[allow(clippy::disallowed_methods, reason = "reads only /proc and /sys")]
+fn read_cgroup_file(root: &Path, name: &str) -> Option<String> {
+    fs::read_to_string(root.join(name)).ok()
 }
 
 fn parse_stat_value(stat: &str, name: &str) -> u64 {

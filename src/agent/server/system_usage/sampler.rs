@@ -73,6 +73,7 @@ impl UsageMonitor {
             (UsageMetric::FileDescriptors, system_usage::fd_usage()),
             (UsageMetric::Disk, system_usage::disk_usage(&self.data_dir)),
         ];
+
         for (kind, reading) in readings {
             let (used, limit) = reading.unwrap_or_default();
             let percent = used.saturating_mul(100).checked_div(limit);
@@ -82,6 +83,7 @@ impl UsageMonitor {
                 UsageMetric::FileDescriptors => "file descriptor",
                 UsageMetric::Disk => "disk",
             };
+
             match self.usage.record(kind, used, limit, now_ms) {
                 None => {}
                 Some(HealthState::Up) => tracing::info!(percent, "{name} usage is back to normal"),
@@ -90,6 +92,7 @@ impl UsageMonitor {
                 }
             }
         }
+
         self.publisher.send_replace(self.usage);
     }
 

@@ -164,10 +164,13 @@ impl ReleaseDir {
         version: &Version,
         keys: &[ReleaseKey],
     ) -> Result<PathBuf, SignatureError> {
-        let discard = |_: &_| drop(fs::remove_file(self.binary_path(version)));
-        let (binary, _) = self.verify(version, keys).inspect_err(discard)?;
+        let (binary, _) = self
+            .verify(version, keys)
+            .inspect_err(|_| drop(fs::remove_file(self.binary_path(version))))?;
         #[cfg(unix)]
         fs::set_permissions(&binary, std::os::unix::fs::PermissionsExt::from_mode(0o700))?;
+
+        // A new file survives a crash only if the directories that lead to it are synced too.
         let signature = binary.with_file_name(SIGNATURE_FILE);
         for path in binary.ancestors().take(4).chain([&*signature]) {
             File::open(path)?.sync_all()?;

@@ -101,33 +101,16 @@ impl TunnelTask {
                 return self.send_event(TunnelEvent::Declined).await;
             }
             Err(error) => {
-                if let DialError::Rejected {
-                    status: FORBIDDEN, ..
-                }
-                | DialError::Tls {
-                    failure: TlsFailure::ClientCertificateRejected(_),
-                    ..
-                } = &error
-                {
-                    self.context.certificate_rejected.send_replace(());
-                }
-                // Being fenced is not proof enough: a process also fences its own stale tunnels.
-                if matches!(
-                    error,
-                    DialError::Rejected {
-                        status: CONFLICT,
-                        ..
-                    }
-                ) {
-                    self.send_event(TunnelEvent::Displaced).await;
-                }
+                self.report_rejection(&error).await;
                 (
                     disconnect_reason_for_dial_error(&error),
                     self.describe_dial_error(&error, &observer),
                 )
             }
         };
+
         self.send_event(TunnelEvent::Ended { reason, detail }).await;
+
         if let Some(gateway) = &usage.gateway {
             let was_busy = reason == DisconnectReason::Lost
                 && may_have_replicas(gateway)
@@ -135,8 +118,30 @@ impl TunnelTask {
                     .last_session
                     .is_some_and(|at| at.elapsed() < self.timeouts.recent_session_window);
             let mut rounds = 0..;
-            let run_tunnel = || self.run_to_resume(gateway, rounds.next().unwrap_or(0));
-            replica::resume_sessions(&self.context.bundles, gateway, was_busy, run_tunnel).await;
+            replica::resume_sessions(&self.context.bundles, gateway, was_busy, || {
+                self.run_to_resume(gateway, rounds.next().unwrap_or(0))
+            })
+            .await;
+        }
+    }
+
+    /// Reports a dial error that says something about the agent's certificate or identity.
+    async fn report_rejection(&self, error: &DialError) {
+        match error {
+            DialError::Rejected {
+                status: FORBIDDEN, ..
+            }
+            | DialError::Tls {
+                failure: TlsFailure::ClientCertificateRejected(_),
+                ..
+            } => {
+                self.context.certificate_rejected.send_replace(());
+            }
+            // Being fenced is not proof enough: a process also fences its own stale tunnels.
+            DialError::Rejected {
+                status: CONFLICT, ..
+            } => self.send_event(TunnelEvent::Displaced).await,
+            _ => {}
         }
     }
 
@@ -240,6 +245,7 @@ impl TunnelTask {
             identity,
             ..
         } = &self.context;
+
         // A gateway takes an outdated certificate for a sign of a restored or copied data
         // directory.
         if bundles.has_handed_over()
@@ -250,15 +256,17 @@ impl TunnelTask {
                 "failed to read the agent's current certificate"
             );
         }
+
         let url = self.gateway.to_string();
         let mut headers = HeaderMap::new();
-        selectors
-            .iter()
-            .for_each(|selector| selector.append_to(&mut headers));
+        for selector in selectors {
+            selector.append_to(&mut headers);
+        }
         // Digits and commas are always a valid header value.
         let value =
             HeaderValue::try_from(instance.to_string()).unwrap_or(HeaderValue::from_static(""));
         headers.insert(INSTANCE_HEADER, value);
+
         dial_with_headers(&url, tls, connector.as_ref(), headers).await
     }
 
@@ -295,12 +303,14 @@ impl TunnelTask {
             Ok(handshaken) => handshaken,
             Err(closed) => return Ok(closed),
         };
+
         let gateway = handshaken.peer.gateway_id;
         let same_gateway = [GatewaySelector::sender_of(&handshaken.peer)];
         usage.gateway = Some(handshaken.peer);
         if may_have_replicas(&handshaken.peer) {
             self.send_event(TunnelEvent::Replica(gateway)).await;
         }
+
         let (handle, driver) = bundles.join(gateway, handshaken.with_socket_features());
         let driver_task = tokio::spawn(driver.into_task());
         if handle.ready().await.is_ok() {
@@ -308,6 +318,7 @@ impl TunnelTask {
                 .connected
                 .lock()
                 .insert(self.connection_seq, handle.clone());
+
             self.send_event(TunnelEvent::Connected).await;
             let dial_bulk = || {
                 self.dial(
@@ -325,6 +336,7 @@ impl TunnelTask {
             }
             self.tunnels.connected.lock().remove(&self.connection_seq);
         }
+
         let closed = handle.closed().await;
         // The driver may still have to send its last frame.
         let _ = driver_task.await;
@@ -346,6 +358,7 @@ impl TunnelTask {
         let mut verified = false;
         let mut draining = false;
         let mut handed_over = false;
+
         loop {
             tokio::select! {
                 incoming = handle.accept() => match incoming {

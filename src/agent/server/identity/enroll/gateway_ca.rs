@@ -37,31 +37,24 @@ pub async fn discover_ca(
     let fingerprint = config
         .ca_fingerprint
         .or_else(|| decode_claims(token)?["ca"].as_str()?.parse().ok());
-    let load_balancer_cas = || {
-        let mut roots = extra_ca
-            .map(|extra| extra.roots().roots.clone())
-            .unwrap_or_default();
-        roots.extend(
-            tls::native_roots()
-                .into_iter()
-                .flat_map(|native| native.roots),
-        );
-        TrustStore::new(rustls::RootCertStore { roots }).ok()
+
+    let (pem, description, load_balancer_cas) = if let Some(name) = &config.ca_config_map
+        && let Some(api) = &config.kubernetes_api
+    {
+        let pem = read_config_map(api, name).await?;
+        (
+            pem,
+            format!("the CA in ConfigMap {name}"),
+            load_balancer_cas(extra_ca),
+        )
+    } else if let Some(fingerprint) = fingerprint {
+        let outer = load_balancer_cas(extra_ca);
+        let pem = fetch_by_fingerprint(config, fingerprint, outer.clone()).await?;
+        (pem, format!("the CA with fingerprint {fingerprint}"), outer)
+    } else {
+        return Ok(None);
     };
-    let (pem, description, load_balancer_cas) =
-        match (&config.ca_config_map, &config.kubernetes_api, fingerprint) {
-            (Some(name), Some(api), _) => (
-                read_config_map(api, name).await?,
-                format!("the CA in ConfigMap {name}"),
-                load_balancer_cas(),
-            ),
-            (_, _, Some(fingerprint)) => {
-                let outer = load_balancer_cas();
-                let pem = fetch_by_fingerprint(config, fingerprint, outer.clone()).await?;
-                (pem, format!("the CA with fingerprint {fingerprint}"), outer)
-            }
-            _ => return Ok(None),
-        };
+
     Ok(Some(DiscoveredCa {
         description,
         roots: TrustStore::from_pem(&pem)?,
@@ -69,19 +62,37 @@ pub async fn discover_ca(
     }))
 }
 
+/// Returns `extra_ca` together with the system's CAs.
+fn load_balancer_cas(extra_ca: Option<&Arc<TrustStore>>) -> Option<Arc<TrustStore>> {
+    let mut roots = extra_ca
+        .map(|extra| extra.roots().roots.clone())
+        .unwrap_or_default();
+    roots.extend(
+        tls::native_roots()
+            .into_iter()
+            .flat_map(|native| native.roots),
+    );
+    TrustStore::new(rustls::RootCertStore { roots }).ok()
+}
+
 async fn read_config_map(api: &KubernetesApi, name: &ConfigMapName) -> Result<String, EnrollError> {
-    let unavailable =
-        |cause| EnrollError::CaUnavailable(format!("cannot read ConfigMap {name}: {cause}"));
     let body = api
         .get(&name.api_path())
         .await
-        .map_err(|error| unavailable(error_chain(&error)))?;
+        .map_err(|error| config_map_error(name, &error_chain(&error)))?;
+
     let object: Value = serde_json::from_slice(&body).unwrap_or_default();
-    let pem = object["data"][CA_CONFIG_MAP_KEY]
-        .as_str()
-        .filter(|pem| tls::roots_from_pem(pem).is_ok());
-    pem.map(str::to_owned)
-        .ok_or_else(|| unavailable("no gateway has published its CA certificate yet".to_owned()))
+    match object["data"][CA_CONFIG_MAP_KEY].as_str() {
+        Some(pem) if tls::roots_from_pem(pem).is_ok() => Ok(pem.to_owned()),
+        _ => Err(config_map_error(
+            name,
+            "no gateway has published its CA certificate yet",
+        )),
+    }
+}
+
+fn config_map_error(name: &ConfigMapName, cause: &str) -> EnrollError {
+    EnrollError::CaUnavailable(format!("cannot read ConfigMap {name}: {cause}"))
 }
 
 /// Asks each gateway in turn, so that one impostor or wrong URL cannot block the others.
@@ -92,15 +103,15 @@ async fn fetch_by_fingerprint(
 ) -> Result<String, EnrollError> {
     let connector = config.proxy.connector(&load_balancer_cas);
     let tls = GatewayTls::unverified(load_balancer_cas, ALPN)?;
+
     let mut error = EnrollError::CaUnavailable("no gateways are configured".to_owned());
     for gateway in &config.gateways {
         let client = FailoverClient::new(vec![gateway.clone()], connector.clone(), tls.clone());
         let response = client
-            .call_any_gateway(|mut client| async move { client.get_ca(v1::GetCaRequest {}).await });
-        error = match response
-            .await
-            .map(|response| fingerprint.find_in(&response.certificates))
-        {
+            .call_any_gateway(|mut client| async move { client.get_ca(v1::GetCaRequest {}).await })
+            .await;
+
+        error = match response.map(|response| fingerprint.find_in(&response.certificates)) {
             Ok(Some(pem)) => return Ok(pem),
             Ok(None) => EnrollError::CaUnavailable(format!(
                 "the CA of {gateway} does not have the fingerprint {fingerprint}; check that the token or \
@@ -115,5 +126,6 @@ async fn fetch_by_fingerprint(
             Err(unreachable) => EnrollError::Request(unreachable),
         };
     }
+
     Err(error)
 }
