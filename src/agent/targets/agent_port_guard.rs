@@ -24,12 +24,14 @@ impl TargetDialer {
     ) -> Result<(), DialFailure> {
         let port = target.port();
         let view = self.view.borrow().clone();
-        let peers = view
+        let peers: Vec<_> = view
             .state
             .members
             .values()
-            .filter_map(|member| member.peer_address.parse().ok());
-        let peers: Vec<_> = peers.filter(|peer: &Target| peer.port() == port).collect();
+            .filter_map(|member| member.peer_address.parse::<Target>().ok())
+            .filter(|peer| peer.port() == port)
+            .collect();
+
         let mut peer_listeners = Vec::new();
         for peer in peers {
             // If the name does not resolve, the peer is unreachable for this agent's Raft traffic
@@ -41,6 +43,7 @@ impl TargetDialer {
                 .unwrap_or_default();
             peer_listeners.extend(resolved.into_iter().map(|ip| SocketAddr::new(ip, port)));
         }
+
         for &address in addresses {
             let mut listeners = self.site.listeners.iter().chain(&peer_listeners);
             if listeners.any(|listener| {

@@ -9,7 +9,10 @@ use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     time::{Instant, timeout},
 };
-use warren_core::config::{ApplicationCheck, LoginTarget, Resource, ResourceKind, SendExpectCheck};
+use warren_core::{
+    config::{ApplicationCheck, Resource, ResourceKind, SendExpectCheck},
+    net::destination::Target,
+};
 use warren_net::logins::{
     Account, FailureKind, HandshakeSettings, Login, LoginAttempt, Outcome, Pacing,
 };
@@ -49,6 +52,7 @@ impl ApplicationChecker<'_> {
         time_limit: Duration,
     ) -> Result<(), LoginFailure> {
         let proxy_source = resource.proxy_protocol.then_some(ProxySource::HealthCheck);
+
         match (&resource.kind, check) {
             (ResourceKind::Http(target, http), ApplicationCheck::Http(check)) => {
                 self.applications
@@ -63,27 +67,8 @@ impl ApplicationChecker<'_> {
                 check_plain_http(socket, target, check, time_limit).await
             }
             (ResourceKind::Tcp(target), ApplicationCheck::SendExpect(check)) => {
-                let handshakes = check_handshakes(target, resource);
-                if let Err(suspended) = handshakes.check(Login::default()).await {
-                    // The last response stands, for as long as the port is open.
-                    self.targets.probe(target, time_limit).await?;
-                    if suspended.message == MYSQL_EXPECTED {
-                        return Ok(());
-                    }
-                    return Err(LoginFailure::suspended(target)(suspended));
-                }
-
-                let attempt = begin_check(&handshakes);
-                let socket = self
-                    .targets
-                    .dial_for_caller(target, proxy_source.as_ref(), time_limit)
-                    .await?;
-                let result = timeout(time_limit, send_and_expect(socket, check, &attempt)).await;
-                let result = result.unwrap_or(Err(CheckFailure::Timeout(time_limit)));
-                result.map_err(|source| LoginFailure::Check {
-                    target: target.clone(),
-                    source,
-                })
+                self.check_send_expect(resource, target, check, proxy_source.as_ref(), time_limit)
+                    .await
             }
             (ResourceKind::Login(server), ApplicationCheck::Writable) => {
                 let caller = LoginCaller {
@@ -100,6 +85,38 @@ impl ApplicationChecker<'_> {
             ))),
         }
     }
+
+    async fn check_send_expect(
+        &self,
+        resource: &Resource,
+        target: &Target,
+        check: &SendExpectCheck,
+        proxy_source: Option<&ProxySource>,
+        time_limit: Duration,
+    ) -> Result<(), LoginFailure> {
+        let handshakes = check_handshakes(target, resource);
+        if let Err(suspended) = handshakes.check(Login::default()).await {
+            // The last response stands, for as long as the port is open.
+            self.targets.probe(target, time_limit).await?;
+            if suspended.message == MYSQL_EXPECTED {
+                return Ok(());
+            }
+            return Err(LoginFailure::suspended(target)(suspended));
+        }
+
+        let attempt = begin_check(&handshakes);
+        let socket = self
+            .targets
+            .dial_for_caller(target, proxy_source, time_limit)
+            .await?;
+        timeout(time_limit, send_and_expect(socket, check, &attempt))
+            .await
+            .unwrap_or(Err(CheckFailure::Timeout(time_limit)))
+            .map_err(|source| LoginFailure::Check {
+                target: target.clone(),
+                source,
+            })
+    }
 }
 
 /// Runs `check`, unless it has turned out to speak another protocol to a MySQL server.
@@ -108,11 +125,14 @@ pub(crate) async fn unless_mysql(
     resource: &Resource,
     check: impl Future<Output = Result<(), LoginFailure>>,
 ) -> Result<(), LoginFailure> {
-    let speaks_mysql = |server: &LoginTarget| backend_for(server.protocol).servers_block_hosts();
-    let target = match resource.target() {
-        Some(target) if !resource.login_target().is_some_and(speaks_mysql) => target,
-        _ => return check.await,
+    let Some(target) = resource.target() else {
+        return check.await;
     };
+    if let Some(server) = resource.login_target()
+        && backend_for(server.protocol).servers_block_hosts()
+    {
+        return check.await;
+    }
     // That check sees the greeting itself.
     if matches!(
         resource.application_check,
@@ -131,6 +151,7 @@ pub(crate) async fn unless_mysql(
     let result = check.await;
     // A server that looks up its client's name greets late, as the check has just shown.
     let time_limit = targets.timeouts.greeting + started.elapsed() * 2;
+
     let is_garbled = matches!(
         result,
         Err(LoginFailure::Login { .. }
@@ -139,6 +160,7 @@ pub(crate) async fn unless_mysql(
                 ..
             })
     );
+
     // The check's parser has consumed the response, so one more connection asks what it was.
     if is_garbled
         && !is_known_as_other_server
@@ -186,6 +208,7 @@ async fn send_and_expect(
     if let Some(send) = &check.send {
         stream.write_all(send.as_bytes()).await?;
     }
+
     let mut response = vec![0; MAX_RESPONSE_LEN];
     let mut length = 0;
     while length < MAX_RESPONSE_LEN {
@@ -193,10 +216,12 @@ async fn send_and_expect(
         if count == 0 {
             break;
         }
+
         // A match can begin in an earlier read.
         let start = length.saturating_sub(check.expect.as_bytes().len());
         length += count;
         let is_expected = check.expect.is_in(&response[start..length]);
+
         if is_mysql_greeting(&response[..length]) {
             let message = if is_expected {
                 MYSQL_EXPECTED
@@ -208,10 +233,12 @@ async fn send_and_expect(
                 message.to_owned(),
             ));
         }
+
         if is_expected {
             return Ok(());
         }
     }
+
     Err(CheckFailure::UnexpectedResponse)
 }
 

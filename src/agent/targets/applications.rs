@@ -181,6 +181,7 @@ impl ApplicationClient {
             }
             None => ResourceSecrets::default(),
         };
+
         let pooled = match upstream.application() {
             Some(application) => {
                 self.take_pooled(&application.key, &secrets, preface.reuse, time_limit)
@@ -195,6 +196,7 @@ impl ApplicationClient {
                     .await?
             }
         };
+
         if let Some(application) = upstream.application() {
             // Each request is checked again. Failing here lets the gateway record the reason and
             // try another agent.
@@ -207,6 +209,7 @@ impl ApplicationClient {
             )
             .await?;
         }
+
         Ok(HttpSessionProxy {
             applications: self.clone(),
             upstream,
@@ -342,34 +345,50 @@ impl ApplicationClient {
         secrets: &ResourceSecrets,
         time_limit: Duration,
     ) -> Result<UpstreamConnection, LoginFailure> {
-        let service = match upstream {
+        match upstream {
             Upstream::Application(application) => {
-                let stream = self
-                    .connect_application(application, secrets, time_limit)
-                    .await?;
-                let tls = TlsInfo {
-                    channel_binding: stream.channel_binding(),
-                    peer: stream.tls_peer(),
-                    secrets: secrets.tls.clone(),
-                };
-                let failure =
-                    |error| DialFailure::from_connect_error(&application.key.target, error);
-                let peer = TcpPeer::new(stream.socket()).map_err(failure)?;
-                let passive_close = self.time_wait.admit(stream.socket()).map_err(failure)?;
-                let connection =
-                    UpstreamConnection::handshake(stream, application.key.is_http2, passive_close)
-                        .await;
-                let connection = connection
-                    .map_err(|error| login_failure(&application.key.target, &error.to_string()))?;
-                return Ok(connection.with_peer(peer, tls));
+                self.open_application_connection(application, secrets, time_limit)
+                    .await
             }
-            Upstream::Local(service) => service,
+            Upstream::Local(service) => {
+                let stream = self.services.connect(service, time_limit).await?;
+                UpstreamConnection::handshake(stream, false, None)
+                    .await
+                    .map_err(|error| {
+                        LoginFailure::NotAvailable(format!("failed to open {upstream}: {error}"))
+                    })
+            }
+        }
+    }
+
+    async fn open_application_connection(
+        &self,
+        application: &Application,
+        secrets: &ResourceSecrets,
+        time_limit: Duration,
+    ) -> Result<UpstreamConnection, LoginFailure> {
+        let target = &application.key.target;
+        let stream = self
+            .connect_application(application, secrets, time_limit)
+            .await?;
+
+        let tls = TlsInfo {
+            channel_binding: stream.channel_binding(),
+            peer: stream.tls_peer(),
+            secrets: secrets.tls.clone(),
         };
-        let stream = self.services.connect(service, time_limit).await?;
-        let connection = UpstreamConnection::handshake(stream, false, None).await;
-        connection.map_err(|error| {
-            LoginFailure::NotAvailable(format!("failed to open {upstream}: {error}"))
-        })
+        let peer = TcpPeer::new(stream.socket())
+            .map_err(|error| DialFailure::from_connect_error(target, error))?;
+        let passive_close = self
+            .time_wait
+            .admit(stream.socket())
+            .map_err(|error| DialFailure::from_connect_error(target, error))?;
+
+        let connection =
+            UpstreamConnection::handshake(stream, application.key.is_http2, passive_close)
+                .await
+                .map_err(|error| login_failure(target, &error.to_string()))?;
+        Ok(connection.with_peer(peer, tls))
     }
 
     async fn connect_application(
@@ -406,20 +425,18 @@ impl ApplicationClient {
         let Some(verification) = verification else {
             return Ok(TargetStream::Plain(socket));
         };
+
         let client_certificate = match certificate {
             Some(secret) => {
-                let invalid = |source| LoginFailure::Certificate {
+                let released = secret.release_as_client_certificate(target, server_name)?;
+                Some(released.map_err(|source| LoginFailure::Certificate {
                     secret: secret.name().clone(),
                     source,
-                };
-                Some(
-                    secret
-                        .release_as_client_certificate(target, server_name)?
-                        .map_err(invalid)?,
-                )
+                })?)
             }
             None => None,
         };
+
         let alpn = if is_http2 { "h2" } else { "http/1.1" };
         let handshake = timeout(
             time_limit,
@@ -436,19 +453,20 @@ impl ApplicationClient {
             target: target.to_string(),
             after: time_limit,
         })?;
-        let tls_failure = |error: TargetTlsError| match (error, certificate) {
-            (TargetTlsError::Untrusted(failure), Some(secret)) => {
+
+        match (stream, certificate) {
+            (Ok(stream), _) => Ok(TargetStream::Tls(Box::new(stream))),
+            (Err(TargetTlsError::Untrusted(failure)), Some(secret)) => {
                 let mut refusal =
                     secret.record_refusal(Recipient::Server(target), PolicyRefusal::TlsUnverified);
                 refusal.certificate = Some(Box::new(failure));
-                refusal.into()
+                Err(refusal.into())
             }
-            (error, _) => LoginFailure::Login {
+            (Err(error), _) => Err(LoginFailure::Login {
                 target: target.to_string(),
                 source: LoginError::Tls(error),
-            },
-        };
-        Ok(TargetStream::Tls(Box::new(stream.map_err(tls_failure)?)))
+            }),
+        }
     }
 }
 

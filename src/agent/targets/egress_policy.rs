@@ -89,6 +89,7 @@ async fn resolve_denied_names<F>(
     let known = ResolvedNames::clone(&names_tx.borrow());
     let mut cache = DeniedNameCache::inherit(known, std::time::Instant::now());
     let mut lookups = JoinSet::new();
+
     loop {
         let now = std::time::Instant::now();
         cache.sync_with_rules(&config.borrow_and_update().egress, now);
@@ -145,6 +146,7 @@ fn cache_denied_host_lookup(
         }
         Err(error) => error,
     };
+
     match cache.record_failure(name, now) {
         Some(0) => {
             tracing::warn!(host = name, %error, "failed to resolve a host in `egress.deny`; the host is blocked by name but not by IP address")

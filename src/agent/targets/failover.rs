@@ -48,6 +48,7 @@ impl<'a> TargetFailover<'a> {
         if resource.fallback_targets.is_empty() {
             return attempt(Cow::Borrowed(resource), time_limit).await;
         }
+
         let started = Instant::now();
         let targets = states.session_order(name, resource, started);
         let mut failures = Vec::new();
@@ -62,6 +63,7 @@ impl<'a> TargetFailover<'a> {
             } else {
                 Ok(attempting.await)
             };
+
             let failure = match result {
                 Ok(Ok(value)) => {
                     // An open connection does not outweigh an application check that has failed
@@ -79,12 +81,14 @@ impl<'a> TargetFailover<'a> {
                 }
                 .into(),
             };
+
             self.record_failure(target, &failure);
             if targets_left > 1 {
                 self.count_failover();
             }
             failures.push(failure);
         }
+
         Err(combine_failures(failures))
     }
 
@@ -101,6 +105,7 @@ impl<'a> TargetFailover<'a> {
                 .await
                 .map(|()| Vec::new());
         }
+
         let started = Instant::now();
         let targets: Vec<&Target> = resource.targets().collect();
         let mut has_passed = false;
@@ -108,11 +113,13 @@ impl<'a> TargetFailover<'a> {
         for (index, &target) in targets.iter().enumerate() {
             let targets_left = targets.len() - index;
             let share = share_of(time_limit.saturating_sub(started.elapsed()), targets_left);
+
             let mut only_target = resource.with_only_target(target);
             // A fallback that has another password would count one failed login for each agent.
             if has_passed && locks_accounts(resource) {
                 only_target.kind = ResourceKind::Tcp(target.clone());
             }
+
             match check(Cow::Owned(only_target), share).await {
                 Ok(()) => {
                     self.record_pass(target);
@@ -130,6 +137,7 @@ impl<'a> TargetFailover<'a> {
                 }
             }
         }
+
         if has_passed {
             Ok(failures)
         } else {
@@ -202,13 +210,17 @@ const fn rules_out_other_targets(failure: &LoginFailure) -> bool {
 fn combine_failures(mut failures: Vec<LoginFailure>) -> LoginFailure {
     let mut messages: Vec<_> = failures.iter().map(ToString::to_string).collect();
     messages.dedup();
-    let is_temporary = |failure: &LoginFailure| failure.health_check_result() == CheckResult::Fail;
-    let is_retryable = |failure: &LoginFailure| failure.open_result() != OpenResult::Denied;
+
     let decisive = failures
         .iter()
-        .position(is_temporary)
-        .or_else(|| failures.iter().position(is_retryable));
+        .position(|failure| failure.health_check_result() == CheckResult::Fail)
+        .or_else(|| {
+            failures
+                .iter()
+                .position(|failure| failure.open_result() != OpenResult::Denied)
+        });
     let cause = Box::new(failures.swap_remove(decisive.unwrap_or(0)));
+
     LoginFailure::AllTargets {
         cause,
         summary: messages.join("; "),

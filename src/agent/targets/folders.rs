@@ -82,6 +82,7 @@ impl FolderRequest<'_> {
                 self.folder.open().await?
             }
         };
+
         let identity = folder
             .identity
             .ok_or_else(|| FolderError::NotCompared(name.clone()))?;
@@ -113,16 +114,19 @@ impl FolderRequest<'_> {
         if self.folder.is_blank().await? {
             self.wait_for_other_claims().await;
         }
+
         let is_first = current_view(self.group)
             .state
             .expected_folder(self.resource)
             .is_none();
         let record = self.folder.identify(is_first && config.writable).await?;
         let identity = record.identity();
+
         self.compare_with_group(identity)?;
         publish_claim(self.group, name, Some(identity)).await?;
         // Another agent's claim may have been committed first.
         self.compare_with_group(identity)?;
+
         self.folder.store_record(record).await?;
         tracing::info!(folder = %name, path = %config.path.display(), "folder identity recorded");
         Ok(())
@@ -147,6 +151,7 @@ impl FolderRequest<'_> {
         {
             return Ok(());
         }
+
         let agents = view
             .state
             .agents_with_expected_folder(self.resource)
@@ -175,6 +180,7 @@ pub(crate) async fn publish_claim(
     if own_claim(group, name) == identity || view.state.level < FeatureLevel::FOLDER_CLAIMS {
         return Ok(());
     }
+
     let command = GroupCommand::ClaimFolder {
         member: view.me,
         folder: name.clone(),
@@ -193,9 +199,11 @@ pub(crate) async fn publish_claim(
             .ok()
             .map(drop)
     };
+
     if view.quorum && timeout(CLAIM_TIMEOUT, publishing).await == Ok(Some(())) {
         return Ok(());
     }
+
     Err(FolderError::NotCompared(name.clone()))
 }
 

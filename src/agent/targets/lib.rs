@@ -255,9 +255,12 @@ impl TargetDialer {
         if self.site.locks.current.borrow().covers(name) {
             return Err(DialFailure::Locked);
         }
+
         let view = self.view.borrow();
-        let resource = view.state.config.resources.get(name);
-        let resource = resource.ok_or_else(|| DialFailure::UnknownResource(name.to_string()))?;
+        let Some(resource) = view.state.config.resources.get(name) else {
+            return Err(DialFailure::UnknownResource(name.to_string()));
+        };
+
         let is_selected = match self.site.own.as_deref() {
             Some(own) => resource
                 .agents
@@ -265,6 +268,7 @@ impl TargetDialer {
                 .is_some(),
             None => view.state.selects(view.me, name),
         };
+
         if is_selected {
             Ok(read(resource))
         } else {
@@ -300,15 +304,17 @@ impl TargetDialer {
         caller: &str,
         time_limit: Duration,
     ) -> Result<TcpStream, DialFailure> {
-        let unknown = || DialFailure::UnknownResource(name.to_string());
-        let resource = resource.ok_or_else(unknown)?;
-        let target = resource.target().ok_or_else(unknown)?;
+        let (Some(resource), Some(target)) = (resource, resource.and_then(Resource::target)) else {
+            return Err(DialFailure::UnknownResource(name.to_string()));
+        };
+
         let source = resource
             .proxy_protocol
             .then(|| ProxySource::Caller(caller.to_owned()));
         let result = self
             .dial_for_caller(target, source.as_ref(), time_limit)
             .await;
+
         if let (HealthCheckMode::Off, Some(outcomes)) = (resource.probe, &self.outcomes) {
             let failure = result.as_ref().err().map(ToString::to_string);
             // Dropping an outcome is harmless when the queue is already full of them.
@@ -318,6 +324,7 @@ impl TargetDialer {
                 failure,
             });
         }
+
         result
     }
 
@@ -398,39 +405,20 @@ impl TargetDialer {
         connect: impl Fn(TcpSocket, SocketAddr) -> F,
     ) -> Result<TcpStream, DialFailure> {
         let deadline = Instant::now() + time_limit + self.timeouts.dns_grace_period;
-        let dns_timed_out = |_| {
-            let source = io::Error::new(io::ErrorKind::TimedOut, "DNS lookup timed out");
-            DialFailure::Dns {
-                host: target.host().to_owned(),
-                source,
-            }
-        };
         let allowed = timeout_at(deadline, self.resolve_allowed(target, deadline))
             .await
-            .map_err(dns_timed_out)
-            .flatten();
-        let denied_by = match &allowed {
-            Err(DialFailure::Denied {
-                rule_set, reason, ..
-            }) => {
-                self.audit(AuditEntry::ConnectionDenied {
-                    target: target.clone(),
-                    reason: reason.to_string(),
-                });
-                Some(rule_set.into_str())
-            }
-            Err(DialFailure::AgentListener { .. }) => Some("listener"),
-            _ => None,
-        };
-        if let Some(policy) = denied_by {
-            ::metrics::counter!(metrics::EGRESS_DENIED_TOTAL, "policy" => policy).increment(1);
-        }
-        let allowed = allowed?;
+            .map_err(|_| DialFailure::Dns {
+                host: target.host().to_owned(),
+                source: io::Error::new(io::ErrorKind::TimedOut, "DNS lookup timed out"),
+            })?
+            .inspect_err(|failure| self.record_denial(target, failure))?;
+
         self.check_auditable(AuditSource::Host(target.host()))?;
         self.audit(AuditEntry::ConnectionAttempted {
             target: target.clone(),
             purpose: self.purpose,
         });
+
         let config = self.site.egress.config();
         let connecting = connect_first_with(allowed, |address| {
             let socket = source_address::socket_for(address, &config.source_addresses);
@@ -442,14 +430,33 @@ impl TargetDialer {
             });
             async move { connecting?.await }
         });
-        let connected = timeout_at(deadline.min(Instant::now() + time_limit), connecting).await;
-        let timed_out = |_| DialFailure::Timeout {
-            target: target.clone(),
-            after: time_limit,
-        };
-        connected
-            .map_err(timed_out)?
+
+        timeout_at(deadline.min(Instant::now() + time_limit), connecting)
+            .await
+            .map_err(|_| DialFailure::Timeout {
+                target: target.clone(),
+                after: time_limit,
+            })?
             .map_err(|error| DialFailure::from_connect_error(target, error))
+    }
+
+    /// Counts `failure` if a policy has caused it. A denial by rules is also audited.
+    fn record_denial(&self, target: &Target, failure: &DialFailure) {
+        let policy = match failure {
+            DialFailure::Denied {
+                rule_set, reason, ..
+            } => {
+                self.audit(AuditEntry::ConnectionDenied {
+                    target: target.clone(),
+                    reason: reason.to_string(),
+                });
+                rule_set.into_str()
+            }
+            DialFailure::AgentListener { .. } => "listener",
+            _ => return,
+        };
+
+        ::metrics::counter!(metrics::EGRESS_DENIED_TOTAL, "policy" => policy).increment(1);
     }
 
     /// Resolves `target` to the addresses that all rules allow.

@@ -97,6 +97,7 @@ impl LocalServices {
                 let executor = self.executor.clone();
                 let name = name.clone();
                 let set = Arc::new(self.find_runnable_command_set(&name).await?);
+
                 Ok(serve_in_memory(move |request| {
                     let executor = executor.clone();
                     let name = name.clone();
@@ -110,6 +111,7 @@ impl LocalServices {
                     .folder_request(resource, name, config, timeout)
                     .open()
                     .await?;
+
                 let name = name.clone();
                 Ok(serve_in_memory(move |request| {
                     let handler = handler.clone();

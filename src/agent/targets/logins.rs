@@ -287,9 +287,11 @@ impl LoginClient {
         let requires_session = caller.requires_session;
         let context = *self.prepare(resource, caller, time_limit).await?;
         context.precheck_password().await?;
+
         let socket = context.dial(&resource.target).await?;
         let login =
             log_in_with_password_retry(socket, Operation::Probe, context, time_limit).await?;
+
         match login.outcome {
             Err(error) if error.cause != ErrorCause::Other => {
                 Err(login.context.login_rejected_failure(error))
@@ -312,6 +314,7 @@ impl TargetLogin {
             mut outcome,
             mut context,
         } = self;
+
         let (response, reason) = loop {
             let pending = match outcome {
                 Ok(LoginOutcome::LoggedIn { stream, response }) => {
@@ -323,6 +326,7 @@ impl TargetLogin {
                 Ok(LoginOutcome::Pending(pending)) => pending,
                 Err(error) => break (error.encoded.clone(), error.to_string()),
             };
+
             let result = pending.finish(session, &mut context).await;
             outcome = match context.record_and_classify_result(result) {
                 Ok(outcome) => outcome,
@@ -335,6 +339,7 @@ impl TargetLogin {
                 }
             };
         };
+
         let _ = session.send_bytes(response).await;
         Err(io::Error::new(io::ErrorKind::ConnectionRefused, reason))
     }
@@ -364,6 +369,7 @@ async fn log_in_with_password_retry(
                     .await
                     .map(|()| LoginOutcome::Done),
             };
+
             match result {
                 Err(LoginError::Server(error)) if error.cause == ErrorCause::Password => {
                     socket = context.retry_with_other_password(error).await?;
@@ -372,8 +378,10 @@ async fn log_in_with_password_retry(
             }
         }
     };
-    let result = timeout(time_limit, attempts).await;
-    let result = result.unwrap_or(Err(LoginError::Timeout(time_limit)));
+
+    let result = timeout(time_limit, attempts)
+        .await
+        .unwrap_or(Err(LoginError::Timeout(time_limit)));
     let outcome = context.record_and_classify_result(result)?;
     Ok(TargetLogin { outcome, context })
 }

@@ -125,11 +125,12 @@ impl OpenConnections {
 
 impl ConnectionTable {
     fn entry(&mut self, target: &Target) -> &mut TargetConnections {
-        let new = || TargetConnections {
-            usage: TargetUsage::new(target.port()),
-            sessions: BTreeMap::new(),
-        };
-        self.local.entry(target.clone()).or_insert_with(new)
+        self.local
+            .entry(target.clone())
+            .or_insert_with(|| TargetConnections {
+                usage: TargetUsage::new(target.port()),
+                sessions: BTreeMap::new(),
+            })
     }
 }
 

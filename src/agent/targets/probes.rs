@@ -27,7 +27,7 @@ use warren_core::{
     condition::ConditionKind,
     config::{HealthCheckMode, ResourceKind},
     group::{
-        state::{GroupCommand, HealthState, RequestId},
+        state::{GroupCommand, HealthState, RequestId, Revision},
         view::GroupView,
     },
     id::Name,
@@ -112,6 +112,7 @@ impl HealthChecker {
         let (outcomes_tx, dial_outcomes) = mpsc::channel(DIAL_OUTCOME_QUEUE_LEN);
         let (passed_tests_tx, passed_tests) = mpsc::channel(MAX_CONCURRENT_PROBES);
         let (report, report_rx) = watch::channel(HealthReport::default());
+
         let scheduler = ProbeScheduler::default();
         let in_flight = JoinSet::new();
         let prober = Prober {
@@ -122,6 +123,7 @@ impl HealthChecker {
             results: scheduler.subscribe(),
             passed_tests: passed_tests_tx,
         };
+
         let checker = Self {
             group,
             config,
@@ -135,6 +137,7 @@ impl HealthChecker {
             in_use: BTreeMap::new(),
             timeouts: HealthCheckTimeouts::DEFAULT,
         };
+
         (
             checker,
             HealthCheckerChannels {
@@ -161,41 +164,24 @@ impl HealthChecker {
             self.timeouts,
         ));
         reporting.spawn(resolve_unchecked_targets(self.prober.clone()));
+
         let mut samples = shared_interval(self.timeouts.session_sample_interval);
         let mut locks = self.prober.targets.locks().current.subscribe();
         let mut applied = None;
         let mut due = None;
         let mut is_idle = false;
+
         loop {
             if !is_idle {
                 let view = self.view.borrow_and_update().clone();
                 self.scheduler.locks.clone_from(&locks.borrow_and_update());
-                for removed in self.scheduler.apply_config(&view, Instant::now()) {
-                    // A gauge cannot be removed, so it is set to NaN.
-                    ::metrics::gauge!(metrics::RESOURCE_HEALTH, "resource" => removed.to_string())
-                        .set(f64::NAN);
-                }
-                if applied.replace(view.state.revision) != Some(view.state.revision) {
-                    let targets = view
-                        .state
-                        .config
-                        .resources
-                        .values()
-                        .flat_map(|resource| resource.targets());
-                    self.prober.targets.connections.retain(&targets.collect());
-                    self.prober.targets.resolved.mark_changed();
-                    self.prober.targets.states.mark_changed();
-                    self.publish_busy_targets();
-                }
+                self.apply_view(&view, &mut applied);
                 drop(view);
-                self.scheduler.expire_results(Instant::now());
-                for name in self.scheduler.take_reset_resources() {
-                    self.log_health_and_update_gauge(&name, None, "");
-                }
-                self.publish_results(None);
-                self.start_due_probes();
+
+                self.advance_schedule();
                 due = self.next_due();
             }
+
             is_idle = false;
             tokio::select! {
                 () = stop.cancelled() => break,
@@ -232,7 +218,39 @@ impl HealthChecker {
                 () = sleep_until_deadline(due) => {}
             }
         }
+
         reporting.shutdown().await;
+    }
+
+    /// Applies the group's config. `applied` is the revision of the previous call.
+    fn apply_view(&mut self, view: &GroupView, applied: &mut Option<Revision>) {
+        for removed in self.scheduler.apply_config(view, Instant::now()) {
+            // A gauge cannot be removed, so it is set to NaN.
+            ::metrics::gauge!(metrics::RESOURCE_HEALTH, "resource" => removed.to_string())
+                .set(f64::NAN);
+        }
+
+        if applied.replace(view.state.revision) == Some(view.state.revision) {
+            return;
+        }
+
+        let resources = view.state.config.resources.values();
+        let targets = resources.flat_map(|resource| resource.targets());
+        self.prober.targets.connections.retain(&targets.collect());
+        self.prober.targets.resolved.mark_changed();
+        self.prober.targets.states.mark_changed();
+        self.publish_busy_targets();
+    }
+
+    /// Expires old results, publishes what has changed, and starts the probes that are due.
+    fn advance_schedule(&mut self) {
+        self.scheduler.expire_results(Instant::now());
+        for name in self.scheduler.take_reset_resources() {
+            self.log_health_and_update_gauge(&name, None, "");
+        }
+
+        self.publish_results(None);
+        self.start_due_probes();
     }
 
     /// Keeps the value of a deleted secret from standing in for a later secret of the same name.
@@ -267,7 +285,7 @@ impl HealthChecker {
 
     /// Reports the targets' addresses if they have changed.
     fn publish_addresses(&self) {
-        let configured = || {
+        let update = self.prober.targets.resolved.take_update(|| {
             let view = self.view.borrow().clone();
             view.state
                 .config
@@ -276,8 +294,9 @@ impl HealthChecker {
                 .flat_map(|resource| resource.targets())
                 .cloned()
                 .collect()
-        };
-        if let Some(addresses) = self.prober.targets.resolved.take_update(configured) {
+        });
+
+        if let Some(addresses) = update {
             self.report.send_if_modified(|report| {
                 std::mem::replace(&mut report.addresses, addresses) != report.addresses
             });
@@ -288,19 +307,25 @@ impl HealthChecker {
     fn publish_failing_targets(&self) {
         let view = self.view.borrow().clone();
         let resources = &view.state.config.resources;
-        let find_resource = |name: &Name| match resources.get(name) {
-            Some(resource) if view.state.selects(view.me, name) => Some(resource),
-            _ => None,
-        };
-        let Some(mut failing) = self.prober.targets.states.take_update(find_resource) else {
+        let update =
+            self.prober
+                .targets
+                .states
+                .take_update(|name: &Name| match resources.get(name) {
+                    Some(resource) if view.state.selects(view.me, name) => Some(resource),
+                    _ => None,
+                });
+        let Some(mut failing) = update else {
             return;
         };
+
         // Without health checks, nothing would notice that an unused target has recovered.
         failing.retain(|(name, _), _| {
             resources
                 .get(name)
-                .is_some_and(|known| known.probe != HealthCheckMode::Off)
+                .is_some_and(|resource| resource.probe != HealthCheckMode::Off)
         });
+
         self.report.send_if_modified(|report| {
             std::mem::replace(&mut report.failing_targets, failing) != report.failing_targets
         });
@@ -329,15 +354,22 @@ impl HealthChecker {
         if !results.has_changed() {
             return;
         }
+
         self.report.send_modify(|report| {
             let before = report.causes.clone();
             report.causes.extend(failure);
             report.update(&results, now_ms());
-            let set = |(name, cause): (&Name, &ConditionKind), value: f64| {
-                ::metrics::gauge!(metrics::RESOURCE_CONDITION, "resource" => name.to_string(), "condition" => cause.code()).set(value);
-            };
-            before.iter().filter(|(name, cause)| report.causes.get(*name) != Some(*cause)).for_each(|old| set(old, f64::NAN));
-            report.causes.iter().filter(|(name, cause)| before.get(*name) != Some(*cause)).for_each(|new| set(new, 1.0));
+
+            for (name, cause) in &before {
+                if report.causes.get(name) != Some(cause) {
+                    set_condition_gauge(name, *cause, f64::NAN);
+                }
+            }
+            for (name, cause) in &report.causes {
+                if before.get(name) != Some(cause) {
+                    set_condition_gauge(name, *cause, 1.0);
+                }
+            }
         });
     }
 
@@ -357,6 +389,7 @@ impl HealthChecker {
                         truncate_message(failure.to_string()),
                     ),
                 };
+
                 CompletedProbe {
                     name,
                     kind,
@@ -387,6 +420,7 @@ impl HealthChecker {
             cause,
             retry_delay,
         } = probe;
+
         let interval = self.config.borrow().health_check.interval;
         let now = Instant::now();
         let changed = self.scheduler.record_probe(
@@ -398,10 +432,12 @@ impl HealthChecker {
             now,
             rand::random(),
         );
+
         // Otherwise every pause would last up to one interval longer.
         if let Some(delay) = retry_delay {
             self.scheduler.make_due_by(&name, now + delay);
         }
+
         tracing::trace!(resource = %name, success = evidence == CheckResult::Pass, "health check finished");
         self.log_health_and_update_gauge(&name, changed, &detail);
         self.publish_results(cause.map(|cause| (name, cause)));
@@ -415,6 +451,7 @@ impl HealthChecker {
             }
             None => {}
         }
+
         if let Some(health) = self.scheduler.health_of(name) {
             let gauge_value = match health {
                 HealthState::Up => 1.0,
@@ -425,6 +462,11 @@ impl HealthChecker {
                 .set(gauge_value);
         }
     }
+}
+
+fn set_condition_gauge(resource: &Name, cause: ConditionKind, value: f64) {
+    ::metrics::gauge!(metrics::RESOURCE_CONDITION, "resource" => resource.to_string(), "condition" => cause.code())
+        .set(value);
 }
 
 /// After each config change, looks up the new targets that have no health checks. Otherwise
@@ -447,6 +489,7 @@ async fn resolve_unchecked_targets(prober: Prober) {
                 }
             }
         }
+
         drop(view);
         if views.changed().await.is_err() {
             return;
@@ -476,12 +519,14 @@ async fn report_health_to_group(
             }
             continue;
         }
+
         // Wait after the first change, so that others can be batched with it.
         sleep(timeouts.report_batch_delay).await;
         let changes = scheduler::unreported_health_changes(&results.borrow(), &views.borrow());
         if changes.is_empty() {
             continue;
         }
+
         let request = RequestId(rand::random());
         let error = match group
             .propose(request, GroupCommand::Health { changes }, timeouts.report)
@@ -494,6 +539,7 @@ async fn report_health_to_group(
             Ok(Err(rejection)) => rejection.to_string(),
             Err(error) => error.to_string(),
         };
+
         tracing::debug!(
             error,
             "failed to report resource health to the group, retrying"

@@ -11,6 +11,8 @@ const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
 const VERSION_AND_COMMAND: u8 = 0x21;
 /// Protocol version 2, command LOCAL, and no addresses.
 const LOCAL_CONNECTION: [u8; 4] = [0x20, 0, 0, 0];
+/// The length of two IPv6 addresses and two ports.
+const MAX_ADDRESS_BLOCK_LEN: usize = 36;
 const TCP_OVER_IPV4: u8 = 0x11;
 const TCP_OVER_IPV6: u8 = 0x21;
 
@@ -29,9 +31,7 @@ pub(super) fn encode_local_header() -> Vec<u8> {
 
 /// Encodes the header for a connection from `caller` to `target`.
 pub(super) fn encode_header(caller: SocketAddr, target: SocketAddr) -> Vec<u8> {
-    let endpoints = [caller, target];
-    let mut header = SIGNATURE.to_vec();
-    let mut addresses = Vec::with_capacity(36);
+    let mut addresses = Vec::with_capacity(MAX_ADDRESS_BLOCK_LEN);
     let ips = [address_at_site(caller.ip()), target.ip().to_canonical()];
     let family = if let [IpAddr::V4(from), IpAddr::V4(to)] = ips {
         addresses.extend(from.octets().into_iter().chain(to.octets()));
@@ -47,17 +47,13 @@ pub(super) fn encode_header(caller: SocketAddr, target: SocketAddr) -> Vec<u8> {
         }
         TCP_OVER_IPV6
     };
-    addresses.extend(
-        endpoints
-            .iter()
-            .flat_map(|endpoint| endpoint.port().to_be_bytes()),
-    );
-    header.extend([
-        VERSION_AND_COMMAND,
-        family,
-        0,
-        u8::try_from(addresses.len()).unwrap_or(u8::MAX),
-    ]);
+    addresses.extend(caller.port().to_be_bytes());
+    addresses.extend(target.port().to_be_bytes());
+
+    let length = u16::try_from(addresses.len()).unwrap_or(u16::MAX);
+    let mut header = SIGNATURE.to_vec();
+    header.extend([VERSION_AND_COMMAND, family]);
+    header.extend(length.to_be_bytes());
     header.extend(addresses);
     header
 }

@@ -16,12 +16,14 @@ pub(super) fn socket_for(destination: SocketAddr, sources: &[IpAddr]) -> io::Res
     } else {
         TcpSocket::new_v6()
     }?;
+
     // A loopback target may accept only loopback clients.
     if sources.is_empty()
         || (destination.ip().is_loopback() && !sources.iter().any(IpAddr::is_loopback))
     {
         return Ok(socket);
     }
+
     let Some(source) = sources
         .iter()
         .find(|source| source.is_ipv4() == destination.is_ipv4())
@@ -32,6 +34,7 @@ pub(super) fn socket_for(destination: SocketAddr, sources: &[IpAddr]) -> io::Res
         );
         return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, message));
     };
+
     socket.bind(SocketAddr::new(*source, 0)).map_err(|error| {
         io::Error::new(
             error.kind(),

@@ -190,12 +190,14 @@ impl UpstreamConnection {
             is_upgraded: is_upgraded.clone(),
             passive_close,
         });
+
         let sender = if is_http2 {
             let mut builder = http2::Builder::new(TokioExecutor::new());
             builder
                 .timer(TokioTimer::new())
                 .initial_stream_window_size(HTTP2_WINDOW)
                 .initial_connection_window_size(HTTP2_WINDOW);
+
             let (sender, connection) = builder.handshake(io).await?;
             tokio::spawn(async move { drop(connection.await) });
             RequestSender::Http2(sender)
@@ -210,10 +212,12 @@ impl UpstreamConnection {
             builder
                 .max_headers(MAX_HEADERS)
                 .max_buf_size(MAX_BUFFER_LEN);
+
             let (sender, connection) = builder.handshake(io).await?;
             tokio::spawn(async move { drop(connection.with_upgrades().await) });
             RequestSender::Http1(sender)
         };
+
         Ok(Self {
             sender,
             head_limit,
@@ -263,6 +267,7 @@ impl UpstreamConnection {
         request: Request<Body>,
     ) -> hyper::Result<Response<Incoming>> {
         self.ready().await?;
+
         let (head, body) = request.into_parts();
         let is_waiting = expects_continue(&head);
         let mut request = Request::from_parts(head, body);
@@ -270,6 +275,7 @@ impl UpstreamConnection {
             request = defer_body_until_continue(request, CancellationToken::new())
                 .map(BodyExt::boxed_unsync);
         }
+
         let mut sending = pin!(async {
             let limit = &self.head_limit;
             match &mut self.sender {
@@ -277,8 +283,11 @@ impl UpstreamConnection {
                 RequestSender::Http2(sender) => limit.enforce(sender.send_request(request)).await,
             }
         });
+
         let mut early = None;
-        if let Some((peer, limit)) = self.peer.as_ref().zip(self.ack_timeout.take()) {
+        if let Some(limit) = self.ack_timeout.take()
+            && let Some(peer) = &self.peer
+        {
             early = timeout(USER_TIMEOUT_DELAY, &mut sending).await.ok();
             if early.is_none() {
                 // The option must not stay set. It would also end a connection whose server reads
@@ -290,10 +299,12 @@ impl UpstreamConnection {
                 peer.set_user_timeout(None);
             }
         }
+
         let response = match early {
             Some(response) => response,
             None => sending.await,
         }?;
+
         self.responded_at = Some(Instant::now());
         self.is_upgraded.store(
             response.status() == StatusCode::SWITCHING_PROTOCOLS,

@@ -68,6 +68,7 @@ impl ResourceSecrets {
             method: head.method.as_str(),
             path: head.uri.path(),
             query: head.uri.query().unwrap_or_default(),
+            // Any protocol other than WebSocket wins, so that a second header cannot hide it.
             upgrade: head
                 .headers
                 .get_all(header::UPGRADE)
@@ -76,6 +77,7 @@ impl ResourceSecrets {
                 .max_by_key(|name| !name.eq_ignore_ascii_case(b"websocket")),
             has_form_body: has_body && has_form_type(&head.headers),
         };
+
         for secret in self.credential.iter().chain(&self.tls.certificate) {
             let decision = secret
                 .limits()
@@ -103,9 +105,11 @@ impl ApplicationClient {
         let hosts = application.virtual_hosts(None);
         let is_tls = key.tls != HttpTls::Off;
         let mut secrets = ResourceSecrets::default();
+
         if let HttpTls::Ca(name) = &key.tls {
             secrets.tls.ca = Some(self.secrets.get(name).await?);
         }
+
         if let Some(certificate) = &http.client_certificate {
             let secret = self.secrets.get(certificate).await?;
             secret.precheck_policy(
@@ -115,6 +119,7 @@ impl ApplicationClient {
             secret.check_login(&key.target, None, false)?;
             secrets.tls.certificate = Some(secret);
         }
+
         if let Some(credentials) = &http.credentials {
             let secret = self.secrets.get(credentials.secret()).await?;
             secret.precheck_policy(&application.secret_purpose(credentials, &hosts), is_tls)?;
@@ -130,6 +135,7 @@ impl ApplicationClient {
             }
             secrets.credential = Some(secret);
         }
+
         Ok(secrets)
     }
 
@@ -177,6 +183,7 @@ impl ApplicationClient {
         let Application { http, key, .. } = application;
         let hosts = application.virtual_hosts(authority);
         let channel = SecretChannel::for_connection(peer, key.host());
+
         if let Some(certificate) = &secrets.tls.certificate {
             // The handshake has presented it, and it authenticates every request on the connection.
             certificate.release(
@@ -184,13 +191,12 @@ impl ApplicationClient {
                 channel,
             )?;
         }
-        let Some((credentials, secret)) =
-            http.credentials.as_ref().zip(secrets.credential.as_ref())
-        else {
+
+        let (Some(credentials), Some(secret)) = (&http.credentials, &secrets.credential) else {
             return Ok(None);
         };
+
         let purpose = application.secret_purpose(credentials, &hosts);
-        let bearer = |token: &[u8]| Zeroizing::new([b"Bearer ", token].concat());
         let (name, value) = match credentials {
             HttpCredentials::Basic { user, .. } => {
                 let user = secret.user().unwrap_or(user.as_str());
@@ -212,7 +218,7 @@ impl ApplicationClient {
             }
             HttpCredentials::Bearer(_) => (
                 header::AUTHORIZATION,
-                bearer(secret.release(&purpose, channel)?),
+                bearer_value(secret.release(&purpose, channel)?),
             ),
             HttpCredentials::OAuth(account) => {
                 let token = self
@@ -220,27 +226,27 @@ impl ApplicationClient {
                     .await?;
                 (
                     header::AUTHORIZATION,
-                    bearer(token.release(&purpose, channel)?),
+                    bearer_value(token.release(&purpose, channel)?),
                 )
             }
             HttpCredentials::Header { name, .. } => {
-                let name = HeaderName::from_bytes(name.as_bytes())
-                    .ok()
-                    .filter(|name| !is_reserved_header(name));
-                let invalid = || {
-                    login_failure(
-                        &key.target,
-                        "the authentication header name is invalid or reserved",
-                    )
+                let name = match HeaderName::from_bytes(name.as_bytes()) {
+                    Ok(name) if !is_reserved_header(&name) => name,
+                    _ => {
+                        return Err(login_failure(
+                            &key.target,
+                            "the authentication header name is invalid or reserved",
+                        ));
+                    }
                 };
                 (
-                    name.ok_or_else(invalid)?,
+                    name,
                     Zeroizing::new(secret.release(&purpose, channel)?.to_vec()),
                 )
             }
         };
-        let value = HeaderValue::from_bytes(&value);
-        let mut value = value.map_err(|_| {
+
+        let mut value = HeaderValue::from_bytes(&value).map_err(|_| {
             login_failure(&key.target, "the secret is not a valid HTTP header value")
         })?;
         value.set_sensitive(true);
@@ -259,24 +265,29 @@ impl ApplicationClient {
         let target = &account.token_url.target;
         secret.precheck_policy(&client_secret_purpose(account), account.token_url.is_tls)?;
         let slot = self.tokens.slot(account);
-        let fetching = async {
-            let mut cached = slot.lock().await;
-            let token_failure =
-                |error: oauth::OAuthTokenError| login_failure(target, &error.to_string());
-            if let Some(cached) = cached.as_ref().filter(|cached| cached.is_valid_for(secret)) {
-                return cached.result.clone().map_err(token_failure);
-            }
 
-            let fetching = self.log_in_as_client(application, secrets, account, secret, time_limit);
-            let mut fresh = Box::pin(fetching).await?;
-            fresh.secret = secret.clone();
-            cached.insert(fresh).result.clone().map_err(token_failure)
+        let fetching = async {
+            // The lock is held while fetching, so that concurrent requests share one token.
+            let mut cached = slot.lock().await;
+            let result = match &*cached {
+                Some(token) if token.is_valid_for(secret) => token.result.clone(),
+                _ => {
+                    let login =
+                        self.log_in_as_client(application, secrets, account, secret, time_limit);
+                    let mut fresh = Box::pin(login).await?;
+                    fresh.secret = secret.clone();
+                    cached.insert(fresh).result.clone()
+                }
+            };
+            result.map_err(|error| login_failure(target, &error.to_string()))
         };
-        let timed_out = |_| LoginFailure::Timeout {
-            target: target.to_string(),
-            after: time_limit,
-        };
-        timeout(time_limit, fetching).await.map_err(timed_out)?
+
+        timeout(time_limit, fetching)
+            .await
+            .map_err(|_| LoginFailure::Timeout {
+                target: target.to_string(),
+                after: time_limit,
+            })?
     }
 
     /// Requests a token with the client secret, or else with its other value. A rejection is
@@ -344,20 +355,28 @@ impl ApplicationClient {
             Some(ca) => Some(ca.release_as_ca_bundle(&application.key.target)?),
             None => Some(CertVerification::SystemRoots),
         };
+
         let stream = self
             .connect_with_optional_tls(target, target.host(), verification, None, false, time_limit)
             .await?;
+
         let peer = stream.tls_peer();
         let client_secret = secret.release(
             &purpose,
             SecretChannel::for_connection(peer.as_ref(), target.host()),
         )?;
+
         let connection = UpstreamConnection::handshake(stream, false, None)
             .await
             .map_err(|error| login_failure(target, &error.to_string()))?;
         let fetched = oauth::fetch_token(connection, account, &secret, client_secret).await;
         fetched.map_err(|error| login_failure(target, &error.to_string()))
     }
+}
+
+/// Returns the `Authorization` value for a bearer token.
+fn bearer_value(token: &[u8]) -> Zeroizing<Vec<u8>> {
+    Zeroizing::new([b"Bearer ", token].concat())
 }
 
 impl Application {

@@ -199,6 +199,7 @@ impl ApplicationClient {
         let authority = &application.key.authority;
         let mut head = build_request(target, authority, check)?;
         secrets.check_request(target, &head, false)?;
+
         if application.key.is_http2 {
             let scheme = if application.key.tls == HttpTls::Off {
                 "http"
@@ -216,6 +217,7 @@ impl ApplicationClient {
         let stream = self
             .connect_application(application, secrets, time_limit)
             .await?;
+
         // The credential is not sent, but releasing it checks the host and may be what verifies the
         // server.
         let peer = stream.tls_peer();
@@ -227,6 +229,7 @@ impl ApplicationClient {
             time_limit,
         )
         .await?;
+
         send_request(stream, target, head, time_limit).await
     }
 
@@ -333,6 +336,7 @@ async fn send_request(
             .await?;
         Ok::<_, hyper::Error>(response.status())
     };
+
     let source = match timeout(time_limit, exchange).await {
         Ok(Ok(status)) => return Ok(status),
         Ok(Err(error)) => match TlsFailure::find(&error) {

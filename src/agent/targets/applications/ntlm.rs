@@ -25,6 +25,8 @@ use super::{UpstreamConnection, full_body};
 /// The authentication schemes to try. IIS may offer only `Negotiate`, which also accepts NTLM
 /// messages.
 const SCHEMES: [&str; 2] = ["NTLM", "Negotiate"];
+/// A Windows `FILETIME` counts intervals of 100 ns.
+const FILETIME_TICKS_PER_SECOND: u64 = 10_000_000;
 /// Seconds from the Windows `FILETIME` epoch (1601) to the Unix epoch.
 const FILETIME_EPOCH_OFFSET_S: u64 = 11_644_473_600;
 
@@ -81,6 +83,7 @@ pub(super) async fn log_in(
                 .headers_mut()
                 .insert(header::CONTENT_LENGTH, HeaderValue::from_static("0"));
         }
+
         let headers = request.headers_mut();
         for (name, value) in &head.headers {
             // A header such as `SOAPAction` may be what makes the server require a login.
@@ -90,29 +93,35 @@ pub(super) async fn log_in(
         }
         remove_header_all_spellings(headers, &header::AUTHORIZATION);
         headers.insert(header::AUTHORIZATION, HeaderValue::from_str(&negotiate)?);
+
         let mut response = connection.send(request).await?;
         match response.status() {
             StatusCode::UNAUTHORIZED => {}
             _ if was_refused => break,
             _ => return Ok(None),
         }
+
+        // The login belongs to this connection, which takes no other request until the body is read.
         while response.body_mut().frame().await.transpose()?.is_some() {}
         let Some(challenge) = find_challenge(response.headers(), scheme) else {
             continue;
         };
+
         let login = NtlmLogin {
             user: &account.user,
             password: &account.password,
             host: &account.host,
             channel_binding: connection.tls_info().channel_binding.as_deref(),
         };
-        let time = (now_ms() / 1_000 + FILETIME_EPOCH_OFFSET_S) * 10_000_000;
+        let time = (now_ms() / 1_000 + FILETIME_EPOCH_OFFSET_S) * FILETIME_TICKS_PER_SECOND;
         let proof = ntlm::authenticate_message(login, &challenge, rand::random(), time)?;
+
         let mut value =
             HeaderValue::from_str(&format!("{scheme} {}", BASE64_STANDARD.encode(proof)))?;
         value.set_sensitive(true);
         return Ok(Some(value));
     }
+
     Err(NtlmLoginError::NotAvailable)
 }
 

@@ -26,6 +26,8 @@ use super::{UpstreamConnection, full_body};
 
 /// Maximum size of a token endpoint's response, in bytes.
 const MAX_RESPONSE_LEN: usize = 64 << 10;
+/// The part of its lifetime for which a token is used, so that it does not expire on the way.
+const CACHED_FRACTION: f64 = 0.9;
 /// How long a token is cached if the response has no `expires_in`.
 const DEFAULT_TTL: Duration = Duration::from_secs(300);
 /// Minimum time that a token is cached, even if the application rejects it.
@@ -162,20 +164,21 @@ pub(super) async fn fetch_token(
     secret: &Secret,
     released: &[u8],
 ) -> Result<CachedToken, OAuthTokenError> {
-    let encoded = |text: &[u8]| Zeroizing::new(percent_encode(text, NON_ALPHANUMERIC).to_string());
     let login = Zeroizing::new(format!(
         "{}:{}",
-        *encoded(account.client_id.as_str().as_bytes()),
-        *encoded(released)
+        *url_encode(account.client_id.as_str().as_bytes()),
+        *url_encode(released)
     ));
     let login = Zeroizing::new(format!(
         "Basic {}",
         BASE64_STANDARD.encode(login.as_bytes())
     ));
+
     let mut form = "grant_type=client_credentials".to_owned();
     if let Some(scope) = &account.scope {
-        form = format!("{form}&scope={}", *encoded(scope.as_str().as_bytes()));
+        form = format!("{form}&scope={}", *url_encode(scope.as_str().as_bytes()));
     }
+
     let host = account.token_url.to_string();
     let host = host.split('/').nth(2).unwrap_or_default();
     let request = Request::post(&account.token_url.path)
@@ -185,11 +188,13 @@ pub(super) async fn fetch_token(
         .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded")
         .body(full_body(form))
         .map_err(OAuthTokenError::transport)?;
+
     let response = connection
         .send(request)
         .await
         .map_err(OAuthTokenError::transport)?;
     let (result, ttl) = parse_token_response(response, secret).await?;
+
     let fetched_at = Instant::now();
     let expires_at = fetched_at.checked_add(ttl).unwrap_or(fetched_at);
     Ok(CachedToken {
@@ -200,18 +205,16 @@ pub(super) async fn fetch_token(
     })
 }
 
+fn url_encode(text: &[u8]) -> Zeroizing<String> {
+    Zeroizing::new(percent_encode(text, NON_ALPHANUMERIC).to_string())
+}
+
 /// Parses the response into a token or a rejection, and how long to cache it.
 async fn parse_token_response(
     response: Response<Incoming>,
     secret: &Secret,
 ) -> Result<(Result<Secret, OAuthTokenError>, Duration), OAuthTokenError> {
     let status = response.status();
-    let invalid_client = |error: OAuthTokenError| {
-        Ok((
-            Err(OAuthTokenError::InvalidClient(error.to_string())),
-            Duration::ZERO,
-        ))
-    };
     let body = Limited::new(response.into_body(), MAX_RESPONSE_LEN)
         .collect()
         .await;
@@ -220,6 +223,7 @@ async fn parse_token_response(
             .to_bytes()
             .to_vec(),
     );
+
     let Ok(TokenResponse {
         access_token,
         expires_in,
@@ -228,7 +232,7 @@ async fn parse_token_response(
     else {
         let error = OAuthTokenError::InvalidBody(status);
         return match status {
-            StatusCode::UNAUTHORIZED => invalid_client(error),
+            StatusCode::UNAUTHORIZED => Ok(invalid_client(&error)),
             _ => Err(error),
         };
     };
@@ -240,7 +244,8 @@ async fn parse_token_response(
                 Some(value) => value.as_f64(),
                 None => None,
             };
-            let ttl = seconds.and_then(|ttl: f64| Duration::try_from_secs_f64(ttl * 0.9).ok());
+            let ttl = seconds
+                .and_then(|ttl: f64| Duration::try_from_secs_f64(ttl * CACHED_FRACTION).ok());
             Ok((
                 Ok(secret.with_derived_value(token.into())),
                 ttl.unwrap_or(DEFAULT_TTL),
@@ -255,7 +260,7 @@ async fn parse_token_response(
                     Some("invalid_client" | "invalid_grant" | "unauthorized_client")
                 )
             {
-                invalid_client(rejection)
+                Ok(invalid_client(&rejection))
             } else if status.is_client_error() {
                 Ok((Err(rejection), REJECTION_TTL))
             } else {
@@ -263,6 +268,14 @@ async fn parse_token_response(
             }
         }
     }
+}
+
+/// Returns a rejection of the client's credentials, which is not cached.
+fn invalid_client(error: &OAuthTokenError) -> (Result<Secret, OAuthTokenError>, Duration) {
+    (
+        Err(OAuthTokenError::InvalidClient(error.to_string())),
+        Duration::ZERO,
+    )
 }
 
 fn describe_token_rejection(status: StatusCode, error: Option<&str>) -> String {

@@ -90,12 +90,18 @@ impl PassiveClose {
     /// everything. This is needed even after the end of a TLS stream, because the server's FIN may
     /// not have arrived yet.
     pub(super) fn reset_on_close(&self) {
-        let is_delivered = |ends: TcpEndpoints| ends.info().is_ok_and(|tcp| tcp.bytes_queued == 0);
-        if !self.has_server_closed && !self.endpoints.is_some_and(is_delivered) {
+        if !self.has_server_closed && !self.is_delivered() {
             return;
         }
+
         if let Err(error) = self.socket.set_linger(Some(Duration::ZERO)) {
             tracing::debug!(%error, "failed to set SO_LINGER on application socket");
         }
+    }
+
+    /// Returns whether the server is known to have received all that was written.
+    fn is_delivered(&self) -> bool {
+        self.endpoints
+            .is_some_and(|ends| ends.info().is_ok_and(|tcp| tcp.bytes_queued == 0))
     }
 }

@@ -25,7 +25,9 @@ impl ResponseCounters {
 
     pub(super) fn record(&self, status: StatusCode) {
         let class = usize::from(status.as_u16() / 100).clamp(1, CLASSES.len()) - 1;
-        let register = || counter!(REQUESTS_TOTAL, "resource" => self.resource.clone(), "status" => CLASSES[class]);
-        self.counters[class].get_or_init(register).increment(1);
+        let counter = self.counters[class].get_or_init(|| {
+            counter!(REQUESTS_TOTAL, "resource" => self.resource.clone(), "status" => CLASSES[class])
+        });
+        counter.increment(1);
     }
 }

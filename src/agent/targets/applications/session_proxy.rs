@@ -144,12 +144,14 @@ impl HttpSessionProxy {
             let public_id = public_id.clone();
             Box::pin(async move { proxy.handle_request(request, &public_id).await })
         });
+
         let end = if proxy.is_http2 {
             let mut builder = http2::Builder::new(TokioExecutor::new());
             builder
                 .timer(TokioTimer::new())
                 .initial_stream_window_size(HTTP2_WINDOW)
                 .initial_connection_window_size(HTTP2_WINDOW);
+
             // The gateway closes the connection.
             drop(
                 builder
@@ -166,6 +168,7 @@ impl HttpSessionProxy {
             builder
                 .max_headers(MAX_HEADERS)
                 .max_buf_size(MAX_BUFFER_LEN);
+
             let mut connection = builder.serve_connection(TokioIo::new(session), service);
             let served = poll_fn(|cx| connection.poll_without_shutdown(cx)).await;
             let parts = connection.into_parts();
@@ -173,9 +176,11 @@ impl HttpSessionProxy {
                 .close_or_relay_upgrade(parts.io.into_inner(), parts.read_buf, served)
                 .await
         };
+
         if proxy.may_pool {
             proxy.return_connection_to_pool();
         }
+
         SpliceReport {
             to_socket: meter.received(),
             from_socket: meter.sent(),
@@ -190,50 +195,63 @@ impl HttpSessionProxy {
         served: hyper::Result<()>,
     ) -> SpliceOutcome {
         if let Err(error) = served {
-            // A session that the caller has reset is not the target's failure.
-            if let Some(reset) = session.wait_for_reset().now_or_never() {
-                return SpliceOutcome::Session(reset);
-            }
-            // hyper calls the errors of a response body and of the service "user" errors.
-            let cause = if error.is_user() {
-                std::error::Error::source(&error)
-            } else {
-                None
-            };
-            if cause.is_some_and(<dyn std::error::Error>::is::<StaleSession>) {
-                session.close_gracefully().await;
-                return SpliceOutcome::Finished;
-            }
-            let detail = match cause.and_then(|cause| cause.downcast_ref::<hyper::Error>()) {
-                Some(cause) => {
-                    format!(
-                        "{} sent an incomplete or malformed body ({})",
-                        self.upstream,
-                        describe_error(cause)
-                    )
-                }
-                None => cause.map_or_else(|| error.to_string(), ToString::to_string),
-            };
-            let reason = ResetReason::TargetReset;
-            session.reset(reason, &detail);
-            return SpliceOutcome::Session(SessionError {
-                reason,
-                detail,
-                by_peer: false,
-            });
+            return self.end_after_error(session, error).await;
         }
+
         let upgrade = self.state.lock().upgrade.take();
         let Some(upgrade) = upgrade else {
             session.close_after_delivery().await;
             return SpliceOutcome::Finished;
         };
+
         let copy = async {
             let mut application = TokioIo::new(upgrade.await.map_err(std::io::Error::other)?);
             application.write_all(&buffered).await?;
             copy_bidirectional(&mut session, &mut application).await
         };
-        copy.await
-            .map_or_else(SpliceOutcome::Socket, |_| SpliceOutcome::Finished)
+        match copy.await {
+            Ok(_) => SpliceOutcome::Finished,
+            Err(error) => SpliceOutcome::Socket(error),
+        }
+    }
+
+    /// Closes or resets a session whose HTTP/1.1 connection has failed with `error`.
+    async fn end_after_error(&self, session: SessionStream, error: hyper::Error) -> SpliceOutcome {
+        // A session that the caller has reset is not the target's failure.
+        if let Some(reset) = session.wait_for_reset().now_or_never() {
+            return SpliceOutcome::Session(reset);
+        }
+
+        // hyper calls the errors of a response body and of the service "user" errors.
+        let cause = if error.is_user() {
+            std::error::Error::source(&error)
+        } else {
+            None
+        };
+        if cause.is_some_and(<dyn std::error::Error>::is::<StaleSession>) {
+            session.close_gracefully().await;
+            return SpliceOutcome::Finished;
+        }
+
+        let detail = match cause {
+            Some(cause) => match cause.downcast_ref::<hyper::Error>() {
+                Some(cause) => format!(
+                    "{} sent an incomplete or malformed body ({})",
+                    self.upstream,
+                    describe_error(cause)
+                ),
+                None => cause.to_string(),
+            },
+            None => error.to_string(),
+        };
+
+        let reason = ResetReason::TargetReset;
+        session.reset(reason, &detail);
+        SpliceOutcome::Session(SessionError {
+            reason,
+            detail,
+            by_peer: false,
+        })
     }
 
     async fn handle_request(
@@ -248,34 +266,42 @@ impl HttpSessionProxy {
             .and_then(|id| id.to_str().ok())
             .unwrap_or(first_id);
         let sampler = failed_session_sampler(head.headers.contains_key(CALLER_HEADER));
+
         if let Some(rewriter) = &self.fallback_rewriter {
             rewriter.readdress_request(&mut head, self.is_http2);
         }
+
         let is_first = !std::mem::replace(&mut self.state.lock().has_served_request, true);
-        let secrets = match is_first {
-            true => self.secrets.clone(),
-            false => self.reload_secrets().await?,
+        let secrets = if is_first {
+            self.secrets.clone()
+        } else {
+            self.reload_secrets().await?
         };
+
         if let Some(audit) = &self.audit {
             audit.record_request(head.method.as_str(), head.uri.path());
         }
+
         let has_ntlm = self
             .upstream
             .application()
             .is_some_and(|app| app.http.has_ntlm());
         self.state.lock().must_close |=
             has_ntlm || !self.may_pool || uses_connection_bound_auth(&head.headers);
+
         // The gateway keeps no copy of a session's first body.
         let may_resend = !is_first || (head.method.is_safe() && body.is_end_stream());
-        let application = self.upstream.application();
-        let has_body = !body.is_end_stream();
-        let allowed = application.map_or(Ok(()), |app| {
-            secrets.check_request(&app.key.target, &head, has_body)
-        });
+        let allowed = match self.upstream.application() {
+            Some(application) => {
+                secrets.check_request(&application.key.target, &head, !body.is_end_stream())
+            }
+            None => Ok(()),
+        };
         let result = match allowed {
             Ok(()) => self.send_for_caller(head, body, &secrets).await,
             Err(refusal) => Err(refusal.into()),
         };
+
         let mut must_close = self.state.lock().must_close;
         let mut response = match result {
             Ok(response) if !has_ntlm && ntlm::has_challenge(response.headers()) => {
@@ -287,26 +313,9 @@ impl HttpSessionProxy {
                     let status = response.status().as_u16();
                     sampled!(in sampler, info, %session, target = %self.upstream, status, "request failed");
                 }
+
                 must_close |= uses_connection_bound_auth(response.headers());
-                if let Some(rewriter) = &self.fallback_rewriter {
-                    rewriter.make_redirects_relative(response.headers_mut());
-                }
-                if let (StatusCode::UNAUTHORIZED, Some(HttpCredentials::OAuth(account))) = (
-                    response.status(),
-                    self.upstream
-                        .application()
-                        .and_then(|app| app.http.credentials.as_ref()),
-                ) {
-                    self.applications.tokens.invalidate_unless_recent(account);
-                }
-                if response.headers().contains_key(header::TRANSFER_ENCODING) {
-                    // `Transfer-Encoding` takes precedence (RFC 9112, section 6.3), and the gateway
-                    // would reject both together.
-                    response.headers_mut().remove(header::CONTENT_LENGTH);
-                }
-                if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-                    self.state.lock().upgrade = Some(on(&mut response));
-                }
+                self.prepare_response(&mut response);
                 response.map(BodyExt::boxed_unsync)
             }
             Err(RequestError::Stale(stale)) if may_resend => return Err(stale),
@@ -315,6 +324,7 @@ impl HttpSessionProxy {
                 error.to_response(&self.upstream)
             }
         };
+
         self.counters.record(response.status());
         let is_last = must_close
             || self
@@ -328,8 +338,34 @@ impl HttpSessionProxy {
                 .headers_mut()
                 .insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
+
         self.state.lock().must_close = must_close;
         Ok(response)
+    }
+
+    /// Adjusts an upstream response for the gateway, and acts on what its status says.
+    fn prepare_response(&self, response: &mut Response<Incoming>) {
+        if let Some(rewriter) = &self.fallback_rewriter {
+            rewriter.make_redirects_relative(response.headers_mut());
+        }
+
+        // The cached token may have been revoked before its expiry.
+        if response.status() == StatusCode::UNAUTHORIZED
+            && let Some(application) = self.upstream.application()
+            && let Some(HttpCredentials::OAuth(account)) = &application.http.credentials
+        {
+            self.applications.tokens.invalidate_unless_recent(account);
+        }
+
+        // `Transfer-Encoding` takes precedence (RFC 9112, section 6.3), and the gateway would
+        // reject both together.
+        if response.headers().contains_key(header::TRANSFER_ENCODING) {
+            response.headers_mut().remove(header::CONTENT_LENGTH);
+        }
+
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            self.state.lock().upgrade = Some(on(response));
+        }
     }
 
     /// Reloads the secrets for a later request. Fails if the resource, the target's address, the
@@ -348,6 +384,7 @@ impl HttpSessionProxy {
         if !(self.is_current)() || self.applications.targets.dial_rules() != key.rules {
             return Err(StaleSession);
         }
+
         let unchecked = self
             .state
             .lock()
@@ -358,11 +395,13 @@ impl HttpSessionProxy {
             self.state.lock().must_close = true;
             return Err(StaleSession);
         }
+
         let secrets = self
             .applications
             .read_secrets(current)
             .await
             .map_err(|_| StaleSession)?;
+
         let authorizing = self.applications.release_request_credential(
             current,
             &secrets,
@@ -373,6 +412,7 @@ impl HttpSessionProxy {
         if tls.secrets != secrets.tls || authorizing.await.is_err() {
             return Err(StaleSession);
         }
+
         let admitted = self.applications.check_not_suspended(current, &secrets);
         admitted.await.map_err(|_| StaleSession)?;
         Ok(secrets)
@@ -401,16 +441,20 @@ impl HttpSessionProxy {
         let authority = prepared
             .as_ref()
             .map(|prepared| prepared.authority.as_str());
+
         let mut connection = self.take_connection(reuse, secrets).await?;
         let may_retry = reuse == ConnectionReuse::Always && connection.is_used();
         let retry_head = may_retry.then(|| head.clone());
         let was_recently_used = connection.is_recently_used();
+
         self.state.lock().must_close |= prepared
             .as_ref()
             .is_some_and(|prepared| prepared.closes_connection);
+
         let result = self
             .send_with_site_credentials(&mut connection, head, body, secrets, authority)
             .await;
+
         // Some servers send a 408 when they close an idle connection, and it can cross the request.
         let was_closed = match &result {
             Ok(response) => {
@@ -419,6 +463,7 @@ impl HttpSessionProxy {
             }
             Err(error) => matches!(error, RequestError::Upstream(_)),
         };
+
         if was_closed && let Some(application) = self.upstream.application() {
             self.applications.pool.clear(&application.key);
             if was_recently_used {
@@ -426,31 +471,24 @@ impl HttpSessionProxy {
             }
         }
 
-        let retry_head = if was_closed { retry_head } else { None };
-        let (response, connection) = match retry_head {
-            None => (result?, connection),
-            Some(head) => {
-                let mut connection = self.reconnect(secrets).await?;
-                let empty = full_body("");
-                (
-                    self.send_with_site_credentials(
-                        &mut connection,
-                        head,
-                        empty,
-                        secrets,
-                        authority,
-                    )
-                    .await?,
-                    connection,
-                )
-            }
+        let (response, connection) = if was_closed && let Some(head) = retry_head {
+            let mut connection = self.reconnect(secrets).await?;
+            let empty = full_body("");
+            let response = self
+                .send_with_site_credentials(&mut connection, head, empty, secrets, authority)
+                .await?;
+            (response, connection)
+        } else {
+            (result?, connection)
         };
+
         if has_unsupported_transfer_coding(response.headers()) {
             self.state.lock().must_close = true;
             return Err(RequestError::Upstream(
                 "the response has a Transfer-Encoding other than chunked".to_owned(),
             ));
         }
+
         self.state.lock().connection = Some(connection);
         Ok(response)
     }
@@ -465,11 +503,17 @@ impl HttpSessionProxy {
         let connection = connection.ok_or_else(|| {
             RequestError::Upstream("the upstream connection is closed".to_owned())
         })?;
+
         let pool = &self.applications.pool;
-        let may_reuse = |app: &Application| pool.may_reuse(&app.key, &connection, reuse);
-        if !connection.is_used() || self.upstream.application().is_none_or(may_reuse) {
+        if !connection.is_used()
+            || self
+                .upstream
+                .application()
+                .is_none_or(|app| pool.may_reuse(&app.key, &connection, reuse))
+        {
             return Ok(connection);
         }
+
         // The server may handle only one connection at a time.
         drop(connection);
         Ok(self.reconnect(secrets).await?)
@@ -518,6 +562,7 @@ impl HttpSessionProxy {
                     .headers
                     .insert(header::EXPECT, HeaderValue::from_static("100-continue"));
             }
+
             let (first, recorder) = record_body(body);
             let mut response = self
                 .send_request(connection, anonymous, first.boxed_unsync(), credential)
@@ -530,12 +575,14 @@ impl HttpSessionProxy {
                     .insert(site_login::SentAnonymously);
                 return Ok(response);
             }
+
             drop(response);
             let text = "the server asked for NTLM only after reading a body too large to resend";
             body = recorder
                 .replay()
                 .ok_or_else(|| RequestError::Upstream(text.to_owned()))?
                 .boxed_unsync();
+
             *connection = self
                 .applications
                 .connect_upstream(&self.upstream, secrets, self.time_limit)
@@ -544,6 +591,7 @@ impl HttpSessionProxy {
                 .build_credential(connection, &head, secrets, authority, true)
                 .await?;
         }
+
         self.send_request(connection, head, body, credential).await
     }
 
@@ -573,13 +621,15 @@ impl HttpSessionProxy {
             }
             None => None,
         };
+
         Ok(match site_credential {
             Some(RequestCredential::Header(name, value)) => Some((name, Some(value))),
             Some(RequestCredential::Ntlm(account)) => {
                 let login = Box::pin(ntlm::log_in(connection, head, &account, was_refused));
-                let login = timeout(self.time_limit, login).await;
-                let login = login.unwrap_or(Err(ntlm::NtlmLoginError::Timeout));
-                let value = login.map_err(|error| RequestError::Upstream(error.to_string()))?;
+                let value = timeout(self.time_limit, login)
+                    .await
+                    .unwrap_or(Err(ntlm::NtlmLoginError::Timeout))
+                    .map_err(|error| RequestError::Upstream(error.to_string()))?;
                 Some((header::AUTHORIZATION, value))
             }
             None => None,
@@ -599,19 +649,23 @@ impl HttpSessionProxy {
                 head.headers.insert(name, value.clone());
             }
         }
+
         if self.state.lock().must_close && !self.is_http2 {
             // The server then closes first. An upgrade keeps its own `Connection` header.
             let close = HeaderValue::from_static("close");
             head.headers.entry(header::CONNECTION).or_insert(close);
         }
+
         let sent = connection.send(Request::from_parts(head, body)).await;
         let mut response = sent.map_err(|error| RequestError::Upstream(describe_error(&error)))?;
+
         if let Some((name, _)) = &credential {
             // Some servers copy request headers into the response. This goes by name, because
             // matching the value would let the gateway confirm a guess that it had the server
             // reflect.
             remove_header_all_spellings(response.headers_mut(), name);
         }
+
         Ok(response)
     }
 
@@ -626,15 +680,18 @@ impl HttpSessionProxy {
         else {
             return;
         };
+
         // Only connections to applications are pooled.
-        let Some((mut connection, app)) = connection.zip(self.upstream.application()) else {
+        let (Some(mut connection), Some(app)) = (connection, self.upstream.application()) else {
             return;
         };
+
         let key = app.key.clone();
         let pool = self.applications.pool.clone();
         if connection.is_ready() {
             return pool.put(key, connection);
         }
+
         tokio::spawn(async move {
             if let Ok(Ok(())) = timeout(RELEASE_TIMEOUT, connection.ready()).await {
                 pool.put(key, connection);
@@ -658,6 +715,7 @@ fn describe_error(error: &hyper::Error) -> String {
              check the target port and `tls`, or use a TCP resource"
         );
     }
+
     let source = std::error::Error::source(error).map(|source| format!(": {source}"));
     format!("{error}{}", source.unwrap_or_default())
 }
@@ -679,8 +737,10 @@ impl RequestError {
                 (StatusCode::BAD_GATEWAY, "application")
             }
         };
+
         let text = format!("upstream request to {upstream} failed: {self}\n");
         let message = error_header_value(text.trim());
+
         let mut response = Response::new(full_body(text));
         *response.status_mut() = status;
         response

@@ -212,6 +212,7 @@ impl LoginContext {
                 handshake.record(outcome);
             }
         }
+
         if let Some(attempt) = self.attempt.take() {
             match &result {
                 Ok(_) | Err(LoginError::NotWritable) => attempt.record(Outcome::Accepted),
@@ -224,6 +225,7 @@ impl LoginContext {
             Ok(outcome) => return Ok(Ok(outcome)),
             Err(error) => error,
         };
+
         let target = self.current.target.to_string();
         Err(match error {
             LoginError::Server(error) if error.cause == ErrorCause::Password => {
@@ -474,6 +476,7 @@ impl TargetPassword {
             secret,
             target: resource.target.clone(),
         };
+
         let backend = backend_for(resource.protocol);
         let method = backend.safest_auth_method();
         password.secret.precheck_policy(
@@ -485,6 +488,7 @@ impl TargetPassword {
             Some(resource.login.user.as_str()),
             backend.enforces_read_only(),
         )?;
+
         Ok(password)
     }
 

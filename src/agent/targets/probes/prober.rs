@@ -125,8 +125,12 @@ impl Prober {
             name,
             resource,
         };
-        let check = |one, time_limit| Box::pin(self.probe_target(failover, one, time_limit));
-        failover.check_all(time_limit, check).await
+
+        failover
+            .check_all(time_limit, |resource, time_limit| {
+                Box::pin(self.probe_target(failover, resource, time_limit))
+            })
+            .await
     }
 
     async fn probe_target(
@@ -140,6 +144,7 @@ impl Prober {
             let check = Box::pin(self.run_check(name, &resource, time_limit));
             Box::pin(unless_mysql(&self.targets, &resource, check))
         };
+
         match &resource.kind {
             ResourceKind::Tcp(target) => self.probe_tcp(failover, target, time_limit, check).await,
             ResourceKind::Login(database) => {
@@ -164,6 +169,7 @@ impl Prober {
             applications,
             ..
         } = self;
+
         if let Some(check) = &resource.application_check {
             return ApplicationChecker {
                 targets,
@@ -173,6 +179,7 @@ impl Prober {
             .run(resource, check, time_limit)
             .await;
         }
+
         let service = match &resource.kind {
             ResourceKind::Tcp(target) => return Ok(targets.probe(target, time_limit).await?),
             ResourceKind::Login(database) => {
@@ -234,6 +241,7 @@ impl Prober {
             name,
             resource,
         } = failover;
+
         let connections = &self.targets.connections;
         let is_resource_up = self
             .results
@@ -243,12 +251,14 @@ impl Prober {
             .is_none_or(|(status, _)| *status == HealthState::Up);
         let was_healthy = is_resource_up && !states.is_failing(name, resource, target);
         let mut retries = if was_healthy { REFUSAL_RETRIES } else { 0 };
+
         loop {
             let Some(start) =
                 connections.with_usage(name, target, |usage, others| usage.begin_check(others))
             else {
                 return Ok(self.targets.check_allowed(target, time_limit).await?);
             };
+
             let failure = match check().await {
                 Ok(()) => {
                     connections.with_usage(name, target, |usage, _| usage.record_pass(start));
@@ -257,6 +267,7 @@ impl Prober {
                 Err(LoginFailure::Dial(failure)) if may_mean_full(&failure) => failure,
                 Err(failure) => return Err(failure),
             };
+
             let now = Instant::now();
             match connections.with_usage(name, target, |usage, others| {
                 usage.record_failure(start, others, now)
@@ -268,6 +279,7 @@ impl Prober {
                 }
                 _ => retries -= 1,
             }
+
             sleep(Duration::from_millis(rand::random_range(RETRY_DELAY_MS))).await;
         }
     }

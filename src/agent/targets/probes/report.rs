@@ -38,22 +38,23 @@ pub struct HealthReport {
 impl HealthReport {
     /// Takes over the scheduler's results. `now_ms` becomes the start time of each changed status.
     pub(super) fn update(&mut self, results: &HealthResults, now_ms: u64) {
-        let record = |(name, (status, detail)): (&Name, &(HealthState, String))| {
-            let unchanged = self
-                .health
-                .get(name)
-                .filter(|known| known.status == *status);
-            let since_ms = unchanged.map_or(now_ms, |known| known.since_ms);
-            (
-                name.clone(),
-                HealthRecord {
+        self.health = results
+            .health
+            .iter()
+            .map(|(name, (status, detail))| {
+                let since_ms = match self.health.get(name) {
+                    Some(previous) if previous.status == *status => previous.since_ms,
+                    _ => now_ms,
+                };
+                let record = HealthRecord {
                     status: *status,
                     since_ms,
                     detail: detail.clone(),
-                },
-            )
-        };
-        self.health = results.health.iter().map(record).collect();
+                };
+                (name.clone(), record)
+            })
+            .collect();
+
         self.causes.retain(|name, _| {
             self.health
                 .get(name)
@@ -77,26 +78,37 @@ impl HealthReport {
 
     /// Returns the resources that pass their health checks, or else those that fail them.
     pub fn resources_with(&self, is_passing: bool) -> BTreeSet<Name> {
-        // A status without an error is left over from the previous process.
-        let passes = |it: &HealthRecord| it.status == HealthState::Up || it.detail.is_empty();
-        let checked = self.health.iter();
-        let chosen = checked.filter(|(_, it)| passes(it) == is_passing);
-        chosen.map(|(name, _)| name.clone()).collect()
+        self.health
+            .iter()
+            .filter(|(_, record)| {
+                // A status without an error is left over from the previous process.
+                let passes = record.status == HealthState::Up || record.detail.is_empty();
+                passes == is_passing
+            })
+            .map(|(name, _)| name.clone())
+            .collect()
     }
 
     /// Adds the report to the agent's snapshot of `view`, in place of its own replicated results.
     pub fn add_to_snapshot(&self, view: &GroupView, snapshot: &mut v1::GroupSnapshot) {
+        self.replace_own_health(view, snapshot);
+        self.add_to_self_report(snapshot.self_.get_or_insert_default());
+    }
+
+    fn replace_own_health(&self, view: &GroupView, snapshot: &mut v1::GroupSnapshot) {
         let me = view.me.to_string();
-        let is_selected = |name: &Name| view.state.selects(view.me, name);
+
         // Until its first check, a restarted agent goes by the result that it last replicated.
-        let is_unchecked = |name: Name| is_selected(&name) && !self.health.contains_key(&name);
-        snapshot
-            .health
-            .retain(|entry| entry.agent_id != me || entry.resource.parse().is_ok_and(is_unchecked));
-        let failing = self
-            .health
-            .iter()
-            .filter(|(name, health)| health.status != HealthState::Up && is_selected(name));
+        snapshot.health.retain(|entry| {
+            entry.agent_id != me
+                || entry.resource.parse::<Name>().is_ok_and(|name| {
+                    view.state.selects(view.me, &name) && !self.health.contains_key(&name)
+                })
+        });
+
+        let failing = self.health.iter().filter(|(name, health)| {
+            health.status != HealthState::Up && view.state.selects(view.me, name)
+        });
         snapshot
             .health
             .extend(failing.map(|(name, health)| v1::ResourceHealth {
@@ -104,7 +116,9 @@ impl HealthReport {
                 resource: name.to_string(),
                 health: Some(convert::health_to_proto(health)),
             }));
-        let own = snapshot.self_.get_or_insert_default();
+    }
+
+    fn add_to_self_report(&self, own: &mut v1::SelfReport) {
         own.probed_revision = Some(self.progress.revision);
         own.recovering_resources = self
             .progress
@@ -117,6 +131,7 @@ impl HealthReport {
             .iter()
             .map(|(name, kind)| (name.to_string(), kind.code().to_owned()))
             .collect();
+
         let failing = self
             .failing_targets
             .iter()
@@ -127,6 +142,7 @@ impl HealthReport {
                 message: truncate(&failure.message, MAX_MESSAGE_LEN).into(),
             });
         own.failing_targets = failing.take(MAX_RESOURCES).collect();
+
         let busy = self
             .busy
             .iter()
@@ -136,6 +152,7 @@ impl HealthReport {
                 full: *occupancy == Occupancy::Full,
             });
         own.busy_targets = busy.collect();
+
         let resolved = self
             .addresses
             .iter()
@@ -149,20 +166,17 @@ impl HealthReport {
 
 /// Decodes the other agents' busy targets, as a gateway sends them. Malformed entries are skipped.
 pub fn busy_targets_from_proto(targets: &[v1::BusyTarget]) -> BusyTargets {
-    let decode = |busy: &v1::BusyTarget| {
-        let occupancy = if busy.full {
-            Occupancy::Full
-        } else {
-            Occupancy::InUse
-        };
-        Some((
-            (busy.resource.parse().ok()?, busy.target.parse().ok()?),
-            occupancy,
-        ))
-    };
     targets
         .iter()
         .take(MAX_RESOURCES)
-        .filter_map(decode)
+        .filter_map(|busy| {
+            let key = (busy.resource.parse().ok()?, busy.target.parse().ok()?);
+            let occupancy = if busy.full {
+                Occupancy::Full
+            } else {
+                Occupancy::InUse
+            };
+            Some((key, occupancy))
+        })
         .collect()
 }

@@ -93,18 +93,44 @@ impl ProbeScheduler {
     /// Applies the group's config. New and changed resources become due immediately. Returns the
     /// names of resources that were removed or no longer select this agent.
     pub(super) fn apply_config(&mut self, view: &GroupView, now: Instant) -> Vec<Name> {
-        let resources = &view.state.config.resources;
         let rules = &view.state.config.destinations;
         if self.rules != *rules {
             self.rules = rules.clone();
             self.make_all_due(now);
         }
-        let is_selected = |name: &Name| view.state.selects(view.me, name);
+
         let before = self.resources.len();
+        let removed = self.drop_outdated_resources(view);
+        let has_dropped = self.resources.len() < before;
+
+        for (name, resource) in &view.state.config.resources {
+            if view.state.selects(view.me, name) {
+                self.apply_resource(name, resource, view, now);
+            }
+        }
+
+        if has_dropped {
+            self.results.send_modify(|results| {
+                results.health.retain(|name, _| {
+                    self.resources
+                        .get(name)
+                        .is_some_and(|state| state.is_evaluated)
+                });
+            });
+        }
+
+        self.revision = view.state.revision;
+        self.publish_probed_revision_and_recovering();
+        removed
+    }
+
+    /// Forgets the resources that have changed or are gone. Returns the names of the latter.
+    fn drop_outdated_resources(&mut self, view: &GroupView) -> Vec<Name> {
+        let resources = &view.state.config.resources;
         let mut removed = Vec::new();
         self.resources
             .retain(|name, state| match resources.get(name) {
-                Some(resource) if is_selected(name) => {
+                Some(resource) if view.state.selects(view.me, name) => {
                     resource.kind == state.kind
                         && resource.fallback_targets == state.fallback_targets
                         && resource.application_check == state.application_check
@@ -115,72 +141,65 @@ impl ProbeScheduler {
                     false
                 }
             });
-        let dropped = self.resources.len() < before;
-        for (name, resource) in resources.iter().filter(|(name, _)| is_selected(name)) {
-            let state = self
-                .resources
-                .entry(name.clone())
-                .or_insert_with(|| ResourceProbeState {
-                    kind: resource.kind.clone(),
-                    fallback_targets: resource.fallback_targets.clone(),
-                    application_check: resource.application_check.clone(),
-                    secret_updated_ms: secret_updated_ms(resource, view),
-                    probe: HealthCheckMode::AgentDefault,
-                    // A restarted agent resumes from the health that it last reported.
-                    tracker: HealthTracker::from_status(view.state.resource_status(view.me, name)),
-                    due: Some(now),
-                    queue_delay: Duration::ZERO,
-                    is_evaluated: false,
-                    expires_at: Some(now + self.timeouts.min_result_ttl),
-                });
-            // Failing the probes instead would keep the port closed for a while after the lock.
-            let probe = match self.locks.covers(name) {
-                true => HealthCheckMode::Off,
-                false => resource.probe,
-            };
-            let before = std::mem::replace(&mut state.probe, probe);
-            if before != probe {
-                state.is_evaluated &= before != HealthCheckMode::Off;
-                state.due = if probe == HealthCheckMode::Off {
-                    None
-                } else {
-                    Some(now)
-                };
-                state.expires_at = state.due.map(|due| due + self.timeouts.min_result_ttl);
-                if probe == HealthCheckMode::Off {
-                    // The results of earlier probes no longer count.
-                    self.results.send_modify(|results| {
-                        state.set_health(name, HealthState::Up, "", results)
-                    });
-                    self.reset_resources.push(name.clone());
-                }
-            }
-        }
-        if dropped {
-            let is_evaluated = |name: &Name| {
-                self.resources
-                    .get(name)
-                    .is_some_and(|state| state.is_evaluated)
-            };
-            self.results.send_modify(|results| {
-                results.health.retain(|name, _| is_evaluated(name));
-            });
-        }
-        self.revision = view.state.revision;
-        self.publish_probed_revision_and_recovering();
         removed
     }
 
-    fn publish_probed_revision_and_recovering(&self) {
-        let is_recovering = |state: &ResourceProbeState| {
-            state.tracker.status() == HealthState::Down && state.tracker.may_change_on_next_check()
+    /// Starts tracking a resource if it is new, and follows a change of its health check mode.
+    fn apply_resource(&mut self, name: &Name, resource: &Resource, view: &GroupView, now: Instant) {
+        let state = self
+            .resources
+            .entry(name.clone())
+            .or_insert_with(|| ResourceProbeState {
+                kind: resource.kind.clone(),
+                fallback_targets: resource.fallback_targets.clone(),
+                application_check: resource.application_check.clone(),
+                secret_updated_ms: secret_updated_ms(resource, view),
+                probe: HealthCheckMode::AgentDefault,
+                // A restarted agent resumes from the health that it last reported.
+                tracker: HealthTracker::from_status(view.state.resource_status(view.me, name)),
+                due: Some(now),
+                queue_delay: Duration::ZERO,
+                is_evaluated: false,
+                expires_at: Some(now + self.timeouts.min_result_ttl),
+            });
+
+        // Failing the probes instead would keep the port closed for a while after the lock.
+        let probe = if self.locks.covers(name) {
+            HealthCheckMode::Off
+        } else {
+            resource.probe
         };
+        let before = std::mem::replace(&mut state.probe, probe);
+        if before == probe {
+            return;
+        }
+
+        if before == HealthCheckMode::Off {
+            state.is_evaluated = false;
+        }
+
+        if probe == HealthCheckMode::Off {
+            state.due = None;
+            state.expires_at = None;
+            // The results of earlier probes no longer count.
+            self.results
+                .send_modify(|results| state.set_health(name, HealthState::Up, "", results));
+            self.reset_resources.push(name.clone());
+        } else {
+            state.due = Some(now);
+            state.expires_at = Some(now + self.timeouts.min_result_ttl);
+        }
+    }
+
+    fn publish_probed_revision_and_recovering(&self) {
         let recovering = self
             .resources
             .iter()
-            .filter(|(_, state)| is_recovering(state));
-        let recovering = recovering.map(|(name, _)| name.clone()).collect();
+            .filter(|(_, state)| state.is_down() && state.tracker.may_change_on_next_check())
+            .map(|(name, _)| name.clone())
+            .collect();
         let all_evaluated = self.resources.values().all(|state| state.is_evaluated);
+
         self.results.send_if_modified(|results| {
             let revision = if all_evaluated {
                 self.revision
@@ -232,12 +251,12 @@ impl ProbeScheduler {
 
     /// Returns the earliest probe that [`MAX_DOWN_PROBES`] does not hold back, and when it is due.
     fn next_probe(&self) -> Option<(Instant, &Name)> {
-        let is_down = |state: &ResourceProbeState| state.tracker.status() == HealthState::Down;
         let running = self.resources.values().filter(|state| state.due.is_none());
-        let may_probe_down = running.filter(|state| is_down(state)).count() < MAX_DOWN_PROBES;
+        let may_probe_down = running.filter(|state| state.is_down()).count() < MAX_DOWN_PROBES;
+
         self.resources
             .iter()
-            .filter(|(_, state)| may_probe_down || !is_down(state))
+            .filter(|(_, state)| may_probe_down || !state.is_down())
             .filter_map(|(name, state)| Some((state.due?, name)))
             .min()
     }
@@ -271,23 +290,24 @@ impl ProbeScheduler {
         if !is_current || state.probe != HealthCheckMode::Off {
             return None;
         }
-        let status = if outcome.failure.is_some() {
-            HealthState::Suspect
-        } else {
-            HealthState::Up
+
+        let (status, expires_at) = match outcome.failure {
+            Some(_) => (
+                HealthState::Suspect,
+                Some(now + self.timeouts.session_failure_ttl),
+            ),
+            None => (HealthState::Up, None),
         };
-        state.expires_at = outcome
-            .failure
-            .is_some()
-            .then(|| now + self.timeouts.session_failure_ttl);
-        let changed = state.tracker.status() != status;
-        if changed {
-            let detail = outcome.failure.as_deref().unwrap_or_default();
-            self.results.send_modify(|results| {
-                state.set_health(&outcome.resource, status, detail, results)
-            });
+        state.expires_at = expires_at;
+
+        if state.tracker.status() == status {
+            return None;
         }
-        changed.then_some(status)
+
+        let detail = outcome.failure.as_deref().unwrap_or_default();
+        self.results
+            .send_modify(|results| state.set_health(&outcome.resource, status, detail, results));
+        Some(status)
     }
 
     /// Expires old results. Without probes, the resource is up again, because the agent could not
@@ -342,8 +362,10 @@ impl ProbeScheduler {
             HealthCheckMode::Interval(every) => every,
             HealthCheckMode::AgentDefault => interval,
         };
+
         let ttl = (interval + state.queue_delay) * RESULT_TTL_INTERVALS;
         state.expires_at = Some(now + ttl.max(self.timeouts.min_result_ttl));
+
         let changed = state.tracker.record_check(evidence);
         let interval = if state.tracker.may_change_on_next_check() {
             interval / FAST_PROBE_DIVISOR
@@ -351,6 +373,7 @@ impl ProbeScheduler {
             interval
         };
         state.due = Some(now + jittered(interval, random));
+
         // A target may go on failing for a different reason.
         let is_new_error = evidence != CheckResult::Pass
             && self
@@ -358,7 +381,8 @@ impl ProbeScheduler {
                 .borrow()
                 .health
                 .get(name)
-                .is_none_or(|(_, known)| known != detail);
+                .is_none_or(|(_, previous)| previous != detail);
+
         // The published status also differs after a result has expired.
         let status = state.tracker.status();
         if published != Some(status) || is_new_error || !state.is_evaluated {
@@ -369,6 +393,7 @@ impl ProbeScheduler {
                     .insert(name.clone(), (status, detail.to_owned()));
             });
         }
+
         self.publish_probed_revision_and_recovering();
         changed
     }
@@ -396,6 +421,10 @@ impl ProbeScheduler {
 }
 
 impl ResourceProbeState {
+    fn is_down(&self) -> bool {
+        self.tracker.status() == HealthState::Down
+    }
+
     /// Sets the health directly, without a probe.
     fn set_health(
         &mut self,
@@ -429,6 +458,7 @@ pub(super) fn unreported_health_changes(
     if !state.members.contains_key(&view.me) {
         return Vec::new();
     }
+
     let mut changes = Vec::new();
     for (name, (status, detail)) in &results.health {
         let is_replicated = state.resource_status(view.me, name) == *status;

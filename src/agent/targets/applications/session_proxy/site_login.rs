@@ -60,11 +60,13 @@ impl HttpSessionProxy {
         pacing: Pacing,
     ) -> Result<LoginAttempt<SiteCredential>, LoginFailure> {
         let account = login.account;
-        let begin = || account.begin_with(login.as_request(), &login.credential, pacing);
         let suspended = LoginFailure::suspended(&application.key.target);
 
         if !application.awaits_check(login) {
-            match begin().await {
+            match account
+                .begin_with(login.as_request(), &login.credential, pacing)
+                .await
+            {
                 // Other requests have failed while this one waited.
                 Err(_) if application.awaits_check(login) => {}
                 result => return result.map_err(suspended),
@@ -76,7 +78,11 @@ impl HttpSessionProxy {
         if self.confirm_password(application).await {
             return Ok(account.begin_at_once(login.as_request(), &login.credential, pacing));
         }
-        begin().await.map_err(suspended)
+
+        account
+            .begin_with(login.as_request(), &login.credential, pacing)
+            .await
+            .map_err(suspended)
     }
 
     /// Boxed, because every request would otherwise copy this large future.
