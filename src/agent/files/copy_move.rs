@@ -91,8 +91,8 @@ impl CopyMoveFs {
 
     async fn run(&self, destination: &DavPath, overwrite: bool) -> Result<(), CopyMoveError> {
         let operation = self.operation;
-        let limits = self.folder.limits;
         let destination = relative_path(destination).map_err(CopyMoveError::Disk)?;
+
         // A copy continues after its caller disconnects, so the number of copies is limited.
         let permit = match operation {
             CopyMoveKind::Move => None,
@@ -105,41 +105,14 @@ impl CopyMoveFs {
                 .await
                 .ok(),
         };
+
         let folder = self.folder.clone();
-        let task = move |dir: &Dir, from: &Path| {
-            let _permit = permit;
-            let to = unicode_names::match_unicode_form_on_disk(dir, &destination);
-            if is_within(dir, from, &to) || is_within(dir, &to, from) {
-                return Ok(Err(CopyMoveError::Overlap));
-            }
-            let existing = dir.symlink_metadata(&to).ok();
-            let is_file_copy = operation != CopyMoveKind::Move && dir.is_file(from);
-            let result = if is_file_copy && existing.is_some() && !dir.is_dir(&to) {
-                copy_over_file(&folder, from, &to)
-            } else {
-                let is_file = existing.is_some_and(|existing| existing.is_file());
-                let allowed = if is_file {
-                    check_writable(dir, &to)
-                } else {
-                    Ok(())
-                };
-                let done = allowed.and_then(|()| match operation {
-                    CopyMoveKind::Move => rename_with_rollback(dir, from, &to, overwrite),
-                    _ => copy_atomically(
-                        dir,
-                        from,
-                        &to,
-                        overwrite,
-                        operation == CopyMoveKind::Copy,
-                        limits,
-                    ),
-                });
-                done.map_err(CopyMoveError::from)
-            };
-            Ok(result)
-        };
         self.folder
-            .run_blocking_write(&self.source, task)
+            .run_blocking_write(&self.source, move |dir, from| {
+                let _permit = permit;
+                let to = unicode_names::match_unicode_form_on_disk(dir, &destination);
+                Ok(copy_or_move(&folder, operation, from, &to, overwrite))
+            })
             .await
             .map_err(CopyMoveError::Disk)?
     }
@@ -259,19 +232,55 @@ fn file_id(dir: &Dir, path: &Path) -> Option<String> {
         .map(|path| path.to_string_lossy().to_lowercase())
 }
 
+/// Copies or moves `from` to `to`, which are relative to the folder.
+fn copy_or_move(
+    folder: &FolderFs,
+    operation: CopyMoveKind,
+    from: &Path,
+    to: &Path,
+    overwrite: bool,
+) -> Result<(), CopyMoveError> {
+    let dir = &folder.dir;
+    if is_within(dir, from, to) || is_within(dir, to, from) {
+        return Err(CopyMoveError::Overlap);
+    }
+
+    let existing = dir.symlink_metadata(to).ok();
+    let is_file_copy = operation != CopyMoveKind::Move && dir.is_file(from);
+    if is_file_copy && existing.is_some() && !dir.is_dir(to) {
+        return copy_over_file(folder, from, to);
+    }
+
+    // A rename would replace a read-only file without asking.
+    if existing.is_some_and(|existing| existing.is_file()) {
+        check_writable(dir, to)?;
+    }
+
+    if operation == CopyMoveKind::Move {
+        rename_with_rollback(dir, from, to, overwrite)?;
+    } else {
+        let is_recursive = operation == CopyMoveKind::Copy;
+        copy_atomically(dir, from, to, overwrite, is_recursive, folder.limits)?;
+    }
+    Ok(())
+}
+
 /// Renames `from` to `to`. If that fails, an existing destination is kept.
 fn rename_with_rollback(dir: &Dir, from: &Path, to: &Path, overwrite: bool) -> io::Result<()> {
     if !overwrite || !(dir.is_dir(from) || dir.is_dir(to)) {
         return dir.rename(from, dir, to);
     }
+
     // The system replaces only files atomically, so the destination is moved aside first. Its
     // parent is held open, because the path to it may lead through a link inside the destination.
     let (Some(parent), Some(name)) = (to.parent(), to.file_name().map(Path::new)) else {
         return Err(io::ErrorKind::PermissionDenied.into());
     };
+
     let parent = dir.open_dir(dot_if_empty(parent))?;
     let scratch = create_scratch_dir(&parent, name)?;
     let old = scratch.join("old");
+
     let result = parent
         .rename(name, &parent, &old)
         .and_then(|()| dir.rename(from, &parent, name));
@@ -282,6 +291,7 @@ fn rename_with_rollback(dir: &Dir, from: &Path, to: &Path, overwrite: bool) -> i
         tracing::error!(%error, path = ?to, kept_in = ?old, "failed to restore the destination of a WebDAV request");
         return result;
     }
+
     remove_scratch_dir(&parent, &scratch);
     result
 }
@@ -292,6 +302,7 @@ fn copy_over_file(folder: &FolderFs, from: &Path, to: &Path) -> Result<(), CopyM
     let dir = &folder.dir;
     let source = file_or_dir_metadata(dir, from)?;
     folder.limits.check_write(dir, source.len())?;
+
     let (mut file, temp_file) = TempFile::create_for_upload(dir.clone(), to)?;
     io::copy(&mut dir.open(from)?.into_std(), &mut file)?;
     dead_properties::copy(dir, from, &temp_file.temp_path);
@@ -299,6 +310,7 @@ fn copy_over_file(folder: &FolderFs, from: &Path, to: &Path) -> Result<(), CopyM
     if let Ok(modified) = source.modified() {
         modified_time::set_for_upload(dir, &temp_file.temp_path, modified.into_std());
     }
+
     // dav-server has checked the locks of `to`, but not those of a link's target.
     if temp_file.destination != to {
         folder
@@ -306,6 +318,7 @@ fn copy_over_file(folder: &FolderFs, from: &Path, to: &Path) -> Result<(), CopyM
             .check_write(&temp_file.destination, WriteKind::Content)
             .map_err(CopyMoveError::Lock)?;
     }
+
     Ok(temp_file.persist()?)
 }
 
@@ -348,6 +361,7 @@ fn copy_tree(
         let metadata = file_or_dir_metadata(dir, &from)?;
         if metadata.is_file() {
             limits.check_write(dir, metadata.len())?;
+
             let mut file = dir
                 .open_with(&to, OpenOptions::new().write(true).create_new(true))?
                 .into_std();
@@ -355,6 +369,7 @@ fn copy_tree(
             io::copy(&mut dir.open(&from)?.into_std(), &mut file)?;
             dead_properties::copy(dir, &from, &to);
             file.sync_all()?;
+
             if let Ok(modified) = metadata.modified() {
                 modified_time::set_for_upload(dir, &to, modified.into_std());
             }
@@ -364,6 +379,7 @@ fn copy_tree(
             if !recursive {
                 break;
             }
+
             for entry in dir.read_dir(&from)? {
                 let entry = entry?;
                 let name = entry.file_name();
@@ -375,6 +391,7 @@ fn copy_tree(
                 }
             }
         }
+
         sync_parent_dir(dir, &to)?;
     }
     Ok(())

@@ -114,7 +114,8 @@ fn read_entries(dir: &Dir, path: &Path, should_clean: bool) -> io::Result<Vec<Li
         }
         entries.extend(ListedEntry::from_dir_entry(&entry)?);
     }
-    entries.sort_by(|one, other| one.name.cmp(&other.name));
+
+    entries.sort_by(|left, right| left.name.cmp(&right.name));
     Ok(entries)
 }
 
@@ -127,22 +128,26 @@ impl DavFileSystem for FolderFs {
         Box::pin(async move {
             if !options.write {
                 // Check the file type first: opening a pipe would block forever.
-                let open = |dir: &Dir, path: &Path| {
-                    file_or_dir_metadata(dir, path).and_then(|_| dir.open(path))
-                };
-                let file = self.run_blocking(path, open).await?;
+                let file = self
+                    .run_blocking(path, |dir, path| {
+                        file_or_dir_metadata(dir, path).and_then(|_| dir.open(path))
+                    })
+                    .await?;
                 return Ok(self.wrap_file(file.into_std(), None, None));
             }
+
             let limits = self.limits;
             // `LOCK` on an unmapped URL creates an empty file (RFC 4918, section 7.3).
             if !options.truncate {
-                let create = move |dir: &Dir, path: &Path| {
-                    limits.check_write(dir, 0)?;
-                    dir.open_with(path, OpenOptions::new().write(true).create_new(true))
-                };
-                let file = self.run_blocking_write(path, create).await?;
+                let file = self
+                    .run_blocking_write(path, move |dir, path| {
+                        limits.check_write(dir, 0)?;
+                        dir.open_with(path, OpenOptions::new().write(true).create_new(true))
+                    })
+                    .await?;
                 return Ok(self.wrap_file(file.into_std(), None, None));
             }
+
             let is_new = options.create_new;
             let size = options.size;
             let dir = self.dir.clone();
@@ -158,6 +163,7 @@ impl DavFileSystem for FolderFs {
                     }
                 })
             });
+
             let (file, temp_file) = created.await?;
             Ok(self.wrap_file(file, Some(temp_file), size))
         })
@@ -177,6 +183,7 @@ impl DavFileSystem for FolderFs {
                 Some(entries) => entries,
                 None => self.list_dir(path).await?,
             };
+
             let fs = self.clone();
             let path = path.clone();
             let batches = stream::iter(entries)
@@ -189,6 +196,7 @@ impl DavFileSystem for FolderFs {
                         stream::iter(batch)
                     }
                 });
+
             let entries = batches
                 .flatten()
                 .map(|entry| Ok(Box::new(entry) as Box<dyn DavDirEntry>));
@@ -288,6 +296,7 @@ fn remove_dir_with_hidden_entries(dir: &Dir, path: &Path) -> io::Result<()> {
             if error.kind() == io::ErrorKind::DirectoryNotEmpty && path != Path::new(".") => {}
         result => return result,
     }
+
     let inner = dir.open_dir(path)?;
     let mut hidden = Vec::new();
     for entry in inner.entries()? {
@@ -297,6 +306,7 @@ fn remove_dir_with_hidden_entries(dir: &Dir, path: &Path) -> io::Result<()> {
         }
         hidden.push(entry.file_name());
     }
+
     for name in hidden {
         let removed = inner.symlink_metadata(&name).and_then(|entry| {
             if entry.is_dir() {
@@ -307,6 +317,7 @@ fn remove_dir_with_hidden_entries(dir: &Dir, path: &Path) -> io::Result<()> {
         });
         ignore_not_found(removed)?;
     }
+
     // Windows cannot remove an open directory.
     drop(inner);
     dir.remove_dir(path)
@@ -376,6 +387,8 @@ impl DavFile for OpenFile {
             let Some(temp_file) = self.temp_file.take() else {
                 return Ok(());
             };
+
+            // An upload that was cut short must not replace the file.
             if self.size.is_some_and(|size| size != self.meter.written) {
                 return Err(FsError::GeneralFailure);
             }
@@ -383,9 +396,11 @@ impl DavFile for OpenFile {
                 let _ = self.upload_error.set(error);
                 return Err(FsError::Forbidden);
             }
+
             // Tokio reports an error from the last write only on flush.
             self.file.flush().await.map_err(to_fs_error)?;
             self.file.sync_all().await.map_err(to_fs_error)?;
+
             // Another client may have locked the path during the upload.
             if !self
                 .locks
@@ -394,6 +409,7 @@ impl DavFile for OpenFile {
             {
                 return Err(FsError::Forbidden);
             }
+
             let mtime = self.mtime;
             let renamed = spawn_blocking(move || {
                 if let Some(mtime) = mtime {

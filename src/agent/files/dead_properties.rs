@@ -69,6 +69,7 @@ pub(crate) fn patch(
             .xml
             .take()
             .and_then(|xml| String::from_utf8(xml).ok());
+
         properties.retain(|property| !property.has_same_name(&changed));
         if is_set && let Some(xml) = xml {
             let DavProp {
@@ -86,6 +87,7 @@ pub(crate) fn patch(
         }
         outcome.push(changed);
     }
+
     let status = match write(dir, path, &properties) {
         Ok(()) => StatusCode::OK,
         Err(error) if error.kind() == io::ErrorKind::StorageFull => {
@@ -93,6 +95,7 @@ pub(crate) fn patch(
         }
         Err(error) => return Err(error),
     };
+
     Ok(outcome
         .into_iter()
         .map(|property| (status, property))

@@ -114,32 +114,37 @@ impl RecordFile {
         dir: &Arc<Dir>,
         config: &FolderConfig,
     ) -> Result<Option<FolderIdentity>, OpenFolderError> {
-        let failed = |error| config.open_error(error);
         let Some(record) = self.load(config)? else {
             check_mounted(dir, config)?;
             return Ok(None);
         };
+
         // The common case does not read the mount table.
-        if record.marker.is_some() && record.marker == read_marker(dir).map_err(failed)? {
+        if record.marker.is_some()
+            && record.marker == read_marker(dir).map_err(|error| config.open_error(error))?
+        {
             return Ok(Some(record.identity()));
         }
-        let found = FolderRecord::observe(dir, &config.path).map_err(failed)?;
-        match (record.compare(&found), &record.marker) {
+
+        let observed =
+            FolderRecord::observe(dir, &config.path).map_err(|error| config.open_error(error))?;
+        match (record.compare(&observed), &record.marker) {
             (Comparison::Different, _) => {
                 return Err(OpenFolderError::Replaced {
-                    path: found.path,
+                    path: observed.path,
                     folder: self.folder.clone(),
                 });
             }
             (Comparison::MarkerAdded, _) if self.may_repair => {
-                self.store(&found)?;
-                return Ok(Some(found.identity()));
+                self.store(&observed)?;
+                return Ok(Some(observed.identity()));
             }
             (Comparison::MarkerRemoved, Some(marker)) if self.may_repair && config.writable => {
                 create_marker(dir, config, marker);
             }
             _ => {}
         }
+
         Ok(Some(record.identity()))
     }
 
@@ -192,16 +197,17 @@ pub(crate) fn is_blank(dir: &Dir) -> io::Result<bool> {
 
 /// Fails if `dir` has no marker, and the host is configured to mount something over it.
 fn check_mounted(dir: &Dir, config: &FolderConfig) -> Result<(), OpenFolderError> {
-    let failed = |error| config.open_error(error);
-    if !dir.exists(MARKER_FILE)
-        && let Some(mount_point) = location::find_missing_mount(dir).map_err(failed)?
-    {
-        return Err(OpenFolderError::NotMounted {
+    if dir.exists(MARKER_FILE) {
+        return Ok(());
+    }
+
+    match location::find_missing_mount(dir).map_err(|error| config.open_error(error))? {
+        Some(mount_point) => Err(OpenFolderError::NotMounted {
             path: config.path.clone(),
             mount_point,
-        });
+        }),
+        None => Ok(()),
     }
-    Ok(())
 }
 
 /// Creates the marker if the file system allows it. If several agents try at once, the first one

@@ -185,14 +185,15 @@ impl FolderAccess<'_> {
     pub async fn open(&self) -> Result<OpenFolder, OpenFolderError> {
         let records = self.record_file();
         let shared = self.shared();
-        let open = move |folder: &FolderConfig| {
+
+        self.run_blocking(move |folder| {
             let handler = folder
                 .create_handler(shared)
                 .map_err(|error| folder.open_error(error))?;
             let identity = records.verify(&handler.fs.dir, folder)?;
             Ok(OpenFolder { handler, identity })
-        };
-        self.run_blocking(open).await
+        })
+        .await
     }
 
     /// Checks that the folder can be opened and listed.
@@ -211,10 +212,10 @@ impl FolderAccess<'_> {
     /// Fails like [`Self::probe`].
     pub async fn is_blank(&self) -> Result<bool, OpenFolderError> {
         let dir = self.open().await?.handler.fs.dir;
-        let list = move |folder: &FolderConfig| {
+        self.run_blocking(move |folder| {
             identity::is_blank(&dir).map_err(|error| folder.open_error(error))
-        };
-        self.run_blocking(list).await
+        })
+        .await
     }
 
     /// Describes the directory that is at the folder's path. If `should_mark` is set, first tries
@@ -225,13 +226,14 @@ impl FolderAccess<'_> {
     /// Fails like [`Self::open`].
     pub async fn identify(&self, should_mark: bool) -> Result<FolderRecord, OpenFolderError> {
         let dir = self.open().await?.handler.fs.dir;
-        let identify = move |folder: &FolderConfig| {
+
+        self.run_blocking(move |folder| {
             if should_mark {
                 identity::create_new_marker(&dir, folder);
             }
             FolderRecord::observe(&dir, &folder.path).map_err(|error| folder.open_error(error))
-        };
-        self.run_blocking(identify).await
+        })
+        .await
     }
 
     /// Waits until no other task is deciding on the folder's record.
@@ -369,6 +371,7 @@ impl FolderConfig {
     fn create_handler(&self, shared: Arc<FolderShared>) -> io::Result<FolderHandler> {
         // The clock is trusted only some time after its first reading.
         LazyLock::force(&CLOCK);
+
         let dir = Arc::new(self.open_dir()?);
         // S3 requests never hold locks, so the caller name is empty. WebDAV requests substitute
         // their own.
@@ -384,18 +387,19 @@ impl FolderConfig {
             upload_error: Arc::default(),
             listing: None,
         };
+
         let methods = if self.writable {
             DavMethodSet::WEBDAV_RW
         } else {
             DavMethodSet::WEBDAV_RO
         };
-        let handler = DavHandler::builder()
+        let dav = DavHandler::builder()
             .filesystem(Box::new(fs.clone()))
-            .methods(methods);
-        let dav = handler
+            .methods(methods)
             .autoindex(true)
             .read_buf_size(READ_BUFFER_SIZE)
             .build_handler();
+
         Ok(FolderHandler { dav, fs })
     }
 
@@ -463,16 +467,14 @@ impl FolderFs {
         operation: impl FnOnce(&Dir, &Path) -> io::Result<T> + Send + 'static,
     ) -> FsResult<T> {
         let dir = self.dir.clone();
-        let operation = move || {
-            operation(
-                &dir,
-                &unicode_names::match_unicode_form_on_disk(&dir, &path),
-            )
-        };
-        spawn_blocking(operation)
-            .await
-            .map_err(|_| FsError::GeneralFailure)?
-            .map_err(to_fs_error)
+
+        spawn_blocking(move || {
+            let on_disk = unicode_names::match_unicode_form_on_disk(&dir, &path);
+            operation(&dir, &on_disk)
+        })
+        .await
+        .map_err(|_| FsError::GeneralFailure)?
+        .map_err(to_fs_error)
     }
 
     /// Like [`Self::run_blocking`], but fails with `Forbidden` if the folder is read-only.
@@ -555,28 +557,38 @@ fn remove_temp_if_abandoned(dir: &Dir, entry: &DirEntry) {
     if entry.file_name() == LOCK_DIR || entry.file_name() == MARKER_FILE {
         return;
     }
+
     // After a jump of the clock, uploads that are in progress look abandoned.
     let time = CLOCK.lock().observe(wall_clock_s(), None, Instant::now());
     if time.is_in_doubt() {
         return;
     }
+
     let Ok(metadata) = entry.metadata() else {
         return;
     };
-    let age = |time: io::Result<cap_std::time::SystemTime>| time.ok()?.into_std().elapsed().ok();
+
     // An upload gets its client's modification time just before it is renamed.
-    let is_in_use =
-        metadata.is_file() && age(metadata.accessed()).is_none_or(|age| age < IN_USE_AGE);
-    if !is_in_use && age(metadata.modified()).is_some_and(|age| age > ABANDONED_AGE) {
-        let removed = if metadata.is_dir() {
-            dir.remove_dir_all(entry.file_name())
-        } else {
-            entry.remove_file()
-        };
-        if removed.is_ok() {
-            tracing::info!(name = %entry.file_name().display(), "removed an abandoned upload");
-        }
+    if metadata.is_file() && age_of(metadata.accessed()).is_none_or(|age| age < IN_USE_AGE) {
+        return;
     }
+    if age_of(metadata.modified()).is_none_or(|age| age <= ABANDONED_AGE) {
+        return;
+    }
+
+    let removed = if metadata.is_dir() {
+        dir.remove_dir_all(entry.file_name())
+    } else {
+        entry.remove_file()
+    };
+    if removed.is_ok() {
+        tracing::info!(name = %entry.file_name().display(), "removed an abandoned upload");
+    }
+}
+
+/// Returns how long ago a file's `time` was, or `None` if it is unknown or in the future.
+fn age_of(time: io::Result<cap_std::time::SystemTime>) -> Option<Duration> {
+    time.ok()?.into_std().elapsed().ok()
 }
 
 fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
@@ -622,6 +634,7 @@ impl FileInfo {
         // Formatting an HTTP date panics outside this range.
         let latest = SystemTime::UNIX_EPOCH + Duration::from_secs(MAX_UNIX_TIME_S);
         let modified = modified.map(|modified| modified.clamp(SystemTime::UNIX_EPOCH, latest));
+
         #[cfg(unix)]
         let revision = {
             use cap_std::fs::MetadataExt;
@@ -629,6 +642,7 @@ impl FileInfo {
         };
         #[cfg(not(unix))]
         let revision = (0, 0, 0);
+
         Self {
             length: if metadata.is_dir() { 0 } else { metadata.len() },
             modified,

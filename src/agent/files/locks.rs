@@ -89,11 +89,18 @@ impl RequestLocks {
         if table.locks.is_empty() {
             return Ok(());
         }
+
         // If the path does not exist, the change creates its topmost missing component.
         let on_disk = unicode_names::match_unicode_form_on_disk(&self.dir, path);
-        let is_missing = |path: &&Path| !path.as_os_str().is_empty() && !self.dir.exists(path);
-        let created = on_disk.ancestors().take_while(is_missing).last();
-        let (path, change) = created.map_or((path, change), |created| (created, WriteKind::Entry));
+        let created = on_disk
+            .ancestors()
+            .take_while(|path| !path.as_os_str().is_empty() && !self.dir.exists(path))
+            .last();
+        let (path, change) = match created {
+            Some(created) => (created, WriteKind::Entry),
+            None => (path, change),
+        };
+
         let tokens = self.request.tokens.get().map_or(&[][..], Vec::as_slice);
         let is_allowed = table.allows_write(
             &normalized_components(path),
@@ -101,7 +108,10 @@ impl RequestLocks {
             &self.request.caller,
             tokens,
         );
-        is_allowed.then_some(()).ok_or(LockError::Locked)
+        if !is_allowed {
+            return Err(LockError::Locked);
+        }
+        Ok(())
     }
 
     /// The asynchronous form of [`Self::check_write`]. Records the error for [`Self::error`].
@@ -123,8 +133,11 @@ impl RequestLocks {
     }
 
     async fn load_table_once(&self) -> Option<&LockTable> {
-        let read = || storage::run_blocking(&self.dir, |dir| storage::read_table(dir));
-        let table = self.request.table.get_or_init(read).await;
+        let table = self
+            .request
+            .table
+            .get_or_init(|| storage::run_blocking(&self.dir, |dir| storage::read_table(dir)))
+            .await;
         self.record_error(table.as_ref().map_err(|error| *error))
     }
 }

@@ -104,8 +104,14 @@ pub(crate) fn to_private_namespace(body: &[u8]) -> Option<Vec<u8>> {
             has_time = true;
         }
     }
+
+    if !has_time {
+        return None;
+    }
+
     let mut rewritten = Vec::new();
-    (has_time && update.write(&mut rewritten).is_ok()).then_some(rewritten)
+    update.write(&mut rewritten).ok()?;
+    Some(rewritten)
 }
 
 /// Undoes [`to_private_namespace`] in the response.
@@ -125,20 +131,22 @@ pub(crate) fn patch_properties(
             .as_ref()
             .is_some_and(|namespace| namespace.starts_with(PRIVATE_NAMESPACE))
     });
+
     let parsed: Option<Vec<SystemTime>> = times
         .iter()
         .map(|(_, property)| parse_property(property))
         .collect();
-    let status =
-        match parsed.map(|parsed| parsed.last().map_or(Ok(()), |time| set(dir, path, *time))) {
-            None => StatusCode::CONFLICT,
-            Some(Ok(())) => StatusCode::OK,
+    let status = match parsed.as_deref() {
+        None => StatusCode::CONFLICT,
+        Some([]) => StatusCode::OK,
+        Some([.., time]) => match set(dir, path, *time) {
+            Ok(()) => StatusCode::OK,
             // Only a file's owner can set its times.
-            Some(Err(error)) if error.kind() == io::ErrorKind::PermissionDenied => {
-                StatusCode::FORBIDDEN
-            }
-            Some(Err(error)) => return Err(error),
-        };
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => StatusCode::FORBIDDEN,
+            Err(error) => return Err(error),
+        },
+    };
+
     let mut outcome = match status {
         StatusCode::OK if !others.is_empty() => dead_properties::patch(dir, path, others)?,
         _ => with_status(others, StatusCode::FAILED_DEPENDENCY),

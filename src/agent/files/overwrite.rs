@@ -73,6 +73,7 @@ pub(crate) fn find_writable_file(
             .ok_or(OverwriteError::InvalidLink)?,
         Some(_) => path.to_owned(),
     };
+
     let Some(metadata) = ignore_not_found(dir.metadata(&path))? else {
         return Ok(None);
     };
@@ -82,6 +83,7 @@ pub(crate) fn find_writable_file(
     if !metadata.is_file() {
         return Err(OverwriteError::SpecialFile.into());
     }
+
     check_writable(dir, &path)?;
     Ok(Some((path, metadata)))
 }
@@ -94,18 +96,18 @@ pub(crate) fn check_writable(dir: &Dir, path: &Path) -> io::Result<()> {
         fs::{Access, AtFlags, accessat},
         io::Errno,
     };
+
     // `accessat` is not confined to the folder, so it gets only the last component.
     let parent = dir.open_dir(parent_or_dot(path))?;
     let name = path.file_name().ok_or(io::ErrorKind::IsADirectory)?;
-    let check = |flags| accessat(&parent, name, Access::WRITE_OK, flags);
+
+    let mut access = accessat(&parent, name, Access::WRITE_OK, AtFlags::EACCESS);
     // `EACCESS` needs `faccessat2`, which older seccomp profiles answer with `EPERM`.
-    match check(AtFlags::EACCESS).or_else(|error| {
-        if error == Errno::PERM {
-            check(AtFlags::empty())
-        } else {
-            Err(error)
-        }
-    }) {
+    if access == Err(Errno::PERM) {
+        access = accessat(&parent, name, Access::WRITE_OK, AtFlags::empty());
+    }
+
+    match access {
         // The file may have just been deleted.
         Ok(()) | Err(Errno::NOENT) => Ok(()),
         Err(Errno::ACCESS | Errno::PERM) => Err(OverwriteError::NotWritable.into()),
@@ -145,12 +147,14 @@ pub(crate) fn keep_attributes(
     // The mode comes first, because changing it rewrites an NFSv4 ACL.
     new.set_permissions(permissions_without_setuid(old).into_std(new)?)?;
     let acl = copy_extended_attributes(dir, path, new)?;
+
     // With an ACL, the mode's group bits are its mask.
     let group_permissions = (old.mode() >> 3) & owning_group_permissions(&acl).unwrap_or(0o7);
     let other_permissions = old.mode() & 0o7;
     if !is_group_lost || group_permissions == other_permissions {
         return Ok(());
     }
+
     if old.gid() != 0 || old.uid() != new.metadata()?.uid() || !acl.is_empty() {
         return Err(OverwriteError::ForeignGroup(old.gid()).into());
     }
@@ -195,9 +199,8 @@ fn owning_group_permissions(acl: &[u8]) -> Option<u32> {
 /// capabilities and S3 metadata. Returns the POSIX ACL, which is empty if there is none.
 #[cfg(target_os = "linux")]
 fn copy_extended_attributes(dir: &Dir, path: &Path, new: &File) -> io::Result<Vec<u8>> {
-    use cap_std::fs::{OpenOptions, OpenOptionsExt};
     use rustix::{
-        fs::{OFlags, XattrFlags, fgetxattr, flistxattr, fremovexattr, fsetxattr},
+        fs::{XattrFlags, fgetxattr, flistxattr, fremovexattr, fsetxattr},
         io::Errno,
     };
 
@@ -207,20 +210,10 @@ fn copy_extended_attributes(dir: &Dir, path: &Path, new: &File) -> io::Result<Ve
     /// Linux's limit for a value and for the list of names, in bytes.
     const MAX_SIZE: usize = 64 << 10;
 
-    // The file may be write-only, or may have just been replaced by a pipe.
-    let open = |is_write: bool| {
-        let flags = OFlags::NONBLOCK.bits().cast_signed();
-        dir.open_with(
-            path,
-            OpenOptions::new()
-                .read(!is_write)
-                .write(is_write)
-                .custom_flags(flags),
-        )
-    };
-    let Some(old) = ignore_not_found(open(false).or_else(|_| open(true)))? else {
+    let Some(old) = ignore_not_found(open_for_attributes(dir, path))? else {
         return Ok(Vec::new());
     };
+
     let mut names = vec![0; MAX_SIZE];
     let mut value = vec![0; MAX_SIZE];
     let mut acl = Vec::new();
@@ -228,8 +221,10 @@ fn copy_extended_attributes(dir: &Dir, path: &Path, new: &File) -> io::Result<Ve
         Err(Errno::NOTSUP | Errno::NOSYS | Errno::NODATA | Errno::INVAL) => 0,
         length => length?,
     };
+
     // The new file may have inherited the directory's default ACL.
     let _ = fremovexattr(new, POSIX_ACL);
+
     for name in names[..length].split(|byte| *byte == 0) {
         let is_kept = name.starts_with(b"user.") && name != super::S3_METADATA_ATTRIBUTE.as_bytes()
             || OTHER_ACCESS_CONTROLS
@@ -250,11 +245,23 @@ fn copy_extended_attributes(dir: &Dir, path: &Path, new: &File) -> io::Result<Ve
             }
         }
     }
+
     // The ACL comes last, because it can take away the permission to set other attributes.
     if !acl.is_empty() {
         fsetxattr(new, POSIX_ACL, &acl, XattrFlags::empty())?;
     }
     Ok(acl)
+}
+
+/// Opens a file that may be write-only, or may have just been replaced by a pipe.
+#[cfg(target_os = "linux")]
+fn open_for_attributes(dir: &Dir, path: &Path) -> io::Result<cap_std::fs::File> {
+    use cap_std::fs::{OpenOptions, OpenOptionsExt};
+    use rustix::fs::OFlags;
+
+    let flags = OFlags::NONBLOCK.bits().cast_signed();
+    dir.open_with(path, OpenOptions::new().read(true).custom_flags(flags))
+        .or_else(|_| dir.open_with(path, OpenOptions::new().write(true).custom_flags(flags)))
 }
 
 #[cfg(all(unix, not(target_os = "linux")))]

@@ -42,6 +42,7 @@ impl FolderConfig {
     /// to a protected path counts too, because a caller could replace it.
     pub fn check_overlap(&self) -> Result<(), OverlapError> {
         let root = resolve_symlinks(&self.path, &mut Vec::new());
+
         for protected in self
             .protected
             .iter()
@@ -50,6 +51,7 @@ impl FolderConfig {
             let mut links = Vec::new();
             let real = resolve_symlinks(&protected.path, &mut links);
             let mut link_dirs = links.iter().filter_map(|link| link.parent());
+
             if contains(&root, &real)
                 || contains(&real, &root)
                 || link_dirs.any(|dir| contains(&root, dir))
@@ -57,6 +59,7 @@ impl FolderConfig {
                 return Err(OverlapError(protected.clone()));
             }
         }
+
         Ok(())
     }
 }
@@ -73,6 +76,7 @@ fn resolve_symlinks(path: &Path, links: &mut Vec<PathBuf>) -> PathBuf {
             real.pop();
             continue;
         }
+
         real.push(component);
         if links.len() < MAX_SYMLINKS
             && let Ok(target) = fs::read_link(&real)
@@ -82,6 +86,7 @@ fn resolve_symlinks(path: &Path, links: &mut Vec<PathBuf>) -> PathBuf {
             real = resolve_symlinks(&real.join(target), links);
         }
     }
+
     real
 }
 

@@ -22,7 +22,10 @@ use hyper::{
     header::{self, HeaderName, HeaderValue},
 };
 use percent_encoding::percent_decode_str;
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::{
+    task::{JoinError, spawn_blocking},
+    time::timeout,
+};
 use tokio_util::sync::CancellationToken;
 use warren_protocols::s3::{self, PATH_PREFIX, REQUEST_ID, percent_encode_object_key};
 
@@ -77,6 +80,7 @@ pub(crate) async fn handle_request(
     let path = path.strip_prefix(PATH_PREFIX).unwrap_or(path).to_owned();
     let is_head = request.method() == Method::HEAD;
     let id = format!("{:016X}", rand::random::<u64>());
+
     let mut response = match route(folder, bucket_names, &path, request).await {
         Ok(response) => response,
         Err(error) => {
@@ -90,6 +94,7 @@ pub(crate) async fn handle_request(
             response
         }
     };
+
     set_header(&mut response, REQUEST_ID, &id);
     response
 }
@@ -101,11 +106,6 @@ async fn route(
     request: Request<Incoming>,
 ) -> S3Result {
     let (head, body) = request.into_parts();
-    let text = |text: &str| {
-        let text = percent_decode_str(text).decode_utf8();
-        text.map(String::from)
-            .map_err(|_| S3Error::invalid_argument("object keys must be valid UTF-8"))
-    };
     let path = path.trim_start_matches('/');
     let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
     let query = head
@@ -113,20 +113,22 @@ async fn route(
         .query()
         .unwrap_or_default()
         .split('&')
-        .filter(|part| !part.is_empty());
-    let query = query.map(|part| part.split_once('=').unwrap_or((part, "")));
-    let query: Result<_, S3Error> = query
-        .map(|(name, value)| Ok((text(name)?, text(value)?)))
-        .collect();
+        .filter(|part| !part.is_empty())
+        .map(|part| {
+            let (name, value) = part.split_once('=').unwrap_or((part, ""));
+            Ok((percent_decode_text(name)?, percent_decode_text(value)?))
+        });
+
     let request = S3Request {
         method: head.method,
-        bucket: text(bucket)?,
-        key: text(key)?,
-        query: query?,
+        bucket: percent_decode_text(bucket)?,
+        key: percent_decode_text(key)?,
+        query: query.collect::<Result<_, S3Error>>()?,
         headers: head.headers,
     };
     let body = S3Body::new(&request.headers, body);
     request.reject_unsupported_headers()?;
+
     let resource = String::from_utf8_lossy(bucket_names[0]);
     if request.bucket.is_empty() {
         request.allow_only_parameters(&[
@@ -137,12 +139,14 @@ async fn route(
         ])?;
         return list_buckets(&folder.fs, &resource).await;
     }
+
     if !bucket_names.contains(&request.bucket.as_bytes()) {
         let message = format!(
             "bucket not found; this endpoint serves only bucket `{resource}` and requires path-style addressing"
         );
         return Err(S3Error::new(StatusCode::NOT_FOUND, "NoSuchBucket", message));
     }
+
     if request.key.is_empty() {
         route_bucket_request(folder, request, body).await
     } else {
@@ -150,12 +154,18 @@ async fn route(
     }
 }
 
+fn percent_decode_text(text: &str) -> Result<String, S3Error> {
+    percent_decode_str(text)
+        .decode_utf8()
+        .map(String::from)
+        .map_err(|_| S3Error::invalid_argument("object keys must be valid UTF-8"))
+}
+
 async fn route_bucket_request(
     folder: &FolderHandler,
     request: S3Request,
     body: S3Body,
 ) -> S3Result {
-    let has = |name: &str| request.query.contains_key(name);
     match request.method {
         Method::HEAD => {
             request.allow_only_parameters(&[])?;
@@ -176,15 +186,19 @@ async fn route_bucket_request(
             );
             Ok(response)
         }
-        Method::GET if has("location") => {
+        Method::GET if request.has_parameter("location") => {
             Ok(xml_response(XmlWriter::new("LocationConstraint").finish()))
         }
-        Method::GET if has("versioning") => Ok(xml_response(
+        Method::GET if request.has_parameter("versioning") => Ok(xml_response(
             XmlWriter::new("VersioningConfiguration").finish(),
         )),
-        Method::GET if has("uploads") => multipart::list_uploads(&folder.fs, &request).await,
+        Method::GET if request.has_parameter("uploads") => {
+            multipart::list_uploads(&folder.fs, &request).await
+        }
         Method::GET => list_objects(&folder.fs, &request).await,
-        Method::POST if has("delete") => objects::delete_objects(&folder.fs, body).await,
+        Method::POST if request.has_parameter("delete") => {
+            objects::delete_objects(&folder.fs, body).await
+        }
         Method::DELETE => {
             request.allow_only_parameters(&[])?;
             let message =
@@ -206,6 +220,7 @@ async fn route_object_request(
     let fs = &folder.fs;
     let upload = request.query.get("uploadId").cloned();
     let is_copy = request.headers.contains_key("x-amz-copy-source");
+
     match (request.method.as_str(), upload) {
         ("GET", Some(id)) => multipart::list_parts(fs, &request, &id).await,
         ("GET" | "HEAD", None) => objects::get_object(folder, &request).await,
@@ -214,7 +229,7 @@ async fn route_object_request(
         ("PUT", None) if is_copy => objects::copy_object(fs, &request).await,
         ("PUT", None) => objects::put_object(fs, &request, body).await,
         ("POST", Some(id)) => multipart::complete_upload(fs, request, id, body).await,
-        ("POST", None) if request.query.contains_key("uploads") => {
+        ("POST", None) if request.has_parameter("uploads") => {
             multipart::create_upload(fs, &request).await
         }
         ("DELETE", Some(id)) => multipart::abort_upload(fs, &request, &id).await,
@@ -275,17 +290,19 @@ impl S3Request {
             "x-amz-website-redirect",
             "x-amz-write-offset-bytes",
         ];
-        let is_unsupported = |name: &&HeaderName| {
+
+        let unsupported = self.headers.keys().find(|name| {
             name.as_str() == "x-amz-tagging"
                 || UNSUPPORTED_PREFIXES
                     .iter()
                     .any(|prefix| name.as_str().starts_with(prefix))
-        };
-        if let Some(name) = self.headers.keys().find(is_unsupported) {
+        });
+        if let Some(name) = unsupported {
             return Err(S3Error::not_implemented(format!(
                 "`{name}` is not supported"
             )));
         }
+
         match self.header("x-amz-acl") {
             None | Some("private" | "bucket-owner-full-control") => Ok(()),
             Some(acl) => {
@@ -297,6 +314,45 @@ impl S3Request {
                 ))
             }
         }
+    }
+
+    fn has_parameter(&self, name: &str) -> bool {
+        self.query.contains_key(name)
+    }
+
+    fn wants_url_encoding(&self) -> bool {
+        self.parameter("encoding-type") == "url"
+    }
+
+    /// Returns `key` in the encoding that the client has requested for a listing.
+    fn encode_key(&self, key: &str) -> String {
+        if self.wants_url_encoding() {
+            percent_encode_object_key(key)
+        } else {
+            key.to_owned()
+        }
+    }
+
+    fn is_list_v2(&self) -> bool {
+        self.parameter("list-type") == "2"
+    }
+
+    /// Returns the key after which a listing starts, which is empty for the first page.
+    fn list_start(&self) -> Result<String, S3Error> {
+        if !self.is_list_v2() {
+            return Ok(self.parameter("marker").to_owned());
+        }
+
+        let token = self.parameter("continuation-token");
+        if token.is_empty() {
+            return Ok(self.parameter("start-after").to_owned());
+        }
+
+        // The continuation token is the hex-encoded last key, so it needs no escaping.
+        hex::decode(token)
+            .ok()
+            .and_then(|bytes| String::from_utf8(bytes).ok())
+            .ok_or_else(|| S3Error::invalid_argument("invalid continuation token"))
     }
 
     fn header(&self, name: &str) -> Option<&str> {
@@ -339,9 +395,8 @@ async fn list_buckets(fs: &FolderFs, name: &str) -> S3Result {
 
 /// Serves `ListObjects` and `ListObjectsV2`.
 async fn list_objects(fs: &FolderFs, request: &S3Request) -> S3Result {
-    let is_v2 = request.parameter("list-type") == "2";
-    request.allow_only_parameters(match is_v2 {
-        true => &[
+    if request.is_list_v2() {
+        request.allow_only_parameters(&[
             "list-type",
             "prefix",
             "delimiter",
@@ -350,9 +405,17 @@ async fn list_objects(fs: &FolderFs, request: &S3Request) -> S3Result {
             "continuation-token",
             "start-after",
             "fetch-owner",
-        ],
-        false => &["prefix", "delimiter", "max-keys", "encoding-type", "marker"],
-    })?;
+        ])?;
+    } else {
+        request.allow_only_parameters(&[
+            "prefix",
+            "delimiter",
+            "max-keys",
+            "encoding-type",
+            "marker",
+        ])?;
+    }
+
     let use_delimiter = match request.parameter("delimiter") {
         "" => false,
         "/" => true,
@@ -362,64 +425,50 @@ async fn list_objects(fs: &FolderFs, request: &S3Request) -> S3Result {
             )));
         }
     };
-    // The continuation token is the hex-encoded last key, so it needs no escaping.
-    let token = request.parameter("continuation-token");
-    let after = match (is_v2, token) {
-        (false, _) => request.parameter("marker").to_owned(),
-        (true, "") => request.parameter("start-after").to_owned(),
-        (true, token) => {
-            let key = hex::decode(token)
-                .ok()
-                .and_then(|bytes| String::from_utf8(bytes).ok());
-            key.ok_or_else(|| S3Error::invalid_argument("invalid continuation token"))?
-        }
-    };
-    let max = request.page_size("max-keys")?;
-    let prefix = request.parameter("prefix").to_owned();
+
     // Stop the blocking directory walk if the caller disconnects.
     let canceled = CancellationToken::new();
     let _cancel_on_drop = canceled.clone().drop_guard();
     let query = list::ListQuery {
-        prefix: prefix.clone(),
-        after: after.clone(),
+        prefix: request.parameter("prefix").to_owned(),
+        after: request.list_start()?,
         use_delimiter,
-        max,
+        max: request.page_size("max-keys")?,
         remove_abandoned: fs.writable,
         canceled,
     };
-    let shared = fs.shared.clone();
-    let page = fs
-        .run_blocking_at(".".into(), move |dir, _| {
-            Ok(list::list_page(dir, &shared.name_cache, &query))
-        })
-        .await??;
 
-    let is_encoded = request.parameter("encoding-type") == "url";
-    let name = |text: &str| {
-        if is_encoded {
-            percent_encode_object_key(text)
-        } else {
-            text.to_owned()
-        }
-    };
+    let shared = fs.shared.clone();
+    let (page, query) = fs
+        .run_blocking_at(".".into(), move |dir, _| {
+            Ok((list::list_page(dir, &shared.name_cache, &query), query))
+        })
+        .await?;
+
+    Ok(xml_response(listing_xml(request, &query, &page?)))
+}
+
+/// Returns the `ListBucketResult` document for one page.
+fn listing_xml(request: &S3Request, query: &list::ListQuery, page: &list::ListPage) -> String {
     let mut result = XmlWriter::new("ListBucketResult")
         .with_element("Name", &request.bucket)
-        .with_element("Prefix", name(&prefix));
-    if use_delimiter {
+        .with_element("Prefix", request.encode_key(&query.prefix));
+    if query.use_delimiter {
         result.add_element("Delimiter", "/");
     }
-    if is_encoded {
+    if request.wants_url_encoding() {
         result.add_element("EncodingType", "url");
     }
-    result.add_element("MaxKeys", max);
+    result.add_element("MaxKeys", query.max);
     result.add_element("IsTruncated", page.is_truncated);
 
     let last = match page.entries.last() {
-        Some((key, _)) if page.is_truncated => Some(key.clone()),
+        Some((key, _)) if page.is_truncated => Some(key),
         _ => None,
     };
-    if is_v2 {
+    if request.is_list_v2() {
         result.add_element("KeyCount", page.entries.len());
+        let token = request.parameter("continuation-token");
         if !token.is_empty() {
             result.add_element("ContinuationToken", token);
         }
@@ -427,26 +476,27 @@ async fn list_objects(fs: &FolderFs, request: &S3Request) -> S3Result {
             result.add_element("NextContinuationToken", hex::encode(last));
         }
     } else {
-        result.add_element("Marker", name(&after));
+        result.add_element("Marker", request.encode_key(&query.after));
         if let Some(last) = last {
-            result.add_element("NextMarker", name(&last));
+            result.add_element("NextMarker", request.encode_key(last));
         }
     }
+
     for (key, info) in &page.entries {
+        let key = request.encode_key(key);
         match info {
             Some(info) => result.add_nested("Contents", |file| {
-                file.add_key("Key", &name(key));
+                file.add_key("Key", &key);
                 file.add_element("LastModified", xml::format_timestamp(info.modified));
                 file.add_element("ETag", metadata::quoted_etag(info));
                 file.add_element("Size", info.length);
                 file.add_element("StorageClass", "STANDARD");
             }),
-            None => result.add_nested("CommonPrefixes", |folder| {
-                folder.add_key("Prefix", &name(key))
-            }),
+            None => result.add_nested("CommonPrefixes", |folder| folder.add_key("Prefix", &key)),
         }
     }
-    Ok(xml_response(result.finish()))
+
+    result.finish()
 }
 
 /// Runs disk I/O on the blocking thread pool.
@@ -504,32 +554,39 @@ async fn respond_with_keepalive(
         .clone()
         .try_acquire_owned()
         .map_err(|_| S3Error::slow_down())?;
+
     // The operation continues if the caller disconnects, because the caller will retry.
     let mut task = tokio::spawn(async move {
         let outcome = task.await;
         drop(permit);
         outcome
     });
-    let aborted = |_| S3Error::from(io::Error::other("the operation was aborted"));
     if let Ok(outcome) = timeout(KEEPALIVE_INTERVAL, &mut task).await {
-        return outcome.map_err(aborted)?.map(xml_response);
+        return outcome.map_err(aborted_error)?.map(xml_response);
     }
+
     let chunks = stream::unfold((Some(task), true), move |(task, is_first)| async move {
         let mut task = task?;
         if is_first {
             return Some((XML_DECLARATION.to_owned(), (Some(task), false)));
         }
+
         let Ok(outcome) = timeout(KEEPALIVE_INTERVAL, &mut task).await else {
             return Some((" ".to_owned(), (Some(task), false)));
         };
-        let text = outcome.map_err(aborted).flatten().unwrap_or_else(|error| {
-            let xml = s3::error_xml(error.code, &error.message, "", "");
-            xml.strip_prefix(XML_DECLARATION)
-                .map(str::to_owned)
-                .unwrap_or(xml)
-        });
+
+        let text = outcome
+            .map_err(aborted_error)
+            .flatten()
+            .unwrap_or_else(|error| {
+                let xml = s3::error_xml(error.code, &error.message, "", "");
+                xml.strip_prefix(XML_DECLARATION)
+                    .map(str::to_owned)
+                    .unwrap_or(xml)
+            });
         Some((text, (None, false)))
     });
+
     let chunks = stream::StreamExt::map(chunks, |text| Ok(Frame::data(Bytes::from(text))));
     let mut response = Response::new(StreamBody::new(chunks).boxed_unsync());
     response.headers_mut().insert(
@@ -537,4 +594,8 @@ async fn respond_with_keepalive(
         HeaderValue::from_static("application/xml"),
     );
     Ok(response)
+}
+
+fn aborted_error(_: JoinError) -> S3Error {
+    io::Error::other("the operation was aborted").into()
 }

@@ -123,6 +123,7 @@ impl Drop for TempFile {
         if self.is_renamed {
             return;
         }
+
         let dir = self.dir.clone();
         let name = std::mem::take(&mut self.temp_path);
         // Closing a file can block too.
@@ -131,6 +132,7 @@ impl Drop for TempFile {
             drop(replaced);
             drop(dir.remove_file(&name));
         };
+
         // Do not block the runtime: uploads are most often abandoned when the disk hangs.
         match Handle::try_current() {
             Ok(runtime) => drop(runtime.spawn_blocking(remove)),

@@ -3,7 +3,10 @@
 //! `Ü` can be one code point (NFC) or two (NFD). macOS clients send NFD for files that most disks
 //! store as NFC.
 
-use std::path::{Path, PathBuf};
+use std::{
+    ffi::OsStr,
+    path::{Path, PathBuf},
+};
 
 use cap_std::fs::Dir;
 use unicode_normalization::UnicodeNormalization;
@@ -14,20 +17,27 @@ pub(crate) fn match_unicode_form_on_disk(dir: &Dir, path: &Path) -> PathBuf {
     if path.to_str().is_none_or(str::is_ascii) {
         return path.to_owned();
     }
+
     let mut resolved = PathBuf::new();
     for name in path {
-        let requested = resolved.join(name);
-        let variants = name.to_str().filter(|name| !name.is_ascii()).map(|name| {
-            [name.nfc().collect::<String>(), name.nfd().collect()]
-                .map(|variant| resolved.join(variant))
-        });
-        let exists = |path: &PathBuf| dir.symlink_metadata(path).is_ok();
-        resolved = match variants {
-            Some(variants) if !exists(&requested) => {
-                variants.into_iter().find(exists).unwrap_or(requested)
-            }
-            _ => requested,
-        };
+        resolved = join_as_on_disk(dir, &resolved, name);
     }
     resolved
+}
+
+/// Appends `name` to `parent`, in another normalization form if only that one exists.
+fn join_as_on_disk(dir: &Dir, parent: &Path, name: &OsStr) -> PathBuf {
+    let requested = parent.join(name);
+    let Some(name) = name.to_str() else {
+        return requested;
+    };
+    if name.is_ascii() || dir.symlink_metadata(&requested).is_ok() {
+        return requested;
+    }
+
+    [name.nfc().collect::<String>(), name.nfd().collect()]
+        .into_iter()
+        .map(|variant| parent.join(variant))
+        .find(|path| dir.symlink_metadata(path).is_ok())
+        .unwrap_or(requested)
 }

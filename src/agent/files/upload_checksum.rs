@@ -24,17 +24,13 @@ struct DeclaredChecksum {
 impl ChecksumVerifier {
     /// Reads at most one checksum from each header. Like ownCloud, it ignores an unknown algorithm.
     pub(crate) fn from_headers(headers: &HeaderMap) -> Self {
-        let text = |name| {
-            headers
-                .get(name)
-                .map(|value| value.to_str().unwrap_or_default().trim())
-        };
-        let md5 = text("content-md5").map(|digest| DeclaredChecksum {
+        let md5 = Self::header_text(headers, "content-md5").map(|digest| DeclaredChecksum {
             header: "Content-MD5",
             hasher: ChecksumHasher::Md5(Default::default()),
             digest: digest.to_owned(),
         });
-        let owncloud = text("oc-checksum")
+
+        let owncloud = Self::header_text(headers, "oc-checksum")
             .unwrap_or_default()
             .split(' ')
             .find_map(|checksum| {
@@ -52,7 +48,13 @@ impl ChecksumVerifier {
                     digest,
                 })
             });
+
         Self(md5.into_iter().chain(owncloud).collect())
+    }
+
+    /// Returns the trimmed value of a header, which is empty if it is not text.
+    fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+        Some(headers.get(name)?.to_str().unwrap_or_default().trim())
     }
 
     pub(crate) fn update(&mut self, bytes: &[u8]) {

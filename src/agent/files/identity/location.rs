@@ -136,20 +136,22 @@ impl Mount {
         let [kind, source, ..] = file_system[..] else {
             return None;
         };
+
         // The name of a local device can change with every boot.
         let is_remote =
             source.starts_with("//") || source.contains(':') && !source.starts_with("/dev/");
+        let origin = if is_remote {
+            source.trim_end_matches('/')
+        } else {
+            kind
+        };
+
         Some(Self {
             id: id.to_owned(),
             device: device.to_owned(),
             root: unescape(root),
             mount_point: unescape(mount_point),
-            origin: if is_remote {
-                source.trim_end_matches('/')
-            } else {
-                kind
-            }
-            .to_owned(),
+            origin: origin.to_owned(),
         })
     }
 

@@ -35,18 +35,30 @@ impl DavLockSystem for RequestLocks {
             expires_s: lock_expiry_seconds(lifetime),
         };
         let dav_lock = to_dav_lock(&lock, path);
+
         let dir = self.dir.clone();
         let name = path.as_rel_ospath().to_owned();
-        let grant = move |table: &mut LockTable| match &lock.owner {
-            Some(owner) if owner.len() > MAX_OWNER_SIZE => Err(LockError::OwnerTooLarge),
-            // Locking an unmapped URL creates a file, which a lock on the parent directory forbids.
-            _ if table.is_parent_locked_by_others(&lock) && !dir.exists(name) => {
-                Err(LockError::Locked)
-            }
-            _ => table.grant(lock),
-        };
+
         Box::pin(async move {
-            if self.update_table(grant).await.is_ok() {
+            let granted = self
+                .update_table(move |table: &mut LockTable| {
+                    if lock
+                        .owner
+                        .as_ref()
+                        .is_some_and(|owner| owner.len() > MAX_OWNER_SIZE)
+                    {
+                        return Err(LockError::OwnerTooLarge);
+                    }
+                    // Locking an unmapped URL creates a file, which a lock on the parent directory
+                    // forbids.
+                    if table.is_parent_locked_by_others(&lock) && !dir.exists(name) {
+                        return Err(LockError::Locked);
+                    }
+                    table.grant(lock)
+                })
+                .await;
+
+            if granted.is_ok() {
                 Ok(dav_lock)
             } else {
                 Err(dav_lock)
@@ -104,9 +116,10 @@ impl DavLockSystem for RequestLocks {
         let tokens = tokens.to_vec();
         Box::pin(async move {
             let is_ok = if is_condition {
-                let has_token =
-                    |table: &LockTable| table.locks.iter().any(|lock| tokens.contains(&lock.token));
-                self.load_table_once().await.is_some_and(has_token)
+                let table = self.load_table_once().await;
+                table.is_some_and(|table| {
+                    table.locks.iter().any(|lock| tokens.contains(&lock.token))
+                })
             } else {
                 self.request.tokens.get_or_init(|| tokens);
                 let change = if is_deep {
@@ -117,6 +130,7 @@ impl DavLockSystem for RequestLocks {
                 self.is_write_allowed(path.as_rel_ospath().to_owned(), change)
                     .await
             };
+
             // dav-server does not use the conflicting lock, so a placeholder is enough.
             if is_ok {
                 Ok(())
@@ -140,24 +154,25 @@ impl DavLockSystem for RequestLocks {
 
     fn delete(&self, path: &DavPath) -> LsFuture<'_, Result<(), ()>> {
         let components = normalized_components(path.as_rel_ospath());
-        let is_deleted = move |lock: &WriteLock| lock.components.starts_with(&components);
+
         Box::pin(async move {
             // Do not create a lock table in a folder that has no locks.
-            if !self
-                .load_table_once()
-                .await
-                .ok_or(())?
+            let table = self.load_table_once().await.ok_or(())?;
+            if !table
                 .locks
                 .iter()
-                .any(&is_deleted)
+                .any(|lock| lock.components.starts_with(&components))
             {
                 return Ok(());
             }
-            let remove_locks = move |table: &mut LockTable| {
-                table.locks.retain(|lock| !is_deleted(lock));
+
+            self.update_table(move |table: &mut LockTable| {
+                table
+                    .locks
+                    .retain(|lock| !lock.components.starts_with(&components));
                 Ok(())
-            };
-            self.update_table(remove_locks).await
+            })
+            .await
         })
     }
 }

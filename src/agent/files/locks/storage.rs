@@ -40,26 +40,30 @@ pub(super) fn unix_seconds() -> u64 {
 
 /// Reads the table and drops expired locks. Blocks on disk I/O.
 pub(super) fn read_table(dir: &Dir) -> Result<LockTable, LockError> {
-    let read_file = || {
-        let mut text = Vec::new();
-        dir.open(Path::new(LOCK_DIR).join(TABLE_FILE))?
-            .take(MAX_TABLE_SIZE as u64)
-            .read_to_end(&mut text)?;
-        io::Result::Ok(text)
-    };
     // Retry once: on a network share, a read fails if another host replaces the file meanwhile.
-    let text = match read_file() {
+    let text = match read_table_file(dir) {
+        Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(LockTable::default()),
-        text => text.or_else(|_| read_file())?,
+        Err(_) => read_table_file(dir)?,
     };
+
     // Treat a corrupt table as empty, or it would block all writers forever.
     let mut table: LockTable = serde_json::from_slice(&text).unwrap_or_else(|error| {
         // Rate-limit the warning, because every request reads the table.
         warren_net::sampled!(warn, %error, "WebDAV lock table is corrupt, discarding its locks");
         LockTable::default()
     });
+
     table.remove_expired(unix_seconds());
     Ok(table)
+}
+
+fn read_table_file(dir: &Dir) -> io::Result<Vec<u8>> {
+    let mut text = Vec::new();
+    dir.open(Path::new(LOCK_DIR).join(TABLE_FILE))?
+        .take(MAX_TABLE_SIZE as u64)
+        .read_to_end(&mut text)?;
+    Ok(text)
 }
 
 /// Updates the table while holding the file lock that excludes other agents.
@@ -80,6 +84,7 @@ pub(super) async fn update_table<T: Send + 'static>(
     let (_guard, lock) = timeout(IO_TIMEOUT, acquire)
         .await
         .map_err(|_| LockError::Timeout)??;
+
     run_blocking(dir, move |dir| {
         let mut table = read_table(dir)?;
         let result = update(&mut table)?;

@@ -55,19 +55,18 @@ impl LockTable {
     }
 
     pub(super) fn grant(&mut self, new: WriteLock) -> Result<(), LockError> {
-        let overlaps =
-            |lock: &&WriteLock| lock.covers(&new.components) || new.covers(&lock.components);
-        if self
+        let has_conflict = self
             .locks
             .iter()
-            .filter(overlaps)
-            .any(|lock| !(lock.is_shared && new.is_shared))
-        {
+            .filter(|lock| lock.covers(&new.components) || new.covers(&lock.components))
+            .any(|lock| !(lock.is_shared && new.is_shared));
+        if has_conflict {
             return Err(LockError::Locked);
         }
         if self.locks.len() >= MAX_LOCKS {
             return Err(LockError::TableFull);
         }
+
         self.locks.push(new);
         Ok(())
     }
@@ -113,24 +112,34 @@ impl LockTable {
         caller: &str,
         tokens: &[String],
     ) -> bool {
-        let is_held = |lock: &&WriteLock| lock.caller == caller && tokens.contains(&lock.token);
-        let held: Vec<_> = self.locks.iter().filter(is_held).collect();
-        let holds = |components: &[String]| held.iter().any(|lock| lock.covers(components));
-        let is_writable = |components: &[String]| {
-            holds(components) || !self.locks.iter().any(|lock| lock.covers(components))
-        };
-        if change == WriteKind::Content {
-            return is_writable(components);
-        }
-        let mut descendants = self
+        let held: Vec<_> = self
             .locks
             .iter()
-            .filter(|lock| lock.components.starts_with(components));
-        is_writable(components)
-            && components
-                .split_last()
-                .is_none_or(|(_, parent)| is_writable(parent))
-            && descendants.all(|lock| holds(&lock.components))
+            .filter(|lock| lock.caller == caller && tokens.contains(&lock.token))
+            .collect();
+        if !self.is_writable(components, &held) {
+            return false;
+        }
+        if change == WriteKind::Content {
+            return true;
+        }
+
+        // Creating or removing an entry also changes its parent, and everything below it.
+        if let Some((_, parent)) = components.split_last()
+            && !self.is_writable(parent, &held)
+        {
+            return false;
+        }
+        self.locks
+            .iter()
+            .filter(|lock| lock.components.starts_with(components))
+            .all(|descendant| held.iter().any(|lock| lock.covers(&descendant.components)))
+    }
+
+    /// Returns whether the path is unlocked, or covered by one of the `held` locks.
+    fn is_writable(&self, components: &[String], held: &[&WriteLock]) -> bool {
+        held.iter().any(|lock| lock.covers(components))
+            || !self.locks.iter().any(|lock| lock.covers(components))
     }
 }
 

@@ -25,32 +25,37 @@ pub(super) fn key_to_path(key: &str) -> Result<KeyPath, S3Error> {
         );
         return Err(S3Error::bad_request("KeyTooLongError", message));
     }
-    let (names, is_dir) = key
-        .strip_suffix('/')
-        .map_or((key, false), |names| (names, true));
-    let invalid = |reason: &str| {
-        Err(S3Error::invalid_argument(format!(
-            "object key `{key}` is not a valid file path: {reason}"
-        )))
+
+    let (names, is_dir) = match key.strip_suffix('/') {
+        Some(names) => (names, true),
+        None => (key, false),
     };
-    for name in names.split('/') {
-        match name {
-            "" => return invalid("empty path segments are not allowed"),
-            "." | ".." => return invalid("`.` and `..` segments are not allowed"),
-            name if is_reserved_temp_name(name.as_bytes()) => {
-                return invalid("the name is reserved for temporary files");
-            }
-            name if name.contains('\0') => return invalid("null bytes are not allowed"),
-            name if cfg!(windows) && name.contains(['\\', ':']) => {
-                return invalid("`\\` and `:` are not allowed on Windows");
-            }
-            _ => {}
-        }
+    if let Some(reason) = names.split('/').find_map(reason_to_reject) {
+        return Err(S3Error::invalid_argument(format!(
+            "object key `{key}` is not a valid file path: {reason}"
+        )));
     }
+
     Ok(KeyPath {
         path: names.into(),
         is_dir,
     })
+}
+
+/// Returns why `name` cannot be a segment of a path, or `None` if it can.
+fn reason_to_reject(name: &str) -> Option<&'static str> {
+    match name {
+        "" => Some("empty path segments are not allowed"),
+        "." | ".." => Some("`.` and `..` segments are not allowed"),
+        _ if is_reserved_temp_name(name.as_bytes()) => {
+            Some("the name is reserved for temporary files")
+        }
+        _ if name.contains('\0') => Some("null bytes are not allowed"),
+        _ if cfg!(windows) && name.contains(['\\', ':']) => {
+            Some("`\\` and `:` are not allowed on Windows")
+        }
+        _ => None,
+    }
 }
 
 #[cfg(test)]

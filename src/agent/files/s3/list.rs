@@ -56,26 +56,30 @@ pub(super) fn list_page(
         query,
         page: ListPage::default(),
     };
+
     // Start at the deepest directory that the prefix names.
     let base = query
         .prefix
         .rfind('/')
         .map_or("", |end| &query.prefix[..=end]);
-    let is_path =
-        |name: &str| !matches!(name, "" | "." | "..") && !is_reserved_temp_name(name.as_bytes());
     let opened = match base {
         "" => dir.try_clone(),
-        base if base[..base.len() - 1].split('/').all(is_path) => dir.open_dir(
+        base if base[..base.len() - 1].split('/').all(is_listable_name) => dir.open_dir(
             unicode_names::match_unicode_form_on_disk(dir, Path::new(base)),
         ),
         _ => return Ok(walker.page),
     };
+
     if let Some(opened) = ignore_not_found(opened, base)?
         && query.max > 0
     {
         walker.visit_dir(&opened, base)?;
     }
     Ok(walker.page)
+}
+
+fn is_listable_name(name: &str) -> bool {
+    !matches!(name, "" | "." | "..") && !is_reserved_temp_name(name.as_bytes())
 }
 
 /// Returns `None` instead of an error if the entry `key` was removed or replaced during the
@@ -130,12 +134,15 @@ impl DirWalker<'_> {
             None if start < base => String::new(),
             None => return Ok(false),
         };
+
         let Some(metadata) = ignore_not_found(dir.dir_metadata(), base)? else {
             return Ok(false);
         };
         let info = FileInfo::from_metadata(&metadata);
+
         loop {
             let names = self.read_name_batch(dir, &info, base, &from)?;
+
             // The marker precedes all entries. Clients see an empty directory only by its marker.
             let has_marker = from.is_empty()
                 && base > after.as_str()
@@ -143,32 +150,41 @@ impl DirWalker<'_> {
             if has_marker && !self.add_entry(base.to_owned(), Some(info.clone())) {
                 return Ok(true);
             }
+
             let is_last_batch = names.len() < NAME_BATCH_SIZE;
             for name in names {
                 let key = format!("{base}{name}");
                 if !key.starts_with(prefix) {
                     return Ok(false);
                 }
-                let found = match name.strip_suffix('/') {
-                    _ if !self.can_match_query(&key) => None,
-                    Some(_) if self.query.use_delimiter => Some(None),
-                    Some(folder) => match ignore_not_found(dir.open_dir(folder), &key)? {
-                        Some(inner) if self.visit_dir(&inner, &key)? => return Ok(true),
-                        _ => None,
-                    },
-                    None => ignore_not_found(dir.symlink_metadata(&name), &key)?
-                        .filter(|found| found.is_file())
-                        .map(|found| Some(FileInfo::from_metadata(&found))),
-                };
-                if found.is_some_and(|found| !self.add_entry(key, found)) {
+                if self.can_match_query(&key) && self.visit_entry(dir, &name, key)? {
                     return Ok(true);
                 }
+
                 // The least string that is greater than the name.
                 from = name + "\0";
             }
+
             if is_last_batch {
                 return Ok(false);
             }
+        }
+    }
+
+    /// Adds the keys of the entry `name` in `dir` to the page. Returns whether the page is full.
+    fn visit_entry(&mut self, dir: &Dir, name: &str, key: String) -> Result<bool, S3Error> {
+        match name.strip_suffix('/') {
+            Some(_) if self.query.use_delimiter => Ok(!self.add_entry(key, None)),
+            Some(folder) => match ignore_not_found(dir.open_dir(folder), &key)? {
+                Some(inner) => self.visit_dir(&inner, &key),
+                None => Ok(false),
+            },
+            None => match ignore_not_found(dir.symlink_metadata(name), &key)? {
+                Some(metadata) if metadata.is_file() => {
+                    Ok(!self.add_entry(key, Some(FileInfo::from_metadata(&metadata))))
+                }
+                _ => Ok(false),
+            },
         }
     }
 
@@ -217,6 +233,7 @@ impl DirWalker<'_> {
             let Some(entry) = ignore_not_found(entry, base)? else {
                 continue;
             };
+
             // S3 keys must be valid UTF-8.
             let Ok(mut name) = entry.file_name().into_string() else {
                 continue;
@@ -227,12 +244,14 @@ impl DirWalker<'_> {
                 }
                 continue;
             }
+
             // Symbolic links are omitted, as in WebDAV listings.
             match ignore_not_found(read_file_type(&entry), base)? {
                 Some(kind) if kind.is_dir() => name.push('/'),
                 Some(kind) if kind.is_file() => {}
                 _ => continue,
             }
+
             if *name >= *from && (batch.len() < count || batch.peek() > Some(&name)) {
                 batch.push(name);
                 if batch.len() > count {
@@ -240,6 +259,7 @@ impl DirWalker<'_> {
                 }
             }
         }
+
         Ok(batch.into_sorted_vec())
     }
 

@@ -50,34 +50,44 @@ pub(super) struct ObjectMetadata {
 
 impl ObjectMetadata {
     pub(super) fn from_headers(headers: &HeaderMap) -> Self {
-        let is_stored = |name: &HeaderName| {
-            STORED_HEADERS.contains(name) || name.as_str().starts_with(USER_METADATA_PREFIX)
-        };
-        let stored = headers
-            .keys()
-            .filter(|name| is_stored(name))
-            .filter_map(|name| {
-                let values: Vec<&[u8]> = headers
-                    .get_all(name)
-                    .iter()
-                    .map(HeaderValue::as_bytes)
-                    .collect();
-                let mut value: String = values.join(&b',').into_iter().map(char::from).collect();
-                if name == header::CONTENT_ENCODING {
-                    // `aws-chunked` describes the request's framing, not the object.
-                    let codings: Vec<_> = value
-                        .split(',')
-                        .filter(|part| part.trim() != "aws-chunked")
-                        .collect();
-                    value = codings.join(",").trim().to_owned();
-                }
-                (!value.is_empty() || !STORED_HEADERS.contains(name))
-                    .then(|| (name.as_str().to_owned(), value))
-            });
+        let stored = headers.keys().filter_map(|name| {
+            Some((
+                name.as_str().to_owned(),
+                Self::value_to_store(headers, name)?,
+            ))
+        });
         Self {
             headers: stored.collect(),
             ..Self::default()
         }
+    }
+
+    /// Returns the combined value of the header `name`, if it belongs to the object.
+    fn value_to_store(headers: &HeaderMap, name: &HeaderName) -> Option<String> {
+        let is_standard = STORED_HEADERS.contains(name);
+        if !is_standard && !name.as_str().starts_with(USER_METADATA_PREFIX) {
+            return None;
+        }
+
+        let values: Vec<&[u8]> = headers
+            .get_all(name)
+            .iter()
+            .map(HeaderValue::as_bytes)
+            .collect();
+        let mut value: String = values.join(&b',').into_iter().map(char::from).collect();
+        if name == header::CONTENT_ENCODING {
+            // `aws-chunked` describes the request's framing, not the object.
+            let codings: Vec<_> = value
+                .split(',')
+                .filter(|part| part.trim() != "aws-chunked")
+                .collect();
+            value = codings.join(",").trim().to_owned();
+        }
+
+        if is_standard && value.is_empty() {
+            return None;
+        }
+        Some(value)
     }
 
     /// Reads a file's metadata. If there is none or it is stale, the result has only the
@@ -106,6 +116,7 @@ impl ObjectMetadata {
         {
             modified_time::set_for_upload(dir, path, time);
         }
+
         self.content = describe_content(&file_or_dir_metadata(dir, path)?);
         let text = serde_json::to_vec(&self).map_err(io::Error::from)?;
         match attribute::set(dir, path, S3_METADATA_ATTRIBUTE, &text) {
@@ -118,6 +129,7 @@ impl ObjectMetadata {
             }
             Err(error) => tracing::debug!(%error, "failed to store S3 object metadata"),
         }
+
         Ok(())
     }
 

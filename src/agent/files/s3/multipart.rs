@@ -9,8 +9,10 @@
 //! temporary files, an abandoned upload is removed after a day.
 
 use std::{
+    collections::BTreeMap,
     fs::TryLockError,
     io::{self, Read, Seek, SeekFrom},
+    ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -83,11 +85,13 @@ pub(super) async fn create_upload(fs: &FolderFs, request: &S3Request) -> S3Resul
     if key_to_path(&request.key)?.is_dir {
         return Err(S3Error::directory_with_content());
     }
+
     let id = format!("{:032x}", rand::random::<u128>());
     let upload = UploadManifest {
         key: request.key.clone(),
         metadata: ObjectMetadata::from_headers(&request.headers),
     };
+
     let dir = fs.dir.clone();
     let limits = fs.limits;
     let path = upload_dir(&id)?;
@@ -98,6 +102,7 @@ pub(super) async fn create_upload(fs: &FolderFs, request: &S3Request) -> S3Resul
         Ok(dir.write(path.join(MANIFEST_FILE), manifest)?)
     })
     .await?;
+
     let result =
         XmlWriter::new("InitiateMultipartUploadResult").with_element("Bucket", &request.bucket);
     Ok(xml_response(
@@ -117,16 +122,19 @@ async fn create_part_file(
 ) -> Result<(std::fs::File, TempFile, HeaderValue), S3Error> {
     request.allow_only_parameters(&["uploadId", "partNumber"])?;
     fs.check_writable()?;
-    let number = request
-        .parameter("partNumber")
-        .parse()
-        .ok()
-        .filter(|number| (1..=MAX_PARTS).contains(number));
-    let number: u32 = number.ok_or_else(|| {
-        S3Error::invalid_argument(format!("part number must be between 1 and {MAX_PARTS}"))
-    })?;
+
+    let number = match request.parameter("partNumber").parse::<u32>() {
+        Ok(number) if (1..=MAX_PARTS).contains(&number) => number,
+        _ => {
+            return Err(S3Error::invalid_argument(format!(
+                "part number must be between 1 and {MAX_PARTS}"
+            )));
+        }
+    };
+
     let etag = format!("{:016x}-{number}", rand::random::<u64>());
     let path = upload_dir(id)?.join(format!("{number:05}-{etag}"));
+
     let dir = fs.dir.clone();
     let id = id.to_owned();
     let key = request.key.clone();
@@ -135,6 +143,7 @@ async fn create_part_file(
         Ok(TempFile::create(dir, &path)?)
     });
     let (file, part) = created.await?;
+
     let etag = format!("\"{etag}\"")
         .parse()
         .map_err(|_| S3Error::no_such_upload())?;
@@ -158,16 +167,15 @@ pub(super) async fn upload_part(
 #[allow(clippy::disallowed_methods, reason = "runs off the runtime")]
 pub(super) async fn upload_part_copy(fs: &FolderFs, request: &S3Request, id: &str) -> S3Result {
     let source = objects::parse_copy_source(request)?;
-    let range = request.header("x-amz-copy-source-range").map(|range| {
-        let (first, end) = range.strip_prefix("bytes=")?.split_once('-')?;
-        Some((first.parse::<u64>().ok()?, end.parse::<u64>().ok()?))
-            .filter(|(first, end)| first <= end)
-    });
-    let Some(range) = range.unwrap_or(Some((0, u64::MAX - 1))) else {
-        return Err(S3Error::invalid_argument(
-            "x-amz-copy-source-range must have the form `bytes=FIRST-LAST`",
-        ));
+    let range = match request.header("x-amz-copy-source-range") {
+        Some(text) => parse_byte_range(text).ok_or_else(|| {
+            S3Error::invalid_argument(
+                "x-amz-copy-source-range must have the form `bytes=FIRST-LAST`",
+            )
+        })?,
+        None => 0..u64::MAX,
     };
+
     let (mut file, part, etag) = create_part_file(fs, request, id).await?;
     let dir = fs.dir.clone();
     let limits = fs.limits;
@@ -178,22 +186,35 @@ pub(super) async fn upload_part_copy(fs: &FolderFs, request: &S3Request, id: &st
             &unicode_names::match_unicode_form_on_disk(&dir, &source.path),
             &headers,
         )?;
-        from.seek(SeekFrom::Start(range.0))?;
+        from.seek(SeekFrom::Start(range.start))?;
         let length = from
             .metadata()?
             .len()
-            .min(range.1.saturating_add(1))
-            .saturating_sub(range.0);
+            .min(range.end)
+            .saturating_sub(range.start);
+
         limits.check_write(&dir, length)?;
         io::copy(&mut from.take(length), &mut file)?;
         file.sync_all()?;
         part.persist()?;
+
         let modified = xml::format_timestamp(Some(std::time::SystemTime::now()));
         let result = XmlWriter::new("CopyPartResult")
             .with_element("ETag", etag.to_str().unwrap_or_default());
         Ok(result.with_element("LastModified", modified).finish())
     });
     respond_with_keepalive(fs, copied).await
+}
+
+/// Parses `bytes=FIRST-LAST`, in which `LAST` is inclusive.
+fn parse_byte_range(text: &str) -> Option<Range<u64>> {
+    let (first, last) = text.strip_prefix("bytes=")?.split_once('-')?;
+    let first: u64 = first.parse().ok()?;
+    let last: u64 = last.parse().ok()?;
+    if first > last {
+        return None;
+    }
+    Some(first..last.saturating_add(1))
 }
 
 /// Serves `CompleteMultipartUpload`: concatenates the parts and renames the result into place.
@@ -206,6 +227,7 @@ pub(super) async fn complete_upload(
     request.allow_only_parameters(&["uploadId"])?;
     fs.check_writable()?;
     let conditions = Preconditions::from_headers(&request.headers)?;
+
     let (parts, _) = xml::read_xml_records(body, "Part").await?;
     let parsed = parts.iter().map(|part| {
         let number: u32 = part.get("PartNumber")?.trim().parse().ok()?;
@@ -220,10 +242,11 @@ pub(super) async fn complete_upload(
         let message = "each part must have a valid PartNumber and ETag";
         S3Error::bad_request("InvalidPart", message)
     })?;
-    if !parts.is_sorted_by(|one, next| one.0 < next.0) {
+    if !parts.is_sorted_by(|(number, _), (next, _)| number < next) {
         let message = "parts must be listed in ascending order of part number";
         return Err(S3Error::bad_request("InvalidPartOrder", message));
     }
+
     let owned_fs = fs.clone();
     let assembled = async move {
         let fs = owned_fs;
@@ -236,6 +259,7 @@ pub(super) async fn complete_upload(
             }
             assembled => assembled?,
         };
+
         let result =
             XmlWriter::new("CompleteMultipartUploadResult").with_element("Bucket", &request.bucket);
         let location = format!("/{}/{}", request.bucket, request.key);
@@ -245,6 +269,7 @@ pub(super) async fn complete_upload(
             .with_element("ETag", etag)
             .finish())
     };
+
     respond_with_keepalive(fs, assembled).await
 }
 
@@ -253,11 +278,14 @@ pub(super) async fn complete_upload(
 async fn lock_upload(dir: &Arc<Dir>, path: &Path) -> Result<std::fs::File, S3Error> {
     let dir = dir.clone();
     let path = path.join(LOCK_FILE);
-    let open = move || match dir.open_with(path, OpenOptions::new().write(true).create(true)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(S3Error::no_such_upload()),
-        opened => Ok(opened?.into_std()),
-    };
-    let lock = run_blocking(open).await?;
+    let lock = run_blocking(move || {
+        match dir.open_with(path, OpenOptions::new().write(true).create(true)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(S3Error::no_such_upload()),
+            opened => Ok(opened?.into_std()),
+        }
+    })
+    .await?;
+
     // Proceed without the lock on file systems that do not support locking.
     while matches!(lock.try_lock(), Err(TryLockError::WouldBlock)) {
         sleep(LOCK_POLL_INTERVAL).await;
@@ -276,15 +304,18 @@ async fn assemble_parts(
     let dir = fs.dir.clone();
     let path = upload_dir(id)?;
     let upload_lock = lock_upload(&dir, &path).await?;
+
     let upload = {
         let dir = dir.clone();
         let id = id.to_owned();
         let key = key.to_owned();
         run_blocking(move || UploadManifest::read(&dir, &id, &key)).await?
     };
+
     let (mut file, part) = objects::create_upload_temp_file(fs, key, &conditions).await?;
     let mut metadata = upload.metadata;
     id.clone_into(&mut metadata.upload);
+
     let fs = fs.clone();
     run_blocking(move || {
         let files = parts
@@ -292,6 +323,7 @@ async fn assemble_parts(
             .filter_map(|(_, name)| dir.metadata(path.join(name)).ok());
         fs.limits
             .check_write(&dir, files.map(|file| file.len()).sum())?;
+
         for (number, name) in &parts {
             let from = dir
                 .open(path.join(name))
@@ -306,8 +338,10 @@ async fn assemble_parts(
             // This copies within the kernel, and shares extents if the file system supports it.
             io::copy(&mut from.into_std(), &mut file)?;
         }
+
         file.sync_all()?;
         let info = objects::commit_upload(&fs, part, metadata, &conditions)?;
+
         // Windows cannot remove an open file.
         drop(upload_lock);
         remove_upload_dir(&dir, &path);
@@ -323,14 +357,16 @@ async fn etag_if_already_completed(
     id: &str,
 ) -> Result<Option<String>, S3Error> {
     let id = id.to_owned();
-    let read = move |dir: &Dir, path: &Path| {
-        let is_same_upload = ObjectMetadata::read(dir, path).upload == id;
-        match file_or_dir_metadata(dir, path) {
-            Ok(metadata) if is_same_upload => Ok(Some(etag_of(&metadata))),
-            _ => Ok(None),
-        }
-    };
-    Ok(fs.run_blocking_at(key_to_path(key)?.path, read).await?)
+    let etag = fs
+        .run_blocking_at(key_to_path(key)?.path, move |dir, path| {
+            let is_same_upload = ObjectMetadata::read(dir, path).upload == id;
+            match file_or_dir_metadata(dir, path) {
+                Ok(metadata) if is_same_upload => Ok(Some(etag_of(&metadata))),
+                _ => Ok(None),
+            }
+        })
+        .await?;
+    Ok(etag)
 }
 
 pub(super) async fn abort_upload(fs: &FolderFs, request: &S3Request, id: &str) -> S3Result {
@@ -357,47 +393,34 @@ fn remove_upload_dir(dir: &Arc<Dir>, path: &Path) {
 
 pub(super) async fn list_parts(fs: &FolderFs, request: &S3Request, id: &str) -> S3Result {
     request.allow_only_parameters(&["uploadId", "max-parts", "part-number-marker"])?;
+
     let dir = fs.dir.clone();
     let upload_id = id.to_owned();
     let key = request.key.clone();
     let parts = run_blocking(move || {
         UploadManifest::read(&dir, &upload_id, &key)?;
-        let mut parts = std::collections::BTreeMap::<u32, (String, Metadata)>::new();
-        for entry in dir.read_dir(upload_dir(&upload_id)?)? {
-            let entry = entry?;
-            let name = entry.file_name().to_string_lossy().into_owned();
-            let Some((Ok(number), etag)) = name
-                .split_once('-')
-                .map(|(number, etag)| (number.parse(), etag))
-            else {
-                continue;
-            };
-            let Ok(info) = entry.metadata() else { continue };
-            // If a part was uploaded twice, list the newer one.
-            let is_older =
-                |(_, other): &(String, Metadata)| other.modified().ok() > info.modified().ok();
-            if !parts.get(&number).is_some_and(is_older) {
-                parts.insert(number, (etag.to_owned(), info));
-            }
-        }
-        Ok(parts)
+        read_parts(&dir, &upload_id)
     })
     .await?;
+
     let after: u32 = request
         .parameter("part-number-marker")
         .parse()
         .unwrap_or_default();
     let max = request.page_size("max-parts")?;
+
     let mut result = XmlWriter::new("ListPartsResult")
         .with_element("Bucket", &request.bucket)
         .with_element("Key", &request.key);
     result.add_element("UploadId", id);
     result.add_element("MaxParts", max);
+
     let rest = parts.range(after.saturating_add(1)..);
     result.add_element("IsTruncated", rest.clone().nth(max).is_some());
     if let Some((last, _)) = rest.clone().take(max).last() {
         result.add_element("NextPartNumberMarker", last);
     }
+
     for (number, (etag, info)) in rest.take(max) {
         result.add_nested("Part", |part| {
             part.add_element("PartNumber", number);
@@ -409,7 +432,33 @@ pub(super) async fn list_parts(fs: &FolderFs, request: &S3Request, id: &str) -> 
             );
         });
     }
+
     Ok(xml_response(result.finish()))
+}
+
+/// Returns the ETag and metadata of each part that has been uploaded, by part number.
+fn read_parts(dir: &Dir, id: &str) -> Result<BTreeMap<u32, (String, Metadata)>, S3Error> {
+    let mut parts = BTreeMap::<u32, (String, Metadata)>::new();
+    for entry in dir.read_dir(upload_dir(id)?)? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let Some((number, etag)) = name.split_once('-') else {
+            continue;
+        };
+        let Ok(number) = number.parse::<u32>() else {
+            continue;
+        };
+        let Ok(info) = entry.metadata() else { continue };
+
+        // If a part was uploaded twice, list the newer one.
+        if let Some((_, listed)) = parts.get(&number)
+            && listed.modified().ok() > info.modified().ok()
+        {
+            continue;
+        }
+        parts.insert(number, (etag.to_owned(), info));
+    }
+    Ok(parts)
 }
 
 /// Serves `ListMultipartUploads`.
@@ -423,53 +472,56 @@ pub(super) async fn list_uploads(fs: &FolderFs, request: &S3Request) -> S3Result
         "key-marker",
         "upload-id-marker",
     ])?;
+
     let prefix = request.parameter("prefix").to_owned();
     let mut uploads = fs
         .run_blocking_at(".".into(), move |dir, _| read_uploads(dir, &prefix))
         .await?;
+
     let last_key = request.parameter("key-marker");
     let last_id = request.parameter("upload-id-marker");
-    uploads.retain(|(key, id, _)| {
-        key.as_str() > last_key || key == last_key && !last_id.is_empty() && id.as_str() > last_id
+    uploads.retain(|upload| {
+        upload.key.as_str() > last_key
+            || upload.key == last_key && !last_id.is_empty() && upload.id.as_str() > last_id
     });
     let max = request.page_size("max-uploads")?.max(1);
     let is_truncated = uploads.len() > max;
     uploads.truncate(max);
-    let is_encoded = request.parameter("encoding-type") == "url";
+
     let mut result =
         XmlWriter::new("ListMultipartUploadsResult").with_element("Bucket", &request.bucket);
-    if is_encoded {
+    if request.wants_url_encoding() {
         result.add_element("EncodingType", "url");
     }
-    let name = |key: &str| {
-        if is_encoded {
-            warren_protocols::s3::percent_encode_object_key(key)
-        } else {
-            key.to_owned()
-        }
-    };
     result.add_element("MaxUploads", max);
     result.add_element("IsTruncated", is_truncated);
-    if is_truncated && let Some((key, id, _)) = uploads.last() {
-        result.add_element("NextKeyMarker", name(key));
-        result.add_element("NextUploadIdMarker", id);
+    if is_truncated && let Some(last) = uploads.last() {
+        result.add_element("NextKeyMarker", request.encode_key(&last.key));
+        result.add_element("NextUploadIdMarker", &last.id);
     }
-    for (key, id, created) in uploads {
+
+    for ListedUpload { key, id, created } in uploads {
         result.add_nested("Upload", |upload| {
-            upload.add_element("Key", name(&key));
+            upload.add_element("Key", request.encode_key(&key));
             upload.add_element("UploadId", id);
             upload.add_element("StorageClass", "STANDARD");
             upload.add_element("Initiated", xml::format_timestamp(created));
         });
     }
+
     Ok(xml_response(result.finish()))
 }
 
-/// Returns the key, ID and start time of each unfinished upload under `prefix`, sorted.
-fn read_uploads(
-    dir: &Dir,
-    prefix: &str,
-) -> io::Result<Vec<(String, String, Option<std::time::SystemTime>)>> {
+/// An unfinished upload. Listings are sorted by these fields, in this order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ListedUpload {
+    key: String,
+    id: String,
+    created: Option<std::time::SystemTime>,
+}
+
+/// Returns the unfinished uploads under `prefix`, sorted.
+fn read_uploads(dir: &Dir, prefix: &str) -> io::Result<Vec<ListedUpload>> {
     let mut uploads = Vec::new();
     for entry in dir.entries()? {
         let entry = entry?;
@@ -480,6 +532,7 @@ fn read_uploads(
         else {
             continue;
         };
+
         let Ok(text) = dir.read(Path::new(&name).join(MANIFEST_FILE)) else {
             continue;
         };
@@ -490,14 +543,16 @@ fn read_uploads(
         let Ok(created) = file_or_dir_metadata(dir, &Path::new(&name).join(MANIFEST_FILE)) else {
             continue;
         };
+
         if upload.key.starts_with(prefix) {
-            uploads.push((
-                upload.key,
-                id.to_owned(),
-                FileInfo::from_metadata(&created).modified,
-            ));
+            uploads.push(ListedUpload {
+                key: upload.key,
+                id: id.to_owned(),
+                created: FileInfo::from_metadata(&created).modified,
+            });
         }
     }
+
     uploads.sort();
     Ok(uploads)
 }

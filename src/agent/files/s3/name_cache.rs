@@ -94,6 +94,7 @@ impl NameCache {
             self.insert(query, seen_at, Some(Arc::new(SortedNames { from, names })));
             return Ok(batch);
         }
+
         let batch = scan(NAME_BATCH_SIZE)?;
         if batch.len() == NAME_BATCH_SIZE && has_precise_timestamps(query.info) {
             self.insert(query, seen_at, None);

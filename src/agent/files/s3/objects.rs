@@ -20,8 +20,8 @@ use warren_protocols::s3::percent_encode_object_key;
 
 use super::{
     super::{
-        FileInfo, FolderFs, FolderHandler, TempFile, WriteKind, file_or_dir_metadata,
-        mark_as_error, sync_parent_dir, unicode_names,
+        FileInfo, FolderFs, FolderHandler, FolderResponse, TempFile, WriteKind,
+        file_or_dir_metadata, mark_as_error, sync_parent_dir, unicode_names,
     },
     S3Request, S3Result, directories, empty_response,
     error::S3Error,
@@ -58,85 +58,32 @@ const MAX_DELETE_KEYS: usize = 1_000;
 pub(super) async fn get_object(handler: &FolderHandler, request: &S3Request) -> S3Result {
     request.allow_only_parameters(&RESPONSE_OVERRIDES.map(|(name, _)| name))?;
     let KeyPath { path, is_dir } = key_to_path(&request.key)?;
-    let read = |dir: &Dir, path: &Path| {
-        Ok((
-            FileInfo::from_metadata(&file_or_dir_metadata(dir, path)?),
-            ObjectMetadata::read(dir, path),
-        ))
-    };
-    let (info, metadata) = handler.fs.run_blocking_at(path, read).await?;
+
+    let (info, metadata) = handler
+        .fs
+        .run_blocking_at(path, |dir, path| {
+            let info = FileInfo::from_metadata(&file_or_dir_metadata(dir, path)?);
+            Ok((info, ObjectMetadata::read(dir, path)))
+        })
+        .await?;
     if info.is_dir != is_dir {
         return Err(S3Error::no_such_key());
     }
     if is_dir {
-        let mut response = empty_response(StatusCode::OK);
-        set_header(
-            &mut response,
-            header::CONTENT_TYPE,
-            "application/x-directory",
-        );
-        set_header(&mut response, header::CONTENT_LENGTH, "0");
-        set_header(&mut response, header::ETAG, &quoted_etag(&info));
-        if let Some(modified) = info.modified {
-            set_header(
-                &mut response,
-                header::LAST_MODIFIED,
-                &httpdate::fmt_http_date(modified),
-            );
-        }
-        return Ok(response);
+        return Ok(directory_response(&info));
     }
-    // The WebDAV handler would answer an unsatisfiable range with the whole file.
-    let range = request
-        .header("range")
-        .and_then(|range| range.strip_prefix("bytes="))
-        .unwrap_or_default();
-    let start = range
-        .split_once('-')
-        .and_then(|(start, _)| start.parse::<u64>().ok());
-    if start.is_some_and(|start| start >= info.length) || range == "-0" {
-        let message = format!(
-            "range {range} is not satisfiable (object size is {} bytes)",
-            info.length
-        );
-        return Err(S3Error::new(
-            StatusCode::RANGE_NOT_SATISFIABLE,
-            "InvalidRange",
-            message,
-        ));
-    }
-    let mut get = Request::builder()
-        .method(&request.method)
-        .uri(format!("/{}", percent_encode_object_key(&request.key)));
-    let forwarded = FORWARDED_HEADERS
-        .iter()
-        .filter_map(|name| Some((name, request.headers.get(name)?)));
-    // It would also ignore a suffix range that is longer than the file.
-    let suffix = range
-        .strip_prefix('-')
-        .and_then(|length| length.parse::<u64>().ok());
-    let is_whole_file = info.length > 0 && suffix.is_some_and(|length| length > info.length);
-    for (name, value) in
-        forwarded.filter(|(name, _)| **name != header::RANGE || !range.contains(','))
-    {
-        get = if name == header::RANGE && is_whole_file {
-            get.header(name, "bytes=0-")
-        } else if name == header::IF_MATCH || name == header::IF_NONE_MATCH {
-            get.header(name, quote_etags(&etag_text(value)))
-        } else {
-            get.header(name, value)
-        };
-    }
-    let get = get
-        .body(Empty::<Bytes>::new())
-        .map_err(|error| S3Error::invalid_argument(error.to_string()))?;
-    let mut response = handler.dav.handle(get).await;
+
+    let mut response = handler
+        .dav
+        .handle(to_dav_request(request, info.length)?)
+        .await;
     match response.status() {
         StatusCode::PRECONDITION_FAILED => return Err(S3Error::precondition_failed()),
         StatusCode::NOT_FOUND => return Err(S3Error::no_such_key()),
         StatusCode::NOT_MODIFIED => *response.body_mut() = DavBody::empty(),
         _ => {}
     }
+
     metadata.add_to_headers(response.headers_mut());
     for (parameter, name) in RESPONSE_OVERRIDES {
         match request.parameter(parameter) {
@@ -145,6 +92,76 @@ pub(super) async fn get_object(handler: &FolderHandler, request: &S3Request) -> 
         }
     }
     Ok(response.map(BodyExt::boxed_unsync))
+}
+
+/// Returns the response for a directory marker, which is an empty object.
+fn directory_response(info: &FileInfo) -> FolderResponse {
+    let mut response = empty_response(StatusCode::OK);
+    set_header(
+        &mut response,
+        header::CONTENT_TYPE,
+        "application/x-directory",
+    );
+    set_header(&mut response, header::CONTENT_LENGTH, "0");
+    set_header(&mut response, header::ETAG, &quoted_etag(info));
+    if let Some(modified) = info.modified {
+        set_header(
+            &mut response,
+            header::LAST_MODIFIED,
+            &httpdate::fmt_http_date(modified),
+        );
+    }
+    response
+}
+
+/// Translates a request for an object of `size` bytes into one for the WebDAV handler.
+fn to_dav_request(request: &S3Request, size: u64) -> Result<Request<Empty<Bytes>>, S3Error> {
+    // The WebDAV handler would answer an unsatisfiable range with the whole file.
+    let range = request
+        .header("range")
+        .and_then(|range| range.strip_prefix("bytes="))
+        .unwrap_or_default();
+    let start = range
+        .split_once('-')
+        .and_then(|(start, _)| start.parse::<u64>().ok());
+    if start.is_some_and(|start| start >= size) || range == "-0" {
+        let message = format!("range {range} is not satisfiable (object size is {size} bytes)");
+        return Err(S3Error::new(
+            StatusCode::RANGE_NOT_SATISFIABLE,
+            "InvalidRange",
+            message,
+        ));
+    }
+
+    // It would also ignore a suffix range that is longer than the file.
+    let suffix = range
+        .strip_prefix('-')
+        .and_then(|length| length.parse::<u64>().ok());
+    let is_whole_file = size > 0 && suffix.is_some_and(|length| length > size);
+
+    let mut get = Request::builder()
+        .method(&request.method)
+        .uri(format!("/{}", percent_encode_object_key(&request.key)));
+    for name in &FORWARDED_HEADERS {
+        let Some(value) = request.headers.get(name) else {
+            continue;
+        };
+        // S3 does not support several ranges in one request.
+        if name == header::RANGE && range.contains(',') {
+            continue;
+        }
+
+        get = if name == header::RANGE && is_whole_file {
+            get.header(name, "bytes=0-")
+        } else if name == header::IF_MATCH || name == header::IF_NONE_MATCH {
+            get.header(name, quote_etags(&etag_text(value)))
+        } else {
+            get.header(name, value)
+        };
+    }
+
+    get.body(Empty::new())
+        .map_err(|error| S3Error::invalid_argument(error.to_string()))
 }
 
 /// Quotes the ETags in a list. HTTP requires the quotes, but S3 does not.
@@ -168,8 +185,7 @@ pub(super) struct Preconditions {
 
 impl Preconditions {
     pub(super) fn from_headers(headers: &HeaderMap) -> Result<Self, S3Error> {
-        let text = |name| headers.get(name).map(etag_text);
-        let must_not_exist = match text(header::IF_NONE_MATCH).as_deref() {
+        let must_not_exist = match headers.get(header::IF_NONE_MATCH).map(etag_text).as_deref() {
             None => false,
             Some("*") => true,
             Some(_) => {
@@ -178,9 +194,10 @@ impl Preconditions {
                 ));
             }
         };
+
         Ok(Self {
             must_not_exist,
-            if_match: text(header::IF_MATCH),
+            if_match: headers.get(header::IF_MATCH).map(etag_text),
         })
     }
 
@@ -188,16 +205,20 @@ impl Preconditions {
     /// `PreconditionFailed`.
     pub(super) fn check(&self, dir: &Dir, path: &Path) -> Result<(), S3Error> {
         let info = file_or_dir_metadata(dir, path).ok();
-        let etag_matches = |etag: &str| {
-            let info = info.as_ref().map(etag_of);
-            info.is_some_and(|info| etag == "*" || info.trim_matches('"') == etag.trim_matches('"'))
-        };
-        match &self.if_match {
-            Some(_) if info.is_none() => Err(S3Error::no_such_key()),
-            Some(etag) if !etag_matches(etag) => Err(S3Error::precondition_failed()),
-            _ if self.must_not_exist && info.is_some() => Err(S3Error::precondition_failed()),
-            _ => Ok(()),
+
+        if let Some(expected) = &self.if_match {
+            let Some(info) = &info else {
+                return Err(S3Error::no_such_key());
+            };
+            if expected != "*" && etag_of(info).trim_matches('"') != expected.trim_matches('"') {
+                return Err(S3Error::precondition_failed());
+            }
         }
+
+        if self.must_not_exist && info.is_some() {
+            return Err(S3Error::precondition_failed());
+        }
+        Ok(())
     }
 }
 
@@ -217,6 +238,7 @@ pub(super) fn commit_upload(
     metadata.write(&temp_file.dir, &temp_file.temp_path)?;
     let dir = temp_file.dir.clone();
     let destination = temp_file.destination.clone();
+
     let info = {
         let _guard = fs.shared.rename_lock.lock();
         conditions.check(&dir, &destination)?;
@@ -228,6 +250,7 @@ pub(super) fn commit_upload(
         }?;
         FileInfo::from_metadata(&file_or_dir_metadata(&dir, &destination)?)
     };
+
     sync_parent_dir(&dir, &destination)?;
     Ok(info)
 }
@@ -243,6 +266,7 @@ pub(super) async fn create_upload_temp_file(
     if is_dir {
         return Err(S3Error::directory_with_content());
     }
+
     let fs = fs.clone();
     let conditions = conditions.clone();
     let key = key.to_owned();
@@ -251,17 +275,18 @@ pub(super) async fn create_upload_temp_file(
         fs.locks.check_write(&path, WriteKind::Content)?;
         conditions.check(&fs.dir, &path)?;
         fs.limits.check_write(&fs.dir, 0)?;
-        let create = || TempFile::create_for_upload(fs.dir.clone(), &path);
-        directories::create_with_parents(&fs.dir, &path, create).map_err(|error| {
-            match error.kind() {
-                io::ErrorKind::NotADirectory
-                | io::ErrorKind::NotFound
-                | io::ErrorKind::IsADirectory => {
-                    let message = describe_collision(&fs.dir, &path, &key);
-                    S3Error::new(StatusCode::CONFLICT, "OperationAborted", message)
-                }
-                _ => error.into(),
+
+        directories::create_with_parents(&fs.dir, &path, || {
+            TempFile::create_for_upload(fs.dir.clone(), &path)
+        })
+        .map_err(|error| match error.kind() {
+            io::ErrorKind::NotADirectory
+            | io::ErrorKind::NotFound
+            | io::ErrorKind::IsADirectory => {
+                let message = describe_collision(&fs.dir, &path, &key);
+                S3Error::new(StatusCode::CONFLICT, "OperationAborted", message)
             }
+            _ => error.into(),
         })
     })
     .await
@@ -305,6 +330,7 @@ pub(super) async fn put_object(fs: &FolderFs, request: &S3Request, body: S3Body)
     request.allow_only_parameters(&[])?;
     let conditions = Preconditions::from_headers(&request.headers)?;
     let KeyPath { path, is_dir } = key_to_path(&request.key)?;
+
     if is_dir {
         fs.check_writable()?;
         if !body.read_to_end(0).await?.is_empty() {
@@ -315,9 +341,11 @@ pub(super) async fn put_object(fs: &FolderFs, request: &S3Request, body: S3Body)
         set_header(&mut response, header::ETAG, &quoted_etag(&info));
         return Ok(response);
     }
+
     let (file, temp_file) = create_upload_temp_file(fs, &request.key, &conditions).await?;
     let mut response = empty_response(StatusCode::OK);
     *response.headers_mut() = write_body(fs, file, body).await?;
+
     let metadata = ObjectMetadata::from_headers(&request.headers);
     let fs = fs.clone();
     let info = run_blocking(move || commit_upload(&fs, temp_file, metadata, &conditions)).await?;
@@ -327,13 +355,16 @@ pub(super) async fn put_object(fs: &FolderFs, request: &S3Request, body: S3Body)
 
 async fn put_marker(fs: &FolderFs, path: PathBuf) -> Result<FileInfo, S3Error> {
     check_locks(fs, &path, WriteKind::Content).await?;
+
     let limits = fs.limits;
-    let create = move |dir: &Dir, path: &Path| {
-        limits.check_write(dir, 0)?;
-        directories::create_marker(dir, path)?;
-        Ok(FileInfo::from_metadata(&dir.metadata(path)?))
-    };
-    Ok(fs.run_blocking_at(path, create).await?)
+    let info = fs
+        .run_blocking_at(path, move |dir, path| {
+            limits.check_write(dir, 0)?;
+            directories::create_marker(dir, path)?;
+            Ok(FileInfo::from_metadata(&dir.metadata(path)?))
+        })
+        .await?;
+    Ok(info)
 }
 
 /// Fails if a WebDAV lock prevents the change.
@@ -347,9 +378,10 @@ async fn check_locks(fs: &FolderFs, path: &Path, change: WriteKind) -> Result<()
 pub(super) fn parse_copy_source(request: &S3Request) -> Result<KeyPath, S3Error> {
     let source = request.header("x-amz-copy-source").unwrap_or_default();
     let (source, version) = source.split_once("?versionId=").unwrap_or((source, "null"));
-    let source = percent_decode_str(source.trim_start_matches('/')).decode_utf8();
-    let source =
-        source.map_err(|_| S3Error::invalid_argument("x-amz-copy-source must be valid UTF-8"))?;
+    let source = percent_decode_str(source.trim_start_matches('/'))
+        .decode_utf8()
+        .map_err(|_| S3Error::invalid_argument("x-amz-copy-source must be valid UTF-8"))?;
+
     match source.split_once('/') {
         Some((bucket, key)) if bucket == request.bucket && version == "null" => {
             match key_to_path(key)? {
@@ -389,6 +421,7 @@ pub(super) fn open_copy_source(
         }
         .check(dir, path)?;
     }
+
     // Check the file type first: opening a pipe would block forever.
     if file_or_dir_metadata(dir, path)?.is_dir() {
         return Err(S3Error::no_such_key());
@@ -402,23 +435,28 @@ pub(super) async fn copy_object(fs: &FolderFs, request: &S3Request) -> S3Result 
     let source = parse_copy_source(request)?;
     let conditions = Preconditions::from_headers(&request.headers)?;
     fs.check_writable()?;
+
     if source.is_dir {
         fs.run_blocking_at(source.path, |dir, path| dir.open_dir(path).map(drop))
             .await?;
         let info = put_marker(fs, key_to_path(&request.key)?.path).await?;
         return Ok(xml_response(format_copy_result(&info)));
     }
+
     // The source is opened first, so that a failed copy creates no directories.
     let headers = request.headers.clone();
-    let open = move |dir: &Dir, path: &Path| {
-        Ok(open_copy_source(dir, path, &headers)
-            .map(|file| (file, ObjectMetadata::read(dir, path))))
-    };
-    let (mut from, mut metadata) = fs.run_blocking_at(source.path, open).await??;
+    let (mut from, mut metadata) = fs
+        .run_blocking_at(source.path, move |dir, path| {
+            let opened = open_copy_source(dir, path, &headers);
+            Ok(opened.map(|file| (file, ObjectMetadata::read(dir, path))))
+        })
+        .await??;
+
     let (mut file, temp_file) = create_upload_temp_file(fs, &request.key, &conditions).await?;
     if request.header("x-amz-metadata-directive") == Some("REPLACE") {
         metadata = ObjectMetadata::from_headers(&request.headers);
     }
+
     let dir = fs.dir.clone();
     let owned_fs = fs.clone();
     let copied = run_blocking(move || {
@@ -447,6 +485,7 @@ pub(super) async fn delete_object(
     fs.check_writable()?;
     let KeyPath { path, is_dir } = key_to_path(key)?;
     check_locks(fs, &path, WriteKind::Entry).await?;
+
     if if_match.is_some() {
         let conditions = Preconditions {
             must_not_exist: false,
@@ -457,23 +496,34 @@ pub(super) async fn delete_object(
         })
         .await??;
     }
+
     let owned_fs = fs.clone();
-    let remove = move |dir: &Dir, path: &Path| {
+    fs.run_blocking_at(path, move |dir, path| {
         use io::ErrorKind::{DirectoryNotEmpty, IsADirectory, NotADirectory, NotFound};
+
         let removed = if is_dir {
             directories::delete_marker(dir, path)
         } else {
             dir.remove_file(path)
         };
-        if removed.is_ok() {
-            directories::remove_empty_parents(&owned_fs, path);
+        match removed {
+            Ok(()) => {
+                directories::remove_empty_parents(&owned_fs, path);
+                Ok(())
+            }
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    NotFound | NotADirectory | IsADirectory | DirectoryNotEmpty
+                ) =>
+            {
+                Ok(())
+            }
+            Err(error) => Err(error),
         }
-        removed.or_else(|error| match error.kind() {
-            NotFound | NotADirectory | IsADirectory | DirectoryNotEmpty => Ok(()),
-            _ => Err(error),
-        })
-    };
-    Ok(fs.run_blocking_at(path, remove).await?)
+    })
+    .await?;
+    Ok(())
 }
 
 pub(super) async fn delete_objects(fs: &FolderFs, body: S3Body) -> S3Result {
@@ -485,29 +535,31 @@ pub(super) async fn delete_objects(fs: &FolderFs, body: S3Body) -> S3Result {
             files.len()
         )));
     }
+
     // Markers go last, innermost first, because not every directory can be made implicit.
     files.sort_by_key(|file| {
         let marker = file.get("Key").filter(|key| key.ends_with('/'));
         marker.map(|key| Reverse(key.len()))
     });
+
     let is_quiet = options.get("Quiet").is_some_and(|quiet| quiet == "true");
     let mut result = XmlWriter::new("DeleteResult");
     let mut has_errors = false;
     for file in files {
         let key = file.get("Key").map(String::as_str).unwrap_or_default();
-        let is_unsupported = |name: &&str| {
-            file.get(*name)
-                .is_some_and(|value| !["", "null"].contains(&value.as_str()))
-        };
-        let deleted = match ["Size", "LastModifiedTime", "VersionId"]
+        let unsupported = ["Size", "LastModifiedTime", "VersionId"]
             .into_iter()
-            .find(is_unsupported)
-        {
+            .find(|name| {
+                file.get(*name)
+                    .is_some_and(|value| !["", "null"].contains(&value.as_str()))
+            });
+        let deleted = match unsupported {
             Some(name) => Err(S3Error::not_implemented(format!(
                 "`{name}` is not supported"
             ))),
             None => delete_object(fs, key, file.get("ETag").cloned()).await,
         };
+
         has_errors |= deleted.is_err();
         match deleted {
             Ok(()) if is_quiet => {}
@@ -519,6 +571,7 @@ pub(super) async fn delete_objects(fs: &FolderFs, body: S3Body) -> S3Result {
             }),
         }
     }
+
     let mut response = xml_response(result.finish());
     if has_errors {
         mark_as_error(&mut response, "failed to delete some objects");

@@ -60,21 +60,24 @@ impl S3Body {
     pub(super) async fn next_chunk(&mut self) -> Result<Option<Bytes>, S3Error> {
         loop {
             if let Some(chunks) = &mut self.chunks {
-                let malformed = |reason| {
+                let decoded = chunks.decode(&mut self.buffer).map_err(|reason| {
                     S3Error::invalid_argument(format!("malformed aws-chunked body: {reason}"))
-                };
-                if let Some(bytes) = chunks.decode(&mut self.buffer).map_err(malformed)? {
+                })?;
+                if let Some(bytes) = decoded {
                     return Ok(Some(self.update_checksums(bytes)));
                 }
             }
+
             let Some(frame) = self.body.frame().await else {
                 return Ok(None);
             };
-            let incomplete =
-                |_| S3Error::bad_request("IncompleteBody", "the request body ended unexpectedly");
-            let Ok(bytes) = frame.map_err(incomplete)?.into_data() else {
+            let frame = frame.map_err(|_| {
+                S3Error::bad_request("IncompleteBody", "the request body ended unexpectedly")
+            })?;
+            let Ok(bytes) = frame.into_data() else {
                 continue;
             };
+
             match self.chunks {
                 Some(_) => self.buffer.extend_from_slice(&bytes),
                 None if bytes.is_empty() => {}
@@ -108,6 +111,7 @@ impl S3Body {
             );
             return Err(S3Error::bad_request("IncompleteBody", message));
         }
+
         let trailers = self
             .chunks
             .take()
@@ -125,20 +129,21 @@ impl S3Body {
                 .find(|(key, _)| name == key.as_str())
                 .map(|(_, value)| value.clone());
             let computed = hasher.finish();
-            if let Some(expected) = expected
-                .or(trailer)
-                .filter(|expected| *expected != computed)
+
+            if let Some(expected) = expected.or(trailer)
+                && expected != computed
             {
                 let message = format!("{name} mismatch: expected {expected}, computed {computed}");
                 return Err(S3Error::bad_request("BadDigest", message));
             }
-            if let (true, Ok(computed)) = (
-                name.as_str().starts_with(CHECKSUM_PREFIX),
-                HeaderValue::from_str(&computed),
-            ) {
+
+            if name.as_str().starts_with(CHECKSUM_PREFIX)
+                && let Ok(computed) = HeaderValue::from_str(&computed)
+            {
                 headers.insert(name, computed);
             }
         }
+
         Ok(headers)
     }
 
@@ -159,44 +164,47 @@ impl S3Body {
 
 /// Returns the distinct checksums that the headers declare, and whether the body is `aws-chunked`.
 fn declared_checksums(headers: &HeaderMap) -> (Vec<Checksum>, bool) {
-    let text = |name: &str| {
-        headers
-            .get(name)
-            .and_then(|value| value.to_str().ok())
-            .map(str::trim)
-    };
     let mut checksums: Vec<Checksum> = Vec::new();
     for name in headers
         .keys()
         .map(HeaderName::as_str)
         .filter(|name| name.starts_with(CHECKSUM_PREFIX))
     {
-        add_checksum(&mut checksums, name, text(name).map(str::to_owned));
+        add_checksum(
+            &mut checksums,
+            name,
+            header_text(headers, name).map(str::to_owned),
+        );
     }
+
     add_checksum(
         &mut checksums,
         "content-md5",
-        text("content-md5").map(str::to_owned),
+        header_text(headers, "content-md5").map(str::to_owned),
     );
-    let content = text("x-amz-content-sha256").unwrap_or_default();
+    let content = header_text(headers, "x-amz-content-sha256").unwrap_or_default();
     add_checksum(
         &mut checksums,
         "x-amz-content-sha256",
         sha256_hex_to_base64(content),
     );
+
     let is_chunked = content.starts_with("STREAMING-");
-    if is_chunked {
-        text("x-amz-trailer")
-            .into_iter()
-            .flat_map(|names| names.split(','))
-            .for_each(|name| {
-                add_checksum(&mut checksums, &name.trim().to_ascii_lowercase(), None);
-            });
+    if is_chunked && let Some(names) = header_text(headers, "x-amz-trailer") {
+        for name in names.split(',') {
+            add_checksum(&mut checksums, &name.trim().to_ascii_lowercase(), None);
+        }
     }
+
     checksums.retain(|checksum| {
         checksum.expected.is_some() || checksum.name.as_str().starts_with(CHECKSUM_PREFIX)
     });
     (checksums, is_chunked)
+}
+
+/// Returns the trimmed value of a header, if it is present and is text.
+fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    headers.get(name)?.to_str().ok().map(str::trim)
 }
 
 fn add_checksum(checksums: &mut Vec<Checksum>, name: &str, expected: Option<String>) {

@@ -46,14 +46,16 @@ impl XmlWriter {
     /// Adds an object key without dropping the characters that XML 1.0 does not allow. As with
     /// Amazon S3, a strict parser then fails, and its client must ask for `encoding-type=url`.
     pub(super) fn add_key(&mut self, name: &str, key: &str) {
-        let escape = |character: char| match escape_xml(character.encode_utf8(&mut [0; 4])) {
-            escaped if escaped.is_empty() => format!("&#{};", u32::from(character)),
-            escaped => escaped,
-        };
-        self.text.push_str(&format!(
-            "<{name}>{}</{name}>",
-            key.chars().map(escape).collect::<String>()
-        ));
+        self.text.push_str(&format!("<{name}>"));
+        for character in key.chars() {
+            let escaped = escape_xml(character.encode_utf8(&mut [0; 4]));
+            if escaped.is_empty() {
+                self.text.push_str(&format!("&#{};", u32::from(character)));
+            } else {
+                self.text.push_str(&escaped);
+            }
+        }
+        self.text.push_str(&format!("</{name}>"));
     }
 
     pub(super) fn add_nested(&mut self, name: &str, write: impl FnOnce(&mut Self)) {
@@ -90,15 +92,16 @@ pub(super) async fn read_xml_records(
 }
 
 fn parse_records(text: &[u8], name: &str) -> Result<(Vec<XmlRecord>, XmlRecord), S3Error> {
-    let malformed = |reason: String| S3Error::bad_request("MalformedXML", reason);
     if may_have_doctype(text) {
         return Err(malformed(
             "the XML body must be UTF-8 and must not contain a DOCTYPE".into(),
         ));
     }
+
     let mut records = Vec::new();
     let mut top_level = XmlRecord::new();
-    let (mut path, mut value): (Vec<String>, String) = Default::default();
+    let mut path: Vec<String> = Vec::new();
+    let mut value = String::new();
     for event in EventReader::new(text) {
         match event.map_err(|error| malformed(error.to_string()))? {
             XmlEvent::StartElement { name: element, .. } => {
@@ -107,6 +110,7 @@ fn parse_records(text: &[u8], name: &str) -> Result<(Vec<XmlRecord>, XmlRecord),
                         "the XML body is nested more than {MAX_DEPTH} levels deep"
                     )));
                 }
+
                 path.push(element.local_name);
                 value.clear();
                 if path.len() == 2 && path[1] == name {
@@ -129,7 +133,12 @@ fn parse_records(text: &[u8], name: &str) -> Result<(Vec<XmlRecord>, XmlRecord),
             _ => {}
         }
     }
+
     Ok((records, top_level))
+}
+
+fn malformed(reason: String) -> S3Error {
+    S3Error::bad_request("MalformedXML", reason)
 }
 
 #[cfg(test)]
