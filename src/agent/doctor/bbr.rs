@@ -22,10 +22,11 @@ pub enum BbrSupport {
 
 impl BbrSupport {
     pub fn detect() -> Self {
-        let read = |list| {
-            std::fs::read_to_string(format!("/proc/sys/net/ipv4/tcp_{list}_congestion_control"))
-        };
-        match (read("available"), read("allowed")) {
+        let available =
+            std::fs::read_to_string("/proc/sys/net/ipv4/tcp_available_congestion_control");
+        let allowed = std::fs::read_to_string("/proc/sys/net/ipv4/tcp_allowed_congestion_control");
+
+        match (available, allowed) {
             (Ok(available), Ok(allowed)) => Self::from_lists(&available, &allowed),
             _ => Self::Unknown,
         }
@@ -41,11 +42,12 @@ impl BbrSupport {
     }
 
     fn from_lists(available: &str, allowed: &str) -> Self {
-        let has_bbr = |list: &str| list.split_whitespace().any(|name| name == "bbr");
-        match (has_bbr(available), has_bbr(allowed)) {
-            (_, true) => Self::Allowed,
-            (true, false) => Self::NotAllowed,
-            (false, false) => Self::NotLoaded,
+        if allowed.split_whitespace().any(|name| name == "bbr") {
+            Self::Allowed
+        } else if available.split_whitespace().any(|name| name == "bbr") {
+            Self::NotAllowed
+        } else {
+            Self::NotLoaded
         }
     }
 }

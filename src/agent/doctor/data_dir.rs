@@ -34,6 +34,7 @@ pub(super) async fn check_data_dir(config: &AgentConfig, runner: &mut CheckRunne
         };
         (system_usage::disk_usage(existing_dir), state)
     });
+
     let (disk, state) = match runner.run_step(runner.timeouts.step, inspection).await {
         Ok(timed) => timed
             .result
@@ -42,10 +43,12 @@ pub(super) async fn check_data_dir(config: &AgentConfig, runner: &mut CheckRunne
             return runner.record(evaluate::timed_out_result(CheckKind::DataDir, timed_out));
         }
     };
+
     runner.record(evaluate::data_dir_check(&config.data_dir, &state));
     if let Some((used, size)) = disk {
         runner.record(evaluate::disk_space_check(used, size));
     }
+
     match state {
         DataDirState::OwnedByCurrentUser {
             latencies: Ok(latencies),
@@ -84,9 +87,11 @@ fn inspect_dir(path: &Path) -> DataDirState {
         }
         Err(error) => return DataDirState::Inaccessible(error),
     };
+
     if !metadata.is_dir() {
         return DataDirState::NotADirectory;
     }
+
     match owner_and_own_uid_if_different(&metadata) {
         Some((owner, current_uid)) => DataDirState::OwnedByOtherUser { owner, current_uid },
         None => DataDirState::OwnedByCurrentUser {

@@ -68,6 +68,7 @@ pub(super) fn target_check(result: Result<(), &DialFailure>) -> CheckResult {
     let Err(failure) = result else {
         return CheckKind::Target.passed("reachable and allowed by the egress policy");
     };
+
     let hint = match failure {
         DialFailure::Dns { .. } => "check the target's hostname and this host's DNS configuration",
         DialFailure::Denied { .. } => {
@@ -82,12 +83,14 @@ pub(super) fn target_check(result: Result<(), &DialFailure>) -> CheckResult {
         }
         _ => "check this host's network interfaces, routes and firewall rules",
     };
+
     let message = match failure {
         DialFailure::Denied { target, reason, .. } => {
             format!("{target} is denied by the agent's egress policy: {reason}")
         }
         _ => failure.to_string(),
     };
+
     CheckKind::Target.failed(message, hint)
 }
 

@@ -42,6 +42,7 @@ pub(super) async fn check_gateway(
         runner,
         timeouts: CheckTimeouts::DEFAULT,
     };
+
     checker.check_proxy_settings();
     let Some(socket) = checker.check_connect().await else {
         return;
@@ -57,11 +58,13 @@ pub(super) async fn check_gateway(
     if let Some(stream) = stream {
         checker.check_auth(stream).await;
     }
+
     let Some(link) = LinkTester::new(config, credentials, gateway) else {
         return;
     };
     // This runs after a failed handshake too, because an MTU black hole may be the cause.
     link.check_mtu(address, runner).await;
+
     if !options.test_throughput || !has_tls {
         return;
     }
@@ -98,9 +101,13 @@ impl GatewayChecker<'_, '_> {
         limit: Duration,
         step: F,
     ) -> Option<Timed<F::Output>> {
-        let timed = self.runner.run_step(limit, step).await;
-        let failed = |error| evaluate::timed_out_result(kind, error).mark_gateway_unreachable();
-        timed.map_err(|error| self.record(failed(error))).ok()
+        match self.runner.run_step(limit, step).await {
+            Ok(timed) => Some(timed),
+            Err(error) => {
+                self.record(evaluate::timed_out_result(kind, error).mark_gateway_unreachable());
+                None
+            }
+        }
     }
 
     fn check_proxy_settings(&mut self) {
@@ -118,6 +125,7 @@ impl GatewayChecker<'_, '_> {
         let config = self.config;
         let (host, port) = config.proxy.first_hop(self.gateway);
         self.check_dns(host, port).await?;
+
         let proxy = config.proxy.proxy_for(self.gateway.target());
         let Timed { result, elapsed } = self
             .run_step(
@@ -126,18 +134,25 @@ impl GatewayChecker<'_, '_> {
                 Direct.connect(host, port),
             )
             .await?;
+
         let peer = result
             .as_ref()
             .ok()
             .and_then(|socket| socket.socket().peer_addr().ok());
-        let address = peer.map_or_else(|| format!("{host}:{port}"), |peer| peer.to_string());
+        let address = match peer {
+            Some(peer) => peer.to_string(),
+            None => format!("{host}:{port}"),
+        };
         self.record(
             evaluate::tcp_check(&address, result.as_ref().map(drop), proxy).with_duration(elapsed),
         );
+
         let socket = result.ok()?;
         if proxy.is_none() {
             return Some(socket);
         }
+
+        // That connection only showed that the proxy is reachable. The connector opens its own.
         drop(socket);
         let connector = config.proxy.connector(self.credentials.trust_stores());
         let connecting = connector.connect(self.gateway.host(), self.gateway.port());
@@ -167,6 +182,7 @@ impl GatewayChecker<'_, '_> {
         if host.parse::<IpAddr>().is_ok() {
             return Some(());
         }
+
         let lookup = async {
             let mut addresses: Vec<IpAddr> = lookup_host((host, port))
                 .await?
@@ -175,14 +191,16 @@ impl GatewayChecker<'_, '_> {
             addresses.dedup();
             Ok(addresses)
         };
+
         let Timed { result, elapsed } = self
             .run_step(CheckKind::Dns, self.timeouts.step, lookup)
             .await?;
+
         self.record(evaluate::dns_check(host, &result).with_duration(elapsed));
-        result
-            .ok()
-            .filter(|addresses| !addresses.is_empty())
-            .map(drop)
+        match result {
+            Ok(addresses) if !addresses.is_empty() => Some(()),
+            _ => None,
+        }
     }
 
     async fn check_tls(&mut self, mut socket: Transport) -> Option<TlsStream> {
@@ -192,6 +210,7 @@ impl GatewayChecker<'_, '_> {
             );
             return None;
         };
+
         let (tls, observer) = tls.client_config(self.gateway);
         let url = self.gateway.to_string();
         if self.gateway.is_websocket() {
@@ -206,6 +225,7 @@ impl GatewayChecker<'_, '_> {
             );
             socket = result.ok()?;
         }
+
         let Timed { result, elapsed } = self
             .run_step(
                 CheckKind::Tls,
@@ -213,6 +233,7 @@ impl GatewayChecker<'_, '_> {
                 probe_tls(&url, tls, socket),
             )
             .await?;
+
         let chain = observer.chain();
         let leaf = chain.first().map(CertificateDer::as_ref);
         let verified_by = self
@@ -225,6 +246,7 @@ impl GatewayChecker<'_, '_> {
             is_terminated: observer.is_terminated(),
             ca_file: self.config.ca.clone(),
         };
+
         // With a middlebox, the certificate was valid and the agent aborted the handshake.
         let verified = if observed.is_terminated {
             Ok(())
@@ -248,10 +270,12 @@ impl GatewayChecker<'_, '_> {
             return;
         };
         let end = SystemTime::now();
+
         let enrolled = self.credentials.agent_id().is_some();
         self.record(
             evaluate::auth_check(self.gateway, result.as_ref(), enrolled).with_duration(elapsed),
         );
+
         let date = result
             .ok()
             .and_then(|response| httpdate::parse_http_date(&response.date?).ok());

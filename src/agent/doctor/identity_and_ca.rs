@@ -71,16 +71,14 @@ impl AgentCredentials {
     ) -> Option<&str> {
         let (leaf, intermediates) = chain.split_first()?;
         let name = ServerName::try_from(host).ok()?;
-        let verifies = |ca: &&CaSource| {
+
+        let source = self.ca_sources.iter().find(|ca| {
             let verifier = ca.store.server_verifier();
             verifier
                 .verify_server_cert(leaf, intermediates, &name, &[], UnixTime::now())
                 .is_ok()
-        };
-        self.ca_sources
-            .iter()
-            .find(verifies)
-            .map(|ca| &*ca.description)
+        })?;
+        Some(&source.description)
     }
 }
 
@@ -92,33 +90,38 @@ pub(super) async fn check_identity(
         let config = config.clone();
         spawn_blocking(move || load_credentials(&config))
     };
-    match runner.run_step(runner.timeouts.step, reading).await {
-        Ok(timed) => match timed.result {
-            Ok((state, mut roots, mut credentials)) => {
-                runner.record(evaluate::identity_check(&state, SystemTime::now()));
-                if config.ca.is_none() && credentials.identity.is_none() {
-                    let discovery = Box::pin(trust_discovered_ca(config, &mut credentials));
-                    let timed = runner.run_step(runner.timeouts.step, discovery).await;
-                    roots = timed.ok().and_then(|timed| timed.result).unwrap_or(roots);
-                }
-                runner.record(roots);
-                credentials
-            }
-            Err(panicked) => {
-                let reason = io::Error::from(panicked).to_string();
-                let state = EnrollmentState::Unreadable {
-                    cause: reason,
-                    is_permission_denied: false,
-                };
-                runner.record(evaluate::identity_check(&state, SystemTime::now()));
-                AgentCredentials::default()
-            }
-        },
+    let loaded = match runner.run_step(runner.timeouts.step, reading).await {
+        Ok(timed) => timed.result,
         Err(timed_out) => {
             runner.record(evaluate::timed_out_result(CheckKind::Identity, timed_out));
-            AgentCredentials::default()
+            return AgentCredentials::default();
+        }
+    };
+
+    let (state, mut roots, mut credentials) = match loaded {
+        Ok(loaded) => loaded,
+        Err(panicked) => {
+            let state = EnrollmentState::Unreadable {
+                cause: io::Error::from(panicked).to_string(),
+                is_permission_denied: false,
+            };
+            runner.record(evaluate::identity_check(&state, SystemTime::now()));
+            return AgentCredentials::default();
+        }
+    };
+    runner.record(evaluate::identity_check(&state, SystemTime::now()));
+
+    if config.ca.is_none() && credentials.identity.is_none() {
+        let discovery = Box::pin(trust_discovered_ca(config, &mut credentials));
+        if let Ok(timed) = runner.run_step(runner.timeouts.step, discovery).await
+            && let Some(discovered) = timed.result
+        {
+            roots = discovered;
         }
     }
+    runner.record(roots);
+
+    credentials
 }
 
 /// Trusts the CA that a fingerprint or a ConfigMap identifies, as enrollment would. Returns `None`
@@ -142,6 +145,7 @@ async fn trust_discovered_ca(
         }
         Err(_) => return None,
     };
+
     credentials.tls =
         Some(GatewayTls::new(ca.roots.clone(), ca.load_balancer_cas, None, uplink::ALPN).ok()?);
     let check = CheckKind::Ca.passed(format!("trusting {}", ca.description));
@@ -162,6 +166,7 @@ fn load_credentials(config: &AgentConfig) -> (EnrollmentState, CheckResult, Agen
         identity,
         ..AgentCredentials::default()
     };
+
     let hint = match &ca {
         Err(_) => {
             "--ca must be a readable PEM file; run `warren ca` on the gateway host to print its CA certificate"
@@ -173,6 +178,7 @@ fn load_credentials(config: &AgentConfig) -> (EnrollmentState, CheckResult, Agen
             "install the system CA certificates, or pass the gateway's CA certificate with --ca"
         }
     };
+
     let roots = match ca.and_then(|ca| load_trusted_cas(config, ca.as_deref(), &mut credentials)) {
         Ok(()) => {
             let description: Vec<_> = credentials
@@ -184,6 +190,7 @@ fn load_credentials(config: &AgentConfig) -> (EnrollmentState, CheckResult, Agen
         }
         Err(error) => CheckKind::Ca.failed(error_chain(&error), hint),
     };
+
     (state, roots, credentials)
 }
 
@@ -208,6 +215,7 @@ fn load_identity(
     if data_dir.has_left_group() {
         return (not_enrolled(config, true), None);
     }
+
     let identity = match data_dir.load_identity(ca) {
         Ok(Some(identity)) => identity,
         Ok(None) => match data_dir.pending_approval() {
@@ -220,6 +228,7 @@ fn load_identity(
         Ok(validity) => validity,
         Err(error) => return unreadable(&error),
     };
+
     let ids = &identity.ids;
     let state = EnrollmentState::Enrolled {
         agent: ids.agent,
@@ -284,28 +293,35 @@ fn load_trusted_cas(
     credentials: &mut AgentCredentials,
 ) -> Result<(), CaCheckError> {
     let mut ca_sources = Vec::new();
-    let mut add = |description: String, store| ca_sources.push(CaSource { description, store });
     match (ca, &config.ca) {
-        (Some(pem), Some(path)) => add(format!("`{}`", path.display()), TrustStore::from_pem(pem)?),
+        (Some(pem), Some(path)) => ca_sources.push(CaSource {
+            description: format!("`{}`", path.display()),
+            store: TrustStore::from_pem(pem)?,
+        }),
         _ => match tls::native_roots() {
-            Ok(roots) => add("the system CA store".to_owned(), TrustStore::new(roots)?),
+            Ok(roots) => ca_sources.push(CaSource {
+                description: "the system CA store".to_owned(),
+                store: TrustStore::new(roots)?,
+            }),
             // The bundle received at enrollment is sufficient.
             Err(_) if credentials.identity.is_some() => {}
             Err(error) => return Err(error.into()),
         },
     }
+
     if let Some(identity) = &credentials.identity {
-        add(
-            "the CA received at enrollment".to_owned(),
-            identity.peer_cas.clone(),
-        );
+        ca_sources.push(CaSource {
+            description: "the CA received at enrollment".to_owned(),
+            store: identity.peer_cas.clone(),
+        });
     }
     for path in &config.extra_ca {
-        add(
-            format!("`{}` (extra_ca)", path.display()),
-            TrustStore::from_pem(&read_ca_file(path)?)?,
-        );
+        ca_sources.push(CaSource {
+            description: format!("`{}` (extra_ca)", path.display()),
+            store: TrustStore::from_pem(&read_ca_file(path)?)?,
+        });
     }
+
     let gateway_cas = match &credentials.identity {
         Some(identity) => identity.gateway_cas.clone(),
         None => TrustStore::new(tls::gateway_roots(ca, None)?)?,
@@ -315,6 +331,7 @@ fn load_trusted_cas(
         .as_ref()
         .map(|identity| identity.certificate.clone());
     let extra_ca = load_extra_ca(config)?;
+
     credentials.tls = Some(GatewayTls::new(
         gateway_cas,
         extra_ca,

@@ -80,18 +80,22 @@ async fn run_checks(
         deadline: Instant::now() + options.total_timeout,
         timeouts: CheckTimeouts::DEFAULT,
     };
+
     runner.record(evaluate::config_check(config));
     data_dir::check_data_dir(config, &mut runner).await;
     runner.record(bbr::bbr_check(BbrSupport::detect(), config.bbr));
+
     let credentials = identity_and_ca::check_identity(config, &mut runner).await;
     for gateway in &GatewayList::load(config).preferred_urls() {
         gateway::check_gateway(config, &credentials, gateway, options, &mut runner).await;
     }
+
     secret::check_secrets(config, &mut runner).await;
     local_services::check_folders_and_commands(config, &mut runner).await;
     runner.record(evaluate::egress_check(&config.reloadable.egress));
     running_agent::check_running_agent(config, credentials.agent_id(), &mut runner).await;
     target::check_quick_start_target(config, &mut runner).await;
+
     DoctorReport::new(runner.checks)
 }
 
@@ -125,6 +129,7 @@ impl CheckRunner<'_> {
         if remaining.is_zero() {
             return Err(StepTimeout::OverallDeadline);
         }
+
         let step_timeout = step_timeout.min(remaining);
         match timeout(step_timeout, step).await {
             Ok(result) => Ok(Timed {

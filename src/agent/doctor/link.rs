@@ -5,7 +5,10 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
-use tokio::{net::TcpSocket, time::timeout};
+use tokio::{
+    net::{TcpSocket, TcpStream},
+    time::timeout,
+};
 use warren_agent::{gateway_tls::GatewayTls, identity::enrollment_client::error_chain};
 use warren_agent_config::{AgentConfig, GatewayUrl};
 use warren_net::{
@@ -26,6 +29,9 @@ use crate::timeouts::CheckTimeouts;
 /// Full-size probes are repeated and get more time than small ones, so that neither random loss nor
 /// a long RTT looks like a black hole. Both timeouts are shorter than those of the dialer.
 const FULL_SIZE_PROBES: usize = 4;
+/// The size of the IP and TCP headers without options, in bytes.
+const IPV4_HEADERS_LEN: u32 = 40;
+const IPV6_HEADERS_LEN: u32 = 60;
 /// Common path MTUs below Ethernet's, such as those of PPPoE, GRE, WireGuard and IPsec, largest
 /// first.
 const CANDIDATE_MTUS: [u32; 7] = [1500, 1492, 1460, 1420, 1360, 1280, 576];
@@ -79,6 +85,7 @@ impl<'a> LinkTester<'a> {
             if first != ProbeOutcome::Stalled {
                 return mtu_check(&[first], &[]);
             }
+
             let full_size = join_all(
                 (0..FULL_SIZE_PROBES).map(|_| self.probe(connector, self.timeouts.full_size_probe)),
             );
@@ -93,9 +100,11 @@ impl<'a> LinkTester<'a> {
                     .iter()
                     .map(|small| self.probe(small, self.timeouts.small_probe)),
             );
+
             let (full_size, small) = tokio::join!(full_size, small);
             mtu_check(&full_size, &small)
         };
+
         // The next check reports an expired deadline.
         if let Ok(Timed {
             result: Some(check),
@@ -115,13 +124,16 @@ impl<'a> LinkTester<'a> {
                 .dial(self.connector.as_ref(), link_test::THROUGHPUT_HEADER, 1)
                 .await;
             let stream = dialed.map_err(std::io::Error::other)?.stream;
+
             // Root could select BBR where the agent cannot.
             if self.config.bbr && BbrSupport::detect().advice().is_none() {
                 // Like a tunnel, the test otherwise uses the system's default.
                 let _ = select_bbr(stream.socket());
             }
+
             link_test::measure_throughput(stream).await
         };
+
         let check = match runner
             .run_step(2 * link_test::THROUGHPUT_TIMEOUT, Box::pin(test))
             .await
@@ -138,6 +150,7 @@ impl<'a> LinkTester<'a> {
             ),
             Err(expired) => evaluate::timed_out_result(CheckKind::Throughput, expired),
         };
+
         runner.record(check.with_subject(self.gateway));
     }
 
@@ -187,21 +200,27 @@ struct SmallSegments {
 impl Connector for SmallSegments {
     fn connect<'a>(&'a self, _host: &'a str, _port: u16) -> ConnectFuture<'a> {
         Box::pin(async move {
-            let connect = async {
-                let (socket, header_size) = if self.address.is_ipv4() {
-                    (TcpSocket::new_v4()?, 40)
-                } else {
-                    (TcpSocket::new_v6()?, 60)
-                };
-                set_mss(&socket, self.mtu - header_size)?;
-                socket.connect(self.address).await
-            };
-            let failed = |source| DialError::Connect {
-                address: self.address.to_string(),
-                source,
-            };
-            connect.await.map(Transport::Tcp).map_err(failed)
+            self.open_socket()
+                .await
+                .map(Transport::Tcp)
+                .map_err(|source| DialError::Connect {
+                    address: self.address.to_string(),
+                    source,
+                })
         })
+    }
+}
+
+impl SmallSegments {
+    async fn open_socket(&self) -> std::io::Result<TcpStream> {
+        let (socket, header_size) = if self.address.is_ipv4() {
+            (TcpSocket::new_v4()?, IPV4_HEADERS_LEN)
+        } else {
+            (TcpSocket::new_v6()?, IPV6_HEADERS_LEN)
+        };
+
+        set_mss(&socket, self.mtu - header_size)?;
+        socket.connect(self.address).await
     }
 }
 
@@ -224,6 +243,7 @@ fn mtu_check(full_size: &[ProbeOutcome], small: &[ProbeOutcome]) -> Option<Check
     if full_size.contains(&ProbeOutcome::Failed) {
         return None;
     }
+
     let fix = "clamp the TCP MSS on the router or VPN, or allow ICMP \"fragmentation needed\" and \"packet \
                too big\" through firewalls";
     if small.is_empty() {
@@ -231,9 +251,11 @@ fn mtu_check(full_size: &[ProbeOutcome], small: &[ProbeOutcome]) -> Option<Check
             "requests with full-size packets get no response, which may be an MTU black hole";
         return Some(CheckKind::Mtu.warning(message, fix));
     }
-    let mtu = CANDIDATE_MTUS[small
+
+    let first_answered = small
         .iter()
-        .position(|outcome| *outcome == ProbeOutcome::Answered)?];
+        .position(|outcome| *outcome == ProbeOutcome::Answered)?;
+    let mtu = CANDIDATE_MTUS[first_answered];
     let message = format!(
         "MTU black hole: full-size packets are dropped, but packets of {mtu} bytes get through"
     );

@@ -27,6 +27,7 @@ pub(super) async fn check_folders_and_commands(config: &AgentConfig, runner: &mu
             limit: runner.timeouts.step,
         };
         let kind = CheckKind::Folder;
+
         // The inner timeout fires first, and its error names the path that hangs.
         let check = match runner
             .run_step(2 * runner.timeouts.step, folder.probe())
@@ -43,6 +44,7 @@ pub(super) async fn check_folders_and_commands(config: &AgentConfig, runner: &mu
         };
         runner.record(check.with_subject(name));
     }
+
     for (name, set) in &config.reloadable.commands {
         let check = match warren_exec::check_runnable(set) {
             Ok(()) => CheckKind::Commands.passed("all executables found"),
@@ -50,6 +52,7 @@ pub(super) async fn check_folders_and_commands(config: &AgentConfig, runner: &mu
         };
         runner.record(check.with_subject(name));
     }
+
     let agent_uid = agent_uid(&config.data_dir);
     for (name, set) in &config.reloadable.commands {
         if let Some(warning) = privileged_user_warning(set, agent_uid) {
@@ -68,6 +71,11 @@ fn privileged_user_warning(set: &CommandSet, agent_uid: Option<u32>) -> Option<C
             .is_none_or(|user| user.uid == 0 || Some(user.uid) == agent_uid)
     });
     let names: Vec<_> = privileged.map(|(name, _)| name.as_str()).collect();
+
+    if names.is_empty() {
+        return None;
+    }
+
     let message = format!(
         "these commands run as the agent's user or as root, so they can read the agent's keys and secrets: {}",
         names.join(", ")
@@ -77,7 +85,7 @@ fn privileged_user_warning(set: &CommandSet, agent_uid: Option<u32>) -> Option<C
     } else {
         "offer only commands that cannot be made to read arbitrary files"
     };
-    (!names.is_empty()).then(|| CheckKind::Commands.warning(message, hint))
+    Some(CheckKind::Commands.warning(message, hint))
 }
 
 /// Returns the agent's UID, taken from the owner of its data directory. It may differ from the user

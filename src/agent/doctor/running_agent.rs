@@ -84,6 +84,7 @@ pub(super) async fn check_running_agent(
     if let Some(first) = checks.first_mut() {
         first.duration = Some(timed.elapsed);
     }
+
     if let Some(status) = &responses.status {
         let tested = config
             .proxy
@@ -91,6 +92,7 @@ pub(super) async fn check_running_agent(
             .map(ToString::to_string);
         checks.extend(compare_proxies(status.proxy.as_deref(), tested.as_deref()));
     }
+
     for check in checks {
         runner.record(check);
     }
@@ -146,6 +148,7 @@ pub(super) fn evaluate_responses(
         let message = "the process at the metrics address is not a Warren agent";
         return vec![CheckKind::Agent.warning(message, hint)];
     };
+
     if id != agent_id.to_string() {
         let message = format!(
             "the metrics address is in use by a different agent ({id}, expected {agent_id})"
@@ -154,16 +157,19 @@ pub(super) fn evaluate_responses(
             CheckKind::Agent.warning(message, "give each agent its own --metrics address"),
         ];
     }
+
     let conditions = ConditionSet::from_readiness_text(&responses.readyz_body);
     let mut checks = Vec::new();
     if conditions.is_ready() {
         checks.push(evaluate_readiness(responses, samples));
     }
     checks.extend(evaluate_conditions(responses));
+
     // What a revoked agent last knew about its group no longer matters.
     if conditions.contains(ConditionKind::Revoked) {
         return checks;
     }
+
     let mut tunnels: Vec<_> = samples.samples(tunnel::TCP_RTT_SECONDS).collect();
     tunnels.sort_by_key(|&(labels, _)| labels);
     checks.extend(
@@ -171,6 +177,7 @@ pub(super) fn evaluate_responses(
             .into_iter()
             .filter_map(|(labels, rtt_s)| evaluate_tunnel(labels, rtt_s, samples)),
     );
+
     checks.push(evaluate_peers(samples, &conditions));
 
     match &responses.status {
@@ -219,8 +226,10 @@ fn evaluate_conditions(responses: &AgentResponses) -> Vec<CheckResult> {
 fn evaluate_resources(status: &AgentStatus) -> Vec<CheckResult> {
     let mut checks = Vec::new();
     for resource in status.group.iter().flat_map(|group| &group.resources) {
-        let mut problems = status.problems.iter();
-        let problem = problems.find(|it| it.resource.as_ref() == Some(&resource.name));
+        let problem = status
+            .problems
+            .iter()
+            .find(|problem| problem.resource.as_ref() == Some(&resource.name));
 
         let check = match (resource.health, problem) {
             (ResourceHealth::Healthy, _) => CheckKind::Target.passed("health checks are passing"),
@@ -290,18 +299,15 @@ fn evaluate_tunnel(labels: &str, rtt_s: f64, samples: MetricsText<'_>) -> Option
 
     let name = find_label(labels, "tunnel")?;
     let algorithm = find_label(labels, "congestion_control")?;
-    let total = |metric| {
-        samples
-            .samples(metric)
-            .find(|(other, _)| *other == labels)
-            .map_or(0.0, |(_, value)| value)
-    };
-    let sent = total(tunnel::TCP_SEGMENTS_TOTAL);
-    let percent = 100.0 * total(tunnel::TCP_RETRANSMITS_TOTAL) / sent.max(1.0);
+
+    let sent = series_value(samples, tunnel::TCP_SEGMENTS_TOTAL, labels);
+    let retransmitted = series_value(samples, tunnel::TCP_RETRANSMITS_TOTAL, labels);
+    let percent = 100.0 * retransmitted / sent.max(1.0);
     let message = format!(
         "{:.1} ms RTT, {algorithm}, {percent:.1}% of {sent} segments retransmitted",
         rtt_s * 1e3
     );
+
     // Transfers that overflow the queue of a healthy link cause retransmissions too, most of all
     // with BBR.
     let max_percent = if algorithm.starts_with("bbr") {
@@ -309,6 +315,7 @@ fn evaluate_tunnel(labels: &str, rtt_s: f64, samples: MetricsText<'_>) -> Option
     } else {
         10.0
     };
+
     let check = if sent >= MIN_SEGMENTS && percent >= max_percent {
         let hint = "the link is faulty or congested; see docs/guides/slow-links.md";
         CheckKind::Tunnel.warning(message, hint)
@@ -318,17 +325,20 @@ fn evaluate_tunnel(labels: &str, rtt_s: f64, samples: MetricsText<'_>) -> Option
     Some(check.with_subject(name))
 }
 
+/// Returns the value of `metric` with these raw `labels`, or 0 if there is no such series.
+fn series_value(samples: MetricsText<'_>, metric: &str, labels: &str) -> f64 {
+    samples
+        .samples(metric)
+        .find(|(other, _)| *other == labels)
+        .map_or(0.0, |(_, value)| value)
+}
+
 fn evaluate_peers(samples: MetricsText<'_>, conditions: &ConditionSet) -> CheckResult {
-    let count_of = |health| {
-        let found = samples
-            .samples_by_label(group::GROUP_MEMBERS, "health")
-            .find(|(name, _)| *name == health);
-        found.map_or(0.0, |(_, count)| count)
-    };
-    let up = count_of("up");
-    let suspect = count_of("suspect");
-    let down = count_of("down");
+    let up = count_members(samples, "up");
+    let suspect = count_members(samples, "suspect");
+    let down = count_members(samples, "down");
     let message = format!("{up} up, {suspect} suspect, {down} down");
+
     // The counts are replicated state, which is stale without Raft or a quorum.
     if conditions.contains(ConditionKind::RaftStopped) {
         let message = "Raft has stopped on this agent";
@@ -347,23 +357,32 @@ fn evaluate_peers(samples: MetricsText<'_>, conditions: &ConditionSet) -> CheckR
             "run `warren agent status` to see which agents are affected, and why",
         );
     }
+
     CheckKind::Peers.passed(message)
+}
+
+fn count_members(samples: MetricsText<'_>, health: &str) -> f64 {
+    samples
+        .samples_by_label(group::GROUP_MEMBERS, "health")
+        .find(|(name, _)| *name == health)
+        .map_or(0.0, |(_, count)| count)
 }
 
 /// Converts a resource's health gauge `up` to a check result. Returns `None` for a removed
 /// resource, whose gauge is NaN.
 fn evaluate_resource_gauge(name: &str, up: f64, samples: MetricsText<'_>) -> Option<CheckResult> {
-    let mut conditions = samples.samples(metrics::RESOURCE_CONDITION);
-    let labels = conditions
-        .find(|(labels, value)| *value >= 1.0 && find_label(labels, "resource") == Some(name));
-    let kind =
-        labels.and_then(|(labels, _)| ConditionKind::from_code(find_label(labels, "condition")?));
-    let kind = kind.unwrap_or(ConditionKind::TargetDown);
+    let kind = samples
+        .samples(metrics::RESOURCE_CONDITION)
+        .find(|(labels, value)| *value >= 1.0 && find_label(labels, "resource") == Some(name))
+        .and_then(|(labels, _)| ConditionKind::from_code(find_label(labels, "condition")?))
+        .unwrap_or(ConditionKind::TargetDown);
+
     let cause = format!("{} ({})", kind.summary(), kind.code());
     let hint = format!(
         "{}; search the agent's log for `resource is unhealthy` to see the error",
         kind.advice()
     );
+
     let check = match up {
         up if up >= 1.0 => CheckKind::Target.passed("health checks are passing"),
         up if up > 0.0 => CheckKind::Target.warning(
@@ -466,11 +485,13 @@ async fn http_get(
     let (mut sender, connection) = http1::handshake(TokioIo::new(socket))
         .await
         .map_err(io::Error::other)?;
+
     let request = Request::get(path)
         .header(header::HOST, "localhost")
         .header(header::CONNECTION, "close")
         .body(Empty::<Bytes>::new())
         .map_err(io::Error::other)?;
+
     let fetch = async {
         let response = sender
             .send_request(request)
@@ -479,13 +500,14 @@ async fn http_get(
         let status = response.status().as_u16();
         let body = Limited::new(response.into_body(), MAX_RESPONSE_SIZE)
             .collect()
-            .await;
-        let body = body.map_err(io::Error::other)?;
+            .await
+            .map_err(io::Error::other)?;
         Ok((
             status,
             String::from_utf8_lossy(&body.to_bytes()).into_owned(),
         ))
     };
+
     let mut fetch = std::pin::pin!(fetch);
     tokio::select! {
         result = &mut fetch => result,

@@ -13,6 +13,7 @@ use super::{
 pub(super) async fn check_secrets(config: &AgentConfig, runner: &mut CheckRunner<'_>) {
     let secrets = config.reloadable.secrets.clone();
     let vault_client = VaultClient::new(move || secrets.clone());
+
     for (name, secret) in &config.reloadable.secrets.local {
         let source = &secret.source;
         let check = match source {
@@ -33,6 +34,7 @@ pub(super) async fn check_secrets(config: &AgentConfig, runner: &mut CheckRunner
         };
         runner.record(check);
     }
+
     vault_client.shutdown().await;
 }
 

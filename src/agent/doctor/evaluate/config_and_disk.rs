@@ -59,6 +59,7 @@ pub(crate) fn invalid_config_check(error: &ConfigError) -> CheckResult {
 pub(crate) fn data_dir_check(path: &Path, state: &DataDirState) -> CheckResult {
     let dir = path.display();
     let hint = "set --data-dir to a directory that is writable by the user the agent runs as, or run this check as that user";
+
     match state {
         DataDirState::OwnedByCurrentUser { latencies: Ok(_) } => {
             CheckKind::DataDir.passed(format!("{dir} is writable"))
@@ -137,10 +138,12 @@ pub(crate) fn disk_latency_check(
         format_millis(worst),
         latencies.len()
     );
+
     let max = profile.max_sync_time();
     if median <= max {
         return CheckKind::DiskLatency.passed(message).with_duration(median);
     }
+
     let explanation = format!(
         "fsync latency above {} can cause unnecessary leader elections with the `{profile}` Raft profile",
         format_millis(max)
@@ -151,6 +154,7 @@ pub(crate) fn disk_latency_check(
             "reduce other I/O on this disk or set `raft_profile: slow-disk` on every agent in the group"
         }
     };
+
     CheckKind::DiskLatency
         .warning(message, format!("{explanation}; {fix}"))
         .with_duration(median)

@@ -96,6 +96,7 @@ pub(crate) fn tcp_check(
     let Err(error) = connected else {
         return CheckKind::Tcp.passed(format!("connected to {address}"));
     };
+
     let hint = match error {
         DialError::Refused { .. } => {
             format!(
@@ -111,6 +112,7 @@ pub(crate) fn tcp_check(
             format!("check that this host has a route to {address} and that no firewall blocks it")
         }
     };
+
     CheckKind::Tcp
         .failed(error_chain(error), hint)
         .mark_gateway_unreachable()
@@ -205,19 +207,19 @@ pub(crate) fn tls_check(
     let issuer = observed.issuer.as_deref().unwrap_or("an unknown CA");
     let Err(error) = handshake else {
         let verified_by = observed.verified_by.as_deref().unwrap_or("a configured CA");
-        let expiry = observed
-            .validity
-            .map(|validity| format_duration(validity.remaining(now)));
-        let expiry = expiry
-            .map(|left| format!(", expires in {left}"))
-            .unwrap_or_default();
+        let expiry = match observed.validity {
+            Some(validity) => format!(", expires in {}", format_duration(validity.remaining(now))),
+            None => String::new(),
+        };
         let message = format!("certificate issued by {issuer}, trusted via {verified_by}{expiry}");
+
         if observed.is_terminated {
             let message = format!("{}: {message}", gateway_tls::TLS_TERMINATED_MESSAGE);
             return CheckKind::Tls.failed(message, gateway_tls::termination_hint(gateway));
         }
         return CheckKind::Tls.passed(message);
     };
+
     let (message, hint) = match error {
         DialError::Tls { failure: TlsFailure::UnknownIssuer, .. } => {
             (format!("untrusted certificate issued by {issuer}"), untrusted_issuer_hint(gateway, issuer, observed.ca_file.as_deref()))
@@ -246,6 +248,7 @@ pub(crate) fn tls_check(
                 .to_owned(),
         ),
     };
+
     CheckKind::Tls
         .failed(message, hint)
         .mark_gateway_unreachable()
@@ -323,6 +326,7 @@ pub(crate) fn auth_check(
                 .mark_gateway_unreachable();
         }
     };
+
     let GatewayResponse {
         status,
         reason,
@@ -337,8 +341,11 @@ pub(crate) fn auth_check(
                       sure that a load balancer is not responding in place of the gateway";
         return CheckKind::Auth.failed(message, hint);
     }
+
     let message = format!("HTTP {status}: {}", sanitize_untrusted_text(text));
     let hint: &str = match (status, enrolled) {
+        // The probe does not ask to open a tunnel, so a gateway that accepts the certificate
+        // answers 400.
         (400, true) => {
             return CheckKind::Auth.passed("the gateway accepted this agent's certificate");
         }
@@ -355,6 +362,7 @@ pub(crate) fn auth_check(
         }
         _ => "check the gateway's log",
     };
+
     CheckKind::Auth.failed(message, hint)
 }
 
@@ -371,6 +379,7 @@ pub(crate) fn clock_skew_check(
         .unwrap_or_default();
     let behind = date.duration_since(end).unwrap_or_default();
     let hint = "synchronize this host and the gateway with NTP";
+
     if behind > ca::CLOCK_SKEW_ALLOWANCE {
         let message = format!("{} behind the gateway", format_duration(behind));
         let threshold = format!(
@@ -382,6 +391,7 @@ pub(crate) fn clock_skew_check(
             format!("{hint}, because this host rejects newly issued certificates when there is {threshold}"),
         );
     }
+
     let skew = ahead.max(behind);
     if skew > MAX_CLOCK_SKEW {
         let direction = if ahead > behind { "ahead of" } else { "behind" };
@@ -391,6 +401,7 @@ pub(crate) fn clock_skew_check(
             format!("{hint}; clock skew affects certificate validation and log timestamps"),
         );
     }
+
     let accuracy = skew.max(DATE_RESOLUTION);
     CheckKind::Clock.passed(format!(
         "within {} of the gateway",

@@ -61,9 +61,10 @@ pub(crate) fn identity_check(enrollment: &EnrollmentState, now: SystemTime) -> C
             certificate_check(&agent, *validity, *token, now)
         }
         EnrollmentState::NotEnrolled { left, token } => {
-            let state = match left {
-                true => "left its group and will enroll again on the next start",
-                false => "not enrolled yet",
+            let state = if *left {
+                "left its group and will enroll again on the next start"
+            } else {
+                "not enrolled yet"
             };
             token_check(state, token, now)
         }
@@ -106,6 +107,7 @@ pub(super) fn certificate_check(
         not_before,
         not_after,
     } = validity;
+
     if let Ok(wait) = not_before.duration_since(now)
         && !wait.is_zero()
     {
@@ -118,25 +120,30 @@ pub(super) fn certificate_check(
             "this host's clock is behind; synchronize it with NTP",
         );
     }
+
     if let Ok(ago) = now.duration_since(not_after) {
         let message = format!("{agent}, certificate expired {} ago", format_duration(ago));
         let hint = "start the agent, which renews the certificate; after the grace period (90 days by default), \
                     run `warren agents approve` or give the agent a new registration token";
-        return match has_token {
-            true => CheckKind::Identity.warning(message, hint),
-            false => CheckKind::Identity.failed(message, hint),
+        return if has_token {
+            CheckKind::Identity.warning(message, hint)
+        } else {
+            CheckKind::Identity.failed(message, hint)
         };
     }
+
     let remaining = validity.remaining(now);
     let message = format!(
         "{agent}, certificate expires in {}",
         format_duration(remaining)
     );
+
     let lifetime = not_after.duration_since(not_before).unwrap_or_default();
     if remaining < lifetime / 4 {
         let hint = "the certificate should have been renewed by now; check that the agent is running and can reach a gateway";
         return CheckKind::Identity.warning(message, hint);
     }
+
     CheckKind::Identity.passed(message)
 }
 
@@ -156,30 +163,28 @@ fn token_check(
             return CheckKind::Identity.failed(format!("{state}; {}", error_chain(error)), hint);
         }
     };
+
     let Some(group) = token.group else {
         return CheckKind::Identity.failed(
             format!("{state}; the registration token is malformed"),
             hint,
         );
     };
-    match token
-        .expiry
-        .map(|end| end.checked_sub(unix_ms(now) / 1_000))
-    {
-        Some(None | Some(0)) => {
-            let message = format!(
-                "{state}; the registration token for {group} has expired according to this host's clock"
-            );
-            CheckKind::Identity.failed(message, hint)
-        }
-        Some(Some(left)) => {
-            let left = format_duration(Duration::from_secs(left));
-            CheckKind::Identity.passed(format!(
-                "{state}; the registration token for {group} expires in {left}"
-            ))
-        }
-        None => {
-            CheckKind::Identity.passed(format!("{state}; found a registration token for {group}"))
-        }
+
+    let Some(expiry) = token.expiry else {
+        return CheckKind::Identity
+            .passed(format!("{state}; found a registration token for {group}"));
+    };
+    let now_s = unix_ms(now) / 1_000;
+    if expiry <= now_s {
+        let message = format!(
+            "{state}; the registration token for {group} has expired according to this host's clock"
+        );
+        return CheckKind::Identity.failed(message, hint);
     }
+
+    let left = format_duration(Duration::from_secs(expiry - now_s));
+    CheckKind::Identity.passed(format!(
+        "{state}; the registration token for {group} expires in {left}"
+    ))
 }
