@@ -53,14 +53,23 @@ impl<U: Clone + PartialEq> Uplink<U> {
         if urls.is_empty() {
             return;
         }
+
         let urls = &urls[..urls.len().min(MAX_ADVERTISED_URLS)];
         let before = self.addresses();
         for GatewayHistory { address, .. } in &mut self.gateways {
-            let withdrawn_s = address.withdrawn_s.unwrap_or(now_s);
-            address.withdrawn_s = (!urls.contains(&address.url)).then_some(withdrawn_s);
+            if urls.contains(&address.url) {
+                address.withdrawn_s = None;
+            } else if address.withdrawn_s.is_none() {
+                address.withdrawn_s = Some(now_s);
+            }
         }
+
         for url in urls {
-            if self.gateways.iter().all(|known| known.address.url != *url) {
+            if self
+                .gateways
+                .iter()
+                .all(|gateway| gateway.address.url != *url)
+            {
                 let learned = GatewayAddress {
                     url: url.clone(),
                     is_configured: false,
@@ -70,6 +79,7 @@ impl<U: Clone + PartialEq> Uplink<U> {
                 self.gateways.push(GatewayHistory::new(learned));
             }
         }
+
         self.forget_withdrawn(now_s);
         if self.addresses() != before {
             self.random = random;

@@ -321,11 +321,14 @@ impl<U: Clone + PartialEq> Uplink<U> {
     /// until that dial has succeeded or failed.
     pub fn on_gateway_handover(&mut self, slot: usize, epoch: u64, now: Instant) {
         let next_epoch = self.epoch + 1;
-        let is_verified = |slot: &&mut TunnelSlot| matches!(slot.phase, SlotPhase::Verified { .. });
-        let Some(current) = self.current_slot(slot, epoch).filter(is_verified) else {
-            self.disconnect(slot, epoch, DisconnectReason::Closed, now);
-            return;
+        let current = match self.current_slot(slot, epoch) {
+            Some(current) if matches!(current.phase, SlotPhase::Verified { .. }) => current,
+            _ => {
+                self.disconnect(slot, epoch, DisconnectReason::Closed, now);
+                return;
+            }
         };
+
         let gateway = current.connection.gateway;
         current.start_replacing(next_epoch);
         self.epoch = next_epoch;
@@ -346,19 +349,18 @@ impl<U: Clone + PartialEq> Uplink<U> {
         random: u64,
     ) {
         self.random = random;
+
         if let Some(index) = self
             .draining
             .iter()
             .position(|(draining, _)| *draining == epoch)
+            && let Some((_, gateway)) = self.draining.remove(index)
         {
             // The draining process has ended, and a new one may start soon.
-            let gateway = self
-                .draining
-                .remove(index)
-                .map_or(0, |(_, gateway)| gateway);
             self.gateways[gateway].avoid_until = None;
             return self.restart_rebalance(now);
         }
+
         let has_dial_failed =
             self.connecting_slot(slot, epoch).is_some() && reason != DisconnectReason::Duplicate;
         // A proxy that allows only some URLs must not slow down the dials to those.
@@ -369,9 +371,11 @@ impl<U: Clone + PartialEq> Uplink<U> {
         } else {
             reason
         };
+
         let Some(gateway) = self.disconnect(slot, epoch, reason, now) else {
             return;
         };
+
         self.gateways[gateway].is_failing |= has_dial_failed;
         self.revoked |= reason == DisconnectReason::Revoked;
         self.gateways[gateway].failures = self.gateways[gateway].failures.saturating_add(1);
@@ -420,6 +424,7 @@ impl<U: Clone + PartialEq> Uplink<U> {
             {
                 continue;
             }
+
             match self.slots[index].phase {
                 SlotPhase::Waiting { .. } if !self.stopped => {
                     let gateway = self
@@ -436,6 +441,7 @@ impl<U: Clone + PartialEq> Uplink<U> {
                 SlotPhase::Waiting { .. } | SlotPhase::Dialing | SlotPhase::Verified { .. } => {}
             }
         }
+
         if !self.stopped && self.rebalance_at.is_some_and(|due| due <= now) {
             self.rebalance_at = None;
             self.rebalance(now);

@@ -17,29 +17,43 @@ struct TunnelMove {
     gateway: usize,
 }
 
+impl<U> GatewayHistory<U> {
+    /// Returns whether this URL is proven, and dials to it are not failing now.
+    fn works(&self) -> bool {
+        self.address.is_proven && !self.is_failing
+    }
+
+    fn was_drained_recently(&self, now: Instant) -> bool {
+        self.avoid_until.is_some_and(|until| now < until)
+    }
+}
+
 impl<U: Clone + PartialEq> Uplink<U> {
     /// Returns the gateways that a slot without a tunnel dials: the current URLs that are known to
     /// work, or else the withdrawn ones that are, or else the one that worked last. Required URLs
     /// count even while they fail.
     fn candidates(&self) -> Vec<usize> {
-        let all = 0..self.gateways.len();
-        let is_required = |gateway: &usize| self.gateways[*gateway].address.is_required();
-        let is_current = |gateway: &usize| self.gateways[*gateway].address.is_current();
-        let works = |gateway: &usize| {
-            self.gateways[*gateway].address.is_proven && !self.gateways[*gateway].is_failing
-        };
-        if all
-            .clone()
-            .any(|gateway| is_current(&gateway) && works(&gateway))
-        {
-            all.filter(|gateway| is_required(gateway) || (is_current(gateway) && works(gateway)))
-                .collect()
-        } else if all.clone().any(|gateway| works(&gateway)) {
-            all.filter(works).collect()
-        } else {
-            all.filter(|gateway| is_required(gateway) || *gateway == self.last_verified)
-                .collect()
+        let has_working = self.gateways.iter().any(GatewayHistory::works);
+        let has_working_current = self
+            .gateways
+            .iter()
+            .any(|gateway| gateway.works() && gateway.address.is_current());
+
+        let mut candidates = Vec::new();
+        for (index, gateway) in self.gateways.iter().enumerate() {
+            let address = &gateway.address;
+            let is_candidate = if has_working_current {
+                address.is_required() || (address.is_current() && gateway.works())
+            } else if has_working {
+                gateway.works()
+            } else {
+                address.is_required() || index == self.last_verified
+            };
+            if is_candidate {
+                candidates.push(index);
+            }
         }
+        candidates
     }
 
     /// While every candidate fails, the last slot tries the other URLs in turn, on every other
@@ -66,21 +80,24 @@ impl<U: Clone + PartialEq> Uplink<U> {
     /// restart before the failing gateways recover.
     pub(super) fn choose_gateway(&self, index: usize, now: Instant) -> usize {
         let candidates = self.candidates();
-        let drained =
-            |gateway: &GatewayHistory<U>| gateway.avoid_until.is_some_and(|until| now < until);
-        let mut histories = candidates.iter().map(|gateway| &self.gateways[*gateway]);
-        let has_alternative = histories.any(|gateway| !drained(gateway) && gateway.failures == 0);
-        let cost = |&gateway: &usize| {
-            let known = &self.gateways[gateway];
-            let avoided = has_alternative && drained(known);
-            (
-                avoided,
-                self.tunnel_count(gateway),
-                known.failures,
-                self.turn(index, gateway),
-            )
-        };
-        candidates.into_iter().min_by_key(cost).unwrap_or(0)
+        let has_alternative = candidates
+            .iter()
+            .map(|gateway| &self.gateways[*gateway])
+            .any(|history| !history.was_drained_recently(now) && history.failures == 0);
+
+        candidates
+            .into_iter()
+            .min_by_key(|&gateway| {
+                let history = &self.gateways[gateway];
+                let is_avoided = has_alternative && history.was_drained_recently(now);
+                (
+                    is_avoided,
+                    self.tunnel_count(gateway),
+                    history.failures,
+                    self.turn(index, gateway),
+                )
+            })
+            .unwrap_or(0)
     }
 
     /// Returns the position of `gateway` in the order that the tunnel with this `index` prefers.
@@ -120,6 +137,7 @@ impl<U: Clone + PartialEq> Uplink<U> {
         if !self.is_settled() {
             return Vec::new();
         }
+
         let candidates = self.candidates();
         let mut moves = Vec::new();
         for slot in (0..self.slots.len()).rev() {
@@ -135,6 +153,7 @@ impl<U: Clone + PartialEq> Uplink<U> {
                 }
             }
         }
+
         moves
     }
 
@@ -237,6 +256,7 @@ impl<U: Clone + PartialEq> Uplink<U> {
                 .map(|(_, gateway)| gateway.avoid_until.unwrap_or(now))
                 .min()
                 .unwrap_or(now);
+
             // All agents saw the drain at the same time. Jitter prevents a thundering herd when the
             // gateway returns.
             self.rebalance_at = Some(

@@ -161,35 +161,37 @@ impl TunnelSlot {
             self.permanent_backoff.record_uptime(uptime);
             self.lost_at = Some(now);
         }
-        if let Some(spare) = self.spare.take().filter(|spare| !spare.is_lingering) {
+
+        if let Some(spare) = self.spare.take()
+            && !spare.is_lingering
+        {
             self.phase = SlotPhase::Verified { since: spare.since };
             self.connection = spare.connection;
             return;
         }
+
         let refused = reason.needs_operator();
-        let wait = match refused {
-            true => {
-                let max = match reason {
-                    // A revocation is permanent.
-                    DisconnectReason::Revoked => Duration::MAX,
-                    // The dial looks for a new password. It does not resend a rejected one.
-                    DisconnectReason::ProxyRefused => Backoff::REJECTED.min,
-                    _ => timeouts.max_delay_while_rejected,
-                };
-                self.permanent_backoff.next_delay_capped(max, random)
-            }
-            false => {
-                let sessions_wait = self.lost_at.is_some_and(|lost| {
-                    now.saturating_duration_since(lost) < timeouts.resume_window
-                });
-                let max = if sessions_wait {
-                    timeouts.max_delay_while_resuming
-                } else {
-                    Duration::MAX
-                };
-                self.transient_backoff.next_delay_capped(max, random)
-            }
+        let wait = if refused {
+            let max = match reason {
+                // A revocation is permanent.
+                DisconnectReason::Revoked => Duration::MAX,
+                // The dial looks for a new password. It does not resend a rejected one.
+                DisconnectReason::ProxyRefused => Backoff::REJECTED.min,
+                _ => timeouts.max_delay_while_rejected,
+            };
+            self.permanent_backoff.next_delay_capped(max, random)
+        } else {
+            let sessions_wait = self
+                .lost_at
+                .is_some_and(|lost| now.saturating_duration_since(lost) < timeouts.resume_window);
+            let max = if sessions_wait {
+                timeouts.max_delay_while_resuming
+            } else {
+                Duration::MAX
+            };
+            self.transient_backoff.next_delay_capped(max, random)
         };
+
         self.phase = SlotPhase::Waiting {
             until: now + wait,
             refused,
