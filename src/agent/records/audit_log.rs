@@ -136,44 +136,55 @@ impl AuditFile {
 impl AuditLog {
     /// Opens the files. A full or read-only disk is no error, and leads to a gap instead.
     pub fn open(data_dir: &Path, config: &AuditLogConfig) -> io::Result<Self> {
-        let start = |file: AuditFile| {
-            let max_bytes = file.max_bytes(config.max_size.0);
-            let rotation = LogRotation::BySize {
-                max_bytes,
-                min_age: config.min_age,
-                keep: file.rotated_copies(),
-            };
-            let options = AppenderOptions {
-                rotation,
-                queue_capacity: QUEUE_CAPACITY,
-                count,
-                format_gap,
-            };
+        let files = AuditFile::ALL
+            .into_iter()
+            .map(|file| Self::open_file(file, data_dir, config))
+            .collect::<io::Result<_>>()?;
 
-            // One copy does not count, because each rotation deletes a whole one.
-            let capacity = max_bytes * u64::from(file.rotated_copies());
-            let existing = file.measure_copies(data_dir);
-            let budget = EntryBudget::new(capacity, config.min_age, &existing, Instant::now());
-            let budget = Arc::new(Mutex::new(budget));
-
-            let writer = BudgetedWriter {
-                file,
-                is_required: config.required,
-                budget: budget.clone(),
-            };
-            let format = move |line: &AuditLine, text: &mut Vec<u8>| writer.format(line, text);
-            let appender = LineAppender::start(&file.path(data_dir), options, format)?;
-            Ok(OpenFile { appender, budget })
-        };
         Ok(Self {
-            files: AuditFile::ALL
-                .into_iter()
-                .map(start)
-                .collect::<io::Result<_>>()?,
+            files,
             repeats: Arc::new(Mutex::new(RateLimit::new(REPEAT_INTERVAL, REPEAT_BURST))),
             hasher: RandomState::new(),
             is_required: config.required,
         })
+    }
+
+    /// Starts the writer of one file, with a budget that accounts for its existing copies.
+    fn open_file(
+        file: AuditFile,
+        data_dir: &Path,
+        config: &AuditLogConfig,
+    ) -> io::Result<OpenFile> {
+        let max_bytes = file.max_bytes(config.max_size.0);
+        let rotation = LogRotation::BySize {
+            max_bytes,
+            min_age: config.min_age,
+            keep: file.rotated_copies(),
+        };
+        let options = AppenderOptions {
+            rotation,
+            queue_capacity: QUEUE_CAPACITY,
+            count,
+            format_gap,
+        };
+
+        // One copy does not count, because each rotation deletes a whole one.
+        let capacity = max_bytes * u64::from(file.rotated_copies());
+        let existing = file.measure_copies(data_dir);
+        let budget = EntryBudget::new(capacity, config.min_age, &existing, Instant::now());
+        let budget = Arc::new(Mutex::new(budget));
+
+        let writer = BudgetedWriter {
+            file,
+            is_required: config.required,
+            budget: budget.clone(),
+        };
+        let appender = LineAppender::start(
+            &file.path(data_dir),
+            options,
+            move |line: &AuditLine, text: &mut Vec<u8>| writer.format(line, text),
+        )?;
+        Ok(OpenFile { appender, budget })
     }
 
     pub fn record(&self, entry: AuditEntry) {
@@ -193,10 +204,16 @@ impl AuditLog {
         }
 
         let now = Instant::now();
-        let is_unusable =
-            |file: &OpenFile| file.appender.gap().is_some() || file.budget.lock().is_full(now);
+        if self
+            .files
+            .iter()
+            .any(|file| file.appender.gap().is_some() || file.budget.lock().is_full(now))
+        {
+            return true;
+        }
+
         let sessions = &self.files[AuditFile::Sessions as usize].budget;
-        self.files.iter().any(is_unusable) || !sessions.lock().has_room_for(source, now)
+        !sessions.lock().has_room_for(source, now)
     }
 
     /// Waits until all earlier entries and the markers for gaps are on disk, or have failed. A marker

@@ -13,17 +13,19 @@ pub async fn record_config_changes(
     mut logged: Arc<SignedConfig>,
     mut views: watch::Receiver<Arc<GroupView>>,
 ) {
-    let mut logged_members = (0, BTreeMap::new());
+    let mut logged_epoch = 0;
+    let mut logged_members = BTreeMap::new();
     loop {
         let view = views.borrow_and_update().clone();
+
         if view.state.signed_config.version() != logged.version() {
-            describe_changes(&logged, &view.state)
-                .into_iter()
-                .for_each(|entry| log.record(entry));
+            for entry in describe_changes(&logged, &view.state) {
+                log.record(entry);
+            }
             logged = view.state.signed_config.clone();
         }
-        if view.epoch != logged_members.0 || !view.state.members.keys().eq(logged_members.1.keys())
-        {
+
+        if view.epoch != logged_epoch || !view.state.members.keys().eq(logged_members.keys()) {
             let members: BTreeMap<_, _> = view
                 .state
                 .members
@@ -34,8 +36,10 @@ pub async fn record_config_changes(
                 epoch: view.epoch,
                 members: members.clone(),
             });
-            logged_members = (view.epoch, members);
+            logged_epoch = view.epoch;
+            logged_members = members;
         }
+
         drop(view);
         if views.changed().await.is_err() {
             return;
@@ -49,6 +53,7 @@ fn describe_changes(old: &SignedConfig, state: &GroupState) -> Vec<AuditEntry> {
     let mut entries = Vec::new();
     let mut previous_revision = old.revision();
     let mut latest_author = None;
+
     for change in state
         .recent_changes
         .iter()
@@ -62,6 +67,7 @@ fn describe_changes(old: &SignedConfig, state: &GroupState) -> Vec<AuditEntry> {
             latest_author = gateway_claims;
             break;
         }
+
         let revision = change.revision;
         entries.push(AuditEntry::ConfigChanged {
             previous_revision,
@@ -71,6 +77,7 @@ fn describe_changes(old: &SignedConfig, state: &GroupState) -> Vec<AuditEntry> {
         });
         previous_revision = revision;
     }
+
     entries.push(AuditEntry::ConfigChanged {
         previous_revision: old.revision(),
         revision: state.revision,
