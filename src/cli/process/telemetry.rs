@@ -69,6 +69,7 @@ impl Telemetry {
         let (buffer, buffer_filter) = buffer
             .map(|buffer| log_buffer_layer::build_layer(buffer, filter))
             .unzip();
+
         let (filter, handle) = reload::Layer::new(base);
         let lines = log_writer::LogWriter::start(output());
         let layer = fmt::layer()
@@ -78,20 +79,28 @@ impl Telemetry {
             LogFormat::Text => layer.with_ansi(supports_color(&io::stderr())).boxed(),
             LogFormat::Json => layer.json().flatten_event(true).boxed(),
         };
+
         // Only an agent has a buffer.
         let layer = match buffer_filter {
             Some(_) => layer.with_filter(filter.and(LogRateLimit::new())).boxed(),
             None => layer.with_filter(filter).boxed(),
         };
+
         tracing_subscriber::registry()
             .with(layer)
             .with(buffer)
             .try_init()
             .or_usage("logging is already initialized")?;
+
         if *Timing::current() != Timing::DEFAULT {
             tracing::warn!("WARREN_TEST_SHORT_TIMERS is set, which is only for Warren's own tests");
         }
-        let prometheus = has_metrics.then(install_recorder).transpose()?;
+
+        let prometheus = if has_metrics {
+            Some(install_recorder()?)
+        } else {
+            None
+        };
         let data_dir = data_dir.to_owned();
         let log_writer = Some(Arc::new(lines));
         Ok(Self {

@@ -46,19 +46,27 @@ struct AgentReadyFile {
 
 /// Runs an agent until it has drained or is stopped.
 pub fn run(args: &AgentArgs) -> anyhow::Result<()> {
-    let load_config = || {
-        hot_restart::run_current_release(args)?;
-        // Whoever controls the config file chooses the files that it names.
-        args.config.as_deref().map_or(Ok(()), become_owner)?;
-        Ok(AgentConfig::load(args.config.as_deref(), overrides(args))?)
-    };
-    let result = hot_restart::run_detached(load_config, |config| run_with_config(args, config));
+    let result = hot_restart::run_detached(
+        || load_agent_config(args),
+        |config| run_with_config(args, config),
+    );
 
     #[cfg(target_os = "linux")]
     if let Err(error) = &result {
         super::systemd_status::publish_failure(error);
     }
     result
+}
+
+/// Loads the config, after switching to the current release and to the file's owner.
+fn load_agent_config(args: &AgentArgs) -> anyhow::Result<AgentConfig> {
+    hot_restart::run_current_release(args)?;
+
+    // Whoever controls the config file chooses the files that it names.
+    if let Some(path) = args.config.as_deref() {
+        become_owner(path)?;
+    }
+    Ok(AgentConfig::load(args.config.as_deref(), overrides(args))?)
 }
 
 fn run_with_config(args: &AgentArgs, config: AgentConfig) -> anyhow::Result<()> {
@@ -100,19 +108,12 @@ async fn serve(
     mut config: AgentConfig,
     swept: CancellationToken,
 ) -> anyhow::Result<()> {
-    let filter = &config.reloadable.log_filter;
     let logs = LogBuffer::default();
-    let telemetry = Telemetry::start(
-        filter,
-        config.log.format,
-        // The diagnostics socket serves them too.
-        config.metrics.is_some() || cfg!(target_os = "linux"),
-        &config.data_dir,
-        Some(logs.clone()),
-    )?;
+    let telemetry = start_telemetry(&config, &logs)?;
     let signals = ShutdownSignals::listen_with_reload()?;
     process_limits::raise_open_files();
     process_limits::keep_memory_private();
+
     let mut restart = HotRestart::start(config.data_dir.clone(), String::new()).await?;
     let is_successor = restart.generation().is_some();
     if args.stop_with_stdin {
@@ -121,6 +122,7 @@ async fn serve(
     if !is_successor {
         remove_ready_file(args.ready_file.as_deref())?;
     }
+
     let conditions = ProcessConditions::default();
     conditions.raise(ConditionKind::NoTunnel, "the agent is starting");
     let site = StatusSource::new(&config, conditions.subscribe());
@@ -130,6 +132,7 @@ async fn serve(
         probes: ReadinessProbes::default(),
         restart: restart.status(),
     };
+
     let pages = status_page::router(site.clone());
     let metrics_server = config
         .metrics
@@ -138,16 +141,11 @@ async fn serve(
     let metrics = metrics_server.as_ref().map(|server| server.address);
     config.metrics_bound = metrics;
     config.update_obstacle = restart.update_obstacle();
-    if !is_successor {
-        let report = |detail: &str| conditions.raise(ConditionKind::NoTunnel, detail);
-        let locking =
-            DataDirLock::acquire(&config.data_dir, config.reloadable.drain_timeout, report);
-        let Some(lock) = signals.drain.run_until_cancelled(locking).await else {
-            return Ok(());
-        };
-        lock?.hold_until_exit();
-        conditions.raise(ConditionKind::NoTunnel, "the agent is starting");
+
+    if !is_successor && !lock_data_dir(&config, &conditions, &signals.drain).await? {
+        return Ok(());
     }
+
     #[cfg(target_os = "linux")]
     let _diagnostics_task = crate::serve::metrics_server::diagnostics::serve(
         &config.data_dir,
@@ -157,6 +155,7 @@ async fn serve(
     )?;
     #[cfg(target_os = "linux")]
     let _systemd_status_task = super::systemd_status::publish(site.clone(), restart.status());
+
     // Enrollment may wait for a gateway or an approval for as long as it takes, which must not hold
     // up a boot.
     restart.notify_started();
@@ -170,18 +169,15 @@ async fn serve(
         // The agent is still waiting for a gateway or for approval, so there is nothing to drain.
         () = signals.drain.cancelled() => return Ok(()),
     };
-    let until_swept = agent.wait_until_swept();
-    let stop_agent = stop.clone();
-    let _swept_task = AbortOnDropHandle::new(tokio::spawn(async move {
-        until_swept.await;
-        swept.cancel();
-        stop_agent.cancel();
-    }));
+
+    let _swept_task = stop_when_swept(&agent, swept, stop.clone());
+
     site.attach(agent.status_reader());
     let exporter = exporter
         .map(|exporter| exporter.start("warren-agent", otlp_attributes(agent.info(), &agent_name)));
     let _filter_task =
         reload_log_filter_on_change(agent.watch_reloadable_config(), telemetry.clone());
+
     let ready = agent.wait_until_ready();
     let state = agent.watch_uplink();
     let server = Server::Agent(agent.handover());
@@ -191,6 +187,7 @@ async fn serve(
         taken_over = restart.take_over(&server) => taken_over?,
         () = &mut running => return Ok(()),
     }
+
     let _restart_task = restart.serve(server, telemetry, signals.drain, stop.clone());
     let info = tokio::select! {
         () = &mut running => None,
@@ -198,25 +195,84 @@ async fn serve(
     };
     if let Some(info) = info {
         tracing::info!(agent = %info.id, group = %info.group, peer_addr = %info.peer, "agent ready");
-        if let Some(path) = &args.ready_file {
-            let announce = async {
-                ready_file::write_when_possible(path, &info).await?;
-                maintain_ready_file(path, &info, state).await;
-                anyhow::Ok(())
-            };
-            tokio::select! {
-                () = &mut running => {}
-                written = announce => {
-                    written?;
-                    running.await;
-                }
-            }
-        } else {
-            running.await;
+        match args.ready_file.as_deref() {
+            Some(path) => run_with_ready_file(&mut running, path, &info, state).await?,
+            None => running.await,
         }
     }
+
     if let Some(exporter) = exporter {
         exporter.shutdown(&stop).await;
+    }
+    Ok(())
+}
+
+fn start_telemetry(config: &AgentConfig, logs: &LogBuffer) -> anyhow::Result<Telemetry> {
+    // The diagnostics socket serves metrics too.
+    let has_metrics = config.metrics.is_some() || cfg!(target_os = "linux");
+    let telemetry = Telemetry::start(
+        &config.reloadable.log_filter,
+        config.log.format,
+        has_metrics,
+        &config.data_dir,
+        Some(logs.clone()),
+    )?;
+    Ok(telemetry)
+}
+
+/// Locks the data directory until the exit. Returns `false` if a drain starts first.
+async fn lock_data_dir(
+    config: &AgentConfig,
+    conditions: &ProcessConditions,
+    drain: &CancellationToken,
+) -> anyhow::Result<bool> {
+    let locking = DataDirLock::acquire(
+        &config.data_dir,
+        config.reloadable.drain_timeout,
+        |detail| conditions.raise(ConditionKind::NoTunnel, detail),
+    );
+    let Some(lock) = drain.run_until_cancelled(locking).await else {
+        return Ok(false);
+    };
+
+    lock?.hold_until_exit();
+    conditions.raise(ConditionKind::NoTunnel, "the agent is starting");
+    Ok(true)
+}
+
+/// Cancels `swept` and then `stop` once the agent has to enroll again.
+fn stop_when_swept(
+    agent: &Agent,
+    swept: CancellationToken,
+    stop: CancellationToken,
+) -> AbortOnDropHandle<()> {
+    let until_swept = agent.wait_until_swept();
+    AbortOnDropHandle::new(tokio::spawn(async move {
+        until_swept.await;
+        swept.cancel();
+        stop.cancel();
+    }))
+}
+
+/// Drives the `running` agent to its end, and keeps the ready file current meanwhile.
+async fn run_with_ready_file(
+    mut running: impl Future<Output = ()> + Unpin,
+    path: &Path,
+    info: &AgentReadyFile,
+    state: watch::Receiver<UplinkStatus>,
+) -> anyhow::Result<()> {
+    let announce = async {
+        ready_file::write_when_possible(path, info).await?;
+        maintain_ready_file(path, info, state).await;
+        anyhow::Ok(())
+    };
+
+    tokio::select! {
+        () = &mut running => {}
+        written = announce => {
+            written?;
+            running.await;
+        }
     }
     Ok(())
 }
@@ -228,33 +284,39 @@ async fn maintain_ready_file(
     info: &AgentReadyFile,
     mut state: watch::Receiver<UplinkStatus>,
 ) {
-    let is_serving = |state: &UplinkStatus| state.verified > 0 && !state.revoked;
-    // A ready file error must not stop the agent.
-    let log_error = |result: anyhow::Result<()>| {
-        if let Err(error) = result {
-            tracing::warn!(
-                error = format!("{error:#}"),
-                "failed to update the ready file"
-            );
-        }
-    };
     loop {
         if state.wait_for(|state| !is_serving(state)).await.is_err() {
             return;
         }
+
         match timeout(NOT_READY_DELAY, state.wait_for(is_serving)).await {
             // The tunnel came back in time.
             Ok(Ok(_)) => continue,
             Ok(Err(_)) => return,
             Err(_) => {
                 let path = path.to_owned();
-                log_error(offload!(ready_file::remove(&path)).await);
+                log_ready_file_error(offload!(ready_file::remove(&path)).await);
             }
         }
+
         if state.wait_for(is_serving).await.is_err() {
             return;
         }
-        log_error(ready_file::write_when_possible(path, info).await);
+        log_ready_file_error(ready_file::write_when_possible(path, info).await);
+    }
+}
+
+fn is_serving(state: &UplinkStatus) -> bool {
+    state.verified > 0 && !state.revoked
+}
+
+/// Only logs the error, because the ready file must not stop the agent.
+fn log_ready_file_error(result: anyhow::Result<()>) {
+    if let Err(error) = result {
+        tracing::warn!(
+            error = format!("{error:#}"),
+            "failed to update the ready file"
+        );
     }
 }
 

@@ -48,6 +48,16 @@ pub(super) enum LockError {
     Io { path: PathBuf, source: io::Error },
 }
 
+impl LockError {
+    fn from_io(data_dir: &Path, source: io::Error) -> Self {
+        let path = data_dir.to_owned();
+        match source.kind() {
+            io::ErrorKind::PermissionDenied => Self::PermissionDenied { path },
+            _ => Self::Io { path, source },
+        }
+    }
+}
+
 impl DataDirLock {
     /// Creates `data_dir` if necessary, and locks it. If another process has the lock, calls
     /// `report` with a description, and waits for as long as a process with this `drain_timeout`
@@ -57,23 +67,18 @@ impl DataDirLock {
         drain_timeout: Duration,
         report: impl FnOnce(&str),
     ) -> Result<Self, LockError> {
-        let failed = |source: io::Error| match source.kind() {
-            io::ErrorKind::PermissionDenied => LockError::PermissionDenied {
-                path: data_dir.to_owned(),
-            },
-            _ => LockError::Io {
-                path: data_dir.to_owned(),
-                source,
-            },
-        };
-        let file = open_lock_file(data_dir).map_err(failed)?;
+        let file =
+            open_lock_file(data_dir).map_err(|source| LockError::from_io(data_dir, source))?;
+
         let started = Instant::now();
         let timeout = drain_timeout + EXIT_ALLOWANCE;
         let mut report = Some(report);
         loop {
             match file.try_lock() {
                 Ok(()) => return Ok(Self(file)),
-                Err(TryLockError::Error(source)) => return Err(failed(source)),
+                Err(TryLockError::Error(source)) => {
+                    return Err(LockError::from_io(data_dir, source));
+                }
                 Err(TryLockError::WouldBlock) if started.elapsed() >= timeout => {
                     return Err(LockError::InUse {
                         path: data_dir.to_owned(),
@@ -81,6 +86,7 @@ impl DataDirLock {
                 }
                 Err(TryLockError::WouldBlock) => {}
             }
+
             if let Some(report) = report.take() {
                 let detail =
                     "the data directory is in use by another process, waiting for it to exit";
@@ -112,14 +118,18 @@ impl DataDirLock {
     /// Takes a predecessor's lock, which must be that of `data_dir`.
     pub(super) fn inherit(file: File, data_dir: &Path) -> anyhow::Result<Self> {
         use std::os::unix::fs::MetadataExt;
-        let identify = |metadata: std::fs::Metadata| (metadata.dev(), metadata.ino());
-        let is_same = data_dir.join(LOCK_FILE).metadata().ok().map(identify)
-            == Some(identify(file.metadata()?));
+
+        let expected = data_dir.join(LOCK_FILE).metadata();
+        let inherited = file.metadata()?;
+        let is_same = expected.is_ok_and(|expected| {
+            expected.dev() == inherited.dev() && expected.ino() == inherited.ino()
+        });
         anyhow::ensure!(
             is_same,
             "`{}` is not the data directory of the running process; changing it needs a restart",
             data_dir.display()
         );
+
         Ok(Self(file))
     }
 

@@ -1,12 +1,15 @@
 //! `warren gateway`: runs a gateway, or one of its maintenance operations.
 
-use std::{net::SocketAddr, path::PathBuf};
+use std::{
+    net::SocketAddr,
+    path::{Path, PathBuf},
+};
 
 use axum::Router;
 use serde::Serialize;
 use serde_json::json;
 use tokio::sync::watch;
-use tokio_util::task::AbortOnDropHandle;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use warren_core::condition::{Condition, ConditionKind, ConditionSet};
 use warren_fs::path_owner::{become_owner, find_owner};
 use warren_gateway::{
@@ -54,8 +57,10 @@ struct GatewayReadyFile {
 
 /// Runs a gateway until it has drained or is stopped.
 pub fn run(args: &GatewayArgs, format: OutputFormat) -> anyhow::Result<()> {
-    let run = |config| run_with_config(args, config, format);
-    hot_restart::run_detached(|| load_config(args), run)
+    hot_restart::run_detached(
+        || load_config(args),
+        |config| run_with_config(args, config, format),
+    )
 }
 
 fn run_with_config(
@@ -96,26 +101,10 @@ async fn serve(
     config: GatewayConfig,
     format: OutputFormat,
 ) -> anyhow::Result<()> {
-    if args.new_admin_token {
-        let path = warren_gateway::setup::reset_admin_token(&config).await?;
-        output::print_stderr(
-            "Created a new token for user `admin`. The previous token is no longer valid.",
-        );
-        return output::print(&format!("{}\n", absolute(path).display()));
-    }
-    if args.accept_restore {
-        return import_export::accept_restore(&config.store).await;
-    }
-    if let Some(file) = &args.move_from {
-        Box::pin(warren_gateway::setup::move_store(&config, file)).await?;
-        output::print_stderr("Moved the store. Restart the gateway to use the new one.");
-    }
-    if args.check_store || args.move_from.is_some() {
-        return Ok(Box::pin(warren_gateway::setup::check_store(&config)).await?);
-    }
-    if key_rotation::run_if_requested(&args.keys, &config, format).await? {
+    if run_maintenance(args, &config, format).await? {
         return Ok(());
     }
+
     let telemetry = Telemetry::start(
         &config.log.filter,
         config.log.format,
@@ -126,18 +115,18 @@ async fn serve(
     let signals = ShutdownSignals::listen()?;
     process_limits::raise_open_files();
     process_limits::keep_memory_private();
+
     let mut restart = HotRestart::start(config.data_dir.clone(), config.store.to_string()).await?;
     let generation = restart.generation();
     if args.stop_with_stdin {
         restart.stop_with_stdin(&signals)?;
     }
+
     let ready_file = config.ready_file.clone();
     if generation.is_none() {
         remove_ready_file(ready_file.as_deref())?;
     }
-    let not_accepting = |detail: &str| {
-        ConditionSet::from_iter([Condition::new(ConditionKind::NotAccepting, detail)])
-    };
+
     let (conditions, conditions_rx) = watch::channel(not_accepting(STARTING));
     let probes = ReadinessProbes::default();
     let metrics_state = MetricsState {
@@ -146,22 +135,17 @@ async fn serve(
         probes: probes.clone(),
         restart: restart.status(),
     };
+
     let proxies = Some(config.trusted_proxies.clone());
     let metrics_server = config
         .metrics
         .map(|address| MetricsServer::start(address, metrics_state, Router::new(), proxies))
         .transpose()?;
     let metrics = metrics_server.as_ref().map(|server| server.address);
-    if generation.is_none() {
-        // Lock first, so that no migration changes the store under a gateway that is still
-        // draining.
-        let report = |detail: &str| drop(conditions.send_replace(not_accepting(detail)));
-        let locking = DataDirLock::acquire(&config.data_dir, config.drain_timeout, report);
-        let Some(lock) = signals.drain.run_until_cancelled(locking).await else {
-            return Ok(());
-        };
-        lock?.hold_until_exit();
-        conditions.send_replace(not_accepting(STARTING));
+
+    // Lock first, so that no migration changes the store under a gateway that is still draining.
+    if generation.is_none() && !lock_data_dir(&config, &conditions, &signals.drain).await? {
+        return Ok(());
     }
 
     let (tracer, exporter) = otlp::init();
@@ -170,11 +154,13 @@ async fn serve(
         built = Gateway::build(config, tracer, generation) => built?,
         () = signals.drain.cancelled() => return Ok(()),
     };
+
     telemetry.set_group_metrics(gateway.group_metrics());
     let gateway = gateway.with_readiness_probes(probes);
     let server = Server::Gateway(gateway.handover());
     restart.wait_for_release().await?;
     restart.take_over(&server).await?;
+
     let info = GatewayReadyFile::new(&gateway, metrics);
     let attributes = [("service.instance.id", info.id.clone())];
     let exporter = exporter.map(|exporter| exporter.start("warren-gateway", attributes));
@@ -183,6 +169,7 @@ async fn serve(
         gateway.watch_conditions(),
         conditions,
     )));
+
     let running = gateway.run(signals.drain.clone(), signals.stop);
     tokio::pin!(running);
     let is_serving = tokio::select! {
@@ -192,22 +179,88 @@ async fn serve(
     if is_serving {
         restart.notify_started();
         let _restart_task = restart.serve(server, telemetry, signals.drain, stop.clone());
-        let announce = async {
-            match &ready_file {
-                Some(path) => ready_file::write_when_possible(path, &info).await,
-                None => Ok(()),
-            }
-        };
-        tokio::select! {
-            _ = &mut running => {}
-            written = announce => {
-                written?;
-                running.await;
-            }
-        }
+        run_with_ready_file(running, ready_file.as_deref(), &info).await?;
     }
+
     if let Some(exporter) = exporter {
         exporter.shutdown(&stop).await;
+    }
+    Ok(())
+}
+
+/// Runs the maintenance operation that the flags request. Returns `false` if they request none.
+async fn run_maintenance(
+    args: &GatewayArgs,
+    config: &GatewayConfig,
+    format: OutputFormat,
+) -> anyhow::Result<bool> {
+    if args.new_admin_token {
+        let path = warren_gateway::setup::reset_admin_token(config).await?;
+        output::print_stderr(
+            "Created a new token for user `admin`. The previous token is no longer valid.",
+        );
+        output::print(&format!("{}\n", absolute(path).display()))?;
+        return Ok(true);
+    }
+
+    if args.accept_restore {
+        import_export::accept_restore(&config.store).await?;
+        return Ok(true);
+    }
+
+    if let Some(file) = &args.move_from {
+        Box::pin(warren_gateway::setup::move_store(config, file)).await?;
+        output::print_stderr("Moved the store. Restart the gateway to use the new one.");
+    }
+    if args.check_store || args.move_from.is_some() {
+        Box::pin(warren_gateway::setup::check_store(config)).await?;
+        return Ok(true);
+    }
+
+    key_rotation::run_if_requested(&args.keys, config, format).await
+}
+
+/// Locks the data directory until the exit. Returns `false` if a drain starts first.
+async fn lock_data_dir(
+    config: &GatewayConfig,
+    conditions: &watch::Sender<ConditionSet>,
+    drain: &CancellationToken,
+) -> anyhow::Result<bool> {
+    let locking = DataDirLock::acquire(&config.data_dir, config.drain_timeout, |detail| {
+        conditions.send_replace(not_accepting(detail));
+    });
+    let Some(lock) = drain.run_until_cancelled(locking).await else {
+        return Ok(false);
+    };
+
+    lock?.hold_until_exit();
+    conditions.send_replace(not_accepting(STARTING));
+    Ok(true)
+}
+
+fn not_accepting(detail: &str) -> ConditionSet {
+    ConditionSet::from_iter([Condition::new(ConditionKind::NotAccepting, detail)])
+}
+
+/// Drives the `running` gateway to its end, and writes the ready file meanwhile.
+async fn run_with_ready_file(
+    mut running: impl Future + Unpin,
+    path: Option<&Path>,
+    info: &GatewayReadyFile,
+) -> anyhow::Result<()> {
+    let announce = async {
+        match path {
+            Some(path) => ready_file::write_when_possible(path, info).await,
+            None => Ok(()),
+        }
+    };
+
+    tokio::select! {
+        _ = &mut running => {}
+        written = announce => {
+            written?;
+            running.await;
+        }
     }
     Ok(())
 }

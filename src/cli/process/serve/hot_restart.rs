@@ -99,24 +99,29 @@ impl HotRestart {
         let requests =
             signal(SignalKind::user_defined2()).context("failed to install signal handler")?;
         let status = RestartStatus::default();
+
         // A successor takes the path and the standard input from its predecessor. Its own standard
         // input is the channel, and its own binary may be a release that an update has installed.
         let (takeover, program, stdin) =
             match Takeover::receive(&data_dir, &store, &status.predecessors).await? {
                 Some((takeover, program, stdin)) => (Some(takeover), program, stdin),
-                None => (
-                    None,
-                    launcher::installed_binary().map_or_else(old_process::find_program, Ok)?,
-                    io::stdin()
+                None => {
+                    let program = match launcher::installed_binary() {
+                        Some(program) => program,
+                        None => old_process::find_program()?,
+                    };
+                    let stdin = io::stdin()
                         .as_fd()
                         .try_clone_to_owned()
                         .ok()
-                        .map(File::from),
-                ),
+                        .map(File::from);
+                    (None, program, stdin)
+                }
             };
         if takeover.is_some() {
             status.role.send_replace(Role::Successor);
         }
+
         Ok(Self {
             data_dir,
             store,

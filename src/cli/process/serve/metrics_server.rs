@@ -69,9 +69,10 @@ impl MetricsServer {
         pages: Router,
         trusted_proxies: Option<TrustedProxies>,
     ) -> anyhow::Result<Self> {
-        let failed = || format!("failed to listen on metrics address {address}");
-        let listener = Listener::bind("metrics", address, |_| Ok(())).with_context(failed)?;
-        let address = listener.local_addr().with_context(failed)?;
+        let (listener, address) = Listener::bind("metrics", address, |_| Ok(()))
+            .and_then(|listener| listener.local_addr().map(|bound| (listener, bound)))
+            .with_context(|| format!("failed to listen on metrics address {address}"))?;
+
         let restart = state.restart.clone();
         let router = router(state).merge(pages);
         let accepting = accept_loop(
@@ -80,6 +81,7 @@ impl MetricsServer {
             trusted_proxies.map(Arc::new),
             restart.clone(),
         );
+
         Ok(Self {
             address,
             _accept_task: spawn_while_in_charge(restart, accepting),
@@ -159,6 +161,7 @@ async fn accept_loop(
         let router = router.clone().layer(Extension(ClientAddr(peer)));
         connections.wait_for_evicted_to_close().await;
         let mut ticket = connections.admit(peer.ip());
+
         let trusted_proxies = trusted_proxies.clone();
         let restart = restart.clone();
         let serving = async move {
@@ -169,6 +172,7 @@ async fn accept_loop(
             }
             serve_connection(stream, router, &restart).await;
         };
+
         tokio::spawn(async move {
             tokio::select! {
                 () = serving => {}
@@ -190,6 +194,7 @@ async fn serve_connection(
         .header_read_timeout(HEADER_READ_TIMEOUT);
     let connection =
         server.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
+
     let serving = async {
         let mut connection = std::pin::pin!(connection);
         tokio::select! {
@@ -199,6 +204,7 @@ async fn serve_connection(
         }
         connection.await
     };
+
     if let Ok(Err(error)) = timeout(MAX_CONNECTION_AGE, serving).await {
         tracing::debug!(%error, "metrics connection closed with an error");
     }

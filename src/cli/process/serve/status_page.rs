@@ -20,6 +20,7 @@ use warren_gateway::console::{asset_route, file_route};
 
 const PAGE: &str = include_str!("status_page/index.html");
 const SCRIPT: &str = include_str!("status_page/site.js");
+const STARTING: (StatusCode, &str) = (StatusCode::SERVICE_UNAVAILABLE, "the agent is starting\n");
 
 /// The remote address of a request.
 #[derive(Debug, Clone, Copy)]
@@ -42,25 +43,29 @@ pub(crate) fn router(site: StatusSource) -> Router {
 
 /// Returns the routes for the agent's status as JSON. They do not check access.
 pub(crate) fn data_router(site: StatusSource) -> Router {
-    const STARTING: (StatusCode, &str) =
-        (StatusCode::SERVICE_UNAVAILABLE, "the agent is starting\n");
-
-    let status = async |State(site): State<StatusSource>| Json(site.status());
-    let group = async |State(site): State<StatusSource>| {
-        site.reader()
-            .map(|agent| Json(agent.group_status()))
-            .ok_or(STARTING)
-    };
-    let config = async |State(site): State<StatusSource>| {
-        site.reader()
-            .map(|agent| Json(agent.config_status()))
-            .ok_or(STARTING)
-    };
     Router::new()
-        .route("/status", get(status))
-        .route("/group", get(group))
-        .route("/config", get(config))
+        .route("/status", get(serve_status))
+        .route("/group", get(serve_group))
+        .route("/config", get(serve_config))
         .with_state(site)
+}
+
+async fn serve_status(State(site): State<StatusSource>) -> Response {
+    Json(site.status()).into_response()
+}
+
+async fn serve_group(State(site): State<StatusSource>) -> Response {
+    match site.reader() {
+        Some(agent) => Json(agent.group_status()).into_response(),
+        None => STARTING.into_response(),
+    }
+}
+
+async fn serve_config(State(site): State<StatusSource>) -> Response {
+    match site.reader() {
+        Some(agent) => Json(agent.config_status()).into_response(),
+        None => STARTING.into_response(),
+    }
 }
 
 async fn check_access(

@@ -38,17 +38,21 @@ impl LogBufferFilter {
     fn update(&self, change: impl FnOnce(&mut FilterState)) {
         let mut state = self.state.lock();
         change(&mut state);
+
         let FilterState {
             directives,
             debug_enabled,
         } = &*state;
         // The last default level wins, and `debug` would be less than `trace`.
-        let is_tracing = directives.split(',').any(|it| it.trim() == "trace");
+        let is_tracing = directives
+            .split(',')
+            .any(|directive| directive.trim() == "trace");
         let filter = if *debug_enabled && !is_tracing {
             format!("{directives},debug")
         } else {
             directives.clone()
         };
+
         if let Ok(filter) = parse_filter(&filter) {
             (self.reload)(filter);
         }
@@ -64,20 +68,24 @@ pub(super) fn build_layer<S: Subscriber + for<'a> LookupSpan<'a>>(
     // The caller has already validated the filter.
     let (filter_layer, handle) = reload::Layer::new(parse_filter(filter).unwrap_or_default());
     let reload = Box::new(move |filter| drop(handle.reload(filter)));
+
     let state = Mutex::new(FilterState {
         directives: filter.to_owned(),
         debug_enabled: false,
     });
     let control = Arc::new(LogBufferFilter { state, reload });
+
     let toggle = control.clone();
     buffer.on_verbose_change(move |enabled| {
         tracing::info!(enabled = enabled, "remote debug logging setting changed");
         toggle.update(|state| state.debug_enabled = enabled);
     });
+
     let layer = fmt::layer()
         .with_ansi(false)
         .with_writer(move || buffer.clone())
         .log_internal_errors(false);
+
     // Without a level hint, the pair of filters would enable every level.
     let may_leave_site =
         filter_fn(|event| event.target() != SITE_ONLY_LOG).with_max_level_hint(Level::TRACE);

@@ -25,7 +25,14 @@ static LOG: OnceLock<RotatingLog> = OnceLock::new();
 #[derive(Debug)]
 struct RotatingLog {
     path: PathBuf,
-    file: Mutex<(File, u64)>,
+    file: Mutex<OpenLog>,
+}
+
+#[derive(Debug)]
+struct OpenLog {
+    file: File,
+    /// The file's length in bytes.
+    size: u64,
 }
 
 /// Redirects the log to this file. Call this once, before anything is logged.
@@ -71,8 +78,8 @@ impl Write for LogFileWriter {
 
 impl RotatingLog {
     fn write(&self, line: &[u8]) -> io::Result<usize> {
-        let mut file = self.file.lock();
-        if file.1 >= MAX_LOG_BYTES {
+        let mut log = self.file.lock();
+        if log.size >= MAX_LOG_BYTES {
             let mut backup = self.path.clone().into_os_string();
             backup.push(".1");
             // The rename fails while another process has the backup open. The log then grows until
@@ -82,17 +89,18 @@ impl RotatingLog {
                     return Ok(line.len());
                 }
             } else if fs::rename(&self.path, backup).is_ok() {
-                *file = open(&self.path)?;
+                *log = open(&self.path)?;
             }
         }
-        let count = file.0.write(line)?;
-        file.1 += count as u64;
+
+        let count = log.file.write(line)?;
+        log.size += count as u64;
         Ok(count)
     }
 }
 
-fn open(path: &Path) -> io::Result<(File, u64)> {
+fn open(path: &Path) -> io::Result<OpenLog> {
     let file = OpenOptions::new().create(true).append(true).open(path)?;
     let size = file.metadata()?.len();
-    Ok((file, size))
+    Ok(OpenLog { file, size })
 }

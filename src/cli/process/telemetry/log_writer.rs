@@ -28,13 +28,17 @@ impl LogWriter {
             counter: counter.clone(),
             reported: 0,
         };
+
         let (writer, worker) = NonBlockingBuilder::default()
             .buffered_lines_limit(MAX_QUEUED_LINES)
             .lossy(true)
             .thread_name("log")
             .finish(reporter);
+
+        // The counter exists only once the writer does, which already needs the reporter.
         let dropped = writer.error_counter();
         counter.get_or_init(|| dropped.clone());
+
         Self {
             writer,
             dropped,

@@ -153,6 +153,7 @@ pub(crate) fn record_dropped_log_lines(count: usize) {
 pub(crate) fn record_process_metrics(data_dir: &Path) -> String {
     let usage = ProcessUsage::now();
     let space = DiskSpace::of(data_dir);
+
     gauge!(BUILD_INFO, "version" => warren_core::release::version()).set(1.0);
     let values = [
         (
@@ -167,11 +168,13 @@ pub(crate) fn record_process_metrics(data_dir: &Path) -> String {
         ),
         (DATA_SIZE_BYTES, space.map(|space| space.size_bytes as f64)),
     ];
+
     for (name, value) in values {
         if let Some(value) = value {
             gauge!(name).set(value);
         }
     }
+
     usage.cpu_seconds.map(render_cpu_metric).unwrap_or_default()
 }
 

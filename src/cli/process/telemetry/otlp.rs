@@ -44,6 +44,7 @@ pub(crate) fn init() -> (Tracer, Option<SpanExporter>) {
             return (Tracer::default(), None);
         }
     };
+
     let sink = Arc::new(SdkSink {
         sampler: Config::default().sampler,
         processor: OnceLock::new(),
@@ -115,15 +116,13 @@ impl ExporterHandle {
     /// Flushes the remaining spans. Gives up after [`timeouts::CLOSE`] or when `stop` is canceled.
     pub(crate) async fn shutdown(self, stop: &CancellationToken) {
         // The SDK logs a timeout itself.
-        let flush = move || {
-            Some(
-                self.0
-                    .processor
-                    .get()?
-                    .shutdown_with_timeout(timeouts::CLOSE),
-            )
+        let flushing = async {
+            spawn_blocking(move || {
+                let processor = self.0.processor.get()?;
+                Some(processor.shutdown_with_timeout(timeouts::CLOSE))
+            })
+            .await
         };
-        stop.run_until_cancelled(async { spawn_blocking(flush).await })
-            .await;
+        stop.run_until_cancelled(flushing).await;
     }
 }

@@ -44,15 +44,18 @@ pub(super) fn export(
         let message = format!("`{}` already exists; export to a new file", file.display());
         return Err(CliError::refused(message).into());
     }
+
     let contents = run_as_owner(state, async || {
         let store = Store::open_existing(location).await?;
         let contents = export_store(&store).await?;
         store.close().await;
         Ok(contents)
     })?;
+
     let text = contents.to_text(now_s());
     let summary = TransferSummary::new(location, file, &contents);
     let message = summary.describe("Exported", "from");
+
     if file == Path::new(STDIO_PATH) {
         let mut out = io::stdout().lock();
         out.write_all(text.as_bytes())
@@ -61,6 +64,7 @@ pub(super) fn export(
         print_stderr(message);
         return Ok(());
     }
+
     // The export contains all of the store's data, so only its owner may read it.
     owner_only_file::write_private(file, text.as_bytes())
         .context("failed to write the export file")?;
@@ -79,20 +83,23 @@ pub(super) fn import(
     let text = read_input(file)?;
     let contents = StoreExport::from_text(&text)
         .map_err(|error| CliError::usage(format_args!("`{}` {error}", file.display())))?;
+
     run_as_owner(state, async || {
         if let StoreLocation::Sqlite(path) = location
             && let Some(dir) = path.parent().filter(|dir| !dir.exists())
         {
             // Create the directory with the same permissions as the gateway would.
-            let context = || format!("failed to create directory `{}`", dir.display());
-            permissions::create_private_dir(dir).with_context(context)?;
+            permissions::create_private_dir(dir)
+                .with_context(|| format!("failed to create directory `{}`", dir.display()))?;
         }
+
         let store = Store::open(location).await?;
         import_store(&store, &contents).await?;
         store.restores().report(RestoreSign::Imported).await?;
         store.close().await;
         Ok(())
     })?;
+
     let summary = TransferSummary::new(location, file, &contents);
     let message = summary.describe("Imported", "into");
     print_stderr(format_args!(
@@ -130,15 +137,18 @@ impl TransferSummary {
     }
 
     fn describe(&self, verb: &str, preposition: &str) -> String {
-        let count = |table: &str| self.rows.get(table).copied().unwrap_or_default();
         let rows: usize = self.rows.values().sum();
         format!(
             "{verb} {rows} rows {preposition} {} (groups: {}, agents: {}, users: {})",
             self.store,
-            count("groups"),
-            count("agents"),
-            count("users")
+            self.row_count("groups"),
+            self.row_count("agents"),
+            self.row_count("users")
         )
+    }
+
+    fn row_count(&self, table: &str) -> usize {
+        self.rows.get(table).copied().unwrap_or_default()
     }
 
     /// Prints the summary as JSON or YAML. Prints nothing in table format.

@@ -1,6 +1,6 @@
 //! `warren gateway --rotate-ca`, `--rotate-keys` and the operator key flags.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 use warren_gateway::{
@@ -22,19 +22,7 @@ pub(super) async fn run_if_requested(
     format: OutputFormat,
 ) -> anyhow::Result<bool> {
     if let Some(step) = args.rotate_ca {
-        let step = match step {
-            CaRotationStep::Begin => RotationCommand::Begin,
-            CaRotationStep::Status => RotationCommand::Status,
-            CaRotationStep::Finish => RotationCommand::Finish { force: false },
-            CaRotationStep::ForceFinish => RotationCommand::Finish { force: true },
-        };
-        let rotation = setup::rotate_ca(config, step).await?;
-        if step == RotationCommand::Begin {
-            print_stderr(
-                "CA rotation started. `warren ca` now prints both CA certificates. Before you finish the rotation, distribute both certificates to users and to any new agents.",
-            );
-        }
-        format.show(&CaRotationView::from(rotation))?;
+        rotate_ca(config, step, format).await?;
     } else if let Some(path) = &args.add_operator_key {
         let key = setup::add_operator_key(config, path).await?;
         let message = format!("Added operator key {key}. Restart each gateway with the new key.");
@@ -44,35 +32,71 @@ pub(super) async fn run_if_requested(
         let message = format!("Secrets are now encrypted only with operator key {key}.");
         format.show_result(&OperatorKeyOutput { operator_key: &key }, message)?;
     } else if let Some(path) = &args.rotate_keys {
-        let rotated = Box::pin(setup::rotate_keys(config, path, args.revoke_tokens)).await?;
-        let credentials = rotated.credentials.into_iter();
-        format.show(&RotatedKeysView {
-            version: rotated.version,
-            admin_token: rotated.admin_token,
-            reissue: credentials
-                .map(|[kind, id, name]| CredentialView {
-                    reason: reissue_reason(&kind, args.revoke_tokens),
-                    kind,
-                    id,
-                    name,
-                })
-                .collect(),
-        })?;
-        print_stderr(format!(
-            "Replaced the CA and the key ring. Start each gateway with the operator key in {}, give clients the new ca.pem, and take a new backup.",
-            path.display()
-        ));
-        if rotated.reuses_operator_key {
-            print_stderr(
-                "warning: that operator key is not new; if it existed during the breach, run this again with another file",
-            );
-        }
+        rotate_keys(config, path, args.revoke_tokens, format).await?;
     } else if args.caller_ca {
         print(&setup::caller_ca(config).await?)?;
     } else {
         return Ok(false);
     }
+
     Ok(true)
+}
+
+async fn rotate_ca(
+    config: &GatewayConfig,
+    step: CaRotationStep,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
+    let command = match step {
+        CaRotationStep::Begin => RotationCommand::Begin,
+        CaRotationStep::Status => RotationCommand::Status,
+        CaRotationStep::Finish => RotationCommand::Finish { force: false },
+        CaRotationStep::ForceFinish => RotationCommand::Finish { force: true },
+    };
+    let rotation = setup::rotate_ca(config, command).await?;
+
+    if command == RotationCommand::Begin {
+        print_stderr(
+            "CA rotation started. `warren ca` now prints both CA certificates. Before you finish the rotation, distribute both certificates to users and to any new agents.",
+        );
+    }
+    format.show(&CaRotationView::from(rotation))
+}
+
+/// Replaces the CA and the key ring. `path` is the file with the new operator key.
+async fn rotate_keys(
+    config: &GatewayConfig,
+    path: &Path,
+    revoke_tokens: bool,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
+    let rotated = Box::pin(setup::rotate_keys(config, path, revoke_tokens)).await?;
+
+    let reissue = rotated
+        .credentials
+        .into_iter()
+        .map(|[kind, id, name]| CredentialView {
+            reason: reissue_reason(&kind, revoke_tokens),
+            kind,
+            id,
+            name,
+        });
+    format.show(&RotatedKeysView {
+        version: rotated.version,
+        admin_token: rotated.admin_token,
+        reissue: reissue.collect(),
+    })?;
+
+    print_stderr(format!(
+        "Replaced the CA and the key ring. Start each gateway with the operator key in {}, give clients the new ca.pem, and take a new backup.",
+        path.display()
+    ));
+    if rotated.reuses_operator_key {
+        print_stderr(
+            "warning: that operator key is not new; if it existed during the breach, run this again with another file",
+        );
+    }
+    Ok(())
 }
 
 fn reissue_reason(kind: &str, are_tokens_revoked: bool) -> &'static str {
@@ -158,16 +182,20 @@ impl From<RotationStatus> for CaRotationView {
                 ("signing", "run `--rotate-ca finish` to remove the old CA")
             }
         };
-        let to_view = |pending: AgentRecord| PendingAgentView {
-            agent: pending.id.to_string(),
-            name: pending.name.to_string(),
-            group: pending.group.to_string(),
-            certificate_expire_time: DisplayTime::from_seconds(pending.not_after_s),
-        };
+
+        let pending_agents = pending_agents
+            .into_iter()
+            .map(|pending: AgentRecord| PendingAgentView {
+                agent: pending.id.to_string(),
+                name: pending.name.to_string(),
+                group: pending.group.to_string(),
+                certificate_expire_time: DisplayTime::from_seconds(pending.not_after_s),
+            })
+            .collect();
         Self {
             stage,
             next,
-            pending_agents: pending_agents.into_iter().map(to_view).collect(),
+            pending_agents,
         }
     }
 }

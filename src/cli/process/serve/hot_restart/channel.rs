@@ -142,6 +142,7 @@ impl Channel {
         if !self.fill(&mut length, &mut descriptors).await? {
             return Ok(None);
         }
+
         let length = u32::from_be_bytes(length) as usize;
         if length > MAX_MESSAGE_BYTES {
             return Err(io::Error::new(
@@ -149,6 +150,7 @@ impl Channel {
                 "the message is too long",
             ));
         }
+
         let mut json = vec![0; length];
         if !self.fill(&mut json, &mut descriptors).await? {
             return Ok(None);
@@ -204,9 +206,11 @@ impl Channel {
         const FLAGS: RecvFlags = RecvFlags::CMSG_CLOEXEC;
         #[cfg(not(target_os = "linux"))]
         const FLAGS: RecvFlags = RecvFlags::empty();
+
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let received = recvmsg(&self.0, &mut [IoSliceMut::new(buffer)], &mut control, FLAGS)?;
+
         for message in control.drain() {
             let RecvAncillaryMessage::ScmRights(passed) = message else {
                 continue;
@@ -217,6 +221,7 @@ impl Channel {
                 descriptors.push(descriptor);
             }
         }
+
         Ok(received.bytes)
     }
 }

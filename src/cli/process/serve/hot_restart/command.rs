@@ -68,6 +68,7 @@ pub fn run(
             }
         }
     })?;
+
     let Upgrade {
         pid,
         version,
@@ -99,6 +100,7 @@ async fn request(pid: Pid, data_dir: &Path, role: &str) -> anyhow::Result<Option
             pid.as_raw_pid()
         )
     })?;
+
     let mut deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
         match UpgradeResult::load(data_dir) {
@@ -122,11 +124,14 @@ async fn request(pid: Pid, data_dir: &Path, role: &str) -> anyhow::Result<Option
             }
             _ => {}
         }
+
+        // The old process no longer holds the lock, so its result is either imminent or lost.
         if find_holder(data_dir, role)? != Some(pid) {
             deadline = deadline.min(Instant::now() + RESULT_TIMEOUT);
         }
         sleep(timeouts::LOCAL_POLL).await;
     }
+
     let state = match find_holder(data_dir, role)? {
         Some(holder) if holder == pid => "it is still running".to_owned(),
         Some(holder) => format!("process {} has taken over", holder.as_raw_pid()),
@@ -157,10 +162,16 @@ fn find_data_dir(args: &UpgradeArgs) -> Result<Option<PathBuf>, CliError> {
     let (None, Some(path)) = (&args.data_dir, &args.config) else {
         return Ok(args.data_dir.clone());
     };
-    let unreadable = || CliError::usage(format!("failed to read config file `{}`", path.display()));
-    let text = warren_fs::text_file::read(path).map_err(|error| unreadable().with_source(error))?;
+
+    let text = warren_fs::text_file::read(path)
+        .map_err(|error| unreadable_config(path).with_source(error))?;
     // The parser's own message would quote the file, which may hold a token.
-    let invalid = |_| unreadable().with_source("it is not valid YAML; check it with --dump-config");
-    let setting: Option<DataDirSetting> = serde_saphyr::from_str(&text).map_err(invalid)?;
+    let setting: Option<DataDirSetting> = serde_saphyr::from_str(&text).map_err(|_| {
+        unreadable_config(path).with_source("it is not valid YAML; check it with --dump-config")
+    })?;
     Ok(setting.and_then(|setting| setting.data_dir))
+}
+
+fn unreadable_config(path: &Path) -> CliError {
+    CliError::usage(format!("failed to read config file `{}`", path.display()))
 }

@@ -65,36 +65,44 @@ fn exec_current_release(args: &AgentArgs, is_hot_restart: bool) -> anyhow::Resul
     let text = text.and_then(Result::ok).unwrap_or_default();
     let mut settings = parse_yaml("", &text).unwrap_or_default();
     args.site.keys().apply_to(&mut settings);
+
     let data_dir = Path::new(settings["data_dir"].as_str().unwrap_or(DEFAULT_DATA_DIR));
     let keys = match &settings["release_keys"] {
         Value::Array(keys) => keys,
         key => std::slice::from_ref(key),
     };
-    let keys = keys.iter().filter_map(|key| key.as_str()?.parse().ok());
-    let keys: Vec<_> = keys.collect();
+    let keys: Vec<_> = keys
+        .iter()
+        .filter_map(|key| key.as_str()?.parse().ok())
+        .collect();
     // A site without keys has opted out. If the file is invalid, loading it will say why.
     if keys.is_empty() {
         return Ok(());
     }
+
     // Even under that user's ID, the release would have root's terminal and environment.
     for path in args.config.as_deref().into_iter().chain([data_dir]) {
         let is_own = find_owner(path)?.is_none();
         ensure!(is_own, "`{}` belongs to another user", path.display());
     }
+
     let Some((path, file)) = find_current_release(data_dir, &keys)? else {
         return Ok(());
     };
     // Its owner can still write to the file that was verified.
     let is_own = [0, rustix::process::geteuid().as_raw()].contains(&file.metadata()?.uid());
     ensure!(is_own, "`{}` belongs to another user", path.display());
+
     let is_admitted = is_hot_restart || args.dump_config || admit_release_start(data_dir);
     ensure!(is_admitted, "its latest starts have failed");
+
     let mut magic = [0; 2];
     file.read_exact_at(&mut magic, 0)?;
     if magic == *b"#!" {
         // A script's interpreter opens the descriptor's path again.
         fcntl_setfd(&file, FdFlags::empty())?;
     }
+
     let mut command = Command::new(format!("/proc/self/fd/{}", file.as_raw_fd()));
     command.arg0(path).args(env::args_os().skip(1));
     Err(command.env(INSTALLED_BINARY, find_program()?).exec().into())

@@ -41,6 +41,7 @@ pub(super) async fn serve_successors(
                 break;
             }
         };
+
         let socket = descriptors
             .into_iter()
             .next()
@@ -69,6 +70,7 @@ pub(super) async fn serve_successors(
             (_, None) => {}
         }
     }
+
     if !was_asked_to_drain {
         warn!("the new process has exited, stopping");
         drain.cancel();

@@ -111,6 +111,7 @@ impl Takeover {
         if env::var_os(ENVIRONMENT_VARIABLE).is_none() {
             return Ok(None);
         }
+
         let channel = Channel::from(channel::into_stream(
             io::stdin().as_fd().try_clone_to_owned()?,
         )?);
@@ -130,20 +131,24 @@ impl Takeover {
             sleep(EXIT_DELAY).await;
             return Ok(None);
         };
+
         // Both processes must see the same revocations, and a typo must not create a new CA.
         ensure!(
             store == own_store,
             "the running process uses the store {store}; changing it needs a restart"
         );
+
         let mut files = descriptors.into_iter().map(File::from);
         DataDirLock::inherit(
             files.next().context("the old process sent no lock")?,
             data_dir,
         )?
         .hold_until_exit();
+
         // This comes before any socket is inherited. The old process may still kill this one, and
         // any connection that it had accepted would be lost.
         listener::set_sharing(Sharing::Standby);
+
         let takeover = Self {
             channel,
             predecessors: predecessors.clone(),
@@ -172,6 +177,7 @@ impl Takeover {
             // Its peers must reach it now.
             listener::set_sharing(Sharing::Shared);
         }
+
         let committed = self.receive_step();
         let reporting = async {
             match server.wait_until_ready_to_replace(&self.released).await {
@@ -182,14 +188,17 @@ impl Takeover {
             // end the wait.
             std::future::pending().await
         };
+
         tokio::select! {
             // If the old process dies, this one is better than none, ready or not.
             committed = committed => drop(committed?),
             error = reporting => bail!(error),
         }
+
         // Other threads accept connections at once, and their sessions need the inherited state.
         server.take_over(&self.released);
         listener::set_sharing(Sharing::Exclusive);
+
         // An unclaimed socket still listens, so its callers would hang instead of being refused.
         tokio::spawn(async {
             sleep(UNCLAIMED_SOCKET_TIMEOUT).await;
@@ -220,9 +229,10 @@ impl Takeover {
                         keys.len() == sockets.len(),
                         "failed to receive the listening sockets; raise the open file limit"
                     );
-                    keys.into_iter()
-                        .zip(sockets)
-                        .for_each(|(key, socket)| listener::inherit(key, socket.into()));
+
+                    for (key, socket) in keys.into_iter().zip(sockets) {
+                        listener::inherit(key, socket.into());
+                    }
                 }
                 Some((ToSuccessor::Predecessor(info), descriptors)) => {
                     let socket: OwnedFd = descriptors

@@ -119,6 +119,7 @@ pub(super) fn find_program() -> anyhow::Result<PathBuf> {
             .map(|dir| dir.join(&name))
             .collect(),
     };
+
     match candidates
         .into_iter()
         .find(|path| fs::canonicalize(path).is_ok_and(|path| path == binary))
@@ -140,6 +141,7 @@ impl Owner {
         let mark = block_in_place!(OwnerMark::acquire(&self.data_dir, role));
         self.status.role.send_replace(Role::Owner);
         let supervising = self.status.predecessors.supervise(&self.server);
+
         if let Some(takeover) = takeover {
             count_hot_restart("ok");
             info!(
@@ -150,6 +152,7 @@ impl Owner {
             // an `upgrade` that follows at once finds this process.
             takeover.send(FromSuccessor::Serving).await;
         }
+
         let mut generation = self.server.generation();
         let (started_ms, successor, requests) = loop {
             // A shutdown wins over a pending request, so that a stopping service starts no
@@ -164,11 +167,13 @@ impl Owner {
                 Some(()) = requests.recv() => None,
                 Some(update) = self.server.next_restart_request() => Some(update),
             };
+
             let release = update.as_ref().and_then(|update| update.program.as_deref());
             let program = release.unwrap_or(&self.program);
             let started_ms = now_ms();
             // A failed attempt uses up its number, so that no two processes share a generation.
             generation.number += 1;
+
             info!(program = %program.display(), "starting a hot restart");
             match self.start_successor(program, generation).await {
                 Ok((successor, requests)) => break (started_ms, successor, requests),
@@ -180,27 +185,28 @@ impl Owner {
                     if let Some(update) = update {
                         drop(update.failure.send((state, error.clone())));
                     }
-                    UpgradeResult {
+
+                    let result = UpgradeResult {
                         started_ms,
                         outcome: Err(error),
-                    }
-                    .store(&self.data_dir)
-                    .await;
+                    };
+                    result.store(&self.data_dir).await;
                 }
             }
         };
+
         // The successor takes over both. If the mark stayed, `upgrade` could signal this process,
         // which no longer acts on SIGUSR2.
         drop((mark, supervising));
         let committing = async {
-            let upgrade = self.commit(successor).await;
-            UpgradeResult {
+            let outcome = self.commit(successor).await;
+            let result = UpgradeResult {
                 started_ms,
-                outcome: upgrade,
-            }
-            .store(&self.data_dir)
-            .await;
+                outcome,
+            };
+            result.store(&self.data_dir).await;
         };
+
         // The successor starts to supervise this process's sessions before it confirms the
         // takeover, so its requests must not wait for `committing`.
         tokio::join!(
@@ -225,34 +231,23 @@ impl Owner {
         if std::process::id() == 1 {
             return Err(RestartError::InitProcess);
         }
+
         let is_main_process =
             env::var("SYSTEMD_EXEC_PID").is_ok_and(|pid| pid == std::process::id().to_string());
         if is_main_process && env::var_os("NOTIFY_SOCKET").is_none() {
             return Err(RestartError::UnitType);
         }
+
         self.status.predecessors.wait_for_room().await;
         let mut successor = Successor::spawn(program)?;
+
         // This comes before any socket is sent, because pausing a listener would then affect the
         // successor too.
         listener::set_sharing(Sharing::Shared);
-        let preparing = async {
-            let offering = timeout(
-                self.timeouts.prepare,
-                self.offer(&mut successor, generation),
-            );
-            offering
-                .await
-                .map_err(|_| RestartError::Timeout(self.timeouts.prepare))??;
-            timeout(self.timeouts.ready, self.release(&mut successor))
-                .await
-                .map_err(|_| RestartError::Timeout(self.timeouts.ready))?
-        };
-        match self
-            .drain
-            .run_until_cancelled(preparing)
-            .await
-            .unwrap_or(Err(RestartError::ShuttingDown))
-        {
+
+        let preparing = self.prepare(&mut successor, generation);
+        let prepared = self.drain.run_until_cancelled(preparing).await;
+        match prepared.unwrap_or(Err(RestartError::ShuttingDown)) {
             Ok(requests) => Ok((successor, requests)),
             Err(error) => {
                 // The successor must be gone before this process resumes, or both could use the
@@ -265,6 +260,21 @@ impl Owner {
         }
     }
 
+    /// Takes the successor through the offer and the release, each within its time limit.
+    async fn prepare(
+        &self,
+        successor: &mut Successor,
+        generation: Generation,
+    ) -> Result<Channel, RestartError> {
+        timeout(self.timeouts.prepare, self.offer(successor, generation))
+            .await
+            .map_err(|_| RestartError::Timeout(self.timeouts.prepare))??;
+
+        timeout(self.timeouts.ready, self.release(successor))
+            .await
+            .map_err(|_| RestartError::Timeout(self.timeouts.ready))?
+    }
+
     async fn offer(
         &self,
         successor: &mut Successor,
@@ -275,6 +285,7 @@ impl Owner {
             info!(pid, version, "new process has started");
             successor.started = Some((pid, version));
         }
+
         let lock = DataDirLock::share()?;
         let files: Vec<_> = [&lock]
             .into_iter()
@@ -292,12 +303,14 @@ impl Owner {
                 &files,
             )
             .await?;
+
         self.status.predecessors.pass_on(&successor.channel).await?;
         successor.send_new_sockets().await?;
         successor
             .channel
             .send(&ToSuccessor::EndOfOffer, &[])
             .await?;
+
         // Wait for `Prepared`, so that nothing is released to a successor that fails during
         // startup.
         successor.receive().await.map(drop)
@@ -305,6 +318,7 @@ impl Owner {
 
     async fn release(&self, successor: &mut Successor) -> Result<Channel, RestartError> {
         let state = self.server.release().await?;
+
         let (requests, other_end) = channel::socket_pair()?;
         let own = PredecessorInfo {
             generation: self.server.generation().number,
@@ -318,6 +332,7 @@ impl Owner {
             .channel
             .send(&ToSuccessor::Released(state), &[])
             .await?;
+
         info!("released the state to the new process");
         successor.receive().await?;
         // This process has kept serving, and may have bound more ports since the offer.
@@ -328,25 +343,31 @@ impl Owner {
     /// From here on, there is no way back.
     async fn commit(&self, successor: Successor) -> Result<Upgrade, String> {
         let (pid, version) = successor.started.clone().unwrap_or_default();
+
         // systemd must follow the successor before this process can exit, or it stops the service.
         notify_service_manager(NotifyState::MainPid(pid));
+
         // New connections wait in the listen backlog, which the successor shares, so none is
         // refused in between.
         listener::set_sharing(Sharing::Standby);
         self.server.commit();
         self.status.role.send_replace(Role::Lingering);
+
         // The successor has its own copies of these channels. Keeping them open here would hide its
         // crash from the older processes.
         self.status.predecessors.clear();
         DataDirLock::leave_to_successor();
+
         info!(
             pid,
             version, "handed over to the new process, finishing open sessions"
         );
+
         let confirming = async {
             successor.channel.send(&ToSuccessor::Committed, &[]).await?;
             successor.receive().await
         };
+
         // A timeout is not a failure. The successor is in charge now, and may only be slow.
         if let Ok(Err(error)) = timeout(self.timeouts.finish, confirming).await {
             return Err(format!(
@@ -354,6 +375,7 @@ impl Owner {
                 error_chain(&error)
             ));
         }
+
         let previous_version = warren_core::release::version().to_owned();
         Ok(Upgrade {
             pid,
@@ -376,10 +398,12 @@ impl Successor {
             .env(ENVIRONMENT_VARIABLE, DETACH)
             .env_remove(INSTALLED_BINARY)
             .stdin(other_end);
+
         let launcher = command.spawn().map_err(|source| RestartError::Spawn {
             program: program.to_owned(),
             source,
         })?;
+
         Ok(Self {
             channel: socket.into(),
             launcher,
@@ -423,6 +447,7 @@ impl Successor {
             }
             error => error,
         };
+
         if let RestartError::Exited(status) = &mut error {
             // Its process ID may already be another's.
             self.started = None;
@@ -432,8 +457,10 @@ impl Successor {
                 .and_then(Result::ok)
                 .filter(|status| !status.success());
         }
+
         // These fail only if the process has exited.
         drop(self.launcher.kill().await);
+
         // The launcher may have started the successor just before it was killed. Without the
         // process ID from its unread report, the successor could not be killed.
         if self.started.is_none()
@@ -442,6 +469,7 @@ impl Successor {
         {
             self.started = Some((pid, version));
         }
+
         if let Some(pid) = self
             .started
             .and_then(|(pid, _)| Pid::from_raw(pid.try_into().ok()?))
@@ -451,6 +479,7 @@ impl Successor {
             // exits.
             drop(timeout(timeouts.finish, self.channel.wait_until_closed()).await);
         }
+
         error
     }
 }

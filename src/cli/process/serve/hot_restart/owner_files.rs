@@ -82,13 +82,12 @@ impl UpgradeResult {
     #[allow(clippy::disallowed_methods, reason = "runs off the runtime")]
     pub(super) async fn store(self, data_dir: &Path) {
         let path = data_dir.join(RESULT_FILE);
-        let write =
-            move || write_private(&path, &serde_json::to_vec(&self)?).map_err(io::Error::other);
-        if let Err(error) = spawn_blocking(write)
-            .await
-            .map_err(io::Error::from)
-            .flatten()
-        {
+        let written = spawn_blocking(move || {
+            write_private(&path, &serde_json::to_vec(&self)?).map_err(io::Error::other)
+        })
+        .await;
+
+        if let Err(error) = written.map_err(io::Error::from).flatten() {
             tracing::warn!(
                 error = error_chain(&error),
                 "failed to store the result of the hot restart"

@@ -66,8 +66,10 @@ impl Predecessors {
                     );
                     predecessor.drain().await;
                 }
+
                 predecessor.supervise(&server).await;
                 predecessor.channel.wait_until_closed().await;
+
                 all.0
                     .send_modify(|all| all.retain(|other| other.info.generation != generation));
                 info!(generation, "old process has exited");
@@ -104,7 +106,7 @@ impl Predecessors {
     }
 
     pub(super) async fn fetch_metrics(&self) -> Vec<PredecessorMetrics> {
-        let fetch = |predecessor: Arc<Predecessor>| async move {
+        join_all(self.list().into_iter().map(|predecessor| async move {
             let generation = predecessor.info.generation;
             let fetched = timeout(REQUEST_TIMEOUT, predecessor.fetch_metrics()).await;
             let text = fetched
@@ -112,8 +114,8 @@ impl Predecessors {
                 .inspect_err(|error| debug!(generation, %error, "failed to scrape an old process"))
                 .ok();
             PredecessorMetrics { generation, text }
-        };
-        join_all(self.list().into_iter().map(fetch)).await
+        }))
+        .await
     }
 
     fn list(&self) -> Vec<Arc<Predecessor>> {

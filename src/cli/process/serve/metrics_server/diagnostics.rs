@@ -24,11 +24,12 @@ pub(crate) fn serve(
     logs: LogBuffer,
 ) -> std::io::Result<AbortOnDropHandle<()>> {
     let socket = DiagnosticsSocket::of(data_dir)?;
-    let log = move || async move { logs.lines_after(0, usize::MAX).0.join("\n") };
     let restart = state.restart.clone();
-    let router = router(state)
-        .merge(status_page::data_router(site))
-        .route("/log", get(log));
+    let router = router(state).merge(status_page::data_router(site)).route(
+        "/log",
+        get(move || async move { logs.lines_after(0, usize::MAX).0.join("\n") }),
+    );
+
     let accepting = accept_loop(socket, router, restart.clone());
     Ok(spawn_while_in_charge(restart, accepting))
 }
@@ -47,6 +48,7 @@ async fn accept_loop(socket: DiagnosticsSocket, router: Router, restart: Restart
             }
         }
     };
+
     loop {
         let (stream, _) = accept_with_retry(|| listener.accept()).await;
         if socket.is_trusted(&stream) {

@@ -30,41 +30,23 @@ struct Family<'a> {
 /// `generation`. All are in the Prometheus text format, which requires the lines of one metric to
 /// be together.
 pub(super) fn add_session_metrics(own: String, predecessors: &[PredecessorMetrics]) -> String {
-    let mut families = BTreeMap::<&str, Family<'_>>::new();
-    for PredecessorMetrics { generation, text } in predecessors {
-        let Some(text) = text else { continue };
-        for line in text
-            .split_inclusive('\n')
-            .filter(|line| SESSION_METRICS.contains(&metric_name(line)))
-        {
-            let name = metric_name(line);
-            let family = families.entry(name).or_default();
-            match line.strip_prefix(name) {
-                None if line.starts_with("# HELP") => family.help = line,
-                None => family.kind = line,
-                Some(rest) => {
-                    let rest = rest
-                        .strip_prefix('{')
-                        .map_or_else(|| format!("}}{rest}"), |labels| format!(",{labels}"));
-                    family.samples += &format!("{name}{{generation=\"{generation}\"{rest}");
-                }
-            }
-        }
-    }
+    let mut families = collect_families(predecessors);
     if families.is_empty() {
         return own;
     }
+
     let mut merged = String::new();
     for line in own.split_inclusive('\n') {
         merged += line;
-        if line.starts_with("# TYPE") {
-            merged.extend(
-                families
-                    .remove(metric_name(line))
-                    .map(|family| family.samples),
-            );
+        if line.starts_with("# TYPE")
+            && let Some(family) = families.remove(metric_name(line))
+        {
+            merged += &family.samples;
         }
     }
+
+    // The remaining metrics are ones that this process does not export, so they need their own
+    // headers.
     for Family {
         help,
         kind,
@@ -74,6 +56,35 @@ pub(super) fn add_session_metrics(own: String, predecessors: &[PredecessorMetric
         merged.extend([*help, *kind, samples]);
     }
     merged
+}
+
+/// Groups the predecessors' session metrics by name, and labels each sample with its generation.
+fn collect_families(predecessors: &[PredecessorMetrics]) -> BTreeMap<&str, Family<'_>> {
+    let mut families = BTreeMap::<&str, Family<'_>>::new();
+    for PredecessorMetrics { generation, text } in predecessors {
+        let Some(text) = text else { continue };
+
+        for line in text.split_inclusive('\n') {
+            let name = metric_name(line);
+            if !SESSION_METRICS.contains(&name) {
+                continue;
+            }
+
+            let family = families.entry(name).or_default();
+            match line.strip_prefix(name) {
+                None if line.starts_with("# HELP") => family.help = line,
+                None => family.kind = line,
+                Some(rest) => {
+                    let rest = match rest.strip_prefix('{') {
+                        Some(labels) => format!(",{labels}"),
+                        None => format!("}}{rest}"),
+                    };
+                    family.samples += &format!("{name}{{generation=\"{generation}\"{rest}");
+                }
+            }
+        }
+    }
+    families
 }
 
 fn metric_name(line: &str) -> &str {

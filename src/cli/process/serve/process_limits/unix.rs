@@ -10,18 +10,21 @@ pub(crate) fn raise_open_files() {
     } = getrlimit(Resource::Nofile);
     let previous = describe_limit(before);
     let limit = describe_limit(maximum);
+
     if before == maximum {
         tracing::info!(%limit, "open file limit");
-    } else if let Err(error) = setrlimit(
-        Resource::Nofile,
-        Rlimit {
-            current: maximum,
-            maximum,
-        },
-    ) {
-        tracing::warn!(%error, limit = %previous, "failed to raise the open file limit; the current limit may restrict the number of concurrent sessions");
-    } else {
-        tracing::info!(%previous, %limit, "raised open file limit");
+        return;
+    }
+
+    let raised = Rlimit {
+        current: maximum,
+        maximum,
+    };
+    match setrlimit(Resource::Nofile, raised) {
+        Ok(()) => tracing::info!(%previous, %limit, "raised open file limit"),
+        Err(error) => {
+            tracing::warn!(%error, limit = %previous, "failed to raise the open file limit; the current limit may restrict the number of concurrent sessions");
+        }
     }
 }
 

@@ -31,6 +31,7 @@ pub(super) fn lazy_channel(settings: &CollectorSettings) -> anyhow::Result<Chann
     if !settings.url.is_tls() {
         return Ok(endpoint.connect_lazy());
     }
+
     let connector = Arc::new(CollectorTlsConnector::new(settings)?);
     Ok(
         endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
@@ -52,16 +53,20 @@ impl CollectorTlsConnector {
     fn new(settings: &CollectorSettings) -> anyhow::Result<Self> {
         let verification = match &settings.ca {
             Some(path) => {
-                let context = || format!("{CA_VARIABLE}: failed to read `{}`", path.display());
-                CertVerification::Roots(text_file::read(path).with_context(context)?)
+                let pem = text_file::read(path).with_context(|| {
+                    format!("{CA_VARIABLE}: failed to read `{}`", path.display())
+                })?;
+                CertVerification::Roots(pem)
             }
             None => CertVerification::SystemRoots,
         };
+
         let config = client_config(&verification, Some("h2"))
             .ok()
             .with_context(|| {
                 format!("no CA certificates found; set {CA_VARIABLE} to a PEM file")
             })?;
+
         let target = settings.url.target().clone();
         Ok(Self {
             name: ServerName::try_from(target.host().to_owned())?,

@@ -35,19 +35,23 @@ impl ReportingExporter {
         let Some(settings) = CollectorSettings::read(settings::variable)? else {
             return Ok(None);
         };
+
         let exporter = opentelemetry_otlp::SpanExporter::builder()
             .with_tonic()
             .with_channel(connect::lazy_channel(&settings)?)
             .with_timeout(settings.timeout)
             .build()?;
+
         // `rate()` misses the first increment of a new series.
         count_spans("exported", 0);
         count_spans("failed", 0);
+
         let collector = &settings.url;
         tracing::info!(%collector, "trace export enabled");
         if settings.has_headers && !collector.is_tls() && !collector.is_loopback() {
             tracing::warn!(%collector, "OTLP headers are sent unencrypted because the collector URL does not use HTTPS");
         }
+
         Ok(Some(Self {
             exporter: Arc::new(exporter),
             collector: settings.url,
@@ -80,6 +84,7 @@ impl SpanExporter for ReportingExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let spans = batch.len();
         let exporter = self.exporter.clone();
+
         // The SDK calls this on a thread of its own, which has no timers.
         let task = self
             .runtime
@@ -92,6 +97,7 @@ impl SpanExporter for ReportingExporter {
                 "the exporter panicked".into(),
             )),
         };
+
         self.report(spans, &result);
         Ok(())
     }

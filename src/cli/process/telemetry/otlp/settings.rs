@@ -3,7 +3,7 @@
 
 use std::{env, path::PathBuf, time::Duration};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 
 use super::collector_url::CollectorUrl;
 
@@ -35,9 +35,11 @@ impl CollectorSettings {
             variable(&format!("OTEL_EXPORTER_OTLP_TRACES_{name}"))
                 .or_else(|| variable(&format!("OTEL_EXPORTER_OTLP_{name}")))
         };
+
         let is_off = variable("OTEL_SDK_DISABLED")
-            .is_some_and(|it| it.eq_ignore_ascii_case("true"))
-            || variable("OTEL_TRACES_EXPORTER").is_some_and(|it| it.eq_ignore_ascii_case("none"));
+            .is_some_and(|value| value.eq_ignore_ascii_case("true"))
+            || variable("OTEL_TRACES_EXPORTER")
+                .is_some_and(|value| value.eq_ignore_ascii_case("none"));
         if is_off {
             return Ok(None);
         }
@@ -53,11 +55,16 @@ impl CollectorSettings {
             option("CLIENT_CERTIFICATE").is_none(),
             "OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE: client certificates are not supported"
         );
-        let timeout_ms = option("TIMEOUT")
-            .map_or(Ok(DEFAULT_TIMEOUT_MS), |text| text.parse())
-            .ok()
-            .map(|ms| if ms == 0 { UNLIMITED_TIMEOUT_MS } else { ms })
-            .context("OTEL_EXPORTER_OTLP_TIMEOUT: expected a number of milliseconds")?;
+
+        let timeout_ms = match option("TIMEOUT").map(|text| text.parse()) {
+            None => DEFAULT_TIMEOUT_MS,
+            Some(Ok(0)) => UNLIMITED_TIMEOUT_MS,
+            Some(Ok(ms)) => ms,
+            Some(Err(_)) => {
+                bail!("OTEL_EXPORTER_OTLP_TIMEOUT: expected a number of milliseconds")
+            }
+        };
+
         Ok(Some(Self {
             url: endpoint.parse().context("OTEL_EXPORTER_OTLP_ENDPOINT")?,
             ca: option("CERTIFICATE").map(PathBuf::from),
