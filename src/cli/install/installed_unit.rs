@@ -39,17 +39,16 @@ impl UnitStatus {
     }
 
     fn parse(unit: &str, text: &str) -> Option<Self> {
-        let value = |key| property_values(text, key).next().unwrap_or_default();
-        if value("LoadState") != "loaded" {
+        if first_value(text, "LoadState") != "loaded" {
             return None;
         }
 
         Some(Self {
             unit: unit.to_owned(),
-            active_state: value("ActiveState").to_owned(),
-            sub_state: value("SubState").to_owned(),
-            exit_code: value("ExecMainStatus").parse().ok(),
-            status_text: value("StatusText").to_owned(),
+            active_state: first_value(text, "ActiveState").to_owned(),
+            sub_state: first_value(text, "SubState").to_owned(),
+            exit_code: first_value(text, "ExecMainStatus").parse().ok(),
+            status_text: first_value(text, "StatusText").to_owned(),
         })
     }
 
@@ -129,6 +128,11 @@ fn parse_assignment(text: &str) -> Option<(String, String)> {
             .chars()
             .all(|it| it.is_ascii_alphanumeric() || it == '_');
     is_name.then(|| (name.to_owned(), value.trim().to_owned()))
+}
+
+/// Returns the first value of the property `key`, which is empty if there is none.
+fn first_value<'a>(text: &'a str, key: &'a str) -> &'a str {
+    property_values(text, key).next().unwrap_or_default()
 }
 
 fn property_values<'a>(text: &'a str, key: &'a str) -> impl Iterator<Item = &'a str> {

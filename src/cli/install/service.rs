@@ -85,17 +85,18 @@ pub async fn run(command: AgentServiceCommand, format: OutputFormat) -> anyhow::
 async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Result<()> {
     let installer = agent_installer(&args.selector)?;
     let Installer { machine, paths } = &installer;
+
     let existing = installer.read_config()?;
     egress::require_choice(&mut args, existing.as_deref())?;
     let mut settings = settings::merge_settings(paths, &args, existing.as_deref())?;
     egress::refuse_replacement(&args, existing.as_deref())?;
-    let token = args
-        .site
-        .token
-        .clone()
-        .filter(|token| !token.is_empty())
-        .map(RegistrationToken::from);
-    let token = token.map(|token| read_token(&token)).transpose()?;
+
+    let token = match &args.site.token {
+        Some(token) if !token.is_empty() => {
+            Some(read_token(&RegistrationToken::from(token.clone()))?)
+        }
+        _ => None,
+    };
     let host = HostState::detect(machine, paths, &settings.data_dir).await?;
 
     // An agent that is ready has a route that works.
@@ -115,6 +116,7 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
         );
         return Err(CliError::refused(message).into());
     }
+
     let options = plan::InstallOptions {
         settings,
         token,
@@ -126,6 +128,7 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
     if args.selector.dry_run {
         return output::print(&describe::describe_plan(&plan));
     }
+
     let ready = installer.apply(&plan, args.wait).await?;
     print_install_result(paths, &plan.changes, ready.as_ref(), format)
 }
@@ -144,6 +147,7 @@ fn print_install_result(
         group: ready.map(|ready| ready.group.as_str()),
         ready: ready.is_some(),
     };
+
     if changes.is_empty() {
         print_stderr("  no changes");
     }
@@ -163,6 +167,7 @@ async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Re
     let Installer { machine, paths } = &installer;
     let data_dir = installer.data_dir()?;
     let host = HostState::detect(machine, paths, &data_dir).await?;
+
     let options = uninstall_plan::UninstallOptions {
         leave: args.leave,
         purge: args.purge,
@@ -173,6 +178,7 @@ async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Re
     if args.selector.dry_run {
         return output::print(&describe::describe_plan(&plan));
     }
+
     installer.apply(&plan, Duration::ZERO).await?;
     let agent = host.agent.as_deref();
     let left = host.has_left || (args.leave && host.enrolled);
@@ -183,6 +189,7 @@ async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Re
         agent,
         left,
     };
+
     let message = match agent {
         _ if plan.changes.is_empty() => format!("{unit} is not installed. No changes made."),
         Some(id) if !left => format!(

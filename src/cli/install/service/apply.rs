@@ -98,6 +98,7 @@ impl Installer {
             let number = index + 1;
             let line = describe::describe_step(step);
             print_stderr(format_args!("[{number}/{count}] {line}"));
+
             match step {
                 InstallStep::AwaitReady => ready = Some(self.await_ready(wait).await?),
                 InstallStep::VerifyLeftGroup { marker, agent } => {
@@ -108,12 +109,16 @@ impl Installer {
                 })?,
             }
         }
+
         // Starting the service has loaded the kernel module, if that is possible.
-        if let Some(advice) = ready.as_ref().and_then(|_| BbrSupport::detect().advice()) {
+        if ready.is_some()
+            && let Some(advice) = BbrSupport::detect().advice()
+        {
             print_stderr(format_args!(
                 "note: BBR congestion control is not available, so packet loss will slow transfers; {advice}"
             ));
         }
+
         for change in &plan.changes {
             print_stderr(format_args!("  changed: {change}"));
         }
@@ -143,9 +148,9 @@ impl Installer {
                 let path = machine.resolve_path(path);
                 // Its owner can empty it, but may not be able to remove it from its parent.
                 drop(as_owner(&path, || fs::remove_dir_all(&path)));
-                let remove =
-                    |path: &Path| fs::remove_dir(path).or_else(|_| fs::remove_dir_all(path));
-                if_exists(as_parent_owner(path, remove))?;
+                if_exists(as_parent_owner(path, |path: &Path| {
+                    fs::remove_dir(path).or_else(|_| fs::remove_dir_all(path))
+                }))?;
                 Ok(())
             }
             InstallStep::RemoveIfEmpty(path) => match fs::remove_dir(machine.resolve_path(path)) {
@@ -182,29 +187,19 @@ impl Installer {
         let unit = self.paths.unit();
         let path = self.machine.resolve_path(&self.paths.ready_file());
         let deadline = Instant::now() + wait;
-        let mut message = String::new();
+        let mut last_printed = String::new();
         let mut next_progress = Instant::now() + PROGRESS_INTERVAL;
+
         loop {
             if let Some(ready) = read_ready_file(&path)? {
                 return Ok(ready);
             }
+
             let state = self.machine.unit_state(&unit).await?;
             if state.is_failed() {
-                let exit = match state.exit_status {
-                    Some(2) => Exit::Usage,
-                    Some(3) => Exit::Refused,
-                    _ => Exit::Failed,
-                };
-                let advice = match exit {
-                    Exit::Refused if !self.paths.is_gateway => {
-                        "ask the gateway's operator for a new install command"
-                    }
-                    _ => "to change a setting, install again with --force",
-                };
-                let message = format!("{unit} exited and will not be restarted ({advice})");
-                let message = self.append_log_tail(message).await;
-                return Err(CliError::new(exit, message).into());
+                return Err(self.exit_error(&unit, state.exit_status).await.into());
             }
+
             if Instant::now() > deadline {
                 let message = format!(
                     "{unit} is installed but not ready after {}s; the service will keep retrying (see `systemctl status {unit}`)",
@@ -216,6 +211,7 @@ impl Installer {
                 };
                 return Err(CliError::unreachable(message).into());
             }
+
             if Instant::now() > next_progress {
                 next_progress = Instant::now() + PROGRESS_INTERVAL;
                 let lines = self.machine.journal_since_start(&unit).await;
@@ -223,14 +219,34 @@ impl Installer {
                     let message = format!("{unit} is installed but cannot connect: {hint}");
                     return Err(CliError::refused(message).into());
                 }
+
                 let newest = lines.last().cloned().unwrap_or_default();
-                if !newest.is_empty() && newest != message {
+                if !newest.is_empty() && newest != last_printed {
                     print_stderr(format_args!("      {newest}"));
-                    message = newest;
+                    last_printed = newest;
                 }
             }
+
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Describes a service that has failed with the exit code `status`, which this command passes on.
+    async fn exit_error(&self, unit: &str, status: Option<i32>) -> CliError {
+        let exit = match status {
+            Some(2) => Exit::Usage,
+            Some(3) => Exit::Refused,
+            _ => Exit::Failed,
+        };
+        let advice = match exit {
+            Exit::Refused if !self.paths.is_gateway => {
+                "ask the gateway's operator for a new install command"
+            }
+            _ => "to change a setting, install again with --force",
+        };
+
+        let message = format!("{unit} exited and will not be restarted ({advice})");
+        CliError::new(exit, self.append_log_tail(message).await)
     }
 
     /// Checks that the agent left its group. If it did not, restarts the agent and fails.
@@ -273,20 +289,25 @@ impl Installer {
 
 /// Returns a hint if the log shows an error that waiting cannot fix.
 fn permanent_failure_hint(lines: &[String]) -> Option<&'static str> {
-    let log_contains = |needle| lines.iter().any(|line| line.contains(needle));
-    if log_contains(warren_agent::REVOKED_MESSAGE) {
-        return Some(
+    const HINTS: [(&str, &str); 3] = [
+        (
+            warren_agent::REVOKED_MESSAGE,
             "this agent was revoked; to enroll it as a new agent, run a new install command with --re-enroll at its end, or `warren agent install --re-enroll --token @FILE`",
-        );
-    }
-    if log_contains(warren_agent::TLS_TERMINATED_MESSAGE) {
-        return Some(
+        ),
+        (
+            warren_agent::TLS_TERMINATED_MESSAGE,
             "a proxy or load balancer terminates TLS; exempt the gateway from TLS inspection, enable TLS passthrough, or rerun this command with a wss:// gateway URL",
-        );
-    }
-    log_contains(warren_agent::UNTRUSTED_CA_HINT).then_some(
-        "the gateway's certificate is not trusted; rerun this command and pass the gateway's ca.pem with --ca",
-    )
+        ),
+        (
+            warren_agent::UNTRUSTED_CA_HINT,
+            "the gateway's certificate is not trusted; rerun this command and pass the gateway's ca.pem with --ca",
+        ),
+    ];
+
+    HINTS
+        .into_iter()
+        .find(|(message, _)| lines.iter().any(|line| line.contains(*message)))
+        .map(|(_, hint)| hint)
 }
 
 fn read_ready_file(path: &Path) -> anyhow::Result<Option<ServiceReadyFile>> {

@@ -22,6 +22,7 @@ pub(super) fn describe_plan(plan: &InstallPlan) -> String {
             }
         }
     }
+
     if plan.steps.is_empty() {
         text.push_str("# nothing to do\n");
     }

@@ -100,6 +100,22 @@ impl HostState {
             backup_dir: paths.backup_dir(&backup_timestamp()),
             ..Self::default()
         };
+
+        host.detect_files(machine, paths, data_dir)?;
+        host.detect_enrollment(machine, data_dir)?;
+        if machine.has_systemd() {
+            host.detect_unit(machine, paths).await?;
+        }
+        Ok(host)
+    }
+
+    /// Records the files and directories of the installation that exist.
+    fn detect_files(
+        &mut self,
+        machine: &Machine,
+        paths: &InstallPaths,
+        data_dir: &Path,
+    ) -> anyhow::Result<()> {
         let files = [
             paths.config(),
             paths.config_backup(),
@@ -115,58 +131,70 @@ impl HostState {
         ];
         for path in files {
             if let Some(file) = read_file(&machine.resolve_path(&path))? {
-                host.files.insert(path, file);
+                self.files.insert(path, file);
             }
         }
+
         let drop_ins = paths.drop_in_file().parent().map(Path::to_owned);
         let dirs = [
             Some(PathBuf::from(CONFIG_DIR)),
             drop_ins,
             Some(data_dir.to_owned()),
         ];
-        host.dirs.extend(
+        self.dirs.extend(
             dirs.into_iter()
                 .flatten()
                 .filter(|path| machine.resolve_path(path).is_dir()),
         );
-        host.has_left =
+        Ok(())
+    }
+
+    fn detect_enrollment(&mut self, machine: &Machine, data_dir: &Path) -> anyhow::Result<()> {
+        self.has_left =
             read_file(&machine.resolve_path(&data_dir.join(LEFT_GROUP_MARKER)))?.is_some();
+
+        // An agent that has left its group keeps its old identity until its next start.
         if let Some(file) = read_file(&machine.resolve_path(&data_dir.join("agent.json")))?
-            && !host.has_left
+            && !self.has_left
         {
-            host.enrolled = true;
+            self.enrolled = true;
             if let Ok(AgentIdFile { agent, group }) = serde_json::from_slice(&file.content) {
-                host.agent = Some(agent);
-                host.group = Some(group);
+                self.agent = Some(agent);
+                self.group = Some(group);
             }
         }
-        if machine.has_systemd() {
-            let unit = paths.unit();
-            host.enabled = machine
-                .command_succeeds(&["systemctl", "is-enabled", "--quiet", &unit])
-                .await;
-            let state = machine.unit_state(&unit).await?;
-            host.active = state.is_active();
-            host.failed = state.is_failed();
-            let read_at_start = [
-                paths.config(),
-                paths.ca(),
-                paths.unit_file(),
-                paths.drop_in_file(),
-            ];
-            let read_at_start = read_at_start.map(|path| machine.resolve_path(&path));
-            host.needs_daemon_reload = state.needs_daemon_reload;
-            host.stale = state.is_binary_replaced()
-                || changed_since_service_start(
-                    &read_at_start,
-                    &machine.resolve_path(&paths.runtime_dir()),
-                )
-                .context(
-                    "failed to check whether the configuration changed after the service started",
-                )?;
-            host.ready = state.is_active() && machine.resolve_path(&paths.ready_file()).exists();
-        }
-        Ok(host)
+        Ok(())
+    }
+
+    /// Records what systemd knows about the service.
+    async fn detect_unit(&mut self, machine: &Machine, paths: &InstallPaths) -> anyhow::Result<()> {
+        let unit = paths.unit();
+        self.enabled = machine
+            .command_succeeds(&["systemctl", "is-enabled", "--quiet", &unit])
+            .await;
+
+        let state = machine.unit_state(&unit).await?;
+        self.active = state.is_active();
+        self.failed = state.is_failed();
+        self.needs_daemon_reload = state.needs_daemon_reload;
+
+        let read_at_start = [
+            paths.config(),
+            paths.ca(),
+            paths.unit_file(),
+            paths.drop_in_file(),
+        ]
+        .map(|path| machine.resolve_path(&path));
+        self.stale = state.is_binary_replaced()
+            || changed_since_service_start(
+                &read_at_start,
+                &machine.resolve_path(&paths.runtime_dir()),
+            )
+            .context(
+                "failed to check whether the configuration changed after the service started",
+            )?;
+        self.ready = state.is_active() && machine.resolve_path(&paths.ready_file()).exists();
+        Ok(())
     }
 
     pub(super) fn file_text(&self, path: &Path) -> Option<&str> {
@@ -195,11 +223,11 @@ fn other_units_exist(machine: &Machine, paths: &InstallPaths) -> anyhow::Result<
     let Some(entries) = entries else {
         return Ok(false);
     };
+
     let mut names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-    let other = |name: String| {
+    Ok(names.any(|name| {
         name.starts_with("warren-") && name.ends_with(".service") && name != paths.unit()
-    };
-    Ok(names.any(other))
+    }))
 }
 
 /// Reads a file, or returns `None` if it does not exist.
@@ -208,6 +236,7 @@ fn other_units_exist(machine: &Machine, paths: &InstallPaths) -> anyhow::Result<
 pub(super) fn read_file(path: &Path) -> anyhow::Result<Option<ExistingFile>> {
     const MAX_FILE_BYTES: u64 = 1 << 20;
     let context = || format!("failed to read `{}`", path.display());
+
     let nonblocking = OFlags::NONBLOCK.bits().cast_signed();
     let mut options = fs::OpenOptions::new();
     options.read(true).custom_flags(nonblocking);
@@ -215,6 +244,7 @@ pub(super) fn read_file(path: &Path) -> anyhow::Result<Option<ExistingFile>> {
     let Some(file) = if_exists(opened).with_context(context)? else {
         return Ok(None);
     };
+
     let metadata = file.metadata().with_context(context)?;
     let mut content = Vec::new();
     file.take(MAX_FILE_BYTES + 1)
@@ -226,6 +256,7 @@ pub(super) fn read_file(path: &Path) -> anyhow::Result<Option<ExistingFile>> {
             path.display()
         );
     }
+
     let mode = metadata.mode() & 0o7777;
     Ok(Some(ExistingFile {
         content,
@@ -237,36 +268,43 @@ pub(super) fn read_file(path: &Path) -> anyhow::Result<Option<ExistingFile>> {
 
 /// Returns whether any of `files` is newer than `runtime_dir`, which systemd creates at each start.
 fn changed_since_service_start(files: &[PathBuf], runtime_dir: &Path) -> io::Result<bool> {
-    let changed =
-        |path: &Path| if_exists(fs::metadata(path).and_then(|metadata| metadata.modified()));
-    let Some(start) = changed(runtime_dir)? else {
+    let Some(start) = modified_time(runtime_dir)? else {
         return Ok(false);
     };
+
     let mut last: Option<SystemTime> = None;
     for path in files {
-        last = last.max(changed(path)?);
+        last = last.max(modified_time(path)?);
     }
     Ok(last.is_some_and(|last| last > start))
 }
 
+/// Returns when `path` was last modified, or `None` if it does not exist.
+fn modified_time(path: &Path) -> io::Result<Option<SystemTime>> {
+    if_exists(fs::metadata(path).and_then(|metadata| metadata.modified()))
+}
+
 /// Compares two files without loading them into memory. Returns `false` if `other` does not exist.
 fn files_are_equal(one: &Path, other: &Path) -> io::Result<bool> {
-    let size = |path: &Path| fs::metadata(path).map(|metadata| metadata.len()).ok();
-    if size(other).is_none() || size(one) != size(other) {
-        return Ok(false);
+    match (fs::metadata(one), fs::metadata(other)) {
+        (Ok(one), Ok(other)) if one.len() == other.len() => {}
+        _ => return Ok(false),
     }
+
     let mut one = BufReader::new(fs::File::open(one)?);
     let mut other = BufReader::new(fs::File::open(other)?);
     loop {
         let left = one.fill_buf()?;
         let right = other.fill_buf()?;
         let length = left.len().min(right.len());
+
         if length == 0 {
             return Ok(left.len() == right.len());
         }
         if left[..length] != right[..length] {
             return Ok(false);
         }
+
         one.consume(length);
         other.consume(length);
     }

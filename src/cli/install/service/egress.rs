@@ -19,26 +19,27 @@ pub(super) fn require_choice(
     let Ok(given) = given.transpose() else {
         return Ok(());
     };
+
     // The Debian package's file has only comments.
     let is_installed = existing.is_some_and(|text| has_key(text, "/gateways"));
+    let is_in_flags = args
+        .site
+        .egress_allow
+        .iter()
+        .any(|pattern| !pattern.is_empty())
+        || args.site.app_host.is_some();
+    let mut files = given.as_deref().into_iter().chain(existing);
     let is_decided = is_installed
-        || args
-            .site
-            .egress_allow
-            .iter()
-            .any(|pattern| !pattern.is_empty())
-        || args.site.app_host.is_some()
-        || given.as_deref().into_iter().chain(existing).any(|text| {
-            ["/egress/allow", "/app"]
-                .iter()
-                .any(|key| has_key(text, key))
-        });
+        || is_in_flags
+        || files.any(|text| has_key(text, "/egress/allow") || has_key(text, "/app"));
     if is_decided || args.selector.dry_run {
         return Ok(());
     }
+
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
         return Err(CliError::usage(EgressRules::CHOICE_ADVICE).into());
     }
+
     print_stderr(
         "Which destinations may this agent connect to? Example: db.corp:5432, 10.20.0.0/16\n\
          Enter * to allow all destinations, including services on this host.",
@@ -124,6 +125,7 @@ fn read_patterns(input: impl BufRead) -> io::Result<Vec<DestinationPattern>> {
             Err(error) => print_stderr(format_args!("{error}\nEnter the destinations again.")),
         }
     }
+
     Err(io::Error::new(
         io::ErrorKind::UnexpectedEof,
         "no answer to the question about allowed destinations",

@@ -135,6 +135,7 @@ pub async fn run(command: GatewayServiceCommand, format: OutputFormat) -> anyhow
 async fn install(args: GatewayInstallArgs, format: OutputFormat) -> anyhow::Result<()> {
     let installer = Installer::new(InstallPaths::gateway(), args.mode.root, args.mode.dry_run)?;
     let Installer { machine, paths } = &installer;
+
     let existing = installer.read_config()?;
     let file = args
         .config
@@ -150,6 +151,7 @@ async fn install(args: GatewayInstallArgs, format: OutputFormat) -> anyhow::Resu
     let config =
         GatewayConfig::parse("gateway configuration", &settings.text, &Default::default())?;
     doctor::print_warnings(&config);
+
     let host = HostState::detect(machine, paths, &settings.data_dir).await?;
     let options = plan::InstallOptions {
         settings,
@@ -162,6 +164,7 @@ async fn install(args: GatewayInstallArgs, format: OutputFormat) -> anyhow::Resu
     if args.mode.dry_run {
         return output::print(&describe::describe_plan(&plan));
     }
+
     let ready = installer.apply(&plan, args.wait).await?;
     print_install_result(paths, &plan.changes, ready.as_ref(), format)
 }
@@ -176,10 +179,10 @@ fn print_install_result(
     if changes.is_empty() {
         print_stderr("  no changes");
     }
-    let ready_field = |read: fn(&ServiceReadyFile) -> &str| ready.map(read);
-    let url = ready_field(|ready| &ready.url);
-    let ca = ready_field(|ready| &ready.ca);
-    let token = ready_field(|ready| &ready.token);
+
+    let url = ready.map(|ready| ready.url.as_str());
+    let ca = ready.map(|ready| ready.ca.as_str());
+    let token = ready.map(|ready| ready.token.as_str());
     let text = match (url, ca, token) {
         (Some(url), _, Some(token)) if !Path::new(token).exists() => format!(
             "The gateway is running at {url}\n  Config file: {}\n  Logs: journalctl -u {unit}\nThe admin token is on the first gateway of this store.",
@@ -195,6 +198,7 @@ fn print_install_result(
         ),
         _ => format!("Installed but not started. To start it, run: systemctl start {unit}"),
     };
+
     let view = GatewayInstallOutput {
         unit: &unit,
         changes,
@@ -209,22 +213,26 @@ fn print_install_result(
 async fn uninstall(mode: InstallMode, format: OutputFormat) -> anyhow::Result<()> {
     let installer = Installer::new(InstallPaths::gateway(), mode.root, mode.dry_run)?;
     let Installer { machine, paths } = &installer;
+
     let data_dir = installer.data_dir()?;
     let host = HostState::detect(machine, paths, &data_dir).await?;
     let plan = plan_uninstall(paths, &UninstallOptions::default(), &host)?;
     if mode.dry_run {
         return output::print(&describe::describe_plan(&plan));
     }
+
     installer.apply(&plan, Duration::ZERO).await?;
     let unit = paths.unit();
-    let text = match plan.changes.is_empty() {
-        true => format!("{unit} is not installed. No changes made."),
-        false => format!(
+    let text = if plan.changes.is_empty() {
+        format!("{unit} is not installed. No changes made.")
+    } else {
+        format!(
             "Uninstalled. The data directory ({}) and config file ({}) were kept.",
             data_dir.display(),
             paths.config().display()
-        ),
+        )
     };
+
     let view = GatewayInstallOutput {
         unit: &unit,
         changes: &plan.changes,
@@ -249,24 +257,29 @@ pub(super) fn merge_settings(
             format!("the service does not inherit secrets from your environment; use {flag} FILE");
         return Err(CliError::usage(message).into());
     }
+
     let origin = paths.config().display().to_string();
     let old = parse_mapping(&origin, existing.unwrap_or_default())?;
     let flags = overrides.keys.clone();
     let mut incoming = settings::parse_incoming(file)?;
     flags.apply_to(&mut incoming);
     settings::make_paths_absolute::<GatewayConfig>(&mut incoming);
+
     let secret_copies = copy_hidden_secrets(paths, &mut incoming)?;
-    let has_password =
-        |url: &str| matches!(url.parse(), Ok(StoreLocation::Postgres(url)) if url.has_password());
-    if incoming["store"].as_str().is_some_and(has_password) {
+    if let Some(store) = incoming["store"].as_str()
+        && let Ok(StoreLocation::Postgres(url)) = store.parse()
+        && url.has_password()
+    {
         let message = "the store URL must not contain a password; use --store-password-file FILE";
         return Err(CliError::usage(message).into());
     }
+
     let merged = merge_sections(old.clone(), incoming);
     let yaml = settings::to_yaml(&merged)?;
     let checked =
         GatewayConfig::parse("gateway configuration", &yaml, &GatewayOverrides::default())
             .map_err(|error| settings::locate_errors(error, file, &origin, existing, flags))?;
+
     let settings = MergedSettings::new("gateway", existing, &old, &merged, checked.data_dir)?;
     Ok(MergedSettings {
         secret_copies,

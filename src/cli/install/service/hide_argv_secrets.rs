@@ -74,6 +74,7 @@ fn extract_secrets(
         SecretFlags::Agent => AGENT_FLAGS,
         SecretFlags::Connect => CONNECT_FLAGS,
     };
+
     let mut visible = Vec::new();
     let mut secrets = Vec::new();
     let mut rest = arguments.iter();
@@ -83,19 +84,23 @@ fn extract_secrets(
             visible.extend([argument].into_iter().chain(rest).cloned());
             break;
         }
+
         let next = rest.as_slice().first();
-        let found = flags
+        let secret = flags
             .iter()
             .find_map(|flag| Some((flag, flag.secret_in(argument, next)?)));
-        let Some((flag, value)) = found else {
+        let Some((flag, value)) = secret else {
             visible.push(argument.clone());
             continue;
         };
+
+        // In this form the value is the next argument, which must be hidden too.
         if argument == flag.name {
             rest.next();
         }
         secrets.push((flag.variable, value.to_owned()));
     }
+
     (visible, secrets)
 }
 

@@ -92,19 +92,26 @@ pub(super) struct UnitState {
 
 impl UnitState {
     fn parse(text: &str) -> Self {
-        let value = |key: &str| {
-            text.lines()
-                .find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
-        };
-        let pid = value("MainPID")
+        // systemd reports 0 if the service has no process.
+        let pid = Self::property(text, "MainPID")
             .and_then(|pid| pid.parse().ok())
             .filter(|pid| *pid != 0);
+
         Self {
-            active_state: value("ActiveState").unwrap_or_default().to_owned(),
-            exit_status: value("ExecMainStatus").and_then(|status| status.parse().ok()),
-            needs_daemon_reload: value("NeedDaemonReload") == Some("yes"),
+            active_state: Self::property(text, "ActiveState")
+                .unwrap_or_default()
+                .to_owned(),
+            exit_status: Self::property(text, "ExecMainStatus")
+                .and_then(|status| status.parse().ok()),
+            needs_daemon_reload: Self::property(text, "NeedDaemonReload") == Some("yes"),
             pid,
         }
+    }
+
+    /// Returns the value of `key` in the output of `systemctl show`.
+    fn property<'a>(text: &'a str, key: &str) -> Option<&'a str> {
+        text.lines()
+            .find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
     }
 
     pub(super) fn is_active(&self) -> bool {
@@ -182,18 +189,20 @@ impl Machine {
 
     /// Returns the service user's IDs, or `None` if the user does not exist.
     pub(super) async fn service_ids(&self) -> Option<ServiceIds> {
-        let query_id = async |flag: &'static str| {
-            let result = self
-                .output(&["id", flag, &self.user])
-                .await
-                .ok()
-                .filter(|result| result.status.success())?;
-            String::from_utf8_lossy(&result.stdout).trim().parse().ok()
-        };
         Some(ServiceIds {
-            uid: query_id("-u").await?,
-            gid: query_id("-g").await?,
+            uid: self.query_id("-u").await?,
+            gid: self.query_id("-g").await?,
         })
+    }
+
+    /// Returns the number that `id` prints for the service user with `flag`.
+    async fn query_id(&self, flag: &str) -> Option<u32> {
+        let output = self.output(&["id", flag, &self.user]).await.ok()?;
+        if !output.status.success() {
+            return None;
+        }
+
+        String::from_utf8_lossy(&output.stdout).trim().parse().ok()
     }
 
     pub(super) async fn unit_state(&self, unit: &str) -> anyhow::Result<UnitState> {
@@ -309,6 +318,7 @@ impl Machine {
             .parent()
             .context("the path has no parent directory")?;
         fs::create_dir_all(dir)?;
+
         // The temporary file has mode 0600.
         let mut temp_file = tempfile::Builder::new()
             .prefix(".warren-")
@@ -321,6 +331,7 @@ impl Machine {
                 io::copy(&mut fs::File::open(from)?, &mut temp_file)?;
             }
         }
+
         self.set_owner_and_mode(temp_file.as_file(), mode, owner)
             .await?;
         temp_file.as_file().sync_all()?;
@@ -335,6 +346,7 @@ impl Machine {
         let dir = self.resolve_path(dir);
         let path = absolute(self.resolve_path(path));
         let name = path.file_name().context("the path has no file name")?;
+
         // That user cannot enter `dir`, but can write to a working directory inside it.
         let staging = tempfile::tempdir_in(&dir)?;
         let mut command = Command::new("cp");
@@ -342,6 +354,7 @@ impl Machine {
             chown(staging.path(), Some(uid), None)?;
             let service = self.service_ids().await.filter(|ids| ids.uid == uid);
             let gid = service.map_or(NOBODY, |ids| ids.gid);
+
             // That user can trace the process, so it gets neither root's terminal nor environment.
             command = Command::new("setsid");
             command
@@ -351,8 +364,10 @@ impl Machine {
                 .args([format!("--reuid={uid}"), format!("--regid={gid}")])
                 .arg("cp");
         }
+
         command.args(["-a", "--"]).arg(&path).arg(".");
         run_to_success(command.current_dir(staging.path())).await?;
+
         fs::rename(staging.path().join(name), dir.join(name))?;
         run_to_success(Command::new("sync").arg("-f").arg(&dir)).await
     }

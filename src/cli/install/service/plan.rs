@@ -7,7 +7,7 @@ use warren_process::serve::PACKAGED_BINARY_PATH;
 use warren_terminal::exit::CliError;
 
 use super::{
-    detect::{ExistingFile, HostState},
+    detect::HostState,
     existing_agent::{check_token_group, replaces_site_key, site_key_conflict},
     host_ops::{FileContent, FileOwner},
     paths::{BINARY_PATH, CONFIG_DIR, InstallPaths, PACKAGED_SYSUSERS, STATE_DIR},
@@ -96,6 +96,7 @@ pub(super) fn plan_install(
     host: &HostState,
 ) -> Result<InstallPlan, CliError> {
     check_preconditions(paths, options, host)?;
+
     let (program, needs_copy) = service_binary(host);
     let mut plan = InstallPlan::default();
     let reset_host;
@@ -105,7 +106,9 @@ pub(super) fn plan_install(
     } else {
         host
     };
+
     plan_user(paths, host, &mut plan);
+
     let steps_before_config = plan.steps.len();
     plan_config_files(paths, options, host, &mut plan);
     if needs_copy && !host.binary_is_current {
@@ -114,6 +117,7 @@ pub(super) fn plan_install(
         plan.changes
             .push(format!("installed binary {}", program.display()));
     }
+
     let before_units = plan.steps.len();
     plan_units(paths, options, host, &program, &mut plan);
     let has_unit_changed = plan.steps.len() > before_units || host.needs_daemon_reload;
@@ -121,13 +125,9 @@ pub(super) fn plan_install(
         plan.run(&["systemctl", "daemon-reload"]);
     }
     let needs_restart = plan.steps.len() > steps_before_config;
-    if shadows_packaged_unit(paths, host) {
-        // The existing enablement symlink points to the removed unit.
-        plan.run(&["systemctl", "reenable", &paths.unit()]);
-    } else if !host.enabled {
-        plan.run(&["systemctl", "enable", &paths.unit()]);
-        plan.changes.push(format!("enabled {}", paths.unit()));
-    }
+
+    plan_enable(paths, host, &mut plan);
+
     // An agent that is ready is already enrolled and needs no token.
     let token = if host.ready {
         None
@@ -144,25 +144,50 @@ pub(super) fn plan_install(
             content,
         });
     }
+
     if options.start {
         if needs_restart || token.is_some() || !host.active || host.stale {
-            // A hot restart keeps the unit's settings and the data directory.
-            let is_hot =
-                host.ready && !has_unit_changed && host.dirs.contains(&options.settings.data_dir);
-            let (command, action) = match (is_hot, host.active) {
-                (true, _) => ("reload", "reloaded"),
-                (false, true) => ("restart", "restarted"),
-                (false, false) => ("restart", "started"),
-            };
-            plan.run(&["systemctl", command, &paths.unit()]);
-            plan.changes.push(format!("{action} {}", paths.unit()));
+            plan_restart(paths, options, host, has_unit_changed, &mut plan);
         }
         plan.steps.push(InstallStep::AwaitReady);
         if token.is_some() || host.files.contains_key(&paths.token()) {
             plan.steps.push(InstallStep::Remove(paths.token()));
         }
     }
+
     Ok(plan)
+}
+
+fn plan_enable(paths: &InstallPaths, host: &HostState, plan: &mut InstallPlan) {
+    if shadows_packaged_unit(paths, host) {
+        // The existing enablement symlink points to the removed unit.
+        plan.run(&["systemctl", "reenable", &paths.unit()]);
+    } else if !host.enabled {
+        plan.run(&["systemctl", "enable", &paths.unit()]);
+        plan.changes.push(format!("enabled {}", paths.unit()));
+    }
+}
+
+/// Adds the step that starts or restarts the service, with a hot restart if that is enough.
+fn plan_restart(
+    paths: &InstallPaths,
+    options: &InstallOptions,
+    host: &HostState,
+    has_unit_changed: bool,
+    plan: &mut InstallPlan,
+) {
+    // A hot restart keeps the unit's settings and the data directory.
+    let is_hot = host.ready && !has_unit_changed && host.dirs.contains(&options.settings.data_dir);
+    let (command, action) = if is_hot {
+        ("reload", "reloaded")
+    } else if host.active {
+        ("restart", "restarted")
+    } else {
+        ("restart", "started")
+    };
+
+    plan.run(&["systemctl", command, &paths.unit()]);
+    plan.changes.push(format!("{action} {}", paths.unit()));
 }
 
 /// Adds the steps that stop the agent and delete its identity. Returns the host's state after those
@@ -177,6 +202,7 @@ fn plan_discard_identity(
     if host.active {
         plan.run(&["systemctl", "stop", &paths.unit()]);
     }
+
     plan.changes.push(match &host.agent {
         Some(id) => format!(
             "discarded the identity of {id}; if that agent is still in the group, run `warren agents revoke {id}`"
@@ -185,6 +211,7 @@ fn plan_discard_identity(
     });
     plan.back_up(dir, host);
     plan.steps.push(InstallStep::RemoveDirAll(dir.clone()));
+
     let mut host = host.clone();
     host.dirs.remove(dir);
     host.active = false;
@@ -201,6 +228,7 @@ fn check_preconditions(
     host: &HostState,
 ) -> Result<(), CliError> {
     let data_dir = &options.settings.data_dir;
+
     if is_hidden_from_service(data_dir) {
         let message = format!(
             "the service cannot access `{}`; choose a --data-dir that is not in a home directory or a temporary directory",
@@ -208,6 +236,7 @@ fn check_preconditions(
         );
         return Err(CliError::usage(message));
     }
+
     if paths.instance.is_some() && data_dir.starts_with(STATE_DIR) {
         let message = format!(
             "`{}` is not accessible to this instance's user ({}); stop {}, move the directory to `{}`, and update data_dir in `{}`",
@@ -219,6 +248,7 @@ fn check_preconditions(
         );
         return Err(CliError::usage(message));
     }
+
     if options.re_enroll && options.token.is_none() {
         return Err(CliError::usage(
             "--re-enroll requires a registration token; pass --token @FILE",
@@ -234,71 +264,93 @@ fn check_preconditions(
             "this agent is not enrolled yet; create a token with `warren tokens create --group GROUP` and pass it with --token @FILE",
         ));
     }
+
     if !options.re_enroll {
         check_token_group(options.token.as_deref(), host.group)?;
     }
+
     if options.force {
         return Ok(());
     }
+    check_conflicts(paths, options, host)
+}
+
+/// Fails if the installation would replace or rely on something that only `--force` allows.
+fn check_conflicts(
+    paths: &InstallPaths,
+    options: &InstallOptions,
+    host: &HostState,
+) -> Result<(), CliError> {
     if has_other_site_key(paths, options, host) {
         return Err(site_key_conflict());
     }
-    let refused = |message: String| {
-        Err(CliError::refused(format!(
-            "{message}; use --force to install anyway"
-        )))
-    };
+
     if host.is_login_account {
-        return refused(format!(
+        return Err(needs_force(&format!(
             "user {} is a login account, so anyone who logs in as that user could read the service's private keys; rename that account",
             paths.user()
-        ));
+        )));
     }
+
     if host.packaged && host.current_exe != Path::new(PACKAGED_BINARY_PATH) {
-        return refused(format!(
+        return Err(needs_force(&format!(
             "Warren is already installed from a package; upgrade the package and run {PACKAGED_BINARY_PATH} instead"
-        ));
+        )));
     }
-    let foreign_unit = host
+
+    let has_foreign_unit = host
         .file_text(&paths.unit_file())
-        .filter(|text| !systemd_unit::is_generated(text));
-    if foreign_unit.is_some() && !uses_packaged_unit(paths, host) {
-        return refused(format!(
+        .is_some_and(|text| !systemd_unit::is_generated(text));
+    if has_foreign_unit && !uses_packaged_unit(paths, host) {
+        return Err(needs_force(&format!(
             "`{}` exists and was not created by Warren",
             paths.unit_file().display()
-        ));
+        )));
     }
+
+    let changes = list_conflicting_settings(paths, options, host);
+    if changes.is_empty() {
+        return Ok(());
+    }
+    let what = if paths.is_gateway {
+        "a gateway"
+    } else {
+        "an agent"
+    };
+    Err(needs_force(&format!(
+        "{what} is already installed with different settings ({})",
+        changes.join("; ")
+    )))
+}
+
+/// Describes each installed setting or file that would get a different value.
+fn list_conflicting_settings(
+    paths: &InstallPaths,
+    options: &InstallOptions,
+    host: &HostState,
+) -> Vec<String> {
     let mut changes = options.settings.conflicts.clone();
-    let ca = options
-        .settings
-        .ca
-        .as_ref()
-        .zip(host.files.get(&paths.ca()));
-    if ca.is_some_and(|(new_ca, existing)| *new_ca != existing.content) {
+
+    if let Some(new_ca) = &options.settings.ca
+        && let Some(existing) = host.files.get(&paths.ca())
+        && *new_ca != existing.content
+    {
         changes.push(format!(
             "{}: different CA certificate",
             paths.ca().display()
         ));
     }
+
     for (path, text) in &options.settings.secret_copies {
         if has_other_content(host, path, text) {
             changes.push(format!("{}: different content", path.display()));
         }
     }
-    match changes.as_slice() {
-        [] => Ok(()),
-        changes => {
-            let what = if paths.is_gateway {
-                "a gateway"
-            } else {
-                "an agent"
-            };
-            refused(format!(
-                "{what} is already installed with different settings ({})",
-                changes.join("; ")
-            ))
-        }
-    }
+    changes
+}
+
+fn needs_force(problem: &str) -> CliError {
+    CliError::refused(format!("{problem}; use --force to install anyway"))
 }
 
 /// Returns whether the systemd unit's sandbox hides `path`.
@@ -352,6 +404,7 @@ fn plan_user(paths: &InstallPaths, host: &HostState, plan: &mut InstallPlan) {
     } else {
         paths.sysusers_file()
     };
+
     let wrote = !is_packaged
         && plan_write(
             host,
@@ -381,6 +434,7 @@ fn plan_config_files(
             owner: FileOwner::Root,
         });
     }
+
     if let Some(ca) = &options.settings.ca {
         // The certificate was validated as PEM, so it is text.
         let text = String::from_utf8_lossy(ca).into_owned();
@@ -389,6 +443,29 @@ fn plan_config_files(
                 .push(format!("wrote CA certificate {}", paths.ca().display()));
         }
     }
+
+    plan_secret_files(paths, options, host, plan);
+    plan_config_file(paths, options, host, plan);
+
+    let data_dir = &options.settings.data_dir;
+    if !data_dir.starts_with(paths.state_dir()) && !host.dirs.contains(data_dir) {
+        plan.steps.push(InstallStep::CreateDir {
+            path: data_dir.clone(),
+            mode: 0o700,
+            owner: FileOwner::Service,
+        });
+        plan.changes
+            .push(format!("created directory {}", data_dir.display()));
+    }
+}
+
+/// Adds the steps that write the site key and other secrets, after backing up different ones.
+fn plan_secret_files(
+    paths: &InstallPaths,
+    options: &InstallOptions,
+    host: &HostState,
+    plan: &mut InstallPlan,
+) {
     if has_other_site_key(paths, options, host) {
         plan.back_up(&paths.site_key(), host);
     }
@@ -406,6 +483,7 @@ fn plan_config_files(
                 .push(format!("wrote site key {}", paths.site_key().display()));
         }
     }
+
     for (path, text) in &options.settings.secret_copies {
         if has_other_content(host, path, text) {
             plan.back_up(path, host);
@@ -415,11 +493,20 @@ fn plan_config_files(
             plan.changes.push(format!("wrote {}", path.display()));
         }
     }
+}
+
+/// Adds the steps that write the config file, and keep a copy of the previous one.
+fn plan_config_file(
+    paths: &InstallPaths,
+    options: &InstallOptions,
+    host: &HostState,
+    plan: &mut InstallPlan,
+) {
     let text = options.settings.text.clone();
-    let previous = host
-        .file_text(&paths.config())
-        .filter(|previous| *previous != text && has_settings(previous));
-    if let Some(previous) = previous {
+    if let Some(previous) = host.file_text(&paths.config())
+        && previous != text
+        && has_settings(previous)
+    {
         plan_write(
             host,
             plan,
@@ -429,6 +516,7 @@ fn plan_config_files(
             previous.to_owned(),
         );
     }
+
     if plan_write(
         host,
         plan,
@@ -445,17 +533,6 @@ fn plan_config_files(
             "wrote config file {}{message}",
             paths.config().display()
         ));
-    }
-    let data_dir = &options.settings.data_dir;
-    if !data_dir.starts_with(paths.state_dir()) && !host.dirs.contains(data_dir) {
-        let path = data_dir.clone();
-        plan.steps.push(InstallStep::CreateDir {
-            path,
-            mode: 0o700,
-            owner: FileOwner::Service,
-        });
-        plan.changes
-            .push(format!("created directory {}", data_dir.display()));
     }
 }
 
@@ -498,6 +575,7 @@ fn plan_units(
             plan.changes.push(format!("wrote unit {}", unit.display()));
         }
     }
+
     let drop_in = paths.drop_in_file();
     let data_dir = &options.settings.data_dir;
     if data_dir.starts_with(paths.state_dir()) {
@@ -506,6 +584,7 @@ fn plan_units(
         }
         return;
     }
+
     let dir = drop_in.parent().unwrap_or(&drop_in);
     if !host.dirs.contains(dir) {
         plan.steps.push(InstallStep::CreateDir {
@@ -514,6 +593,7 @@ fn plan_units(
             owner: FileOwner::Root,
         });
     }
+
     if plan_write(
         host,
         plan,
@@ -539,14 +619,14 @@ fn plan_write(
     content: impl Into<FileContent>,
 ) -> bool {
     let content = content.into();
-    let is_up_to_date = |file: &ExistingFile| {
-        content.text() == Some(file.content.as_slice())
-            && file.mode == mode
-            && host.has_owner(owner, file)
-    };
-    if host.files.get(path).is_some_and(is_up_to_date) {
+    if let Some(file) = host.files.get(path)
+        && content.text() == Some(file.content.as_slice())
+        && file.mode == mode
+        && host.has_owner(owner, file)
+    {
         return false;
     }
+
     plan.steps.push(InstallStep::Write {
         path: path.to_owned(),
         mode,

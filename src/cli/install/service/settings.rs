@@ -95,14 +95,17 @@ pub(super) fn merge_settings(
 ) -> anyhow::Result<MergedSettings> {
     let origin = paths.config().display().to_string();
     let old = parse_mapping(&origin, existing.unwrap_or_default())?;
+
     let file = args.config.as_deref().map(read_config).transpose()?;
     let mut incoming = parse_incoming(file.as_ref())?;
     make_paths_absolute::<AgentConfig>(&mut incoming);
     make_paths_absolute::<ReloadableConfig>(&mut incoming);
+
     let flags = installed_flags(args);
     let mut incoming = apply_flags(incoming, &flags, &old);
     let ca = load_ca(paths, args, &old, &mut incoming)?;
     let site_key = load_site_key(paths, args, &mut incoming)?;
+
     let mut merged = old.clone();
     merged.extend(incoming);
     if paths.instance.is_some() {
@@ -127,6 +130,7 @@ pub(super) fn merge_settings(
     .with(json!({"ca": original_ca}));
     let checked = validate(&merged, originals)?
         .map_err(|error| locate_errors(error, file.as_ref(), &origin, existing, flags))?;
+
     if args
         .site
         .token
@@ -138,6 +142,7 @@ pub(super) fn merge_settings(
             format!("@{}", paths.token().display()).into(),
         );
     }
+
     let settings = MergedSettings::new("agent", existing, &old, &merged, checked.data_dir)?;
     Ok(MergedSettings {
         ca,
@@ -348,25 +353,19 @@ fn validate(
 
 /// Returns descriptions of all changed keys, and of the subset that overwrites an existing value.
 fn diff_settings(old: &Map<String, Value>, new: &Map<String, Value>) -> (Vec<String>, Vec<String>) {
-    let display_value = |key: &str, value: Option<&Value>| match value {
-        None => "(unset)".to_owned(),
-        // The value may contain a password.
-        Some(_) if matches!(key, "proxy" | "token" | "store") => "(redacted)".to_owned(),
-        Some(value) => value
-            .as_str()
-            .map_or_else(|| value.to_string(), str::to_owned),
-    };
     let differing = new
         .iter()
         .filter(|(key, value)| *key != "token" && old.get(*key) != Some(*value));
+
     let mut changes = Vec::new();
     let mut conflicts = Vec::new();
     for (key, value) in differing {
         let change = format!(
             "{key}: {} -> {}",
-            display_value(key, old.get(key)),
-            display_value(key, Some(value))
+            display_setting(key, old.get(key)),
+            display_setting(key, Some(value))
         );
+
         // Setting `data_dir` always conflicts, because the default directory may hold the agent's
         // identity.
         if old.contains_key(key) || key == "data_dir" {
@@ -374,7 +373,18 @@ fn diff_settings(old: &Map<String, Value>, new: &Map<String, Value>) -> (Vec<Str
         }
         changes.push(change);
     }
+
     (changes, conflicts)
+}
+
+fn display_setting(key: &str, value: Option<&Value>) -> String {
+    match value {
+        None => "(unset)".to_owned(),
+        // The value may contain a password.
+        Some(_) if matches!(key, "proxy" | "token" | "store") => "(redacted)".to_owned(),
+        Some(Value::String(text)) => text.clone(),
+        Some(value) => value.to_string(),
+    }
 }
 
 pub(super) fn parse_mapping(origin: &str, text: &str) -> anyhow::Result<Map<String, Value>> {

@@ -21,6 +21,7 @@ pub(super) fn render_unit(paths: &InstallPaths, program: &Path) -> String {
         (AGENT_MARKER, AGENT_UNIT)
     };
     let unit = unit.replace(&format!("={PACKAGED_BINARY_PATH} "), &program);
+
     let text = match &paths.instance {
         None => unit,
         Some(name) => unit
@@ -43,6 +44,7 @@ pub(super) fn render_unit(paths: &InstallPaths, program: &Path) -> String {
                 &format!("Description=Warren agent {name}"),
             ),
     };
+
     format!("{marker}{text}")
 }
 

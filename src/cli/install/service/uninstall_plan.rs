@@ -29,6 +29,7 @@ pub(super) fn plan_uninstall(
     let unit = paths.unit();
     let own_unit = host.files.contains_key(&paths.unit_file());
     let mut plan = InstallPlan::default();
+
     if options.leave && host.enrolled {
         if !host.active {
             let message = format!(
@@ -36,6 +37,7 @@ pub(super) fn plan_uninstall(
             );
             return Err(CliError::refused(message));
         }
+
         plan.steps.push(InstallStep::Touch(
             options.data_dir.join(LEAVE_REQUEST_FILE),
         ));
@@ -47,6 +49,7 @@ pub(super) fn plan_uninstall(
         plan.changes
             .push("removed the agent from its group".to_owned());
     }
+
     if own_unit || host.enabled || host.active {
         plan.run(&["systemctl", "disable", "--now", &unit]);
         plan.changes.push(format!("stopped and disabled {unit}"));
@@ -54,6 +57,7 @@ pub(super) fn plan_uninstall(
     if host.failed {
         plan.run(&["systemctl", "reset-failed", &unit]);
     }
+
     let before_units = plan.steps.len();
     let drop_in = paths.drop_in_file();
     if host.files.contains_key(&drop_in) {
@@ -70,10 +74,12 @@ pub(super) fn plan_uninstall(
     if plan.steps.len() > before_units {
         plan.run(&["systemctl", "daemon-reload"]);
     }
+
     // The token is no longer needed and could be abused.
     if host.files.contains_key(&paths.token()) {
         plan.steps.push(InstallStep::Remove(paths.token()));
     }
+
     if options.purge {
         plan_purge(paths, options, host, &mut plan)?;
     }
@@ -96,6 +102,7 @@ fn plan_purge(
             );
             return Err(CliError::refused(message));
         }
+
         plan.back_up(&options.data_dir, host);
         plan.steps
             .push(InstallStep::RemoveDirAll(options.data_dir.clone()));
@@ -104,6 +111,7 @@ fn plan_purge(
             options.data_dir.display()
         ));
     }
+
     for path in [
         paths.config(),
         paths.config_backup(),
@@ -116,6 +124,7 @@ fn plan_purge(
             plan.steps.push(InstallStep::Remove(path));
         }
     }
+
     // Shared files are removed only with the last Warren service.
     let is_last = !host.has_other_units && !host.packaged;
     if is_last {
@@ -124,6 +133,7 @@ fn plan_purge(
         plan.steps
             .push(InstallStep::RemoveIfEmpty(STATE_DIR.into()));
     }
+
     // No other service uses an instance's user.
     if (is_last || paths.instance.is_some()) && host.files.contains_key(&paths.sysusers_file()) {
         if host.service_ids.is_some() && !host.is_login_account {
@@ -132,9 +142,11 @@ fn plan_purge(
         }
         plan.steps.push(InstallStep::Remove(paths.sysusers_file()));
     }
+
     if is_last && host.binary_is_current {
         plan.steps.push(InstallStep::Remove(BINARY_PATH.into()));
         plan.changes.push(format!("removed binary {BINARY_PATH}"));
     }
+
     Ok(())
 }

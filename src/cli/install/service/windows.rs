@@ -68,6 +68,7 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
         let message = "--re-enroll is not supported on Windows; run `warren agent uninstall --purge`, then install again";
         return Err(CliError::usage(message).into());
     }
+
     let token = args.site.token.clone().filter(|token| !token.is_empty());
     let token = token
         .map(|token| RegistrationToken::from(token).read())
@@ -87,6 +88,7 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
     if replaces_key && !args.force {
         return Err(existing_agent::site_key_conflict().into());
     }
+
     if !settings.conflicts.is_empty() && !args.force {
         let message = format!(
             "an agent is already installed with different settings ({}); use --force to install anyway",
@@ -94,6 +96,7 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
         );
         return Err(CliError::refused(message).into());
     }
+
     let mut steps = vec![
         WindowsStep::Stop,
         WindowsStep::CreateDir(STATE_DIR.into()),
@@ -106,6 +109,7 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
             to: BINARY_PATH.into(),
         });
     }
+
     steps.push(WindowsStep::Register);
     // Registration creates the service account. Restrict the directories before writing any secret.
     steps.extend([STATE_DIR.into(), settings.data_dir.clone()].map(WindowsStep::RestrictAccess));
@@ -123,6 +127,7 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
         paths.config(),
         settings.text.into_bytes(),
     ));
+
     if !args.no_start {
         steps.extend([
             WindowsStep::Start,
@@ -130,15 +135,18 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
             WindowsStep::Remove(paths.token()),
         ]);
     }
+
     if args.selector.dry_run {
         return print_dry_run(&steps, &paths);
     }
+
     let ready = WindowsStepExecutor {
         paths: &paths,
         wait: args.wait,
     }
     .apply(&steps)
     .await?;
+
     let message = match &ready {
         Some(ready) => format!("Agent {} is running in group {}.", ready.id, ready.group),
         None => format!(
@@ -162,6 +170,7 @@ async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Re
     let settings = read_text(&paths.config())?.unwrap_or_default();
     let data_dir = settings::data_dir(&paths, &settings)?;
     let agent = read_agent_ids(&data_dir)?.map(|ids| ids.agent);
+
     let mut steps = Vec::new();
     if args.leave
         && let Some(id) = agent.clone()
@@ -176,11 +185,13 @@ async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Re
             id,
         });
     }
+
     steps.extend([
         WindowsStep::Stop,
         WindowsStep::Unregister,
         WindowsStep::Remove(paths.ready_file()),
     ]);
+
     if args.purge {
         anyhow::ensure!(
             warren_agent::contains_only_agent_files(&data_dir)?,
@@ -195,9 +206,11 @@ async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Re
         );
         steps.extend(paths.files().map(WindowsStep::Remove));
     }
+
     if args.selector.dry_run {
         return print_dry_run(&steps, &paths);
     }
+
     WindowsStepExecutor {
         paths: &paths,
         wait: std::time::Duration::ZERO,

@@ -49,11 +49,16 @@ struct NameCheck {
 
 impl View for GatewayDoctorReport {
     fn render(&self, page: &mut TextPage) {
-        let describe = |NameCheck { name, error }: &NameCheck| match error {
-            None => format!("ok      {name}: the name resolves, and the certificate is valid"),
-            Some(error) => format!("failed  {name}: {error}"),
-        };
-        page.lines(self.checks.iter().map(describe));
+        page.lines(
+            self.checks
+                .iter()
+                .map(|NameCheck { name, error }| match error {
+                    None => {
+                        format!("ok      {name}: the name resolves, and the certificate is valid")
+                    }
+                    Some(error) => format!("failed  {name}: {error}"),
+                }),
+        );
     }
 }
 
@@ -62,14 +67,21 @@ pub(super) async fn run(args: &GatewayDoctorArgs, format: OutputFormat) -> anyho
     warren_fs::path_owner::become_owner(&args.config)?;
     let config = GatewayConfig::load(Some(&args.config), &Default::default())?;
     print_warnings(&config);
-    let own_ca = (!config.has_public_certificate()).then(|| config.data_dir.join("ca.pem"));
-    let trust = match args.ca.clone().or(own_ca) {
+
+    let ca_file = match &args.ca {
+        Some(path) => Some(path.clone()),
+        None if config.has_public_certificate() => None,
+        None => Some(config.data_dir.join("ca.pem")),
+    };
+    let trust = match ca_file {
         Some(path) => {
-            let unreadable = || format!("failed to read CA certificate `{}`", path.display());
-            CertVerification::Roots(warren_fs::text_file::read(&path).with_context(unreadable)?)
+            let pem = warren_fs::text_file::read(&path)
+                .with_context(|| format!("failed to read CA certificate `{}`", path.display()))?;
+            CertVerification::Roots(pem)
         }
         None => CertVerification::SystemRoots,
     };
+
     let mut checks = Vec::new();
     for name in config.caller_facing_names() {
         let checking = Box::pin(check_name(&name, config.listen, &trust));
@@ -79,6 +91,7 @@ pub(super) async fn run(args: &GatewayDoctorArgs, format: OutputFormat) -> anyho
         };
         checks.push(NameCheck { name, error });
     }
+
     let has_failed = checks.iter().any(|check| check.error.is_some());
     format.show(&GatewayDoctorReport { checks })?;
     if has_failed {

@@ -54,6 +54,7 @@ pub(super) fn register(paths: &InstallPaths) -> anyhow::Result<()> {
         }
     };
     service.set_description("Connects private services at this site to a Warren gateway")?;
+
     let restart = ServiceAction {
         action_type: ServiceActionType::Restart,
         delay: RESTART_DELAY,
@@ -64,6 +65,7 @@ pub(super) fn register(paths: &InstallPaths) -> anyhow::Result<()> {
         command: None,
         actions: Some(vec![restart]),
     };
+
     service
         .update_failure_actions(actions)
         .context("failed to configure automatic restart for the service")
@@ -75,11 +77,13 @@ pub(super) async fn stop(paths: &InstallPaths) -> anyhow::Result<()> {
     let Some(service) = open_service(paths)? else {
         return Ok(());
     };
+
     match service.stop() {
         Ok(_) => {}
         Err(error) if os_error_code(&error) == Some(ERROR_SERVICE_NOT_ACTIVE) => return Ok(()),
         Err(error) => return Err(explain_error(error)),
     }
+
     let deadline = Instant::now() + STOP_TIMEOUT;
     while service.query_status()?.current_state != ServiceState::Stopped {
         anyhow::ensure!(

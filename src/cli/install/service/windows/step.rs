@@ -153,10 +153,12 @@ impl WindowsStepExecutor<'_> {
             .args(ADMIN_GRANTS)
             .arg(service)
             .args(["/Q"]);
+
         let result = timeout(COMMAND_TIMEOUT, command.kill_on_drop(true).output()).await;
         let result = result
             .context("icacls timed out")?
             .context("failed to run icacls")?;
+
         let message = String::from_utf8_lossy(&result.stdout);
         anyhow::ensure!(
             result.status.success(),
@@ -176,11 +178,13 @@ impl WindowsStepExecutor<'_> {
             if let Some(text) = ready.context("failed to read the ready file")? {
                 return serde_json::from_slice(&text).context("failed to parse the ready file");
             }
+
             if let Some(exit) = manager::permanent_exit_code(&manager::status(self.paths)?) {
                 return Err(
                     CliError::new(exit, self.append_log_tail(format!("{service} exited"))).into(),
                 );
             }
+
             if Instant::now() > deadline {
                 let message = format!(
                     "{service} is not ready after {}s but will keep retrying",
@@ -188,6 +192,7 @@ impl WindowsStepExecutor<'_> {
                 );
                 return Err(CliError::unreachable(self.append_log_tail(message)).into());
             }
+
             sleep(POLL_INTERVAL).await;
         }
     }
