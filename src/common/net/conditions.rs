@@ -28,6 +28,7 @@ impl ProcessConditions {
             was_raised = conditions.contains(kind);
             conditions.set(kind, detail)
         });
+
         let condition = kind.code();
         let advice = kind.advice();
         match (was_raised, detail) {

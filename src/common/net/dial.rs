@@ -62,12 +62,14 @@ impl Connector for Direct {
     fn connect<'a>(&'a self, host: &'a str, port: u16) -> ConnectFuture<'a> {
         Box::pin(async move {
             let addresses = resolve_with_timeout(host, port).await?;
-            let connected = timeout(CONNECT_TIMEOUT, connect_any(host, port, addresses)).await;
-            let timed_out = |_| DialError::Timeout {
-                step: "connecting",
-                after: CONNECT_TIMEOUT,
-            };
-            connected.map_err(timed_out)?.map(Transport::Tcp)
+
+            timeout(CONNECT_TIMEOUT, connect_any(host, port, addresses))
+                .await
+                .map_err(|_| DialError::Timeout {
+                    step: "connecting",
+                    after: CONNECT_TIMEOUT,
+                })?
+                .map(Transport::Tcp)
         })
     }
 }
@@ -83,17 +85,17 @@ pub async fn resolve_host(host: &str, timeout: Duration) -> io::Result<Vec<IpAdd
 }
 
 async fn resolve_with_timeout(host: &str, port: u16) -> Result<Vec<SocketAddr>, DialError> {
-    let timed_out = |_| DialError::Timeout {
-        step: "DNS lookup",
-        after: DNS_TIMEOUT,
-    };
     let resolved = timeout(DNS_TIMEOUT, resolve_host(host, DNS_TIMEOUT))
         .await
-        .map_err(timed_out)?;
-    let resolved = resolved.map_err(|source| DialError::Dns {
-        host: host.to_owned(),
-        source,
-    })?;
+        .map_err(|_| DialError::Timeout {
+            step: "DNS lookup",
+            after: DNS_TIMEOUT,
+        })?
+        .map_err(|source| DialError::Dns {
+            host: host.to_owned(),
+            source,
+        })?;
+
     Ok(resolved
         .into_iter()
         .take(MAX_ADDRESSES)

@@ -54,6 +54,7 @@ pub async fn serve_until_replaceable<F: Future<Output = bool>>(
 ) -> Duration {
     let started = Instant::now();
     let mut is_logged = false;
+
     loop {
         let can_hand_over = has_successor().await;
         let remaining = timeout.saturating_sub(started.elapsed());
@@ -63,6 +64,7 @@ pub async fn serve_until_replaceable<F: Future<Output = bool>>(
         if is_idle() || remaining <= FINAL_DRAIN_TIMEOUT {
             return remaining.min(FINAL_DRAIN_TIMEOUT);
         }
+
         if !is_logged {
             tracing::info!(
                 "no peer can take over, accepting sessions until the open ones end or the drain times out"

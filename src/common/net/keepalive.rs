@@ -16,6 +16,7 @@ pub fn keepalive(dead_peer_timeout: Duration) -> TcpKeepalive {
     let keepalive = TcpKeepalive::new()
         .with_time(interval)
         .with_interval(interval);
+
     // Windows sends ten probes, and older versions do not allow changing that.
     #[cfg(not(windows))]
     let keepalive = {

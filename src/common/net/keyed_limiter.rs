@@ -118,6 +118,7 @@ impl<K: Ord + Clone> KeyedLimiter<K> {
                 if let Ok(permit) = self.try_acquire_up_to(key.clone(), limit.get() as usize) {
                     return permit;
                 }
+
                 // The first attempt is repeated at once, because a release before the subscription
                 // wakes nobody.
                 if let Some(released) = released {
@@ -126,6 +127,7 @@ impl<K: Ord + Clone> KeyedLimiter<K> {
                 released = self.subscribe(key);
             }
         };
+
         timeout(SLOT_TIMEOUT, acquire)
             .await
             .map_err(|_| SlotsFullError(limit))

@@ -20,6 +20,8 @@ pub const CA_CONFIG_MAP_KEY: &str = "ca.pem";
 
 /// Timeout for one request. It is short because a terminating pod has little time.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// The longest name of an object, which is that of a DNS name.
+const MAX_NAME_LEN: usize = 253;
 /// Maximum response size, in bytes. Kubernetes limits a ConfigMap to 1 MiB.
 const MAX_RESPONSE_BYTES: usize = 2 << 20;
 
@@ -87,8 +89,9 @@ impl KubernetesApi {
         path: &str,
         body: Vec<u8>,
     ) -> Result<Vec<u8>, KubernetesError> {
-        let [token_path, ca_path] =
-            ["token", "ca.crt"].map(|name| self.service_account_dir.join(name));
+        let token_path = self.service_account_dir.join("token");
+        let ca_path = self.service_account_dir.join("ca.crt");
+
         let exchange = async {
             let file = token_path.clone();
             let token = crate::offload!(std::fs::read_to_string(file)).await;
@@ -96,9 +99,11 @@ impl KubernetesApi {
                 path: token_path.clone(),
                 source,
             })?;
+
             let head = head.header(AUTHORIZATION, format!("Bearer {}", token.trim()));
             let trust = ServerTrust::CaFile(Some(&ca_path));
             let response = http_client::send(head, body, trust, ProxySelection::Direct).await?;
+
             if response.status() != StatusCode::OK {
                 return Err(KubernetesError::Status {
                     status: response.status(),
@@ -108,6 +113,7 @@ impl KubernetesApi {
             }
             Ok(response.read_body(MAX_RESPONSE_BYTES).await?)
         };
+
         timeout(REQUEST_TIMEOUT, exchange)
             .await
             .map_err(|_| KubernetesError::Timeout)?
@@ -123,9 +129,11 @@ pub fn api_server_from_env() -> Option<Target> {
 /// Returns whether `name` can be the name of a namespace or an object, and so is safe in a URL
 /// path.
 pub fn is_object_name(name: &str) -> bool {
-    let is_name_byte =
-        |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-.".contains(&byte);
-    (1..=253).contains(&name.len()) && name.bytes().all(is_name_byte) && !name.starts_with('.')
+    (1..=MAX_NAME_LEN).contains(&name.len())
+        && !name.starts_with('.')
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-.".contains(&byte))
 }
 
 /// The name of a ConfigMap, written as `NAMESPACE/NAME`.

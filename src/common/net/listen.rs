@@ -51,6 +51,7 @@ pub fn bind_with(
 /// Calls `accept` until it returns a connection, and logs the errors. Cancel safe if `accept` is.
 pub async fn accept_with_retry<T, F: Future<Output = io::Result<T>>>(accept: impl Fn() -> F) -> T {
     use io::ErrorKind::{ConnectionAborted, ConnectionReset, Interrupted};
+
     loop {
         match accept().await {
             Ok(accepted) => return accepted,

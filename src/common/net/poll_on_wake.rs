@@ -39,9 +39,11 @@ pub fn poll_on_wake<F: Future>(mut future: Pin<&mut F>) -> impl Future<Output = 
                 task: cx.waker().clone(),
             })
         });
+
         if !flag.is_woken.load(Acquire) {
             return Poll::Pending;
         }
+
         // A swap also acquires what a second wakeup has published since the load.
         flag.is_woken.swap(false, AcqRel);
         future

@@ -119,12 +119,11 @@ impl Resolver {
             return Ok(addresses);
         }
 
-        let stopped = |_| io::Error::other("the DNS lookup was canceled");
         let result = lookup
             .result
             .wait_for(Option::is_some)
             .await
-            .map_err(stopped)?
+            .map_err(|_| io::Error::other("the DNS lookup was canceled"))?
             .clone();
         result
             .unwrap_or_else(no_addresses_error)

@@ -31,6 +31,7 @@ pub async fn connect_first_with<F: Future<Output = io::Result<TcpStream>>>(
         // There is nothing to race.
         return connect(address).await;
     }
+
     let mut remaining = addresses.into_iter();
     let mut attempts = FuturesUnordered::new();
     let mut best_error: Option<io::Error> = None;
@@ -40,6 +41,9 @@ pub async fn connect_first_with<F: Future<Output = io::Result<TcpStream>>>(
             None if attempts.is_empty() => break,
             None => {}
         }
+
+        // A failure starts the next attempt at once, without waiting for the delay (RFC 8305,
+        // section 5).
         let is_last = remaining.len() == 0;
         tokio::select! {
             Some(result) = attempts.next() => match result {
@@ -49,6 +53,7 @@ pub async fn connect_first_with<F: Future<Output = io::Result<TcpStream>>>(
             () = sleep(ATTEMPT_DELAY), if !is_last => {}
         }
     }
+
     Err(best_error.unwrap_or_else(|| io::Error::other("no address to connect to")))
 }
 

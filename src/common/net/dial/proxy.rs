@@ -239,15 +239,17 @@ impl Proxy {
         host: &str,
         port: u16,
     ) -> Result<Transport, AttemptError> {
-        let connected = Direct
+        let socket = Direct
             .connect(self.address.host(), self.address.port())
-            .await;
-        let socket = connected.map_err(AttemptError::unreachable)?;
+            .await
+            .map_err(AttemptError::unreachable)?;
+
         let handshake = async {
             let mut socket = socket;
             if self.protocol == ProxyProtocol::Https {
                 socket = self.start_tls(socket).await.map_err(ProxyFailure::Tls)?;
             }
+
             match self.protocol {
                 ProxyProtocol::Http | ProxyProtocol::Https => {
                     http_connect::handshake(&mut socket, host, port, credentials).await?
@@ -258,6 +260,7 @@ impl Proxy {
             }
             Ok::<_, AttemptError>(socket)
         };
+
         let result = timeout(HANDSHAKE_TIMEOUT, Box::pin(handshake)).await;
         result.map_err(|_| ProxyFailure::Timeout {
             after: HANDSHAKE_TIMEOUT,
@@ -281,26 +284,29 @@ impl Proxy {
         let Some(user) = self.user.clone() else {
             return Ok(None);
         };
+
         let password = match &self.password {
             Some(PasswordSource::Inline(password)) => password.clone(),
-            Some(PasswordSource::File(path)) => {
-                let unusable = |source| AttemptError::password_file(path, source);
-                let file = path.clone();
-                let read =
-                    timeout(PASSWORD_FILE_TIMEOUT, crate::offload!(read_password(&file))).await;
-                let password = read
-                    .map_err(|_| unusable(io::ErrorKind::TimedOut.into()))?
-                    .map_err(unusable)?;
-                if self.protocol == ProxyProtocol::Socks5
-                    && !socks::is_valid_field_length(&password)
-                {
-                    return Err(unusable(io::Error::other(socks::INVALID_PASSWORD_LENGTH)));
-                }
-                password
-            }
+            Some(PasswordSource::File(path)) => self
+                .load_password(path)
+                .await
+                .map_err(|source| AttemptError::password_file(path, source))?,
             None => String::new(),
         };
         Ok(Some(ProxyCredentials { user, password }))
+    }
+
+    /// Reads the password file, and checks that the proxy's protocol can carry its content.
+    async fn load_password(&self, path: &Path) -> io::Result<String> {
+        let file = path.to_owned();
+        let password = timeout(PASSWORD_FILE_TIMEOUT, crate::offload!(read_password(&file)))
+            .await
+            .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+
+        if self.protocol == ProxyProtocol::Socks5 && !socks::is_valid_field_length(&password) {
+            return Err(io::Error::other(socks::INVALID_PASSWORD_LENGTH));
+        }
+        Ok(password)
     }
 }
 

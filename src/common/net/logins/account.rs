@@ -196,13 +196,13 @@ impl Account {
         observed: &C,
         pacing: Pacing,
     ) -> LoginAttempt<C> {
-        let fallback = || AnyCredential(Arc::new(observed.clone()));
         let can_repeat = pacing != Pacing::Unrepeatable;
-        let attempt = self
-            .0
-            .state
-            .lock()
-            .start(login, fallback, can_repeat, now());
+        let attempt = self.0.state.lock().start(
+            login,
+            || AnyCredential(Arc::new(observed.clone())),
+            can_repeat,
+            now(),
+        );
 
         LoginAttempt {
             credential: downcast(&attempt.value).unwrap_or(observed).clone(),

@@ -27,6 +27,12 @@ const HEADER_SIZE: usize = 16;
 const REQUEST_SIZE: u32 = 72;
 /// The size of `inet_diag_msg`, which the attributes follow.
 const MESSAGE_SIZE: usize = 72;
+/// The offset of `tcpi_rtt` in `struct tcp_info`.
+const RTT_OFFSET: usize = 68;
+/// The offset of `tcpi_total_retrans`.
+const TOTAL_RETRANS_OFFSET: usize = 100;
+/// The offset of `tcpi_data_segs_out`.
+const DATA_SEGS_OUT_OFFSET: usize = 156;
 /// The offset of `idiag_wqueue` in `inet_diag_msg`.
 const WRITE_QUEUE_OFFSET: usize = 60;
 
@@ -53,6 +59,7 @@ fn encode_request(TcpEndpoints { local, peer }: &TcpEndpoints) -> Vec<u8> {
     let sequence_and_port = [0; 8];
     let all_states = [0xff; 4];
     let no_cookie = [0xff; 8];
+
     let fields: [&[u8]; 12] = [
         &REQUEST_SIZE.to_ne_bytes(),
         &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),
@@ -84,19 +91,24 @@ fn decode_reply(reply: &[u8]) -> Option<TcpInfo> {
     {
         return None;
     }
+
     let attributes = reply.get(HEADER_SIZE + MESSAGE_SIZE..)?;
     let info = find_attribute(attributes, INET_DIAG_INFO)?;
     let name = find_attribute(attributes, INET_DIAG_CONG)?;
-    let u32_at = |offset| field(info, offset).map(u32::from_ne_bytes);
+
     Some(TcpInfo {
         congestion_control: String::from_utf8_lossy(name)
             .trim_end_matches('\0')
             .to_owned(),
-        rtt: Duration::from_micros(u32_at(68)?.into()),
-        segments_retransmitted: u32_at(100)?,
-        bytes_queued: u32::from_ne_bytes(field(reply, HEADER_SIZE + WRITE_QUEUE_OFFSET)?),
-        segments_sent: u32_at(156)?,
+        rtt: Duration::from_micros(u32_at(info, RTT_OFFSET)?.into()),
+        segments_retransmitted: u32_at(info, TOTAL_RETRANS_OFFSET)?,
+        bytes_queued: u32_at(reply, HEADER_SIZE + WRITE_QUEUE_OFFSET)?,
+        segments_sent: u32_at(info, DATA_SEGS_OUT_OFFSET)?,
     })
+}
+
+fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
+    field(bytes, offset).map(u32::from_ne_bytes)
 }
 
 fn find_attribute(mut attributes: &[u8], kind: u16) -> Option<&[u8]> {

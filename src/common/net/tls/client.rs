@@ -51,6 +51,7 @@ pub async fn connect_with_client_cert(
 ) -> Result<TlsStream, TargetTlsError> {
     let name = server_name(host)?;
     let mut config = client_config(verification, alpn)?;
+
     let mut policy_verifier = None;
     if let Some(ClientCertificate { resolver, anchors }) = client_cert {
         config.client_auth_cert_resolver = resolver;
@@ -67,6 +68,7 @@ pub async fn connect_with_client_cert(
             policy_verifier = Some(combined);
         }
     }
+
     TlsStream::connect(Arc::new(config), name, socket)
         .await
         .map_err(|error| {

@@ -41,20 +41,20 @@ impl ClientCertificate {
         pem: &[u8],
         anchors: Option<Arc<SecretPolicy>>,
     ) -> Result<Self, ClientCertificateError> {
-        let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-        let chain = chain
-            .ok()
-            .filter(|chain| !chain.is_empty())
-            .ok_or(ClientCertificateError::Certificate)?;
-        let key = PrivateKeyDer::from_pem_slice(pem)
-            .ok()
-            .and_then(|key| any_supported_type(&key).ok());
-        let certified_key = CertifiedKey::new(chain, key.ok_or(ClientCertificateError::Key)?);
+        let chain = match CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>() {
+            Ok(chain) if !chain.is_empty() => chain,
+            _ => return Err(ClientCertificateError::Certificate),
+        };
+        let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| ClientCertificateError::Key)?;
+        let key = any_supported_type(&key).map_err(|_| ClientCertificateError::Key)?;
+        let certified_key = CertifiedKey::new(chain, key);
+
         // Leave all other validation to the server. Many accept X.509 v1 certificates, which rustls
         // cannot parse.
         if certified_key.keys_match() == Err(InconsistentKeys::KeyMismatch.into()) {
             return Err(ClientCertificateError::Mismatch);
         }
+
         Ok(Self {
             resolver: Arc::new(certified_key.into()),
             anchors,

@@ -91,12 +91,13 @@ impl TlsFailure {
     /// Returns the TLS failure in the source chain of `error`, if there is one.
     pub fn find(mut error: &(dyn Error + 'static)) -> Option<Self> {
         loop {
-            if let Some(found) = error.downcast_ref() {
-                return Some(Self::from_rustls(found));
+            if let Some(rustls_error) = error.downcast_ref() {
+                return Some(Self::from_rustls(rustls_error));
             }
-            if let Some(found) = error.downcast_ref::<Self>() {
-                return Some(found.clone());
+            if let Some(failure) = error.downcast_ref::<Self>() {
+                return Some(failure.clone());
             }
+
             // An io::Error's source is its inner error's source, not the inner error.
             error = match error
                 .downcast_ref::<io::Error>()
@@ -190,6 +191,7 @@ impl TlsFailure {
 
     pub(super) fn from_rustls(error: &rustls::Error) -> Self {
         use rustls::Error as E;
+
         match error {
             E::InvalidCertificate(error) => Self::from_certificate_error(error),
             E::AlertReceived(alert) => Self::from_alert(*alert),
@@ -217,14 +219,15 @@ impl TlsFailure {
 
     fn from_certificate_error(error: &CertificateError) -> Self {
         use CertificateError as E;
-        let time = |time: &UnixTime| SystemTime::UNIX_EPOCH + Duration::from_secs(time.as_secs());
-        let invalid = |reason: String| Self::Other(format!("invalid server certificate: {reason}"));
+
         match error {
             // `BadSignature` means a CA with a known name but a different key, such as a
             // regenerated one.
             E::UnknownIssuer | E::BadSignature => Self::UnknownIssuer,
-            E::ExpiredContext { not_after, .. } => Self::Expired(time(not_after)),
-            E::NotValidYetContext { not_before, .. } => Self::NotYetValid(time(not_before)),
+            E::ExpiredContext { not_after, .. } => Self::Expired(to_system_time(*not_after)),
+            E::NotValidYetContext { not_before, .. } => {
+                Self::NotYetValid(to_system_time(*not_before))
+            }
             E::NotValidForNameContext { presented, .. } if presented.is_empty() => {
                 Self::NoSubjectAltName
             }
@@ -243,11 +246,11 @@ impl TlsFailure {
                     presented,
                 }
             }
-            E::InvalidPurpose | E::InvalidPurposeContext { .. } => {
-                invalid("its extended key usage does not include server authentication".to_owned())
-            }
-            E::UnsupportedSignatureAlgorithmContext { .. } => invalid(
-                "it is signed with an unsupported algorithm, such as SHA-1; reissue it".to_owned(),
+            E::InvalidPurpose | E::InvalidPurposeContext { .. } => Self::invalid_certificate(
+                "its extended key usage does not include server authentication",
+            ),
+            E::UnsupportedSignatureAlgorithmContext { .. } => Self::invalid_certificate(
+                "it is signed with an unsupported algorithm, such as SHA-1; reissue it",
             ),
             E::Other(OtherError(other)) => {
                 match (other.downcast_ref::<Self>(), other.to_string().as_str()) {
@@ -255,12 +258,18 @@ impl TlsFailure {
                     // rustls does not export webpki's error type.
                     (None, "CaUsedAsEndEntity") => Self::CaCertificate,
                     (None, "UnsupportedCertVersion") => Self::Version1,
-                    (None, text) if text == format!("{other:?}") => invalid(to_words(other)),
-                    (None, text) => invalid(text.to_owned()),
+                    (None, text) if text == format!("{other:?}") => {
+                        Self::invalid_certificate(&to_words(other))
+                    }
+                    (None, text) => Self::invalid_certificate(text),
                 }
             }
-            other => invalid(to_words(other)),
+            other => Self::invalid_certificate(&to_words(other)),
         }
+    }
+
+    fn invalid_certificate(reason: &str) -> Self {
+        Self::Other(format!("invalid server certificate: {reason}"))
     }
 
     /// Describes an alert by its name in RFC 8446, section 6.
@@ -290,6 +299,10 @@ impl TlsFailure {
 /// Makes text from a certificate safe to quote.
 pub(super) fn sanitize(text: &str) -> String {
     truncate(&text.replace(char::is_control, "?"), MAX_QUOTED_LEN).into_owned()
+}
+
+fn to_system_time(time: UnixTime) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_secs(time.as_secs())
 }
 
 /// Spells out the name of an enum variant: `BadEncoding` becomes `bad encoding`.

@@ -41,6 +41,7 @@ pub(super) fn is_legacy_issued_by(
     {
         return false;
     }
+
     // The algorithm is followed by a bit string, whose first byte counts unused bits (RFC 5280,
     // section 4.1).
     let bits = Any::from_der(&anchor.subject_public_key_info)
@@ -49,6 +50,7 @@ pub(super) fn is_legacy_issued_by(
     let Some([0, key @ ..]) = bits else {
         return false;
     };
+
     let message = leaf.tbs_certificate.as_ref();
     let signature = &*leaf.signature_value.data;
     algorithms
@@ -65,25 +67,22 @@ pub(super) fn check_properties(
     name: &ServerName<'_>,
     time: UnixTime,
 ) -> Result<(), Error> {
-    let unix = |time: ASN1Time| {
-        UnixTime::since_unix_epoch(Duration::from_secs(
-            time.timestamp().try_into().unwrap_or(0),
-        ))
-    };
-    let not_before = unix(leaf.validity().not_before);
-    let not_after = unix(leaf.validity().not_after);
+    let not_before = to_unix_time(leaf.validity().not_before);
+    let not_after = to_unix_time(leaf.validity().not_after);
     if time < not_before {
         return Err(CertificateError::NotValidYetContext { time, not_before }.into());
     }
     if time > not_after {
         return Err(CertificateError::ExpiredContext { time, not_after }.into());
     }
+
     if !leaf
         .extended_key_usage()
         .is_ok_and(|usage| usage.is_none_or(|usage| usage.value.server_auth))
     {
         return Err(CertificateError::InvalidPurpose.into());
     }
+
     if leaf.version() != X509Version::V1 || !leaf.extensions().is_empty() {
         // This rejects unknown critical extensions.
         let parsed = ParsedCertificate::try_from(der)?;
@@ -91,6 +90,7 @@ pub(super) fn check_properties(
             return verify_server_name(&parsed, name);
         }
     }
+
     let common_name = leaf
         .subject()
         .iter_common_name()
@@ -99,12 +99,19 @@ pub(super) fn check_properties(
     if common_name.is_some_and(|pattern| matches_common_name(pattern, name)) {
         return Ok(());
     }
+
     let presented = common_name.map(str::to_owned).into_iter().collect();
     Err(CertificateError::NotValidForNameContext {
         expected: name.to_owned(),
         presented,
     }
     .into())
+}
+
+/// Converts a certificate's time. One before 1970 becomes the epoch.
+fn to_unix_time(time: ASN1Time) -> UnixTime {
+    let seconds = time.timestamp().try_into().unwrap_or(0);
+    UnixTime::since_unix_epoch(Duration::from_secs(seconds))
 }
 
 /// Whether `name` equals `pattern`, whose first label may be `*` if at least two more follow.
@@ -141,24 +148,27 @@ pub(super) fn is_signature_valid(
         return false;
     };
     let key = &*leaf.public_key().subject_public_key.data;
+
     let legacy_rsa = match scheme {
         _ if !allows_short_rsa => None,
         SignatureScheme::RSA_PKCS1_SHA256 => Some(&RSA_PKCS1_1024_8192_SHA256_FOR_LEGACY_USE_ONLY),
         SignatureScheme::RSA_PKCS1_SHA512 => Some(&RSA_PKCS1_1024_8192_SHA512_FOR_LEGACY_USE_ONLY),
         _ => None,
     };
-    let is_valid_legacy = legacy_rsa.is_some_and(|legacy_rsa| {
-        UnparsedPublicKey::new(legacy_rsa, key)
+    if let Some(legacy_rsa) = legacy_rsa
+        && UnparsedPublicKey::new(legacy_rsa, key)
             .verify(message, signature)
             .is_ok()
-    });
-    let mut candidates = algorithms
+    {
+        return true;
+    }
+
+    algorithms
         .mapping
         .iter()
         .filter(|(of, _)| *of == scheme)
-        .flat_map(|(_, all)| *all);
-    is_valid_legacy
-        || candidates.any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
+        .flat_map(|(_, all)| *all)
+        .any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
 }
 
 #[cfg(test)]

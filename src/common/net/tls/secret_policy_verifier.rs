@@ -65,6 +65,7 @@ impl TlsPeer {
         {
             return Ok(());
         }
+
         let (Some((leaf, intermediates)), Ok(name)) =
             (self.chain.split_first(), ServerName::try_from(server_name))
         else {
@@ -73,6 +74,7 @@ impl TlsPeer {
             ));
         };
         verify_chain(policy, leaf, intermediates, &name)?;
+
         trusted.insert(0, (policy.clone(), server_name.to_owned()));
         trusted.truncate(MAX_CACHED_POLICIES);
         Ok(())
@@ -93,12 +95,14 @@ fn verify_chain(
     {
         return Ok(());
     }
+
     let verifier = match &policy.server_ca {
         Some(pem) => parse_roots(pem).and_then(|roots| ca_verifier(roots, RootsOrigin::Configured)),
         None if policy.server_pins.is_empty() => ca_verifier(system_roots(), RootsOrigin::System),
         None => return Err(wrong_pin(leaf)),
     };
     let verifier = verifier.map_err(|_| TlsFailure::UnknownIssuer)?;
+
     let result = verifier.verify_server_cert(leaf, intermediates, name, &[], UnixTime::now());
     result
         .map(drop)

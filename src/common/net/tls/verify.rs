@@ -164,9 +164,13 @@ impl ServerCertVerifier for CaVerifier {
             Ok(verified) => return Ok(verified),
             Err(error) => error,
         };
+
+        // rustls rejects legacy and self-signed certificates that OpenSSL accepts, so check those
+        // here.
         let Ok((_, leaf)) = X509Certificate::from_der(der) else {
             return Err(error);
         };
+
         let algorithms = &PROVIDER.signature_verification_algorithms;
         let is_trusted = self.roots.roots.iter().any(|anchor| {
             has_anchor_key(&leaf, anchor)
@@ -177,6 +181,7 @@ impl ServerCertVerifier for CaVerifier {
             return check_properties(der, &leaf, name, now)
                 .map(|()| ServerCertVerified::assertion());
         }
+
         let is_self_signed = leaf.issuer().as_raw() == leaf.subject().as_raw();
         let issuer = sanitize(&leaf.issuer().to_string());
         Err(match (TlsFailure::from_rustls(&error), self.origin) {

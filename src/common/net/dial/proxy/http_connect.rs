@@ -10,6 +10,8 @@ use crate::transport::Transport;
 
 /// Maximum size of the response's status line and headers, in bytes.
 pub(super) const MAX_HEAD_SIZE: usize = 16 * 1024;
+/// A longer word in a challenge is not taken for the name of an authentication scheme.
+const MAX_SCHEME_LEN: usize = 32;
 const MAX_HEADERS: usize = 128;
 const HEAD_PREFIX: &[u8] = b"HTTP/1.";
 const NOT_HTTP: ProxyFailure = ProxyFailure::NotAProxy { expected: "HTTP" };
@@ -25,16 +27,20 @@ pub(super) async fn handshake(
     if !destination.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err(ProxyFailure::InvalidHost { destination }.into());
     }
-    let authorization = credentials.map(|ProxyCredentials { user, password }| {
-        let token = BASE64_STANDARD.encode(format!("{user}:{password}"));
-        format!("Proxy-Authorization: Basic {token}\r\n")
-    });
-    let authorization = authorization.unwrap_or_default();
+
+    let authorization = match credentials {
+        Some(ProxyCredentials { user, password }) => {
+            let token = BASE64_STANDARD.encode(format!("{user}:{password}"));
+            format!("Proxy-Authorization: Basic {token}\r\n")
+        }
+        None => String::new(),
+    };
     let request = format!(
         "CONNECT {destination} HTTP/1.1\r\nHost: {destination}\r\nUser-Agent: warren\r\n{authorization}\r\n"
     );
     socket.write_all(request.as_bytes()).await?;
     socket.flush().await?;
+
     let head = read_head(socket).await?;
     check_response(&head, destination, credentials.is_some()).map_err(AttemptError::from)
 }
@@ -48,7 +54,11 @@ async fn read_head(socket: &mut Transport) -> Result<Vec<u8>, AttemptError> {
         if head.len() == MAX_HEAD_SIZE {
             return Err(ProxyFailure::HeadTooLarge { max: MAX_HEAD_SIZE }.into());
         }
+
         let byte = socket.read_u8().await?;
+
+        // Fail at the first wrong byte, because a server of another protocol may never send an
+        // empty line.
         if HEAD_PREFIX
             .get(head.len())
             .is_some_and(|expected| *expected != byte)
@@ -71,6 +81,7 @@ fn check_response(
     let (Ok(httparse::Status::Complete(_)), Some(status)) = (parsed, response.code) else {
         return Err(NOT_HTTP);
     };
+
     let detail = format_status(status, response.reason.unwrap_or_default());
     match status {
         200..=299 => Ok(()),
@@ -105,14 +116,16 @@ fn classify_auth_failure(
     let challenges = headers
         .iter()
         .filter(|header| header.name.eq_ignore_ascii_case("proxy-authenticate"));
+
     // The realm shows who is asking. cntlm sends a Basic challenge when its own password is wrong.
     let realm = challenges
         .clone()
         .find_map(|header| parse_realm(header.value));
-    let detail = realm.map_or_else(
-        || status.to_owned(),
-        |realm| format!("{status}, realm \"{realm}\""),
-    );
+    let detail = match realm {
+        Some(realm) => format!("{status}, realm \"{realm}\""),
+        None => status.to_owned(),
+    };
+
     let schemes: Vec<&str> = challenges
         .flat_map(|header| parse_auth_schemes(header.value))
         .collect();
@@ -126,9 +139,11 @@ fn classify_auth_failure(
             detail,
         };
     }
-    match has_credentials {
-        true => ProxyFailure::BadCredentials { detail },
-        false => ProxyFailure::NoCredentials { detail },
+
+    if has_credentials {
+        ProxyFailure::BadCredentials { detail }
+    } else {
+        ProxyFailure::NoCredentials { detail }
     }
 }
 
@@ -142,6 +157,7 @@ fn parse_auth_schemes(value: &[u8]) -> impl Iterator<Item = &str> {
         is_escaped = is_quoted && !is_escaped && *byte == b'\\';
         *byte == b',' && !is_quoted
     });
+
     elements.filter_map(|element| {
         let mut words = element
             .split(u8::is_ascii_whitespace)
@@ -149,7 +165,8 @@ fn parse_auth_schemes(value: &[u8]) -> impl Iterator<Item = &str> {
         let word = words.next()?;
         let is_parameter =
             word.contains(&b'=') || words.next().is_some_and(|next| next.starts_with(b"="));
-        let is_scheme = !is_parameter && word.len() <= 32 && word.iter().all(u8::is_ascii_graphic);
+        let is_scheme =
+            !is_parameter && word.len() <= MAX_SCHEME_LEN && word.iter().all(u8::is_ascii_graphic);
         if !is_scheme {
             return None;
         }

@@ -34,6 +34,7 @@ pub(super) async fn handshake(
     let socket = InspectWriter::new(socket, |sent: &[u8]| {
         is_authenticating = sent.first() == Some(&AUTH_VERSION)
     });
+
     let connected = match credentials {
         Some(ProxyCredentials { user, password }) => {
             Socks5Stream::connect_with_password_and_socket(socket, (host, port), user, password)
@@ -45,14 +46,7 @@ pub(super) async fn handshake(
             .map(drop),
     };
     let Err(error) = connected else { return Ok(()) };
-    let destination = || format_authority(host, port);
-    let unreachable = |detail: &str| ProxyFailure::UpstreamUnreachable {
-        destination: destination(),
-        detail: detail.into(),
-    };
-    let rejected = |detail: &str| ProxyFailure::UnexpectedResponse {
-        detail: format!("SOCKS5 {detail}"),
-    };
+
     let failure = match error {
         Error::Io(error) if is_authenticating && error.kind() == ErrorKind::UnexpectedEof => {
             ProxyFailure::BadCredentials {
@@ -73,23 +67,36 @@ pub(super) async fn handshake(
         }
         Error::InvalidTargetAddress(_) if !is_valid_field_length(host) => {
             ProxyFailure::InvalidHost {
-                destination: destination(),
+                destination: format_authority(host, port),
             }
         }
         Error::ConnectionNotAllowedByRuleset => ProxyFailure::Forbidden {
-            destination: destination(),
+            destination: format_authority(host, port),
             detail: "not allowed by ruleset".to_owned(),
         },
-        Error::GeneralSocksServerFailure => unreachable("general failure"),
-        Error::NetworkUnreachable => unreachable("network unreachable"),
-        Error::HostUnreachable => unreachable("host unreachable"),
-        Error::ConnectionRefused => unreachable("connection refused"),
-        Error::TtlExpired => unreachable("TTL expired"),
-        Error::CommandNotSupported => rejected("command not supported"),
-        Error::AddressTypeNotSupported => rejected("address type not supported"),
+        Error::GeneralSocksServerFailure => upstream_unreachable(host, port, "general failure"),
+        Error::NetworkUnreachable => upstream_unreachable(host, port, "network unreachable"),
+        Error::HostUnreachable => upstream_unreachable(host, port, "host unreachable"),
+        Error::ConnectionRefused => upstream_unreachable(host, port, "connection refused"),
+        Error::TtlExpired => upstream_unreachable(host, port, "TTL expired"),
+        Error::CommandNotSupported => unexpected_reply("command not supported"),
+        Error::AddressTypeNotSupported => unexpected_reply("address type not supported"),
         // The library also reports an unassigned reply code this way.
-        Error::UnknownAuthMethod => rejected("reply not recognized"),
+        Error::UnknownAuthMethod => unexpected_reply("reply not recognized"),
         _ => ProxyFailure::NotAProxy { expected: "SOCKS5" },
     };
     Err(failure.into())
+}
+
+fn upstream_unreachable(host: &str, port: u16, detail: &str) -> ProxyFailure {
+    ProxyFailure::UpstreamUnreachable {
+        destination: format_authority(host, port),
+        detail: detail.into(),
+    }
+}
+
+fn unexpected_reply(detail: &str) -> ProxyFailure {
+    ProxyFailure::UnexpectedResponse {
+        detail: format!("SOCKS5 {detail}"),
+    }
 }
