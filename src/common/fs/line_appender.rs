@@ -121,6 +121,7 @@ impl<T: Send + 'static> LineAppender<T> {
         format: impl FnMut(&T, &mut Vec<u8>) + Send + 'static,
     ) -> io::Result<Self> {
         use io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
+
         let file = match open_for_append(path) {
             Ok(file) => Some(file),
             // Each write tries again, and reports the error.
@@ -134,14 +135,16 @@ impl<T: Send + 'static> LineAppender<T> {
             }
             Err(error) => return Err(error),
         };
+
         // Register every result up front. `rate()` misses the first increment of a new series.
-        LineResult::ALL
-            .into_iter()
-            .for_each(|result| (options.count)(result, 0));
+        for result in LineResult::ALL {
+            (options.count)(result, 0);
+        }
         let losses = Arc::new(Losses {
             gap: Mutex::default(),
             count: options.count,
         });
+
         // An earlier process may have been killed in the middle of a line.
         let has_partial_line = last_byte(path).is_ok_and(|byte| byte != b'\n');
         let file = LineFile {
@@ -152,6 +155,7 @@ impl<T: Send + 'static> LineAppender<T> {
             options,
             losses: losses.clone(),
         };
+
         let (sender, queue) = mpsc::channel(options.queue_capacity);
         thread::Builder::new()
             .name("log-writer".to_owned())
@@ -220,6 +224,10 @@ impl Losses {
     }
 }
 
+fn count_lines(text: &[u8]) -> u64 {
+    text.iter().filter(|byte| **byte == b'\n').count() as u64
+}
+
 /// Runs the writer thread until every sender is dropped.
 fn run_writer<T>(
     mut file: LineFile,
@@ -237,6 +245,7 @@ fn run_writer<T>(
                 AppenderMessage::Flush(done) => flushes.push(done),
             }
         }
+
         file.append(&text);
         text.clear();
         if !flushes.is_empty() {
@@ -246,6 +255,7 @@ fn run_writer<T>(
             // The waiting side may have given up.
             let _ = done.send(());
         }
+
         if !is_full {
             #[expect(
                 clippy::disallowed_methods,
@@ -260,18 +270,20 @@ impl LineFile {
     fn append(&mut self, lines: &[u8]) {
         let gap = self.losses.gap.lock().clone();
         let mut rest = lines;
-        let result = gap
-            .as_ref()
-            .map_or(Ok(()), |gap| self.mark(gap))
-            .and_then(|()| self.write(&mut rest));
-        let count_lines = |text: &[u8]| text.iter().filter(|byte| **byte == b'\n').count() as u64;
+        let result = match &gap {
+            Some(gap) => self.mark(gap).and_then(|()| self.write(&mut rest)),
+            None => self.write(&mut rest),
+        };
+
         let lost = count_lines(rest);
         let written = count_lines(lines) - lost;
         self.unsynced_lines += written;
         (self.options.count)(LineResult::Written, written);
+
         if let Err(error) = result
             && lost > 0
         {
+            // Only the start of a gap is logged, because every batch fails while the disk is full.
             if gap.is_none() {
                 warn!(path = %self.path.display(), error = &error as &dyn Error, "failed to write to a log file");
             }
@@ -356,6 +368,7 @@ impl LineFile {
             }
             self.has_partial_line = false;
         }
+
         match self.file.take() {
             Some(file) if is_same_file(&file, &self.path)? => Ok(file),
             _ => open_for_append(&self.path),

@@ -36,6 +36,7 @@ fn walk(path: &Path, links_left: u32) -> io::Result<Option<u32>> {
     let mut dir = open("/", flags, Mode::empty())?;
     // In a user namespace, the system's files have another owner than 0.
     let trusted = [0, fstat(&dir)?.st_uid];
+
     let mut walked = PathBuf::new();
     let mut rest = path.iter();
     let mut owner = None;
@@ -44,15 +45,18 @@ fn walk(path: &Path, links_left: u32) -> io::Result<Option<u32>> {
             Err(Errno::NOENT | Errno::NOTDIR | Errno::ACCESS) => break,
             opened => opened?,
         };
+
         let status = fstat(&dir)?;
         if !trusted.contains(&status.st_uid) {
             owner = Some(status.st_uid);
         }
+
         if owner.is_none() && FileType::from_raw_mode(status.st_mode).is_symlink() {
             let target = walked.join(fs::read_link(walked.join(name))?);
             let links_left = links_left.checked_sub(1).ok_or(Errno::LOOP)?;
             return walk(&target.join(rest), links_left);
         }
+
         walked.push(name);
         let mode = Mode::from_raw_mode(status.st_mode);
         let is_shared = owner.is_none()
