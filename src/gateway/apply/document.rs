@@ -1,11 +1,9 @@
-//! Reads a declarative setup document. `docs/reference/apply.schema.json` describes the same keys.
-//!
-//! That schema is written by hand, because several types read each of its mappings. A test compares
-//! it with the reader.
+//! Reads a declarative setup document. [`crate::schema`] describes the same keys to editors.
 
 use std::{cell::Cell, collections::BTreeMap, fmt, str::FromStr};
 
 use jiff::Timestamp;
+use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::Value;
 use warren_alerting::check_secret;
@@ -13,7 +11,9 @@ use warren_api::v1::ExternalValue;
 use warren_core::{
     config::{GroupDocument, ListenAddress},
     id::{Name, NameError},
-    metadata::MetadataUpdate,
+    metadata::{
+        LABEL_KEY_PATTERN, MAX_DISPLAY_NAME_CHARS, MAX_LABELS, MAX_VALUE_CHARS, MetadataUpdate,
+    },
     settings::config_reader::{ProblemCollector, SectionReader, keys_of},
     status::MAX_EXPECTED_AGENTS,
 };
@@ -33,7 +33,7 @@ use crate::{
 const DEFAULT_AUDIENCE: &str = "warren";
 /// Maximum number of ServiceAccount rules per group. Every enrollment may be checked against all
 /// rules.
-const MAX_SERVICE_ACCOUNTS: usize = 16;
+pub(crate) const MAX_SERVICE_ACCOUNTS: usize = 16;
 
 /// The top-level keys that declare objects.
 const OBJECT_KEYS: [&str; 5] = ["customers", "groups", "callers", "users", "webhooks"];
@@ -68,10 +68,20 @@ pub struct SetupDocument {
 }
 
 /// The metadata keys of one object. A key that is absent is `None`.
-#[derive(Default, Deserialize)]
+#[derive(Default, Deserialize, JsonSchema)]
 pub struct DeclaredMetadata {
+    /// A name to show to users.
+    #[schemars(length(max = MAX_DISPLAY_NAME_CHARS))]
     pub display_name: Option<String>,
+    /// The object's ID in your own system.
+    #[schemars(length(max = MAX_VALUE_CHARS))]
     pub external_id: Option<String>,
+    /// Your own key-value pairs. They never affect routing.
+    #[schemars(extend(
+        "maxProperties" = MAX_LABELS,
+        "propertyNames" = {"pattern": LABEL_KEY_PATTERN},
+        "additionalProperties" = {"type": "string", "maxLength": MAX_VALUE_CHARS},
+    ))]
     pub labels: Option<BTreeMap<String, String>>,
 }
 
@@ -124,37 +134,50 @@ pub struct DeclaredWebhook {
 }
 
 /// An item of `service_accounts`, without its `keys`.
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(expecting = "a ServiceAccount, such as {namespace: site, name: agent, cluster: local}")]
-struct ServiceAccountKeys {
+pub(crate) struct ServiceAccountKeys {
     namespace: String,
     name: String,
+    /// The audience that tokens must have.
+    #[schemars(extend("default" = DEFAULT_AUDIENCE))]
     audience: Option<String>,
+    /// The cluster that the gateway runs in.
+    #[schemars(extend("const" = "local"))]
     cluster: Option<String>,
+    /// The issuer of another cluster's tokens.
     issuer: Option<String>,
+    /// Lets the agents join through the gateway's relay without approval.
     #[serde(default)]
     allow_relay: bool,
 }
 
 /// A caller's keys, without its `token`.
-#[derive(Deserialize)]
-struct CallerKeys {
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct CallerKeys {
+    /// `GROUP/RESOURCE` or `GROUP/*`.
     #[serde(default)]
+    #[schemars(length(min = 1, max = MAX_GRANTS))]
     allow: Vec<String>,
+    /// When the token expires, such as 2030-01-31T00:00:00Z.
     expires_at: Option<String>,
 }
 
 /// A user's keys, without its `token`.
-#[derive(Deserialize)]
-struct UserKeys {
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct UserKeys {
+    #[schemars(extend("enum" = UserRole::ALL))]
     role: UserRole,
+    /// The group that the user is limited to.
     group: Option<String>,
+    /// When the token expires, such as 2030-01-31T00:00:00Z.
     expires_at: Option<String>,
 }
 
 /// A webhook's keys, without its `url` and `secret`.
-#[derive(Deserialize)]
-struct WebhookKeys {
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct WebhookKeys {
+    /// The event types to send. The default is all.
     #[serde(default)]
     event_types: Vec<String>,
     #[serde(default)]
@@ -740,72 +763,57 @@ mod tests {
             .unwrap_or_default()
     }
 
-    /// Compares the keys and keywords of `node` with those that the reader lists in its errors.
-    fn compare(schema: &Value, node: &Value, path: &[&str], mismatches: &mut Vec<String>) {
-        if let Some(name) = node["$ref"].as_str() {
-            // A reference to a file or variable is read as a whole.
-            if !name.ends_with("/external") {
-                compare(
-                    schema,
-                    schema.pointer(&name[1..]).unwrap(),
-                    path,
-                    mismatches,
-                );
-            }
+    /// Compares the keys and keywords of `node`, and of all below it, with those that the reader
+    /// lists in its errors.
+    fn compare(node: &Value, path: &[&str], mismatches: &mut Vec<String>) {
+        // A reference to a file or variable, and a key set, are read as a whole.
+        if node["properties"]["env"].is_object() || node["required"] == json!(["keys"]) {
             return;
         }
-        let mut descend = |key: Option<&str>, child: &Value| {
-            let path: Vec<_> = path.iter().copied().chain(key).collect();
-            compare(schema, child, &path, mismatches);
-        };
-        node["anyOf"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .for_each(|child| descend(None, child));
-        node["properties"]
-            .as_object()
-            .into_iter()
-            .flatten()
-            .for_each(|(key, child)| descend(Some(key), child));
-        for (keyword, key) in [("additionalProperties", "*"), ("items", "[]")] {
-            node.get(keyword)
-                .into_iter()
-                .for_each(|child| descend(Some(key), child));
+
+        for form in node["anyOf"].as_array().into_iter().flatten() {
+            compare(form, path, mismatches);
         }
-        let (declared, probe, marker): (BTreeSet<&str>, _, _) =
-            match (&node["properties"], &node["enum"]) {
-                (Value::Object(keys), _) => (
-                    keys.keys().map(String::as_str).collect(),
-                    json!({"qqqq": 1}),
-                    "valid keys here: ",
-                ),
-                (_, Value::Array(words)) => (
-                    words.iter().filter_map(Value::as_str).collect(),
-                    json!("qqqq"),
-                    "expected ",
-                ),
-                _ => return,
-            };
-        let errors = errors_at(path, probe);
-        let line = errors
-            .lines()
-            .find(|line| line.contains("qqqq"))
-            .unwrap_or_default();
-        let words = line
-            .split_once(marker)
-            .unwrap_or_default()
-            .1
-            .split([' ', ',', ')', '`', ':']);
-        let accepted: BTreeSet<_> = words
-            .filter(|word| !["", "one", "of", "or"].contains(word))
-            .collect();
-        if accepted != declared {
+        for (key, child) in node["properties"].as_object().into_iter().flatten() {
+            compare(child, &[path, &[key]].concat(), mismatches);
+        }
+        for (keyword, key) in [("additionalProperties", "*"), ("items", "[]")] {
+            if let Some(child) = node.get(keyword) {
+                compare(child, &[path, &[key]].concat(), mismatches);
+            }
+        }
+
+        let (declared, accepted): (BTreeSet<&str>, _) = match (&node["properties"], &node["enum"]) {
+            (Value::Object(keys), _) => (
+                keys.keys().map(String::as_str).collect(),
+                suggestions(path, json!({"qqqq": 1}), "valid keys here: "),
+            ),
+            (_, Value::Array(words)) => (
+                words.iter().filter_map(Value::as_str).collect(),
+                suggestions(path, json!("qqqq"), "expected "),
+            ),
+            _ => return,
+        };
+        if !accepted.iter().eq(&declared) {
             mismatches.push(format!(
-                "{}: the schema has {declared:?}, but: {line}",
+                "{}: the schema has {declared:?}, but the reader accepts {accepted:?}",
                 path.join(".")
             ));
         }
+    }
+
+    /// Returns the words after `marker` in the error for a `mistake` that contains `qqqq`.
+    fn suggestions(path: &[&str], mistake: Value, marker: &str) -> BTreeSet<String> {
+        let errors = errors_at(path, mistake);
+        let line = errors.lines().find(|line| line.contains("qqqq"));
+        let (_, list) = line
+            .and_then(|line| line.split_once(marker))
+            .unwrap_or_default();
+
+        list.split([' ', ',', ')', '`', ':'])
+            .filter(|word| !["", "one", "of", "or"].contains(word))
+            .map(str::to_owned)
+            .collect()
     }
 
     #[test]
@@ -813,8 +821,9 @@ mod tests {
         let file =
             Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/reference/apply.schema.json");
         let schema: Value = serde_json::from_str(&fs::read_to_string(file).unwrap()).unwrap();
+
         let mut mismatches = Vec::new();
-        compare(&schema, &schema, &[], &mut mismatches);
+        compare(&schema, &[], &mut mismatches);
         assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
     }
 

@@ -22,6 +22,7 @@ pub mod patch;
 pub mod plan;
 mod resource_metadata;
 pub mod rules;
+pub mod schema;
 
 pub use default_owner::default_owner;
 pub use external_values::{list_external_sources, read_external_values};

@@ -12,6 +12,7 @@ use schemars::{
 };
 use serde_json::{Map, Value, json};
 use warren_agent_config::{AgentConfig, ReloadableConfig};
+use warren_apply::schema::SetupFile;
 use warren_core::{
     config::GroupDocument,
     settings::config_reader::{ConfigError, ProblemLocation, parse_yaml},
@@ -117,21 +118,80 @@ fn helm_schemas_match_the_declarations() {
     }
 }
 
-/// Returns the definitions of the setup file's schema, with the file itself as `document`.
+#[test]
+fn setup_file_schema_matches_the_declarations() {
+    let mut schema = Schema::try_from(setup_file_schema()).unwrap();
+    RecursiveTransform(allow_unquoted_numbers).transform(&mut schema);
+
+    let text = format_schema(schema.as_value(), "") + "\n";
+    check_file("docs/reference/apply.schema.json", &text);
+}
+
+fn setup_file_schema() -> Value {
+    let mut schema = Schema::try_from(derive_schema::<SetupFile>()).unwrap();
+    RecursiveTransform(adjust_setup_schema).transform(&mut schema);
+    without_keywords(schema.to_value(), &["format"])
+}
+
+/// Adds what the reader of a setup file does that serde's attributes do not express.
+fn adjust_setup_schema(schema: &mut Schema) {
+    // A key that is left out has no default. It keeps whatever the gateway has.
+    if schema
+        .get("default")
+        .is_some_and(|it| *it == false || it == "")
+    {
+        schema.remove("default");
+    }
+
+    // A mapping is read into several types, so none of them can reject unknown keys.
+    if schema.get("properties").is_some() {
+        schema.insert("additionalProperties".to_owned(), json!(false));
+    }
+
+    // `Option` means that a key may be left out, not that it may be null.
+    if let Some(Value::Array(words)) = schema.get_mut("enum") {
+        words.retain(|word| !word.is_null());
+    }
+    if let Some(Value::Array(mut forms)) = schema.remove("anyOf") {
+        forms.retain(|form| form["type"] != "null");
+        match forms.as_mut_slice() {
+            [Value::Object(only)] => {
+                let keywords = schema.ensure_object();
+                for (keyword, value) in std::mem::take(only) {
+                    keywords.entry(keyword).or_insert(value);
+                }
+            }
+            _ => drop(schema.insert("anyOf".to_owned(), forms.into())),
+        }
+    }
+
+    // Deleting the last entry of a YAML mapping or list leaves a null.
+    if schema.remove("x-may-be-empty").is_some() {
+        let name = schema.remove("type").unwrap();
+        schema.insert("type".to_owned(), json!([name, "null"]));
+    }
+}
+
+/// The reader takes a number where it expects text, such as the ID 12345.
+fn allow_unquoted_numbers(schema: &mut Schema) {
+    let is_text = schema.get("type").is_some_and(|name| name == "string");
+    if is_text && schema.get("enum").is_none() {
+        schema.insert("type".to_owned(), json!(["string", "number"]));
+    }
+}
+
+/// Returns the definitions for the gateway chart, which has a setup file among its values.
+///
+/// Unlike the editor's schema, it takes no number for text. Helm parses the values first, and would
+/// turn the ID 0012345 into 5349.
 fn setup_file_definitions(annotations: &[&str]) -> Value {
-    let text = fs::read_to_string(repo_root().join("docs/reference/apply.schema.json")).unwrap();
-    // Helm parses the values first, and would turn the ID 0012345 into 5349.
-    let text = text.replace(r#"["string", "number"]"#, r#""string""#);
-    let mut document = without_keywords(serde_json::from_str(&text).unwrap(), annotations);
-    let mut definitions = document
-        .as_object_mut()
-        .unwrap()
-        .remove("definitions")
-        .unwrap();
-    definitions["document"] = document;
+    let mut document = without_keywords(setup_file_schema(), annotations);
+
     // The chart fills in the namespace.
-    definitions["service_account"]["required"] = json!(["name"]);
-    definitions
+    let group = &mut document["properties"]["groups"]["additionalProperties"];
+    group["properties"]["service_accounts"]["items"]["required"] = json!(["name"]);
+
+    json!({"document": document})
 }
 
 /// Replaces the value of the `key` that has this indentation in a JSON text.

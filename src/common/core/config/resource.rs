@@ -20,6 +20,7 @@ use crate::{
     config::feature_level::FeatureLevel,
     net::destination::Target,
     settings::config_reader::{format_duration, parse_duration},
+    settings::config_schema::OrShortForm,
 };
 
 /// The longest resume timeout that a resource may set.
@@ -30,7 +31,9 @@ spec! {
     /// The fields of a resource before validation, named as in `proto/resource.proto`. At most one
     /// settings block may be set.
     ResourceSpec {
+        #[schemars(extend("enum" = Vec::from_iter(ResourceType::all())))]
         r#type: Option<ResourceType>,
+        /// `HOST:PORT` that agents connect to.
         target: Option<String>,
         fallback_targets: Vec<String>,
         /// The settings block of each login protocol. Because this field is flattened, it also
@@ -38,8 +41,12 @@ spec! {
         #[serde(flatten)]
         logins: BTreeMap<LoginProtocol, LoginSpec>,
         http: Option<HttpSpec>,
+        #[schemars(with = "OrShortForm<NameSpec, String>")]
         folder: Option<NameSpec>,
+        #[schemars(with = "OrShortForm<NameSpec, String>")]
         commands: Option<NameSpec>,
+        /// The agents that serve the resource.
+        #[schemars(with = "OrShortForm<AgentsSpec, Vec<String>>")]
         agents: Option<AgentsSpec>,
         policy: Option<Policy>,
         /// A duration such as `0s`, or `default`.
@@ -54,6 +61,7 @@ spec! {
         health_check: Option<HealthCheckSpec>,
         when_down: Option<WhenDown>,
         proxy_protocol: Option<bool>,
+        /// Who may connect to the resource's port.
         callers: Option<CallerAccess>,
         allowed_networks: Vec<String>,
         description: Option<String>,

@@ -3,15 +3,20 @@
 
 use std::time::Duration;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
     AgentSelector, ApplicationCheck, HealthCheckMode, HostHeader, HttpConfig, HttpCredentials,
-    HttpTls, LoginConfig, Resource, TargetTls, keyword_enum::keywords,
+    HttpTls, LoginConfig, Resource, TargetTls, allowed_origin::MAX_ALLOWED_ORIGINS,
+    keyword_enum::keywords,
 };
 use crate::{
     id::Name,
-    settings::{config_reader::parse_duration, config_schema::INVALID_DURATION},
+    settings::{
+        config_reader::parse_duration,
+        config_schema::{INVALID_DURATION, OrShortForm},
+    },
 };
 
 mod read;
@@ -44,7 +49,7 @@ keywords! {
 /// Defines a mapping whose keys are all optional, and left out of the output when they are not set.
 macro_rules! spec {
     ($(#[$meta:meta])* $name:ident { $($(#[$field_meta:meta])* $field:ident: $type:ty,)+ }) => {
-        #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+        #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
         #[serde(default)]
         $(#[$meta])*
         pub struct $name {
@@ -74,32 +79,40 @@ macro_rules! specs {
 
 specs! {
     /// The settings of a login protocol, such as `postgres`.
+    #[schemars(extend("required" = ["user", "password"]))]
     LoginSpec {
         user: Option<String>,
         password: Option<SecretSpec>,
         database: Option<String>,
+        #[schemars(with = "OrShortForm<TlsSpec, TlsMode>")]
         tls: Option<TlsSpec>,
         implicit_tls: Option<bool>,
     }
 
     /// The settings of `http`.
+    #[schemars(extend("x-may-be-empty" = true))]
     HttpSpec {
+        #[schemars(with = "OrShortForm<TlsSpec, TlsMode>")]
         tls: Option<TlsSpec>,
         host: Option<String>,
         preserve_host: bool,
         client_certificate: Option<SecretSpec>,
         auth: Option<AuthSpec>,
+        #[schemars(length(max = MAX_ALLOWED_ORIGINS))]
         allowed_origins: Vec<String>,
     }
 
     /// The settings of `folder` and `commands`.
+    #[schemars(extend("required" = ["name"]))]
     NameSpec {
         name: Option<String>,
     }
 
     /// A reference to a secret.
     #[serde(expecting = "the name of a secret, such as {secret: orders-db}")]
+    #[schemars(extend("required" = ["secret"]))]
     SecretSpec {
+        /// The name of a stored secret.
         secret: String,
     }
 
@@ -120,23 +133,27 @@ specs! {
     }
 
     /// Basic or NTLM authentication.
+    #[schemars(extend("required" = ["user", "password"]))]
     PasswordSpec {
         user: Option<String>,
         password: Option<SecretSpec>,
     }
 
     /// A bearer token (RFC 6750).
+    #[schemars(extend("required" = ["token"]))]
     BearerSpec {
         token: Option<SecretSpec>,
     }
 
     /// A custom request header.
+    #[schemars(extend("required" = ["name", "value"]))]
     HeaderSpec {
         name: Option<String>,
         value: Option<SecretSpec>,
     }
 
     /// The client credentials grant (RFC 6749, section 4.4).
+    #[schemars(extend("required" = ["token_url", "client_id", "client_secret"]))]
     OAuthSpec {
         token_url: Option<String>,
         client_id: Option<String>,
@@ -147,6 +164,7 @@ specs! {
     /// The agents that serve a resource. Without any field, all agents do.
     AgentsSpec {
         names: Vec<String>,
+        #[schemars(extend("type" = ["object", "array", "string"]))]
         labels: Vec<String>,
         quick_start: Option<String>,
     }
@@ -155,7 +173,9 @@ specs! {
     HealthCheckSpec {
         disabled: bool,
         interval: Option<Interval>,
+        /// Path of an HTTP check, such as /healthz.
         path: Option<String>,
+        /// Expected status, such as 200 or 200-299.
         status: Option<String>,
         send: Option<String>,
         expect: Option<String>,
@@ -168,7 +188,7 @@ pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 /// A duration that is written in whole seconds, such as `30s`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(into = "String", try_from = "String")]
 pub struct Interval(pub Duration);
 

@@ -329,7 +329,7 @@ impl fmt::Debug for DestinationPattern {
 
 /// Allow and deny lists. Deny takes precedence. Without an allow list, everything that is not
 /// denied is allowed.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct EgressRules {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

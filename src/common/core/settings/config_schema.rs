@@ -40,6 +40,15 @@ pub const MINUTE: u64 = 60 * SECOND;
 pub const HOUR: u64 = 60 * MINUTE;
 pub const DAY: u64 = 24 * HOUR;
 
+/// For `#[schemars(with)]`: a mapping that users may also write as the value of its main key.
+#[derive(Debug, JsonSchema)]
+#[serde(untagged)]
+#[schemars(description = "")]
+pub enum OrShortForm<Full, Short> {
+    Short(Short),
+    Full(Full),
+}
+
 /// For `#[serde(with)]`: an integer from `MIN` to `MAX`.
 #[derive(Debug)]
 pub struct IntegerRange<const MIN: u64, const MAX: u64>;
