@@ -135,6 +135,16 @@ test-mixed-versions commit:
 fuzz *targets:
     cluster-tests/fuzz/run-fuzzer "$@"
 
+# Run the unit tests, and write their line coverage to target/llvm-cov/html (needs cargo-llvm-cov)
+[group("test")]
+coverage *args="--workspace":
+    cargo llvm-cov --lib --html "$@"
+
+# Check that the unit tests notice changes to the pure state machines (needs cargo-mutants)
+[group("test")]
+mutants *args:
+    CARGO_INCREMENTAL=1 cargo mutants --workspace "$@"
+
 # Run load, fault or chaos tests, such as `just e2e postgres` or `just e2e chaos --seed 7`
 [group("end-to-end")]
 e2e *args:
