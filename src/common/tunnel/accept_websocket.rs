@@ -60,8 +60,9 @@ impl PendingUpgrade {
     {
         let upgraded = timeout(timeouts::HANDSHAKE, self.0)
             .await
-            .map_err(|_| UpgradeError::Timeout)?;
-        let upgraded = upgraded.map_err(UpgradeError::ConnectionLost)?;
+            .map_err(|_| UpgradeError::Timeout)?
+            .map_err(UpgradeError::ConnectionLost)?;
+
         // hyper-util's auto server adds a wrapper around the stream, and a plain HTTP/1 server does
         // not.
         let (io, read_buf) = match auto::upgrade::downcast::<TokioIo<S>>(upgraded) {
@@ -89,22 +90,28 @@ impl PendingUpgrade {
 pub fn upgrade<In, Out: Default>(
     request: &mut Request<In>,
 ) -> Result<(Response<Out>, PendingUpgrade), UpgradeError> {
-    let reject = |reason| Err(UpgradeError::NotWebSocket(reason));
     let headers = request.headers();
     if request.method() != Method::GET || request.version() != Version::HTTP_11 {
-        return reject("expected an HTTP/1.1 GET");
+        return Err(UpgradeError::NotWebSocket("expected an HTTP/1.1 GET"));
     }
     if !header_contains_token(headers, header::CONNECTION, "upgrade")
         || !header_contains_token(headers, header::UPGRADE, "websocket")
     {
-        return reject("missing `Connection: upgrade` or `Upgrade: websocket` header");
+        return Err(UpgradeError::NotWebSocket(
+            "missing `Connection: upgrade` or `Upgrade: websocket` header",
+        ));
     }
     if !header_contains_token(headers, header::SEC_WEBSOCKET_VERSION, "13") {
-        return reject("Sec-WebSocket-Version must be 13");
+        return Err(UpgradeError::NotWebSocket(
+            "Sec-WebSocket-Version must be 13",
+        ));
     }
     let Some(key) = headers.get(header::SEC_WEBSOCKET_KEY) else {
-        return reject("missing Sec-WebSocket-Key header");
+        return Err(UpgradeError::NotWebSocket(
+            "missing Sec-WebSocket-Key header",
+        ));
     };
+
     let accept = accept_key(key.as_bytes());
     let mut response = Response::new(Out::default());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;

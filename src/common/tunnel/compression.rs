@@ -120,12 +120,14 @@ impl BlockCodec {
             let run = self.scanner.scan_outgoing(data);
             let (block, rest) = data.split_at(run.len);
             let is_eligible = run.is_compressible && may_compress && self.is_started;
-            if !(is_eligible && self.try_compress(block, &mut out)) {
+            let is_compressed = is_eligible && self.try_compress(block, &mut out);
+            if !is_compressed {
                 out.put_slice(&encode_header(STORED, block.len()));
                 out.put_slice(block);
             }
             data = rest;
         }
+
         // The memory budget counts only the length, so spare capacity must not be retained.
         if out.len() < out.capacity() / 8 * 7 {
             return Bytes::copy_from_slice(&out);
@@ -152,6 +154,7 @@ impl BlockCodec {
         let wanted = self.wanted_len();
         let taken = input.split_to(wanted.min(input.len()));
         let missing = wanted - taken.len();
+
         let data = match self.expected {
             Expected::Stored(_) if missing > 0 => {
                 self.expected = Expected::Stored(missing);
@@ -176,6 +179,7 @@ impl BlockCodec {
                 decompress(&self.complete_partial(taken))?
             }
         };
+
         if self.role == TunnelRole::Agent {
             self.scanner.scan_requests(&data);
         }
@@ -199,6 +203,7 @@ impl BlockCodec {
         if data.len() < MIN_COMPRESSED_LEN || self.skip_schedule.skips(data.len()) {
             return false;
         }
+
         let start = out.len();
         let max_len = data.len() - data.len() / MIN_SAVING_FRACTION;
         out.resize(start + HEADER_LEN + max_len, 0);
@@ -210,6 +215,7 @@ impl BlockCodec {
             self.skip_schedule.record_failure(data.len());
             return false;
         };
+
         header.copy_from_slice(&encode_header(ZSTD, len));
         out.truncate(start + HEADER_LEN + len);
         self.skip_schedule = SkipSchedule::default();

@@ -162,23 +162,28 @@ impl Edit {
         if self.mode == EditMode::Deferred {
             settings.retain(|setting| *setting != base.setting(&setting.key()));
         }
+
         let mut input = controller.revision_input(author, now);
         // Reuse this controller's branch, because a head lists only a limited number of them. That
         // is safe only if `base` includes the branch's last revision.
         if let Some(tip) = controller.branch_tip.filter(|tip| base.follows(*tip)) {
             input.id = tip.id;
         }
+
         let Some(next) = base.edit(settings, input) else {
             // This may be the retry of an unconfirmed edit, so it waits like any other.
             self.on_committed(base);
             return None;
         };
+
         if let Err(error) = self.check_revision(base, &next) {
             self.phase = Phase::Done(Err(error));
             return None;
         }
+
         // The edit stays in `Phase::Admitting`, where `admit` now waits for the level in `needs`.
         self.check_level(controller).ok()?;
+
         self.branch_tip = controller.branch_tip.take();
         Some(ConfigWrite {
             base: base.clone(),
@@ -303,15 +308,18 @@ impl Edit {
                 "it was merged with changes that the store had lost",
             )));
         }
+
         if controller.installed_revision() >= config.revision() {
             self.phase = Phase::Verifying(config);
             return EditStep::Load;
         }
+
         let quorum = controller.check_quorum();
         // With quorum, the install is on its way, so it gets the full timeout, like an election.
         if !self.has_waited_for(quorum.as_ref().err().unwrap_or(&EditError::NoLeader), now) {
             return EditStep::Wait;
         }
+
         let cause = match (quorum, controller.rejection()) {
             (Err(error), _) => error.to_string(),
             (Ok(()), "") => "a majority of the group's agents has not reported it".to_owned(),
@@ -344,16 +352,26 @@ fn unconfirmed(config: &SignedConfig, cause: &str) -> EditError {
 
 /// A merge may exceed a limit. Edits that make nothing worse are allowed then.
 fn check_limits(base: &SignedConfig, next: &SignedConfig) -> Result<(), EditError> {
-    let exceeds = |limit: usize, size: fn(&SignedConfig) -> usize| {
-        size(next) > limit && size(next) > size(base)
-    };
-    if exceeds(MAX_RESOURCES, |config| config.resources().count()) {
+    if grows_past(MAX_RESOURCES, base, next, |config| {
+        config.resources().count()
+    }) {
         Err(EditError::TooManyResources)
-    } else if exceeds(MAX_SECRETS, |config| config.secrets().count()) {
+    } else if grows_past(MAX_SECRETS, base, next, |config| config.secrets().count()) {
         Err(EditError::TooManySecrets)
-    } else if exceeds(MAX_CONFIG_BYTES, SignedConfig::size_bytes) {
+    } else if grows_past(MAX_CONFIG_BYTES, base, next, SignedConfig::size_bytes) {
         Err(EditError::TooLarge)
     } else {
         Ok(())
     }
+}
+
+/// Returns whether the `size` of `next` exceeds both `limit` and that of `base`.
+fn grows_past(
+    limit: usize,
+    base: &SignedConfig,
+    next: &SignedConfig,
+    size: fn(&SignedConfig) -> usize,
+) -> bool {
+    let next_size = size(next);
+    next_size > limit && next_size > size(base)
 }

@@ -54,9 +54,18 @@ pub enum RecoveryRefused {
 /// Measures for how long the same recovery has been called for.
 #[derive(Debug, Default)]
 pub(crate) struct RecoveryTimer {
-    /// The reason, the group's log position, and since when both have been the same.
-    running: Option<(GrantReason, (u64, u64), u64)>,
+    running: Option<PendingRecovery>,
     last_check_ms: u64,
+}
+
+/// A recovery that is called for, but may not be due yet.
+#[derive(Debug)]
+struct PendingRecovery {
+    reason: GrantReason,
+    /// The group's log position.
+    position: (u64, u64),
+    /// Since when the reason and the position have been the same.
+    since_ms: u64,
 }
 
 impl RecoveryTimer {
@@ -71,7 +80,6 @@ impl RecoveryTimer {
         // After a stall of this process, the agents and the other gateways only seem to be lost.
         let was_stalled = now_ms - std::mem::replace(&mut self.last_check_ms, now_ms) > delay_ms;
         let running = self.running.take();
-        let running = if was_stalled { None } else { running };
 
         // Unless every gateway has answered, a voter that seems lost may be connected to another
         // one. Returning here also resets the timer, because `running` was taken.
@@ -81,23 +89,38 @@ impl RecoveryTimer {
 
         let (seed, reason) = evidence.automatic_seed()?;
         let position = evidence.site.membership.set.position();
+
         // A position that advances shows that a majority still applies entries, so the delay starts
         // over.
-        let since_ms = running
-            .filter(|old| (old.0, old.1) == (reason, position))
-            .map_or(now_ms, |old| old.2);
-        self.running = Some((reason, position, since_ms));
+        let since_ms = match running {
+            Some(old) if !was_stalled && old.reason == reason && old.position == position => {
+                old.since_ms
+            }
+            _ => now_ms,
+        };
+        self.running = Some(PendingRecovery {
+            reason,
+            position,
+            since_ms,
+        });
+
         // After a restart of the gateways, the other voters need time to reconnect.
         let had_time = evidence.unreachable_voters() == 0
             || evidence.contacts.get(&seed)?.responding_ms
                 >= Some(millis(Timing::current().grant_reconnect_grace));
+
         // An old report looks like a log that has gone back.
         let delays = if reason == GrantReason::Rollback && evidence.has_remote_contacts {
             3
         } else {
             1
         };
-        (had_time && now_ms - since_ms >= delays * delay_ms).then_some((seed, reason))
+
+        if had_time && now_ms - since_ms >= delays * delay_ms {
+            Some((seed, reason))
+        } else {
+            None
+        }
     }
 }
 
@@ -133,21 +156,23 @@ impl Evidence {
     pub(crate) fn automatic_seed(&self) -> Option<(AgentId, GrantReason)> {
         let remaining: BTreeSet<_> = self.voters().collect();
         if remaining.is_empty() {
+            if !self.is_orphaned() {
+                return None;
+            }
             return self
-                .newest(|_| self.is_orphaned())
+                .newest(|_| true)
                 .map(|seed| (seed, GrantReason::Replacement));
         }
+
         // The agent with the conflicting log is never the seed, so claiming to have one gains it
         // nothing.
-        let is_current = |agent| {
-            self.report(agent)
-                .is_some_and(|report| report.epoch == self.epoch() && report.has_quorum)
-        };
-        if let Some(seed) = self.newest(|agent| {
-            self.has_conflicting_log && remaining.contains(&agent) && is_current(agent)
-        }) {
+        if self.has_conflicting_log
+            && let Some(seed) =
+                self.newest(|agent| remaining.contains(&agent) && self.has_current_quorum(agent))
+        {
             return Some((seed, GrantReason::Rollback));
         }
+
         // This comes before the check for a quorum, because voters that were restored together can
         // form one on their old logs.
         if self.is_rolled_back() {
@@ -155,6 +180,7 @@ impl Evidence {
                 .newest(|agent| remaining.contains(&agent))
                 .map(|seed| (seed, GrantReason::Rollback));
         }
+
         // A quorum in a later epoch is from a grant that a restored store has lost, or is a lie.
         // An admin decides.
         if self
@@ -163,6 +189,7 @@ impl Evidence {
         {
             return None;
         }
+
         let working: BTreeSet<_> = remaining
             .iter()
             .copied()
@@ -173,25 +200,38 @@ impl Evidence {
         // admin may.
         let is_tie = remaining.len() <= 2 && working.len() <= 1 && unreachable <= 1;
         let seed = self.newest(|agent| working.is_empty() || working.contains(&agent))?;
-        // After restores, the only log that can win an election may name other voters than the
-        // store does.
-        let cannot_win = |report: &AgentReport| {
-            let unable = report
-                .raft
-                .voters
-                .iter()
-                .filter(|voter| self.contacts.contains_key(voter) && !self.may_vote(**voter));
-            unable.count() * 2 >= report.raft.voters.len()
-        };
+
         let lacks_votes = working.len() <= self.site.membership.set.voters.len() / 2
             || working
                 .iter()
                 .filter_map(|voter| self.report(*voter))
-                .any(cannot_win);
+                .any(|report| self.cannot_win(report));
+
         // With every voter accounted for, no unseen part of the group can have a quorum, so no
         // admin has to decide.
         let cannot_regain_quorum = unreachable == 0 && lacks_votes;
-        (is_tie || cannot_regain_quorum).then_some((seed, GrantReason::QuorumLost))
+        if is_tie || cannot_regain_quorum {
+            Some((seed, GrantReason::QuorumLost))
+        } else {
+            None
+        }
+    }
+
+    /// Returns whether `agent` reports a quorum in the current epoch.
+    fn has_current_quorum(&self, agent: AgentId) -> bool {
+        self.report(agent)
+            .is_some_and(|report| report.epoch == self.epoch() && report.has_quorum)
+    }
+
+    /// Returns whether half of the voters in the agent's own log are known to be unable to vote.
+    /// After restores, the only log that can win an election may name other voters than the store
+    /// does.
+    fn cannot_win(&self, report: &AgentReport) -> bool {
+        let voters = &report.raft.voters;
+        let unable = voters
+            .iter()
+            .filter(|voter| self.contacts.contains_key(voter) && !self.may_vote(**voter));
+        unable.count() * 2 >= voters.len()
     }
 
     /// Returns whether the group has neither a voter nor a seed that is not revoked.
@@ -209,16 +249,20 @@ impl Evidence {
     /// Returns whether a majority of the voters lacks log entries that a majority has applied. Raft
     /// cannot repair that, because the logs may now differ at the same term and index.
     pub(crate) fn is_rolled_back(&self) -> bool {
-        let running = || {
-            self.voters()
-                .filter_map(|voter| self.report(voter))
-                .filter(|report| !report.raft.failed)
-        };
+        let running: Vec<_> = self
+            .voters()
+            .filter_map(|voter| self.report(voter))
+            .filter(|report| !report.raft.failed)
+            .collect();
+
         // While part of the group works, a voter that is cut off from it is merely lagging.
         // Counting that voter would let one liar complete the majority.
-        let is_working = running().any(|report| report.has_quorum && !self.is_behind(report));
-        let behind =
-            running().filter(|report| self.is_behind(report) && (report.has_quorum || !is_working));
+        let is_working = running
+            .iter()
+            .any(|report| report.has_quorum && !self.is_behind(report));
+        let behind = running
+            .iter()
+            .filter(|report| self.is_behind(report) && (report.has_quorum || !is_working));
         behind.count() > self.voters().count() / 2
     }
 
@@ -271,14 +315,16 @@ impl Evidence {
     /// Returns whether a voter is connected and has not itself said that it cannot vote in the
     /// current epoch.
     fn may_vote(&self, voter: AgentId) -> bool {
-        let can_vote = |report: &AgentReport| {
-            !report.raft.failed && !report.raft.voters.is_empty() && report.epoch == self.epoch()
+        let Some(contact) = self.contacts.get(&voter) else {
+            return false;
         };
         // A voter that has not reported yet counts, so that a slow first report does not cause a
         // recovery.
-        self.contacts
-            .get(&voter)
-            .is_some_and(|contact| contact.report.as_ref().is_none_or(can_vote))
+        let Some(report) = &contact.report else {
+            return true;
+        };
+
+        !report.raft.failed && !report.raft.voters.is_empty() && report.epoch == self.epoch()
     }
 
     fn quorum_reports(&self) -> impl Iterator<Item = &AgentReport> {
@@ -305,6 +351,7 @@ impl Evidence {
                 !self.contacts[agent].is_stopping && !report.raft.failed && report.raft.log_id != 0;
             is_running && self.is_eligible(*agent) && is_wanted(*agent)
         });
+
         let newest = candidates.max_by_key(|(agent, report)| {
             let log = (
                 report.epoch,

@@ -208,17 +208,18 @@ impl Control {
             .list_changes(&groups)
             .await?;
         changes.finish();
+
         let candidates = match groups {
             Keys::All => seen.keys().copied().collect(),
             Keys::Only(groups) => groups,
         };
-        for deleted in candidates
-            .into_iter()
-            .filter(|group| !current.contains_key(group))
-        {
-            seen.remove(&deleted);
-            self.remove_group(deleted);
+        for group in candidates {
+            if !current.contains_key(&group) {
+                seen.remove(&group);
+                self.remove_group(group);
+            }
         }
+
         for (group, change) in current {
             let handle = self.group(group);
             if seen.insert(group, change).unwrap_or(0) != change {
@@ -238,15 +239,14 @@ impl Control {
             .stored_group_ids()
             .into_iter()
             .collect();
-        existing
-            .iter()
-            .for_each(|group| self.group(*group).mark_existing());
-        let handles = self.handles();
-        for handle in handles
-            .iter()
-            .filter(|handle| !existing.contains(&handle.id) && handle.may_be_deleted())
-        {
-            self.remove_group(handle.id);
+        for group in &existing {
+            self.group(*group).mark_existing();
+        }
+
+        for handle in self.handles() {
+            if !existing.contains(&handle.id) && handle.may_be_deleted() {
+                self.remove_group(handle.id);
+            }
         }
     }
 
@@ -273,8 +273,11 @@ impl Control {
         let gateways = self.services.store.gateways();
         let peers = gateways.peer_contacts(self.services.gateway).await?;
         // An unreadable message counts as no answer.
-        let decode = |bytes: &Vec<u8>| serde_json::from_slice(bytes).unwrap_or_default();
-        let peers: Vec<BTreeMap<GroupId, PublishedContacts>> = peers.iter().map(decode).collect();
+        let peers: Vec<BTreeMap<GroupId, PublishedContacts>> = peers
+            .iter()
+            .map(|bytes| serde_json::from_slice(bytes).unwrap_or_default())
+            .collect();
+
         let mut published = BTreeMap::new();
         let mut inquired = self.services.inquiring.lock().clone();
         inquired.extend(peers.iter().flat_map(BTreeMap::keys));
@@ -282,6 +285,7 @@ impl Control {
             let Some(handle) = self.groups.lock().get(&group).cloned() else {
                 continue;
             };
+
             let answers: Vec<_> = peers
                 .iter()
                 .filter_map(|peer| peer.get(&handle.id))
@@ -290,6 +294,7 @@ impl Control {
             if !is_inquiry && !answers.iter().any(|answer| answer.is_inquiry) {
                 continue;
             }
+
             let remote = answers
                 .iter()
                 .flat_map(|answer| answer.contacts.clone())
@@ -306,6 +311,7 @@ impl Control {
                 },
             );
         }
+
         if peers.is_empty() || published.is_empty() {
             return Ok(());
         }

@@ -153,23 +153,26 @@ impl Membership {
         votes: impl Iterator<Item = (AgentId, &'a AgentReport)>,
         needed: usize,
     ) -> Option<Self> {
-        let agrees = |vote: &&AgentReport| {
-            !vote.raft.failed
-                && vote.epoch == proposal.epoch
-                && vote.members.digest == proposal.members.digest
-        };
         let mut applied: Vec<_> = votes
             .map(|(_, vote)| vote)
-            .filter(agrees)
+            .filter(|vote| {
+                !vote.raft.failed
+                    && vote.epoch == proposal.epoch
+                    && vote.members.digest == proposal.members.digest
+            })
             .map(|vote| vote.applied)
             .collect();
         applied.sort_unstable();
+
         let mut backed = Self::reported(proposal);
         // At least one honest voter has applied this much, even if others lie.
         backed.set.applied = applied[applied.len().checked_sub(needed)?];
+
         // Voters that have restarted report an older membership while they replay their logs.
-        (backed.set.position() >= self.set.position() && !backed.set.voters.is_empty())
-            .then_some(backed)
+        if backed.set.position() < self.set.position() || backed.set.voters.is_empty() {
+            return None;
+        }
+        Some(backed)
     }
 }
 

@@ -116,6 +116,7 @@ impl PeerRelay {
         if !peer_relay::is_supported(&tunnel.hello) {
             return std::future::pending().await;
         }
+
         let group = tunnel.group;
         let source = tunnel.agent;
         loop {
@@ -123,6 +124,7 @@ impl PeerRelay {
                 sleep(self.timeouts.offer_retry_interval).await;
                 continue;
             };
+
             let request = RelayRequest {
                 group,
                 source,
@@ -130,22 +132,24 @@ impl PeerRelay {
                 source_admitted: false,
                 peer_admitted: false,
             };
-            let relaying = self.clone();
+
             // Check admission in this task, so that a tunnel has one store lookup in progress at a
             // time.
-            match relaying.admit(request).await {
-                Ok(request) => drop(tokio::spawn(async move {
-                    relaying.connect_and_copy(request, stream).await
-                })),
+            match self.admit(request).await {
+                Ok(request) => {
+                    let relay = self.clone();
+                    tokio::spawn(async move { relay.connect_and_copy(request, stream).await });
+                }
                 Err(rejection) => reject_offer(&stream, &request, &rejection),
             }
+
             let is_member = self.registry.get_or_create_group(group).is_member(source);
-            sleep(if is_member {
+            let pause = if is_member {
                 self.timeouts.member_request_interval
             } else {
                 self.timeouts.non_member_request_interval
-            })
-            .await;
+            };
+            sleep(pause).await;
         }
     }
 
@@ -154,14 +158,8 @@ impl PeerRelay {
         let Some(request) = RelayRequest::parse(&incoming.request().name) else {
             return incoming.reject(OpenResult::Unknown, "invalid relay request");
         };
-        let connected = async {
-            let tunnel = self
-                .tunnel_to_peer(&request)
-                .ok_or(RelayRejection::PeerNotConnected)?;
-            self.connect_local(self.admit(request).await?, &tunnel)
-                .await
-        };
-        match connected.await {
+
+        match self.connect_forwarded(request).await {
             Ok((permit, stream)) => {
                 self.copy_until_idle(incoming.accept(), stream, permit)
                     .await
@@ -171,6 +169,18 @@ impl PeerRelay {
             }
             Err(rejection) => incoming.reject(OpenResult::Denied, &rejection.to_string()),
         }
+    }
+
+    /// Admits a forwarded request, and connects it to an agent that has a tunnel to this gateway.
+    async fn connect_forwarded(
+        &self,
+        request: RelayRequest,
+    ) -> Result<(StreamPermit, SessionStream), RelayRejection> {
+        let tunnel = self
+            .tunnel_to_peer(&request)
+            .ok_or(RelayRejection::PeerNotConnected)?;
+        let request = self.admit(request).await?;
+        self.connect_local(request, &tunnel).await
     }
 
     /// Adds what this gateway knows about the admission of both ends.
@@ -256,6 +266,7 @@ impl PeerRelay {
         request: RelayRequest,
     ) -> Result<(StreamPermit, SessionStream), RelayRejection> {
         let permit = self.acquire_permit(&request)?;
+
         let mut rejection = RelayRejection::PeerNotConnected;
         let gateways = self.gateways.reachable();
         for gateway in self
@@ -274,6 +285,8 @@ impl PeerRelay {
                 }) => {
                     rejection = RelayRejection::Forwarded(detail);
                 }
+
+                // Another gateway may have a tunnel to the agent.
                 Err(_) => {}
             }
         }

@@ -175,14 +175,14 @@ impl PeerGateways {
 
     fn live_peers_matching(&self, filter: impl Fn(&TunnelStatus) -> bool) -> Vec<PeerGateway> {
         let tunnels = self.inner.tunnels.read();
-        let is_usable = |tunnel: &TunnelHandle| {
-            let status = tunnel.status();
-            let status = status.borrow();
-            status.closed.is_none() && status.liveness == Liveness::Alive && filter(&status)
-        };
-        let peers = tunnels.values().map(|(_, peer)| peer);
-        peers
-            .filter(|peer| is_usable(&peer.tunnel))
+        tunnels
+            .values()
+            .map(|(_, peer)| peer)
+            .filter(|peer| {
+                let status = peer.tunnel.status();
+                let status = status.borrow();
+                status.closed.is_none() && status.liveness == Liveness::Alive && filter(&status)
+            })
             .cloned()
             .collect()
     }

@@ -326,6 +326,7 @@ impl Registry {
     ) -> Result<Arc<AgentTunnel>, TunnelAdmissionError> {
         let number = self.inner.last_tunnel_id.fetch_add(1, Relaxed) + 1;
         let tunnel = Arc::new(AgentTunnel::new(number, identity, hello, handle));
+
         let group = self.get_or_create_group(identity.group);
         if self.is_lingering() || tunnel.handle.status().borrow().has_peer_handed_over {
             group.add_lingering_tunnel(&tunnel)?;
@@ -333,11 +334,13 @@ impl Registry {
             group.admit_tunnel(&tunnel, Instant::now())?;
         }
         self.inner.tunnel_ids.write().insert((tunnel.group, number));
+
         // A concurrent revocation either finds the tunnel in its group, or is detected here.
         if self.is_revoked(identity.agent) {
             self.remove_tunnel(&tunnel);
             return Err(TunnelAdmissionError::Revoked);
         }
+
         self.inner.arrivals.lock().insert(identity.agent);
         self.notify_changed();
         Ok(tunnel)
@@ -445,11 +448,16 @@ impl Registry {
 
     /// Returns whether any agent of any group has a tunnel to this gateway that is responding.
     pub fn has_live_tunnel(&self) -> bool {
-        let is_alive =
-            |tunnel: &Arc<AgentTunnel>| tunnel.liveness_and_draining().0 == Liveness::Alive;
         let tunnel_ids = self.inner.tunnel_ids.read();
-        let mut groups = tunnel_ids.iter().filter_map(|(id, _)| self.get_group(*id));
-        groups.any(|group| group.tunnels().iter().any(is_alive))
+        tunnel_ids
+            .iter()
+            .filter_map(|(id, _)| self.get_group(*id))
+            .any(|group| {
+                group
+                    .tunnels()
+                    .iter()
+                    .any(|tunnel| tunnel.liveness_and_draining().0 == Liveness::Alive)
+            })
     }
 
     /// Returns whether the agent is a member. After a restore, it may be known as a voter before it

@@ -14,10 +14,10 @@ pub struct ResourceKey {
 impl ResourceKey {
     /// Returns the range of all of a group's keys.
     pub fn range_of_group(group: GroupId) -> RangeInclusive<Self> {
-        let key = |name: &str| Self {
+        let [first, last] = ["0", &"z".repeat(Name::MAX_LEN)].map(|name| Self {
             group,
             resource: name.parse().expect("the name is valid"),
-        };
-        key("0")..=key(&"z".repeat(Name::MAX_LEN))
+        });
+        first..=last
     }
 }

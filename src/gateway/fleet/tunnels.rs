@@ -237,26 +237,29 @@ impl AgentTunnels {
         if self.is_stopping() {
             return Err(AgentTunnelRejection::Stopping);
         }
+
         let record = self.authorize_agent(identity).await?;
         if request.headers().contains_key(THROUGHPUT_HEADER) {
             return self.throughput_tests.start(request, identity);
         }
+
         // `doctor` asks without a WebSocket key. It presents the certificate on disk, which may be
         // out of date.
         if request.headers().contains_key(SEC_WEBSOCKET_KEY) {
             let instance = request
                 .headers()
                 .get(INSTANCE_HEADER)
-                .and_then(|it| it.to_str().ok()?.parse().ok());
+                .and_then(|value| value.to_str().ok()?.parse().ok());
             let tracker = IdentityTracker::new(self.registry.clone(), self.store.clone());
-            if Box::pin(tracker.observe(&record, instance, Some(identity))).await
-                == IdentityAccess::Refused
-            {
+            let access = Box::pin(tracker.observe(&record, instance, Some(identity))).await;
+            if access == IdentityAccess::Refused {
                 return Err(AgentTunnelRejection::IdentityInUse(identity.agent));
             }
         }
+
         let permit = self.acquire_permit(identity.group)?;
         let (response, upgrading) = accept_websocket::upgrade(request)?;
+
         let identity = identity.clone();
         let remote_ip = request
             .extensions()
@@ -298,31 +301,14 @@ impl AgentTunnels {
         remote_ip: Option<IpAddr>,
         permit: Permit<Tenant>,
     ) {
-        let negotiated = match handshake::upgrade_and_handshake(
-            &self.bundles,
-            upgrading,
-            self.hello,
-        )
-        .await
-        {
-            Ok(negotiated) => negotiated,
-            Err(error) => {
-                match &error {
-                    TunnelSetupError::Handshake(TunnelClosed {
-                        reason: CloseReason::VersionMismatch,
-                        detail,
-                        ..
-                    }) => {
-                        count_rejected_request("version_mismatch");
-                        return warn!(group = %identity.group, agent = %identity.agent, detail, "tunnel rejected: gateway and agent have no protocol version in common");
-                    }
-                    TunnelSetupError::Handshake(_) => count_rejected_request("tunnel_unverified"),
-                    TunnelSetupError::Upgrade(_) | TunnelSetupError::Timeout => {}
-                }
-                return debug!(agent = %identity.agent, error = &error as &dyn Error, "tunnel handshake failed");
-            }
-        };
+        let negotiated =
+            match handshake::upgrade_and_handshake(&self.bundles, upgrading, self.hello).await {
+                Ok(negotiated) => negotiated,
+                Err(error) => return Self::report_failed_handshake(&identity, &error),
+            };
+
         if negotiated.peer.is_bulk_connection() {
+            // Bulk connections have a limit of their own.
             drop(permit);
             let tenant = self.registry.directory().tenant(identity.group);
             let capacity = self.bulk_limiter.capacity();
@@ -340,11 +326,29 @@ impl AgentTunnels {
             )
             .await;
         }
+
         let (handle, driver) = self.bundles.join(identity.agent.number(), negotiated);
         let driver = self.tasks.spawn(driver.into_task());
         self.run_tunnel(handle, identity, remote_ip).await;
         // The driver exits after sending its last frame, or at its own deadline.
         drop(driver.await);
+    }
+
+    fn report_failed_handshake(identity: &PeerIdentity, error: &TunnelSetupError) {
+        match error {
+            TunnelSetupError::Handshake(TunnelClosed {
+                reason: CloseReason::VersionMismatch,
+                detail,
+                ..
+            }) => {
+                count_rejected_request("version_mismatch");
+                warn!(group = %identity.group, agent = %identity.agent, detail, "tunnel rejected: gateway and agent have no protocol version in common");
+                return;
+            }
+            TunnelSetupError::Handshake(_) => count_rejected_request("tunnel_unverified"),
+            TunnelSetupError::Upgrade(_) | TunnelSetupError::Timeout => {}
+        }
+        debug!(agent = %identity.agent, error = error as &dyn Error, "tunnel handshake failed");
     }
 
     /// Verifies and registers a tunnel, then monitors it until it closes. A separate task drives
@@ -365,6 +369,7 @@ impl AgentTunnels {
                 return debug!(%agent, error = detail, "tunnel verification failed");
             }
         };
+
         let tunnel = match self.registry.admit_tunnel(&identity, hello, handle.clone()) {
             Ok(tunnel) => tunnel,
             Err(rejection) => {
@@ -373,10 +378,12 @@ impl AgentTunnels {
                 return info!(%agent, reason = rejection.into_str(), "tunnel rejected");
             }
         };
+
         if let Some(remote_ip) = remote_ip {
             tunnel.remote_ip.get_or_init(|| remote_ip.to_canonical());
         }
         info!(group = %identity.group, %agent, tunnel = tunnel.id, slot = hello.slot, "tunnel established");
+
         let serving = async {
             tokio::select! {
                 biased;
@@ -395,6 +402,7 @@ impl AgentTunnels {
             closed = self.monitor_tunnel(&tunnel, &identity) => closed,
             () = serving => handle.closed().await,
         };
+
         self.registry.remove_tunnel(&tunnel);
         self.tasks
             .spawn(self.clone().reset_sessions_if_dead(identity.group, agent));
@@ -432,11 +440,13 @@ impl AgentTunnels {
                 }
             }
         };
-        let ended = tokio::select! {
-            ended = timeout(self.resume_timeout, has_died) => ended.unwrap_or(false),
+
+        let is_dead = tokio::select! {
+            is_dead = timeout(self.resume_timeout, has_died) => is_dead.unwrap_or(false),
             () = self.draining.cancelled() => false,
         };
-        if ended {
+
+        if is_dead {
             let detail = "the agent is down (confirmed by its peers)";
             let sessions = self.bundles.reset_parked_for_peer(agent.number(), detail);
             info!(%agent, sessions, "agent is down, resetting its sessions");
@@ -461,6 +471,7 @@ impl AgentTunnels {
         let first = next_tick(self.ping_tick) + self.echo_interval;
         let mut echoes = interval_at(first, self.echo_interval);
         echoes.set_missed_tick_behavior(MissedTickBehavior::Skip);
+
         let mut misses = 0;
         let mut skipped = 0;
         loop {
@@ -468,6 +479,7 @@ impl AgentTunnels {
             if tunnel.hello.slot == replica::RESUME_SLOT {
                 tunnel.handle.close_if_idle();
             }
+
             let is_unused = misses == 0 && !tunnel.handle.stats().has_resource_session;
             if is_unused && skipped < MAX_SKIPPED_ECHOES {
                 skipped += 1;

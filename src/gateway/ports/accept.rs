@@ -41,6 +41,7 @@ pub async fn accept_loop(
             yield_now().await;
         }
     };
+
     tokio::select! {
         biased;
         () = stop.cancelled() => {}
@@ -71,11 +72,13 @@ pub(super) async fn pausable_accept_loop(
             () = accept_loop(&listener, &mut on_accept, pool, stop) => return,
             () = paused => {}
         }
+
         let address = listener.local_addr().ok().map(tracing::field::display);
         info!(
             address,
             "listener paused because no agent can reach the target"
         );
+
         let resumed = tokio::select! {
             resumed = pause_listener(listener, &mut open, &on_listen) => resumed,
             () = stop.cancelled() => return,
@@ -93,6 +96,7 @@ pub(super) async fn pausable_accept_loop(
                 );
             }
         };
+
         on_listen(None);
         info!(address, "listener resumed");
     }
@@ -110,18 +114,21 @@ async fn pause_listener(
     socket.shutdown(Shutdown::Read)?;
     // Otherwise, another process could bind the port and receive its callers.
     socket.set_reuse_address(false)?;
+
     open.wait_for(|open| *open)
         .await
         .map_err(io::Error::other)?;
     // After a hot restart, nothing would accept the connections.
     listener::wait_until_exclusive().await;
-    let mut logged = false;
+
+    let mut has_warned = false;
     loop {
         socket.set_reuse_address(true)?;
         match socket.listen(BACKLOG) {
             Ok(()) => return Listener::from_std(key, listener),
             Err(error) => {
-                if !std::mem::replace(&mut logged, true) {
+                if !has_warned {
+                    has_warned = true;
                     on_listen(Some(format!("failed to listen again: {error}")));
                     warn!(
                         error = &error as &dyn Error,

@@ -38,6 +38,7 @@ pub(super) async fn run(ingress: &Ingress) {
     let mut ticks = interval(ingress.timeouts.check_interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut checker = PortChecker::default();
+
     loop {
         let is_tick = tokio::select! {
             () = ingress.stop.cancelled() => return,
@@ -48,9 +49,11 @@ pub(super) async fn run(ingress: &Ingress) {
             }
         };
         changes.mark_unchanged();
+
         if is_tick {
             ingress.publish_port_errors();
         }
+
         checker.due.extend(changed.take(now_ms()));
         for group in std::mem::take(&mut checker.due) {
             checker.check_group(ingress, group, is_tick).await;
@@ -96,8 +99,10 @@ impl PortChecker {
             self.due.insert(id);
             return;
         }
+
         let last = self.checks.remove(&id).unwrap_or_default();
         self.refusing -= last.refusing;
+
         let keys: Vec<ResourceKey> = ingress
             .listeners
             .lock()
@@ -122,6 +127,7 @@ impl PortChecker {
                 check.update_listener(ingress, &group, key, since.unwrap_or_else(Instant::now));
             }
         }
+
         self.refusing += check.refusing;
         if check.is_waiting {
             self.due.insert(id);
@@ -155,6 +161,7 @@ impl GroupPortCheck {
                 is_standalone && is_overdue
             }
         };
+
         let view = group.view();
         let resource = view
             .as_ref()
@@ -167,16 +174,19 @@ impl GroupPortCheck {
             known.resource.is_port_closed()
                 || listen.is_some_and(|listen| known.resource.needs_access_choice(listen.ip()))
         });
+
         // These callers get an error in their own protocol instead.
         let reports_errors = resource.is_some_and(|known| known.resource.protocol().is_some());
         let open =
             !is_closed && (!is_unavailable || reports_errors || when_down == WhenDown::Accept);
         self.refusing += u32::from(!open);
+
         let changed = ingress.listeners.lock().get(key).is_some_and(|entry| {
             entry
                 .accepting
                 .send_if_modified(|was| std::mem::replace(was, open) != open)
         });
+
         // The kernel refuses these connections, so one record has to stand for all of them.
         if changed && !open && !is_closed && cfg!(target_os = "linux") {
             let detail = "no agent can reach the target, so the resource's port started refusing connections; \

@@ -47,15 +47,14 @@ pub(super) fn bind_resource_port(
     address: SocketAddr,
     dead_peer_timeout: Duration,
 ) -> Result<Listener, IngressError> {
-    let options = |socket: &Socket| {
+    open_listener("resource", address, |socket: &Socket| {
         socket.set_tcp_keepalive(&keepalive(dead_peer_timeout))?;
         if RESETS_WHEN_KILLED {
-            socket.set_linger(Some(Duration::ZERO))
-        } else {
-            Ok(())
+            socket.set_linger(Some(Duration::ZERO))?;
         }
-    };
-    open_listener("resource", address, options).map_err(|source| bind_error(address, source))
+        Ok(())
+    })
+    .map_err(|source| bind_error(address, source))
 }
 
 fn bind_error(address: SocketAddr, source: io::Error) -> IngressError {

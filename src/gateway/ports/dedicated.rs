@@ -162,6 +162,7 @@ impl DedicatedState {
             return;
         }
         self.versions.insert(port, record.version);
+
         let key = ResourceKey {
             group,
             resource: resource.clone(),
@@ -174,6 +175,7 @@ impl DedicatedState {
             resource,
             resource_type: ResourceType::Tcp,
         };
+
         let caller = match &record.holder {
             PortHolder::Caller(caller) => caller,
             PortHolder::Released { at_s } => {
@@ -181,23 +183,23 @@ impl DedicatedState {
                 return self.set_use(port, PortUse::Retired { owner, at_s: *at_s });
             }
         };
+
         self.set_use(port, PortUse::Active(record.tenant));
-        let current = self.leased.get(&port).map(|leased| &leased.lease);
-        match current.filter(|lease| lease.token_hash() == caller.token_hash && lease.key == key) {
-            Some(lease) => lease.set_expiry(caller.expires_s),
-            None => {
-                let lease = Arc::new(PortLease::new(key, caller));
-                self.leased.insert(
-                    port,
-                    LeasedPort {
-                        lease,
-                        owner,
-                        listening: None,
-                        may_have_sessions: false,
-                    },
-                );
-            }
+        if let Some(LeasedPort { lease, .. }) = self.leased.get(&port)
+            && lease.token_hash() == caller.token_hash
+            && lease.key == key
+        {
+            lease.set_expiry(caller.expires_s);
+            return;
         }
+
+        let leased = LeasedPort {
+            lease: Arc::new(PortLease::new(key, caller)),
+            owner,
+            listening: None,
+            may_have_sessions: false,
+        };
+        self.leased.insert(port, leased);
     }
 
     fn set_use(&mut self, port: u16, port_use: PortUse) {
@@ -222,6 +224,7 @@ fn bind_leased_ports(
     let Some(suspension) = *ingress.dedicated.suspension.lock() else {
         return;
     };
+
     for port in ports {
         let Some(leased) = state.leased.get_mut(&port) else {
             continue;
@@ -233,6 +236,7 @@ fn bind_leased_ports(
         if suspension.applies_to(state.versions.get(&port).copied(), now) {
             continue;
         }
+
         // A request that has reserved the port either has this lease, or has lost it to a peer.
         let address = SocketAddr::new(ingress.host, port);
         let reserved = ingress.reserved.lock().remove(&address);
@@ -240,6 +244,7 @@ fn bind_leased_ports(
             Some((_, listener)) => Ok(listener),
             None => bind::bind_resource_port(address, ingress.dead_peer_timeout),
         };
+
         match bound {
             Ok(listener) => {
                 ingress.record_port_use(port);
@@ -264,6 +269,7 @@ fn listen_for_lease(ingress: &Arc<Ingress>, leased: &mut LeasedPort, listener: L
     leased.listening = Some(stop.clone().drop_guard());
     leased.may_have_sessions = true;
     *lease.protocol.lock() = ingress.registry.protocol(&lease.key);
+
     ingress.tasks.spawn(async move {
         let pool = Some(shared.handler.unauthenticated_pool());
         accept_loop(
@@ -290,6 +296,7 @@ fn accept_if_current(
     if is_same_protocol && !ingress.store.view().is_stale() {
         return accept_for_lease(ingress, socket, from, lease.clone(), protocol);
     }
+
     let shared = ingress.clone();
     let lease = lease.clone();
     let mut ticket = ingress.handler.unauthenticated_pool().admit(from.ip());
@@ -302,6 +309,7 @@ fn accept_if_current(
             *lease.protocol.lock() = protocol;
             return accept_for_lease(&shared, socket, from, lease, protocol);
         }
+
         let reason = "dedicated_port_unverified";
         count_rejected_request(reason);
         let detail =

@@ -331,10 +331,12 @@ impl Ingress {
         let Some((open, protocol)) = entry else {
             return;
         };
+
         self.set_port_error(&key, None);
         let ResourceKey { group, resource } = key.clone();
         let address = listener.local_addr().ok().map(tracing::field::display);
         info!(%group, %resource, address, "resource listener started");
+
         let listen = listener
             .local_addr()
             .map_or(IpAddr::from([0; 4]), |address| address.ip());
@@ -346,11 +348,16 @@ impl Ingress {
         };
         let ingress = self.clone();
         self.tasks.spawn(async move {
-            let on_accept = |socket, from| ingress.accept_caller(socket, from, port.clone());
             let pool = Some(ingress.handler.unauthenticated_pool());
-            let on_listen = |error: Option<String>| ingress.set_port_error(&key, error);
-            accept::pausable_accept_loop(listener, on_accept, on_listen, pool, &stop, open.clone())
-                .await;
+            accept::pausable_accept_loop(
+                listener,
+                |socket, from| ingress.accept_caller(socket, from, port.clone()),
+                |error| ingress.set_port_error(&key, error),
+                pool,
+                &stop,
+                open.clone(),
+            )
+            .await;
             // The socket is closed now.
             drop(open);
         });
@@ -379,18 +386,14 @@ impl Ingress {
         let errors = self.port_errors.lock().clone();
         let mut published = PortErrors::new();
         for (key, error) in errors {
-            match self
-                .registry
-                .routing_table(key.group)
-                .resources
-                .get(&key.resource)
-            {
+            let table = self.registry.routing_table(key.group);
+            match table.resources.get(&key.resource) {
                 Some(known) if known.resource.is_port_closed() => {}
                 Some(_) => {
-                    _ = published
+                    published
                         .entry(key.group)
                         .or_default()
-                        .insert(key.resource, error)
+                        .insert(key.resource, error);
                 }
                 None => self.set_port_error(&key, None),
             }
@@ -405,31 +408,24 @@ impl Ingress {
     /// `config`.
     pub fn close_stale_ports(&self, group: GroupId, config: &SignedConfig) {
         let mut listeners = self.listeners.lock();
-        let stale = listeners.extract_if(ResourceKey::range_of_group(group), |key, listener| {
-            let protocol = config
-                .resource_type(&key.resource)
-                .and_then(ResourceType::protocol);
-            self.wanted_address(config, &key.resource) != Some(listener.address)
-                || protocol != listener.protocol
-        });
-        let stale: Vec<_> = stale.collect();
+        let stale: Vec<_> = listeners
+            .extract_if(ResourceKey::range_of_group(group), |key, listener| {
+                let protocol = config
+                    .resource_type(&key.resource)
+                    .and_then(ResourceType::protocol);
+                self.wanted_address(config, &key.resource) != Some(listener.address)
+                    || protocol != listener.protocol
+            })
+            .collect();
         drop(listeners);
+
         self.closing
             .lock()
             .retain(|accepting| !accepting.is_closed());
-        for (
-            key,
-            ResourceListener {
-                address,
-                stop,
-                accepting,
-                ..
-            },
-        ) in stale
-        {
-            stop.cancel();
-            info!(%group, resource = %key.resource, %address, "resource listener stopped");
-            self.closing.lock().push(accepting);
+        for (key, listener) in stale {
+            listener.stop.cancel();
+            info!(%group, resource = %key.resource, address = %listener.address, "resource listener stopped");
+            self.closing.lock().push(listener.accepting);
             self.registry.mark_group(group);
         }
     }
@@ -437,10 +433,10 @@ impl Ingress {
     /// Starts a listener for each resource in `config` that has a port and no listener. An address
     /// that is in use is retried in the background.
     pub fn open_ports(self: &Arc<Self>, group: GroupId, config: &SignedConfig) {
-        for (name, known) in config
-            .resources()
-            .filter(|(name, _)| self.address(group, name).is_none())
-        {
+        for (name, known) in config.resources() {
+            if self.address(group, name).is_some() {
+                continue;
+            }
             let Some(address) = self.wanted_address(config, name) else {
                 continue;
             };
@@ -462,6 +458,7 @@ impl Ingress {
             };
             self.listeners.lock().insert(key.clone(), listener);
             self.registry.mark_group(group);
+
             if self.bind_listener(&key).is_err() {
                 self.tasks
                     .spawn(stop.run_until_cancelled_owned(self.clone().retry_bind(key, address)));
@@ -534,6 +531,7 @@ impl Ingress {
         let Some(listener) = listeners.get_mut(key).filter(|listener| !listener.is_bound) else {
             return Ok(());
         };
+
         let reserved = self
             .reserved
             .lock()
@@ -545,12 +543,12 @@ impl Ingress {
             Some((_, (_, socket))) => socket,
             None => bind::bind_resource_port(listener.address, self.dead_peer_timeout)
                 .inspect_err(|error| {
-                    self.set_port_error(
-                        key,
-                        listener::is_exclusive().then(|| error.describe_for_status()),
-                    )
+                    // During a hot restart, the other process may still have the address.
+                    let status = listener::is_exclusive().then(|| error.describe_for_status());
+                    self.set_port_error(key, status);
                 })?,
         };
+
         listener.is_bound = true;
         self.record_port_use(listener.address.port());
         let stop = listener.stop.clone();

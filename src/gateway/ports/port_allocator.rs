@@ -234,6 +234,9 @@ impl PortAllocator {
         for (previous, at_s) in self.overlapping(address) {
             if previous == owner {
                 is_charged |= self.is_quarantined(at_s);
+
+            // Clients of the previous resource send their tokens, which a plain TCP resource would pass on to its
+            // target.
             } else if previous.tenant == owner.tenant
                 && previous.resource_type != ResourceType::Tcp
                 && owner.resource_type == ResourceType::Tcp

@@ -145,10 +145,12 @@ impl Ingress {
         if policy.rules == PortRules::Tenant {
             released.clear();
         }
+
         let moved = moved_resources(base, settings);
         if moved.is_empty() {
             return Ok(Vec::new());
         }
+
         let mut binder = self.port_binder().await?;
         let tenant = self.registry.directory().tenant(group);
         let mut reservations = Vec::new();
@@ -159,12 +161,14 @@ impl Ingress {
             if released.remove(&requested) {
                 continue;
             }
+
             let is_optional = policy.is_optional(requested);
             // Searching the range again for each further resource would find nothing either.
             if is_optional && let Some(error) = shortage.as_ref() {
                 self.report_missing_port(group, name, error);
                 continue;
             }
+
             let owner = PortOwner {
                 tenant,
                 group,
@@ -205,12 +209,14 @@ impl Ingress {
                 .iter()
                 .map(|(address, (group, _))| (*address, *group)),
         );
+
         // Read these second, so that an address that is retired meanwhile is in one of the lists.
         let retired = self
             .store
             .listeners()
             .list_retired(self.range.low, self.range.high)
             .await?;
+
         let mut allocator = PortAllocator::new(self.range, QUARANTINE_S, now_s());
         for RetiredPort {
             address,
@@ -226,14 +232,13 @@ impl Ingress {
                 },
             );
         }
-        for (address, group) in used
-            .into_iter()
-            .filter(|(address, _)| !self.dedicated.range.contains(address.port()))
-        {
-            allocator.set(
-                address,
-                PortUse::Active(self.registry.directory().tenant(group)),
-            );
+        for (address, group) in used {
+            if !self.dedicated.range.contains(address.port()) {
+                allocator.set(
+                    address,
+                    PortUse::Active(self.registry.directory().tenant(group)),
+                );
+            }
         }
 
         let doubt = self.store.view().read(Records::restore_doubt);
@@ -242,6 +247,7 @@ impl Ingress {
         {
             allocator.doubt = Some(self.safe_reserve(&doubt));
         }
+
         Ok(PortBinder {
             ingress: self.clone(),
             allocator,
@@ -264,6 +270,7 @@ impl Ingress {
             let Some(held) = held_address(base, name) else {
                 continue;
             };
+
             let address = self.local_address(held);
             match value {
                 Some(new) if base.resource_type(name) != Some(new.resource.resource_type()) => {
@@ -279,7 +286,9 @@ impl Ingress {
                 Some(new) if new.listen == (ListenAddress { port: 0, ..held }) => {
                     Arc::make_mut(new).listen = held
                 }
-                _ => _ = released.insert(address),
+                _ => {
+                    released.insert(address);
+                }
             }
         }
         Ok(released)
@@ -371,6 +380,7 @@ impl PortBinder {
                 range,
             });
         }
+
         if rules == PortRules::Tenant {
             let quota = self.ingress.port_quota(owner.tenant, Quota::Ports);
             self.allocator.check(owner, address, quota)?;
@@ -378,17 +388,19 @@ impl PortBinder {
         if !self.allocator.is_used(address) {
             return bind::bind_resource_port(address, self.ingress.dead_peer_timeout);
         }
+
         let listeners = self.ingress.listeners.lock();
-        let mut own = listeners.iter().filter(|(key, _)| key.group == owner.group);
-        Err(
-            match own.find(|(_, listener)| listener.address == address) {
-                Some((key, _)) => IngressError::UsedByResource {
-                    address,
-                    resource: key.resource.clone(),
-                },
-                None => IngressError::InUse { address },
-            },
-        )
+        let own = listeners
+            .iter()
+            .find(|(key, listener)| key.group == owner.group && listener.address == address);
+        // The resources of other groups must not be named.
+        match own {
+            Some((key, _)) => Err(IngressError::UsedByResource {
+                address,
+                resource: key.resource.clone(),
+            }),
+            None => Err(IngressError::InUse { address }),
+        }
     }
 
     fn bind_free_port(
@@ -397,13 +409,13 @@ impl PortBinder {
         host: IpAddr,
         rules: PortRules,
     ) -> Result<Listener, IngressError> {
-        let previous = self.allocator.previous_port(owner, host);
-        let previous = previous.filter(|port| !self.allocator.may_be_lost(*port));
-        if let Some(socket) =
-            previous.and_then(|port| self.bind_exact(owner, (host, port).into(), rules).ok())
+        if let Some(port) = self.allocator.previous_port(owner, host)
+            && !self.allocator.may_be_lost(port)
+            && let Ok(socket) = self.bind_exact(owner, (host, port).into(), rules)
         {
             return Ok(socket);
         }
+
         self.free.entry(host).or_insert_with(|| {
             self.allocator
                 .candidate_ports(host, rand::random())
@@ -423,11 +435,12 @@ impl PortBinder {
                 result => return result,
             }
         }
-        let PortRange { low, high } = self.ingress.range;
+
         // After a restore, only the top of the range was searched. Widening it is not the remedy.
         if self.allocator.doubt.is_some() {
             return Err(IngressError::StoreRestored);
         }
+        let PortRange { low, high } = self.ingress.range;
         Err(IngressError::NoFreePort { low, high })
     }
 }

@@ -247,6 +247,7 @@ impl Gateway {
             registry.drop_group_labels();
         }
         registry.alert_labels().choose(&config.metrics_labels);
+
         let state = GatewayState::open(&config, now).await?;
         let listener = bind::bind(config.listen).map_err(GatewayStartError::Listen)?;
         let listen = listener.local_addr().map_err(GatewayStartError::Address)?;
@@ -267,6 +268,7 @@ impl Gateway {
             ca_path: state.ca_path.clone(),
             token_path: state.token_path.clone(),
         };
+
         let advertisement = UrlAdvertisement::new(&config);
         // Set the public URL, which may depend on the port that was just bound.
         let config = Arc::new(GatewayConfig {
@@ -276,20 +278,9 @@ impl Gateway {
         for warning in config.warnings() {
             warn!(%warning, "check the configuration");
         }
+
         let certificates = GatewayCertificates::new(&config, certificate, &registry)?;
-        let access_log = AccessLog::open(&config.access_log, info.id)
-            .map_err(|(path, source)| GatewayStartError::AccessLog { path, source })?;
-        if let Some(path) = &config.audit_log {
-            audit_writer::open_file(&state.store, path, info.id).map_err(|source| {
-                GatewayStartError::AuditLog {
-                    path: path.clone(),
-                    source,
-                }
-            })?;
-        }
-        let sessions = SessionLog::new(SessionTracer::new(tracer, info.id), registry.clone())
-            .with_access_log(access_log);
-        let sessions = sessions.with_failed_log(&config.data_dir.join(FAILED_SESSIONS_FILE));
+        let sessions = open_logs(&config, &state, &registry, tracer)?;
         let api_threads = ApiThreads::start().map_err(GatewayStartError::ApiThreads)?;
         let components = GatewayComponents::new(
             &config,
@@ -300,14 +291,9 @@ impl Gateway {
             sessions,
             api_threads,
         );
-        let store = components.state.store.clone();
+
         // Load the current state from the store before accepting any connection.
-        let repair = RevocationRepair(components.registry.clone());
-        store.view().set_repair(repair);
-        store.view().add_follower(components.registry.clone());
-        follow_view(&components.ingress);
-        let monitor =
-            StoreMonitor::start(store.clone(), config.store.clone(), config.store_cache()).await?;
+        let monitor = components.follow_store().await?;
         degraded::update_conditions(&components).await;
         if !is_hot_restart {
             components.check_id_is_unique().await?;
@@ -316,13 +302,10 @@ impl Gateway {
 
         let acme = AcmeTask::new(&components);
         acme.load_at_startup().await;
-        if store.is_shared() && !is_hot_restart {
-            match store.gateways().heartbeat(&components.record).await {
-                // The heartbeat task registers the gateway when the store recovers.
-                Ok(()) | Err(StoreError::Unavailable { .. }) => {}
-                Err(error) => return Err(error.into()),
-            }
+        if !is_hot_restart {
+            components.register().await?;
         }
+
         let server = components.build_main_listener(&components.shutdown.close_main_port)?;
         let connector = components.build_peer_connector()?;
         let handover = GatewayHandover::new(components.clone(), connector.dialer());
@@ -408,77 +391,21 @@ impl Gateway {
             connector,
             readiness,
         } = self;
-        let config = &components.config;
         let shutdown = &components.shutdown;
         let timeouts = &components.timeouts;
+
         let listener_task = tokio::spawn(server.run(listener));
         let ingress = components.ingress.clone();
-        let callers = components.callers.clone();
         let ingress_task = tokio::spawn(async move { ingress.run().await });
         // These are separate tasks so that one waiting for the store does not block the others.
         let heartbeat_task = tokio::spawn(background::send_heartbeats(components.clone()));
         let event_task = tokio::spawn(background::send_events(components.clone()));
         let registry = &components.registry;
         let store = &components.state.store;
-        let admin = components.admin.clone();
         let (applying, first_apply) = oneshot::channel();
-        // After a hot restart, these are left to the successor.
-        let owner_tasks = [
-            apply_file::run(admin.clone(), applying).boxed(),
-            publish_ca::run(admin).boxed(),
-            acme.run().boxed(),
-            AgentMonitor::new(
-                registry.clone(),
-                store.clone(),
-                info.id,
-                config.ephemeral_timeout,
-            )
-            .run()
-            .boxed(),
-            degraded::watch_conditions(components.clone()).boxed(),
-            token_expiry::watch(components.clone()).boxed(),
-            descriptors::report_exhaustion(
-                registry.health().gateway_conditions().clone(),
-                ConditionKind::GatewayOutOfDescriptors,
-            )
-            .boxed(),
-            RevokedMemberRemover::new(
-                registry.clone(),
-                store.clone(),
-                components.state.key_ring.clone(),
-            )
-            .run()
-            .boxed(),
-            RolloutTask::new(registry.clone(), store.clone(), config.release_dir())
-                .run()
-                .boxed(),
-            retention::audit_log::enforce_retention(store.clone(), config.audit_retention).boxed(),
-        ]
-        .map(tokio::spawn);
-        let background_tasks = [
-            components.control.clone().run().boxed(),
-            background::run_maintenance(components.clone(), advertisement).boxed(),
-            background::sample_traffic(components.clone()).boxed(),
-            background::watch_ca(components.clone(), stop.clone()).boxed(),
-            background::watch_caller_certificate(
-                components.caller_certificate.clone(),
-                timeouts.certificate_check_interval,
-            )
-            .boxed(),
-            components
-                .peers
-                .clone()
-                .follow_store_state(
-                    store.clone(),
-                    registry.health().gateway_conditions().clone(),
-                    config.drain_timeout,
-                )
-                .boxed(),
-            run_dedicated_ports(components.ingress.clone()).boxed(),
-            monitor.run().boxed(),
-            async move { callers.revalidate_tokens_forever().await }.boxed(),
-        ]
-        .map(tokio::spawn);
+        let owner_tasks = components.spawn_owner_tasks(acme, applying);
+        let background_tasks = components.spawn_background_tasks(advertisement, monitor, &stop);
+
         let sessions_ended = CancellationToken::new();
         let usage_task = tokio::spawn(usage::save_usage(
             components.sessions.clone(),
@@ -492,6 +419,7 @@ impl Gateway {
             let conditions = components.registry.health().gateway_conditions();
             tokio::spawn(connector.run(conditions.clone(), dialing.clone()))
         });
+
         let _ = timeout(timeouts.first_apply, first_apply).await;
         let ca_fingerprint = components.state.ca.current().gateway_root().fingerprint();
         info!(id = %info.id, listen = %info.listen, url = %info.url, %ca_fingerprint, "gateway started");
@@ -500,30 +428,11 @@ impl Gateway {
             .gateway_conditions()
             .clear(ConditionKind::NotAccepting);
         readiness.send_replace(true);
-        let stopping = async || {
-            tokio::select! {
-                () = drain.cancelled() => {}
-                () = stop.cancelled() => {}
-            }
-        };
-        shutdown.handed_over.run_until_cancelled(stopping()).await;
-        let drain_timeout = if shutdown.handed_over.is_cancelled() {
-            owner_tasks.iter().for_each(JoinHandle::abort);
-            tokio::select! {
-                () = handover.linger() => {}
-                () = stopping() => {}
-            }
-            shutdown.close_main_port.cancel();
-            config.drain_timeout
-        } else {
-            let has_successor = || components.peers.find_successor();
-            let is_idle = || {
-                components.sessions.open_session_count() == 0
-                    && !has_lingering_sessions(&components.dispatcher)
-            };
-            let serving = serve_until_replaceable(config.drain_timeout, has_successor, is_idle);
-            stop.run_until_cancelled(serving).await.unwrap_or_default()
-        };
+
+        let drain_timeout = components
+            .serve_until_drain(&handover, &owner_tasks, &drain, &stop)
+            .await;
+
         registry
             .health()
             .gateway_conditions()
@@ -536,6 +445,7 @@ impl Gateway {
         components.sessions.stop_persisting_failures();
         components.ingress.wait_for_accept_loops().await;
         let terminated = components.drain(drain_timeout, &stop).await;
+
         // Both tasks began to stop when the drain started, but may be blocked on an unavailable
         // store.
         drop(timeout(timeouts.shutdown_step, heartbeat_task).await);
@@ -552,6 +462,7 @@ impl Gateway {
             .iter()
             .chain(&owner_tasks)
             .for_each(JoinHandle::abort);
+
         sessions_ended.cancel();
         drop(timeout(timeouts.shutdown_step, usage_task).await);
         drop(timeout(timeouts.shutdown_step, components.sessions.flush()).await);
@@ -581,14 +492,15 @@ impl GatewayCertificates {
             .caller_certificate
             .clone()
             .map(CallerCertificate::open)
-            .transpose();
-        let caller_certificate = caller_certificate.map_err(SetupError::from)?;
+            .transpose()
+            .map_err(SetupError::from)?;
         let public_certificate = PublicCertificate::new(
             caller_certificate.as_ref().map(|loaded| loaded.key.clone()),
             config.caller_facing_names(),
             registry.clone(),
         );
         public_certificate.update_status();
+
         let login_tls = tls::caller_server_config(certificate.key.clone(), &[])?;
         let login_tls = public_certificate.add_to(login_tls, &certificate);
         Ok(Self {
@@ -617,39 +529,9 @@ impl GatewayComponents {
             login_tls,
         } = certificates;
         let shutdown = ShutdownTokens::new();
-        let record = GatewayRecord {
-            id: info.id,
-            url: info.url.to_string(),
-            address: config
-                .internal_url
-                .as_ref()
-                .unwrap_or(&info.url)
-                .to_string(),
-            version: warren_core::release::version().to_owned(),
-            heartbeat_age_s: 0,
-        };
-        registry.set_signing_key(state.key_ring.clone());
-        let pools = [
-            (Quota::Sessions, config.limits.sessions),
-            (Quota::Tunnels, config.limits.tunnels),
-            (Quota::Ports, config.ingress.ports.size()),
-            (Quota::DedicatedPorts, config.ingress.dedicated_ports.size()),
-        ];
-        registry
-            .quotas()
-            .set_defaults(config.quotas.clone(), &pools);
-        registry
-            .health()
-            .set_certificate_lifetime(config.certificate_lifetime);
-        registry
-            .health()
-            .gateway_conditions()
-            .raise(ConditionKind::NotAccepting, "the gateway is starting");
-        let limits = DispatchLimits {
-            agent_wait_timeout: config.agent_wait_timeout,
-            max_sessions: config.limits.sessions,
-            ..Default::default()
-        };
+        let record = gateway_record(config, info);
+        configure_registry(&registry, config, &state);
+
         let peers = PeerGateways::new(&state.store);
         if state.store.is_shared() {
             // Start discovery before the first caller connects, because no agent may be connected
@@ -657,106 +539,32 @@ impl GatewayComponents {
             peers.enable_peering();
             sessions.qualify_ids(info.id);
         }
-        let phases = ShutdownPhases {
-            drain: shutdown.drain.clone(),
-            stop: shutdown.terminate.clone(),
+
+        let builder = ComponentBuilder {
+            config,
+            state: &state,
+            registry: &registry,
+            sessions: &sessions,
+            peers: &peers,
+            shutdown: &shutdown,
         };
-        let agent_wait_timeout = limits.agent_wait_timeout;
-        let dispatcher = Dispatcher::new(
-            registry.clone(),
-            peers.clone(),
-            sessions.clone(),
-            limits,
-            phases,
-        );
-        let store = &state.store;
-        let drain = &shutdown.drain;
+        let dispatcher = builder.build_dispatcher();
         let tunnel = tunnel_config(config);
         let budget = Budget::new(TUNNEL_BUDGET_BYTES);
-        let inbound_peers = PeerListener::new(
-            PeerResponder::new(store.clone(), registry.clone(), peers.clone()),
-            registry.clone(),
-            dispatcher.clone(),
-            info.id,
-            tunnel.clone(),
-            budget.clone(),
-            drain.clone(),
-        );
+        let inbound_peers = builder.build_peer_listener(&dispatcher, tunnel.clone(), &budget);
+
         // Tunnels between gateways have no bulk connections.
         let tunnel = warren_tunnel::Config {
             max_bulk_connections: warren_tunnel::MAX_BULK_CONNECTIONS,
             ping_epoch: Some(tick::epoch().into_std()),
             ..tunnel
         };
-        let callers_config = CallersConfig {
-            gateway: info.id,
-            cookie_key: state.key_ring.cookie_key(),
-            tls: login_tls,
-            tunnel: tunnel.clone(),
-            tunnel_budget: Budget::new(CALLER_BUDGET_BYTES),
-            domain: config.domain.clone(),
-            trust_source_networks: config.trust_source_networks,
-            trusted_proxies: config.trusted_proxies.clone(),
-            public_port: config.public_url.as_ref().map(|url| url.port()),
-            unauthenticated: unauthenticated_pool(config.limits.unauthenticated_connections),
-        };
-        let callers = Callers::new(
-            callers_config,
-            Authenticator::new(store.clone(), state.key_ring.access_keys()),
-            registry.clone(),
-            dispatcher.clone(),
-            drain.clone(),
-        );
-        let ports = IngressContext {
-            store: store.clone(),
-            registry: registry.clone(),
-            sessions: sessions.clone(),
-            peers: peers.clone(),
-            agent_wait_timeout,
-            reserve_log: Some(config.data_dir.join(RESERVE_LOG_FILE)),
-            handler: Arc::new(callers.clone()),
-        };
-        let ingress = Ingress::new(&config.ingress, ports, drain.clone());
-        let control = Control::new(
-            store.clone(),
-            registry.clone(),
-            ingress.clone(),
-            state.key_ring.clone(),
-            info.id,
-            drain.clone(),
-        );
-        let limits = TunnelLimits {
-            gateway: state.gateway_id,
-            tunnel_config: tunnel,
-            echo_interval: config.tunnel.echo_interval,
-            max_tunnels: config.limits.tunnels,
-            budget: budget.clone(),
-        };
-        let relay = PeerRelay::new(registry.clone(), store.clone(), peers.clone());
-        let tunnels = AgentTunnels::new(
-            registry.clone(),
-            store.clone(),
-            relay,
-            limits,
-            drain.clone(),
-        );
-        let admin = AdminContext {
-            store: store.clone(),
-            registry: registry.clone(),
-            ingress: ingress.clone(),
-            control: control.clone(),
-            sessions: sessions.clone(),
-            peers: peers.clone(),
-            gateway: info.id,
-            ca: state.ca.clone(),
-            key_ring: state.key_ring.clone(),
-            config: config.clone(),
-            receivers: Receivers::new(config.notify.clone(), &record.url),
-            webhooks: WebhookSender::new(config.webhooks.clone(), &state.key_ring, &record.url),
-            threads: api_threads,
-            drain: drain.clone(),
-            timeouts: Default::default(),
-        };
+        let callers = builder.build_callers(&dispatcher, tunnel.clone(), login_tls);
+        let ingress = builder.build_ingress(&callers);
+        let control = builder.build_control(&ingress);
+        let tunnels = builder.build_agent_tunnels(tunnel, &budget);
+        let admin = builder.build_admin(&ingress, &control, &record, api_threads);
+
         Self {
             config: config.clone(),
             record,
@@ -779,6 +587,140 @@ impl GatewayComponents {
             shutdown,
             timeouts: GatewayTimeouts::DEFAULT,
         }
+    }
+
+    /// Has the registry and the ports follow the store's view, and fills the view.
+    async fn follow_store(&self) -> Result<StoreMonitor, GatewayStartError> {
+        let store = &self.state.store;
+        store
+            .view()
+            .set_repair(RevocationRepair(self.registry.clone()));
+        store.view().add_follower(self.registry.clone());
+        follow_view(&self.ingress);
+
+        let config = &self.config;
+        Ok(StoreMonitor::start(store.clone(), config.store.clone(), config.store_cache()).await?)
+    }
+
+    /// Adds this gateway to a shared store.
+    async fn register(&self) -> Result<(), StoreError> {
+        let store = &self.state.store;
+        if !store.is_shared() {
+            return Ok(());
+        }
+
+        match store.gateways().heartbeat(&self.record).await {
+            // The heartbeat task registers the gateway when the store recovers.
+            Ok(()) | Err(StoreError::Unavailable { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Spawns the tasks that are left to the successor after a hot restart.
+    fn spawn_owner_tasks(
+        &self,
+        acme: AcmeTask,
+        applying: oneshot::Sender<()>,
+    ) -> Vec<JoinHandle<()>> {
+        let Self {
+            config,
+            registry,
+            state,
+            admin,
+            ..
+        } = self;
+        let store = &state.store;
+        let conditions = registry.health().gateway_conditions().clone();
+
+        let tasks = [
+            apply_file::run(admin.clone(), applying).boxed(),
+            publish_ca::run(admin.clone()).boxed(),
+            acme.run().boxed(),
+            AgentMonitor::new(
+                registry.clone(),
+                store.clone(),
+                self.record.id,
+                config.ephemeral_timeout,
+            )
+            .run()
+            .boxed(),
+            degraded::watch_conditions(self.clone()).boxed(),
+            token_expiry::watch(self.clone()).boxed(),
+            descriptors::report_exhaustion(conditions, ConditionKind::GatewayOutOfDescriptors)
+                .boxed(),
+            RevokedMemberRemover::new(registry.clone(), store.clone(), state.key_ring.clone())
+                .run()
+                .boxed(),
+            RolloutTask::new(registry.clone(), store.clone(), config.release_dir())
+                .run()
+                .boxed(),
+            retention::audit_log::enforce_retention(store.clone(), config.audit_retention).boxed(),
+        ];
+        tasks.into_iter().map(tokio::spawn).collect()
+    }
+
+    /// Spawns the tasks that run until this process has drained.
+    fn spawn_background_tasks(
+        &self,
+        advertisement: UrlAdvertisement,
+        monitor: StoreMonitor,
+        stop: &CancellationToken,
+    ) -> Vec<JoinHandle<()>> {
+        let store = self.state.store.clone();
+        let conditions = self.registry.health().gateway_conditions().clone();
+        let callers = self.callers.clone();
+
+        let tasks = [
+            self.control.clone().run().boxed(),
+            background::run_maintenance(self.clone(), advertisement).boxed(),
+            background::sample_traffic(self.clone()).boxed(),
+            background::watch_ca(self.clone(), stop.clone()).boxed(),
+            background::watch_caller_certificate(
+                self.caller_certificate.clone(),
+                self.timeouts.certificate_check_interval,
+            )
+            .boxed(),
+            self.peers
+                .clone()
+                .follow_store_state(store, conditions, self.config.drain_timeout)
+                .boxed(),
+            run_dedicated_ports(self.ingress.clone()).boxed(),
+            monitor.run().boxed(),
+            async move { callers.revalidate_tokens_forever().await }.boxed(),
+        ];
+        tasks.into_iter().map(tokio::spawn).collect()
+    }
+
+    /// Waits until it is time to drain, after a request to stop or after a hot restart. Returns the
+    /// time that is left for the drain.
+    async fn serve_until_drain(
+        &self,
+        handover: &GatewayHandover,
+        owner_tasks: &[JoinHandle<()>],
+        drain: &CancellationToken,
+        stop: &CancellationToken,
+    ) -> Duration {
+        let handed_over = &self.shutdown.handed_over;
+        handed_over
+            .run_until_cancelled(wait_for_either(drain, stop))
+            .await;
+
+        if handed_over.is_cancelled() {
+            owner_tasks.iter().for_each(JoinHandle::abort);
+            tokio::select! {
+                () = handover.linger() => {}
+                () = wait_for_either(drain, stop) => {}
+            }
+            self.shutdown.close_main_port.cancel();
+            return self.config.drain_timeout;
+        }
+
+        let serving = serve_until_replaceable(
+            self.config.drain_timeout,
+            || self.peers.find_successor(),
+            || self.sessions.open_session_count() == 0 && !has_lingering_sessions(&self.dispatcher),
+        );
+        stop.run_until_cancelled(serving).await.unwrap_or_default()
     }
 
     fn build_peer_connector(&self) -> Result<PeerConnector, TlsError> {
@@ -837,9 +779,12 @@ impl GatewayComponents {
         let config = &self.config;
         let key = self.certificate.key.clone();
         let mut alpn = ALPN.to_vec();
-        alpn.extend(config.acme.enabled.then_some(public_certificate::ACME_ALPN));
+        if config.acme.enabled {
+            alpn.push(public_certificate::ACME_ALPN);
+        }
         let tls = tls::gateway_server_config(key, self.state.ca.trust(), &alpn)?;
         let tls = self.public_certificate.add_to(tls, &self.certificate);
+
         let limits = ListenerLimits {
             max_connections: config.limits.connections,
             handshake_timeout: Duration::from_secs(5),
@@ -882,6 +827,7 @@ impl GatewayComponents {
         if open > 0 && !stop.is_cancelled() {
             info!(sessions = open, timeout = %warren_core::message_formatting::display_duration(deadline), "draining");
         }
+
         let mut terminated = 0;
         // At the deadline, the tunnels reset their sessions and send the reason to both ends.
         let finish = async {
@@ -909,6 +855,7 @@ impl GatewayComponents {
             () = sleep(deadline + self.timeouts.shutdown_step) => {}
             () = stop.cancelled() => {}
         }
+
         let terminated = terminated.max(self.sessions.open_session_count());
         if terminated > 0 {
             warn!(
@@ -916,6 +863,7 @@ impl GatewayComponents {
                 "drain timed out, terminating remaining sessions"
             );
         }
+
         self.shutdown.terminate.cancel();
         self.peers.close();
         tokio::join!(
@@ -931,6 +879,233 @@ impl GatewayComponents {
             .await,
         );
         terminated
+    }
+}
+
+/// What most of the gateway's components are built from.
+struct ComponentBuilder<'a> {
+    config: &'a Arc<GatewayConfig>,
+    state: &'a GatewayState,
+    registry: &'a Registry,
+    sessions: &'a SessionLog,
+    peers: &'a PeerGateways,
+    shutdown: &'a ShutdownTokens,
+}
+
+impl ComponentBuilder<'_> {
+    fn build_dispatcher(&self) -> Arc<Dispatcher> {
+        let limits = DispatchLimits {
+            agent_wait_timeout: self.config.agent_wait_timeout,
+            max_sessions: self.config.limits.sessions,
+            ..Default::default()
+        };
+        let phases = ShutdownPhases {
+            drain: self.shutdown.drain.clone(),
+            stop: self.shutdown.terminate.clone(),
+        };
+        Dispatcher::new(
+            self.registry.clone(),
+            self.peers.clone(),
+            self.sessions.clone(),
+            limits,
+            phases,
+        )
+    }
+
+    fn build_peer_listener(
+        &self,
+        dispatcher: &Arc<Dispatcher>,
+        tunnel: warren_tunnel::Config,
+        budget: &Budget,
+    ) -> Arc<PeerListener> {
+        PeerListener::new(
+            PeerResponder::new(
+                self.state.store.clone(),
+                self.registry.clone(),
+                self.peers.clone(),
+            ),
+            self.registry.clone(),
+            dispatcher.clone(),
+            self.state.gateway_id,
+            tunnel,
+            budget.clone(),
+            self.shutdown.drain.clone(),
+        )
+    }
+
+    fn build_callers(
+        &self,
+        dispatcher: &Arc<Dispatcher>,
+        tunnel: warren_tunnel::Config,
+        login_tls: Arc<ServerConfig>,
+    ) -> Callers {
+        let config = self.config;
+        let state = self.state;
+        let callers_config = CallersConfig {
+            gateway: state.gateway_id,
+            cookie_key: state.key_ring.cookie_key(),
+            tls: login_tls,
+            tunnel,
+            tunnel_budget: Budget::new(CALLER_BUDGET_BYTES),
+            domain: config.domain.clone(),
+            trust_source_networks: config.trust_source_networks,
+            trusted_proxies: config.trusted_proxies.clone(),
+            public_port: config.public_url.as_ref().map(|url| url.port()),
+            unauthenticated: unauthenticated_pool(config.limits.unauthenticated_connections),
+        };
+        Callers::new(
+            callers_config,
+            Authenticator::new(state.store.clone(), state.key_ring.access_keys()),
+            self.registry.clone(),
+            dispatcher.clone(),
+            self.shutdown.drain.clone(),
+        )
+    }
+
+    fn build_ingress(&self, callers: &Callers) -> Arc<Ingress> {
+        let context = IngressContext {
+            store: self.state.store.clone(),
+            registry: self.registry.clone(),
+            sessions: self.sessions.clone(),
+            peers: self.peers.clone(),
+            agent_wait_timeout: self.config.agent_wait_timeout,
+            reserve_log: Some(self.config.data_dir.join(RESERVE_LOG_FILE)),
+            handler: Arc::new(callers.clone()),
+        };
+        Ingress::new(&self.config.ingress, context, self.shutdown.drain.clone())
+    }
+
+    fn build_control(&self, ingress: &Arc<Ingress>) -> Control {
+        Control::new(
+            self.state.store.clone(),
+            self.registry.clone(),
+            ingress.clone(),
+            self.state.key_ring.clone(),
+            self.state.gateway_id,
+            self.shutdown.drain.clone(),
+        )
+    }
+
+    fn build_agent_tunnels(
+        &self,
+        tunnel: warren_tunnel::Config,
+        budget: &Budget,
+    ) -> Arc<AgentTunnels> {
+        let store = &self.state.store;
+        let limits = TunnelLimits {
+            gateway: self.state.gateway_id,
+            tunnel_config: tunnel,
+            echo_interval: self.config.tunnel.echo_interval,
+            max_tunnels: self.config.limits.tunnels,
+            budget: budget.clone(),
+        };
+        let relay = PeerRelay::new(self.registry.clone(), store.clone(), self.peers.clone());
+        AgentTunnels::new(
+            self.registry.clone(),
+            store.clone(),
+            relay,
+            limits,
+            self.shutdown.drain.clone(),
+        )
+    }
+
+    fn build_admin(
+        &self,
+        ingress: &Arc<Ingress>,
+        control: &Control,
+        record: &GatewayRecord,
+        threads: ApiThreads,
+    ) -> AdminContext {
+        let config = self.config;
+        let state = self.state;
+        AdminContext {
+            store: state.store.clone(),
+            registry: self.registry.clone(),
+            ingress: ingress.clone(),
+            control: control.clone(),
+            sessions: self.sessions.clone(),
+            peers: self.peers.clone(),
+            gateway: state.gateway_id,
+            ca: state.ca.clone(),
+            key_ring: state.key_ring.clone(),
+            config: config.clone(),
+            receivers: Receivers::new(config.notify.clone(), &record.url),
+            webhooks: WebhookSender::new(config.webhooks.clone(), &state.key_ring, &record.url),
+            threads,
+            drain: self.shutdown.drain.clone(),
+            timeouts: Default::default(),
+        }
+    }
+}
+
+/// Opens the access log, the audit file and the log of failed sessions.
+fn open_logs(
+    config: &GatewayConfig,
+    state: &GatewayState,
+    registry: &Registry,
+    tracer: Tracer,
+) -> Result<SessionLog, GatewayStartError> {
+    let gateway = state.gateway_id;
+    let access_log = AccessLog::open(&config.access_log, gateway)
+        .map_err(|(path, source)| GatewayStartError::AccessLog { path, source })?;
+    if let Some(path) = &config.audit_log {
+        audit_writer::open_file(&state.store, path, gateway).map_err(|source| {
+            GatewayStartError::AuditLog {
+                path: path.clone(),
+                source,
+            }
+        })?;
+    }
+
+    Ok(
+        SessionLog::new(SessionTracer::new(tracer, gateway), registry.clone())
+            .with_access_log(access_log)
+            .with_failed_log(&config.data_dir.join(FAILED_SESSIONS_FILE)),
+    )
+}
+
+/// Returns this gateway's entry in the store.
+fn gateway_record(config: &GatewayConfig, info: &GatewayInfo) -> GatewayRecord {
+    GatewayRecord {
+        id: info.id,
+        url: info.url.to_string(),
+        address: config
+            .internal_url
+            .as_ref()
+            .unwrap_or(&info.url)
+            .to_string(),
+        version: warren_core::release::version().to_owned(),
+        heartbeat_age_s: 0,
+    }
+}
+
+/// Gives the registry its signing key and its limits, and marks the gateway as starting.
+fn configure_registry(registry: &Registry, config: &GatewayConfig, state: &GatewayState) {
+    registry.set_signing_key(state.key_ring.clone());
+
+    let pools = [
+        (Quota::Sessions, config.limits.sessions),
+        (Quota::Tunnels, config.limits.tunnels),
+        (Quota::Ports, config.ingress.ports.size()),
+        (Quota::DedicatedPorts, config.ingress.dedicated_ports.size()),
+    ];
+    registry
+        .quotas()
+        .set_defaults(config.quotas.clone(), &pools);
+
+    registry
+        .health()
+        .set_certificate_lifetime(config.certificate_lifetime);
+    registry
+        .health()
+        .gateway_conditions()
+        .raise(ConditionKind::NotAccepting, "the gateway is starting");
+}
+
+async fn wait_for_either(first: &CancellationToken, second: &CancellationToken) {
+    tokio::select! {
+        () = first.cancelled() => {}
+        () = second.cancelled() => {}
     }
 }
 

@@ -31,7 +31,7 @@ pub fn revision_line(revision: u64) -> String {
 }
 
 /// Who has performed an action, if it was not a user.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Actor {
     Gateway,
     Agent(AgentId),
@@ -106,11 +106,14 @@ pub fn new_entry(actor: &str, action: &str, subject: &str, outcome: &str) -> Aud
 /// fails, logs the entry and counts it as dropped. For a change, use [`Store::audited`].
 pub async fn append(store: &Store, mut entry: AuditRecord) {
     store.database.context.add_client_address(&mut entry);
+
     // The entry is not part of the request's action, and no quota may refuse it.
     let store = store.without_request();
     let Err(error) = Box::pin(store.audit_log().append(&entry)).await else {
         return;
     };
+
+    // The audit file and the log are now the only places that can keep the entry.
     store.database.copy_to_audit_file(&entry);
     count_dropped_entries(AuditDropReason::StoreUnavailable, 1);
     error!(

@@ -112,19 +112,26 @@ impl ChangeFeed {
         let called = Instant::now();
         Box::pin(async move {
             let _reading = self.0.reading.lock().await;
+
+            // A read that started after this call has seen everything that was committed before it.
             if self.read_at() > Some(called) {
                 return Ok(());
             }
+
             let started = Instant::now();
             let cursor = self.0.cursor.lock().clone();
             let (next, rows) = cursor::read(&self.0.db, cursor.as_ref()).await?;
             if rows.is_reset {
                 crate::db::deployment::check_deployment(&self.0.db).await?;
             }
+
             *self.0.cursor.lock() = Some(next);
             self.0.inboxes.lock().retain(|inbox| {
-                let inbox = inbox.upgrade();
-                inbox.inspect(|inbox| inbox.add(&rows)).is_some()
+                let Some(inbox) = inbox.upgrade() else {
+                    return false;
+                };
+                inbox.add(&rows);
+                true
             });
             self.0.read_at.send_replace(Some(started));
             Ok(())
@@ -163,38 +170,54 @@ impl ChangeFeed {
                 Ok(()) = notifications.changed() => false,
                 () = sleep(self.0.timeouts.poll_interval) => false,
             };
+
+            // The read below covers every notification so far.
             notifications.mark_unchanged();
-            let result = async {
-                self.poll().await?;
-                let position = self.0.cursor.lock().as_ref().map(Cursor::position);
-                if has_written && position != announced {
-                    announced = position;
-                    ChangeListener::notify_others(&self.0.db).await?;
-                }
-                Ok::<_, crate::StoreError>(())
-            };
-            if let Err(error) = result.await {
+
+            if let Err(error) = self.poll_and_announce(has_written, &mut announced).await {
                 debug!(
                     error = &error as &dyn Error,
                     "failed to read the change feed"
                 );
             }
+
             sleep(self.0.timeouts.batch_pause).await;
         }
+    }
+
+    /// Reads the feed. After a write of this process, also wakes the other gateways, unless the
+    /// position is the one that was last `announced`.
+    async fn poll_and_announce(
+        &self,
+        has_written: bool,
+        announced: &mut Option<(u64, usize)>,
+    ) -> Result<()> {
+        self.poll().await?;
+
+        let position = self.0.cursor.lock().as_ref().map(Cursor::position);
+        if has_written && position != *announced {
+            *announced = position;
+            ChangeListener::notify_others(&self.0.db).await?;
+        }
+        Ok(())
     }
 
     /// Deletes the changes that no gateway needs anymore. Never returns.
     pub(crate) async fn prune(&self) {
         loop {
+            // Cursors expire during the pause, so none that is still valid needs the changes before this one.
             let earlier = self.0.cursor.lock().clone();
             sleep(Duration::from_secs(2 * cursor::MAX_AGE_S)).await;
             if self.poll().await.is_err() {
                 continue;
             }
+
             let current = self.0.cursor.lock().clone();
-            let end = earlier
-                .zip(current)
-                .and_then(|(earlier, current)| earlier.prunable_at(&current));
+            let end = match (earlier, current) {
+                (Some(earlier), Some(current)) => earlier.prunable_at(&current),
+                _ => None,
+            };
+
             // The latest change shows a starting gateway that the store has not gone back.
             let text =
                 "DELETE FROM changes WHERE xid < $1 AND xid < (SELECT max(xid) FROM changes)";

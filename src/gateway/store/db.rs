@@ -223,6 +223,7 @@ impl Database {
             "INSERT INTO changes (source) VALUES ('probe'); \
              DELETE FROM changes WHERE xid = pg_current_xact_id()::text::bigint"
         };
+
         let mut guard = self.acquire(operation).await?;
         // The guard's own timeout would report a stall as an outage.
         guard.timeout = BULK_TIMEOUT;
@@ -291,13 +292,15 @@ impl Database {
         Box::pin(async move {
             if self.is_down() {
                 // SQLite is only ever down because its disk is unwritable, and the API says so.
-                let kind = match self.is_sqlite() {
-                    true => io::ErrorKind::ReadOnlyFilesystem,
-                    false => io::ErrorKind::NotConnected,
+                let kind = if self.is_sqlite() {
+                    io::ErrorKind::ReadOnlyFilesystem
+                } else {
+                    io::ErrorKind::NotConnected
                 };
                 let source = io::Error::new(kind, "the database has not recovered yet");
                 return Err(classify_error(operation, source.into()));
             }
+
             let acquired = match &self.pool {
                 DatabasePool::Sqlite(pool, _) => pool.acquire().await.map(AnyConnection::Sqlite),
                 DatabasePool::Postgres(pool) => pool.acquire().await.map(AnyConnection::Postgres),
@@ -322,22 +325,21 @@ impl Database {
         Box::pin(async move {
             let account = self.context.account.as_ref();
             let mut checks = account.map(TenantAccount::checks).unwrap_or_default();
-            let for_quota = checks
-                .first()
-                .map(|check| WriteLock::Exclusive(check.tenant.into()));
+
             let mut commands = vec![BEGIN_WRITE.to_owned()];
-            commands.extend(
-                for_quota
-                    .into_iter()
-                    .chain([lock])
-                    .filter_map(WriteLock::to_sql),
-            );
+            if let Some(check) = checks.first() {
+                commands.extend(WriteLock::Exclusive(check.tenant.into()).to_sql());
+            }
+            commands.extend(lock.to_sql());
+
             let begin = match &self.pool {
                 DatabasePool::Sqlite(..) => "BEGIN IMMEDIATE".to_owned(),
                 DatabasePool::Postgres(..) => commands.join("; "),
             };
+
             let guard = self.acquire_for_write(operation).await?;
             let mut tx = Transaction::begin(self.clone(), guard, operation, &begin).await?;
+
             for check in &mut checks {
                 check.start(&mut tx).await?;
             }

@@ -45,6 +45,12 @@ pub enum ExportFormatError {
     InvalidLine { line: usize, reason: String },
 }
 
+impl ExportFormatError {
+    fn invalid_line(line: usize, reason: String) -> Self {
+        Self::InvalidLine { line, reason }
+    }
+}
+
 /// The content of a store at one point in time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoreExport {
@@ -144,6 +150,7 @@ pub(crate) async fn export_tables(store: &Store, tables: &[&'static str]) -> Res
 pub async fn import_store(store: &Store, export: &StoreExport) -> Result<()> {
     let op = "import into the store";
     let mut tx = store.database.begin_import(op).await?;
+
     for table in TABLES {
         let first = sql(op, format!("SELECT 1 AS one FROM {table} LIMIT 1"));
         if first.fetch_optional_row(&mut tx).await?.is_some() {
@@ -151,11 +158,14 @@ pub async fn import_store(store: &Store, export: &StoreExport) -> Result<()> {
             return Err(StoreError::NotEmpty { what: table });
         }
     }
+
     for (table, row) in &export.rows {
         let insert =
             insert_statement(table, row).map_err(|column| StoreError::corrupt(table, column))?;
         insert.execute(&mut tx).await?;
     }
+
+    // PostgreSQL does not advance a sequence for rows that bring their own numbers.
     if store.is_shared() {
         for table in TABLES_WITH_SEQUENCE {
             advance_sequence(&mut tx, op, table).await?;
@@ -199,8 +209,10 @@ impl StoreExport {
                 rows: self.rows.len(),
             },
         };
-        let lines = std::iter::once(head).chain(rows).chain([end]);
-        lines
+
+        std::iter::once(head)
+            .chain(rows)
+            .chain([end])
             .map(|line| serde_json::to_string(&line).unwrap_or_default() + "\n")
             .collect()
     }
@@ -231,15 +243,20 @@ impl StoreExport {
             }
             _ => return Err(ExportFormatError::MissingHeader),
         }
+
         let mut rows = Vec::new();
         for (line, text) in lines {
-            let wrong = |reason: String| ExportFormatError::InvalidLine { line, reason };
-            match serde_json::from_str(text).map_err(|error| wrong(error.to_string()))? {
+            let parsed = serde_json::from_str(text)
+                .map_err(|error| ExportFormatError::invalid_line(line, error.to_string()))?;
+            match parsed {
                 ExportLine::Row { table, row } => {
-                    let known = TABLES.into_iter().find(|known| *known == table);
-                    let table = known.ok_or_else(|| wrong(format!("unknown table `{table}`")))?;
+                    let Some(table) = TABLES.into_iter().find(|name| *name == table) else {
+                        let reason = format!("unknown table `{table}`");
+                        return Err(ExportFormatError::invalid_line(line, reason));
+                    };
                     if let Err(column) = insert_statement(table, &row) {
-                        return Err(wrong(format!("invalid column `{column}` in table {table}")));
+                        let reason = format!("invalid column `{column}` in table {table}");
+                        return Err(ExportFormatError::invalid_line(line, reason));
                     }
                     rows.push((table, row));
                 }
@@ -252,9 +269,13 @@ impl StoreExport {
                         found: rows.len(),
                     });
                 }
-                ExportLine::Head { .. } => return Err(wrong("duplicate header line".to_owned())),
+                ExportLine::Head { .. } => {
+                    let reason = "duplicate header line".to_owned();
+                    return Err(ExportFormatError::invalid_line(line, reason));
+                }
             }
         }
+
         Err(ExportFormatError::Truncated)
     }
 }

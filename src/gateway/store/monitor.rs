@@ -86,6 +86,7 @@ impl Store {
         Box::pin(async move {
             let store = Self::new(Database::new(location)?);
             store.view().set_max_age(cache.max_age);
+
             match store.database.connect_and_migrate(location).await {
                 Ok(()) => {}
                 Err(
@@ -104,6 +105,7 @@ impl Store {
                         );
                         return Err(error);
                     }
+
                     warn!(
                         error = &error as &dyn Error,
                         "starting from a local copy of the store"
@@ -112,6 +114,7 @@ impl Store {
                 }
                 Err(error) => return Err(error),
             }
+
             store.listen_for_changes(location);
             Ok(store)
         })
@@ -238,21 +241,25 @@ impl StoreProber {
     async fn probe_read_and_write(&mut self, database: &Database) -> Result<()> {
         self.probe_read(database).await?;
         if self.store.database.is_down() {
+            // The outage may have left the database read-only, so the next test write is due at once.
             self.next_write_probe = Instant::now();
             // The feed must not wait for a test write, which may stall.
             if self.store.is_shared() {
                 self.store.set_health(StoreHealth::Available);
             }
         }
+
         if self.store.health() == StoreHealth::Available && Instant::now() < self.next_write_probe {
             return Ok(());
         }
         self.next_write_probe = Instant::now() + self.timeouts.write_probe_interval;
+
         if is_moved(database).await? {
             let error = "it has moved to another database; restart the gateway".to_owned();
             self.store.set_health(StoreHealth::ReadOnly { error });
             return Ok(());
         }
+
         match database.probe_write().await {
             Err(error) if error.is_read_only() => {
                 self.store.set_health(StoreHealth::ReadOnly {

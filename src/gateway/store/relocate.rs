@@ -23,9 +23,12 @@ pub async fn move_store(store: &Store, target: &Store, own_file: &Path) -> Resul
         .detect_restore(store)
         .await?;
     store.restores().detect_copy().await?;
+
     // Unlike after a restore, clients may still be retrying their requests.
     let tables = [&TABLES[..], &["idempotency_keys"]].concat();
     let mut tx = store.database.begin(OPERATION, WriteLock::None).await?;
+
+    // The triggers commit only after the import has succeeded.
     for table in &tables {
         for event in ["INSERT", "UPDATE", "DELETE"] {
             let trigger = format!(
@@ -35,11 +38,13 @@ pub async fn move_store(store: &Store, target: &Store, own_file: &Path) -> Resul
             sql(OPERATION, trigger).execute(&mut tx).await?;
         }
     }
+
     let mut export = export_tables(store, &tables).await?;
     // Nothing is lost, so the target must not take itself for a restored copy.
     export
         .rows
         .retain(|(table, row)| *table != "settings" || row["key"] != "mark");
+
     let imported = import_store(target, &export).await;
     tx.continue_if_ok(imported).await?.0.commit().await
 }

@@ -64,16 +64,16 @@ pub(crate) async fn purge_expired(store: &Store) -> Result<()> {
 pub(crate) async fn delete_expired_traffic(store: &Store, now_s: u64) -> Result<()> {
     use PurgeRecord::{Log, LogAndAudit};
 
-    let before = |retention_s| now_s.saturating_sub(retention_s);
-    let revocations_s = before(REVOCATION_RETENTION_S);
+    let revocations_s = now_s.saturating_sub(REVOCATION_RETENTION_S);
     store.revocations().journal().forget_expired(revocations_s);
-    let leases_s = before(LEASE_RETENTION_S);
+
+    let leases_s = now_s.saturating_sub(LEASE_RETENTION_S);
     purge(store, "expired leases", Log, |store| async move {
         store.callers().delete_expired(0, leases_s).await
     })
     .await?;
 
-    let callers_s = before(CALLER_RETENTION_S);
+    let callers_s = now_s.saturating_sub(CALLER_RETENTION_S);
     purge(store, "expired callers", LogAndAudit, |store| async move {
         store.callers().delete_expired(callers_s, callers_s).await
     })
@@ -83,14 +83,17 @@ pub(crate) async fn delete_expired_traffic(store: &Store, now_s: u64) -> Result<
         store.revocations().delete_expired(revocations_s).await
     })
     .await?;
+
     purge(store, "expired idempotency keys", Log, |store| async move {
         store.idempotency_keys().delete_expired(now_s * 1_000).await
     })
     .await?;
+
     purge(store, "expired console sessions", Log, |store| async move {
         store.console_sessions().delete_expired(now_s).await
     })
     .await?;
+
     purge(
         store,
         "old usage records",
@@ -104,7 +107,7 @@ pub(crate) async fn delete_expired_traffic(store: &Store, now_s: u64) -> Result<
     )
     .await?;
 
-    let entries_ms = before(LEASE_AUDIT_RETENTION_S) * 1_000;
+    let entries_ms = now_s.saturating_sub(LEASE_AUDIT_RETENTION_S) * 1_000;
     purge(
         store,
         "old audit log entries of leases",
@@ -136,12 +139,18 @@ pub(crate) async fn purge<F: Future<Output = Result<u64>>>(
                 delete_batch(store.recorded_by(&recorder)).await
             }
         };
-        match deleted.inspect(|count| total += count) {
-            Ok(DELETE_BATCH_SIZE) => {}
-            other => break other.map(drop),
+        match deleted {
+            Ok(count) => {
+                total += count;
+                if count != DELETE_BATCH_SIZE {
+                    break Ok(());
+                }
+            }
+            Err(error) => break Err(error),
         }
         sleep(BATCH_PAUSE).await;
     };
+
     log_purge(records, total);
     result
 }

@@ -75,17 +75,21 @@ impl RevocationJournal {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             result => result?,
         };
+
         let text = String::from_utf8_lossy(&bytes);
         let lines: Vec<_> = text.split_inclusive('\n').map(parse_line).collect();
         let invalid = lines.iter().filter(|line| line.is_none()).count();
         if invalid > 0 {
             warn!(path = %path.display(), lines = invalid, "ignoring invalid lines in the revocation journal");
         }
+
+        // Without a count, the next save rewrites the file instead of appending to a damaged one.
         let line_count = (invalid == 0).then_some(lines.len());
         *self.file.lock().await = Some(JournalFile {
             path: path.to_owned(),
             line_count,
         });
+
         let mut state = self.state.lock();
         for revocation in lines.iter().flatten() {
             state.insert_saved(revocation);
@@ -131,7 +135,12 @@ impl RevocationJournal {
         if callers.is_empty() || read_at.is_none() {
             return;
         }
-        let mut callers: BTreeMap<_, _> = callers.iter_mut().map(|it| (it.id, it)).collect();
+
+        let mut callers: BTreeMap<_, _> = callers
+            .iter_mut()
+            .map(|caller| (caller.id, caller))
+            .collect();
+
         for lost in self.list_missing(read_at, now_s(), usize::MAX) {
             if let Credential::Grant(id, grant) = &lost.credential
                 && let Some(caller) = callers.get_mut(id)
@@ -232,8 +241,13 @@ impl RevocationJournal {
                 return Ok(Ok(()));
             }
             let state = self.state.clone();
-            spawn_blocking(move || file.as_mut().map_or(Ok(()), |file| file.write(&state))).await
+            spawn_blocking(move || match file.as_mut() {
+                Some(file) => file.write(&state),
+                None => Ok(()),
+            })
+            .await
         };
+
         let error: Box<dyn Error> = match timeout(SAVE_TIMEOUT, write).await {
             Ok(Ok(Ok(()))) => return,
             Ok(Ok(Err(error))) => error.into(),

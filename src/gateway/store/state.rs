@@ -88,13 +88,6 @@ impl StoreState {
             StoreEvidence::Stale => (None, Self::SharedOutage),
             StoreEvidence::StaleBehindPeer => (Some(IsolationCause::Store), Self::SharedOutage),
         };
-        let isolated = |cause, since, recovered| Self::Isolated {
-            cause,
-            since,
-            deadline: since + drain_timeout,
-            recovered,
-            is_drained: now - since >= drain_timeout,
-        };
 
         match (self, disadvantage) {
             (Self::Current | Self::SharedOutage, None) => settled,
@@ -107,7 +100,7 @@ impl StoreState {
             (Self::Lagging { since, .. }, Some(cause))
                 if now - since >= timeouts.isolation_delay =>
             {
-                isolated(cause, now, None)
+                Self::isolated(cause, now, None, now, drain_timeout)
             }
             (Self::Lagging { since, .. }, Some(cause)) => Self::Lagging {
                 cause,
@@ -122,7 +115,9 @@ impl StoreState {
             }
             (Self::Lagging { .. }, None) => settled,
 
-            (Self::Isolated { since, .. }, Some(cause)) => isolated(cause, since, None),
+            (Self::Isolated { since, .. }, Some(cause)) => {
+                Self::isolated(cause, since, None, now, drain_timeout)
+            }
             // The peer may be gone too by now, but this gateway still lacks what that one changed.
             (
                 Self::Isolated {
@@ -131,7 +126,9 @@ impl StoreState {
                     ..
                 },
                 None,
-            ) if evidence == StoreEvidence::Stale => isolated(IsolationCause::Store, since, None),
+            ) if evidence == StoreEvidence::Stale => {
+                Self::isolated(IsolationCause::Store, since, None, now, drain_timeout)
+            }
             (
                 Self::Isolated {
                     recovered: Some(at),
@@ -147,7 +144,30 @@ impl StoreState {
                     ..
                 },
                 None,
-            ) => isolated(cause, since, recovered.or(Some(now))),
+            ) => Self::isolated(
+                cause,
+                since,
+                Some(recovered.unwrap_or(now)),
+                now,
+                drain_timeout,
+            ),
+        }
+    }
+
+    /// Returns the state at `now` of an isolation that began at `since`.
+    fn isolated(
+        cause: IsolationCause,
+        since: Instant,
+        recovered: Option<Instant>,
+        now: Instant,
+        drain_timeout: Duration,
+    ) -> Self {
+        Self::Isolated {
+            cause,
+            since,
+            deadline: since + drain_timeout,
+            recovered,
+            is_drained: now - since >= drain_timeout,
         }
     }
 

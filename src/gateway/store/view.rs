@@ -203,10 +203,12 @@ impl View<'_> {
         {
             return Ok(Some(found));
         }
+
         let flood_ends_at = *self.state.flood_ends_at.lock();
         if called < flood_ends_at {
             sleep_until(flood_ends_at).await;
         }
+
         // A client that disconnects must count too.
         let miss = Miss(self.state);
         match self
@@ -217,7 +219,13 @@ impl View<'_> {
             // Nobody else writes to SQLite, so its view is complete.
             Ok(()) | Err(_) => {}
         }
-        Ok(self.read(&find).inspect(|_| std::mem::forget(miss)))
+
+        let record = self.read(&find);
+        if record.is_some() {
+            // Dropping the guard would count the lookup as a miss.
+            std::mem::forget(miss);
+        }
+        Ok(record)
     }
 
     /// Like [`Self::find`], for [`Records::token_owner`]. The timing of a lookup by SHA-256 hash

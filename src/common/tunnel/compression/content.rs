@@ -125,10 +125,12 @@ impl StreamScanner {
             Part::Start | Part::Head | Part::Trailers => HEAD_STEP_LEN,
             Part::ChunkSize | Part::FrameHeader => FRAME_HEADER_LEN,
         };
+
         let before = self.buffer.len();
         let step = step.max(before).min(data.len()).min(MAX_HEAD_LEN - before);
         self.pieces += 1;
         self.buffer.extend_from_slice(&data[..step]);
+
         let parsed = match self.part {
             _ if self.pieces > MAX_PIECES => self.give_up(),
             Part::Start => parse_start(&self.buffer, exchanges),
@@ -144,6 +146,7 @@ impl StreamScanner {
         let Some((len, next)) = parsed else {
             return step;
         };
+
         *self = Self {
             part: next,
             ..Self::default()
@@ -209,16 +212,20 @@ fn parse_head(bytes: &[u8], exchanges: &mut Exchanges) -> Result<Parsed, httpars
         let Status::Complete(len) = request.parse(bytes)? else {
             return Ok(None);
         };
+
+        // The response to these has no body, whatever its fields say. Each unanswered request has one bit.
         let is_bodiless = u64::from(matches!(request.method, Some("HEAD" | "CONNECT")));
         exchanges.bodiless |= is_bodiless.unbounded_shl(exchanges.unanswered);
         exchanges.unanswered = exchanges.unanswered.saturating_add(1);
         let body = find_body(request.headers).unwrap_or(Part::Head);
         return Ok(Some((len, body)));
     }
+
     let mut response = httparse::Response::new(&mut fields);
     let Status::Complete(len) = response.parse(bytes)? else {
         return Ok(None);
     };
+
     let next = match response.code {
         _ if exchanges.unanswered > u64::BITS => Part::Unparsable,
         Some(101) => Part::Unparsable,
@@ -227,9 +234,10 @@ fn parse_head(bytes: &[u8], exchanges: &mut Exchanges) -> Result<Parsed, httpars
             let is_bodiless = exchanges.bodiless & 1 == 1;
             exchanges.bodiless >>= 1;
             exchanges.unanswered = exchanges.unanswered.saturating_sub(1);
-            match is_bodiless || matches!(code, Some(204 | 304)) {
-                true => Part::Head,
-                false => find_body(response.headers).unwrap_or(Part::Opaque),
+            if is_bodiless || matches!(code, Some(204 | 304)) {
+                Part::Head
+            } else {
+                find_body(response.headers).unwrap_or(Part::Opaque)
             }
         }
     };
@@ -238,16 +246,23 @@ fn parse_head(bytes: &[u8], exchanges: &mut Exchanges) -> Result<Parsed, httpars
 
 /// Returns the first part of the body that `fields` announce, if any.
 fn find_body(fields: &[Header<'_>]) -> Option<Part> {
-    let find = |name: &str| {
-        let is_named = |field: &&Header<'_>| field.name.eq_ignore_ascii_case(name);
-        fields.iter().find(is_named)
-    };
-    if find("transfer-encoding").is_some() {
+    if find_field(fields, "transfer-encoding").is_some() {
         return Some(Part::ChunkSize);
     }
-    let length = str::from_utf8(find("content-length")?.value).unwrap_or_default();
-    let to_body = |len| Part::sized(Content::Body, len);
-    Some(length.trim().parse().map_or(Part::Unparsable, to_body))
+
+    let length = str::from_utf8(find_field(fields, "content-length")?).unwrap_or_default();
+    Some(match length.trim().parse() {
+        Ok(len) => Part::sized(Content::Body, len),
+        Err(_) => Part::Unparsable,
+    })
+}
+
+/// Returns the value of the first field with this name.
+fn find_field<'a>(fields: &[Header<'a>], name: &str) -> Option<&'a [u8]> {
+    let field = fields
+        .iter()
+        .find(|field| field.name.eq_ignore_ascii_case(name))?;
+    Some(field.value)
 }
 
 /// RFC 9112, section 7.1.

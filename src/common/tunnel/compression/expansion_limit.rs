@@ -68,17 +68,22 @@ impl ExpansionLimit {
 
     async fn grant_in_turn(self: Arc<Self>, gained: usize, grant: oneshot::Sender<()>) {
         let mut round = self.round.lock().await;
+
+        // A reader that has gone away is not charged.
         if grant.send(()).is_err() {
             return;
         }
+
         round.gained += gained;
         if round.gained < BYTES_PER_ROUND {
             return;
         }
+
         let unused = round.start.elapsed().saturating_sub(MAX_CATCH_UP);
         let granted_at = Instant::now();
         // The runtime runs the reader and polls its sockets before it resumes this task.
         yield_now().await;
+
         let by_time = 2 * granted_at.elapsed().min(MAX_ROUND_TIME);
         let by_rate = Duration::from_secs_f64(round.gained as f64 / self.bytes_per_second as f64);
         round.start += unused + by_time.max(by_rate);

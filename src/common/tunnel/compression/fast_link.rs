@@ -58,13 +58,16 @@ impl FastLinkDetector {
         });
         sample.bytes += len;
         sample.busy += busy;
+
         let elapsed = now.saturating_duration_since(sample.start);
         if elapsed < SAMPLE_INTERVAL {
             return;
         }
+
         let rate = sample.bytes as f64 / elapsed.as_secs_f64();
         let is_busy = sample.busy > elapsed / BUSY_FRACTION && rate >= MIN_BUSY_RATE;
         self.sample = None;
+
         match &self.trial {
             None if is_busy && self.paused_until.is_none_or(|until| until <= now) => {
                 self.trial = Some(Trial {
@@ -73,9 +76,11 @@ impl FastLinkDetector {
                 });
             }
             Some(trial) if rate < trial.baseline || now >= trial.start + MAX_TRIAL_DURATION => {
-                self.pause = match now < trial.start + TRIAL_SUCCESS_DURATION {
-                    true => (self.pause * 2).clamp(MIN_TRIAL_PAUSE, MAX_TRIAL_PAUSE),
-                    false => Duration::ZERO,
+                // A trial that fails early is repeated less and less often.
+                self.pause = if now < trial.start + TRIAL_SUCCESS_DURATION {
+                    (self.pause * 2).clamp(MIN_TRIAL_PAUSE, MAX_TRIAL_PAUSE)
+                } else {
+                    Duration::ZERO
                 };
                 self.paused_until = Some(now + self.pause);
                 self.trial = None;

@@ -53,15 +53,17 @@ impl Bundles {
         let shared = &tunnel.shared;
         let hellos = {
             let state = shared.state.lock();
-            let tunnel = state
-                .bundle
-                .tunnel(tunnel.signals.key)
-                .filter(|tunnel| tunnel.supports_bulk());
-            tunnel.and_then(|tunnel| Some((tunnel.bulk_hello(), *tunnel.peer()?)))
+            match state.bundle.tunnel(tunnel.signals.key) {
+                Some(tunnel) if tunnel.supports_bulk() => {
+                    tunnel.peer().map(|peer| (tunnel.bulk_hello(), *peer))
+                }
+                _ => None,
+            }
         };
         let Some((hello, peer)) = hellos else {
             return pending().await;
         };
+
         // One tunnel dials for its whole bundle.
         let _turn = shared.bulk_dialer.lock().await;
         let mut counts = {
@@ -72,6 +74,7 @@ impl Bundles {
                 .insert(watch::Sender::new(current))
                 .subscribe()
         };
+
         let dialer = BulkDialer {
             bundles: self,
             shared,
@@ -117,12 +120,16 @@ where
     async fn run_slot(&self, index: usize, mut counts: watch::Receiver<BulkCounts>) {
         let mut backoff = BACKOFF;
         let mut failures = 0;
-        let is_wanted = move |counts: &BulkCounts| {
-            index < counts.wanted && counts.open < counts.wanted && (index == 0 || counts.open > 0)
-        };
-        while counts.wait_for(is_wanted).await.is_ok() {
+        while counts
+            .wait_for(|counts| is_slot_wanted(index, counts))
+            .await
+            .is_ok()
+        {
             match self.dial_and_run().await {
-                Ok(()) => (backoff, failures) = (BACKOFF, 0),
+                Ok(()) => {
+                    backoff = BACKOFF;
+                    failures = 0;
+                }
                 Err(error) => {
                     metrics::record_bulk_failure();
                     failures += 1;
@@ -160,6 +167,11 @@ where
     }
 }
 
+/// Returns whether the slot `index` should dial now.
+fn is_slot_wanted(index: usize, counts: &BulkCounts) -> bool {
+    index < counts.wanted && counts.open < counts.wanted && (index == 0 || counts.open > 0)
+}
+
 fn spawn_connection(
     shared: &Arc<SharedBundle>,
     negotiated: NegotiatedTunnel<TlsStream>,
@@ -173,6 +185,7 @@ fn spawn_connection(
     // The accepting side has not set the options yet. Without them, the connection is only slower.
     let _ = crate::dial::configure_socket(wire.socket());
     let (_, driver) = attach_tunnel(shared, tunnel, wire, frames);
+
     tokio::spawn(async move {
         debug!("bulk connection established");
         metrics::add_bulk_connections(1.0);

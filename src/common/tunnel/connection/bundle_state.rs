@@ -222,9 +222,11 @@ impl SharedBundle {
                 None => reader.wake(),
             }
         }
+
         for _ in 0..std::mem::take(&mut deferred.incoming) {
             signals.incoming.notify_one();
         }
+
         for change in deferred.changes.drain(..) {
             let closed = matches!(change, StatusChange::Closed(_));
             signals.status.send_modify(|status| change.apply(status));
@@ -234,6 +236,7 @@ impl SharedBundle {
                 signals.incoming.notify_one();
             }
         }
+
         if std::mem::take(&mut deferred.start_expiry_task) {
             resume_timeout::spawn_expiry_task(self.clone());
         }
@@ -299,15 +302,14 @@ impl BundleState {
         let state = self.tunnels.get_mut(&key)?;
         // The driver has already been woken, so its timers need no check.
         state.driver.as_ref()?;
-        let has_earlier_timeout = || match (tunnel.poll_timeout(), state.timer_deadline) {
-            (Some(next), Some(armed)) => next < armed,
-            (next, armed) => next.is_some() && armed.is_none(),
-        };
-        if tunnel.has_transmit()
+
+        let needs_wake = tunnel.has_transmit()
             || tunnel.has_events()
             || tunnel.has_bundle_events()
-            || has_earlier_timeout()
-        {
+            || tunnel
+                .poll_timeout()
+                .is_some_and(|next| state.timer_deadline.is_none_or(|armed| next < armed));
+        if needs_wake {
             state.driver.take()
         } else {
             None
@@ -417,18 +419,14 @@ impl BundleState {
     fn handle_session_event(&mut self, event: TunnelEvent, wakers: &mut Vec<Waker>) {
         match event {
             TunnelEvent::Readable { session } => {
-                wakers.extend(
-                    self.slots
-                        .get_mut(&session)
-                        .and_then(|slot| slot.reader.take()),
-                );
+                if let Some(slot) = self.slots.get_mut(&session) {
+                    wakers.extend(slot.reader.take());
+                }
             }
             TunnelEvent::Writable { session } => {
-                wakers.extend(
-                    self.slots
-                        .get_mut(&session)
-                        .and_then(|slot| slot.writer.take()),
-                );
+                if let Some(slot) = self.slots.get_mut(&session) {
+                    wakers.extend(slot.writer.take());
+                }
             }
             TunnelEvent::Opened {
                 session,

@@ -14,6 +14,11 @@ use super::{ConfigWrite, GATEWAY_AUTHOR, GroupController, Now};
 pub(super) const PORT_WAIT_MS: u64 = 60_000;
 
 impl GroupController {
+    /// Returns whether a config from another branch of the history is waiting to be merged.
+    pub(crate) const fn has_diverged_config(&self) -> bool {
+        self.config.diverged().is_some()
+    }
+
     /// Returns when a config was made that the store has certainly lost, in Unix milliseconds.
     pub fn lost_config_ms(&self) -> Option<u64> {
         let lost = self.config.diverged().unwrap_or(self.config());
@@ -52,6 +57,7 @@ impl GroupController {
             }
             None => include(&mut write, self.config(), input),
         }
+
         if self.key.is_retired(&write.next) {
             write.next = Arc::new(write.next.sign_again(input));
         }

@@ -57,20 +57,30 @@ pub(super) async fn request_removal(
 ) -> Result<v1::ProposeResponse, GroupRequestError> {
     let deadline = Instant::now() + REMOVAL_TIMEOUT;
     let controls = wait_for_control_clients(registry, removal.group, deadline).await;
-    let send = |member: AgentId, mut client: ControlClient<Channel>| async move {
-        let response = client
-            .remove_member(v1::RemoveMemberRequest {
-                removal: removal.to_string(),
-            })
-            .await;
-        response
-            .map(tonic::Response::into_inner)
-            .map_err(|status| control_call_error(removal.group, member, &status))
+
+    hedged_request(controls, deadline, is_undecided, |member, client| {
+        send_removal(removal, member, client)
+    })
+    .await
+}
+
+async fn send_removal(
+    removal: &Signed<MemberRemoval>,
+    member: AgentId,
+    mut client: ControlClient<Channel>,
+) -> Result<v1::ProposeResponse, ControlCallError> {
+    let request = v1::RemoveMemberRequest {
+        removal: removal.to_string(),
     };
-    let try_next = |response: &v1::ProposeResponse| {
-        matches!(response.outcome, None | Some(Outcome::Failed(_)))
-    };
-    hedged_request(controls, deadline, try_next, send).await
+    match client.remove_member(request).await {
+        Ok(response) => Ok(response.into_inner()),
+        Err(status) => Err(control_call_error(removal.group, member, &status)),
+    }
+}
+
+/// Returns whether a member could not decide, so that another one may.
+fn is_undecided(response: &v1::ProposeResponse) -> bool {
+    matches!(response.outcome, None | Some(Outcome::Failed(_)))
 }
 
 /// Has the connected members that a resource selects probe it concurrently, and returns their
@@ -85,6 +95,7 @@ pub async fn probe_resource(
         wait_for_control_clients(registry, group, started + AGENT_REQUEST_TIMEOUT).await;
     let table = registry.routing_table(group);
     controls.retain(|(member, _)| table.selects(*member, resource));
+
     let test_id = rand::random();
     let probes = controls.into_iter().map(async |(member, mut client)| {
         let request = v1::ProbeRequest {
@@ -93,10 +104,11 @@ pub async fn probe_resource(
         };
         let (result, detail) =
             match timeout_at(started + AGENT_REQUEST_TIMEOUT, client.probe(request)).await {
-                Ok(Ok(found)) => return (member, found.into_inner()),
+                Ok(Ok(response)) => return (member, response.into_inner()),
                 Ok(Err(status)) => ("unreachable", status.message().to_owned()),
                 Err(_) => ("timeout", "the agent did not respond".to_owned()),
             };
+
         let duration_us = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
         (
             member,
@@ -161,14 +173,16 @@ async fn hedged_request<C, T, E: Display, F: Future<Output = Result<T, E>>>(
     let mut in_flight = FuturesUnordered::new();
     let mut last_response = None;
     let mut last_error = None;
+
     loop {
         if let Some((member, client)) = waiting.next() {
             in_flight.push(send(member, client));
         } else if in_flight.is_empty() {
             break;
         }
-        let more = waiting.len() > 0;
-        let until = if more {
+
+        let has_more = waiting.len() > 0;
+        let until = if has_more {
             deadline.min(Instant::now() + HEDGE_DELAY)
         } else {
             deadline
@@ -178,10 +192,13 @@ async fn hedged_request<C, T, E: Display, F: Future<Output = Result<T, E>>>(
             Ok(Some(Ok(response))) => return Ok(response),
             Ok(Some(Err(error))) => last_error = Some(error.to_string()),
             Ok(None) => {}
+
+            // This member is slow. Its request stays in flight while the next one is tried.
             Err(_) if Instant::now() < deadline => {}
             Err(_) => return last_response.ok_or(GroupRequestError::TimedOut),
         }
     }
+
     last_response.ok_or(match last_error {
         Some(last) => GroupRequestError::Unreachable {
             members: count,

@@ -88,6 +88,7 @@ pub(super) async fn report(store: &Store, group: GroupId, notice: Notice) {
             return info!(%group, epoch, "learned the group's voters from an agent");
         }
     };
+
     let mut entry = audit_writer::group_entry(group, &Actor::Gateway, action, &subject, "ok");
     entry.changes.push(change);
     audit_writer::append(store, entry).await;

@@ -73,12 +73,17 @@ impl<'a> Editor<'a> {
     /// Fails if the edit is refused or not confirmed, or if the store cannot be read.
     pub async fn next(&mut self) -> Result<EditorStep, CommitError> {
         loop {
-            self.turn.take_if(|_| !self.edit.is_uncommitted());
+            // Other edits need not wait while this one is being confirmed.
+            if !self.edit.is_uncommitted() {
+                self.turn = None;
+            }
+
+            // Subscribing before the read ensures that no change after it is missed.
             let changed = self.handle.changed();
-            match self
+            let step = self
                 .handle
-                .read(|controller| self.edit.next(controller, self.handle.services.now()))
-            {
+                .read(|controller| self.edit.next(controller, self.handle.services.now()));
+            match step {
                 EditStep::Load => match self.handle.refresh().await {
                     Err(error) if self.edit.is_uncommitted() => {
                         return Err(CommitError::Read(error));
@@ -118,46 +123,56 @@ impl<'a> Editor<'a> {
     ) -> Result<bool, CommitError> {
         let handle = self.handle;
         let ingress = &handle.services.ingress;
+
         // A port cannot be bound in a transaction, so it is bound first, and accepts callers
         // afterward.
         let reservations = ingress
             .reserve_ports(handle.id, base, &mut settings, ports)
             .await?;
+
         let address_line = self.describe_address(base, &settings);
         let write = handle
             .update(|controller, now| self.edit.propose(controller, base, settings, author, now));
         let Some(write) = write else { return Ok(false) };
+
         let mut changes = audit::describe_revision(base, &write.next);
         changes.extend(address_line);
         store.amend_audit_entry(|entry| entry.changes = changes);
+
         let outcome = store
             .group_states()
             .commit(handle.id, base, &write.next, Vec::new())
             .await;
-        let outcome =
-            outcome.inspect_err(|_| handle.update(|controller, _| controller.on_store_changed()));
-        let outcome = outcome.map_err(CommitError::Write)?;
+        let outcome = match outcome {
+            Ok(outcome) => outcome,
+            Err(error) => {
+                // The write may have succeeded all the same.
+                handle.update(|controller, _| controller.on_store_changed());
+                return Err(CommitError::Write(error));
+            }
+        };
+
         // After a conflict, the lines describe a change that was not made.
         store.amend_audit_entry(|entry| entry.changes.clear());
         let result = commit_result(&outcome);
         handle.update(|controller, _| self.edit.on_saved(controller, &write, &result));
+
         if let CommitResult::AddressesTaken(names) = &result {
             self.port_attempts += 1;
-            let taken = names.iter().find_map(|name| write.next.resource(name));
-            return match taken {
-                Some(taken) if self.port_attempts >= MAX_PORT_ATTEMPTS => {
-                    Err(IngressError::InUse {
-                        address: ingress.local_address(taken.listen),
-                    }
-                    .into())
-                }
-                _ => Ok(false),
-            };
+            if self.port_attempts >= MAX_PORT_ATTEMPTS
+                && let Some(taken) = names.iter().find_map(|name| write.next.resource(name))
+            {
+                let address = ingress.local_address(taken.listen);
+                return Err(IngressError::InUse { address }.into());
+            }
+            return Ok(false);
         }
+
         drop(reservations);
         let CommitOutcome::Committed { has_released_ports } = outcome else {
             return Ok(false);
         };
+
         self.turn = None;
         ingress
             .wait_for_port_changes(handle.id, has_released_ports)
@@ -207,28 +222,8 @@ impl<'a> Editor<'a> {
 pub(super) async fn make_automatic_edit(handle: &GroupHandle) -> bool {
     let tenant = handle.services.registry.directory().tenant(handle.id);
     let store = handle.store().charged_to(tenant);
-    let edit = async {
-        let mut editor = Editor::new(handle, EditMode::Deferred).await;
-        let mut has_changed = false;
-        while let EditorStep::Prepare(base) = editor.next().await? {
-            let Some(edit) = handle.read(GroupController::automatic_edit) else {
-                return Ok(true);
-            };
-            if edit.declared_by.is_some() && !admit_declaration(handle, &store).await? {
-                return Ok(false);
-            }
 
-            let actor = edit.declared_by.map_or(Actor::Gateway, Actor::Agent);
-            let author = edit.author();
-            let entry = audit::entry(handle.id, &actor, "config.write", "ok");
-            let store = store.audited(entry);
-            let commit =
-                editor.commit(&store, &base, edit.settings, PortPolicy::AUTOMATIC, &author);
-            has_changed = commit.await?;
-        }
-        Ok::<_, CommitError>(has_changed)
-    };
-    match Box::pin(edit).await {
+    match Box::pin(try_automatic_edit(handle, &store)).await {
         Ok(has_changed) => return has_changed,
         Err(CommitError::Write(StoreError::QuotaExceeded(exceeded))) => {
             count_exceeded_quota(exceeded.quota);
@@ -240,6 +235,28 @@ pub(super) async fn make_automatic_edit(handle: &GroupHandle) -> bool {
         }
     }
     false
+}
+
+async fn try_automatic_edit(handle: &GroupHandle, store: &Store) -> Result<bool, CommitError> {
+    let mut editor = Editor::new(handle, EditMode::Deferred).await;
+    let mut has_changed = false;
+    while let EditorStep::Prepare(base) = editor.next().await? {
+        let Some(edit) = handle.read(GroupController::automatic_edit) else {
+            return Ok(true);
+        };
+        if edit.declared_by.is_some() && !admit_declaration(handle, store).await? {
+            return Ok(false);
+        }
+
+        let actor = edit.declared_by.map_or(Actor::Gateway, Actor::Agent);
+        let author = edit.author();
+        let entry = audit::entry(handle.id, &actor, "config.write", "ok");
+        let store = store.audited(entry);
+        has_changed = editor
+            .commit(&store, &base, edit.settings, PortPolicy::AUTOMATIC, &author)
+            .await?;
+    }
+    Ok(has_changed)
 }
 
 /// Returns whether the group's agents may change its config once more. The controller tries again

@@ -42,18 +42,23 @@ impl GroupHandle {
             self.refresh().await?;
             let agents = self.store().agents().list_in_group(self.id).await?;
             let evidence = self.read(GroupController::evidence);
+
             let former: BTreeSet<_> = evidence.site.membership.agents().collect();
             let bootstrap = evidence
                 .site
                 .pending_grant()
                 .filter(|grant| grant.reason == GrantReason::Bootstrap);
-            let holders = agents.iter().filter(|other| {
-                let has_log = former.contains(&other.id)
-                    || bootstrap.is_some_and(|grant| grant.seed == other.id)
-                    || may_have_unknown_log(other, &evidence);
-                other.id != agent.id && !other.is_revoked() && has_log
-            });
-            let holders: Vec<_> = holders.map(|other| other.id).collect();
+            let holders: Vec<_> = agents
+                .iter()
+                .filter(|peer| {
+                    let has_log = former.contains(&peer.id)
+                        || bootstrap.is_some_and(|grant| grant.seed == peer.id)
+                        || may_have_unknown_log(peer, &evidence);
+                    peer.id != agent.id && !peer.is_revoked() && has_log
+                })
+                .map(|peer| peer.id)
+                .collect();
+
             // A member that has lost its log is recovered like any other, over its tunnel.
             if !holders.is_empty() || former.contains(&agent.id) {
                 return Ok(FirstJoin::Join(holders));
@@ -61,6 +66,7 @@ impl GroupHandle {
             if !may_replace(agent, &agents, &former) {
                 return Ok(FirstJoin::AwaitApproval);
             }
+
             // A seed that asks again gets a later epoch, because others may have joined the log
             // that it has lost.
             if let Some(grant) = self
@@ -130,28 +136,35 @@ fn may_have_unknown_log(agent: &AgentRecord, evidence: &Evidence) -> bool {
 
 /// Returns whether `agent` may take the place of `members`. `agents` has the group's records.
 fn may_replace(agent: &AgentRecord, agents: &[AgentRecord], members: &BTreeSet<AgentId>) -> bool {
-    let were_gone_by = |token_s: u64| {
-        agents
-            .iter()
-            .filter(|other| members.contains(&other.id))
-            .all(|member| {
-                member.enrolled_s <= token_s
-                    && member
-                        .history
-                        .last_seen_s
-                        .is_none_or(|seen_s| seen_s <= token_s + LAST_SEEN_DELAY_S)
-            })
-    };
-    let mut keyed = agents
+    if members.is_empty() || members.contains(&agent.id) || agent.may_join_by_relay() {
+        return true;
+    }
+
+    let records: Vec<_> = agents
         .iter()
-        .filter(|other| members.contains(&other.id) && other.history.proven_site_key.is_some());
-    let has_site_key =
-        keyed.clone().next().is_none() || keyed.any(|member| agent.has_site_key_of(member));
-    members.is_empty()
-        || members.contains(&agent.id)
-        || agent.ephemeral && has_site_key
-        || agent.may_join_by_relay()
-        || agent.history.replacement_token_s.is_some_and(were_gone_by)
+        .filter(|record| members.contains(&record.id))
+        .collect();
+    if agent.ephemeral {
+        let keyed: Vec<_> = records
+            .iter()
+            .filter(|member| member.history.proven_site_key.is_some())
+            .collect();
+        if keyed.is_empty() || keyed.iter().any(|member| agent.has_site_key_of(member)) {
+            return true;
+        }
+    }
+
+    // A replacement token counts only for members that were already gone when it was created.
+    let Some(token_s) = agent.history.replacement_token_s else {
+        return false;
+    };
+    records.iter().all(|member| {
+        member.enrolled_s <= token_s
+            && member
+                .history
+                .last_seen_s
+                .is_none_or(|seen_s| seen_s <= token_s + LAST_SEEN_DELAY_S)
+    })
 }
 
 #[cfg(test)]

@@ -109,6 +109,7 @@ impl GroupHandle {
             has_existed: AtomicBool::new(false),
             last_load: Mutex::default(),
         });
+
         tokio::spawn(handle.clone().run());
         handle
     }
@@ -179,10 +180,13 @@ impl GroupHandle {
         reason: GrantReason,
         evidence: &Evidence,
     ) -> Result<Option<EpochGrant>, StoreError> {
-        let epochs = |site: &SiteRecord| (site.membership.set.epoch, site.granted_epoch());
         let write = self.update(|controller, now| {
             let write = controller.grant(seed, reason, now)?;
-            if epochs(controller.site()) != epochs(&evidence.site) {
+            let current = controller.site();
+            let seen = &evidence.site;
+            if current.membership.set.epoch != seen.membership.set.epoch
+                || current.granted_epoch() != seen.granted_epoch()
+            {
                 return None;
             }
             Some(write)
@@ -195,11 +199,11 @@ impl GroupHandle {
             let line = format!("+ epoch {}, only voter {seed}", grant.epoch);
             store.amend_audit_entry(|entry| entry.changes.push(line));
         }
-        Ok(if self.save_site(store, &write).await? {
-            write.grant.as_deref().copied()
-        } else {
-            None
-        })
+
+        if !self.save_site(store, &write).await? {
+            return Ok(None);
+        }
+        Ok(write.grant.as_deref().copied())
     }
 
     /// Gives the controller an input, and applies what it decides.
@@ -254,29 +258,12 @@ impl GroupHandle {
         if self.is_stopped() {
             return;
         }
+
         let mut reports = self.services.registry.watch_group(self.id);
         let mut running = JoinSet::new();
         while !self.is_stopped() {
             reports.mark_unchanged();
-            let next_poll_ms = {
-                let mut state = self.state.lock();
-                let now = self.services.now();
-                self.observe_and_apply(&mut state, now);
-                for task in state.controller.poll(now) {
-                    running.spawn(Box::pin(self.clone().carry_out(task)));
-                }
-                for notice in state.controller.take_notices() {
-                    let handle = self.clone();
-                    running.spawn(
-                        async move { audit::report(handle.store(), handle.id, notice).await },
-                    );
-                }
-                match state.controller.needs_peer_contacts() {
-                    true => self.services.inquiring.lock().insert(self.id),
-                    false => self.services.inquiring.lock().remove(&self.id),
-                };
-                state.controller.next_poll_ms(now)
-            };
+            let next_poll_ms = self.poll_controller(&mut running);
             tokio::select! {
                 changed = reports.changed() => if changed.is_err() {
                     // The registry has removed the group.
@@ -287,6 +274,29 @@ impl GroupHandle {
                 () = sleep(Duration::from_millis(next_poll_ms.unwrap_or(0))), if next_poll_ms.is_some() => {}
             }
         }
+    }
+
+    /// Feeds the controller, and spawns its tasks and notices in `running`. Returns the time until
+    /// it has to be polled again.
+    fn poll_controller(self: &Arc<Self>, running: &mut JoinSet<()>) -> Option<u64> {
+        let mut state = self.state.lock();
+        let now = self.services.now();
+        self.observe_and_apply(&mut state, now);
+
+        for task in state.controller.poll(now) {
+            running.spawn(Box::pin(self.clone().carry_out(task)));
+        }
+        for notice in state.controller.take_notices() {
+            let handle = self.clone();
+            running.spawn(async move { audit::report(handle.store(), handle.id, notice).await });
+        }
+
+        if state.controller.needs_peer_contacts() {
+            self.services.inquiring.lock().insert(self.id);
+        } else {
+            self.services.inquiring.lock().remove(&self.id);
+        }
+        state.controller.next_poll_ms(now)
     }
 
     fn observe_and_apply(&self, state: &mut HandleState, now: Now) {
@@ -300,6 +310,7 @@ impl GroupHandle {
         if self.is_stopped() {
             return;
         }
+
         let agents = registry
             .observe_group(self.id)
             .map(|group| group.members.clone())
@@ -320,6 +331,7 @@ impl GroupHandle {
             is_draining: drain.is_cancelled(),
         };
         state.controller.observe(surroundings, now);
+
         let decision = state.controller.decision(now);
         if decision != *state.decision {
             let decision = Arc::new(decision);
@@ -334,6 +346,7 @@ impl GroupHandle {
             }
             state.decision = decision;
         }
+
         for (kind, detail) in state.controller.conditions(now) {
             registry.health().set_condition(
                 self.id,
@@ -385,6 +398,7 @@ impl GroupHandle {
                 });
             }
         };
+
         if let Err(error) = &result {
             count_config_failure(operation);
             sampled!(warn, group = %self.id, operation, error = error as &dyn Error, "failed to sync a group with the store, retrying");
@@ -402,15 +416,15 @@ impl GroupHandle {
             awaits_report,
         }: StoredGroup,
     ) -> Result<Arc<SignedConfig>, StoreError> {
-        let corrupt = |error: serde_json::Error| StoreError::Corrupt {
-            what: "site",
-            found: error.to_string(),
-        };
         let site: SiteRecord = if site.is_empty() {
             SiteRecord::default()
         } else {
-            serde_json::from_str(&site).map_err(corrupt)?
+            serde_json::from_str(&site).map_err(|error| StoreError::Corrupt {
+                what: "site",
+                found: error.to_string(),
+            })?
         };
+
         self.update(|controller, _| {
             *self.last_load.lock() = Some((change, config.version()));
             controller.on_loaded(StoredState {
@@ -445,12 +459,14 @@ impl GroupHandle {
             .registry
             .control_client(self.id, agent)
             .ok_or("the agent is not connected")?;
+
         let mut client = client.max_decoding_message_size(
             warren_fleet::tunnels::agent_control_client::MAX_AGENT_MESSAGE_BYTES,
         );
         let request = v1::ExportConfigRequest {
             version: Some(convert::config_version_to_proto(version)),
         };
+
         let response = timeout(self.services.timeouts.fetch, client.export_config(request))
             .await
             .map_err(|error| error.to_string())?;
@@ -458,6 +474,7 @@ impl GroupHandle {
             .map_err(|status| status.message().to_owned())?
             .into_inner()
             .config;
+
         let config = spawn_blocking(move || serde_json::from_slice(&bytes))
             .await
             .map_err(|error| error.to_string())?;
@@ -473,20 +490,20 @@ impl GroupHandle {
         let Some(mut client) = self.services.registry.control_client(self.id, agent) else {
             return InstallResult::Failed;
         };
+
         let update = serde_json::to_vec(update).unwrap_or_default();
         let timeouts = &self.services.timeouts;
         let size_kib = u32::try_from(update.len() >> 10).unwrap_or(u32::MAX);
         let limit = timeouts.install + timeouts.install_per_kib * size_kib;
-        let response = timeout(
-            limit,
-            client.install_config(v1::InstallConfigRequest {
-                update: update.into(),
-                is_catch_up,
-            }),
-        )
-        .await;
-        let outcome =
-            response.map(|response| response.map(|response| response.into_inner().outcome));
+
+        let request = v1::InstallConfigRequest {
+            update: update.into(),
+            is_catch_up,
+        };
+        let outcome = timeout(limit, client.install_config(request))
+            .await
+            .map(|response| response.map(|response| response.into_inner().outcome));
+
         if let Ok(Ok(Some(Outcome::Applied(applied)))) = outcome {
             let config = convert::config_version_from_proto(applied.config);
             return InstallResult::Applied(AppliedProposal {
@@ -494,11 +511,13 @@ impl GroupHandle {
                 previous_revision: applied.previous_revision,
             });
         }
+
         count_config_failure("install");
         let Ok(Ok(Some(Outcome::Refused(refused)))) = outcome else {
             debug!(group = %self.id, %agent, ?outcome, "failed to install a config, retrying");
             return InstallResult::Failed;
         };
+
         let reason = truncate(&refused.message, MAX_REJECTION_BYTES).replace(char::is_control, " ");
         warn!(group = %self.id, %agent, reason, "group rejected its config, retrying");
         InstallResult::Rejected(reason)
@@ -515,16 +534,17 @@ pub(crate) fn commit_result(outcome: &CommitOutcome) -> CommitResult {
 
 /// `members` has the agent's previous members, and is updated.
 fn contact(agent: &AgentObservation, members: &mut ReportedMembers) -> AgentContact {
-    let alive = || {
-        agent
-            .tunnels
-            .iter()
-            .filter(|tunnel| tunnel.liveness == Liveness::Alive)
-    };
+    let mut alive = agent
+        .tunnels
+        .iter()
+        .filter(|tunnel| tunnel.liveness == Liveness::Alive);
     AgentContact {
-        responding_ms: alive().map(|tunnel| millis(tunnel.since.elapsed())).max(),
+        responding_ms: alive
+            .clone()
+            .map(|tunnel| millis(tunnel.since.elapsed()))
+            .max(),
         arrival: agent.arrival,
-        is_stopping: alive().all(|tunnel| tunnel.draining),
+        is_stopping: alive.all(|tunnel| tunnel.draining),
         report: agent
             .snapshot
             .as_deref()

@@ -58,10 +58,13 @@ impl ReleaseTransfer {
         is_wanted: impl Fn() -> bool,
     ) -> Result<(), TransferError> {
         let name = self.name.clone();
-        let unreadable = |error| TransferError::Unreadable(name.clone(), error);
-        let (first, mut file) = self.open(releases).await.map_err(unreadable)?;
+        let (first, mut file) = self
+            .open(releases)
+            .await
+            .map_err(|error| TransferError::Unreadable(name.clone(), error))?;
         let size = first.size;
         let missing = self.send(first).await.ok_or(TransferError::NoResponse)?;
+
         let deadline = Instant::now() + self.timeouts.turn_time;
         let mut remaining = missing.min(size);
         let mut length = MIN_PART_BYTES;
@@ -71,14 +74,20 @@ impl ReleaseTransfer {
                 self.send(InstallReleaseRequest::default()).await;
                 return Ok(());
             }
+
             length = length.min(remaining);
-            let part = read_part(&mut file, size - remaining, length).await;
+            let part = read_part(&mut file, size - remaining, length)
+                .await
+                .map_err(|error| TransferError::Unreadable(name.clone(), error))?;
             let sent_at = Instant::now();
-            let Some(wanted) = self.send(part.map_err(unreadable)?).await else {
+            let Some(wanted) = self.send(part).await else {
                 break;
             };
+
             // A modified agent cannot ask for the same bytes again.
             remaining = wanted.min(remaining - length);
+
+            // Each part should take about `part_time`, however fast the link is.
             let growth = self
                 .timeouts
                 .part_time
@@ -86,6 +95,7 @@ impl ReleaseTransfer {
                 .min(2.0);
             length = ((length as f64 * growth) as u64).clamp(MIN_PART_BYTES, MAX_PART_BYTES);
         }
+
         let sent = missing - remaining;
         Err(TransferError::Incomplete { sent, remaining })
     }

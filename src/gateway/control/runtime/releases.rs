@@ -24,13 +24,17 @@ impl Releases<'_> {
     #[allow(clippy::disallowed_methods, reason = "runs off the runtime")]
     pub async fn list_signed(self) -> BTreeSet<BinaryName> {
         let dir = self.0.to_owned();
-        let list = move || {
-            let entries = fs::read_dir(&dir).into_iter().flatten().flatten();
-            let names = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-            let is_signed = |name: &BinaryName| Releases(&dir).signature_path(name).exists();
-            names.filter(is_signed).collect()
-        };
-        spawn_blocking(list).await.unwrap_or_default()
+        spawn_blocking(move || {
+            fs::read_dir(&dir)
+                .into_iter()
+                .flatten()
+                .flatten()
+                .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+                .filter(|name: &BinaryName| Releases(&dir).signature_path(name).exists())
+                .collect()
+        })
+        .await
+        .unwrap_or_default()
     }
 
     pub(super) fn binary_path(self, name: &BinaryName) -> PathBuf {
@@ -70,25 +74,34 @@ impl Releases<'_> {
 pub async fn checksum(path: PathBuf) -> io::Result<String> {
     type FileState = (u64, SystemTime);
     static KNOWN: Mutex<BTreeMap<PathBuf, (FileState, String)>> = Mutex::const_new(BTreeMap::new());
+
+    // The lock is held while hashing, so that concurrent requests compute a digest only once.
     let mut known = KNOWN.lock().await;
-    let compute = move || {
+    spawn_blocking(move || {
         let file = fs::File::open(&path)?;
         let metadata = file.metadata()?;
         let state = (metadata.len(), metadata.modified()?);
-        if let Some((_, digest)) = known.get(&path).filter(|(before, _)| *before == state) {
+        if let Some((before, digest)) = known.get(&path)
+            && *before == state
+        {
             return Ok(digest.clone());
         }
-        let mut file = BufReader::with_capacity(1 << 16, file);
-        // A request waits for this, and the sha2 crate is slow on CPUs without SHA extensions.
-        let mut hash = Context::new(&SHA256);
-        while let data @ [_, ..] = file.fill_buf()? {
-            hash.update(data);
-            let length = data.len();
-            file.consume(length);
-        }
-        let digest = hex::encode(hash.finish());
+
+        let digest = hash_file(file)?;
         known.insert(path, (state, digest.clone()));
         Ok(digest)
-    };
-    spawn_blocking(compute).await?
+    })
+    .await?
+}
+
+fn hash_file(file: fs::File) -> io::Result<String> {
+    let mut file = BufReader::with_capacity(1 << 16, file);
+    // A request waits for this, and the sha2 crate is slow on CPUs without SHA extensions.
+    let mut hash = Context::new(&SHA256);
+    while let data @ [_, ..] = file.fill_buf()? {
+        hash.update(data);
+        let length = data.len();
+        file.consume(length);
+    }
+    Ok(hex::encode(hash.finish()))
 }

@@ -75,18 +75,23 @@ impl RevokedMemberRemover {
             let table = self.registry.routing_table(*group);
             table.members.keys().any(|id| self.registry.is_revoked(*id))
         });
-        let due = self
-            .pending
-            .iter()
-            .map(|group| (*group, self.registry.routing_table(*group)))
-            .filter(|(_, view)| view.quorum)
-            .filter_map(|(group, view)| {
-                let is_due = |id: &&AgentId| {
-                    self.registry.is_revoked(**id) && !self.retry_at.contains_key(*id)
-                };
-                Some((group, *view.members.keys().find(is_due)?))
-            });
-        let due: Vec<_> = due.collect();
+
+        let mut due = Vec::new();
+        for &group in &self.pending {
+            let view = self.registry.routing_table(group);
+            // Without a quorum, the group cannot commit a removal.
+            if !view.quorum {
+                continue;
+            }
+            let member = view
+                .members
+                .keys()
+                .find(|id| self.registry.is_revoked(**id) && !self.retry_at.contains_key(*id));
+            if let Some(&member) = member {
+                due.push((group, member));
+            }
+        }
+
         let removals = due
             .iter()
             .map(|(group, member)| self.propose_removal(*group, *member));

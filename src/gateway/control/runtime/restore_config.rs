@@ -26,16 +26,21 @@ impl GroupHandle {
         }
 
         // A new signature after a key rotation restores nothing.
-        let is_repair = self.read(|it| it.diverged.is_some() || !write.base.includes(it.config()));
-        let entries = match is_repair {
-            true => repair_entries(self.id, write),
-            false => vec![entry(self.id, &Actor::Gateway, "config.sign", "ok")],
+        let is_repair = self.read(|controller| {
+            controller.has_diverged_config() || !write.base.includes(controller.config())
+        });
+        let entries = if is_repair {
+            repair_entries(self.id, write)
+        } else {
+            vec![entry(self.id, &Actor::Gateway, "config.sign", "ok")]
         };
+
         let outcome = self
             .store()
             .group_states()
             .commit(self.id, &write.base, &write.next, entries)
             .await?;
+
         let result = commit_result(&outcome);
         if is_repair {
             report_repair(self.id, write, &result);
@@ -48,28 +53,24 @@ impl GroupHandle {
 /// Returns the entries for a write that brings back what the store had lost: one for it, and one
 /// for each conflict.
 fn repair_entries(group: GroupId, write: &ConfigWrite) -> Vec<AuditRecord> {
-    let with_changes = |action, outcome: &str, lines: Vec<String>| AuditRecord {
-        changes: lines,
-        ..entry(group, &Actor::Gateway, action, outcome)
-    };
-    let conflicts = write.conflicts.iter().map(|conflict| {
+    let mut entries = vec![AuditRecord {
+        changes: describe_revision(&write.base, &write.next),
+        ..entry(group, &Actor::Gateway, "config.recover", "ok")
+    }];
+
+    for conflict in &write.conflicts {
         let key = conflict.kept.key();
-        let outcome = match write.next.is_in_conflict(&key) {
-            true => format!("{key} is in conflict until it is saved again"),
-            false => format!("discarded {key}"),
+        let outcome = if write.next.is_in_conflict(&key) {
+            format!("{key} is in conflict until it is saved again")
+        } else {
+            format!("discarded {key}")
         };
-        with_changes(
-            "config.conflict",
-            &outcome,
-            conflict.discarded.diff(&conflict.kept),
-        )
-    });
-    let repair = with_changes(
-        "config.recover",
-        "ok",
-        describe_revision(&write.base, &write.next),
-    );
-    [repair].into_iter().chain(conflicts).collect()
+        entries.push(AuditRecord {
+            changes: conflict.discarded.diff(&conflict.kept),
+            ..entry(group, &Actor::Gateway, "config.conflict", &outcome)
+        });
+    }
+    entries
 }
 
 fn report_repair(group: GroupId, write: &ConfigWrite, result: &CommitResult) {

@@ -31,7 +31,7 @@ use warren_fleet::{
 };
 use warren_net::sampled;
 use warren_store::{
-    Store, StoreError, Table,
+    Changes, Store, StoreError, Table,
     audit_writer::{Actor, group_entry},
     clock::now_ms,
 };
@@ -135,16 +135,7 @@ impl RolloutTask {
         let mut changes = self.store.changes().subscribe(&[Table::Settings]);
         loop {
             let _ = timeout(self.timeouts.round_interval, changes.changed()).await;
-            let round = async {
-                let batch = changes.take();
-                if batch.affects(Table::Settings) {
-                    self.publish(load_rollout(&self.store).await?);
-                }
-                batch.finish();
-                self.finish_attempts().await?;
-                self.start_attempts().await
-            };
-            if let Err(error) = round.await {
+            if let Err(error) = self.run_round(changes.take()).await {
                 sampled!(
                     warn,
                     error = &error as &dyn Error,
@@ -156,6 +147,16 @@ impl RolloutTask {
         }
     }
 
+    async fn run_round(&mut self, changes: Changes) -> Result<(), StoreError> {
+        if changes.affects(Table::Settings) {
+            self.publish(load_rollout(&self.store).await?);
+        }
+        changes.finish();
+
+        self.finish_attempts().await?;
+        self.start_attempts().await
+    }
+
     fn publish(&self, rollout: Rollout) {
         self.registry.health().set_rollout(Arc::new(rollout));
     }
@@ -164,24 +165,31 @@ impl RolloutTask {
         while let Some(transfer) = self.transfers.try_join_next() {
             self.undelivered.extend(transfer.ok().flatten());
         }
+
         let rollout = self.registry.health().rollout();
         if rollout.in_progress().next().is_none() {
             self.undelivered.clear();
             return Ok(());
         }
+
         // Another gateway, with another clock, may have started an attempt.
         let now_s = self.store.now_s().await?;
         for (&group, attempt) in rollout.in_progress() {
             let observed = self.registry.group(group);
-            let report = observed.as_deref();
-            let report = report.and_then(|observed| update_report(observed, attempt.agent));
-            let version = report.and_then(|it| it.version.parse::<Version>().ok());
+            let report = observed
+                .as_deref()
+                .and_then(|observed| update_report(observed, attempt.agent));
+            let version = report.and_then(|report| report.version.parse::<Version>().ok());
             let is_updated = version.is_some_and(|version| version >= attempt.version);
             let report = report.map(attempt_report_from_proto);
+
             // Nothing will report on an agent that is gone for good.
             let is_gone = self.registry.is_revoked(attempt.agent) || self.is_deleted(group).await?;
-            let undelivered = self.undelivered.get(&attempt.id);
-            let undelivered = undelivered.map(|error| (error.update_state(), error.to_string()));
+            let undelivered = self
+                .undelivered
+                .get(&attempt.id)
+                .map(|error| (error.update_state(), error.to_string()));
+
             let outcome = match attempt.judge(report.as_ref(), now_s) {
                 _ if is_gone => Some((UpdateState::Interrupted, "the agent was removed")),
                 None => undelivered.as_ref().map(|(state, why)| (*state, &**why)),
@@ -201,6 +209,7 @@ impl RolloutTask {
                 ),
                 Some(outcome) => outcome,
             };
+
             self.finish(group, attempt, state, reason).await?;
             let retry_at = Instant::now() + self.timeouts.yield_time;
             self.retry_at
@@ -233,6 +242,7 @@ impl RolloutTask {
             }
             is_recorded
         };
+
         let Attempt { agent, version, .. } = attempt;
         let result = state.into_str();
         let reason = warren_core::message_formatting::truncate(reason, 300);
@@ -245,6 +255,7 @@ impl RolloutTask {
         let Some(rollout) = change_rollout(&self.store.audited(entry), finish).await? else {
             return Ok(());
         };
+
         self.publish(rollout);
         count_agent_updates(result, 1);
         if state == UpdateState::Installed {
@@ -257,6 +268,7 @@ impl RolloutTask {
 
     async fn start_attempts(&mut self) -> Result<(), StoreError> {
         self.retry_at.retain(|_, at| *at > Instant::now());
+
         let rollout = self.registry.health().rollout();
         for group in self.changed.take(now_ms()) {
             let version = rollout.version_of(group);
@@ -266,15 +278,14 @@ impl RolloutTask {
                 self.pending.remove(&group);
             }
         }
-        let is_due = |group: &&GroupId| {
-            let customer = self.registry.directory().customer(**group);
-            let keys = [Tenant::Group(**group), Tenant::of_group(**group, customer)];
-            let is_waiting = keys.iter().any(|key| self.retry_at.contains_key(key));
-            !is_waiting && rollout.next_version(**group, customer).is_some()
-        };
+
         // A random choice keeps one site with a bad link from always going first.
-        let due = self.pending.iter().filter(is_due).copied();
-        let due = due.sample(&mut rand::rng(), 100);
+        let due = self
+            .pending
+            .iter()
+            .copied()
+            .filter(|group| self.is_due(&rollout, *group))
+            .sample(&mut rand::rng(), 100);
         for group in due {
             let rollout = self.registry.health().rollout();
             let customer = self.registry.directory().customer(group);
@@ -288,28 +299,52 @@ impl RolloutTask {
         Ok(())
     }
 
+    /// Returns whether the rollout has a version for `group`, and neither the group nor its tenant
+    /// has to wait.
+    fn is_due(&self, rollout: &Rollout, group: GroupId) -> bool {
+        let customer = self.registry.directory().customer(group);
+        let is_waiting = self.retry_at.contains_key(&Tenant::Group(group))
+            || self
+                .retry_at
+                .contains_key(&Tenant::of_group(group, customer));
+        !is_waiting && rollout.next_version(group, customer).is_some()
+    }
+
     /// Returns the group's serving agents that would take `version` from this gateway, and the
     /// binary that each needs. There are none while the group lacks quorum.
     fn find_outdated(&self, group: GroupId, version: &Version) -> Vec<(AgentId, BinaryName)> {
         let Some(observed) = self.registry.group(group) else {
             return Vec::new();
         };
-        let outdated = observed.members.iter().filter_map(|(&agent, seen)| {
-            let report = update_report(&observed, agent)?;
-            let snapshot = seen.snapshot.as_ref()?;
-            let is_older = report.version.parse::<Version>().ok()? < *version;
-            let name = BinaryName {
-                version: version.clone(),
-                platform: snapshot.self_report.platform.clone(),
+
+        let mut outdated = Vec::new();
+        for (&agent, seen) in &observed.members {
+            let (Some(report), Some(snapshot)) = (update_report(&observed, agent), &seen.snapshot)
+            else {
+                continue;
             };
+            let is_older = report
+                .version
+                .parse::<Version>()
+                .is_ok_and(|running| running < *version);
             let is_ready = report.disabled_reason.is_empty() && snapshot.quorum;
-            (is_older && is_ready).then_some((agent, name))
-        });
-        let mut outdated: Vec<_> = outdated.collect();
+            if is_older && is_ready {
+                let name = BinaryName {
+                    version: version.clone(),
+                    platform: snapshot.self_report.platform.clone(),
+                };
+                outdated.push((agent, name));
+            }
+        }
+
         if !outdated.is_empty() {
             let health = self.registry.health().evaluate_health(group, now_ms());
             let members = health.evaluation.members;
-            outdated.retain(|(id, _)| members.get(id).is_some_and(|it| it.status.is_serving()));
+            outdated.retain(|(id, _)| {
+                members
+                    .get(id)
+                    .is_some_and(|member| member.status.is_serving())
+            });
         }
         outdated
     }
@@ -323,6 +358,7 @@ impl RolloutTask {
         let Some(client) = self.registry.control_client(group, agent) else {
             return Ok(());
         };
+
         let attempt = Attempt {
             id: rand::random(),
             agent,
@@ -333,14 +369,19 @@ impl RolloutTask {
             reason: String::new(),
             setbacks: 0,
         };
+
         let retry_at = Instant::now() + Timing::current().update_trial;
         self.retry_at.insert(Tenant::Group(group), retry_at);
-        let start = |rollout: &mut Rollout| rollout.start(group, &attempt);
-        let Some(rollout) = change_rollout(&self.store, start).await? else {
+        let started = change_rollout(&self.store, |rollout: &mut Rollout| {
+            rollout.start(group, &attempt)
+        })
+        .await?;
+        let Some(rollout) = started else {
             return Ok(());
         };
         self.publish(rollout);
         info!(%group, %agent, version = %name.version, "updating agent");
+
         let transfer = ReleaseTransfer {
             client,
             attempt: attempt.id,
@@ -352,7 +393,7 @@ impl RolloutTask {
         self.transfers.spawn(async move {
             let is_wanted = || {
                 let rollout = registry.health().rollout();
-                let is_open = rollout.in_progress().any(|(_, it)| it.id == attempt.id);
+                let is_open = rollout.in_progress().any(|(_, open)| open.id == attempt.id);
                 is_open && rollout.is_wanted(group, &attempt.version)
             };
             let error = transfer.run(Releases(&dir), is_wanted).await.err()?;

@@ -147,6 +147,7 @@ pub async fn read_client_address(
             Ok(Ok(_)) | Err(_) => Some(sender),
         }
     };
+
     tokio::select! {
         client = reading => client,
         () = ticket.evicted() => {
@@ -175,6 +176,7 @@ async fn read_trusted_header(
     let started = Instant::now();
     let mut first = [0; MAX_PARSED_LEN];
     let deadline = started + HEADER_TIMEOUT;
+
     let (len, source) = loop {
         let count = match timeout(silence, socket.peek(&mut first)).await {
             Ok(Ok(0) | Err(_)) => return Ok(ProxyConnection::Closed),
@@ -191,6 +193,8 @@ async fn read_trusted_header(
             }
         }
     };
+
+    // So far the header has only been peeked at. Whatever follows it must stay in the socket.
     match timeout_at(
         deadline,
         copy(&mut (&mut *socket).take(len as u64), &mut sink()),
@@ -201,6 +205,7 @@ async fn read_trusted_header(
         Ok(Err(_)) => return Ok(ProxyConnection::Closed),
         Ok(Ok(_)) | Err(_) => return Err(ProxyHeaderError::Invalid),
     }
+
     let wait = match source {
         // Version 1 has no LOCAL command, so a health check names the proxy's own socket instead.
         ProxySource::Client(client) if client != sender => {
@@ -209,13 +214,15 @@ async fn read_trusted_header(
         ProxySource::Unknown => silence,
         ProxySource::Client(_) | ProxySource::Local => HEADER_TIMEOUT,
     };
+
     // A health check is served only if it sends a request.
     let is_served = match timeout(wait, socket.peek(&mut [0])).await {
         Ok(peeked) => matches!(peeked, Ok(1)),
         Err(_) => source == ProxySource::Unknown,
     };
-    Ok(match is_served {
-        true => ProxyConnection::Direct,
-        false => ProxyConnection::HealthCheck,
-    })
+    if is_served {
+        Ok(ProxyConnection::Direct)
+    } else {
+        Ok(ProxyConnection::HealthCheck)
+    }
 }

@@ -25,7 +25,7 @@ use warren_net::{
     handover::Generation,
     tls::TlsFailure,
 };
-use warren_store::{Records, Store, StoreError, StoreHealth, StoreState, Table};
+use warren_store::{GatewayRecord, Records, Store, StoreError, StoreHealth, StoreState, Table};
 use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Hello, TunnelClosed, TunnelHandle, TunnelRole,
     dial::{DialedStream, dial_with_server_name},
@@ -94,16 +94,20 @@ impl PeerConnector {
         budget: Budget,
     ) -> Self {
         peers.inner.bbr.store(tunnel_config.bbr, Relaxed);
-        let new_bundles = || {
-            Bundles::with_side(
-                WebSocketSide::Client,
-                TunnelRole::Gateway,
-                tunnel_config,
-                budget,
-            )
-        };
-        let bundles = peers.inner.bundles.get_or_init(new_bundles).clone();
+        let bundles = peers
+            .inner
+            .bundles
+            .get_or_init(|| {
+                Bundles::with_side(
+                    WebSocketSide::Client,
+                    TunnelRole::Gateway,
+                    tunnel_config,
+                    budget,
+                )
+            })
+            .clone();
         peers.inner.tls.get_or_init(|| tls.clone());
+
         let hello = Hello {
             gateway_id: own.number(),
             ..Hello::for_generation(generation, 0, 0)
@@ -117,6 +121,7 @@ impl PeerConnector {
             hello,
             drivers: tasks.clone(),
         };
+
         Self {
             store,
             dialer,
@@ -136,12 +141,14 @@ impl PeerConnector {
         let mut changes = self.store.changes().subscribe(&[Table::Gateways]);
         let mut ticks = interval(self.dialer.timeouts().list_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             tokio::select! {
                 () = stop.cancelled() => break,
                 _ = ticks.tick() => {}
                 () = changes.changed() => changes.take().finish(),
             }
+
             let refreshed = tokio::select! {
                 () = stop.cancelled() => break,
                 refreshed = self.refresh_peers(&conditions) => refreshed,
@@ -151,6 +158,7 @@ impl PeerConnector {
                 debug!(error = &error as &dyn Error, "failed to list peer gateways");
             }
         }
+
         for dial_task in self.dial_tasks.values() {
             dial_task.is_listed.send_replace(false);
         }
@@ -162,45 +170,35 @@ impl PeerConnector {
         let own = self.dialer.hello.gateway_id;
         // No gateway can record a heartbeat while the store is degraded.
         let has_heartbeats = self.store.health() == StoreHealth::Available;
-        let mut all = match has_heartbeats {
-            true => self.store.gateways().list().await?,
-            false => self.store.view().read(Records::gateways),
+        let mut others = if has_heartbeats {
+            self.store.gateways().list().await?
+        } else {
+            self.store.view().read(Records::gateways)
         };
         self.dialer
             .peers
-            .prune_peer_limits(&all.iter().map(|gateway| gateway.id).collect());
-        let own_record = all.extract_if(.., |one| one.id.number() == own).next();
-        let mut listed: BTreeSet<PeerEndpoint> = all
-            .iter()
-            .map(|gateway| PeerEndpoint {
-                gateway: gateway.id,
-                address: gateway.address.clone(),
-            })
-            .collect();
+            .prune_peer_limits(&others.iter().map(|gateway| gateway.id).collect());
 
-        // A stopped gateway may have started again, and only one of us may have the store.
-        let stopped = self.store.view().read(Records::stopped_gateways);
-        for (gateway, address) in stopped {
-            if gateway.number() != own && all.iter().all(|known| known.id != gateway) {
-                listed.insert(PeerEndpoint { gateway, address });
-            }
-        }
+        let own_record = others
+            .extract_if(.., |gateway| gateway.id.number() == own)
+            .next();
+        let listed = self.list_endpoints(&others);
 
         if has_heartbeats {
-            let reachable = self.dialer.peers.reachable();
-            let has_tunnel = |id: GatewayId| reachable.iter().any(|peer| peer.gateway == id);
-            let lost = all.iter().filter(|one| !has_tunnel(one.id));
-            for (kind, detail) in self.lost.update(&Vec::from_iter(lost), Instant::now()) {
-                conditions.set(kind, detail.as_deref());
-            }
+            let reachable: BTreeSet<_> = self
+                .dialer
+                .peers
+                .reachable()
+                .iter()
+                .map(|peer| peer.gateway)
+                .collect();
+            self.report_lost_peers(&others, &reachable, conditions);
 
-            all.retain(|one| one.is_alive() || has_tunnel(one.id));
-            let is_silent =
-                |id: &GatewayId| !has_tunnel(*id) && all.iter().all(|one| one.id != *id);
+            others.retain(|peer| peer.is_alive() || reachable.contains(&peer.id));
             let silent = listed
                 .iter()
                 .map(|endpoint| endpoint.gateway)
-                .filter(is_silent);
+                .filter(|id| !reachable.contains(id) && others.iter().all(|peer| peer.id != *id));
             let own_age = own_record.map(|own| Duration::from_secs(own.heartbeat_age_s));
 
             let peers = &self.dialer.peers;
@@ -211,37 +209,82 @@ impl PeerConnector {
                 .update(silent.collect(), own_age, Instant::now());
             peers.reset_sessions_of_down_peers();
         }
-        *self.dialer.peers.inner.public_urls.write() =
-            Some(all.iter().map(|gateway| gateway.url.clone()).collect());
-        let alive: BTreeMap<GatewayId, String> =
-            all.into_iter().map(|one| (one.id, one.address)).collect();
-        let was_alive = std::mem::replace(
-            &mut *self.dialer.peers.inner.addresses.write(),
-            alive.clone(),
-        );
+
+        let peers = &self.dialer.peers.inner;
+        *peers.public_urls.write() = Some(others.iter().map(|peer| peer.url.clone()).collect());
+        let alive: BTreeMap<GatewayId, String> = others
+            .into_iter()
+            .map(|peer| (peer.id, peer.address))
+            .collect();
+        let was_alive = std::mem::replace(&mut *peers.addresses.write(), alive.clone());
+
         for (endpoint, dial_task) in &self.dial_tasks {
             let is_listed = listed.contains(endpoint);
+            // The notification ends the task's backoff, so a peer that is back is dialed at once.
             let is_back =
                 alive.contains_key(&endpoint.gateway) && !was_alive.contains_key(&endpoint.gateway);
             dial_task.is_listed.send_if_modified(|before| {
                 std::mem::replace(before, is_listed) != is_listed || is_back
             });
         }
+
+        self.spawn_dial_tasks(listed);
+        Ok(())
+    }
+
+    /// Returns the endpoints to dial: those of the `others` in the store, and of stopped gateways.
+    fn list_endpoints(&self, others: &[GatewayRecord]) -> BTreeSet<PeerEndpoint> {
+        let mut listed: BTreeSet<PeerEndpoint> = others
+            .iter()
+            .map(|gateway| PeerEndpoint {
+                gateway: gateway.id,
+                address: gateway.address.clone(),
+            })
+            .collect();
+
+        // A stopped gateway may have started again, and only one of us may have the store.
+        let own = self.dialer.hello.gateway_id;
+        let stopped = self.store.view().read(Records::stopped_gateways);
+        for (gateway, address) in stopped {
+            if gateway.number() != own && others.iter().all(|peer| peer.id != gateway) {
+                listed.insert(PeerEndpoint { gateway, address });
+            }
+        }
+        listed
+    }
+
+    /// Updates the conditions about those of the `others` that are not `reachable`.
+    fn report_lost_peers(
+        &mut self,
+        others: &[GatewayRecord],
+        reachable: &BTreeSet<GatewayId>,
+        conditions: &ProcessConditions,
+    ) {
+        let lost: Vec<_> = others
+            .iter()
+            .filter(|peer| !reachable.contains(&peer.id))
+            .collect();
+        for (kind, detail) in self.lost.update(&lost, Instant::now()) {
+            conditions.set(kind, detail.as_deref());
+        }
+    }
+
+    /// Starts a task for each of the `listed` endpoints that has no running one.
+    fn spawn_dial_tasks(&mut self, listed: BTreeSet<PeerEndpoint>) {
         self.dial_tasks
             .retain(|_, dial_task| !dial_task.task.is_finished());
+
         for endpoint in listed {
             let btree_map::Entry::Vacant(entry) = self.dial_tasks.entry(endpoint) else {
                 continue;
             };
             let (is_listed, listed_rx) = watch::channel(true);
-            let task = self.tasks.spawn(
-                self.dialer
-                    .clone()
-                    .maintain_tunnel(entry.key().clone(), listed_rx),
-            );
+            let dialer = self.dialer.clone();
+            let task = self
+                .tasks
+                .spawn(dialer.maintain_tunnel(entry.key().clone(), listed_rx));
             entry.insert(DialTask { is_listed, task });
         }
-        Ok(())
     }
 }
 
@@ -253,10 +296,11 @@ impl PeerGatewayDialer {
     async fn maintain_tunnel(self, peer: PeerEndpoint, mut is_listed: watch::Receiver<bool>) {
         let PeerEndpoint { gateway, address } = peer;
         let mut backoff = Backoff::STANDARD;
-        let mut logged = false;
+        let mut has_warned = false;
         while *is_listed.borrow_and_update() {
             let started = Instant::now();
             let ended = self.run_tunnel(gateway, &address).await;
+
             let refusal = ended
                 .as_ref()
                 .err()
@@ -272,14 +316,16 @@ impl PeerGatewayDialer {
                     continue;
                 }
                 Ok(Some(TunnelClosed { reason, detail, .. })) => {
-                    logged = false;
+                    has_warned = false;
                     backoff.record_uptime(started.elapsed());
                     info!(%gateway, %reason, detail, "tunnel to peer gateway closed");
                 }
-                Err(error) if self.is_stopped(gateway) || std::mem::replace(&mut logged, true) => {
+                // One warning per outage is enough, and a stopped gateway is not expected to answer.
+                Err(error) if self.is_stopped(gateway) || has_warned => {
                     debug!(%gateway, address, error = &*error, "failed to connect to peer gateway");
                 }
                 Err(error) => {
+                    has_warned = true;
                     warn!(%gateway, address, error = error_chain(&*error), "failed to connect to a peer gateway, retrying; sessions cannot be forwarded to that gateway in the meantime");
                 }
             }
@@ -320,6 +366,7 @@ impl PeerGatewayDialer {
             handle.close(CloseReason::ConnectionLost, "echo check failed");
             return Err(error.into());
         }
+
         let peer = handle.ready().await?;
         info!(%gateway, address, "tunnel to peer gateway established");
         let number = self.peers.add_tunnel(gateway, handle.clone());
@@ -327,6 +374,8 @@ impl PeerGatewayDialer {
             closed = handle.closed() => Some(closed),
             () = handle.peer_handed_over() => None,
         };
+
+        // After a handover, this tunnel still carries sessions, and must not delay dialing the new process.
         let dialer = self.clone();
         let address = address.to_owned();
         tokio::spawn(async move {
@@ -348,6 +397,7 @@ impl PeerGatewayDialer {
         if !self.bundles.has_successor(process) {
             return;
         }
+
         match Box::pin(self.dial(gateway, address, GatewaySelector::sender_of(process))).await {
             Ok(handle) => {
                 handle
@@ -406,15 +456,10 @@ pub(super) async fn dial_peer(
     let mut attempts = 0;
     loop {
         attempts += 1;
-        match dial_with_server_name(
-            url,
-            gateway_server_name(gateway),
-            tls.clone(),
-            &Direct,
-            headers.clone(),
-        )
-        .await
-        {
+        let server_name = gateway_server_name(gateway);
+        let dialed =
+            dial_with_server_name(url, server_name, tls.clone(), &Direct, headers.clone()).await;
+        match dialed {
             Err(DialError::Tls {
                 failure: TlsFailure::WrongName { .. },
                 ..

@@ -28,6 +28,7 @@ pub async fn serve_request(incoming: IncomingSession, api: Router) {
         auth_state: Default::default(),
         identity: Err(IdentityError::NoCertificate),
     };
+
     let service = service_fn(move |mut request: Request<RequestBody>| {
         request.extensions_mut().insert(caller.clone());
         let api = api.clone();
@@ -36,6 +37,7 @@ pub async fn serve_request(incoming: IncomingSession, api: Router) {
             Ok::<_, Infallible>(response.unwrap_or_else(|never| match never {}))
         }
     });
+
     let stream = TokioIo::new(incoming.accept());
     let mut server = http2::Builder::new(TokioExecutor::new());
     let serving = server

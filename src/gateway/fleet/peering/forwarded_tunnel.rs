@@ -82,9 +82,10 @@ pub async fn forward_tunnel<B>(
         Some(generation) => peers.predecessor_url(generation),
         None => peers.inner.addresses.read().get(&gateway).cloned(),
     };
-    let (url, tls) = url
-        .zip(peers.inner.tls.get())
-        .ok_or(ForwardTunnelError::NoAddress)?;
+    let (Some(url), Some(tls)) = (url, peers.inner.tls.get()) else {
+        return Err(ForwardTunnelError::NoAddress);
+    };
+
     let headers = forwarded_headers(request.headers(), address, certificate);
     let dialed = timeout(
         peers.inner.timeouts.forward_dial,
@@ -145,14 +146,14 @@ fn forwarded_headers(
             headers.append(name, value.clone());
         }
     }
-    let certificate = certificate.map(|der| (CERTIFICATE_HEADER, BASE64_STANDARD.encode(der)));
-    for (name, text) in [(ADDRESS_HEADER, address.to_string())]
-        .into_iter()
-        .chain(certificate)
+
+    if let Ok(value) = HeaderValue::try_from(address.to_string()) {
+        headers.insert(ADDRESS_HEADER, value);
+    }
+    if let Some(der) = certificate
+        && let Ok(value) = HeaderValue::try_from(BASE64_STANDARD.encode(der))
     {
-        if let Ok(value) = HeaderValue::try_from(text) {
-            headers.insert(name, value);
-        }
+        headers.insert(CERTIFICATE_HEADER, value);
     }
     headers
 }
@@ -172,6 +173,7 @@ async fn copy_tunnel(
     if bbr && !socket.peer_addr()?.ip().to_canonical().is_loopback() {
         let _ = select_bbr(socket);
     }
+
     let (from_client, to_client) = split(client.stream);
     let (from_peer, to_peer) = split(peer.stream);
     let mut inbound = pin!(copy_direction(client.read_buf, from_client, to_peer));
@@ -180,6 +182,7 @@ async fn copy_tunnel(
         copied = inbound.as_mut() => (copied, Either::Left(outbound)),
         copied = outbound.as_mut() => (copied, Either::Right(inbound)),
     };
+
     // Closing a socket with unread data resets it, which could discard the tunnel's close frame.
     drop(timeout(close_timeout, other).await);
     Ok(copied?)

@@ -24,23 +24,39 @@ impl LostPeers {
     ) -> [(ConditionKind, Option<String>); 2] {
         self.0
             .retain(|id, _| lost.iter().any(|peer| peer.id == *id));
+
         let mut offline = Vec::new();
         let mut unreachable = Vec::new();
         for peer in lost {
-            if now >= *self.0.entry(peer.id).or_insert(now) + REPORT_DELAY {
-                let names = if peer.is_alive() {
-                    &mut unreachable
-                } else {
-                    &mut offline
-                };
-                names.push(format!("{} at {}", peer.id, peer.address));
+            let lost_since = *self.0.entry(peer.id).or_insert(now);
+            if now < lost_since + REPORT_DELAY {
+                continue;
+            }
+
+            // A peer that still records heartbeats is running, so the fault is in the network.
+            let name = format!("{} at {}", peer.id, peer.address);
+            if peer.is_alive() {
+                unreachable.push(name);
+            } else {
+                offline.push(name);
             }
         }
-        let describe = |names: Vec<String>| (!names.is_empty()).then(|| names.join(", "));
+
         [
-            (ConditionKind::PeerGatewayOffline, describe(offline)),
-            (ConditionKind::PeerGatewayUnreachable, describe(unreachable)),
+            (ConditionKind::PeerGatewayOffline, Self::describe(&offline)),
+            (
+                ConditionKind::PeerGatewayUnreachable,
+                Self::describe(&unreachable),
+            ),
         ]
+    }
+
+    /// Returns the detail of a condition about these peers, or `None` if there are none.
+    fn describe(names: &[String]) -> Option<String> {
+        if names.is_empty() {
+            return None;
+        }
+        Some(names.join(", "))
     }
 }
 

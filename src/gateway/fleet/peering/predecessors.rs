@@ -56,14 +56,15 @@ impl PeerGatewayDialer {
             peers: &self.peers,
             generation,
         };
+
         loop {
             match self.dial(gateway, &url, GatewaySelector::Any).await {
                 Ok(tunnel) => {
                     let peer = PeerGateway::new(gateway, tunnel.clone(), PeerLimits::default());
-                    predecessors
-                        .write()
-                        .entry(generation)
-                        .and_modify(|known| known.peer = Some(peer.clone()));
+                    if let Some(predecessor) = predecessors.write().get_mut(&generation) {
+                        predecessor.peer = Some(peer.clone());
+                    }
+
                     tokio::select! {
                         _ = tunnel.closed() => {}
                         never = report_drains(&peer, registry) => match never {},

@@ -192,23 +192,27 @@ impl GroupUsage {
             .saturating_duration_since(self.created)
             .saturating_sub(SETTLED_AGE)
             .as_secs();
-        let usage = self.own.iter().map(|(id, counts)| {
+
+        let mut usage = BTreeMap::new();
+        for (id, counts) in &self.own {
             let counts = counts.lock();
+            if counts.total == 0 {
+                continue;
+            }
+
             let young: u32 = counts
                 .by_second
                 .range(first_young..)
                 .map(|(_, count)| count)
                 .sum();
-            (
-                *id,
-                AgentUsage {
-                    sessions: counts.total,
-                    settled_sessions: counts.total - young,
-                    ..AgentUsage::default()
-                },
-            )
-        });
-        usage.filter(|(_, usage)| usage.sessions > 0).collect()
+            let agent_usage = AgentUsage {
+                sessions: counts.total,
+                settled_sessions: counts.total - young,
+                ..AgentUsage::default()
+            };
+            usage.insert(*id, agent_usage);
+        }
+        usage
     }
 }
 

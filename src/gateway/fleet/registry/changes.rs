@@ -73,10 +73,12 @@ impl ChangedGroups {
             state.clear_deadline(group);
             marked.insert(group);
         }
+
         state
             .subscribers
             .retain(|pending| pending.strong_count() > 0);
         let subscribers: Vec<_> = state.subscribers.iter().filter_map(Weak::upgrade).collect();
+
         // New sessions mark their group, and must not wait for this.
         drop(state);
         for pending in subscribers {

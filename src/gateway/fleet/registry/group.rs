@@ -211,6 +211,7 @@ impl GroupEntry {
             .entry(tunnel.agent)
             .or_insert_with(AgentEntry::new);
         let is_new_arrival = member.replace_old_tunnels(tunnel)?;
+
         member.tunnels.push(tunnel.clone());
         member.stopped = false;
         if is_new_arrival {
@@ -218,6 +219,7 @@ impl GroupEntry {
             member.latest = None;
             state.balancer.on_connect(tunnel.agent, now);
         }
+
         drop(state);
         self.notify_changed();
         Ok(())
@@ -282,9 +284,14 @@ impl GroupEntry {
             tunnel.handle.close(reason, "closed by the gateway");
             closed += 1;
         }
+
         if reason == CloseReason::Revoked {
-            let revoked = |id: &&AgentId| agent.is_none_or(|agent| agent == **id);
-            let gone: Vec<_> = state.members.keys().filter(revoked).copied().collect();
+            let gone: Vec<_> = state
+                .members
+                .keys()
+                .copied()
+                .filter(|id| agent.is_none_or(|agent| agent == *id))
+                .collect();
             for id in gone {
                 state.members.remove(&id);
                 // `remove_tunnel` will not find the agent when its tunnels close.
@@ -292,6 +299,7 @@ impl GroupEntry {
             }
             state.rebuild_table();
         }
+
         drop(state);
         self.notify_changed();
         closed
@@ -300,13 +308,14 @@ impl GroupEntry {
     /// Returns whether the group has changed.
     pub(super) fn apply_snapshot(&self, tunnel: &AgentTunnel, snapshot: Snapshot) -> bool {
         let mut state = self.state.lock();
-        let Some(member) = state
-            .members
-            .get_mut(&tunnel.agent)
-            .filter(|member| tunnel.id >= member.arrival)
-        else {
+        let Some(member) = state.members.get_mut(&tunnel.agent) else {
             return false;
         };
+        // A tunnel from before the agent last connected or restarted may still deliver an old report.
+        if tunnel.id < member.arrival {
+            return false;
+        }
+
         let previous = member.latest.as_deref();
         let is_heartbeat =
             previous.is_some_and(|previous| super::heartbeat::is_heartbeat(previous, &snapshot));
@@ -314,6 +323,7 @@ impl GroupEntry {
         if is_heartbeat {
             return false;
         }
+
         state.rebuild_table();
         drop(state);
         self.notify_changed();
@@ -412,8 +422,12 @@ impl GroupEntry {
     #[cfg(any(test, feature = "testing"))]
     pub fn ejected_agents(&self, now: Instant) -> Vec<AgentId> {
         let state = self.state.lock();
-        let ejected = |id: &&AgentId| state.balancer.ejected_until(**id, now).is_some();
-        state.members.keys().filter(ejected).copied().collect()
+        state
+            .members
+            .keys()
+            .copied()
+            .filter(|id| state.balancer.ejected_until(*id, now).is_some())
+            .collect()
     }
 
     pub fn with_health_tracker<T>(&self, with: impl FnOnce(&mut HealthTracker) -> T) -> T {
@@ -477,17 +491,19 @@ impl GroupEntry {
         let Some(known) = view.resources.get(resource) else {
             return false;
         };
-        let targets = known
+
+        let targets: Vec<_> = known
             .resource
             .targets()
-            .filter(|target| target.port() == address.port());
-        let targets = targets.map(ToString::to_string).collect::<Vec<_>>();
+            .filter(|target| target.port() == address.port())
+            .map(ToString::to_string)
+            .collect();
         let ip = address.ip().to_string();
-        let serving = state
+
+        state
             .members
             .iter()
-            .filter(|(id, _)| view.selects(**id, resource));
-        serving
+            .filter(|(id, _)| view.selects(**id, resource))
             .filter_map(|(_, member)| member.snapshot())
             .flat_map(|own| &own.self_report.resolved_targets)
             .any(|resolved| targets.contains(&resolved.target) && resolved.addresses.contains(&ip))
@@ -605,17 +621,20 @@ impl GroupEntryState {
         };
         member.tunnels.retain(|kept| kept.id != tunnel.id);
         member.control.take_if(|(number, _)| *number == tunnel.id);
-        if member.tunnels.is_empty() {
-            member.stopped = tunnel.announced_shutdown();
-            self.balancer.on_disconnect(tunnel.agent, Instant::now());
-            let known = self
-                .view()
-                .is_some_and(|view| view.members.contains_key(&tunnel.agent));
-            if !known {
-                self.members.remove(&tunnel.agent);
-            }
-            self.rebuild_table();
+        if !member.tunnels.is_empty() {
+            return;
         }
+
+        member.stopped = tunnel.announced_shutdown();
+        self.balancer.on_disconnect(tunnel.agent, Instant::now());
+
+        let is_member = self
+            .view()
+            .is_some_and(|view| view.members.contains_key(&tunnel.agent));
+        if !is_member {
+            self.members.remove(&tunnel.agent);
+        }
+        self.rebuild_table();
     }
 
     pub(super) fn is_member(&self, agent: AgentId) -> bool {
@@ -638,12 +657,14 @@ impl GroupEntryState {
             &local,
             self.recent_remote_agents(Instant::now()),
         );
+
         if table.config.version() != self.table.config.version() {
             self.pacing.apply_config(&table);
             self.outcomes.apply_config(&table);
             self.balancer
                 .retain_resources(|resource| table.resources.contains_key(resource));
         }
+
         if table != *self.table {
             self.table = Arc::new(table);
         }
@@ -670,28 +691,23 @@ impl AgentEntry {
     /// Closes the tunnels that `new` replaces. Fails if `new` is stale or would exceed the agent's
     /// tunnel limit. Returns whether the agent has just connected or restarted.
     fn replace_old_tunnels(&mut self, new: &AgentTunnel) -> Result<bool, TunnelAdmissionError> {
-        let same = |old: &AgentTunnel| old.hello.boot_id == new.hello.boot_id;
-        // During a hot restart, two generations have tunnels in the same slots.
-        let same_slot = |old: &AgentTunnel| {
-            old.hello.process() == new.hello.process() && old.hello.slot == new.hello.slot
-        };
-        let stale = self
-            .tunnels
-            .iter()
-            .any(|old| same_slot(old) && old.hello.connection_seq >= new.hello.connection_seq);
+        let is_stale = self.tunnels.iter().any(|old| {
+            is_same_slot(old, new) && old.hello.connection_seq >= new.hello.connection_seq
+        });
         // If two processes share an identity, the one that started later wins. Otherwise, they
         // would keep closing each other's tunnels.
-        let alive = |old: &AgentTunnel| old.liveness_and_draining().0 != Liveness::Dead;
-        let superseded = self
-            .tunnels
-            .iter()
-            .any(|old| old.hello.boot_id > new.hello.boot_id && alive(old));
-        if stale || superseded {
+        let is_superseded = self.tunnels.iter().any(|old| {
+            old.hello.boot_id > new.hello.boot_id && old.liveness_and_draining().0 != Liveness::Dead
+        });
+        if is_stale || is_superseded {
             return Err(TunnelAdmissionError::Stale);
         }
-        // Tunnels from an earlier boot are dead or soon will be.
-        let fenced = |old: &Arc<AgentTunnel>| !same(old) || same_slot(old);
-        let kept: Vec<_> = self.tunnels.iter().filter(|old| !fenced(old)).collect();
+
+        let kept: Vec<_> = self
+            .tunnels
+            .iter()
+            .filter(|old| !is_replaced_by(old, new))
+            .collect();
         let of_process = kept
             .iter()
             .filter(|old| old.hello.generation == new.hello.generation)
@@ -699,7 +715,11 @@ impl AgentEntry {
         if of_process >= MAX_TUNNELS_PER_AGENT || kept.len() >= 2 * MAX_TUNNELS_PER_AGENT {
             return Err(TunnelAdmissionError::TooMany);
         }
-        let restarted = self.tunnels.iter().any(|old| !same(old));
+
+        let restarted = self
+            .tunnels
+            .iter()
+            .any(|old| old.hello.boot_id != new.hello.boot_id);
         if restarted {
             // The new process may know less than the old one reported, and must not wait for the
             // old one's control permit.
@@ -707,8 +727,9 @@ impl AgentEntry {
             self.control = None;
             self.control_lock = Arc::new(Semaphore::new(1));
         }
+
         let is_new_arrival = self.tunnels.is_empty() || restarted;
-        for old in self.tunnels.extract_if(.., |old| fenced(old)) {
+        for old in self.tunnels.extract_if(.., |old| is_replaced_by(old, new)) {
             debug!(agent = %old.agent, tunnel = old.id, slot = old.hello.slot, "tunnel replaced by a newer connection");
             old.handle.close(
                 CloseReason::Fenced,
@@ -717,6 +738,17 @@ impl AgentEntry {
         }
         Ok(is_new_arrival)
     }
+}
+
+/// Whether `new` takes the place of `old`. Tunnels from an earlier boot are dead or soon will be.
+fn is_replaced_by(old: &AgentTunnel, new: &AgentTunnel) -> bool {
+    old.hello.boot_id != new.hello.boot_id || is_same_slot(old, new)
+}
+
+/// Also compares the process, because during a hot restart two generations have tunnels in the same
+/// slots.
+fn is_same_slot(old: &AgentTunnel, new: &AgentTunnel) -> bool {
+    old.hello.process() == new.hello.process() && old.hello.slot == new.hello.slot
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -737,6 +769,7 @@ impl GroupEntry {
         if state.is_connected(agent) {
             return AgentLiveness::Connected;
         }
+
         let remote = state
             .recent_remote_agents(Instant::now())
             .map(|(id, peer)| (*id, peer.dead_peers.contains(&agent)));
@@ -749,9 +782,11 @@ impl GroupEntry {
                     state.observe_agent(*id, peer).dead_peers().contains(&agent),
                 )
             });
-        let mut verdicts: BTreeMap<AgentId, bool> = remote.chain(local).collect();
-        verdicts.retain(|id, _| *id != agent && state.inputs.voters.voters.contains(id));
-        if verdicts.values().filter(|is_dead| **is_dead).count() * 2 > verdicts.len() {
+        let mut votes: BTreeMap<AgentId, bool> = remote.chain(local).collect();
+        votes.retain(|id, _| *id != agent && state.inputs.voters.voters.contains(id));
+
+        let dead_votes = votes.values().filter(|is_dead| **is_dead).count();
+        if dead_votes * 2 > votes.len() {
             AgentLiveness::Dead
         } else {
             AgentLiveness::Unknown

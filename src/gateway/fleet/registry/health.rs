@@ -124,6 +124,7 @@ impl GroupFacts {
         let enrolled = std::mem::take(&mut self.enrolled);
         let awaiting_approval = std::mem::take(&mut self.awaiting_approval);
         let revoked = std::mem::take(&mut self.revoked);
+
         for record in records {
             if record.is_revoked() {
                 self.revoked.insert(record.id);
@@ -142,6 +143,7 @@ impl GroupFacts {
                 self.enrolled.insert(record.id, Box::new(agent));
             }
         }
+
         enrolled != self.enrolled
             || awaiting_approval != self.awaiting_approval
             || revoked != self.revoked
@@ -201,11 +203,15 @@ impl GroupFacts {
                 .map(|kind| format!("the {kind} has a lock"))
                 .as_deref(),
         );
-        let mut holders = view.into_iter().flat_map(|view| view.members.keys());
-        let mut connected = seen.iter().filter(|(_, agent)| !agent.tunnels.is_empty());
+
         if raised.contains(ConditionKind::LogHoldersOffline)
-            && holders.all(|id| self.enrolled.get(id).is_none_or(|agent| agent.ephemeral))
-            && connected.any(|(id, _)| self.is_ephemeral(*id))
+            && view
+                .into_iter()
+                .flat_map(|view| view.members.keys())
+                .all(|id| self.enrolled.get(id).is_none_or(|agent| agent.ephemeral))
+            && seen
+                .iter()
+                .any(|(id, agent)| !agent.tunnels.is_empty() && self.is_ephemeral(*id))
         {
             raised.clear(ConditionKind::LogHoldersOffline);
         }
@@ -216,29 +222,34 @@ impl GroupFacts {
     /// being seen. Of those that enrolled in the same second, a connected one counts as newer.
     fn successor_of(&self, id: AgentId, is_connected: impl Fn(AgentId) -> bool) -> Option<AgentId> {
         let old = self.enrolled.get(&id)?;
-        let recency = |id, agent: &EnrolledAgent| (agent.enrolled_s, is_connected(id));
-        let namesakes = self
+        let (&newest_id, newest) = self
             .enrolled
             .iter()
-            .filter(|(_, other)| other.name == old.name);
-        let (newest_id, newest) = namesakes.max_by_key(|(id, other)| recency(**id, other))?;
-        let overlapped = old
-            .last_seen_s
-            .is_some_and(|seen_s| seen_s > newest.enrolled_s + MAX_SUCCESSOR_OVERLAP_S);
-        (recency(*newest_id, newest) > recency(id, old) && !overlapped).then_some(*newest_id)
+            .filter(|(_, agent)| agent.name == old.name)
+            .max_by_key(|(id, agent)| (agent.enrolled_s, is_connected(**id)))?;
+        if (newest.enrolled_s, is_connected(newest_id)) <= (old.enrolled_s, is_connected(id)) {
+            return None;
+        }
+
+        // Agents that have run side by side merely share a name.
+        match old.last_seen_s {
+            Some(seen_s) if seen_s > newest.enrolled_s + MAX_SUCCESSOR_OVERLAP_S => None,
+            _ => Some(newest_id),
+        }
     }
 
     /// Judges a certificate that expires at `not_after_s`, where 0 means unknown.
     fn certificate_state(&self, not_after_s: u64) -> CertificateState {
-        // Both branches bound the time, which may come from an agent.
-        let time = || UNIX_EPOCH + Duration::from_secs(not_after_s);
-        match not_after_s {
-            0 => CertificateState::Valid,
-            _ if not_after_s < self.now_s => CertificateState::Expired(time()),
-            _ if not_after_s < self.now_s + self.renewal_overdue_s => {
-                CertificateState::RenewalOverdue(time())
-            }
-            _ => CertificateState::Valid,
+        // The time may come from an agent, and has to be bounded before it is converted.
+        if not_after_s == 0 || not_after_s >= self.now_s + self.renewal_overdue_s {
+            return CertificateState::Valid;
+        }
+
+        let time = UNIX_EPOCH + Duration::from_secs(not_after_s);
+        if not_after_s < self.now_s {
+            CertificateState::Expired(time)
+        } else {
+            CertificateState::RenewalOverdue(time)
         }
     }
 }
@@ -301,6 +312,7 @@ pub fn evaluate_group(observed: &GroupObservation, facts: &GroupFacts) -> Health
     let mut ids: BTreeSet<AgentId> = facts.enrolled.keys().copied().collect();
     ids.extend(view.iter().flat_map(|view| view.members.keys()));
     ids.extend(seen.keys());
+
     let remote_agents = find_remote_agents(observed, facts);
     let path_failures = view
         .map(|view| count_unreachable_resources_by_agent(view, seen, &remote_agents))
@@ -317,10 +329,13 @@ pub fn evaluate_group(observed: &GroupObservation, facts: &GroupFacts) -> Health
             (id, (member, health))
         })
         .collect();
-    let serving = health
+
+    let serving: BTreeSet<AgentId> = health
         .iter()
-        .filter(|(_, (_, health))| health.status.is_serving());
-    let serving: BTreeSet<AgentId> = serving.map(|(id, _)| *id).collect();
+        .filter(|(_, (_, health))| health.status.is_serving())
+        .map(|(id, _)| *id)
+        .collect();
+
     let inputs = GroupObservations {
         members: health
             .values()
@@ -332,20 +347,28 @@ pub fn evaluate_group(observed: &GroupObservation, facts: &GroupFacts) -> Health
         raised: facts.raised_for_group(view, seen),
         expected_agents: facts.expected_agents,
     };
-    let evaluator = view.map(|view| ResourceEvaluator {
-        view,
-        seen,
-        facts,
-        group: &inputs,
-        serving: &serving,
-    });
-    let resources = evaluator.map(|all| all.evaluate_all()).unwrap_or_default();
+
+    let resources = match view {
+        Some(view) => {
+            let evaluator = ResourceEvaluator {
+                view,
+                seen,
+                facts,
+                group: &inputs,
+                serving: &serving,
+            };
+            evaluator.evaluate_all()
+        }
+        None => BTreeMap::new(),
+    };
+
     let site = assess_site(&inputs);
     let alerting = resources.values().filter(|status| !status.is_opted_out);
     let group = assess_group(site, alerting.map(|status| status.reason));
     let online = health
         .values()
         .filter(|(member, health)| member.tunnels > 0 && health.status != MemberStatus::NoResponse);
+
     HealthEvaluation {
         group,
         site,
@@ -412,11 +435,14 @@ fn member_observations(
     };
 
     let member = view.and_then(|view| view.members.get(&id));
-    let tunnels = seen.map_or(remote.is_some().into(), |seen| {
-        count_u32(seen.tunnels.iter())
-    });
+    let tunnels = match (seen, remote) {
+        (Some(seen), _) => count_u32(seen.tunnels.iter()),
+        (None, Some(_)) => 1,
+        (None, None) => 0,
+    };
     let snapshot = seen.and_then(|seen| seen.snapshot.as_ref());
     let enrolled = facts.enrolled.get(&id);
+
     let mut reported = snapshot
         .map(|own| convert::reported_conditions_from_proto(&own.self_report.conditions))
         .unwrap_or_default();
@@ -430,10 +456,12 @@ fn member_observations(
         reported = remote.known_conditions();
     }
     reported.set(ConditionKind::ViaPeerGateway, remote.map(|_| ""));
+
     if let Some(member) = member {
         let report = snapshot.and_then(|own| own.self_report.update.as_ref());
         versions::set_version_conditions(&mut reported, facts, id, &member.version, report);
     }
+
     let usage = facts.usage.get(&id);
     reported.set(
         ConditionKind::Ejected,
@@ -443,12 +471,14 @@ fn member_observations(
         ConditionKind::Slow,
         usage.and_then(AgentUsage::describe_slowness).as_deref(),
     );
+
     // Either source may not have heard of the latest renewal yet.
     let not_after_s = snapshot
         .map_or(0, |own| own.self_report.certificate_expires_s)
         .max(enrolled.map_or(0, |agent| agent.not_after_s));
     // Until a connected agent has reported, its record may be older than its certificate.
     let is_certificate_known = tunnels == 0 || snapshot.is_some();
+
     let successor = if tunnels == 0 {
         facts.successor_of(id, |other| {
             let seen = members.get(&other);
@@ -458,21 +488,23 @@ fn member_observations(
     } else {
         None
     };
+
     MemberObservations {
         admin_state: member.map(|member| member.admin_state),
         tunnels_serving: seen.map_or(tunnels, AgentObservation::serving_tunnels),
         tunnels,
         draining: seen.is_some_and(|seen| seen.tunnels.iter().any(|tunnel| tunnel.draining)),
         health: member.map_or(HealthState::Up, |member| member.health.status),
-        reachability: member
-            .and(view)
-            .map(|view| peer_reachability(view, members, id))
-            .unwrap_or_default(),
+        reachability: match view {
+            Some(view) if member.is_some() => peer_reachability(view, members, id),
+            _ => PeerReachability::default(),
+        },
         usage: snapshot.map(|own| own.usage).unwrap_or_default(),
         resources_down: 0,
-        revisions_behind: view.zip(snapshot).map_or(0, |(view, own)| {
-            view.installed_revision.saturating_sub(own.config.revision)
-        }),
+        revisions_behind: match (view, snapshot) {
+            (Some(view), Some(own)) => view.installed_revision.saturating_sub(own.config.revision),
+            _ => 0,
+        },
         voter: member.is_some_and(|member| member.role == Some(MembershipRole::Voter)),
         reported,
         revoked: facts.revoked.contains(&id),
@@ -548,25 +580,28 @@ fn count_unreachable_resources_by_agent(
     if down_by_resource.is_empty() {
         return BTreeMap::new();
     }
-    let serving = seen
+
+    let serving: BTreeSet<AgentId> = seen
         .iter()
-        .filter(|(_, member)| member.serving_tunnels() > 0);
-    let serving: BTreeSet<AgentId> = serving
+        .filter(|(_, member)| member.serving_tunnels() > 0)
         .map(|(id, _)| id)
         .chain(remote.keys())
         .copied()
         .filter(|id| view.members.contains_key(id))
         .collect();
+
     let mut path_failures = BTreeMap::new();
     for (resource, down) in down_by_resource {
         let selected = selected_agents(view, resource, &serving);
-        if selected
+        let is_reachable = selected
             .iter()
-            .any(|id| view.resource_status(*id, resource) == HealthState::Up)
-        {
-            for member in selected.into_iter().filter(|id| down.contains(id)) {
-                *path_failures.entry(member).or_default() += 1;
-            }
+            .any(|id| view.resource_status(*id, resource) == HealthState::Up);
+        if !is_reachable {
+            continue;
+        }
+
+        for member in selected.into_iter().filter(|id| down.contains(id)) {
+            *path_failures.entry(member).or_default() += 1;
         }
     }
     path_failures
@@ -595,24 +630,31 @@ impl HealthTracker {
             ConditionSubject::Resource(name) => evaluation.resources.contains_key(name),
             ConditionSubject::Group => true,
         });
+
         let history = &mut self.facts.history;
         history.retain_resources(|name| evaluation.resources.contains_key(name));
         let used = self.facts.outcomes.keys();
         self.facts.expectations = used
             .filter_map(|name| Some((name.clone(), evaluation.resources.get(name)?.expectation)))
             .collect();
+
         let since_ms = self.group.record(&evaluation.group.state(), now_ms);
         let mut previous: BTreeMap<_, _> = std::mem::take(&mut self.members).into_iter().collect();
         self.members.reserve_exact(evaluation.members.len());
-        let members = evaluation.members.iter().map(|(id, health)| {
-            let mut since = previous.remove(id).unwrap_or_default();
-            let since_ms = since.record(&health.status, now_ms);
-            self.members.push((*id, since));
-            (*id, since_ms)
-        });
+        let members_since_ms = evaluation
+            .members
+            .iter()
+            .map(|(id, health)| {
+                let mut since = previous.remove(id).unwrap_or_default();
+                let since_ms = since.record(&health.status, now_ms);
+                self.members.push((*id, since));
+                (*id, since_ms)
+            })
+            .collect();
+
         GroupHealthReport {
             since_ms,
-            members_since_ms: members.collect(),
+            members_since_ms,
             evaluation,
         }
     }

@@ -195,9 +195,11 @@ impl<'a> HealthRegistry<'a> {
             if has_local_usage(&group.state.lock(), Instant::now()) {
                 group.mark_changed();
             }
+
             let observed = group.observe();
             let policy = group.policy();
             let facts = &mut tracker.facts;
+
             let mut state = group.state.lock();
             let now = Instant::now();
             let has_peer_reports = state.has_recent_peer_reports(now);
@@ -207,6 +209,7 @@ impl<'a> HealthRegistry<'a> {
             facts.lacks_peer_reports = !has_peer_reports && state.is_reported_by_peers();
             facts.outcomes = state.outcomes.summarize(has_peer_reports, now_ms / 1_000);
             drop(state);
+
             facts.opted_out = self.registry.alert_labels().opted_out(group.id);
             facts.locked_by = policy
                 .locks
@@ -216,22 +219,30 @@ impl<'a> HealthRegistry<'a> {
             // Agents renew when half of the lifetime is left.
             facts.renewal_overdue_s = self.facts().certificate_lifetime_s.load(Relaxed) / 4;
             facts.port_errors = self.port_errors_of_group(group.id);
+
             let rollout = self.rollout();
             let attempt = rollout.attempts.get(&group.id);
             let failed = attempt.filter(|attempt| attempt.is_failing());
             facts.wanted_version = rollout.version_of(group.id).cloned().map(Box::new);
             facts.failed_update = failed.cloned().map(Box::new);
             facts.now_s = now_ms / 1_000;
+
             if let Some(at_s) = facts.next_certificate_change_s(&observed) {
                 self.registry
                     .mark_group_at(group.id, at_s.saturating_mul(1_000));
             }
+
             let evaluation = evaluate_group(&observed, facts);
             self.apply_conclusions(group, facts, &evaluation);
             let report = tracker.record(evaluation, now_ms);
+
             // Failures expire without any other change.
-            let mut outcomes = tracker.facts.outcomes.values();
-            if outcomes.any(SessionOutcomes::has_recent_failures) {
+            let has_recent_failures = tracker
+                .facts
+                .outcomes
+                .values()
+                .any(SessionOutcomes::has_recent_failures);
+            if has_recent_failures {
                 group.mark_changed();
             }
             // So does a success that outweighs failing health checks.
@@ -239,6 +250,7 @@ impl<'a> HealthRegistry<'a> {
             if resources.any(|status| status.reason == StateReason::OnlyHealthChecksFailing) {
                 group.mark_changed();
             }
+
             (observed, report)
         })
     }
@@ -418,12 +430,14 @@ impl<'a> HealthRegistry<'a> {
             if detail.is_none() && !tracker.facts.raised.contains_key(subject) {
                 return false;
             }
+
             let conditions = tracker.facts.raised.entry(subject.clone()).or_default();
             let before = conditions.get(kind).cloned();
             conditions.set(kind, detail);
             if conditions.get(kind) != before.as_ref() {
                 entry.mark_changed();
             }
+
             if conditions.is_empty() {
                 tracker.facts.raised.remove(subject);
             }
@@ -432,6 +446,7 @@ impl<'a> HealthRegistry<'a> {
         if was_raised == detail.is_some() {
             return;
         }
+
         let subject = match subject {
             ConditionSubject::Group => entry.label().to_string(),
             ConditionSubject::Agent(agent) => agent.to_string(),

@@ -10,9 +10,11 @@ const REFRESH_INTERVAL_S: u64 = 60;
 
 /// Returns whether a healthy agent's `next` report says the same as its `previous` one.
 pub(super) fn is_heartbeat(previous: &Snapshot, next: &Snapshot) -> bool {
-    let is_healthy =
-        |report: &Snapshot| report.quorum && report.usage.unhealthy_metrics().next().is_none();
     is_healthy(previous) && is_healthy(next) && without_gauges(previous) == without_gauges(next)
+}
+
+fn is_healthy(report: &Snapshot) -> bool {
+    report.quorum && report.usage.unhealthy_metrics().next().is_none()
 }
 
 fn without_gauges(report: &Snapshot) -> Snapshot {

@@ -23,6 +23,7 @@ impl InboundPacing {
             .resources
             .iter()
             .map(|(name, entry)| (Some(name), entry.resource.bandwidth));
+
         let mut previous = std::mem::take(&mut self.0);
         for (resource, limit) in resources.chain([(None, of_group)]) {
             let Some(rate) = limit.bytes_per_second(TrafficDirection::Inbound) else {
@@ -33,9 +34,11 @@ impl InboundPacing {
             shapers.send.set_rate(Some(rate));
             self.0.insert(key, shapers);
         }
-        previous
-            .values()
-            .for_each(|shapers| shapers.send.set_rate(None));
+
+        // Open sessions still hold the shapers of limits that were removed.
+        for shapers in previous.values() {
+            shapers.send.set_rate(None);
+        }
     }
 
     /// Returns the resource's and the group's shapers, unless neither has a limit.

@@ -86,12 +86,12 @@ pub(crate) fn set_locks(registry: &Registry, locks: Vec<LockRecord>) {
 /// Call this whenever the group's customer may have changed.
 pub(super) fn apply_locks(registry: &Registry, group: &GroupEntry) {
     let by_tenant = registry.inner.locks.by_tenant.lock();
-    let locks_of = |tenant| by_tenant.get(&tenant).cloned().unwrap_or_default();
     let tenant = Tenant::of_group(group.id, group.customer());
     let locks = GroupLocks {
-        of_tenant: locks_of(Some(tenant)),
-        of_global_callers: locks_of(None),
+        of_tenant: by_tenant.get(&Some(tenant)).cloned().unwrap_or_default(),
+        of_global_callers: by_tenant.get(&None).cloned().unwrap_or_default(),
     };
+
     if group.policy().locks != locks {
         group.update_policy(|policy| policy.locks = locks);
         group.notify_changed();

@@ -107,10 +107,12 @@ impl TargetReport {
 impl RemoteAgent {
     /// Returns the agent's conditions, without those that only a later version knows.
     pub(super) fn known_conditions(&self) -> ConditionSet {
-        let decode = |(code, detail): (&String, &String)| {
-            Some(Condition::new(ConditionKind::from_code(code)?, detail))
-        };
-        self.conditions.iter().filter_map(decode).collect()
+        self.conditions
+            .iter()
+            .filter_map(|(code, detail)| {
+                Some(Condition::new(ConditionKind::from_code(code)?, detail))
+            })
+            .collect()
     }
 }
 
@@ -120,22 +122,25 @@ pub fn describe_local_agents(
     group: &GroupObservation,
     health: &HealthEvaluation,
 ) -> BTreeMap<AgentId, RemoteAgent> {
-    let connected = group
-        .members
-        .iter()
-        .filter(|(_, agent)| agent.serving_tunnels() > 0);
-    let described = connected.filter_map(|(id, agent)| {
-        let report = agent.snapshot.as_ref()?;
-        let conditions = health.members.get(id)?.conditions.iter();
+    let mut described = BTreeMap::new();
+    for (id, agent) in &group.members {
+        if agent.serving_tunnels() == 0 {
+            continue;
+        }
+        let (Some(report), Some(member)) = (&agent.snapshot, health.members.get(id)) else {
+            continue;
+        };
+
         // Each gateway derives these from the usage that all of them publish.
-        let conditions = conditions
-            .filter(|one| !matches!(one.kind, ConditionKind::Ejected | ConditionKind::Slow));
+        let conditions = member.conditions.iter().filter(|condition| {
+            !matches!(condition.kind, ConditionKind::Ejected | ConditionKind::Slow)
+        });
         let failing_targets = report
             .self_report
             .failing_targets
             .iter()
             .take(MAX_FAILING_CHECKS);
-        let described = RemoteAgent {
+        let remote = RemoteAgent {
             revision: report.config.revision,
             probed_revision: report.self_report.probed_revision,
             version: report.running_version().map(shorten),
@@ -146,7 +151,7 @@ pub fn describe_local_agents(
                 .filter(|peer| health.members.contains_key(peer))
                 .collect(),
             conditions: conditions
-                .map(|one| (one.kind.code().to_owned(), shorten(&one.detail)))
+                .map(|condition| (condition.kind.code().to_owned(), shorten(&condition.detail)))
                 .collect(),
             failing: group
                 .view
@@ -162,9 +167,9 @@ pub fn describe_local_agents(
                 .map(|url| shorten(url))
                 .collect(),
         };
-        Some((*id, described))
-    });
-    described.collect()
+        described.insert(*id, remote);
+    }
+    described
 }
 
 impl Registry {
@@ -227,9 +232,11 @@ impl Registry {
         let Some(entry) = self.get_group(group) else {
             return;
         };
+
         let mut state = entry.state.lock();
         let ids = agents.keys().copied().collect();
         state.balancer.set_remote_members(ids, Instant::now());
+
         if state.usage.peers != usage
             || state.outcomes.peers != outcomes
             || state.unreachable_agents != unreachable_agents
@@ -239,6 +246,7 @@ impl Registry {
             state.usage.peers = usage;
             entry.mark_changed();
         }
+
         if state.remote_agents != agents {
             state.remote_agents = agents;
             state.rebuild_table();
@@ -262,8 +270,12 @@ impl Registry {
 
     /// Marks the groups whose reports have stopped counting. Call this every second.
     pub fn expire_peer_reports(&self, now: Instant) {
-        let is_old = |at: &mut Instant| now >= *at + MAX_REPORT_AGE;
-        let expired = self.inner.peer_reports.0.write().take_if(is_old);
+        let expired = self
+            .inner
+            .peer_reports
+            .0
+            .write()
+            .take_if(|at| now >= *at + MAX_REPORT_AGE);
         if expired.is_some() {
             for entry in self.groups_with_peer_reports() {
                 entry.mark_changed();
@@ -299,10 +311,13 @@ impl GroupEntryState {
             let mut reported = self.remote_agents.keys().chain(&self.unreachable_agents);
             return reported.any(|id| !self.is_connected(*id));
         }
-        let is_hidden =
-            |id: &AgentId| !self.is_connected(*id) && !self.remote_agents.contains_key(id);
+
+        let has_hidden_agent = self
+            .unreachable_agents
+            .iter()
+            .any(|id| !self.is_connected(*id) && !self.remote_agents.contains_key(id));
         let has_member = self.connected_agents().any(|(id, _)| self.is_member(*id));
-        self.unreachable_agents.iter().any(is_hidden) || !has_member && self.has_member_at_peer()
+        has_hidden_agent || (!has_member && self.has_member_at_peer())
     }
 
     pub(super) fn has_recent_peer_reports(&self, now: Instant) -> bool {

@@ -74,21 +74,16 @@ pub(crate) struct ReservedBytes {
 
 pub fn tenant_report_budget(registry: &Registry, group: GroupId) -> Arc<TenantReportBudget> {
     let tenant = registry.directory().tenant(group);
-    let create = || {
+    let mut budgets = registry.inner.report_budgets.lock();
+    let budget = budgets.entry(tenant).or_insert_with(|| {
         Arc::new(TenantReportBudget {
             cpu: CpuShare::new(TENANT_CPU_DIVISOR),
             expansion: Arc::new(ExpansionLimit::new(TENANT_EXPANSION_RATE)),
             reserved_bytes: AtomicU64::new(0),
             fetches: Arc::new(Semaphore::new(CONCURRENT_FETCHES)),
         })
-    };
-    registry
-        .inner
-        .report_budgets
-        .lock()
-        .entry(tenant)
-        .or_insert_with(create)
-        .clone()
+    });
+    budget.clone()
 }
 
 /// Reserves memory for a snapshot from one of the group's agents.

@@ -36,18 +36,19 @@ pub fn is_balanced(registry: &Registry, group: GroupId) -> bool {
     let Some(group) = registry.get_group(group) else {
         return true;
     };
+
     let state = group.state.lock();
     let now = Instant::now();
     let usage = total_usage(&state, now);
-    let has_excess = |resource: &Name, known: &Resource| {
-        let mut agents = state.table.selected_agents(resource, known).into_iter();
-        agents.any(|agent| excess_fraction(&state, agent, resource, &usage, now) > 0.0)
-    };
-    !state
-        .table
-        .resources
-        .iter()
-        .any(|(name, known)| has_excess(name, &known.resource))
+
+    for (name, known) in state.table.resources.iter() {
+        for agent in state.table.selected_agents(name, &known.resource) {
+            if excess_fraction(&state, agent, name, &usage, now) > 0.0 {
+                return false;
+            }
+        }
+    }
+    true
 }
 
 /// Retires the database sessions by which the group's agents exceed their shares, and returns
@@ -65,21 +66,24 @@ pub fn rebalance(
     let Some(group) = registry.get_group(group) else {
         return 0;
     };
+
     let now = Instant::now();
     let state = group.state.lock();
-    let excess = match registry.is_lingering() {
+    let excess = if registry.is_lingering() {
         // This process no longer knows the agents' loads. Its clients reconnect to the
         // successor, which does.
-        true => open
-            .iter()
+        open.iter()
             .filter(|session| can_move(&state, session))
-            .collect(),
-        false => select_excess_sessions(&state, open, now),
+            .collect()
+    } else {
+        select_excess_sessions(&state, open, now)
     };
     drop(state);
+
     if dry_run {
         return excess.len() as u32;
     }
+
     start_rebalancing(&mut group.state.lock(), now);
     let tunnels = group.all_tunnels();
     let mut retired = 0;
@@ -88,12 +92,17 @@ pub fn rebalance(
             continue;
         };
         let delay = delay_for_request(rand::random());
-        let mut tunnels = tunnels.iter().filter(|tunnel| tunnel.agent == chosen);
-        retired += u32::from(tunnels.any(|tunnel| {
-            tunnel
-                .handle
-                .retire(number, delay, "group is being rebalanced")
-        }));
+        let is_retired = tunnels
+            .iter()
+            .filter(|tunnel| tunnel.agent == chosen)
+            .any(|tunnel| {
+                tunnel
+                    .handle
+                    .retire(number, delay, "group is being rebalanced")
+            });
+        if is_retired {
+            retired += 1;
+        }
     }
     retired
 }
@@ -202,9 +211,10 @@ impl GroupEntry {
 
     /// Wakes the sessions if an operator has started, changed or canceled a drain.
     pub(super) fn announce_drains(&self, old: &RoutingTable, new: &RoutingTable) {
-        let drain_in = |table: &RoutingTable, agent| table.members.get(agent)?.drain;
-        let mut agents = new.members.keys();
-        if agents.any(|agent| drain_in(old, agent) != drain_in(new, agent)) {
+        let has_changed = new.members.iter().any(|(agent, member)| {
+            old.members.get(agent).and_then(|before| before.drain) != member.drain
+        });
+        if has_changed {
             self.drain_announced.notify_waiters();
         }
     }
@@ -225,6 +235,7 @@ fn select_excess_sessions<'a>(
             by_agent.entry(agent).or_default().push(session);
         }
     }
+
     let mut selected = Vec::new();
     for (agent, carried) in by_agent {
         let mut excess_by_resource = BTreeMap::new();
@@ -251,26 +262,30 @@ fn excess_fraction(
     usage: &BTreeMap<AgentId, AgentUsage>,
     now: Instant,
 ) -> f64 {
-    let Some(known) = state
-        .table
-        .resources
-        .get(resource)
-        .filter(|known| can_rebalance(&known.resource))
-    else {
+    let Some(known) = state.table.resources.get(resource) else {
         return 0.0;
     };
-    let sessions_of = |agent: AgentId| usage.get(&agent).map_or(0, |usage| usage.sessions);
+    if !can_rebalance(&known.resource) {
+        return 0.0;
+    }
+
     let selected = state.table.selected_agents(resource, &known.resource);
     let total = selected
         .into_iter()
-        .map(sessions_of)
+        .map(|agent| sessions_of(usage, agent))
         .fold(0, u32::saturating_add);
+
     let mut eligible = eligible_agents(state, resource, now);
     for candidate in &mut eligible {
-        candidate.in_flight = sessions_of(candidate.agent);
+        candidate.in_flight = sessions_of(usage, candidate.agent);
     }
-    let sessions = sessions_of(agent);
+
+    let sessions = sessions_of(usage, agent);
     f64::from(count_excess_sessions(agent, sessions, total, &eligible)) / f64::from(sessions.max(1))
+}
+
+fn sessions_of(usage: &BTreeMap<AgentId, AgentUsage>, agent: AgentId) -> u32 {
+    usage.get(&agent).map_or(0, |usage| usage.sessions)
 }
 
 fn can_move(state: &GroupEntryState, session: &CarriedSession) -> bool {
@@ -283,12 +298,12 @@ fn enabled_agents(state: &GroupEntryState, resource: &Name) -> Vec<AgentId> {
         return Vec::new();
     };
 
-    let is_enabled = |agent: &AgentId| {
+    let mut agents = state.table.selected_agents(resource, &known.resource);
+    agents.retain(|agent| {
         let member = state.table.members.get(agent);
         member.is_some_and(|member| member.admin_state == MemberAdminState::Enabled)
-    };
-    let selected = state.table.selected_agents(resource, &known.resource);
-    selected.into_iter().filter(is_enabled).collect()
+    });
+    agents
 }
 
 fn start_rebalancing(state: &mut GroupEntryState, now: Instant) {
@@ -308,6 +323,7 @@ fn eligible_agents(state: &GroupEntryState, resource: &Name, now: Instant) -> Ve
     let Some(known) = state.table.resources.get(resource) else {
         return Vec::new();
     };
+
     let selected = state
         .table
         .selected_agents(resource, known.serving(state.table.installed_revision));
@@ -315,6 +331,7 @@ fn eligible_agents(state: &GroupEntryState, resource: &Name, now: Instant) -> Ve
         .into_iter()
         .filter_map(|agent| connected_candidate(state, resource, agent, now))
         .collect();
+
     let policy = known.resource.effective_policy();
     let request = RoutingRequest {
         resource,

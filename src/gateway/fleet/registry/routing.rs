@@ -19,7 +19,7 @@ use warren_core::{
 use warren_tunnel::{Liveness, shaper::ShaperPair};
 
 use super::{
-    AgentTunnel, GroupEntry,
+    AgentTunnel, GroupEntry, RoutedResource, RoutingTable,
     agent_usage::CountedSession,
     group::{AgentEntry, GroupEntryState},
 };
@@ -155,61 +155,53 @@ impl GroupEntryState {
         if !view.resources.contains_key(resource) {
             return ResourceAvailability::Available;
         }
+
         let now = Instant::now();
-        let local = self
-            .members
-            .iter()
-            .filter(|(id, _)| view.selects(**id, resource));
-        let local =
-            local.map(|(id, member)| (member, self.local_candidate(resource, *id, member, now)));
-        let is_available = |candidate: &Candidate| {
-            let may = candidate.is_member && candidate.admin_state == MemberAdminState::Enabled;
-            may && matches!(
-                candidate.tunnels,
-                TunnelAvailability::Serving | TunnelAvailability::Suspect
-            )
-        };
-        let mut local = local
-            .filter(|(_, candidate)| is_available(candidate))
-            .peekable();
-        if local.peek().is_none() {
+        let mut has_available_agent = false;
+        for (id, member) in &self.members {
+            if !view.selects(*id, resource) {
+                continue;
+            }
+            let candidate = self.local_candidate(resource, *id, member, now);
+            let is_available = candidate.is_member
+                && candidate.admin_state == MemberAdminState::Enabled
+                && matches!(
+                    candidate.tunnels,
+                    TunnelAvailability::Serving | TunnelAvailability::Suspect
+                );
+            if !is_available {
+                continue;
+            }
+
+            // One successful probe does not mark a target as up yet, but it is enough to let
+            // callers try.
+            if candidate.health != HealthState::Down || member.is_recovering(resource) {
+                return ResourceAvailability::Available;
+            }
+            has_available_agent = true;
+        }
+        if !has_available_agent {
             return ResourceAvailability::NoAgent;
         }
-        // One successful probe does not mark a target as up yet, but it is enough to let callers
-        // try.
-        let is_recovering = |member: &AgentEntry| {
-            let own = member.snapshot();
-            own.is_some_and(|own| {
-                own.self_report
-                    .recovering_resources
-                    .iter()
-                    .any(|name| name == resource.as_str())
-            })
-        };
-        if local.any(|(member, candidate)| {
-            candidate.health != HealthState::Down || is_recovering(member)
-        }) {
-            return ResourceAvailability::Available;
-        }
+
         // Without quorum, the replicated results of agents that have exited are never updated.
-        let connected = || {
-            self.connected_agents()
-                .filter(|(id, _)| view.members.contains_key(*id))
-        };
-        let has_exited = |id: &AgentId| {
-            connected().all(|(_, member)| {
-                member
-                    .snapshot()
-                    .is_some_and(|own| own.exited_peers.contains(id))
-            })
-        };
-        let mut selected = view
+        let everywhere = view
             .members
             .keys()
-            .filter(|id| view.selects(**id, resource) && !has_exited(id));
-        let everywhere =
-            selected.all(|id| view.resource_status(*id, resource) == HealthState::Down);
+            .filter(|id| view.selects(**id, resource) && !self.has_exited(view, **id))
+            .all(|id| view.resource_status(*id, resource) == HealthState::Down);
         ResourceAvailability::Down { everywhere }
+    }
+
+    /// Returns whether every connected member reports that `agent` has exited.
+    fn has_exited(&self, view: &RoutingTable, agent: AgentId) -> bool {
+        self.connected_agents()
+            .filter(|(id, _)| view.members.contains_key(*id))
+            .all(|(_, member)| {
+                member
+                    .snapshot()
+                    .is_some_and(|own| own.exited_peers.contains(&agent))
+            })
     }
 
     fn route(&mut self, request: RouteRequest<'_>, random: u64, now: Instant) -> RouteResult {
@@ -220,6 +212,7 @@ impl GroupEntryState {
             only,
             ..
         } = request;
+
         if self.inputs.suspended.contains(resource) {
             return RouteResult::Suspended;
         }
@@ -229,28 +222,15 @@ impl GroupEntryState {
         let Some(known) = view.resources.get(resource) else {
             return RouteResult::UnknownResource;
         };
-        let serving = known.serving(view.installed_revision);
+
         let policy = known.resource.effective_policy();
-        let mut selected = if serving.agents.is_all() && policy != Policy::ActiveStandby {
-            let joining = self
-                .members
-                .keys()
-                .filter(|id| !view.members.contains_key(*id));
-            view.members.keys().chain(joining).copied().collect()
-        } else {
-            view.selected_agents(resource, serving)
-        };
+        let mut selected = self.routable_agents(&view, resource, known);
         if selected.is_empty() {
             return RouteResult::NoneSelected;
         }
         selected.retain(|id| only.is_none_or(|only| only == *id));
-        let candidate = |id: &AgentId| {
-            if self.is_tried_at_peers(*id, request, policy, now) {
-                return Some(self.remote_candidate(resource, *id, now));
-            }
-            Some(self.local_candidate(resource, *id, self.members.get(id)?, now))
-        };
-        let candidates: Vec<_> = selected.iter().filter_map(candidate).collect();
+        let candidates = self.candidates(&selected, request, policy, now);
+
         let min_revision = known.required_revision(view.installed_revision);
         // No agent is behind for lacking a change that is still pending.
         let revision = known
@@ -268,6 +248,7 @@ impl GroupEntryState {
         let plan = self
             .balancer
             .rank_candidates(balance_request, &candidates, random, now);
+
         if only.is_some() && plan.rule == SelectionRule::Panic {
             // The peer may have a healthy agent.
             return RouteResult::NoAgent(plan);
@@ -275,6 +256,7 @@ impl GroupEntryState {
         let Some(&agent) = plan.choices.first() else {
             return RouteResult::NoAgent(plan);
         };
+
         let is_remote = self.is_tried_at_peers(agent, request, policy, now);
         let tunnel = if is_remote {
             None
@@ -284,12 +266,14 @@ impl GroupEntryState {
         if tunnel.is_none() && !is_remote {
             return RouteResult::NoAgent(plan);
         }
+
         // A request that is diverted for a comparison does not move its connection.
         if let Some(affinity) = request.affinity
             && (plan.assignment.is_none() || balance_request.affinity.is_none())
         {
             *affinity.lock() = Some(agent);
         }
+
         let counted = self.usage.count_session(agent, only.is_some(), now);
         RouteResult::Agent(Box::new(ChosenAgent {
             session: RoutedSession {
@@ -319,6 +303,45 @@ impl GroupEntryState {
         }))
     }
 
+    /// Returns the agents that may serve a resource. If it has no selection or order of agents,
+    /// those that are still joining count too.
+    fn routable_agents(
+        &self,
+        view: &RoutingTable,
+        resource: &Name,
+        known: &RoutedResource,
+    ) -> Vec<AgentId> {
+        let serving = known.serving(view.installed_revision);
+        if !serving.agents.is_all() || known.resource.effective_policy() == Policy::ActiveStandby {
+            return view.selected_agents(resource, serving);
+        }
+
+        let joining = self
+            .members
+            .keys()
+            .filter(|id| !view.members.contains_key(*id));
+        view.members.keys().chain(joining).copied().collect()
+    }
+
+    /// Describes those of `agents` that are known here, or worth trying at a peer gateway.
+    fn candidates(
+        &self,
+        agents: &[AgentId],
+        request: RouteRequest<'_>,
+        policy: Policy,
+        now: Instant,
+    ) -> Vec<Candidate> {
+        let mut candidates = Vec::new();
+        for &id in agents {
+            if self.is_tried_at_peers(id, request, policy, now) {
+                candidates.push(self.remote_candidate(request.resource, id, now));
+            } else if let Some(member) = self.members.get(&id) {
+                candidates.push(self.local_candidate(request.resource, id, member, now));
+            }
+        }
+        candidates
+    }
+
     /// Returns whether a session would reach `agent` through a peer gateway.
     fn is_tried_at_peers(
         &self,
@@ -333,6 +356,7 @@ impl GroupEntryState {
         let Some(member) = self.table.members.get(&agent) else {
             return false;
         };
+
         let local = self
             .members
             .get(&agent)
@@ -343,6 +367,7 @@ impl GroupEntryState {
         ) {
             return false;
         }
+
         // The peers' reports take a second or two, and stop during a store outage. Asking the peers
         // is the only way to know sooner, which is worth a round trip before a standby is used.
         let may_be_unreported =
@@ -431,13 +456,25 @@ impl AgentEntry {
                 (Liveness::Suspect, false) => TunnelAvailability::Suspect,
                 (Liveness::Alive, false) => TunnelAvailability::Serving,
             });
+
         // An agent drains as a whole, but announces it on each tunnel separately.
         let precedence = [
             TunnelAvailability::Suspect,
             TunnelAvailability::Serving,
             TunnelAvailability::Draining,
         ];
-        let rank = |state: &TunnelAvailability| precedence.iter().position(|other| other == state);
-        each.max_by_key(rank).unwrap_or(TunnelAvailability::None)
+        each.max_by_key(|state| precedence.iter().position(|ranked| ranked == state))
+            .unwrap_or(TunnelAvailability::None)
+    }
+
+    /// Returns whether the agent has had a successful probe of a `resource` that is still down.
+    fn is_recovering(&self, resource: &Name) -> bool {
+        let Some(own) = self.snapshot() else {
+            return false;
+        };
+        own.self_report
+            .recovering_resources
+            .iter()
+            .any(|name| name == resource.as_str())
     }
 }

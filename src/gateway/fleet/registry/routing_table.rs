@@ -183,6 +183,7 @@ impl RoutingTable {
             term: self.term,
             ..Self::default()
         };
+
         let voters: Vec<_> = inputs
             .voters
             .voters
@@ -192,6 +193,7 @@ impl RoutingTable {
         let newest = voters
             .iter()
             .max_by_key(|own| (own.quorum, own.epoch, own.applied));
+
         table.set_running_versions(local, remote.clone());
         table.set_resource_health(
             newest.map_or(&self.resource_health, |own| &own.resource_health),
@@ -199,6 +201,7 @@ impl RoutingTable {
             remote,
         );
         table.set_member_health(&voters);
+
         // A quorum needs a connected witness. A learner can be one if no voter is connected.
         let learners = local
             .values()
@@ -229,6 +232,7 @@ impl RoutingTable {
             .get(&id)
             .map(|member| member.health.clone())
             .unwrap_or_default();
+
         RoutedMember {
             name,
             peer_address,
@@ -244,27 +248,30 @@ impl RoutingTable {
     }
 
     fn resources_of(&self, config: &Arc<SignedConfig>) -> Arc<BTreeMap<Name, Arc<RoutedResource>>> {
-        let mut resources = self.resources.clone();
-        if config.version() != self.config.version() {
-            let resources = Arc::make_mut(&mut resources);
-            resources.retain(|name, _| config.resource(name).is_some());
-            let changed = config
-                .changes_from(&self.config)
-                .filter_map(|entry| RoutedResource::from_entry(entry));
-            for (name, resource) in changed {
-                let replaced = resources
-                    .get(name)
-                    .map(|old| Arc::new(old.serving(self.installed_revision).clone()));
-                resources.insert(
-                    name.clone(),
-                    Arc::new(RoutedResource {
-                        replaced,
-                        ..resource
-                    }),
-                );
-            }
+        let mut shared = self.resources.clone();
+        if config.version() == self.config.version() {
+            return shared;
         }
-        resources
+
+        let resources = Arc::make_mut(&mut shared);
+        resources.retain(|name, _| config.resource(name).is_some());
+        let changed = config
+            .changes_from(&self.config)
+            .filter_map(|entry| RoutedResource::from_entry(entry));
+        for (name, resource) in changed {
+            // The old definition keeps serving until the new revision is installed.
+            let replaced = resources
+                .get(name)
+                .map(|old| Arc::new(old.serving(self.installed_revision).clone()));
+            resources.insert(
+                name.clone(),
+                Arc::new(RoutedResource {
+                    replaced,
+                    ..resource
+                }),
+            );
+        }
+        shared
     }
 
     /// Replaces the versions that the group has recorded with those that connected agents report.
@@ -288,6 +295,7 @@ impl RoutingTable {
         local: &LocalReports<'_>,
         remote: impl Iterator<Item = (&'a AgentId, &'a RemoteAgent)>,
     ) {
+        // An agent's own report overrides what is replicated about it, and a local report overrides a peer gateway's.
         let mut health = replicated.clone();
         for (id, agent) in remote {
             let Some(failing) = &agent.failing else {
@@ -300,11 +308,13 @@ impl RoutingTable {
                     .map(|(resource, record)| ((*id, resource.clone()), record.clone())),
             );
         }
+
         health.retain(|(of, _), _| !local.contains_key(of));
         for (id, own) in local {
             let reports = own.resource_health.iter().filter(|((of, _), _)| of == id);
             health.extend(reports.map(|(key, record)| (key.clone(), record.clone())));
         }
+
         health.retain(|(of, resource), _| self.selects(*of, resource));
         self.resource_health = health;
     }
@@ -344,7 +354,9 @@ impl RoutingTable {
 /// Returns the most frequent value, or the first of several equally frequent ones.
 fn most_frequent<T: Copy + PartialEq>(all: impl Iterator<Item = T>) -> Option<T> {
     let all: Vec<T> = all.collect();
-    let count = |one: &T| all.iter().filter(|other| *other == one).count();
-    let best = all.iter().map(count).max()?;
-    all.iter().copied().find(|one| count(one) == best)
+    // `max_by_key` returns the last of several maxima.
+    all.iter()
+        .rev()
+        .max_by_key(|value| all.iter().filter(|other| other == value).count())
+        .copied()
 }

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use warren_core::id::{AgentId, GroupId};
 use warren_identity::PeerIdentity;
 use warren_net::handover::MAX_PREDECESSORS;
-use warren_tunnel::{CloseReason, Hello, Liveness, TunnelClosed, TunnelHandle, TunnelStatus};
+use warren_tunnel::{CloseReason, Hello, Liveness, TunnelHandle, TunnelStatus};
 
 use super::TunnelObservation;
 
@@ -112,9 +112,11 @@ impl AgentTunnel {
     /// Returns whether the agent announced a drain or a shutdown.
     pub(super) fn announced_shutdown(&self) -> bool {
         let status = self.status.borrow();
-        let closed =
-            |closed: &TunnelClosed| closed.by_peer && closed.reason == CloseReason::Shutdown;
-        status.peer_drain.is_some() || status.closed.as_ref().is_some_and(closed)
+        status.peer_drain.is_some()
+            || status
+                .closed
+                .as_ref()
+                .is_some_and(|closed| closed.by_peer && closed.reason == CloseReason::Shutdown)
     }
 
     pub(super) fn session_count(&self) -> u32 {

@@ -7,6 +7,7 @@
 
 use std::{error::Error, io, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use thiserror::Error;
@@ -24,12 +25,12 @@ use warren_core::{
     condition::ConditionKind, id::AgentId, limits::quota::QuotaExceeded,
     message_formatting::truncate,
 };
-use warren_store::{Store, clock::now_s};
+use warren_store::{AgentRecord, Store, clock::now_s};
 use warren_tunnel::{OpenError, OpenRequest, SessionStream};
 
 use crate::{
     metrics::{count_exceeded_quota, count_rejected_request},
-    registry::{AgentTunnel, ConditionSubject, Registry},
+    registry::{AgentTunnel, ConditionSubject, GroupEntry, Registry},
 };
 
 mod busy_target_sender;
@@ -84,8 +85,10 @@ pub(crate) async fn run_control_sessions(
         let Ok(_permit) = control_lock.acquire().await else {
             return;
         };
+
         let result = watch_group(&registry, &store, &tunnel).await;
         group.clear_control_client(&tunnel);
+
         match result {
             Ok(()) => debug!(agent = %tunnel.agent, "control session closed"),
             Err(
@@ -93,26 +96,34 @@ pub(crate) async fn run_control_sessions(
                 | ControlError::Decode(_)
                 | ControlError::Quota(_)),
             ) => {
-                match &error {
-                    ControlError::Quota(exceeded) => count_exceeded_quota(exceeded.quota),
-                    _ => count_rejected_request("invalid_snapshot"),
-                }
-                let detail = truncate(&error.to_string(), MAX_DETAIL_BYTES).into_owned();
-                warren_net::sampled!(warn, agent = %tunnel.agent, error = detail, "rejected an agent's snapshot of the group's state");
-                let subject = ConditionSubject::Agent(tunnel.agent);
-                registry.health().set_condition(
-                    tunnel.group,
-                    &subject,
-                    ConditionKind::ReportRejected,
-                    Some(&detail),
-                );
+                report_rejected_snapshot(&registry, &tunnel, &error);
             }
             Err(error) => {
                 debug!(agent = %tunnel.agent, error = &error as &dyn Error, "control session failed")
             }
         }
+
         sleep(registry.control_timeouts().retry_interval).await;
     }
+}
+
+/// Counts and logs a snapshot that was invalid or over a quota, and raises the agent's condition.
+fn report_rejected_snapshot(registry: &Registry, tunnel: &AgentTunnel, error: &ControlError) {
+    match error {
+        ControlError::Quota(exceeded) => count_exceeded_quota(exceeded.quota),
+        _ => count_rejected_request("invalid_snapshot"),
+    }
+
+    let detail = truncate(&error.to_string(), MAX_DETAIL_BYTES).into_owned();
+    warren_net::sampled!(warn, agent = %tunnel.agent, error = detail, "rejected an agent's snapshot of the group's state");
+
+    let subject = ConditionSubject::Agent(tunnel.agent);
+    registry.health().set_condition(
+        tunnel.group,
+        &subject,
+        ConditionKind::ReportRejected,
+        Some(&detail),
+    );
 }
 
 async fn watch_group(
@@ -123,6 +134,7 @@ async fn watch_group(
     let session = tunnel.handle.open(OpenRequest::control()).await?;
     let meter = session.meter();
     let channel = connect(session).await?;
+
     let start = async {
         let mut reader = SnapshotReader::start(channel.clone(), registry, tunnel.group).await?;
         Ok::<_, ControlError>(reader.read_latest().await?.map(|first| (first, reader)))
@@ -130,16 +142,17 @@ async fn watch_group(
     let stall_timeout = registry.control_timeouts().first_snapshot;
     let started = tunnel
         .handle
-        .run_until_stalled(stall_timeout, || meter.received(), start);
-    let started = started
+        .run_until_stalled(stall_timeout, || meter.received(), start)
         .await
         .ok_or(ControlError::Timeout(stall_timeout))??;
     let Some((first, reader)) = started else {
         return Ok(());
     };
+
     let client = ControlClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
     let group = registry.get_or_create_group(tunnel.group);
     group.set_control_client(tunnel, client.clone());
+
     let (details_tx, details_rx) = watch::channel(None);
     tokio::select! {
         result = snapshot_stream::apply_snapshots(registry, tunnel, first, reader, details_tx) => result,
@@ -164,63 +177,29 @@ async fn send_trust_updates(
     let mut agents = Vec::new();
     let mut last_sent = None;
     let mut proofs = Vec::new();
+
     loop {
         changes.mark_unchanged();
+
         let revocations = group.revocation_count();
         if revocations_read != Some(revocations) {
             match store.read_agents_of(tunnel.group).await {
-                Ok(found) => {
+                Ok(all_agents) => {
                     revocations_read = Some(revocations);
-                    agents = found;
+                    agents = all_agents;
                     agents.retain(|agent| agent.is_revoked());
                     proofs = revocation_proofs::sign(registry, &agents, &proofs);
                 }
                 Err(error) => log_update_failure_and_wait(registry, tunnel, &error).await,
             }
         }
-        let view = group.view();
-        let inputs = group.routing_inputs();
 
-        let (mut update, recheck_after) = member_trust_update::build_trust_update(
-            &agents,
-            view.as_deref(),
-            &inputs.voters,
-            registry.signer_public_keys(),
-            now_s(),
-        );
-        update.revocation_proofs.clone_from(&proofs);
-        update.expected_agents = registry.health().expected_agents(tunnel.group);
-        update.gateway_urls = registry.advertised_urls();
-        let policy = group.policy();
-        update.group_locked = policy
-            .locks
-            .covering(tunnel.group, policy.customer)
-            .is_some();
-        update.locked_resources = policy
-            .locks
-            .resources_of(tunnel.group)
-            .map(ToString::to_string)
-            .collect();
-        update.signed_voters = inputs
-            .signed_voters
+        let (update, recheck_after) =
+            current_trust_update(registry, &group, tunnel, &agents, &proofs);
+        let is_sent = last_sent
             .as_ref()
-            .map(ToString::to_string)
-            .unwrap_or_default();
-        let grant = inputs
-            .grant
-            .as_ref()
-            .filter(|grant| grant.seed == tunnel.agent);
-        update.grant = grant.map(ToString::to_string).unwrap_or_default();
-        // The index changes with every log entry. An agent needs it only to check its log when it
-        // connects.
-        let is_same = |last: &v1::UpdateTrustRequest| {
-            *last
-                == v1::UpdateTrustRequest {
-                    committed_index: last.committed_index,
-                    ..update.clone()
-                }
-        };
-        if !last_sent.as_ref().is_some_and(is_same) {
+            .is_some_and(|last| is_same_update(last, &update));
+        if !is_sent {
             // A failed update may have been applied all the same.
             last_sent = None;
             match timeout(timeouts.trust_update, client.update_trust(update.clone())).await {
@@ -233,21 +212,72 @@ async fn send_trust_updates(
                 Err(elapsed) => log_update_failure_and_wait(registry, tunnel, &elapsed).await,
             }
         }
+
         let has_failed = last_sent.is_none() || revocations_read != Some(revocations);
-        let due = async {
-            match has_failed
-                .then_some(timeouts.trust_retry_interval)
-                .or(recheck_after)
-            {
-                Some(recheck_after) => sleep(recheck_after).await,
-                None => std::future::pending().await,
-            }
+        let delay = if has_failed {
+            Some(timeouts.trust_retry_interval)
+        } else {
+            recheck_after
         };
-        tokio::select! {
-            _ = changes.changed() => {}
-            () = due => {}
+        match delay {
+            Some(delay) => _ = timeout(delay, changes.changed()).await,
+            None => _ = changes.changed().await,
         }
     }
+}
+
+/// Builds the trust update for the agent of `tunnel`. Also returns the time until a delayed
+/// revocation must be announced.
+fn current_trust_update(
+    registry: &Registry,
+    group: &GroupEntry,
+    tunnel: &AgentTunnel,
+    revoked: &[AgentRecord],
+    proofs: &[Bytes],
+) -> (v1::UpdateTrustRequest, Option<Duration>) {
+    let view = group.view();
+    let inputs = group.routing_inputs();
+    let (mut update, recheck_after) = member_trust_update::build_trust_update(
+        revoked,
+        view.as_deref(),
+        &inputs.voters,
+        registry.signer_public_keys(),
+        now_s(),
+    );
+    update.revocation_proofs = proofs.to_vec();
+    update.expected_agents = registry.health().expected_agents(tunnel.group);
+    update.gateway_urls = registry.advertised_urls();
+
+    let policy = group.policy();
+    update.group_locked = policy
+        .locks
+        .covering(tunnel.group, policy.customer)
+        .is_some();
+    update.locked_resources = policy
+        .locks
+        .resources_of(tunnel.group)
+        .map(ToString::to_string)
+        .collect();
+
+    if let Some(voters) = &inputs.signed_voters {
+        update.signed_voters = voters.to_string();
+    }
+    if let Some(grant) = &inputs.grant
+        && grant.seed == tunnel.agent
+    {
+        update.grant = grant.to_string();
+    }
+    (update, recheck_after)
+}
+
+/// Compares two updates without their log index, which changes with every entry. An agent needs it
+/// only to check its log when it connects.
+fn is_same_update(last: &v1::UpdateTrustRequest, next: &v1::UpdateTrustRequest) -> bool {
+    let next = v1::UpdateTrustRequest {
+        committed_index: last.committed_index,
+        ..next.clone()
+    };
+    *last == next
 }
 
 async fn log_update_failure_and_wait(
@@ -264,11 +294,15 @@ async fn connect(session: SessionStream) -> Result<Channel, ControlError> {
     // The channel uses only this session, and cannot reconnect.
     let session = Mutex::new(Some(session));
     let connector = tower::service_fn(move |_| {
-        let session = session.lock().take();
-        let closed =
-            || io::Error::new(io::ErrorKind::NotConnected, "the control session is closed");
-        std::future::ready(session.map(TokioIo::new).ok_or_else(closed))
+        std::future::ready(match session.lock().take() {
+            Some(session) => Ok(TokioIo::new(session)),
+            None => Err(io::Error::new(
+                io::ErrorKind::NotConnected,
+                "the control session is closed",
+            )),
+        })
     });
+
     let endpoint = Endpoint::from_static("http://control.warren.internal");
     Ok(endpoint.connect_with_connector(connector).await?)
 }

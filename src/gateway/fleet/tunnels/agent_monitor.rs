@@ -153,13 +153,17 @@ impl AgentMonitor {
         let mut ticks = interval(self.timeouts.tick_interval);
         let mut last_tick = Instant::now();
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             ticks.tick().await;
+
+            // After a stall of this process, nobody knows how long the agents have been online or offline.
             if std::mem::replace(&mut last_tick, Instant::now()).elapsed()
                 > self.timeouts.max_tick_gap
             {
                 self.presence.clear();
             }
+
             self.expire_rollback_condition();
             if let Err(error) = Box::pin(self.tick()).await {
                 debug!(
@@ -180,28 +184,34 @@ impl AgentMonitor {
             .registry
             .tunnels()
             .into_iter()
-            .map(|it| (it.agent, it))
+            .map(|tunnel| (tunnel.agent, tunnel))
             .collect();
+
         let changes = self.changes.take();
         // Agents may be unable to connect while the store fails, so this must fail too.
         self.store.view().refresh().await?;
+
         let unknown = local
             .values()
-            .filter(|tunnel| self.admitted(tunnel).is_none());
-        let unknown = Keys::Only(unknown.map(|tunnel| tunnel.group).collect());
+            .filter(|tunnel| self.admitted(tunnel).is_none())
+            .map(|tunnel| tunnel.group);
+        let unknown = Keys::Only(unknown.collect());
         let groups = unknown
             .union(changes.keys(Table::Groups))
             .union(changes.keys(Table::Agents));
         self.reload(&groups).await?;
+
         // A gateway that registers deletes the rows of those that the store does not have.
         self.is_published_uncertain |= changes.affects(Table::Gateways);
         changes.finish();
+
         let is_due = take_if_due(&mut self.reviewed_at, self.timeouts.review_interval);
         let affected = local
             .values()
             .filter(|tunnel| is_due || groups.contains(&tunnel.group));
         self.check_tunnels(affected.collect()).await?;
         self.publish_presence(&local, is_due).await?;
+
         if take_if_due(
             &mut self.addresses_checked_at,
             self.timeouts.address_check_interval,
@@ -209,18 +219,25 @@ impl AgentMonitor {
             self.relearn_peer_addresses().await?;
         }
         self.sweep(&local).await?;
+
         if is_due {
-            self.watched
-                .clone()
-                .into_iter()
-                .for_each(|group| self.review(group));
-            self.forget_unneeded_groups(&local);
-            let time = read_retention_time(&self.store).await?;
-            if time.is_in_doubt() {
-                set_agents_time(&self.store, self.median_agent_time_s(&local));
-            }
-            self.purge_swept(time.trusted_s).await?;
+            self.review_all(&local).await?;
         }
+        Ok(())
+    }
+
+    /// Does the checks that are due periodically, whether or not anything has changed.
+    async fn review_all(&mut self, local: &LocalAgents) -> Result<()> {
+        for group in self.watched.clone() {
+            self.review(group);
+        }
+        self.forget_unneeded_groups(local);
+
+        let time = read_retention_time(&self.store).await?;
+        if time.is_in_doubt() {
+            set_agents_time(&self.store, self.median_agent_time_s(local));
+        }
+        self.purge_swept(time.trusted_s).await?;
         Ok(())
     }
 
@@ -285,30 +302,29 @@ impl AgentMonitor {
                 .or_default()
                 .insert(agent.id, agent.clone());
         }
-        for group in agents
-            .iter()
-            .map(|agent| agent.group)
-            .collect::<BTreeSet<_>>()
-        {
+
+        let reloaded: BTreeSet<_> = agents.iter().map(|agent| agent.group).collect();
+        for group in reloaded {
             self.review(group);
         }
+
         // The store was restored while this gateway was running.
         for agent in &agents {
-            if !agent.is_revoked() && self.registry.is_revoked(agent.id) {
-                let id = agent.id;
-                let revoke = |store: Store| async move {
+            if agent.is_revoked() || !self.registry.is_revoked(agent.id) {
+                continue;
+            }
+
+            let id = agent.id;
+            let event = IdentityEvent::RevocationRelearned;
+            let detail = "revoked the agent again, because the store had forgotten its revocation";
+            self.tracker
+                .record(event, agent.subject(), detail, |store: Store| async move {
                     store
                         .agents()
                         .revoke_automatically(id, false, now_s())
                         .await
-                };
-                let event = IdentityEvent::RevocationRelearned;
-                let detail =
-                    "revoked the agent again, because the store had forgotten its revocation";
-                self.tracker
-                    .record(event, agent.subject(), detail, revoke)
-                    .await?;
-            }
+                })
+                .await?;
         }
         Ok(())
     }
@@ -316,25 +332,24 @@ impl AgentMonitor {
     /// Reports the group's restored agents, and decides whether the group needs periodic checks.
     fn review(&mut self, group: GroupId) {
         self.watched.remove(&group);
-        for agent in self
-            .groups
-            .get(&group)
-            .into_iter()
-            .flat_map(BTreeMap::values)
-        {
+        let Some(agents) = self.groups.get(&group) else {
+            return;
+        };
+
+        for agent in agents.values() {
             if needs_watching(agent) {
                 self.watched.insert(group);
             }
+
             if let Some(restored_s) = agent.history.restored_s {
                 let detail = format!("detected at {}", format_timestamp(restored_s));
-                let detail =
-                    (now_s() < restored_s + RESTORED_CONDITION_S).then_some(detail.as_str());
+                let is_recent = now_s() < restored_s + RESTORED_CONDITION_S;
                 let subject = ConditionSubject::Agent(agent.id);
                 self.registry.health().set_condition(
                     group,
                     &subject,
                     ConditionKind::Restored,
-                    detail,
+                    is_recent.then_some(detail.as_str()),
                 );
             }
         }
@@ -363,6 +378,7 @@ impl AgentMonitor {
                 }
                 continue;
             };
+
             let is_recorded = agent.history.boot_id == Some(tunnel.hello.boot_id & MAX_BOOT_ID);
             if !is_recorded && checks.len() < MAX_CLONE_CHECKS {
                 checks.push(self.tracker.check_established(tunnel));
@@ -378,30 +394,38 @@ impl AgentMonitor {
             .iter()
             .map(|(id, tunnel)| (*id, tunnel.hello.boot_id & MAX_BOOT_ID))
             .collect();
+
         if self.store.is_shared() {
             let agents = self.store.connected_agents();
             // A write that fails may have been committed all the same.
             let is_uncertain = std::mem::replace(&mut self.is_published_uncertain, true);
-            let published = match verify || is_uncertain {
-                true => &agents.list_connected(self.gateway).await?,
-                false => &self.published,
+            let published = if verify || is_uncertain {
+                &agents.list_connected(self.gateway).await?
+            } else {
+                &self.published
             };
             agents
                 .publish_connected(self.gateway, published, &connected)
                 .await?;
         }
-        let [current, previous] = [&connected, &self.published]
-            .map(|agents| agents.keys().copied().collect::<BTreeSet<_>>());
-        match take_if_due(
+
+        let current: BTreeSet<_> = connected.keys().copied().collect();
+        let previous: BTreeSet<_> = self.published.keys().copied().collect();
+        if take_if_due(
             &mut self.last_seen_saved_at,
             self.timeouts.last_seen_interval,
         ) {
-            true => self.seen.extend(current.union(&previous)),
-            false => self.seen.extend(current.symmetric_difference(&previous)),
+            self.seen.extend(current.union(&previous));
+        } else {
+            self.seen.extend(current.symmetric_difference(&previous));
         }
+
         // An agent may connect and disconnect between two ticks.
-        let arrivals = self.registry.take_arrivals().into_iter();
-        for id in arrivals.filter(|id| !current.contains(id) && !previous.contains(id)) {
+        for id in self.registry.take_arrivals() {
+            if current.contains(&id) || previous.contains(&id) {
+                continue;
+            }
+
             self.seen.insert(id);
             if self.presence.get(&id).is_none_or(|known| !known.is_online) {
                 self.presence.insert(
@@ -414,6 +438,7 @@ impl AgentMonitor {
                 );
             }
         }
+
         let seen: Vec<AgentId> = self.seen.iter().copied().collect();
         self.store.agents().mark_seen(&seen, now_s()).await?;
         self.seen.clear();
@@ -436,12 +461,15 @@ impl AgentMonitor {
             let Some(observed) = self.registry.group(agent.group) else {
                 continue;
             };
+
             let report = observed
                 .members
                 .get(&agent.id)
                 .and_then(|member| member.snapshot.as_deref());
-            let own = report.and_then(|report| report.members.get(&agent.id));
-            if let Some(own) = own.filter(|own| is_peer_address(&own.peer_address)) {
+            if let Some(report) = report
+                && let Some(own) = report.members.get(&agent.id)
+                && is_peer_address(&own.peer_address)
+            {
                 self.store
                     .agents()
                     .set_peer_address(agent.id, &own.peer_address)
@@ -455,19 +483,19 @@ impl AgentMonitor {
     /// groups.
     async fn sweep(&mut self, local: &LocalAgents) -> Result<()> {
         self.update_presence(local).await?;
+
         let mut gone = Vec::new();
         for (group, agents) in self.watched_groups() {
-            let is_offline = |agent: &&AgentRecord| {
-                agent.ephemeral
-                    && self
-                        .presence
-                        .get(&agent.id)
-                        .is_some_and(|presence| !presence.is_online)
-            };
             let candidates: Vec<_> = agents
                 .values()
                 .map(Arc::as_ref)
-                .filter(is_offline)
+                .filter(|agent| {
+                    agent.ephemeral
+                        && self
+                            .presence
+                            .get(&agent.id)
+                            .is_some_and(|presence| !presence.is_online)
+                })
                 .collect();
             if !candidates.is_empty() {
                 gone.extend(self.find_gone(*group, agents, &candidates, local));
@@ -485,19 +513,22 @@ impl AgentMonitor {
             *attempts += 1;
 
             let id = agent.id;
-            let revoke = |store: Store| async move {
-                store.agents().revoke_automatically(id, true, now_s()).await
-            };
             let detail = format!("removed an ephemeral agent that {reason}");
-            match self
+            let revoked = self
                 .tracker
-                .record(IdentityEvent::Swept, agent.subject(), &detail, revoke)
-                .await
-            {
+                .record(
+                    IdentityEvent::Swept,
+                    agent.subject(),
+                    &detail,
+                    |store: Store| async move {
+                        store.agents().revoke_automatically(id, true, now_s()).await
+                    },
+                )
+                .await;
+            match revoked {
                 Ok(_) => {
-                    _ = self
-                        .registry
-                        .disconnect_agent(agent.group, id, CloseReason::Revoked)
+                    self.registry
+                        .disconnect_agent(agent.group, id, CloseReason::Revoked);
                 }
                 // The tenant's lock may be taken, which says nothing about any other. An outage of
                 // the store ends the next tick early.
@@ -524,14 +555,16 @@ impl AgentMonitor {
                     .filter(|agent| agent.is_admitted()),
             );
         }
-        let is_known_online = |agent: &AgentRecord| {
-            local.contains_key(&agent.id) || self.registry.is_agent_at_peer(agent.group, agent.id)
-        };
+
         let mut online: BTreeSet<_> = agents
             .iter()
-            .filter(|agent| is_known_online(agent))
+            .filter(|agent| {
+                local.contains_key(&agent.id)
+                    || self.registry.is_agent_at_peer(agent.group, agent.id)
+            })
             .map(|agent| agent.id)
             .collect();
+
         if self.store.is_shared() {
             // Peers report only the agents that serve sessions.
             let others = agents
@@ -546,6 +579,7 @@ impl AgentMonitor {
                     .await?,
             );
         }
+
         let since = Instant::now();
         let presence = agents.iter().map(|agent| {
             let is_online = online.contains(&agent.id);
@@ -573,10 +607,10 @@ impl AgentMonitor {
         let Some(observed) = self.registry.group(group) else {
             return Vec::new();
         };
-        let connected = agents
+
+        let online: Vec<_> = agents
             .values()
-            .filter(|agent| local.contains_key(&agent.id));
-        let online: Vec<_> = connected
+            .filter(|agent| local.contains_key(&agent.id))
             .filter_map(|agent| {
                 let is_member = observed
                     .view
@@ -589,37 +623,43 @@ impl AgentMonitor {
                 })
             })
             .collect();
-        let gone = candidates.iter().filter_map(|&agent| {
+
+        let mut gone = Vec::new();
+        for &agent in candidates {
             let id = agent.id;
-            let presence = self.presence.get(&agent.id)?;
+            let Some(presence) = self.presence.get(&id) else {
+                continue;
+            };
+
             // An outsider must neither hasten nor prevent a removal.
-            let trusted = online.iter().filter(|other| other.is_trusted_about(agent));
-            let members = trusted.filter_map(|other| observed.members.get(&other.agent.id));
-            let reports: Vec<_> = members
-                .filter_map(|member| member.snapshot.as_deref())
+            let reports: Vec<_> = online
+                .iter()
+                .filter(|witness| witness.is_trusted_about(agent))
+                .filter_map(|witness| observed.members.get(&witness.agent.id)?.snapshot.as_deref())
                 .collect();
+            let has_stopped = observed
+                .members
+                .get(&id)
+                .is_some_and(|member| member.stopped);
+
             let offline = OfflineAgent {
                 agent,
                 offline_for: presence.since.elapsed(),
                 was_seen_leaving: presence.is_exact,
-                has_exited: observed
-                    .members
-                    .get(&id)
-                    .is_some_and(|member| member.stopped)
+                has_exited: has_stopped
                     || reports
                         .iter()
                         .any(|report| report.exited_peers.contains(&id)),
                 is_reachable: reports
                     .iter()
-                    .flat_map(|it| &it.reachable_peers)
+                    .flat_map(|report| &report.reachable_peers)
                     .any(|peers| peers.contains(&id)),
             };
-            Some((
-                agent,
-                sweep_reason(&offline, &online, self.ephemeral_timeout)?,
-            ))
-        });
-        gone.collect()
+            if let Some(reason) = sweep_reason(&offline, &online, self.ephemeral_timeout) {
+                gone.push((agent, reason));
+            }
+        }
+        gone
     }
 
     fn expire_rollback_condition(&mut self) {

@@ -80,17 +80,22 @@ impl IdentityTracker {
             is_holder_online,
             is_established: false,
         };
+
         let decision = classify_identity(agent, &presented, now_s());
         if decision.access == IdentityAccess::Holder && incumbent.is_some() {
             self.registry
                 .disconnect_agent(agent.group, agent.id, CloseReason::Fenced);
         }
-        let unrecorded =
-            certificate.filter(|it| serial_sequence(&it.serial) > serial_sequence(&agent.serial));
+
+        let unrecorded = certificate.filter(|certificate| {
+            serial_sequence(&certificate.serial) > serial_sequence(&agent.serial)
+        });
         if decision.record != *agent || unrecorded.is_some() {
             let tracker = self.clone();
             let agent = agent.clone();
             let unrecorded = unrecorded.cloned();
+
+            // The save has a task of its own, so that it goes on if the request stops waiting.
             let saving = tokio::spawn(async move {
                 let save = Box::pin(tracker.save(&agent, &presented, unrecorded.as_ref()));
                 if let Err(error) = save.await {
@@ -108,6 +113,7 @@ impl IdentityTracker {
         let Some(agent) = self.store.agents().get(tunnel.agent).await? else {
             return Ok(());
         };
+
         let boot_id = tunnel.hello.boot_id & MAX_BOOT_ID;
         // The echo comes second, so that an answer shows that both processes ran at the same time.
         if agent.history.boot_id == Some(boot_id)
@@ -117,6 +123,7 @@ impl IdentityTracker {
         {
             return Ok(());
         }
+
         let instance = Some(AgentInstance {
             boot_id,
             ancestors: Vec::new(),
@@ -128,6 +135,7 @@ impl IdentityTracker {
             is_established: true,
             ..Default::default()
         };
+
         if classify_identity(&agent, &presented, now_s()).access == IdentityAccess::Refused {
             self.registry
                 .disconnect_agent(agent.group, agent.id, CloseReason::Fenced);
@@ -200,10 +208,14 @@ impl IdentityTracker {
     async fn find_other_live_process(&self, agent: &AgentRecord, boot_id: u64) -> Option<u64> {
         let mut tunnels = self.registry.agent_tunnels(agent.group, agent.id);
         tunnels.retain(|tunnel| tunnel.hello.boot_id & MAX_BOOT_ID != boot_id);
+
         // However slow the old path is, the new process must get its response.
         let limit = self.timeouts.liveness;
-        let echo = |handle| timeout(limit, check_echo(handle, limit));
-        let echoes = join_all(tunnels.iter().map(|tunnel| echo(&tunnel.handle))).await;
+        let echoes = tunnels
+            .iter()
+            .map(|tunnel| timeout(limit, check_echo(&tunnel.handle, limit)));
+        let echoes = join_all(echoes).await;
+
         let answered = echoes.iter().position(|echo| matches!(echo, Ok(Ok(_))))?;
         Some(tunnels[answered].hello.boot_id & MAX_BOOT_ID)
     }
@@ -235,6 +247,8 @@ impl IdentityTracker {
                 self.record(event, agent.subject(), detail, adopt).await?;
             }
         }
+
+        // Another request may change the record first, and the decision is then made again.
         let mut agent = agent.clone();
         for _ in 0..MAX_SWAP_ATTEMPTS {
             if self.try_save(&agent, presented).await? {
@@ -254,6 +268,7 @@ impl IdentityTracker {
         if decision.record == *agent && decision.anomaly.is_none() {
             return Ok(true);
         }
+
         let record = &decision.record;
         let swap = |store: Store| async move { store.agents().swap_identity(agent, record).await };
         let (event, detail) = match decision.anomaly {

@@ -53,26 +53,22 @@ impl Ingress {
             })
             .collect();
         if previous.is_some_and(|previous| previous.token_hash == caller.token_hash) {
-            for (_, held) in self
+            let held_ports = self
                 .store
                 .dedicated_ports()
                 .list_held_by(vec![caller.id])
-                .await?
-            {
+                .await?;
+            for (_, held) in held_ports {
                 missing.remove(&ResourceKey {
                     group: held.group,
                     resource: held.resource,
                 });
             }
         }
+
         let claim = self.claim_ports(store, previous, caller, &missing, before_save);
         let mut records = claim.await.inspect_err(|error| {
-            if matches!(
-                error,
-                LeaseError::Exhausted { .. }
-                    | LeaseError::ShareExceeded { .. }
-                    | LeaseError::QuotaExceeded(_)
-            ) {
+            if is_out_of_ports(error) {
                 count_dedicated_port_event(DedicatedPortEvent::Exhausted);
                 sampled!(warn, caller = caller.label(), %error, "no dedicated port is available");
             }
@@ -95,20 +91,16 @@ impl Ingress {
             if attempt > 0 {
                 self.store.view().refresh().await?;
             }
+
             let reserved = resources
                 .iter()
                 .map(|key| self.reserve_dedicated_port(key, &mut skipped));
             let (ports, reservations): (Vec<_>, Vec<_>) = match reserved.collect::<Result<_, _>>() {
                 // The copy of the table may lack the latest releases.
-                Err(
-                    LeaseError::Exhausted { .. }
-                    | LeaseError::ShareExceeded { .. }
-                    | LeaseError::QuotaExceeded(_),
-                ) if attempt == 0 => {
-                    continue;
-                }
+                Err(error) if attempt == 0 && is_out_of_ports(&error) => continue,
                 reserved => reserved?,
             };
+
             before_save(&ports);
             let outcome = if caller.is_lease {
                 store
@@ -219,6 +211,7 @@ impl Ingress {
             pending,
             random: rand::random(),
         };
+
         loop {
             let port = state
                 .allocator
@@ -226,17 +219,15 @@ impl Ingress {
             let address = SocketAddr::new(self.host, port);
             match bind::bind_resource_port(address, self.dead_peer_timeout) {
                 Ok(socket) => {
-                    return Ok((
-                        DedicatedPort {
-                            port,
-                            group,
-                            resource,
-                        },
-                        Reservation::new(self, group, address, socket),
-                    ));
+                    let dedicated = DedicatedPort {
+                        port,
+                        group,
+                        resource,
+                    };
+                    return Ok((dedicated, Reservation::new(self, group, address, socket)));
                 }
                 Err(IngressError::InUse { .. }) if skipped.len() < MAX_SKIPPED_PORTS => {
-                    _ = skipped.insert(port)
+                    skipped.insert(port);
                 }
                 Err(error) => {
                     count_dedicated_port_event(DedicatedPortEvent::BindFailed);
@@ -250,4 +241,14 @@ impl Ingress {
             }
         }
     }
+}
+
+/// Returns whether the range, the tenant's share of it or its quota has no port left.
+fn is_out_of_ports(error: &LeaseError) -> bool {
+    matches!(
+        error,
+        LeaseError::Exhausted { .. }
+            | LeaseError::ShareExceeded { .. }
+            | LeaseError::QuotaExceeded(_)
+    )
 }

@@ -56,6 +56,7 @@ pub(super) async fn load_suspension(
     if current.is_some_and(|current| !current.is_provisional) && !is_accepted {
         return Ok(());
     }
+
     let activity = mark_activity(ingress).await?.unwrap_or_default();
     let now = Instant::now();
     let suspension = LeaseSuspension::new(activity, ingress.dedicated.quarantine, now);
@@ -65,6 +66,7 @@ pub(super) async fn load_suspension(
             "suspending earlier dedicated ports, because the store may have been restored from a backup"
         );
     }
+
     *ingress.dedicated.suspension.lock() = Some(LeaseSuspension {
         is_provisional: ingress.store.changes().read_at().is_none(),
         ..suspension

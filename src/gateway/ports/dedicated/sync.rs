@@ -35,11 +35,13 @@ impl Follower for PortFollower {
                 return Ok(());
             };
             load_suspension(&ingress, changes).await?;
+
             let ports = changes.keys(Table::Ports);
             let records = store.view().read(|records| records.dedicated_ports(&ports));
             let mut state = ingress.dedicated.state.lock();
             state.allocator.now_s = now_s();
             state.replace(&records, &ports);
+
             // The ports in an old outage file may have gone to other resources.
             let max_age = ingress.dedicated.max_unverified_age();
             if changes.read_at().is_some() || !store.view().is_older_than(max_age) {
@@ -75,6 +77,7 @@ pub async fn run_dedicated_ports(ingress: Arc<Ingress>) {
 async fn close_invalid_ports(ingress: &Arc<Ingress>) {
     loop {
         sleep(ingress.timeouts.expiry_check_interval).await;
+
         let now_s = now_s();
         let journal = ingress.store.revocations().journal();
         let mut unavailable = 0;
@@ -84,18 +87,21 @@ async fn close_invalid_ports(ingress: &Arc<Ingress>) {
         if is_verified {
             // During an outage, a port that was interrupted stays closed.
             let is_fresh = !view.is_stale();
-            let open = state
+            let ports: Vec<_> = state
                 .leased
                 .iter()
-                .filter(|(_, leased)| is_fresh || leased.may_have_sessions);
-            let ports: Vec<_> = open.map(|(port, _)| *port).collect();
+                .filter(|(_, leased)| is_fresh || leased.may_have_sessions)
+                .map(|(port, _)| *port)
+                .collect();
             bind_leased_ports(ingress, &mut state, ports);
         }
+
         let has_timed_out = view.is_older_than(ingress.dedicated.outage_timeout);
         for leased in state.leased.values_mut() {
             if let Some(lease) = leased.lease.replace_if_unexpired(now_s) {
                 leased.lease = Arc::new(lease);
             }
+
             // During an outage, the journal may know more than the copy of the table.
             let token = Credential::Token(leased.lease.token_hash());
             let is_valid = leased.lease.is_valid(now_s) && !journal.is_revoked(&token, now_s);
@@ -104,19 +110,17 @@ async fn close_invalid_ports(ingress: &Arc<Ingress>) {
             } else if has_timed_out && leased.may_have_sessions {
                 leased.interrupt();
             }
+
             if !is_valid || !is_verified {
                 leased.listening = None;
             }
             unavailable += usize::from(is_valid && leased.listening.is_none());
         }
-        for (label, count) in state
-            .allocator
-            .counts()
-            .into_iter()
-            .chain([("unavailable", unavailable)])
-        {
+
+        for (label, count) in state.allocator.counts() {
             metrics::set_dedicated_ports(label, count);
         }
+        metrics::set_dedicated_ports("unavailable", unavailable);
     }
 }
 
@@ -125,28 +129,36 @@ async fn release_expired_ports(ingress: &Ingress) {
     loop {
         sleep(ingress.timeouts.check_interval).await;
         record_lost_leases(ingress).await;
+
         let is_due = {
             let state = ingress.dedicated.state.lock();
-            state
+            let has_ended_lease = state
                 .leased
                 .values()
-                .any(|leased| leased.lease.credential.has_ended())
-                || !state.versions.is_empty()
-                    && purged_at.elapsed() >= ingress.timeouts.purge_interval
+                .any(|leased| leased.lease.credential.has_ended());
+            let is_purge_due = !state.versions.is_empty()
+                && purged_at.elapsed() >= ingress.timeouts.purge_interval;
+            has_ended_lease || is_purge_due
         };
-        if is_due {
-            purged_at = Instant::now();
-            let release = async {
-                let time = read_retention_time(&ingress.store).await?;
-                let ports = ingress.store.dedicated_ports();
-                ports.release_expired(EXPIRED_RETENTION_S, time).await
-            };
-            match Box::pin(release).await {
-                Ok(count) => log_purge("expired callers with dedicated ports", count),
-                Err(error) => report_store_error(&error),
-            }
+        if !is_due {
+            continue;
+        }
+
+        purged_at = Instant::now();
+        match Box::pin(release_in_store(&ingress.store)).await {
+            Ok(count) => log_purge("expired callers with dedicated ports", count),
+            Err(error) => report_store_error(&error),
         }
     }
+}
+
+/// Releases the ports of expired callers. Returns how many callers it has deleted.
+async fn release_in_store(store: &Store) -> Result<u64> {
+    let time = read_retention_time(store).await?;
+    store
+        .dedicated_ports()
+        .release_expired(EXPIRED_RETENTION_S, time)
+        .await
 }
 
 impl DedicatedState {
@@ -156,12 +168,14 @@ impl DedicatedState {
     /// client may still connect, so the port is quarantined, and never goes back to the caller that
     /// had it before.
     pub(super) fn replace(&mut self, records: &[PortRecord], ports: &Keys<u16>) {
-        records.iter().for_each(|record| self.apply(record));
-        let held = records.iter().filter_map(|record| match &record.holder {
-            PortHolder::Caller(caller) => Some((record.port.port, caller.token_hash)),
-            PortHolder::Released { .. } => None,
-        });
-        let held: BTreeSet<_> = held.collect();
+        let mut held = BTreeSet::new();
+        for record in records {
+            self.apply(record);
+            if let PortHolder::Caller(caller) = &record.holder {
+                held.insert((record.port.port, caller.token_hash));
+            }
+        }
+
         for port in ports.among(&self.leased) {
             if held.contains(&(port, self.leased[&port].lease.token_hash())) {
                 continue;
@@ -169,6 +183,7 @@ impl DedicatedState {
             let Some(leased) = self.leased.remove(&port) else {
                 continue;
             };
+
             self.has_seen_loss = true;
             self.unrecorded_loss = self.unrecorded_loss.max(self.version(port));
             self.set_use(

@@ -137,6 +137,7 @@ impl AcmeTask {
         if !self.config.enabled && !may_need_acme {
             return;
         }
+
         let mut changes = self.store.changes().subscribe(&[Table::Settings]);
         loop {
             changes.take().finish();
@@ -149,6 +150,7 @@ impl AcmeTask {
                     self.timeouts.peer_use_interval,
                 )
             };
+
             match result {
                 // The store has its own conditions, and a concurrent update causes another round.
                 Ok(()) | Err(AcmeError::Store(_) | AcmeError::ConcurrentUpdate) => {}
@@ -173,20 +175,25 @@ impl AcmeTask {
 
     async fn follow_and_renew(&self) -> Result<(), AcmeError> {
         let now_s = self.store.now_s().await?;
-        let begin = |state: &mut AcmeState| {
-            state.acknowledge_challenges(self.gateway);
-            state.begin_order(&self.subject, self.gateway, now_s)
-        };
-        if !self.update(begin).await? {
+        let is_due = self
+            .update(|state| {
+                state.acknowledge_challenges(self.gateway);
+                state.begin_order(&self.subject, self.gateway, now_s)
+            })
+            .await?;
+        if !is_due {
             return Ok(());
         }
+
         info!(names = %self.names.join(", "), directory = %self.config.directory, "ordering public certificate");
         let started = Instant::now();
-        let result = timeout(ORDER_TIMEOUT, Box::pin(self.order())).await;
-        let result = result.unwrap_or(Err(AcmeError::Timeout));
+        let result = timeout(ORDER_TIMEOUT, Box::pin(self.order()))
+            .await
+            .unwrap_or(Err(AcmeError::Timeout));
         if let Err(error) = &result {
             warn!(error = %error.detail(), "failed to order public certificate");
         }
+
         // A CA issues few certificates for the same names, so a store outage must not lose one.
         let finish = |state: &mut AcmeState| {
             let end_s = now_s + started.elapsed().as_secs();
@@ -250,18 +257,13 @@ impl AcmeTask {
     /// Checks that the certificate can be used, and encrypts its key.
     fn seal(&self, issued: IssuedPem) -> Result<SealedCertificate, AcmeError> {
         let validity = check_issued(&issued, &self.names, SystemTime::now())?;
-        let seconds = |time: SystemTime| {
-            time.duration_since(UNIX_EPOCH)
-                .unwrap_or_default()
-                .as_secs()
-        };
         Ok(SealedCertificate {
             sealed_key: self
                 .row_key
                 .seal(CERTIFICATE_KEY_PURPOSE, issued.key.as_bytes())?,
             chain_pem: issued.chain,
-            not_before_s: seconds(validity.not_before),
-            not_after_s: seconds(validity.not_after),
+            not_before_s: unix_seconds(validity.not_before),
+            not_after_s: unix_seconds(validity.not_after),
         })
     }
 
@@ -274,6 +276,7 @@ impl AcmeTask {
             if after == before {
                 return Ok(result);
             }
+
             let changed = serde_json::to_string(&after)?;
             let settings = self.store.settings();
             if settings
@@ -296,15 +299,18 @@ impl AcmeTask {
                 settings.get_or_insert(STATE_SETTING, &empty).await?
             }
         };
+
         let state: AcmeState = serde_json::from_str(&text)?;
         if let Some(certificate) = state.certificate(&self.subject, &self.host) {
             self.install(certificate)?;
         }
+
         let challenges = state.order.iter().flat_map(|order| &order.challenges);
         let responses = challenges
             .map(|(name, digest)| Ok((name.clone(), build_challenge_response(name, digest)?)))
             .collect::<Result<_, AcmeError>>()?;
         self.certificate.set_challenges(responses);
+
         let record = state.records.get(&self.subject);
         self.set_condition(record.and_then(|record| record.error.as_deref()));
         Ok((text, state))
@@ -328,6 +334,12 @@ impl AcmeTask {
         let conditions = self.registry.health().gateway_conditions();
         conditions.set(ConditionKind::AcmeFailed, error);
     }
+}
+
+fn unix_seconds(time: SystemTime) -> u64 {
+    time.duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs()
 }
 
 /// Checks that callers would accept a new certificate, before it replaces the previous one.

@@ -37,6 +37,7 @@ pub(super) async fn run_maintenance(
     let mut isolation = IsolationDetector::default();
     let mut status_ticker = new_ticker(components.timeouts.group_status_interval);
     let mut renewal_ticker = new_ticker(components.timeouts.certificate_check_interval);
+
     loop {
         tokio::select! {
             _ = status_ticker.tick(), if !components.shutdown.handed_over.is_cancelled() => {
@@ -85,15 +86,19 @@ fn find_routes(components: &GatewayComponents) -> Routes {
     if registry.has_live_tunnel() {
         return Routes::Available;
     }
+
     let reachable = peers.reachable();
     if state.store.health() != StoreHealth::Available {
         // No gateway can report its agents.
-        return match reachable.is_empty() {
-            false => Routes::Available,
-            true if peers.has_known_peers() => Routes::Unknown,
-            true => Routes::NoneAnywhere,
+        return if !reachable.is_empty() {
+            Routes::Available
+        } else if peers.has_known_peers() {
+            Routes::Unknown
+        } else {
+            Routes::NoneAnywhere
         };
     }
+
     let with_agents = peers.peers_with_agents();
     if reachable
         .iter()
@@ -123,34 +128,21 @@ pub(super) async fn sample_traffic(components: GatewayComponents) {
 /// Reloads the CA when it changes in the store, and advances a CA rotation. Cancels `stop` after a
 /// rotation of all keys, because any connection may be a thief's.
 pub(super) async fn watch_ca(components: GatewayComponents, stop: CancellationToken) {
-    let store = &components.state.store;
-    let authority = &components.state.ca;
-    let mut changes = store.changes().subscribe(&[Table::Settings]);
+    let mut changes = components
+        .state
+        .store
+        .changes()
+        .subscribe(&[Table::Settings]);
     let mut ticker = new_ticker(Timing::current().ca_reload_interval);
     let mut failed = false;
+
     loop {
         tokio::select! {
             () = changes.changed() => changes.take().finish(),
             _ = ticker.tick() => {}
         }
-        let reloaded = async {
-            if components.state.has_retired_keys().await? {
-                warn!(
-                    "the keys were rotated, stopping; start the gateway with the new operator key"
-                );
-                stop.cancel();
-                return std::future::pending().await;
-            }
-            if authority.reload(store).await? {
-                info!(
-                    generation = authority.current().generation(),
-                    "certificate authority updated"
-                );
-                components.certificate.renew_if_due(SystemTime::now())?;
-            }
-            setup::advance_rotation(store, authority).await
-        };
-        let error: Option<SetupError> = reloaded.await.err();
+
+        let error = reload_ca(&components, &stop).await.err();
         if !failed && let Some(error) = &error {
             warn!(
                 error = error as &dyn Error,
@@ -161,6 +153,29 @@ pub(super) async fn watch_ca(components: GatewayComponents, stop: CancellationTo
     }
 }
 
+/// Does one round of [`watch_ca`]. Never returns if the keys were rotated.
+async fn reload_ca(
+    components: &GatewayComponents,
+    stop: &CancellationToken,
+) -> Result<(), SetupError> {
+    if components.state.has_retired_keys().await? {
+        warn!("the keys were rotated, stopping; start the gateway with the new operator key");
+        stop.cancel();
+        return std::future::pending().await;
+    }
+
+    let store = &components.state.store;
+    let authority = &components.state.ca;
+    if authority.reload(store).await? {
+        info!(
+            generation = authority.current().generation(),
+            "certificate authority updated"
+        );
+        components.certificate.renew_if_due(SystemTime::now())?;
+    }
+    setup::advance_rotation(store, authority).await
+}
+
 /// Reloads the caller-facing certificate when its files change. Runs until aborted.
 pub(super) async fn watch_caller_certificate(
     certificate: Option<CallerCertificate>,
@@ -169,6 +184,7 @@ pub(super) async fn watch_caller_certificate(
     let Some(certificate) = certificate else {
         return std::future::pending().await;
     };
+
     let mut ticker = new_ticker(check_interval);
     let mut failed = false;
     loop {
@@ -197,6 +213,7 @@ pub(super) async fn send_heartbeats(components: GatewayComponents) {
         // No other gateway reads this store, so heartbeats would only cause disk writes.
         return;
     }
+
     let heartbeats = async {
         let mut heartbeats = new_ticker(components.timeouts.heartbeat_interval);
         loop {
@@ -214,6 +231,7 @@ pub(super) async fn send_heartbeats(components: GatewayComponents) {
         .resign
         .run_until_cancelled(heartbeats)
         .await;
+
     if !components.shutdown.handed_over.is_cancelled() {
         components.deregister().await;
     }
@@ -234,6 +252,7 @@ async fn update_group_statuses(components: &GatewayComponents, changed: &mut Cha
         if index % GROUPS_PER_YIELD == 0 {
             yield_now().await;
         }
+
         let now_ms = now_ms();
         let evaluated = registry.health().evaluate_stored_group(group, now_ms);
         let mut history = components.sessions.traffic().write();

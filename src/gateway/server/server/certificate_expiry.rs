@@ -22,20 +22,31 @@ pub(super) fn update_conditions(components: &GatewayComponents, now: SystemTime)
         let expiry = describe_expiry(validity?, THRESHOLD, now)?;
         Some(format!("the {name} certificate is {expiry}"))
     });
+
     let conditions = components.registry.health().gateway_conditions();
     conditions.set(
         ConditionKind::GatewayCertificateExpiring,
         expiring.as_deref(),
     );
+
     let ca_expiry = describe_expiry(ca, CA_THRESHOLD, now);
     conditions.set(ConditionKind::CaExpiring, ca_expiry.as_deref());
 }
 
 /// Returns `None` while `threshold` or a quarter of the certificate's lifetime remains.
 fn describe_expiry(validity: Validity, threshold: Duration, now: SystemTime) -> Option<String> {
-    let remaining_at = |time| validity.not_after.duration_since(time).unwrap_or_default();
-    (remaining_at(now) < threshold.min(remaining_at(validity.not_before) / 4))
-        .then(|| format!("valid until {}", display_timestamp(validity.not_after)))
+    let lifetime = validity
+        .not_after
+        .duration_since(validity.not_before)
+        .unwrap_or_default();
+    let remaining = validity.not_after.duration_since(now).unwrap_or_default();
+    if remaining >= threshold.min(lifetime / 4) {
+        return None;
+    }
+    Some(format!(
+        "valid until {}",
+        display_timestamp(validity.not_after)
+    ))
 }
 
 #[cfg(test)]

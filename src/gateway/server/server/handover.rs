@@ -158,16 +158,19 @@ impl GatewayHandover {
         } = &self.0.components;
         state.store.hand_over_files().await;
         sleep(MIN_LINGER_TIME).await;
+
         let logins = async {
             while callers.has_unauthenticated_connections() {
                 sleep(self.0.timeouts.poll_interval).await;
             }
         };
         drop(timeout(self.0.timeouts.login, logins).await);
+
         shutdown.close_main_port.cancel();
         shutdown.drain.cancel();
         sleep(self.0.timeouts.request_delay).await;
         drop(timeout(self.0.timeouts.login, dispatcher.wait_for_pending_opens()).await);
+
         registry.start_lingering();
         info!(
             sessions = sessions.open_session_count(),
@@ -179,6 +182,7 @@ impl GatewayHandover {
         {
             warn!("sessions have outlasted the time limit after a hot restart");
         }
+
         sleep(self.0.timeouts.response_delay).await;
     }
 }

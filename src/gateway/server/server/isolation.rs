@@ -50,14 +50,18 @@ impl IsolationDetector {
                 return None;
             }
         };
+
         let isolated_at = *self.lost_at.get_or_insert(now) + self.timeouts.isolation_delay;
         let retry_at =
             isolated_at + self.timeouts.first_unconfirmed_isolation * (1 << self.doublings);
+
+        // The isolation is unconfirmed, so it is lifted now and then to let agents through the load balancer.
         if routes == Routes::Unknown && now >= retry_at {
             self.doublings = MAX_DOUBLINGS.min(self.doublings + 1);
             self.lost_at = Some(now + Timing::current().max_redial_delay);
             return None;
         }
+
         (now >= isolated_at).then_some(detail)
     }
 }

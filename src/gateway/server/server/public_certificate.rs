@@ -100,11 +100,13 @@ struct CertificateSelector {
 
 impl ResolvesServerCert for CertificateSelector {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let is_acme = |protocol: &[u8]| protocol == ACME_ALPN.as_bytes();
-        if hello.alpn().is_some_and(|mut offered| offered.any(is_acme)) {
+        if let Some(mut offered) = hello.alpn()
+            && offered.any(|protocol| protocol == ACME_ALPN.as_bytes())
+        {
             let challenges = self.public.challenges.lock();
             return challenges.get(hello.server_name()?).cloned();
         }
+
         let resolver = GatewayCertResolver {
             internal: self.internal.clone(),
             public: self.public.key.get().cloned(),

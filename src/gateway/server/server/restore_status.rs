@@ -19,8 +19,10 @@ pub(super) fn update_conditions(components: &GatewayComponents) {
     if let Some(doubt) = &doubt
         && !doubt.unreported.is_empty()
     {
-        let named = doubt.unreported.iter().take(MAX_NAMED);
-        let mut names: Vec<_> = named
+        let mut names: Vec<_> = doubt
+            .unreported
+            .iter()
+            .take(MAX_NAMED)
             .map(|id| directory.group_label(*id).to_string())
             .collect();
         if doubt.unreported.len() > MAX_NAMED {
@@ -31,6 +33,7 @@ pub(super) fn update_conditions(components: &GatewayComponents) {
             names.join(", ")
         ));
     }
+
     if let Some(time) = components.ingress.remaining_suspension() {
         let time = display_duration(std::time::Duration::from_secs(
             time.as_secs().next_multiple_of(60),

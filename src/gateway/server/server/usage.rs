@@ -23,9 +23,12 @@ pub(super) async fn save_usage(
     let mut is_stopping = false;
     while !is_stopping {
         is_stopping = stop.run_until_cancelled(sleep(interval)).await.is_none();
+
+        // The traffic since the last sample would otherwise be lost.
         if is_stopping {
             sessions.sample_traffic(now_s(), |_| true);
         }
+
         for (key, usage) in sessions.take_usage() {
             *unsaved.entry(key).or_default() += usage;
         }

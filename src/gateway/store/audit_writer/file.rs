@@ -59,11 +59,18 @@ fn format_entry(entry: &AuditRecord, gateway: GatewayId, text: &mut Vec<u8>) {
 }
 
 fn format_gap(gap: &Gap, text: &mut Vec<u8>) {
-    let time = |time: SystemTime| Timestamp::try_from(time).unwrap_or_default().to_string();
     let line = json!({
-        "time": time(gap.last), "action": "gap", "since": time(gap.first), "entries": gap.lines, "cause": gap.cause,
+        "time": format_time(gap.last),
+        "action": "gap",
+        "since": format_time(gap.first),
+        "entries": gap.lines,
+        "cause": gap.cause,
     });
     push_line(&line, text);
+}
+
+fn format_time(time: SystemTime) -> String {
+    Timestamp::try_from(time).unwrap_or_default().to_string()
 }
 
 fn push_line(line: &Value, text: &mut Vec<u8>) {

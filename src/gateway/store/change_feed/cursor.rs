@@ -59,8 +59,11 @@ struct Snapshot {
 
 /// Returns the changes after `cursor`, and the new position.
 pub(super) async fn read(db: &Database, cursor: Option<&Cursor>) -> Result<(Cursor, ChangedRows)> {
-    let in_progress = cursor.iter().flat_map(|cursor| &cursor.in_progress);
-    let in_progress: Vec<_> = in_progress.map(u64::to_string).collect();
+    let in_progress: Vec<_> = cursor
+        .iter()
+        .flat_map(|cursor| &cursor.in_progress)
+        .map(u64::to_string)
+        .collect();
     let text = if db.is_sqlite() {
         READ_SQLITE
     } else {
@@ -70,6 +73,7 @@ pub(super) async fn read(db: &Database, cursor: Option<&Cursor>) -> Result<(Curs
         .bind(cursor.map_or(u64::MAX, |cursor| cursor.next))
         .bind(MAX_CHANGES as u64)
         .bind(in_progress.join(","));
+
     let mut connection = db.acquire(statement.operation()).await?;
     let started = Instant::now();
     let rows = connection.fetch_rows(&statement).await?;
@@ -89,11 +93,14 @@ pub(super) async fn read(db: &Database, cursor: Option<&Cursor>) -> Result<(Curs
             }
         }
     }
+
     let snapshot = Snapshot::parse(&snapshot)
         .ok_or_else(|| StoreError::corrupt("the position of the change feed", snapshot))?;
     if !db.is_sqlite() {
         clock::record_store_time(snapshot.now_s, started.elapsed());
     }
+
+    // Without a valid cursor, or with more changes than one read returns, some changes are unknown.
     let cursor = cursor.filter(|cursor| cursor.is_valid_in(&snapshot));
     changed.is_reset |= cursor.is_none() || rows.len() > MAX_CHANGES;
     Ok((snapshot.into_cursor(cursor), changed))
@@ -132,11 +139,12 @@ impl Snapshot {
         let in_progress = fields
             .next()?
             .split_terminator(',')
-            .map(|id| id.parse().ok());
-        let in_progress = in_progress.collect::<Option<_>>()?;
+            .map(|id| id.parse().ok())
+            .collect::<Option<_>>()?;
         let end = fields.next()?.parse().ok()?;
         let now_s = fields.next()?.parse().ok()?;
         let lineage = fields.next()?.to_owned();
+
         Some(Self {
             xmin,
             xmax,

@@ -31,8 +31,7 @@ pub(crate) async fn insert(tx: &mut Transaction, entries: &mut [AuditRecord]) ->
         let insert = insert_rows(tx, table, same_table);
 
         // Other rows must keep their order, or return their customer.
-        let is_complete = |entry: &AuditRecord| entry.customer.is_some() || entry.group.is_none();
-        if table == LEASE_TABLE && same_table.iter().all(is_complete) {
+        if table == LEASE_TABLE && !same_table.iter().any(needs_customer) {
             tx.defer(insert);
             continue;
         }
@@ -43,11 +42,17 @@ pub(crate) async fn insert(tx: &mut Transaction, entries: &mut [AuditRecord]) ->
                 customers.insert(group, row.parse_optional("customer")?);
             }
         }
-        for entry in same_table.iter_mut().filter(|entry| !is_complete(entry)) {
+
+        for entry in same_table.iter_mut().filter(|entry| needs_customer(entry)) {
             entry.customer = entry.group.and_then(|group| *customers.get(&group)?);
         }
     }
     Ok(())
+}
+
+/// Whether the entry's customer has to be looked up from its group.
+fn needs_customer(entry: &AuditRecord) -> bool {
+    entry.customer.is_none() && entry.group.is_some()
 }
 
 /// Joins the lines into at least one text, each of about [`MAX_CHANGES_BYTES`] at most. Only a line
@@ -59,7 +64,10 @@ fn split_changes(changes: &[String]) -> Vec<String> {
         if !part.is_empty() && part.len() + line.len() >= MAX_CHANGES_BYTES {
             parts.push(std::mem::take(&mut part));
         }
-        part += if part.is_empty() { "" } else { "\n" };
+        if !part.is_empty() {
+            part.push('\n');
+        }
+
         let mut rest = line.as_str();
         while rest.len() > MAX_CHANGES_BYTES {
             let (piece, later) = rest.split_at(rest.floor_char_boundary(MAX_CHANGES_BYTES));
@@ -68,6 +76,7 @@ fn split_changes(changes: &[String]) -> Vec<String> {
         }
         part += rest;
     }
+
     parts.push(part);
     parts
 }
@@ -77,6 +86,8 @@ pub(super) fn insert_rows(tx: &Transaction, table: &str, entries: &[AuditRecord]
     for entry in entries {
         let customer = entry.customer.map(|id| id.to_string());
         let group = entry.group.map(|id| id.to_string());
+
+        // Lease entries are evicted by source, so this gives each tenant a share of its own.
         let source = match table {
             LEASE_TABLE => customer
                 .clone()

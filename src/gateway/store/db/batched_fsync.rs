@@ -57,15 +57,20 @@ impl Wal {
     pub(crate) async fn sync(&self) -> io::Result<()> {
         let sequence = self.0.written.fetch_add(1, SeqCst) + 1;
         let mut synced = self.0.synced.lock().await;
+
+        // A sync that ran while this call waited for the lock may have covered its change.
         if synced.changes >= sequence {
             return Ok(());
         }
+
+        // The count is read first, because a change that commits during the sync may miss it.
         let committed = self.0.written.load(SeqCst);
         let log = self.0.path.clone();
         let known_inode = synced.log_inode;
         let log_inode = spawn_blocking(move || sync_log_file(&log, known_inode))
             .await
             .map_err(io::Error::other)??;
+
         *synced = SyncProgress {
             changes: committed,
             log_inode,

@@ -167,9 +167,14 @@ async fn with_timeout<T>(
     limit: Duration,
     future: impl Future<Output = sqlx::Result<T>>,
 ) -> sqlx::Result<T> {
-    let timed_out = |_| {
-        let message = format!("query timed out after {}s", limit.as_secs());
-        sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, message))
-    };
-    timeout(limit, future).await.map_err(timed_out)?
+    match timeout(limit, future).await {
+        Ok(result) => result,
+        Err(_) => {
+            let message = format!("query timed out after {}s", limit.as_secs());
+            Err(sqlx::Error::Io(io::Error::new(
+                io::ErrorKind::TimedOut,
+                message,
+            )))
+        }
+    }
 }

@@ -71,6 +71,8 @@ pub(crate) fn classify_error(operation: &'static str, source: sqlx::Error) -> St
         },
         source => StoreError::Database { operation, source },
     };
+
+    // A statement that rolled itself back is not a failure of the database.
     if error.is_abandoned_statement() {
         return error;
     }

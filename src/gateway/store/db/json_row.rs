@@ -20,6 +20,7 @@ pub(crate) fn insert_statement<'a>(table: &str, row: &'a JsonRow) -> Result<Stat
             return Err(column);
         }
         columns.push(column.as_str());
+
         // As a parameter, NULL would need a type.
         if cell.is_null() {
             placeholders.push("NULL".to_owned());
@@ -28,6 +29,7 @@ pub(crate) fn insert_statement<'a>(table: &str, row: &'a JsonRow) -> Result<Stat
         values.push(parse_value(cell).ok_or(column.as_str())?);
         placeholders.push(format!("${}", values.len()));
     }
+
     let columns = columns.join(", ");
     let placeholders = placeholders.join(", ");
     let text = format!("INSERT INTO {table} ({columns}) VALUES ({placeholders})");

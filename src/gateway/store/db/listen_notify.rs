@@ -92,7 +92,6 @@ async fn listen(
     timeouts: ListenerTimeouts,
     notifications: &watch::Sender<u64>,
 ) -> sqlx::Result<Infallible> {
-    let timed_out = |_| sqlx::Error::PoolTimedOut;
     // A shared pool would hold on to a dropped listener's connection until the server responds,
     // possibly forever.
     let pool = postgres::single_connection_pool(url).await?;
@@ -103,20 +102,23 @@ async fn listen(
     };
     let mut listener = timeout(timeouts.connect_timeout, connect)
         .await
-        .map_err(timed_out)??;
+        .map_err(|_| sqlx::Error::PoolTimedOut)??;
     listener.eager_reconnect(false);
+
     // Notifications may have been missed while there was no connection.
     notifications.send_modify(|count| *count += 1);
+
     loop {
         match timeout(timeouts.ping_interval, listener.try_recv()).await {
             Ok(Ok(Some(_))) => notifications.send_modify(|count| *count += 1),
             Ok(Ok(None)) => return Err(io::Error::from(io::ErrorKind::ConnectionAborted).into()),
             Ok(Err(error)) => return Err(error),
             Err(_) => {
+                // A listener only reads, so it would not notice a connection that died silently.
                 let ping = sqlx::query("SELECT 1").execute(&mut listener);
                 timeout(timeouts.ping_timeout, ping)
                     .await
-                    .map_err(timed_out)??;
+                    .map_err(|_| sqlx::Error::PoolTimedOut)??;
             }
         }
     }

@@ -81,6 +81,7 @@ impl ConnectionPool {
         if is_unverified && url.is_remote() {
             warn!(store = %url, "the PostgreSQL server's certificate is not being verified; set sslmode=verify-full");
         }
+
         let connector = Connector {
             url: url.clone(),
             options: Mutex::new(options),
@@ -104,9 +105,11 @@ impl ConnectionPool {
     pub(super) async fn check_server(&self) -> sqlx::Result<()> {
         let connector = self.0.manager();
         let hosts = reread_options(&connector.url).await?;
+
         let check = async {
             let mut first = connect_to_primary(&hosts, &connector.current_host).await?;
             let mut second = connect_to_primary(&hosts, &connector.current_host).await?;
+
             // A pooler that rotates its backends fails the first comparison, and one that reuses
             // the latest fails the second.
             let query = "SELECT pg_backend_pid()::text";
@@ -118,9 +121,11 @@ impl ConnectionPool {
                                session mode, or connect directly to PostgreSQL";
                 return Err(sqlx::Error::Configuration(message.into()));
             }
+
             first.close().await?;
             second.close().await
         };
+
         let checked = timeout(self.timeouts().connect, Box::pin(check)).await;
         checked.map_err(|_| timeout_error(self.timeouts().connect))?
     }
@@ -194,6 +199,7 @@ impl Connector {
         if keys.is_empty() {
             return Ok(());
         }
+
         let terminate = format!(
             "SET LOCAL client_min_messages = error; SELECT pg_terminate_backend(pid) FROM pg_locks \
              WHERE locktype = 'advisory' AND ((classid::bigint << 32) | objid::bigint) = ANY (ARRAY{keys:?})"
@@ -201,10 +207,12 @@ impl Connector {
         match connection.execute(sqlx::AssertSqlSafe(terminate)).await {
             Ok(_) => {}
             Err(sqlx::Error::Database(error)) if !ends_session(&*error) => {
+                // The connection itself is fine, so the failure must not keep it out of the pool.
                 warn!(%error, "failed to terminate abandoned store connections");
             }
             Err(error) => return Err(error),
         }
+
         self.abandoned.lock().retain(|key| !keys.contains(key));
         Ok(())
     }
@@ -215,12 +223,14 @@ impl managed::Manager for Connector {
     type Error = sqlx::Error;
 
     async fn create(&self) -> sqlx::Result<KeyedConnection> {
+        // The lock is kept only if there are backends to replace. Otherwise, connections open in parallel.
         let replacing = self.replacing.lock().await;
         let has_abandoned = !self.abandoned.lock().is_empty();
         let replacing = has_abandoned.then_some(replacing);
         let mut connection = Box::pin(self.connect()).await?;
         self.terminate_abandoned(&mut connection).await?;
         drop(replacing);
+
         let key: i64 = rand::random();
         // A gateway that hangs in a transaction must not hold its locks forever. A statement that
         // commits by itself cannot choose its isolation level.
@@ -268,6 +278,7 @@ async fn connect_to_primary(
     if let [host] = hosts {
         return Box::pin(PgConnection::connect_with(host)).await;
     }
+
     let first = current.load(Relaxed);
     let mut failures = Vec::new();
     for offset in 0..hosts.len() {
@@ -280,9 +291,11 @@ async fn connect_to_primary(
             Err(error) if is_unavailable(&error) => super::reword_tls_error(error).to_string(),
             Err(error) => return Err(error),
         };
+
         failures.push(format!("{}:{}: {reason}", host.get_host(), host.get_port()));
         current.store((index + 1) % hosts.len(), Relaxed);
     }
+
     let message = format!("no host accepts writes ({})", failures.join("; "));
     Err(io::Error::other(message).into())
 }
@@ -350,12 +363,13 @@ async fn reread_options(url: &PostgresUrl) -> sqlx::Result<Vec<PgConnectOptions>
 }
 
 fn connect_options(url: &PostgresUrl) -> sqlx::Result<Vec<PgConnectOptions>> {
-    let wrong = |message: String| sqlx::Error::Configuration(message.into());
-    let secret = url
-        .resolve_password()
-        .map_err(|error| wrong(format!("failed to read the store password: {error}")))?;
-    let urls = url.host_urls();
-    urls.iter()
+    let secret = url.resolve_password().map_err(|error| {
+        let message = format!("failed to read the store password: {error}");
+        sqlx::Error::Configuration(message.into())
+    })?;
+
+    url.host_urls()
+        .iter()
         .map(|text| host_options(url, text, secret.as_deref()))
         .collect()
 }

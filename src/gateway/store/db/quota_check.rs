@@ -134,6 +134,7 @@ pub(crate) async fn measure(
         | Quota::ApiCpuMsPerSecond
         | Quota::ApiConcurrentRequests => return Ok(0),
     };
+
     let query = sql(
         "measure a quota",
         format!("SELECT CAST(({used}) AS BIGINT) AS used"),

@@ -57,16 +57,20 @@ pub(crate) fn pool(path: &Path) -> SqlitePool {
 pub(crate) fn read_only_pool(path: &Path) -> SqlitePool {
     let mut log = path.as_os_str().to_owned();
     log.push("-wal");
+    let has_log = fs::metadata(log).is_ok_and(|log| log.len() > 0);
+
     let options = SqliteConnectOptions::new()
         .filename(path)
         .read_only(true)
         .pragma("temp_store", "MEMORY");
-    let options = match fs::metadata(log).is_ok_and(|log| log.len() > 0) {
-        true => options
+    let options = if has_log {
+        options
             .vfs(NO_LOCKING_VFS)
-            .locking_mode(SqliteLockingMode::Exclusive),
-        false => options.immutable(true),
+            .locking_mode(SqliteLockingMode::Exclusive)
+    } else {
+        options.immutable(true)
     };
+
     pool_options::<Sqlite>()
         .max_connections(1)
         .acquire_timeout(ACQUIRE_TIMEOUT)

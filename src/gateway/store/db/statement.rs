@@ -248,9 +248,15 @@ impl Statement {
         read: impl Fn(&DbRow) -> Result<T>,
     ) -> Result<Vec<T>> {
         let operation = self.operation;
-        let report = |error: &_| tracing::error!(operation, %error, "ignoring an invalid row");
-        let read = |row: &DbRow| Ok(read(row).inspect_err(report).ok());
-        let rows = self.fetch_changed(db, column, keys, read).await?;
+        let rows = self
+            .fetch_changed(db, column, keys, |row| match read(row) {
+                Ok(value) => Ok(Some(value)),
+                Err(error) => {
+                    tracing::error!(operation, %error, "ignoring an invalid row");
+                    Ok(None)
+                }
+            })
+            .await?;
         Ok(rows.into_iter().flatten().collect())
     }
 
@@ -298,14 +304,16 @@ impl Statement {
 
 /// Adds `offset` to the number of each parameter in `text`.
 fn shift_parameters(text: &str, offset: usize) -> String {
-    let shift = |part: &str| {
+    let mut parts = Vec::new();
+    for part in text.split('$') {
         let rest = part.trim_start_matches(|c: char| c.is_ascii_digit());
-        match part[..part.len() - rest.len()].parse::<usize>() {
+        let digits = &part[..part.len() - rest.len()];
+        parts.push(match digits.parse::<usize>() {
             Ok(number) => format!("{}{rest}", number + offset),
             Err(_) => part.to_owned(),
-        }
-    };
-    text.split('$').map(shift).collect::<Vec<_>>().join("$")
+        });
+    }
+    parts.join("$")
 }
 
 impl<'a> From<&'a Database> for SqlExecutor<'a> {

@@ -59,23 +59,32 @@ impl WriteLock {
 impl Owner {
     /// Returns an SQL expression for the tenant's ID. It is NULL if there is none.
     fn tenant_sql(self) -> String {
-        let of_group = |id| format!("(SELECT coalesce(customer, id) FROM groups WHERE id = {id})");
-        let in_group =
-            |table, id| of_group(format!("(SELECT group_id FROM {table} WHERE id = '{id}')"));
-        let in_scope = |table, id| {
-            let of_group = of_group("owned.group_id".to_owned());
-            format!("(SELECT coalesce(customer, {of_group}) FROM {table} owned WHERE id = '{id}')")
-        };
         match self {
             Self::Global => "NULL".to_owned(),
             Self::Customer(id) => format!("'{id}'"),
-            Self::Group(id) => of_group(format!("'{id}'")),
-            Self::Agent(id) => in_group("agents", id.to_string()),
-            Self::Token(id) => in_group("tokens", id.to_string()),
-            Self::User(id) => in_scope("users", id.to_string()),
-            Self::Caller(id) => in_scope("callers", id.to_string()),
+            Self::Group(id) => group_tenant_sql(&format!("'{id}'")),
+            Self::Agent(id) => group_row_tenant_sql("agents", &id.to_string()),
+            Self::Token(id) => group_row_tenant_sql("tokens", &id.to_string()),
+            Self::User(id) => scoped_row_tenant_sql("users", &id.to_string()),
+            Self::Caller(id) => scoped_row_tenant_sql("callers", &id.to_string()),
         }
     }
+}
+
+/// Returns an SQL expression for the tenant of the group whose ID is the expression `group`.
+fn group_tenant_sql(group: &str) -> String {
+    format!("(SELECT coalesce(customer, id) FROM groups WHERE id = {group})")
+}
+
+/// Returns an SQL expression for the tenant of a row that always belongs to a group.
+fn group_row_tenant_sql(table: &str, id: &str) -> String {
+    group_tenant_sql(&format!("(SELECT group_id FROM {table} WHERE id = '{id}')"))
+}
+
+/// Returns an SQL expression for the tenant of a row that belongs to a customer, a group or neither.
+fn scoped_row_tenant_sql(table: &str, id: &str) -> String {
+    let of_group = group_tenant_sql("owned.group_id");
+    format!("(SELECT coalesce(customer, {of_group}) FROM {table} owned WHERE id = '{id}')")
 }
 
 impl From<Tenant> for Owner {

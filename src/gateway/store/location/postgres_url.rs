@@ -85,11 +85,14 @@ impl PostgresUrl {
 
     /// Returns a URL for each host. They contain the password if this URL did.
     pub(crate) fn host_urls(&self) -> Vec<String> {
-        let add_password = |url: &String| match &self.password {
-            Some(PasswordSource::Encoded(text)) => url.replacen('@', &format!(":{text}@"), 1),
-            _ => url.clone(),
+        let Some(PasswordSource::Encoded(password)) = &self.password else {
+            return self.host_urls.clone();
         };
-        self.host_urls.iter().map(add_password).collect()
+
+        self.host_urls
+            .iter()
+            .map(|url| url.replacen('@', &format!(":{password}@"), 1))
+            .collect()
     }
 
     /// Whether the database is on another host.
@@ -109,11 +112,10 @@ impl FromStr for PostgresUrl {
 
     /// Parses the URL. Errors never quote the input, which may contain a password.
     fn from_str(text: &str) -> Result<Self, StoreUrlError> {
-        let invalid = |reason: &'static str| StoreUrlError::Postgres(reason);
         let rest = text
             .strip_prefix("postgres://")
-            .or_else(|| text.strip_prefix("postgresql://"));
-        let rest = rest.ok_or_else(|| invalid("the scheme must be postgres://"))?;
+            .or_else(|| text.strip_prefix("postgresql://"))
+            .ok_or(StoreUrlError::Postgres("the scheme must be postgres://"))?;
         let (before_query, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (authority, database) = before_query.split_once('/').unwrap_or((before_query, ""));
         let (userinfo, host) = authority.rsplit_once('@').unwrap_or(("", authority));
@@ -121,44 +123,25 @@ impl FromStr for PostgresUrl {
             Some((user, password)) => (user, Some(password)),
             None => (userinfo, None),
         };
+
         // Otherwise, part of a password that contains `/`, `?`, `#` or `@` would be displayed.
-        let has_reserved_char = |part: &str| part.contains(['@', '/', '#']);
         let parts = [user, password.unwrap_or_default(), host, database];
-        if parts.into_iter().any(has_reserved_char) || query.contains(['@', '#']) {
-            return Err(invalid(
+        if parts.iter().any(|part| part.contains(['@', '/', '#'])) || query.contains(['@', '#']) {
+            return Err(StoreUrlError::Postgres(
                 "special characters in the user, password and database must be percent-encoded",
             ));
         }
         if database.is_empty() {
-            return Err(invalid("missing database name"));
+            return Err(StoreUrlError::Postgres("missing database name"));
         }
-        let mut has_sslmode = false;
-        let mut socket = false;
-        for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
-            let (key, value) = parameter.split_once('=').unwrap_or((parameter, ""));
-            if !SUPPORTED_PARAMETERS.contains(&key) && parameter != READ_WRITE_PARAMETER {
-                return Err(invalid(
-                    "only the parameters host, application_name, sslmode, sslrootcert, sslcert, sslkey and target_session_attrs=read-write are supported",
-                ));
-            }
-            has_sslmode |= key == "sslmode";
-            if key == "host" {
-                // A host name here would override the URL's host and evade the check for a remote
-                // database.
-                let is_directory = ["/", "%2F", "%2f"]
-                    .iter()
-                    .any(|root| value.starts_with(root));
-                if !is_directory {
-                    return Err(invalid(
-                        "the host parameter must be a Unix socket directory, not a hostname",
-                    ));
-                }
-                socket = true;
-            }
+        let QueryParameters {
+            has_sslmode,
+            has_socket,
+        } = QueryParameters::parse(query)?;
+        if host.split(',').any(str::is_empty) && !has_socket {
+            return Err(StoreUrlError::Postgres("missing host"));
         }
-        if host.split(',').any(str::is_empty) && !socket {
-            return Err(invalid("missing host"));
-        }
+
         let user_prefix = if userinfo.is_empty() {
             String::new()
         } else {
@@ -170,14 +153,57 @@ impl FromStr for PostgresUrl {
             format!("?{query}")
         };
         let parameters = query_suffix.replace(READ_WRITE_PARAMETER, "");
-        let to_url = |host: &str| format!("postgres://{user_prefix}{host}/{database}{parameters}");
+        let host_urls = host
+            .split(',')
+            .map(|host| format!("postgres://{user_prefix}{host}/{database}{parameters}"))
+            .collect();
+
         Ok(Self {
-            host_urls: host.split(',').map(to_url).collect(),
+            host_urls,
             redacted: format!("postgres://{user_prefix}{host}/{database}{query_suffix}"),
             password: password.map(|password| PasswordSource::Encoded(password.to_owned())),
-            remote: !socket && !host.split(',').all(is_loopback),
+            remote: !has_socket && !host.split(',').all(is_loopback),
             has_sslmode,
         })
+    }
+}
+
+/// What the query of a URL says about the connection.
+#[derive(Default)]
+struct QueryParameters {
+    has_sslmode: bool,
+    /// Whether `host` names the directory of a Unix socket.
+    has_socket: bool,
+}
+
+impl QueryParameters {
+    /// Parses `query`, and rejects unsupported parameters.
+    fn parse(query: &str) -> Result<Self, StoreUrlError> {
+        let mut parsed = Self::default();
+        for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
+            let (key, value) = parameter.split_once('=').unwrap_or((parameter, ""));
+            if !SUPPORTED_PARAMETERS.contains(&key) && parameter != READ_WRITE_PARAMETER {
+                return Err(StoreUrlError::Postgres(
+                    "only the parameters host, application_name, sslmode, sslrootcert, sslcert, sslkey and target_session_attrs=read-write are supported",
+                ));
+            }
+
+            parsed.has_sslmode |= key == "sslmode";
+            if key == "host" {
+                // A host name here would override the URL's host and evade the check for a remote
+                // database.
+                let is_directory = ["/", "%2F", "%2f"]
+                    .iter()
+                    .any(|root| value.starts_with(root));
+                if !is_directory {
+                    return Err(StoreUrlError::Postgres(
+                        "the host parameter must be a Unix socket directory, not a hostname",
+                    ));
+                }
+                parsed.has_socket = true;
+            }
+        }
+        Ok(parsed)
     }
 }
 

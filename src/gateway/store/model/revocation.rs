@@ -72,7 +72,6 @@ impl Revocation {
         after: Option<&CallerRecord>,
         now_ms: u64,
     ) -> Vec<Self> {
-        let revoke = |credential| Self::new(credential, before.expires_s, now_ms);
         let mut lost = Vec::new();
         if after.is_none_or(|after| after.token_hash != before.token_hash) {
             // A setup file can declare the same token again, with a new expiration time.
@@ -87,18 +86,26 @@ impl Revocation {
                 now_ms,
             ));
         }
+
         let Some(after) = after else {
             // A lease that a restore brings back is useless without its token, and soon expires.
             if !before.is_lease {
-                lost.push(revoke(Credential::Caller(before.id)));
+                lost.push(Self::new(
+                    Credential::Caller(before.id),
+                    before.expires_s,
+                    now_ms,
+                ));
             }
             return lost;
         };
+
         for grant in &before.allow {
             if !after.allow.iter().any(|kept| kept.includes(grant)) {
-                lost.push(revoke(Credential::Grant(before.id, grant.clone())));
+                let credential = Credential::Grant(before.id, grant.clone());
+                lost.push(Self::new(credential, before.expires_s, now_ms));
             }
         }
+
         if let Some(effective_s) = after.expires_s
             && before
                 .expires_s
@@ -106,7 +113,7 @@ impl Revocation {
         {
             lost.push(Self {
                 effective_s,
-                ..revoke(Credential::Lifetime(before.id))
+                ..Self::new(Credential::Lifetime(before.id), before.expires_s, now_ms)
             });
         }
         lost
@@ -123,16 +130,21 @@ impl Revocation {
             // sign-in.
             return Vec::new();
         }
+
         let current = (before.token.hash, before.token.expires_s);
         let previous = before
             .previous_token
             .map(|token| (token.hash, Some(token.expires_s)));
+
         let mut lost = Vec::new();
         for (hash, expires_s) in [current].into_iter().chain(previous) {
             if after.is_some_and(|after| after.token.hash == hash) {
                 continue;
             }
+
             let mut revocation = Self::new(Credential::Token(hash), expires_s, now_ms);
+
+            // A token that was rotated with a grace period stays valid until that period is over.
             if let Some(after) = after
                 && let Some(kept) = after.previous_token
                 && kept.hash == hash
@@ -142,6 +154,7 @@ impl Revocation {
             }
             lost.push(revocation);
         }
+
         if after.is_none() {
             lost.push(Self::new(
                 Credential::User(before.id),

@@ -62,10 +62,13 @@ impl<K: Ord + Clone> Keys<K> {
 
     /// Returns those of these keys that `map` has.
     pub fn among<V>(&self, map: &BTreeMap<K, V>) -> Vec<K> {
-        let is_known = |key: &&K| map.contains_key(key);
         match self {
             Self::All => map.keys().cloned().collect(),
-            Self::Only(keys) => keys.iter().filter(is_known).cloned().collect(),
+            Self::Only(keys) => keys
+                .iter()
+                .filter(|key| map.contains_key(key))
+                .cloned()
+                .collect(),
         }
     }
 

@@ -137,6 +137,7 @@ impl AgentRepository<'_> {
             .db
             .begin(op, WriteLock::Exclusive(Owner::Agent(id)))
             .await?;
+
         let query = sql(op, "SELECT * FROM agents WHERE id = $1").bind(id);
         let old = query
             .fetch_optional(&mut tx, metadata_from_row)
@@ -149,11 +150,13 @@ impl AgentRepository<'_> {
             })
         });
         let (mut tx, Updated { old, new }) = tx.continue_if_ok(checked).await?;
+
         let query = sql(
             op,
             format!("UPDATE agents SET {SET_METADATA} WHERE id = $4"),
         );
         query.bind_metadata(&new).bind(id).execute(&mut tx).await?;
+
         tx.context()
             .amend_entry(|entry| entry.changes.extend(old.diff(&new)));
         tx.commit().await?;

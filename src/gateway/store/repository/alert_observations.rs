@@ -24,6 +24,7 @@ impl ObservationRepository<'_> {
     ) -> Result<bool> {
         let op = "save a gateway's health report";
         let mut tx = self.db.begin(op, WriteLock::None).await?;
+
         let advance = if version.number == 1 {
             sql(op, "DELETE FROM gateway_observations WHERE gateway = $1")
                 .bind(gateway)
@@ -39,8 +40,10 @@ impl ObservationRepository<'_> {
             .bind(version.epoch)
             .bind(version.number);
         if advance.execute(&mut tx).await? == 0 {
-            return tx.rollback().await.map(|()| false);
+            tx.rollback().await?;
+            return Ok(false);
         }
+
         for batch in changes.chunks(BATCH_SIZE) {
             let rows: Vec<_> = (0..batch.len())
                 .map(|row| format!("($1, $2, ${}, ${})", 2 * row + 3, 2 * row + 4))
@@ -50,13 +53,16 @@ impl ObservationRepository<'_> {
                  ON CONFLICT (gateway, subject) DO UPDATE SET version = excluded.version, observation = excluded.observation",
                 rows.join(", ")
             );
+
             let mut upsert = sql(op, text).bind(gateway).bind(version.number);
             for (subject, observation) in batch {
                 upsert = upsert.bind(*subject).bind(*observation);
             }
             upsert.execute(&mut tx).await?;
         }
-        tx.commit().await.map(|()| true)
+
+        tx.commit().await?;
+        Ok(true)
     }
 
     /// Returns the subject and text of the observations that a gateway has saved after the version
@@ -87,14 +93,17 @@ impl ObservationRepository<'_> {
         );
         let list = sql("list the health reports from gateways", text)
             .bind(GatewayRecord::MAX_HEARTBEAT_AGE_S);
+
         list.fetch_all(self.db, |row| {
             let epoch = row.number_optional("epoch")?;
             let number = row.number_optional("version")?;
+            let version = match (epoch, number) {
+                (Some(epoch), Some(number)) => Some(ObservationVersion { epoch, number }),
+                _ => None,
+            };
             Ok(ObservationSummary {
                 gateway: row.parse("id")?,
-                version: epoch
-                    .zip(number)
-                    .map(|(epoch, number)| ObservationVersion { epoch, number }),
+                version,
             })
         })
         .await

@@ -48,6 +48,7 @@ impl AuditLogRepository<'_> {
             .action
             .as_ref()
             .map(|text| format!("{}.%", escape_like(text)));
+
         let table = table_for(filter.action.as_deref().unwrap_or_default());
         let text = format!("{SELECT} FROM {table} AS audit WHERE 1 = 1");
         sql("list audit log entries", text)
@@ -93,42 +94,59 @@ impl AuditLogRepository<'_> {
     /// A tenant with no more than an equal share keeps all of its own. Returns the number deleted.
     pub async fn evict_leases(self, max_entries: u64) -> Result<u64> {
         let op = "evict audit log entries of leases";
-        let span = "SELECT (SELECT max(number) FROM lease_audit) - (SELECT min(number) FROM lease_audit) AS span";
-        let span = sql(op, span).fetch_optional(self.db, |row| row.number_optional::<u64>("span"));
-        if span.await?.flatten() < Some(max_entries) {
+
+        // The span of the numbers bounds the count, and takes no scan of the table.
+        let text = "SELECT (SELECT max(number) FROM lease_audit) - (SELECT min(number) FROM lease_audit) AS span";
+        let span = sql(op, text)
+            .fetch_optional(self.db, |row| row.number_optional::<u64>("span"))
+            .await?;
+        if span.flatten().is_none_or(|span| span < max_entries) {
             return Ok(0);
         }
+
         // If the count timed out, the table would only grow.
         let mut tx = self.db.begin_export(op).await?;
         let count = "SELECT source, count(*) AS entries FROM lease_audit GROUP BY source";
-        let read = |row: &DbRow| Ok((row.text("source")?, row.number("entries")?));
-        let counts: Vec<(String, u64)> = sql(op, count).fetch_all(&mut tx, read).await?;
+        let counts: Vec<(String, u64)> = sql(op, count)
+            .fetch_all(&mut tx, |row| {
+                Ok((row.text("source")?, row.number("entries")?))
+            })
+            .await?;
         tx.rollback().await?;
+
         let share = fair_share(
             counts.iter().map(|(_, count)| *count).collect(),
             max_entries,
         );
         let mut evicted = 0;
         for (source, _) in counts.iter().filter(|(_, count)| *count > share) {
-            // Gateways that evict at the same time find the same entries.
-            let newest = "SELECT number FROM lease_audit WHERE source = $1 ORDER BY number DESC LIMIT 1 OFFSET $2";
-            let newest = sql(op, newest).bind(source.as_str()).bind(share);
-            let newest = newest
-                .fetch_optional(self.db, |row| row.number::<u64>("number"))
-                .await?;
-            let text = "DELETE FROM lease_audit WHERE number IN \
-                 (SELECT number FROM lease_audit WHERE source = $1 AND number <= $2 ORDER BY number LIMIT $3)";
-            loop {
-                let delete = sql(op, text).bind(source.as_str()).bind(newest);
-                let deleted = delete.bind(DELETE_BATCH_SIZE).execute(self.db).await?;
-                evicted += deleted;
-                if deleted < DELETE_BATCH_SIZE {
-                    break;
-                }
-                sleep(BATCH_PAUSE).await;
-            }
+            evicted += self.evict_leases_of(op, source, share).await?;
         }
         Ok(evicted)
+    }
+
+    /// Deletes all but the newest `share` lease entries of `source`. Returns the number deleted.
+    async fn evict_leases_of(&self, op: &'static str, source: &str, share: u64) -> Result<u64> {
+        // Gateways that evict at the same time find the same entries.
+        let text = "SELECT number FROM lease_audit WHERE source = $1 ORDER BY number DESC LIMIT 1 OFFSET $2";
+        let newest = sql(op, text)
+            .bind(source)
+            .bind(share)
+            .fetch_optional(self.db, |row| row.number::<u64>("number"))
+            .await?;
+
+        let text = "DELETE FROM lease_audit WHERE number IN \
+             (SELECT number FROM lease_audit WHERE source = $1 AND number <= $2 ORDER BY number LIMIT $3)";
+        let mut evicted = 0;
+        loop {
+            let delete = sql(op, text).bind(source).bind(newest);
+            let deleted = delete.bind(DELETE_BATCH_SIZE).execute(self.db).await?;
+            evicted += deleted;
+            if deleted < DELETE_BATCH_SIZE {
+                return Ok(evicted);
+            }
+            sleep(BATCH_PAUSE).await;
+        }
     }
 
     /// If more than `max_entries` have a [source](AuditRecord::source), finds the source with the
@@ -140,16 +158,19 @@ impl AuditLogRepository<'_> {
             op,
             "SELECT count(*) AS entries FROM audit WHERE source > ''",
         )
-        .fetch_optional(self.db, |row| row.number::<u64>("entries"));
-        let excess = count.await?.unwrap_or_default().saturating_sub(max_entries);
+        .fetch_optional(self.db, |row| row.number::<u64>("entries"))
+        .await?;
+        let excess = count.unwrap_or_default().saturating_sub(max_entries);
         if excess == 0 {
             return Ok(0);
         }
+
         let largest_source = "SELECT source, count(*) AS entries FROM audit WHERE source > '' GROUP BY source ORDER BY entries DESC, source LIMIT 1";
         let source = sql(op, largest_source)
             .fetch_optional(self.db, |row| row.text("source"))
             .await?
             .unwrap_or_default();
+
         let oldest = "SELECT number FROM audit WHERE source = $1 ORDER BY number LIMIT $2";
         sql(op, format!("DELETE FROM audit WHERE number IN ({oldest})"))
             .bind(source)

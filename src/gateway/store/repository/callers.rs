@@ -97,6 +97,7 @@ impl CallerRepository<'_> {
             .bind(caller.id)
             .bind_creator(caller.creator.as_ref())
             .bind(caller.is_token_declared);
+
         let mut tx = self
             .db
             .begin(
@@ -278,13 +279,14 @@ async fn insert(tx: &mut Transaction, caller: &CallerRecord) -> Result<()> {
     if caller.is_token_declared {
         revocations::reject_revoked_token(tx, caller.token_hash).await?;
     }
-    if insert_row(caller, "ON CONFLICT DO NOTHING")
+
+    let inserted = insert_row(caller, "ON CONFLICT DO NOTHING")
         .execute(&mut *tx)
-        .await?
-        > 0
-    {
+        .await?;
+    if inserted > 0 {
         return Ok(());
     }
+
     // An expired caller gives up its name.
     let (customer, group) = users::scope_columns(&caller.scope);
     let text = "DELETE FROM callers WHERE name = $1 AND coalesce(group_id, customer, '') = $2 AND expires_s <= $3 \
@@ -299,8 +301,12 @@ async fn insert(tx: &mut Transaction, caller: &CallerRecord) -> Result<()> {
     {
         dedicated_ports::release_all_of(tx, expired).await?;
     }
-    let created = insert_row(caller, "").execute(tx).await;
-    if created.map_err(|error| map_unique_violation(error, "caller", &caller.name))? == 0 {
+
+    let inserted = insert_row(caller, "")
+        .execute(tx)
+        .await
+        .map_err(|error| map_unique_violation(error, "caller", &caller.name))?;
+    if inserted == 0 {
         return Err(not_found(
             "customer or group",
             caller.scope.label().unwrap_or_default(),
@@ -344,10 +350,13 @@ fn encode_grants(grants: &[ResourceGrant]) -> String {
 
 fn grants_from_row(row: &DbRow) -> Result<Vec<ResourceGrant>> {
     let grants = row.text("allowed_resources")?;
-    let corrupt = |grant: &str| StoreError::corrupt("allowed_resources", grant);
     grants
         .lines()
-        .map(|grant| grant.parse().map_err(|()| corrupt(grant)))
+        .map(|grant| {
+            grant
+                .parse()
+                .map_err(|()| StoreError::corrupt("allowed_resources", grant))
+        })
         .collect()
 }
 

@@ -53,32 +53,19 @@ impl CustomerRepository<'_> {
             .db
             .begin(op, WriteLock::Exclusive(Owner::Customer(id)))
             .await?;
-        let checked = async {
-            let old = fetch(&mut tx, id)
-                .await?
-                .ok_or_else(|| not_found("customer", id))?;
-            let new = CustomerRecord {
-                metadata: old.metadata.updated(update)?,
-                ..old.clone()
-            };
-            check_external_id(&mut tx, &new)
-                .await
-                .map(|()| Updated { old, new })
-        }
-        .await;
+        let checked = prepare_update(&mut tx, id, update).await;
         let (mut tx, Updated { old, mut new }) = tx.continue_if_ok(checked).await?;
+
         // Starting from the stored text keeps the quotas of a later version.
         let read = sql(op, "SELECT quotas FROM customers WHERE id = $1").bind(id);
         let limits = read.fetch_optional(&mut tx, limits_from_row).await?;
         let mut limits = limits.unwrap_or_default();
-        limits.extend(
-            quotas
-                .0
-                .iter()
-                .map(|(quota, limit)| (quota.to_string(), *limit)),
-        );
+        for (quota, limit) in &quotas.0 {
+            limits.insert(quota.to_string(), *limit);
+        }
         limits.retain(|_, limit| *limit > 0);
         new.quotas = known_quotas(&limits);
+
         let query = sql(
             op,
             format!("UPDATE customers SET {SET_METADATA}, quotas = $5 WHERE id = $4"),
@@ -89,6 +76,7 @@ impl CustomerRepository<'_> {
             .bind(serde_json::to_string(&limits).map_err(corrupt_quotas)?)
             .execute(&mut tx)
             .await?;
+
         let mut lines = old.metadata.diff(&new.metadata);
         for quota in quotas.0.keys() {
             for (sign, customer) in [('-', &old), ('+', &new)] {
@@ -98,6 +86,7 @@ impl CustomerRepository<'_> {
         }
         tx.context()
             .amend_entry(|entry| entry.changes.extend(lines));
+
         tx.commit().await?;
         Ok(Updated { old, new })
     }
@@ -130,6 +119,7 @@ impl CustomerRepository<'_> {
             .db
             .begin(op, WriteLock::Exclusive(Owner::Customer(id)))
             .await?;
+
         let deleted = sql(
             op,
             "UPDATE customers SET deleted_s = $1 WHERE id = $2 AND deleted_s IS NULL AND NOT EXISTS \
@@ -139,6 +129,7 @@ impl CustomerRepository<'_> {
         .bind(id)
         .execute(&mut tx)
         .await?;
+
         if deleted > 0 {
             users::delete_in_scope(&mut tx, &id.to_string()).await?;
             callers::delete_in_scope(&mut tx, &id.to_string()).await?;
@@ -149,6 +140,8 @@ impl CustomerRepository<'_> {
 
             return tx.commit().await;
         }
+
+        // The statement does not say which of its conditions failed.
         let existing = fetch(&mut tx, id).await?;
         tx.rollback().await?;
         Err(match existing {
@@ -195,10 +188,29 @@ pub(super) fn customer_from_row(row: &DbRow) -> Result<CustomerRecord> {
     })
 }
 
+/// Returns a customer before and after `update`, without writing anything.
+async fn prepare_update(
+    tx: &mut Transaction,
+    id: CustomerId,
+    update: &MetadataUpdate,
+) -> Result<Updated<CustomerRecord>> {
+    let old = fetch(&mut *tx, id)
+        .await?
+        .ok_or_else(|| not_found("customer", id))?;
+    let new = CustomerRecord {
+        metadata: old.metadata.updated(update)?,
+        ..old.clone()
+    };
+    check_external_id(tx, &new).await?;
+    Ok(Updated { old, new })
+}
+
 /// Skips the quotas that only a later version knows, which may share the store during an upgrade.
 fn known_quotas(limits: &BTreeMap<String, u64>) -> Quotas {
-    let known = |(name, limit): (&String, &u64)| Some((name.parse().ok()?, *limit));
-    Quotas(limits.iter().filter_map(known).collect())
+    let known = limits
+        .iter()
+        .filter_map(|(name, limit)| Some((name.parse().ok()?, *limit)));
+    Quotas(known.collect())
 }
 
 fn limits_from_row(row: &DbRow) -> Result<BTreeMap<String, u64>> {

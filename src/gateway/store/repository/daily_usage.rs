@@ -78,13 +78,16 @@ impl DailyUsageRepository<'_> {
     }
 
     async fn add_batch(self, batch: &UnsavedUsage) -> Result<()> {
-        let row = |index: usize| {
-            let parameters: Vec<_> = (1..=6)
-                .map(|column| format!("${}", 6 * index + column))
+        const COLUMNS: usize = 6;
+
+        let mut rows = Vec::new();
+        for row in 0..batch.len() {
+            let parameters: Vec<_> = (1..=COLUMNS)
+                .map(|column| format!("${}", COLUMNS * row + column))
                 .collect();
-            format!("({})", parameters.join(", "))
-        };
-        let rows: Vec<_> = (0..batch.len()).map(row).collect();
+            rows.push(format!("({})", parameters.join(", ")));
+        }
+
         // All gateways lock the rows in the same order, so they cannot deadlock.
         let text = format!(
             "INSERT INTO daily_usage (customer, day, sessions, failed_sessions, bytes_to_target, bytes_to_caller) \
@@ -97,6 +100,7 @@ impl DailyUsageRepository<'_> {
              bytes_to_caller = daily_usage.bytes_to_caller + excluded.bytes_to_caller",
             rows.join(", ")
         );
+
         let mut statement = sql("save usage", text);
         for (&(day, group), usage) in batch {
             statement = statement

@@ -43,6 +43,8 @@ impl GatewayRepository<'_> {
     pub async fn heartbeat(self, gateway: &GatewayRecord) -> Result<()> {
         let op = "record a gateway heartbeat";
         let now = self.db.unix_time_sql();
+
+        // Most heartbeats change only the time, which takes no lock that gateways share.
         let refresh = format!(
             "UPDATE gateways SET last_seen_s = {now} WHERE id = $1 AND url = $2 AND address = $3 AND version = $4 \
              AND last_seen_s >= {now} - $5"
@@ -58,12 +60,14 @@ impl GatewayRepository<'_> {
         if refresh > 0 {
             return Ok(());
         }
+
         let mut tx = self.db.begin(op, WriteLock::Named("gateways")).await?;
         let delete_stale = format!("DELETE FROM gateways WHERE last_seen_s < {now} - $1");
         sql(op, delete_stale)
             .bind(RETENTION_S)
             .execute(&mut tx)
             .await?;
+
         let delete_replaced = format!(
             "DELETE FROM gateways WHERE NOT EXISTS (SELECT 1 FROM gateways WHERE id = $1) AND id IN \
              (SELECT id FROM gateways WHERE last_seen_s < {now} - $2 ORDER BY last_seen_s LIMIT 1) \
@@ -91,6 +95,7 @@ impl GatewayRepository<'_> {
             .bind(&gateway.version)
             .execute(&mut tx)
             .await?;
+
         delete_orphaned_rows(&mut tx).await?;
         tx.commit().await
     }

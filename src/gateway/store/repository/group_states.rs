@@ -162,10 +162,12 @@ impl GroupStateRepository<'_> {
     pub async fn list_changes(self, groups: &Keys<GroupId>) -> Result<BTreeMap<GroupId, u64>> {
         let text = "SELECT g.id, coalesce(s.change_id, 0) AS change_id FROM groups g \
              LEFT JOIN group_states s ON s.group_id = g.id WHERE g.deleted_s IS NULL";
-        let read = |row: &DbRow| Ok((row.parse("id")?, row.number("change_id")?));
-        let rows =
-            sql("list the changes of groups", text).fetch_changed(self.db, "g.id", groups, read);
-        Ok(rows.await?.into_iter().collect())
+        let rows = sql("list the changes of groups", text)
+            .fetch_changed(self.db, "g.id", groups, |row| {
+                Ok((row.parse("id")?, row.number("change_id")?))
+            })
+            .await?;
+        Ok(rows.into_iter().collect())
     }
 
     /// Replaces the config `base` with `next`. The same transaction claims its listen addresses,
@@ -186,15 +188,19 @@ impl GroupStateRepository<'_> {
         let Some(head) = next.head() else {
             return Ok(CommitOutcome::Conflict);
         };
+
         let removed = removed_resources(base, next);
         // No caller may claim a port for a resource while its ports are released.
-        let lock = match removed.is_empty() {
-            true => WriteLock::Shared(Owner::Group(group)),
-            false => WriteLock::Exclusive(Owner::Group(group)),
+        let lock = if removed.is_empty() {
+            WriteLock::Shared(Owner::Group(group))
+        } else {
+            WriteLock::Exclusive(Owner::Group(group))
         };
         let mut tx = self.db.begin(COMMIT, lock).await?;
         let exists = ensure_row(&mut tx, group).await;
         let (mut tx, ()) = tx.continue_if_ok(exists).await?;
+
+        // The head must still be that of `base`, or this would overwrite a concurrent change.
         let replaced = sql(
             COMMIT,
             "UPDATE group_states SET head = $2, change_id = $3, resources = $5 WHERE group_id = $1 AND head = $4",
@@ -207,16 +213,18 @@ impl GroupStateRepository<'_> {
         .execute(&mut tx)
         .await?;
         if replaced == 0 {
-            return tx.rollback().await.map(|()| CommitOutcome::Conflict);
+            tx.rollback().await?;
+            return Ok(CommitOutcome::Conflict);
         }
+
         let taken = listeners::apply_change(&mut tx, group, base, next).await?;
         if !taken.is_empty() {
-            return tx
-                .rollback()
-                .await
-                .map(|()| CommitOutcome::AddressesTaken(taken));
+            tx.rollback().await?;
+            return Ok(CommitOutcome::AddressesTaken(taken));
         }
+
         write_entries(&mut tx, group, base, next).await?;
+
         // A later resource of the same name must inherit no metadata, history or ports.
         let mut deleted = Vec::new();
         for setting in next.changed_settings(base) {
@@ -230,6 +238,7 @@ impl GroupStateRepository<'_> {
 
         revocations::retire_replaced_secrets(&mut tx, base, next).await?;
         append_history(&mut tx, head, base, next).await?;
+
         tx.audit_on_commit(audit);
         tx.commit().await?;
         Ok(CommitOutcome::Committed { has_released_ports })
@@ -254,41 +263,34 @@ impl GroupStateRepository<'_> {
             .await?;
         let exists = ensure_row(&mut tx, group).await;
         let (mut tx, ()) = tx.continue_if_ok(exists).await?;
+
         let update = "UPDATE group_states SET site = $2, site_version = site_version + 1, change_id = $3, \
                       awaits_report = $5 WHERE group_id = $1 AND site_version = $4";
-        if sql(op, update)
+        let replaced = sql(op, update)
             .bind(group)
             .bind(site)
             .bind(new_change_id())
             .bind(version)
             .bind(u64::from(awaits_report))
             .execute(&mut tx)
-            .await?
-            == 0
-        {
-            return tx.rollback().await.map(|()| false);
+            .await?;
+        if replaced == 0 {
+            tx.rollback().await?;
+            return Ok(false);
         }
-        tx.commit().await.map(|()| true)
+
+        tx.commit().await?;
+        Ok(true)
     }
 
     /// Returns the retained revisions up to `latest`, newest first. Revisions that the store had
     /// lost appear as one.
     pub async fn history(self, group: GroupId, latest: Revision) -> Result<Vec<HistoryRecord>> {
-        let read = |row: &DbRow| {
-            Ok(HistoryRecord {
-                revision: row.number("revision")?,
-                author: row.text("author")?,
-                at_ms: row.number("at_ms")?,
-                diff: row.text("diff")?.lines().map(str::to_owned).collect(),
-                replaced: serde_json::from_str(&row.text("replaced")?)
-                    .map_err(|error| corrupt(&error))?,
-            })
-        };
         let select = "SELECT * FROM config_history WHERE group_id = $1 AND revision <= $2 ORDER BY revision DESC";
         sql("read a group's config history", select)
             .bind(group)
             .bind(latest)
-            .fetch_all(self.db, read)
+            .fetch_all(self.db, history_from_row)
             .await
     }
 }
@@ -321,6 +323,8 @@ fn read_group(rows: &[DbRow], known: &Arc<SignedConfig>) -> Result<StoredGroup> 
     let mut entries = Vec::new();
     for row in rows {
         let text = row.text("text")?;
+
+        // Only the row of the group itself has a valid site version. The others are config entries.
         if let Ok(site_version) = u64::try_from(row.number::<i64>("site_version")?) {
             stored = StoredGroup {
                 site: row.text("site")?,
@@ -334,21 +338,33 @@ fn read_group(rows: &[DbRow], known: &Arc<SignedConfig>) -> Result<StoredGroup> 
             entries.push(Arc::new(text.parse().map_err(|error| corrupt(&error))?));
         }
     }
+
     if !head.is_empty() {
         let update = ConfigUpdate {
             head: head.parse().map_err(|error| corrupt(&error))?,
             entries,
         };
-        stored.config = match known.version() == update.head.version {
-            true => known.clone(),
-            false => Arc::new(
+        stored.config = if known.version() == update.head.version {
+            known.clone()
+        } else {
+            Arc::new(
                 known
                     .with_update(&update)
                     .map_err(|error| corrupt(&error))?,
-            ),
+            )
         };
     }
     Ok(stored)
+}
+
+fn history_from_row(row: &DbRow) -> Result<HistoryRecord> {
+    Ok(HistoryRecord {
+        revision: row.number("revision")?,
+        author: row.text("author")?,
+        at_ms: row.number("at_ms")?,
+        diff: row.text("diff")?.lines().map(str::to_owned).collect(),
+        replaced: serde_json::from_str(&row.text("replaced")?).map_err(|error| corrupt(&error))?,
+    })
 }
 
 /// Creates the group's row if it has none. Fails if the group was deleted.
@@ -367,17 +383,17 @@ async fn ensure_row(tx: &mut Transaction, group: GroupId) -> Result<()> {
 
 /// Returns the resources of `base` that `next` deletes or gives another type.
 fn removed_resources(base: &SignedConfig, next: &SignedConfig) -> Vec<Name> {
-    let is_removed = |name: &Name| {
-        let old = base.resource_type(name);
-        old.is_some() && next.resource_type(name) != old
-    };
-    let removed = next
-        .changed_settings(base)
-        .filter_map(|setting| match setting {
-            Setting::Resource(name, _) if is_removed(&name) => Some(name),
-            _ => None,
-        });
-    removed.collect()
+    let mut removed = Vec::new();
+    for setting in next.changed_settings(base) {
+        let Setting::Resource(name, _) = setting else {
+            continue;
+        };
+        let old = base.resource_type(&name);
+        if old.is_some() && next.resource_type(&name) != old {
+            removed.push(name);
+        }
+    }
+    removed
 }
 
 async fn write_entries(
@@ -386,14 +402,14 @@ async fn write_entries(
     base: &SignedConfig,
     next: &SignedConfig,
 ) -> Result<()> {
-    let changed = next.changes_from(base);
-    let changed = changed.map(|entry| {
+    let changed = next.changes_from(base).map(|entry| {
         (
             entry.setting.key().to_string(),
             entry.revision,
             entry.to_string(),
         )
     });
+
     let upsert = format!(
         "INSERT INTO config_entries (group_id, key, revision, entry) SELECT $1, r.key, r.revision, r.entry FROM {} r \
          WHERE true ON CONFLICT (group_id, key) DO UPDATE SET revision = excluded.revision, entry = excluded.entry",
@@ -450,12 +466,14 @@ async fn append_history(
     base: &SignedConfig,
     next: &SignedConfig,
 ) -> Result<()> {
-    let replaced = next
+    let replaced: Vec<_> = next
         .changed_settings(base)
-        .map(|setting| base.setting(&setting.key()));
-    let replaced: Vec<_> = replaced.filter(Setting::is_in_document).collect();
+        .map(|setting| base.setting(&setting.key()))
+        .filter(Setting::is_in_document)
+        .collect();
     let replaced = serde_json::to_string(&replaced).map_err(|error| corrupt(&error))?;
     let diff = next.diff_from(base).join("\n");
+
     let insert = "INSERT INTO config_history (group_id, revision, author, at_ms, size, diff, replaced) \
                   VALUES ($1, $2, $3, $4, $5, $6, $7)";
     sql(COMMIT, insert)
@@ -468,6 +486,7 @@ async fn append_history(
         .bind(replaced)
         .execute(&mut *tx)
         .await?;
+
     let prune = "DELETE FROM config_history WHERE group_id = $1 AND revision IN (SELECT revision FROM (\
                  SELECT revision, ROW_NUMBER() OVER newest AS age, SUM(size) OVER newest AS total FROM config_history \
                  WHERE group_id = $1 WINDOW newest AS (ORDER BY revision DESC)) AS ranked \

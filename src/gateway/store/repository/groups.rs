@@ -35,13 +35,14 @@ impl GroupRepository<'_> {
     /// operation fails.
     pub async fn create(self, group: &GroupRecord) -> Result<()> {
         let op = "create a group";
-        let owner = group
-            .customer
-            .as_ref()
-            .map_or(Owner::Global, |customer| Owner::Customer(customer.id));
+        let owner = match &group.customer {
+            Some(customer) => Owner::Customer(customer.id),
+            None => Owner::Global,
+        };
         let mut tx = self.db.begin(op, WriteLock::Shared(owner)).await?;
         let checked = check_external_id(&mut tx, group).await;
         let (mut tx, ()) = tx.continue_if_ok(checked).await?;
+
         // The customer may just have been soft-deleted, which the foreign key would not catch.
         let created = sql(
             op,
@@ -61,13 +62,14 @@ impl GroupRepository<'_> {
         .execute(&mut tx)
         .await
         .map_err(|error| map_unique_violation(error, "group", group.label()))?;
-        match (created, &group.customer) {
-            (0, Some(customer)) => {
-                tx.rollback().await?;
-                Err(not_found("customer", &customer.name))
-            }
-            _ => tx.commit().await,
+
+        if created == 0
+            && let Some(customer) = &group.customer
+        {
+            tx.rollback().await?;
+            return Err(not_found("customer", &customer.name));
         }
+        tx.commit().await
     }
 
     /// Updates a group's metadata and, if it is given, its expected number of agents.
@@ -87,22 +89,9 @@ impl GroupRepository<'_> {
             .db
             .begin(op, WriteLock::Exclusive(Owner::Group(id)))
             .await?;
-        let checked = async {
-            let old = fetch(&mut tx, id)
-                .await?
-                .ok_or_else(|| not_found("group", id))?;
-            let expected_agents = expected_agents.unwrap_or(old.expected_agents);
-            let new = GroupRecord {
-                metadata: old.metadata.updated(update)?,
-                expected_agents,
-                ..old.clone()
-            };
-            check_external_id(&mut tx, &new)
-                .await
-                .map(|()| Updated { old, new })
-        }
-        .await;
+        let checked = prepare_update(&mut tx, id, update, expected_agents).await;
         let (mut tx, Updated { old, new }) = tx.continue_if_ok(checked).await?;
+
         let query = sql(
             op,
             format!("UPDATE groups SET {SET_METADATA}, expected_agents = $4 WHERE id = $5"),
@@ -113,6 +102,7 @@ impl GroupRepository<'_> {
             .bind(id)
             .execute(&mut tx)
             .await?;
+
         tx.context()
             .amend_entry(|entry| entry.changes.extend(new.diff_from(Some(&old))));
         tx.commit().await?;
@@ -137,9 +127,12 @@ impl GroupRepository<'_> {
         groups: &Keys<GroupId>,
     ) -> Result<BTreeMap<GroupId, String>> {
         let text = "SELECT id, service_accounts FROM groups WHERE service_accounts <> '' AND deleted_s IS NULL";
-        let read = |row: &DbRow| Ok((row.parse("id")?, row.text("service_accounts")?));
-        let rows = sql("list service accounts", text).fetch_changed(self.db, "id", groups, read);
-        Ok(rows.await?.into_iter().collect())
+        let rows = sql("list service accounts", text)
+            .fetch_changed(self.db, "id", groups, |row| {
+                Ok((row.parse("id")?, row.text("service_accounts")?))
+            })
+            .await?;
+        Ok(rows.into_iter().collect())
     }
 
     /// Replaces a group's ServiceAccount rules. The store does not interpret them.
@@ -168,6 +161,7 @@ impl GroupRepository<'_> {
             .db
             .begin(op, WriteLock::Exclusive(Owner::Group(id)))
             .await?;
+
         let deleted = sql(
             op,
             "UPDATE groups SET deleted_s = $1 WHERE id = $2 AND deleted_s IS NULL",
@@ -180,21 +174,10 @@ impl GroupRepository<'_> {
             tx.rollback().await?;
             return Err(not_found("group", id));
         }
-        let agents: Vec<AgentId> = sql(
-            op,
-            "SELECT id FROM agents WHERE group_id = $1 AND revoked_s IS NULL ORDER BY enrolled_s, id",
-        )
-        .bind(id)
-        .fetch_all(&mut tx, |row| row.parse("id"))
-        .await?;
-        let revoke = sql(
-            op,
-            "UPDATE agents SET revoked_s = $1 WHERE group_id = $2 AND revoked_s IS NULL",
-        );
-        revoke.bind(now_s).bind(id).execute(&mut tx).await?;
-        let revoked = agents.iter().map(|agent| agents::revocation_of(*agent));
-        revocations::record(&mut tx, Vec::from_iter(revoked)).await?;
 
+        let agents = revoke_agents(&mut tx, op, id, now_s).await?;
+
+        // Only tokens that are not yet marked as revoked get a record, so that comes first.
         registration_tokens::record_all_revoked(&mut tx, id).await?;
         replace_service_accounts(&mut tx, id, &[]).await?;
         sql(
@@ -205,6 +188,7 @@ impl GroupRepository<'_> {
         .bind(id)
         .execute(&mut tx)
         .await?;
+
         super::group_states::delete(&mut tx, id).await?;
         for table in ["resource_metadata", "resource_history"] {
             let delete = format!("DELETE FROM {table} WHERE group_id = $1");
@@ -214,9 +198,55 @@ impl GroupRepository<'_> {
         callers::delete_in_scope(&mut tx, &id.to_string()).await?;
         lifecycle_events::ensure_state(&mut tx, id).await?;
         super::dedicated_ports::release_group(&mut tx, id).await?;
+
         tx.commit().await?;
         Ok(agents)
     }
+}
+
+/// Returns a group before and after the update, without writing anything.
+async fn prepare_update(
+    tx: &mut Transaction,
+    id: GroupId,
+    update: &MetadataUpdate,
+    expected_agents: Option<u32>,
+) -> Result<Updated<GroupRecord>> {
+    let old = fetch(&mut *tx, id)
+        .await?
+        .ok_or_else(|| not_found("group", id))?;
+    let new = GroupRecord {
+        metadata: old.metadata.updated(update)?,
+        expected_agents: expected_agents.unwrap_or(old.expected_agents),
+        ..old.clone()
+    };
+    check_external_id(tx, &new).await?;
+    Ok(Updated { old, new })
+}
+
+/// Revokes a group's remaining agents, and returns them.
+async fn revoke_agents(
+    tx: &mut Transaction,
+    op: &'static str,
+    group: GroupId,
+    now_s: u64,
+) -> Result<Vec<AgentId>> {
+    let select =
+        "SELECT id FROM agents WHERE group_id = $1 AND revoked_s IS NULL ORDER BY enrolled_s, id";
+    let agents: Vec<AgentId> = sql(op, select)
+        .bind(group)
+        .fetch_all(&mut *tx, |row| row.parse("id"))
+        .await?;
+
+    let revoke = "UPDATE agents SET revoked_s = $1 WHERE group_id = $2 AND revoked_s IS NULL";
+    sql(op, revoke)
+        .bind(now_s)
+        .bind(group)
+        .execute(&mut *tx)
+        .await?;
+
+    let revoked = agents.iter().map(|agent| agents::revocation_of(*agent));
+    revocations::record(tx, Vec::from_iter(revoked)).await?;
+    Ok(agents)
 }
 
 impl Store {

@@ -4,7 +4,6 @@ use super::{DELETE_BATCH_SIZE, IdempotencyKeyRepository};
 use crate::{
     IdempotencyState, IdempotentRequest, Result, StoreError,
     db::{
-        DbRow,
         idempotency::{RETENTION_MS, claim_statement, key_statement},
         sql,
     },
@@ -13,18 +12,20 @@ use crate::{
 impl IdempotencyKeyRepository<'_> {
     /// Returns the state of a key.
     pub async fn get(self, request: &IdempotentRequest, now_ms: u64) -> Result<IdempotencyState> {
-        let read = |row: &DbRow| {
-            if row.hash("request")? != request.request {
-                return Ok(IdempotencyState::Conflict);
-            }
-            Ok(row
-                .get::<Option<String>>("response")?
-                .map_or(IdempotencyState::InProgress, IdempotencyState::Completed))
-        };
         let text =
             "SELECT * FROM idempotency_keys WHERE user_id = $1 AND key = $2 AND expires_ms > $3";
-        let select = key_statement(text, request).bind(now_ms);
-        let state = select.fetch_optional(self.db, read).await?;
+        let state = key_statement(text, request)
+            .bind(now_ms)
+            .fetch_optional(self.db, |row| {
+                if row.hash("request")? != request.request {
+                    return Ok(IdempotencyState::Conflict);
+                }
+                Ok(match row.get::<Option<String>>("response")? {
+                    Some(response) => IdempotencyState::Completed(response),
+                    None => IdempotencyState::InProgress,
+                })
+            })
+            .await?;
         Ok(state.unwrap_or(IdempotencyState::New))
     }
 

@@ -6,7 +6,7 @@ use super::{SettingRepository, revocations, settings::UPSERT};
 use crate::{
     Credential, Result, Revocation, StoreError, WebhookRecord,
     clock::now_ms,
-    db::{DbRow, Transaction, WriteLock, sql},
+    db::{Transaction, WriteLock, sql},
 };
 
 const OP: &str = "rotate the keys";
@@ -27,7 +27,8 @@ impl SettingRepository<'_> {
         let mut tx = self.db.begin(OP, WriteLock::Named("settings")).await?;
         for (key, before, after) in settings {
             if crate::db::deployment::fetch(&mut tx, key).await? != *before {
-                return tx.rollback().await.map(|()| false);
+                tx.rollback().await?;
+                return Ok(false);
             }
             sql(OP, UPSERT)
                 .bind(*key)
@@ -35,6 +36,7 @@ impl SettingRepository<'_> {
                 .execute(&mut tx)
                 .await?;
         }
+
         reseal_webhooks(&mut tx, reseal).await?;
         for text in [
             "DELETE FROM settings WHERE key IN ('acme', 'acme_account_key')",
@@ -45,7 +47,9 @@ impl SettingRepository<'_> {
         if revokes_tokens {
             revoke_tokens(&mut tx).await?;
         }
-        tx.commit().await.map(|()| true)
+
+        tx.commit().await?;
+        Ok(true)
     }
 
     /// Lists the kind, ID and name of each credential that a thief may have learned, or that a
@@ -59,21 +63,30 @@ impl SettingRepository<'_> {
              JOIN groups g ON g.id = t.group_id AND g.generation > t.generation \
              WHERE g.deleted_s IS NULL AND t.revoked_s IS NULL AND t.expires_s > $1 \
              AND (t.max_uses IS NULL OR t.uses < t.max_uses) ORDER BY 1, 3";
-        let read = |row: &DbRow| Ok([row.text("kind")?, row.text("id")?, row.text("name")?]);
-        sql(OP, select).bind(now_s).fetch_all(self.db, read).await
+        sql(OP, select)
+            .bind(now_s)
+            .fetch_all(self.db, |row| {
+                Ok([row.text("kind")?, row.text("id")?, row.text("name")?])
+            })
+            .await
     }
 }
 
 async fn reseal_webhooks(tx: &mut Transaction, reseal: Reseal<'_>) -> Result<()> {
-    for row in sql(OP, "SELECT * FROM webhooks")
+    let rows = sql(OP, "SELECT * FROM webhooks")
         .fetch_rows(&mut *tx)
-        .await?
-    {
+        .await?;
+    for row in rows {
         let id: WebhookId = row.parse("id")?;
         let url = reseal(&WebhookRecord::url_purpose(id), &row.text("url")?);
         let secret = reseal(&WebhookRecord::secret_purpose(id), &row.text("secret")?);
-        let corrupt = || StoreError::corrupt("webhooks", format!("cannot decrypt {id}; delete it"));
-        let (url, secret) = url.zip(secret).ok_or_else(corrupt)?;
+        let (Some(url), Some(secret)) = (url, secret) else {
+            return Err(StoreError::corrupt(
+                "webhooks",
+                format!("cannot decrypt {id}; delete it"),
+            ));
+        };
+
         let update = "UPDATE webhooks SET url = $2, secret = $3, previous_secret = '', \
              previous_expires_s = 0 WHERE id = $1";
         sql(OP, update)

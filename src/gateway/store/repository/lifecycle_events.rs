@@ -19,7 +19,7 @@ use super::{
 use crate::{
     EventFilter, EventId, EventRecord, EventSubject, GroupSubjects, Keys, LifecycleChange,
     LifecycleState, Records, Result,
-    db::{DbRow, Transaction, WriteLock, sql},
+    db::{DbRow, Statement, Transaction, WriteLock, sql},
 };
 
 /// Maximum number of events that one transaction deletes.
@@ -40,31 +40,27 @@ impl Records {
     /// Like [`LifecycleEventRepository::read_subjects`]. Returns `None` unless the view has all of
     /// them, as it does not after a deletion.
     pub fn event_subjects(&self, group: GroupId, agents: &[AgentId]) -> Option<GroupSubjects> {
-        let subject = |id: String, name: &Name, metadata: &Metadata| EventSubject {
-            id,
-            name: name.to_string(),
-            metadata: metadata.clone(),
-        };
-
         let record = self.group(group)?;
         let mut subjects = GroupSubjects {
             customer: None,
-            group: subject(group.to_string(), &record.name, &record.metadata),
+            group: event_subject(group.to_string(), &record.name, &record.metadata),
             agents: Vec::new(),
         };
+
         if let Some(owner) = &record.customer {
             let customer = self.customer(owner.id)?;
-            subjects.customer = Some(subject(
+            subjects.customer = Some(event_subject(
                 owner.id.to_string(),
                 &customer.name,
                 &customer.metadata,
             ));
         }
+
         for id in agents {
             let agent = self.agent(group, *id)?;
             subjects
                 .agents
-                .push(subject(id.to_string(), &agent.name, &agent.metadata));
+                .push(event_subject(id.to_string(), &agent.name, &agent.metadata));
         }
         Some(subjects)
     }
@@ -73,20 +69,20 @@ impl Records {
 impl LifecycleEventRepository<'_> {
     /// Returns the state of each group that has one, and under `None` that of the gateways.
     pub async fn load_states(self) -> Result<BTreeMap<Option<GroupId>, LifecycleState>> {
-        let read = |row: &DbRow| {
-            Ok((
-                row.parse_optional("group_id")?,
-                LifecycleState {
-                    version: row.number("version")?,
-                    state: row.text("state")?,
-                },
-            ))
-        };
         let query = sql(
             "read lifecycle states",
             "SELECT nullif(group_id, '') AS group_id, version, state FROM lifecycle_states",
         );
-        let states: Vec<(Option<GroupId>, LifecycleState)> = query.fetch_all(self.db, read).await?;
+        let states: Vec<(Option<GroupId>, LifecycleState)> = query
+            .fetch_all(self.db, |row| {
+                let group = row.parse_optional("group_id")?;
+                let state = LifecycleState {
+                    version: row.number("version")?,
+                    state: row.text("state")?,
+                };
+                Ok((group, state))
+            })
+            .await?;
         Ok(states.into_iter().collect())
     }
 
@@ -101,31 +97,25 @@ impl LifecycleEventRepository<'_> {
     /// Returns a group, its customer and those of `agents` that belong to it, even if they were
     /// deleted.
     pub async fn read_subjects(self, group: GroupId, agents: &[AgentId]) -> Result<GroupSubjects> {
-        let query = |from: &str| {
-            let text = format!("SELECT id, name, display_name, external_id, labels FROM {from}");
-            sql("read the subjects of an event", text).bind(group)
-        };
-        let read = |row: &DbRow| {
-            Ok(EventSubject {
-                id: row.text("id")?,
-                name: row.text("name")?,
-                metadata: metadata_from_row(row)?,
-            })
-        };
-        let customer = query("customers WHERE id = (SELECT customer FROM groups WHERE id = $1)");
+        let customer = select_subject(
+            "customers WHERE id = (SELECT customer FROM groups WHERE id = $1)",
+            group,
+        );
         let mut subjects = GroupSubjects {
-            customer: customer.fetch_optional(self.db, read).await?,
-            group: query("groups WHERE id = $1")
-                .fetch_optional(self.db, read)
+            customer: customer.fetch_optional(self.db, subject_from_row).await?,
+            group: select_subject("groups WHERE id = $1", group)
+                .fetch_optional(self.db, subject_from_row)
                 .await?
                 .unwrap_or_default(),
             agents: Vec::new(),
         };
+
         for agent in agents {
-            let agent = query("agents WHERE group_id = $1 AND id = $2").bind(*agent);
-            subjects
-                .agents
-                .extend(agent.fetch_optional(self.db, read).await?);
+            let subject = select_subject("agents WHERE group_id = $1 AND id = $2", group)
+                .bind(*agent)
+                .fetch_optional(self.db, subject_from_row)
+                .await?;
+            subjects.agents.extend(subject);
         }
         Ok(subjects)
     }
@@ -148,7 +138,8 @@ impl LifecycleEventRepository<'_> {
             return Ok(false);
         };
         if !swap_states(&mut tx, changes).await? {
-            return tx.rollback().await.map(|()| false);
+            tx.rollback().await?;
+            return Ok(false);
         }
 
         let previous = latest_event_id(&mut tx).await?;
@@ -165,12 +156,9 @@ impl LifecycleEventRepository<'_> {
                     &event.subject,
                     &event.data,
                 ));
-                notifications.extend(
-                    event
-                        .receivers
-                        .iter()
-                        .map(|name| (name, id, group_key(change))),
-                );
+                for receiver in &event.receivers {
+                    notifications.push((receiver, id, group_key(change)));
+                }
             }
         }
 
@@ -185,9 +173,11 @@ impl LifecycleEventRepository<'_> {
             .bind(now_ms)
             .execute(&mut tx)
             .await?;
+
         enqueue_after(&mut tx, previous).await?;
         enqueue_for_receivers(&mut tx, &notifications, now_ms).await?;
-        tx.commit().await.map(|()| true)
+        tx.commit().await?;
+        Ok(true)
     }
 
     /// Lists the lifecycle events that match `filter`.
@@ -222,35 +212,36 @@ impl LifecycleEventRepository<'_> {
             return Ok(PruneCounts::default());
         };
         let events = format!("{PRUNABLE} AND id <= $1 AND ($2 IS NULL OR customer = $2)");
+
         let mut tx = self.db.begin(op, WriteLock::EVENTS).await?;
         let delete = format!(
             "DELETE FROM deliveries WHERE event IN (SELECT id {events}) RETURNING destination, group_id, state"
         );
-        let read = |row: &DbRow| {
-            Ok((
-                row.text("destination")?,
-                row.text("group_id")?,
-                row.text("state")?,
-            ))
-        };
-        let mut pending: Vec<(String, String, String)> = sql(op, delete)
+        let deliveries = sql(op, delete)
             .bind(last)
             .bind(customer.clone())
-            .fetch_all(&mut tx, read)
+            .fetch_rows(&mut tx)
             .await?;
-        pending.retain(|(.., state)| state == "pending");
-        let pending_deliveries = pending.len() as u64;
-        let queues = pending
-            .into_iter()
-            .map(|(destination, group, _)| (destination, group));
-        schedule_oldest(&mut tx, BTreeSet::from_iter(queues), now_ms).await?;
+
+        // A queue that loses its oldest pending delivery needs the next one to be scheduled.
+        let mut pending_deliveries = 0;
+        let mut queues = BTreeSet::new();
+        for row in deliveries {
+            let queue = (row.text("destination")?, row.text("group_id")?);
+            if row.text("state")? == "pending" {
+                pending_deliveries += 1;
+                queues.insert(queue);
+            }
+        }
+        schedule_oldest(&mut tx, queues, now_ms).await?;
 
         let events = sql(op, format!("DELETE {events}"))
             .bind(last)
             .bind(customer)
             .execute(&mut tx)
             .await?;
-        tx.commit().await.map(|()| PruneCounts {
+        tx.commit().await?;
+        Ok(PruneCounts {
             events,
             pending_deliveries,
         })
@@ -264,38 +255,39 @@ impl LifecycleEventRepository<'_> {
         max: u32,
     ) -> Result<Option<(Option<String>, EventId)>> {
         let op = "find old lifecycle events";
-        let expired = sql(
+        let mut expired = sql(
             op,
             format!("SELECT id {PRUNABLE} AND id < $1 ORDER BY id LIMIT $2"),
-        );
-        let expired = expired.bind(EventId::first_at(before_ms)).bind(PRUNE_BATCH);
-        if let Some(last) = expired
-            .fetch_all(self.db, |row| row.parse("id"))
-            .await?
-            .pop()
-        {
+        )
+        .bind(EventId::first_at(before_ms))
+        .bind(PRUNE_BATCH)
+        .fetch_all(self.db, |row| row.parse("id"))
+        .await?;
+        if let Some(last) = expired.pop() {
             return Ok(Some((None, last)));
         }
+
         let text = "SELECT customer, count(*) - $1 AS excess FROM events GROUP BY customer \
             HAVING count(*) > $1 LIMIT 1";
-        let read = |row: &DbRow| Ok((row.text("customer")?, row.number::<u32>("excess")?));
-        let Some((customer, excess)) = sql(op, text)
+        let over_limit = sql(op, text)
             .bind(max)
-            .fetch_optional(self.db, read)
-            .await?
-        else {
+            .fetch_optional(self.db, |row| {
+                Ok((row.text("customer")?, row.number::<u32>("excess")?))
+            })
+            .await?;
+        let Some((customer, excess)) = over_limit else {
             return Ok(None);
         };
-        let oldest = sql(
+
+        let mut oldest = sql(
             op,
             format!("SELECT id {PRUNABLE} AND customer = $1 ORDER BY id LIMIT $2"),
-        );
-        let oldest = oldest.bind(customer.as_str()).bind(excess.min(PRUNE_BATCH));
-        Ok(oldest
-            .fetch_all(self.db, |row| row.parse("id"))
-            .await?
-            .pop()
-            .map(|last| (Some(customer), last)))
+        )
+        .bind(customer.as_str())
+        .bind(excess.min(PRUNE_BATCH))
+        .fetch_all(self.db, |row| row.parse("id"))
+        .await?;
+        Ok(oldest.pop().map(|last| (Some(customer), last)))
     }
 }
 
@@ -323,17 +315,35 @@ fn group_key(change: &LifecycleChange) -> String {
     change.group.map(|id| id.to_string()).unwrap_or_default()
 }
 
+fn event_subject(id: String, name: &Name, metadata: &Metadata) -> EventSubject {
+    EventSubject {
+        id,
+        name: name.to_string(),
+        metadata: metadata.clone(),
+    }
+}
+
+/// Selects an [`EventSubject`] from a table with a condition, in which `$1` is `group`.
+fn select_subject(from: &str, group: GroupId) -> Statement {
+    let text = format!("SELECT id, name, display_name, external_id, labels FROM {from}");
+    sql("read the subjects of an event", text).bind(group)
+}
+
+fn subject_from_row(row: &DbRow) -> Result<EventSubject> {
+    Ok(EventSubject {
+        id: row.text("id")?,
+        name: row.text("name")?,
+        metadata: metadata_from_row(row)?,
+    })
+}
+
 /// Replaces the states by compare-and-swap. Returns `false` if any has another version.
 async fn swap_states(tx: &mut Transaction, changes: &[LifecycleChange]) -> Result<bool> {
     let op = "save lifecycle states";
     let table = tx.rows_sql("$1", &["r_group", "r_version BIGINT", "r_state"]);
-    let rows_where = |is_wanted: fn(&LifecycleChange) -> bool| {
-        let wanted = changes.iter().filter(|change| is_wanted(change));
-        Vec::from_iter(wanted.map(|change| (group_key(change), change.version, &change.state)))
-    };
 
     // After its last event, a deleted group has no state either, and must not get one again.
-    let new = rows_where(|change| change.version == 0);
+    let new = state_rows(changes, |change| change.version == 0);
     if !new.is_empty() {
         let insert = format!(
             "INSERT INTO lifecycle_states (group_id, version, state) SELECT r_group, 0, '' FROM {table} r \
@@ -348,11 +358,11 @@ async fn swap_states(tx: &mut Transaction, changes: &[LifecycleChange]) -> Resul
          WHERE group_id = r_group AND version = r_version"
     );
     let swapped = sql(op, update)
-        .bind_rows(rows_where(|_| true))
+        .bind_rows(state_rows(changes, |_| true))
         .execute(&mut *tx)
         .await?;
 
-    let finished = rows_where(|change| change.state.is_none());
+    let finished = state_rows(changes, |change| change.state.is_none());
     if !finished.is_empty() {
         let delete = format!(
             "DELETE FROM lifecycle_states WHERE group_id IN (SELECT r_group FROM {table} r)"
@@ -360,4 +370,16 @@ async fn swap_states(tx: &mut Transaction, changes: &[LifecycleChange]) -> Resul
         sql(op, delete).bind_rows(finished).execute(tx).await?;
     }
     Ok(swapped == changes.len() as u64)
+}
+
+/// Returns the group, version and state of each wanted change.
+fn state_rows(
+    changes: &[LifecycleChange],
+    is_wanted: fn(&LifecycleChange) -> bool,
+) -> Vec<(String, u64, Option<&str>)> {
+    changes
+        .iter()
+        .filter(|change| is_wanted(change))
+        .map(|change| (group_key(change), change.version, change.state.as_deref()))
+        .collect()
 }

@@ -57,19 +57,21 @@ pub(super) async fn apply_change(
     base: &SignedConfig,
     next: &SignedConfig,
 ) -> Result<Vec<Name>> {
-    let changed = next
-        .changed_settings(base)
-        .filter_map(|setting| match setting {
-            Setting::Resource(name, _) if endpoint(base, &name) != endpoint(next, &name) => {
-                Some(name)
-            }
-            _ => None,
-        });
-    let changed: Vec<_> = changed.collect();
+    let mut changed = Vec::new();
+    for setting in next.changed_settings(base) {
+        if let Setting::Resource(name, _) = setting
+            && endpoint(base, &name) != endpoint(next, &name)
+        {
+            changed.push(name);
+        }
+    }
 
     // Resources may swap their addresses.
-    let retired = changed.iter().filter(|name| endpoint(base, name).is_some());
-    let retired: Vec<_> = retired.map(|name| [name]).collect();
+    let retired: Vec<_> = changed
+        .iter()
+        .filter(|name| endpoint(base, name).is_some())
+        .map(|name| [name])
+        .collect();
     if !retired.is_empty() {
         let condition = format!("AND resource IN {}", tx.rows_sql("$2", &["name"]));
         retire(tx, &condition)
@@ -114,12 +116,13 @@ pub(super) async fn apply_change(
     let rows = wanted
         .iter()
         .map(|((port, host), (name, kind))| (port, host, name, kind.as_str()));
-    for row in sql(MOVE, claim)
+    let claimed = sql(MOVE, claim)
         .bind(group)
         .bind_rows(rows)
         .fetch_rows(tx)
-        .await?
-    {
+        .await?;
+
+    for row in claimed {
         unclaimed.remove(&row.parse::<Name>("resource")?);
     }
     Ok(unclaimed.into_iter().collect())

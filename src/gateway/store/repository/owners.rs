@@ -67,8 +67,10 @@ impl OwnerRepository<'_> {
 
 /// Returns `count` rows, each with `prefix` and the two parameters of a key. They start at `$3`.
 fn placeholders(prefix: &str, count: usize) -> String {
-    let row = |index| format!("({prefix}${}, ${})", 2 * index + 3, 2 * index + 4);
-    (0..count).map(row).collect::<Vec<_>>().join(", ")
+    let rows: Vec<_> = (0..count)
+        .map(|index| format!("({prefix}${}, ${})", 2 * index + 3, 2 * index + 4))
+        .collect();
+    rows.join(", ")
 }
 
 fn bind_owner(statement: Statement, owner: &SetupOwner) -> Statement {

@@ -50,6 +50,7 @@ impl TokenRepository<'_> {
             .db
             .begin(op, WriteLock::Shared(Owner::Group(token.group)))
             .await?;
+
         // The group may just have been deleted, or its tokens rotated.
         let created = sql(
             op,
@@ -74,6 +75,7 @@ impl TokenRepository<'_> {
         .execute(&mut tx)
         .await?;
         tx.commit().await?;
+
         if created == 0 {
             Err(not_found("group", token.group))
         } else {
@@ -99,6 +101,8 @@ impl TokenRepository<'_> {
             .db
             .begin(op, WriteLock::Exclusive(Owner::Group(group)))
             .await?;
+
+        // This finds the tokens by the group's current generation, so it must precede the increment.
         record_all_revoked(&mut tx, group).await?;
         let generation = sql(
             op,
@@ -107,11 +111,13 @@ impl TokenRepository<'_> {
         .bind(group)
         .fetch_optional(&mut tx, |row| row.number("generation"))
         .await?;
+
         let revoke_pending = format!(
             "UPDATE agents SET revoked_s = {} WHERE group_id = $1 AND approved_s = 0 AND revoked_s IS NULL",
             self.db.unix_time_sql()
         );
         sql(op, revoke_pending).bind(group).execute(&mut tx).await?;
+
         let generation: u32 = generation.ok_or_else(|| not_found("group", group))?;
         let lines = [
             format!("- generation {}", generation - 1),
@@ -166,10 +172,9 @@ pub(super) async fn mark_revoked(tx: &mut Transaction, id: TokenId, now_s: u64) 
 pub(super) async fn record_all_revoked(tx: &mut Transaction, group: GroupId) -> Result<()> {
     let text = "SELECT t.* FROM tokens t JOIN groups g ON g.id = t.group_id AND g.generation = t.generation \
                 WHERE t.group_id = $1 AND t.revoked_s IS NULL";
-    let read = |row: &DbRow| Ok(revocation_of(&token_from_row(row)?));
     let revoked = sql(REVOKE, text)
         .bind(group)
-        .fetch_all(&mut *tx, read)
+        .fetch_all(&mut *tx, |row| Ok(revocation_of(&token_from_row(row)?)))
         .await?;
     revocations::record(tx, revoked).await
 }

@@ -23,11 +23,15 @@ impl ResourceMetadataRepository<'_> {
             "list resource metadata",
             "SELECT * FROM resource_metadata WHERE TRUE",
         );
-        let read = |row: &DbRow| Ok((row.parse("group_id")?, entry_from_row(row)?));
+        let entries = query
+            .fetch_valid(self.db, "group_id", groups, |row| {
+                Ok((row.parse("group_id")?, entry_from_row(row)?))
+            })
+            .await?;
 
         let mut all = BTreeMap::<GroupId, BTreeMap<_, _>>::new();
-        for (group, entry) in query.fetch_valid(self.db, "group_id", groups, read).await? {
-            all.entry(group).or_default().extend([entry]);
+        for (group, (resource, metadata)) in entries {
+            all.entry(group).or_default().insert(resource, metadata);
         }
         Ok(all)
     }
@@ -65,6 +69,7 @@ impl ResourceMetadataRepository<'_> {
             .db
             .begin(op, WriteLock::Exclusive(Owner::Group(group)))
             .await?;
+
         let query = sql(
             op,
             "SELECT * FROM resource_metadata WHERE group_id = $1 AND resource = $2",
@@ -73,11 +78,13 @@ impl ResourceMetadataRepository<'_> {
             .bind(group)
             .bind(resource)
             .fetch_optional(&mut tx, metadata_from_row)
-            .await?;
-        let old = old.unwrap_or_default();
+            .await?
+            .unwrap_or_default();
         let (mut tx, new) = tx
             .continue_if_ok(old.updated(update).map_err(StoreError::from))
             .await?;
+
+        // The ID is taken from its holder first. The rollback returns it if the holder still needs it.
         let holder: Option<Name> = sql(
             op,
             "UPDATE resource_metadata SET external_id = '' \
@@ -88,13 +95,17 @@ impl ResourceMetadataRepository<'_> {
         .bind(&new.external_id)
         .fetch_optional(&mut tx, |row| row.parse("resource"))
         .await?;
-        if let Some(holder) = holder.filter(keeps_id) {
+        if let Some(holder) = holder
+            && keeps_id(&holder)
+        {
             tx.rollback().await?;
             return Err(StoreError::ExternalIdInUse {
                 what: "resource",
                 name: holder.to_string(),
             });
         }
+
+        // A resource without metadata has no row.
         delete(&mut tx, group, resource).await?;
         if new != Metadata::default() {
             let insert = "INSERT INTO resource_metadata (display_name, external_id, labels, group_id, resource) \
@@ -106,6 +117,7 @@ impl ResourceMetadataRepository<'_> {
                 .execute(&mut tx)
                 .await?;
         }
+
         tx.context()
             .amend_entry(|entry| entry.changes.extend(old.diff(&new)));
         tx.commit().await?;

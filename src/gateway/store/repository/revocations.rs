@@ -256,19 +256,22 @@ pub(super) fn insert_rows(tx: &Transaction, revocations: &[Revocation]) -> State
         tx.rows_sql("$1", &columns)
     );
 
-    // A later time means "never", and does not fit the columns.
-    let clamp = |time: u64| time.min(i64::MAX.unsigned_abs());
-    let rows = revocations.iter().map(|it| {
+    let rows = revocations.iter().map(|revocation| {
         (
-            it.credential.to_string(),
-            it.created_ms,
-            clamp(it.effective_s),
-            it.expires_s.map(clamp),
+            revocation.credential.to_string(),
+            revocation.created_ms,
+            clamp_time(revocation.effective_s),
+            revocation.expires_s.map(clamp_time),
         )
     });
     sql("record a revocation", text)
         .bind_rows(rows)
         .bind_optional(tx.context().tenant())
+}
+
+/// Limits a time to what the columns can hold. A later one means "never" anyway.
+fn clamp_time(time: u64) -> u64 {
+    time.min(i64::MAX.unsigned_abs())
 }
 
 /// Carries out a revocation again. Describes the change, if there is one.
@@ -303,25 +306,29 @@ pub(super) async fn apply(tx: &mut Transaction, revocation: &Revocation) -> Resu
         Credential::Webhook(id) => webhooks::delete_row(tx, *id).await?,
         // The new values are lost, and whoever has the old URL must get no more events.
         Credential::WebhookDestination(id) => {
-            let describe =
-                || format!("~ webhook {id} paused, because its URL or secret is outdated");
-            return Ok(webhooks::pause(tx, *id).await?.then(describe));
+            if !webhooks::pause(tx, *id).await? {
+                return Ok(None);
+            }
+            return Ok(Some(format!(
+                "~ webhook {id} paused, because its URL or secret is outdated"
+            )));
         }
         Credential::LockedAccess(lock) => {
-            let is_restored =
-                !exists(tx, &Credential::Lock(lock.id)).await? && locks::insert(tx, lock).await?;
-            return Ok(is_restored.then(|| {
-                format!(
-                    "+ lock {} of {} {}",
-                    lock.id,
-                    lock.target.kind(),
-                    lock.target
-                )
-            }));
+            // A lock that was itself removed must not come back.
+            if exists(tx, &Credential::Lock(lock.id)).await? || !locks::insert(tx, lock).await? {
+                return Ok(None);
+            }
+            let target = &lock.target;
+            return Ok(Some(format!(
+                "+ lock {} of {} {target}",
+                lock.id,
+                target.kind()
+            )));
         }
         Credential::Lock(id) => locks::delete_row(tx, *id).await?,
         Credential::SealedSecret(_) => false,
     };
+
     Ok(has_changed.then(|| format!("- {credential}")))
 }
 

@@ -96,12 +96,14 @@ impl<'a, T> Selection<'a, T> {
                 filter.external_id.as_str(),
             );
         }
+
         for (key, value) in &filter.labels {
             // Labels are stored as compact JSON, in which quotes within a value are escaped.
             let value = value.as_deref().map(|value| Value::from(value).to_string());
             let member = format!("\"{key}\":{}", value.as_deref().unwrap_or("\""));
             self = self.filter(&contains("u.labels"), member);
         }
+
         if filter.search.is_empty() {
             return self;
         }
@@ -155,6 +157,7 @@ impl<'a, T> Selection<'a, T> {
         if !after.is_empty() {
             self = self.after(after);
         }
+
         let (key, mut rest) = match self.table.order {
             Order::By(columns) => (
                 columns.join(" || ' ' || "),
@@ -169,8 +172,10 @@ impl<'a, T> Selection<'a, T> {
             // The extra row shows whether there is another page.
             rest += &format!(" LIMIT {}", u64::from(size) + 1);
         }
+
         let columns = format!("{}, {key} AS page_key", self.table.columns);
         let mut rows = self.statement(&columns, &rest).fetch_rows(self.db).await?;
+
         let mut next = None;
         if size > 0 && rows.len() > size as usize {
             rows.pop();
@@ -211,11 +216,15 @@ impl<'a, T> Selection<'a, T> {
         labels: &[String],
     ) -> Result<Vec<T>> {
         let keys = distinct_strings(labels.iter().flat_map(|label| sort_keys_of(label)));
-        let read = |row: &DbRow| Ok((row.text("id")?, (self.read)(row)?));
         let mut found = BTreeMap::new();
         for (column, values) in [("u.id", distinct_strings(ids)), ("u.sort_key", keys)] {
             let query = self.statement(self.table.columns, &format!("AND {column} IN (?)"));
-            found.extend(query.fetch_by_keys(self.db, values, read).await?);
+            let rows = query
+                .fetch_by_keys(self.db, values, |row| {
+                    Ok((row.text("id")?, (self.read)(row)?))
+                })
+                .await?;
+            found.extend(rows);
         }
         Ok(found.into_values().collect())
     }
@@ -273,6 +282,7 @@ impl<'a, T> Selection<'a, T> {
                 for _ in 1..columns.len() {
                     values.push(self.bind(parts.next().unwrap_or_default()));
                 }
+
                 // A comparison of rows that spans two tables cannot use an index by itself.
                 self.conditions
                     .push(format!("{} >= {}", columns[0], values[0]));
@@ -294,15 +304,13 @@ impl<'a, T> Selection<'a, T> {
     /// Returns an expression for `column` in lowercase, as far as the letters of `search` are
     /// concerned. SQLite's `lower` converts only ASCII, and PostgreSQL's depends on the locale.
     fn lowercase(&mut self, column: &str, search: &str) -> String {
-        let letters = search
+        let letters: BTreeSet<_> = search
             .chars()
-            .filter(|letter| !letter.is_ascii() && letter.is_lowercase());
+            .filter(|letter| !letter.is_ascii() && letter.is_lowercase())
+            .collect();
+
         let mut expression = column.to_owned();
-        for letter in letters
-            .collect::<BTreeSet<_>>()
-            .into_iter()
-            .take(MAX_FOLDED_LETTERS)
-        {
+        for letter in letters.into_iter().take(MAX_FOLDED_LETTERS) {
             // The uppercase of `ß` is `SS`, whose lowercase is not `ß`.
             if letter.to_uppercase().len() == 1 {
                 let upper = self.bind(letter.to_uppercase().to_string());
@@ -359,9 +367,10 @@ impl Selection<'_, GroupRecord> {
     pub async fn find_with_changes(self, ids: &[GroupId]) -> Result<Vec<(GroupRecord, u64)>> {
         let change = "coalesce((SELECT change_id FROM group_states WHERE group_id = u.id), 0)";
         let columns = format!("{}, {change} AS change_id", self.table.columns);
-        let read = |row: &DbRow| Ok(((self.read)(row)?, row.number("change_id")?));
         self.statement(&columns, "AND u.id IN (?)")
-            .fetch_by_keys(self.db, distinct_strings(ids), read)
+            .fetch_by_keys(self.db, distinct_strings(ids), |row| {
+                Ok(((self.read)(row)?, row.number("change_id")?))
+            })
             .await
     }
 
@@ -386,12 +395,13 @@ impl Selection<'_, GroupRecord> {
 
     /// Returns the ServiceAccount rules of those `groups` that have some, as JSON arrays.
     pub async fn service_accounts_of(self, groups: &[GroupId]) -> Result<Vec<(GroupId, String)>> {
-        let read = |row: &DbRow| Ok((row.parse("id")?, row.text("service_accounts")?));
         self.statement(
             "u.id, u.service_accounts",
             "AND u.service_accounts <> '' AND u.id IN (?)",
         )
-        .fetch_by_keys(self.db, groups.to_vec(), read)
+        .fetch_by_keys(self.db, groups.to_vec(), |row| {
+            Ok((row.parse("id")?, row.text("service_accounts")?))
+        })
         .await
     }
 }
@@ -442,27 +452,36 @@ fn distinct_strings(values: impl IntoIterator<Item: ToString>) -> Vec<SqlValue> 
 
 /// Returns each sort key that a group, user or caller with this qualified name could have.
 fn sort_keys_of(label: &str) -> Vec<String> {
-    let is_name = |text: &str| text.parse::<Name>().is_ok();
     if label.contains(char::is_control) {
         return Vec::new();
     }
+
     // The name of an SSO user may contain slashes, so each way to split the label counts.
     let mut keys = vec![format!(",,{label}")];
-    keys.extend(is_name(label).then(|| format!(",{label},")));
-    let Some((owner, rest)) = label
-        .split_once('/')
-        .filter(|(owner, rest)| is_name(owner) && !rest.is_empty())
-    else {
+    if is_name(label) {
+        keys.push(format!(",{label},"));
+    }
+    let Some((owner, rest)) = split_owner(label) else {
         return keys;
     };
+
     // The owner may be a customer, or a group without one.
     keys.extend([format!("{owner},,{rest}"), format!(",{owner},{rest}")]);
-    keys.extend(is_name(rest).then(|| format!("{owner},{rest},")));
-    if let Some((group, name)) = rest
-        .split_once('/')
-        .filter(|(group, name)| is_name(group) && !name.is_empty())
-    {
+    if is_name(rest) {
+        keys.push(format!("{owner},{rest},"));
+    }
+    if let Some((group, name)) = split_owner(rest) {
         keys.push(format!("{owner},{group},{name}"));
     }
     keys
+}
+
+/// Splits `OWNER/REST`, if the owner is a valid name and the rest is not empty.
+fn split_owner(label: &str) -> Option<(&str, &str)> {
+    let (owner, rest) = label.split_once('/')?;
+    (is_name(owner) && !rest.is_empty()).then_some((owner, rest))
+}
+
+fn is_name(text: &str) -> bool {
+    text.parse::<Name>().is_ok()
 }

@@ -4,7 +4,7 @@ use super::SettingRepository;
 use crate::{
     Keys, Result, Store, StoreError,
     db::{
-        DbRow, WriteLock,
+        WriteLock,
         deployment::{DEPLOYMENT_KEY, fetch},
         sql,
     },
@@ -40,12 +40,13 @@ impl SettingRepository<'_> {
 
     /// Returns those of `keys` that have a value, with it.
     pub(crate) async fn list_changed(self, keys: &Keys<String>) -> Result<Vec<(String, String)>> {
-        let read = |row: &DbRow| Ok((row.text("key")?, row.text("value")?));
         sql(
             "read settings",
             "SELECT key, value FROM settings WHERE true",
         )
-        .fetch_changed(self.db, "key", keys, read)
+        .fetch_changed(self.db, "key", keys, |row| {
+            Ok((row.text("key")?, row.text("value")?))
+        })
         .await
     }
 

@@ -54,18 +54,19 @@ impl UserRepository<'_> {
             .begin(op, WriteLock::Exclusive(Owner::from(&user.scope)))
             .await?;
         revocations::reject_revoked_token(&mut tx, user.token.hash).await?;
+
         let (customer, group) = scope_columns(&user.scope);
         let namesake = select(
             op,
             "u.name = $1 AND coalesce(u.group_id, u.customer, '') = $2",
-        );
-        let namesake = namesake
-            .bind(&user.name)
-            .bind(group.or(customer).unwrap_or_default());
+        )
+        .bind(&user.name)
+        .bind(group.or(customer).unwrap_or_default());
         let Some(before) = namesake.fetch_optional(&mut tx, user_from_row).await? else {
             insert(&mut tx, op, user).await?;
             return tx.commit().await;
         };
+
         record_revocations(&mut tx, &before, Some(user)).await?;
         let query = "UPDATE users SET role = $1, token_hash = $2, token_created_s = $3, expires_s = $4, previous_token_hash = $5, \
                    previous_expires_s = $6 WHERE id = $7";
@@ -87,10 +88,12 @@ impl UserRepository<'_> {
             .db
             .begin(op, WriteLock::Exclusive(Owner::from(&user.scope)))
             .await?;
+
         let before = fetch(&mut tx, user.id)
             .await?
             .ok_or_else(|| not_found("user", user.id));
         let (mut tx, before) = tx.continue_if_ok(before).await?;
+
         record_revocations(&mut tx, &before, Some(user)).await?;
         let query = "UPDATE users SET token_hash = $1, token_created_s = $2, expires_s = $3, previous_token_hash = $4, \
                    previous_expires_s = $5, creator_id = $7, creator_name = $8 WHERE id = $6";
@@ -131,21 +134,22 @@ impl UserRepository<'_> {
             .db
             .begin(op, WriteLock::Exclusive(Owner::User(id)))
             .await?;
+
         let user = fetch(&mut tx, id)
             .await?
             .ok_or_else(|| not_found("user", id));
         let (mut tx, user) = tx.continue_if_ok(user).await?;
+
         record_revocations(&mut tx, &user, None).await?;
         let delete = format!(
             "DELETE FROM users WHERE id = $1 AND (NOT {IS_GLOBAL_ADMIN} OR (SELECT count(*) FROM users WHERE {IS_GLOBAL_ADMIN}) > 1)"
         );
-        if sql(op, delete)
+        let deleted = sql(op, delete)
             .bind(id)
             .bind(now_s)
             .execute(&mut tx)
-            .await?
-            == 0
-        {
+            .await?;
+        if deleted == 0 {
             tx.rollback().await?;
             return Err(StoreError::LastAdmin {
                 name: user.name.to_string(),
@@ -204,6 +208,7 @@ pub(super) async fn discard_token(
                     WHERE previous_token_hash = $1 AND previous_expires_s > $2 RETURNING id";
     let session = "UPDATE console_sessions SET expires_s = $2 \
                    WHERE token_hash = $1 AND expires_s > $2 RETURNING user_id AS id";
+
     let [current, previous, session] =
         [current, previous, session].map(|text| sql(op, text).bind(&hash).bind(effective_s));
     for update in [
@@ -256,17 +261,17 @@ async fn insert(tx: &mut Transaction, op: &'static str, user: &UserRecord) -> Re
         .bind_creator(user.creator.as_ref())
         .bind(user.scope.sort_key(user.display_name()))
         .execute(tx)
-        .await;
-    match created.map_err(|error| map_unique_violation(error, "user", &user.name))? {
-        0 if matches!(user.scope, Scope::Group(_)) => {
-            Err(not_found("group", user.scope.label().unwrap_or_default()))
-        }
-        0 => Err(not_found(
-            "customer",
-            user.scope.label().unwrap_or_default(),
-        )),
-        _ => Ok(()),
+        .await
+        .map_err(|error| map_unique_violation(error, "user", &user.name))?;
+
+    if created == 0 {
+        let what = match user.scope {
+            Scope::Group(_) => "group",
+            _ => "customer",
+        };
+        return Err(not_found(what, user.scope.label().unwrap_or_default()));
     }
+    Ok(())
 }
 
 /// Returns the values of the `customer` and `group_id` columns for a scope.

@@ -39,6 +39,7 @@ impl WebhookRepository<'_> {
             .db
             .begin(op, WriteLock::Exclusive(Owner::from(&webhook.scope())))
             .await?;
+
         let count = sql(
             op,
             "SELECT count(*) AS count FROM webhooks WHERE customer = $1 OR $1 IS NULL AND customer IS NULL",
@@ -47,12 +48,13 @@ impl WebhookRepository<'_> {
             .bind(customer.clone())
             .fetch_optional(&mut tx, |row| row.number::<u32>("count"))
             .await?;
-        if count >= Some(MAX_WEBHOOKS) {
+        if count.is_some_and(|count| count >= MAX_WEBHOOKS) {
             tx.rollback().await?;
             return Err(StoreError::TooManyWebhooks {
                 limit: MAX_WEBHOOKS,
             });
         }
+
         let insert = "INSERT INTO webhooks (id, customer, url, event_types, description, paused, created_s, secret, \
             previous_secret, previous_expires_s, creator_id, creator_name, sort_key, name) \
             SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14 \
@@ -75,10 +77,13 @@ impl WebhookRepository<'_> {
             .await
             .map_err(|error| map_unique_violation(error, "webhook", webhook.label()))?;
         tx.commit().await?;
-        match (created, &webhook.customer) {
-            (0, Some(customer)) => Err(not_found("customer", &customer.name)),
-            _ => Ok(()),
+
+        if created == 0
+            && let Some(customer) = &webhook.customer
+        {
+            return Err(not_found("customer", &customer.name));
         }
+        Ok(())
     }
 
     /// Returns a webhook.
@@ -106,12 +111,14 @@ impl WebhookRepository<'_> {
             .bind_creator(change.creator.as_ref())
             .execute(&mut tx)
             .await?;
+
         let expedite = "UPDATE deliveries SET next_attempt_ms = $2 WHERE destination = $1 AND next_attempt_ms > $2";
         sql(op, expedite)
             .bind(id)
             .bind(now_ms)
             .execute(&mut tx)
             .await?;
+
         if change.url.is_some() {
             revoke_destination(&mut tx, id).await?;
         }

@@ -46,10 +46,12 @@ impl PositionFile {
                 return Ok(());
             }
         };
+
         let numbers: Vec<u64> = text.split(' ').flat_map(str::parse).collect();
         let [position, saved_ms] = numbers[..] else {
             return Ok(());
         };
+
         let select = "SELECT coalesce(max(xid), 0) + 1 AS next FROM changes";
         let next = sql("check for a restore", select)
             .fetch_optional(&store.database, |row| row.number("next"))

@@ -22,6 +22,7 @@ const MAX_ENTRIES: u64 = 2_000_000;
 pub async fn enforce_retention(store: Store, retention: Duration) {
     // Initialize the counters. Prometheus cannot compute a rate from a counter's first sample.
     AuditDropReason::iter().for_each(|reason| count_dropped_entries(reason, 0));
+
     let mut ticks = interval(CLEANUP_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -45,12 +46,12 @@ pub async fn enforce_retention(store: Store, retention: Duration) {
 pub(crate) async fn purge_audit_log(store: &Store, retention: Duration) -> Result<()> {
     let now_s = read_retention_time(store).await?.trusted_s;
     let before_ms = now_s.saturating_sub(retention.as_secs()) * 1_000;
-    let entries = |store: Store| async move { store.audit_log().delete_expired(before_ms).await };
+
     purge(
         store,
         "old audit log entries",
         PurgeRecord::LogAndAudit,
-        entries,
+        |store| async move { store.audit_log().delete_expired(before_ms).await },
     )
     .await
 }

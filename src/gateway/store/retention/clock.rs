@@ -31,6 +31,7 @@ pub(crate) struct RetentionClock {
 /// Returns the time by which expired records may be deleted.
 pub async fn read_retention_time(store: &Store) -> Result<ClockReading> {
     let wall_s = store.now_s().await?;
+
     let is_first = store.retention_clock.lock().clock.is_none();
     if is_first {
         let saved = store
@@ -42,6 +43,7 @@ pub async fn read_retention_time(store: &Store) -> Result<ClockReading> {
             .map_err(|_| StoreError::corrupt(TRUSTED_TIME_KEY, &saved))?;
         store.retention_clock.lock().saved_s = saved_s;
     }
+
     let reading = store.retention_clock.lock().observe(wall_s, Instant::now());
     let saved_s = store.retention_clock.lock().saved_s;
     if reading.trusted_s.abs_diff(saved_s) > MAX_UNSAVED_S {
@@ -51,6 +53,7 @@ pub async fn read_retention_time(store: &Store) -> Result<ClockReading> {
             .await?;
         store.retention_clock.lock().saved_s = reading.trusted_s;
     }
+
     Ok(ClockReading {
         // PostgreSQL runs on another host, whose clock may stay wrong.
         trusted_s: reading.trusted_s.min(host_time().as_secs()),

@@ -101,10 +101,9 @@ impl Update {
         let agents = Rows::grouped(ids, rows, |agent| agent.group);
 
         let ids = changes.keys(Table::GroupStates);
-        let known_config = |group| known.read().config(group);
         let rows = store
             .group_states()
-            .list_changed(&ids, known_config)
+            .list_changed(&ids, |group| known.read().config(group))
             .await?;
         let group_states = Rows::new(ids, rows);
 
@@ -133,7 +132,10 @@ impl Update {
             for gateway in &mut rows {
                 gateway.heartbeat_age_s = u64::MAX;
             }
-            gateways = Rows::new(Keys::All, rows.into_iter().map(|it| (it.id, it)));
+            gateways = Rows::new(
+                Keys::All,
+                rows.into_iter().map(|gateway| (gateway.id, gateway)),
+            );
         }
 
         Ok(Self {

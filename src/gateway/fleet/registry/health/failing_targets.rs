@@ -24,6 +24,7 @@ pub(super) fn collect_failing_targets(
         let Some(member) = view.members.get(id) else {
             continue;
         };
+
         // What an agent reported over an earlier tunnel is out of date.
         let local = seen.get(id).filter(|agent| !agent.tunnels.is_empty());
         let reports = match local.and_then(|agent| agent.snapshot.as_deref()) {
@@ -31,13 +32,14 @@ pub(super) fn collect_failing_targets(
                 .self_report
                 .failing_targets
                 .iter()
-                .map(|one| TargetReport::new(one, str::to_owned))
+                .map(|target| TargetReport::new(target, str::to_owned))
                 .collect(),
             None => at_peers
                 .get(id)
                 .map(|remote| remote.failing_targets.clone())
                 .unwrap_or_default(),
         };
+
         for reported in reports {
             let Ok(name) = reported.resource.parse::<Name>() else {
                 continue;
@@ -73,13 +75,14 @@ pub(super) fn describe_down_targets(failing: &[FailingTarget]) -> Option<String>
     let mut agents_by_target: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for down in failing
         .iter()
-        .filter(|one| one.code != ConditionKind::TargetNotWritable.code())
+        .filter(|target| target.code != ConditionKind::TargetNotWritable.code())
     {
         agents_by_target
             .entry(&down.target)
             .or_default()
             .insert(&down.agent_name);
     }
+
     let mut parts = Vec::new();
     for (target, agents) in agents_by_target {
         parts.push(format!(

@@ -80,28 +80,8 @@ impl ResourceEvaluator<'_> {
     ) -> ResourceStatus {
         let facts = self.facts;
         let down_targets = describe_down_targets(&failing_targets);
-        // Callers do not use a port that is closed on purpose.
-        let port_error = if known.resource.is_port_closed() {
-            None
-        } else {
-            facts.port_errors.get(name)
-        };
+        let observed = self.observe(name, known, down_targets.as_deref());
 
-        let key = SettingKey::Resource(name.clone());
-        let mut observed = ResourceObservations {
-            group_outage: self.group.outage(),
-            target_digest: digest_targets(&known.targets),
-            is_locked: facts.locked_resources.contains(name),
-            is_in_conflict: self.view.config.is_in_conflict(&key),
-            has_port_error: port_error.is_some(),
-            has_health_checks: known.resource.probe != HealthCheckMode::Off,
-            has_down_target: down_targets.is_some(),
-            is_view_partial: self.group.is_view_partial,
-            lacks_peer_reports: facts.lacks_peer_reports,
-            needs_failover: self.group.needs_failover(),
-            ..ResourceObservations::default()
-        };
-        self.count_agents(name, known.revision, &mut observed);
         let outage = observed.expected_outage();
         let since_s = match facts.expectations.get(name) {
             Some(before) if before.outage == outage => before.since_s.min(facts.now_s),
@@ -120,10 +100,10 @@ impl ResourceEvaluator<'_> {
         let reason = assess_resource(&observed, &sessions, history, since_s, facts.now_s);
 
         let mut conditions = facts.raised_for(&ConditionSubject::Resource(name.clone()));
-        let selected = || super::selected_agents(self.view, name, self.serving);
         let wrong_folders = match known.resource.kind {
             ResourceKind::Folder(_) => {
-                describe_wrong_folders(self.view, self.seen, name, &selected())
+                let selected = super::selected_agents(self.view, name, self.serving);
+                describe_wrong_folders(self.view, self.seen, name, &selected)
             }
             _ => None,
         };
@@ -131,11 +111,9 @@ impl ResourceEvaluator<'_> {
             ConditionKind::ResourceLocked,
             observed.is_locked.then_some(""),
         );
-        conditions.set(
-            ConditionKind::PortUnavailable,
-            port_error.map(String::as_str),
-        );
+        conditions.set(ConditionKind::PortUnavailable, self.port_error(name, known));
         conditions.set(ConditionKind::FoldersDiffer, wrong_folders.as_deref());
+
         let cause = match reason {
             StateReason::NeverWorked => outage.unwrap_or(StateReason::SessionsFailing),
             _ => reason,
@@ -145,14 +123,7 @@ impl ResourceEvaluator<'_> {
                 let detail = describe_selection(self.view, name, &known.resource);
                 conditions.raise(ConditionKind::NoSelectedAgent, &detail);
             }
-            StateReason::HealthChecksFailing => {
-                for id in selected() {
-                    let kind = reported_condition(self.seen, id, name);
-                    let health = self.view.resource_health.get(&(id, name.clone()));
-                    let detail = health.map_or("", |health| health.detail.as_str());
-                    conditions.raise(kind.unwrap_or(ConditionKind::TargetDown), detail);
-                }
-            }
+            StateReason::HealthChecksFailing => self.raise_failing_checks(name, &mut conditions),
             StateReason::SessionsFailing | StateReason::SomeSessionsFailing => {
                 let error = match history.and_then(|history| history.outage.as_deref()) {
                     // This gateway has restarted since the last failure.
@@ -163,6 +134,7 @@ impl ResourceEvaluator<'_> {
             }
             _ => _ = conditions.set(ConditionKind::SomeTargetsDown, down_targets.as_deref()),
         }
+
         ResourceStatus {
             reason,
             conditions,
@@ -174,26 +146,77 @@ impl ResourceEvaluator<'_> {
         }
     }
 
+    /// Gathers what is known about a resource, apart from its sessions.
+    fn observe(
+        &self,
+        name: &Name,
+        known: &RoutedResource,
+        down_targets: Option<&str>,
+    ) -> ResourceObservations {
+        let key = SettingKey::Resource(name.clone());
+        let mut observed = ResourceObservations {
+            group_outage: self.group.outage(),
+            target_digest: digest_targets(&known.targets),
+            is_locked: self.facts.locked_resources.contains(name),
+            is_in_conflict: self.view.config.is_in_conflict(&key),
+            has_port_error: self.port_error(name, known).is_some(),
+            has_health_checks: known.resource.probe != HealthCheckMode::Off,
+            has_down_target: down_targets.is_some(),
+            is_view_partial: self.group.is_view_partial,
+            lacks_peer_reports: self.facts.lacks_peer_reports,
+            needs_failover: self.group.needs_failover(),
+            ..ResourceObservations::default()
+        };
+        self.count_agents(name, known.revision, &mut observed);
+        observed
+    }
+
+    fn port_error(&self, name: &Name, known: &RoutedResource) -> Option<&str> {
+        // Callers do not use a port that is closed on purpose.
+        if known.resource.is_port_closed() {
+            return None;
+        }
+        self.facts.port_errors.get(name).map(String::as_str)
+    }
+
+    /// Raises the condition that each serving agent reports for its health check of a resource.
+    fn raise_failing_checks(&self, name: &Name, conditions: &mut ConditionSet) {
+        for id in super::selected_agents(self.view, name, self.serving) {
+            let kind = reported_condition(self.seen, id, name);
+            let health = self.view.resource_health.get(&(id, name.clone()));
+            let detail = health.map_or("", |health| health.detail.as_str());
+            conditions.raise(kind.unwrap_or(ConditionKind::TargetDown), detail);
+        }
+    }
+
     fn count_agents(&self, name: &Name, revision: Revision, observed: &mut ResourceObservations) {
-        let members = self.view.members.iter();
-        for (id, member) in members.filter(|(id, _)| self.view.selects(**id, name)) {
+        for (id, member) in &self.view.members {
+            if !self.view.selects(*id, name) {
+                continue;
+            }
+
             observed.selected += 1;
             observed.enabled += u32::from(member.admin_state == MemberAdminState::Enabled);
             if !self.serving.contains(id) {
                 continue;
             }
-            let health = observed
-                .has_health_checks
-                .then(|| self.view.resource_status(*id, name));
+
+            let health = if observed.has_health_checks {
+                Some(self.view.resource_status(*id, name))
+            } else {
+                None
+            };
             let is_failing = health == Some(HealthState::Down);
             let is_ejected = self
                 .facts
                 .usage
                 .get(id)
                 .is_some_and(|usage| usage.is_ejected(name));
+
             observed.serving += 1;
             observed.failing += u32::from(is_failing);
             observed.usable += u32::from(!is_failing && !is_ejected);
+
             // A resource without a health record counts as up, so also require a completed check.
             if health == Some(HealthState::Up) && self.has_checked(id, revision) {
                 observed.passing += 1;

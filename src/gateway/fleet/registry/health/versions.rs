@@ -22,6 +22,7 @@ pub(super) fn set_version_conditions(
     let Ok(version) = version.parse::<Version>() else {
         return;
     };
+
     let gateway = own_version();
     let now = Timestamp::from_second(facts.now_s.cast_signed()).unwrap_or_default();
     let today = TimeZone::UTC.to_datetime(now).date();
@@ -37,14 +38,18 @@ pub(super) fn set_version_conditions(
             conditions.raise(ConditionKind::VersionTooOld, &detail);
         }
     }
+
     let wanted = facts.wanted_version.as_deref().unwrap_or(&gateway);
     if version < *wanted {
         let mut detail = format!("{wanted}, and the agent runs {version}");
-        if let Some(report) = report.filter(|report| !report.disabled_reason.is_empty()) {
+        if let Some(report) = report
+            && !report.disabled_reason.is_empty()
+        {
             detail += &format!("; it takes no updates, because {}", report.disabled_reason);
         }
         conditions.raise(ConditionKind::Outdated, &detail);
     }
+
     if let Some(failed) = facts.failed_update.as_deref()
         && failed.agent == id
         && version < failed.version

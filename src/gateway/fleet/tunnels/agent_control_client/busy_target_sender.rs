@@ -26,6 +26,7 @@ pub(super) async fn send_busy_targets(
     let timeouts = registry.control_timeouts();
     let mut changes = registry.watch_group(tunnel.group);
     let mut sent = Some(Vec::new());
+
     loop {
         changes.mark_unchanged();
         let group = registry.group(tunnel.group);
@@ -34,22 +35,27 @@ pub(super) async fn send_busy_targets(
             .map(|group| busy_elsewhere(group, tunnel.agent, store.is_shared()))
             .unwrap_or_default();
         let entries = targets.len() + group.map_or(0, |group| group.members.len());
+
         if sent.as_ref() != Some(&targets) {
             let request = UpdateBusyTargetsRequest {
                 targets: targets.clone(),
             };
             let result = timeout(timeouts.busy_update, client.update_busy_targets(request)).await;
-            sent = matches!(result, Ok(Ok(_))).then_some(targets);
-            if sent.is_none() {
+            if let Ok(Ok(_)) = result {
+                sent = Some(targets);
+            } else {
+                // The request may have been applied all the same, so the agent's list is unknown.
+                sent = None;
                 debug!(agent = %tunnel.agent, "failed to send busy targets to agent, retrying");
             }
         }
+
+        let entries = u32::try_from(entries).unwrap_or(u32::MAX);
         sleep(
-            timeouts.min_busy_update_interval
-                + timeouts.busy_update_interval_per_entry
-                    * u32::try_from(entries).unwrap_or(u32::MAX),
+            timeouts.min_busy_update_interval + timeouts.busy_update_interval_per_entry * entries,
         )
         .await;
+
         if sent.is_none() {
             sleep(timeouts.retry_interval).await;
         } else if changes.changed().await.is_err() {
@@ -74,26 +80,29 @@ fn busy_elsewhere(
     else {
         return Vec::new();
     };
+
     let mut merged = BTreeMap::<_, bool>::new();
-    for (id, agent) in group.members.iter().filter(|(id, agent)| {
-        **id != receiver && !agent.tunnels.is_empty() && (agent.sessions > 0 || has_peer_gateways)
-    }) {
-        for busy in agent
-            .snapshot
-            .iter()
-            .flat_map(|own| &own.self_report.busy_targets)
-        {
-            if busy
-                .resource
-                .parse::<Name>()
-                .is_ok_and(|name| view.selects(*id, &name))
+    for (id, agent) in &group.members {
+        let may_be_busy = !agent.tunnels.is_empty() && (agent.sessions > 0 || has_peer_gateways);
+        if *id == receiver || !may_be_busy {
+            continue;
+        }
+        let Some(report) = &agent.snapshot else {
+            continue;
+        };
+
+        for busy in &report.self_report.busy_targets {
+            if let Ok(name) = busy.resource.parse::<Name>()
+                && view.selects(*id, &name)
             {
                 *merged.entry((&busy.resource, &busy.target)).or_default() |= busy.full;
             }
         }
     }
-    let merged = merged.into_iter().take(MAX_RESOURCES);
+
     merged
+        .into_iter()
+        .take(MAX_RESOURCES)
         .map(|((resource, target), full)| BusyTarget {
             resource: resource.clone(),
             target: target.clone(),

@@ -37,6 +37,7 @@ pub(super) fn build_trust_update(
         let Some(revoked_s) = agent.revoked_s() else {
             continue;
         };
+
         let announce_s = if has_quorum {
             revoked_s + REVOCATION_DELAY_S
         } else {
@@ -44,24 +45,26 @@ pub(super) fn build_trust_update(
         };
         if announce_s > now_s {
             let wait = announce_s - now_s;
-            recheck_after =
-                Some(recheck_after.map_or(wait, |recheck_after| recheck_after.min(wait)));
+            if recheck_after.is_none_or(|earliest| wait < earliest) {
+                recheck_after = Some(wait);
+            }
         } else if is_permanently_listed(agent) || agent.not_after_s + MAX_CLOCK_SKEW_S > now_s {
             revoked.push(agent);
         }
     }
+
     // List current members first, then the latest revocations. Anyone with a registration token
     // could fill the list by enrolling agents that then get revoked.
-    let is_member =
-        |agent: &AgentRecord| view.is_some_and(|view| view.members.contains_key(&agent.id));
     revoked.sort_by_key(|agent| {
+        let is_member = view.is_some_and(|view| view.members.contains_key(&agent.id));
         (
-            !is_member(agent),
+            !is_member,
             agent.is_swept(),
             std::cmp::Reverse(agent.revoked_s()),
             agent.id,
         )
     });
+
     let update = UpdateTrustRequest {
         revocation_proofs: Vec::new(),
         revoked: revoked

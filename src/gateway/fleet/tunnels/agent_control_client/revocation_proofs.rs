@@ -22,23 +22,25 @@ pub(super) fn sign(registry: &Registry, revoked: &[AgentRecord], earlier: &[Byte
     let Some(key) = registry.revocation_signer() else {
         return Vec::new();
     };
+
     let mut listed: Vec<_> = revoked
         .iter()
         .filter(|agent| is_permanently_listed(agent))
         .collect();
     listed.sort_by_key(|agent| Reverse(agent.revoked_s()));
+
     let earlier: BTreeMap<AgentId, &Bytes> = earlier
         .iter()
         .filter_map(|proof| Some((claimed_agent(proof)?, proof)))
         .collect();
-    let proofs = listed
+    listed
         .iter()
         .take(MAX_REVOKED)
         .map(|agent| match earlier.get(&agent.id) {
             Some(proof) => Bytes::clone(proof),
             None => key.sign_revocation(agent.group, agent.id).into(),
-        });
-    proofs.collect()
+        })
+        .collect()
 }
 
 /// Revokes the agents that the proofs from an agent of `group` name. Stops at the first invalid
@@ -54,6 +56,8 @@ pub(super) async fn relearn(registry: &Registry, store: &Store, group: GroupId, 
         else {
             return warn!(%group, "agent sent an invalid proof of revocation");
         };
+
+        // The proof is valid, so the agent is disconnected even if the store fails.
         let saved = save_revocation(registry, store, group, agent).await;
         registry.disconnect_agent(group, agent, CloseReason::Revoked);
         if let Err(error) = saved {
@@ -69,7 +73,7 @@ async fn save_revocation(
     id: AgentId,
 ) -> Result<bool> {
     let name: Name = match store.agents().get(id).await? {
-        Some(known) => known.name,
+        Some(record) => record.name,
         None => "unknown".parse().expect("the placeholder is a valid name"),
     };
     let agent = ForgottenAgent {
@@ -80,6 +84,7 @@ async fn save_revocation(
         ephemeral: false,
         allow_relay: false,
     };
+
     let agent = &agent;
     let revoke = |store: Store| async move {
         // The store may have forgotten the agent too. Without a record, it would be adopted when it
@@ -88,6 +93,7 @@ async fn save_revocation(
         agents.adopt(agent, now_s()).await?;
         agents.revoke_automatically(id, false, now_s()).await
     };
+
     let tracker = IdentityTracker::new(registry.clone(), store.clone());
     let event = IdentityEvent::RevocationRelearned;
     let subject = (group, id, &agent.name);

@@ -53,6 +53,7 @@ impl SnapshotReader {
         registry: &Registry,
         group: GroupId,
     ) -> Result<Self, ControlError> {
+        // The body is an empty gRPC message: only a header, with a length of 0.
         let mut request = Request::new(Body::new(Full::new(Bytes::from_static(&[0; HEADER_LEN]))));
         *request.method_mut() = Method::POST;
         *request.uri_mut() = Uri::from_static("/warren.v1.Control/Watch");
@@ -62,6 +63,7 @@ impl SnapshotReader {
         request
             .headers_mut()
             .insert(TE, HeaderValue::from_static("trailers"));
+
         let body = channel
             .oneshot(request)
             .await?
@@ -101,6 +103,7 @@ impl Decoder for SnapshotFraming {
     type Error = ControlError;
 
     fn decode(&mut self, buffer: &mut BytesMut) -> Result<Option<RawSnapshot>, ControlError> {
+        // A gRPC message starts with a compression flag and a big-endian length.
         let Some(&[_, a, b, c, d]) = buffer.first_chunk() else {
             return Ok(None);
         };
@@ -112,6 +115,8 @@ impl Decoder for SnapshotFraming {
             }
             .into());
         }
+
+        // The message is reserved as soon as its length is known, and only once however many reads it takes.
         let reserved = match self.reserved.take() {
             Some(reserved) => reserved,
             None => reserve_report_bytes(
@@ -120,11 +125,13 @@ impl Decoder for SnapshotFraming {
                 len.saturating_sub(FREE_BYTES) as u64,
             )?,
         };
+
         let end = HEADER_LEN + len;
         if buffer.len() < end {
             self.reserved = Some(reserved);
             return Ok(None);
         }
+
         // Start a new buffer, so that a large snapshot's memory is freed along with it.
         let rest = BytesMut::from(&buffer[end..]);
         let bytes = std::mem::replace(buffer, rest)

@@ -58,25 +58,28 @@ pub(super) async fn apply_snapshots(
         updated_at: Instant::now(),
     };
     let tenant = tenant_report_budget(registry, tunnel.group);
+
     let mut next = Some(first);
     while let Some(RawSnapshot { bytes, reserved }) = next {
         let group_permit = group.report_budget.cpu.acquire().await;
         let tenant_permit = tenant.cpu.acquire().await;
+
         let cpu_before = thread_cpu_time();
-        let is_large = bytes.len() > LARGE_SNAPSHOT_BYTES;
-        let work = move || apply(registry, tunnel, bytes);
         // Let other tasks move off this thread during a large snapshot.
-        let applied = if is_large {
-            block_in_place(work)
+        let applied = if bytes.len() > LARGE_SNAPSHOT_BYTES {
+            block_in_place(|| apply(registry, tunnel, bytes))
         } else {
-            work()
+            apply(registry, tunnel, bytes)
         };
         let spent = thread_cpu_time().saturating_sub(cpu_before);
         tenant_permit.charge(spent);
         group_permit.charge(spent);
+
+        // The error is returned only now, so that an invalid snapshot is charged too.
         let details = applied?;
         group.keep_reservation(tunnel.agent, reserved);
         details_tx.send_if_modified(|before| std::mem::replace(before, details.clone()) != details);
+
         sleep(budget.charge(spent, Instant::now())).await;
         next = reader.read_latest().await?;
     }
@@ -164,11 +167,16 @@ pub(super) async fn persist_agent_details(
         version: record.version,
         gateway_urls: record.history.gateway_urls,
     });
+
     while details_rx.changed().await.is_ok() {
-        let has_changed = |details: &Option<AgentDetails>| details.is_some() && *details != saved;
-        if !has_changed(&details_rx.borrow()) {
+        let has_changed = details_rx
+            .borrow()
+            .as_ref()
+            .is_some_and(|details| Some(details) != saved.as_ref());
+        if !has_changed {
             continue;
         }
+
         // Enrollment records no URLs. Their first write must not delay that of a new version.
         let is_first = saved
             .as_ref()
@@ -180,10 +188,12 @@ pub(super) async fn persist_agent_details(
         {
             sleep(wait).await;
         }
+
         // The agent may have reported others meanwhile.
         let Some(details) = details_rx.borrow_and_update().clone() else {
             continue;
         };
+
         match store
             .agents()
             .set_reported(tunnel.agent, &details.version, &details.gateway_urls)

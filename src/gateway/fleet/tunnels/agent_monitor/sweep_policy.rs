@@ -72,6 +72,7 @@ pub(super) fn sweep_reason(
     if offline.is_reachable {
         return None;
     }
+
     let wait = if offline.has_exited {
         WAIT_AFTER_EXIT
     } else if offline.was_seen_leaving && offline.offline_for <= FAST_REDIAL_PERIOD {
@@ -79,24 +80,34 @@ pub(super) fn sweep_reason(
     } else {
         Timing::current().sweep_wait_after_outage
     };
-    let witnessed = |other: &OnlineAgent<'_>| other.online_for.min(offline.offline_for);
-    let is_replacement = |other: &&OnlineAgent<'_>| {
-        let is_newer = other.agent.ephemeral && other.agent.enrolled_s >= offline.agent.enrolled_s;
-        let took_its_name = other.agent.name == offline.agent.name
-            && other.online_for <= offline.offline_for + MAX_OVERLAP;
-        is_newer
-            && other.is_trusted_about(offline.agent)
-            && (took_its_name || !other.is_member)
-            && witnessed(other) >= wait
-    };
-    if let Some(replacement) = online.iter().find(is_replacement) {
-        return Some(SweepReason::ReplacedBy(replacement.agent.id));
-    }
-    let timeout = timeout.max(wait);
-    online
+
+    // The time offline counts only while a trusted agent was online. Otherwise, the whole site may
+    // have been cut off.
+    let mut longest_witnessed = None;
+    for witness in online
         .iter()
-        .any(|other| other.is_trusted_about(offline.agent) && witnessed(other) >= timeout)
-        .then_some(SweepReason::OfflineFor(timeout))
+        .filter(|witness| witness.is_trusted_about(offline.agent))
+    {
+        let witnessed = witness.online_for.min(offline.offline_for);
+        if witnessed >= wait && may_replace(witness, offline) {
+            return Some(SweepReason::ReplacedBy(witness.agent.id));
+        }
+        longest_witnessed = longest_witnessed.max(Some(witnessed));
+    }
+
+    let timeout = timeout.max(wait);
+    match longest_witnessed {
+        Some(witnessed) if witnessed >= timeout => Some(SweepReason::OfflineFor(timeout)),
+        _ => None,
+    }
+}
+
+/// Returns whether `online` looks like the successor of `offline`.
+fn may_replace(online: &OnlineAgent<'_>, offline: &OfflineAgent<'_>) -> bool {
+    let is_newer = online.agent.ephemeral && online.agent.enrolled_s >= offline.agent.enrolled_s;
+    let took_its_name = online.agent.name == offline.agent.name
+        && online.online_for <= offline.offline_for + MAX_OVERLAP;
+    is_newer && (took_its_name || !online.is_member)
 }
 
 #[cfg(test)]

@@ -82,6 +82,7 @@ impl AcmeOrder {
                 challenge.set_ready().await?;
             }
         }
+
         if self.0.poll_ready(&POLLING).await? == OrderStatus::Invalid {
             // The order itself need not say why. If no challenge does either, the next step fails.
             let mut authorizations = self.0.authorizations();
@@ -92,6 +93,7 @@ impl AcmeOrder {
                 }
             }
         }
+
         let key = self.0.finalize().await?;
         let chain = self.0.poll_certificate(&POLLING).await?;
         Ok(IssuedPem { chain, key })

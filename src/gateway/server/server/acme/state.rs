@@ -88,17 +88,24 @@ impl AcmeState {
     /// Takes the lease for `gateway` if an order is due, and returns whether it did. The backoff
     /// starts here, so it also applies to a gateway that crashes during each order.
     pub(super) fn begin_order(&mut self, subject: &str, gateway: GatewayId, now_s: u64) -> bool {
-        let waits_for = |end_s: u64| now_s < end_s && end_s < now_s + MAX_WAIT_S;
-        let is_held = |order: &OrderLease| order.gateway != gateway && waits_for(order.expires_s);
-        let is_early = |it: &CertificateRecord| now_s < it.renew_s() || waits_for(it.retry_s);
-        let record = self.records.get(subject);
-        if record.is_some_and(is_early) || self.order.as_ref().is_some_and(is_held) {
+        if let Some(record) = self.records.get(subject)
+            && (now_s < record.renew_s() || is_waiting(record.retry_s, now_s))
+        {
             return false;
         }
+        // A gateway need not wait for its own lease, such as one from before a restart.
+        if let Some(order) = &self.order
+            && order.gateway != gateway
+            && is_waiting(order.expires_s, now_s)
+        {
+            return false;
+        }
+
         let record = self.records.entry(subject.to_owned()).or_default();
         record.retry_s = now_s + record.retry_delay_s();
         record.attempts += 1;
         self.records.retain(|_, record| !record.is_unused(now_s));
+
         self.order = Some(OrderLease {
             gateway,
             expires_s: now_s + ORDER_LEASE_S,
@@ -145,6 +152,11 @@ impl AcmeState {
             record.retry_s = now_s + record.retry_delay_s();
         }
     }
+}
+
+/// Returns whether a lease or backoff that ends at `end_s` still applies.
+fn is_waiting(end_s: u64, now_s: u64) -> bool {
+    now_s < end_s && end_s < now_s + MAX_WAIT_S
 }
 
 impl CertificateRecord {

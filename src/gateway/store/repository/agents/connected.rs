@@ -6,7 +6,7 @@ use warren_core::id::{AgentId, GatewayId};
 
 use crate::{
     GatewayRecord, Result,
-    db::{DbRow, Statement, sql},
+    db::{DbRow, sql},
     repository::ConnectedAgentRepository,
 };
 
@@ -35,10 +35,10 @@ impl ConnectedAgentRepository<'_> {
         published: &AgentProcesses,
         connected: &AgentProcesses,
     ) -> Result<()> {
-        let arrived = connected
+        let arrived: Vec<_> = connected
             .iter()
-            .filter(|(id, boot_id)| published.get(id) != Some(boot_id));
-        let arrived: Vec<_> = arrived.collect();
+            .filter(|(id, boot_id)| published.get(id) != Some(boot_id))
+            .collect();
         for batch in arrived.chunks(MAX_BATCH) {
             let rows: Vec<_> = (0..batch.len())
                 .map(|row| format!("($1, ${}, ${})", 2 * row + 2, 2 * row + 3))
@@ -48,16 +48,21 @@ impl ConnectedAgentRepository<'_> {
                  ON CONFLICT (gateway, agent) DO UPDATE SET boot_id = excluded.boot_id",
                 rows.join(", ")
             );
-            let bind = |upsert: Statement, (id, boot_id): &(&AgentId, &u64)| {
-                upsert.bind(**id).bind(**boot_id)
-            };
-            let upsert = batch.iter().fold(sql(PUBLISH, text).bind(gateway), bind);
+
+            let mut upsert = sql(PUBLISH, text).bind(gateway);
+            for &(id, boot_id) in batch {
+                upsert = upsert.bind(*id).bind(*boot_id);
+            }
             upsert.execute(self.db).await?;
         }
-        let departed = published.keys().filter(|id| !connected.contains_key(id));
-        let departed: Vec<_> = departed.copied().collect();
-        let delete = "DELETE FROM connected_agents WHERE gateway = $1 AND agent IN (?)";
-        let delete = sql(PUBLISH, delete).bind(gateway);
+
+        let departed: Vec<_> = published
+            .keys()
+            .filter(|id| !connected.contains_key(id))
+            .copied()
+            .collect();
+        let text = "DELETE FROM connected_agents WHERE gateway = $1 AND agent IN (?)";
+        let delete = sql(PUBLISH, text).bind(gateway);
         delete.fetch_rows_by_keys(self.db, departed).await.map(drop)
     }
 

@@ -5,7 +5,7 @@ use warren_core::id::{AgentId, GroupId, TokenId};
 use super::approval_from_row;
 use crate::{
     Approval, Credential, EnrollRejection, EnrollmentResult, GroupRecord, LastCredential, NewAgent,
-    Result, StoreError, TokenState,
+    Result, TokenRecord, TokenState,
     db::{DbRow, Owner, Transaction, WriteLock, sql},
     repository::{AgentRepository, groups, registration_tokens},
 };
@@ -58,6 +58,7 @@ impl AgentRepository<'_> {
             .db
             .begin(OPERATION, WriteLock::Exclusive(Owner::Group(agent.group)))
             .await?;
+
         let group = groups::fetch(&mut tx, agent.group).await?;
         let existing = find_by_key(&mut tx, agent).await?;
         let enrolled = match (group, existing) {
@@ -90,6 +91,7 @@ impl AgentRepository<'_> {
                 })
             }
         };
+
         finish(tx, agent, enrolled.as_ref().ok()).await?;
         Ok(enrolled)
     }
@@ -131,11 +133,14 @@ async fn enroll_in_transaction(
     let Some(group) = groups::fetch(&mut *tx, agent.group).await? else {
         return Ok(Err(EnrollRejection::GroupDeleted));
     };
+
+    // The journal remembers a revocation that the store has lost in a restore.
     let mut state = record.state(group.generation, now_s);
     if state != TokenState::Rotated && tx.journal().contains(&Credential::RegistrationToken(token))
     {
         state = TokenState::Revoked;
     }
+
     let existing = find_by_key(tx, agent).await?;
     let pending = existing
         .as_ref()
@@ -148,9 +153,12 @@ async fn enroll_in_transaction(
         (TokenState::Expired, None) => return Ok(Err(EnrollRejection::Expired)),
         (TokenState::Expired | TokenState::Exhausted | TokenState::Active, _) => {}
     }
+
     if let Some(existing) = existing {
         return reenroll(tx, existing, group, &token.to_string(), now_s).await;
     }
+
+    // A key that is already enrolled needs no use of the token, so this check comes after the one above.
     if state == TokenState::Exhausted {
         return Ok(Err(EnrollRejection::Exhausted));
     }
@@ -159,6 +167,7 @@ async fn enroll_in_transaction(
     {
         return Ok(Err(EnrollRejection::TooManyPending(MAX_PENDING_APPROVALS)));
     }
+
     // The statement checks the limit again, so it holds at any isolation level.
     let used = sql(
         OPERATION,
@@ -170,6 +179,23 @@ async fn enroll_in_transaction(
     if used == 0 {
         return Ok(Err(EnrollRejection::Exhausted));
     }
+
+    insert_agent(tx, agent, &record, now_s).await?;
+    Ok(Ok(EnrollmentResult {
+        agent: agent.id,
+        group,
+        already_enrolled: false,
+        awaits_approval: record.require_approval,
+    }))
+}
+
+/// Inserts a new agent with the settings of its registration token.
+async fn insert_agent(
+    tx: &mut Transaction,
+    agent: &NewAgent,
+    token: &TokenRecord,
+    now_s: u64,
+) -> Result<()> {
     sql(
         OPERATION,
         "INSERT INTO agents (id, group_id, name, token, key_hash, version, enrolled_s, last_credential, \
@@ -179,23 +205,18 @@ async fn enroll_in_transaction(
     .bind(agent.id)
     .bind(agent.group)
     .bind(&agent.name)
-    .bind(token)
+    .bind(token.id)
     .bind(&agent.key_hash)
     .bind(&agent.version)
     .bind(now_s)
-    .bind(record.require_approval.then_some(0_u32))
-    .bind(record.ephemeral)
-    .bind(record.allow_relay)
-    .bind(record.members_offline.then_some(record.created_s))
-    .bind_metadata(&record.agent_metadata)
-    .execute(&mut *tx)
+    .bind(token.require_approval.then_some(0_u32))
+    .bind(token.ephemeral)
+    .bind(token.allow_relay)
+    .bind(token.members_offline.then_some(token.created_s))
+    .bind_metadata(&token.agent_metadata)
+    .execute(tx)
     .await?;
-    Ok(Ok(EnrollmentResult {
-        agent: agent.id,
-        group,
-        already_enrolled: false,
-        awaits_approval: record.require_approval,
-    }))
+    Ok(())
 }
 
 /// Handles an enrollment with a key that the group already knows.
@@ -220,6 +241,7 @@ async fn reenroll(
     if cloned {
         return Ok(Err(EnrollRejection::AgentCloned(id)));
     }
+
     if !awaits_approval {
         sql(
             OPERATION,
@@ -231,6 +253,7 @@ async fn reenroll(
         .execute(&mut *tx)
         .await?;
     }
+
     Ok(Ok(EnrollmentResult {
         agent: id,
         group,
@@ -276,23 +299,23 @@ impl ExistingAgent {
 /// Finds the group's agent with this key, regardless of its token. An agent whose certificate has
 /// expired can thus enroll with a new token and keep its ID.
 async fn find_by_key(tx: &mut Transaction, agent: &NewAgent) -> Result<Option<ExistingAgent>> {
-    let read = |row: &DbRow| {
-        let is_set = |column| Ok::<_, StoreError>(row.number_optional::<u64>(column)?.is_some());
-        Ok(ExistingAgent {
-            id: row.parse("id")?,
-            token: row.parse_optional("token")?,
-            revoked: is_set("revoked_s")?,
-            cloned: is_set("cloned_s")?,
-            last_credential: LastCredential::from_column(row.text("last_credential")?),
-            approval: approval_from_row(row)?,
-        })
-    };
     sql(
         OPERATION,
         "SELECT * FROM agents WHERE group_id = $1 AND key_hash = $2",
     )
     .bind(agent.group)
     .bind(&agent.key_hash)
-    .fetch_optional(tx, read)
+    .fetch_optional(tx, existing_agent_from_row)
     .await
+}
+
+fn existing_agent_from_row(row: &DbRow) -> Result<ExistingAgent> {
+    Ok(ExistingAgent {
+        id: row.parse("id")?,
+        token: row.parse_optional("token")?,
+        revoked: row.number_optional::<u64>("revoked_s")?.is_some(),
+        cloned: row.number_optional::<u64>("cloned_s")?.is_some(),
+        last_credential: LastCredential::from_column(row.text("last_credential")?),
+        approval: approval_from_row(row)?,
+    })
 }

@@ -111,6 +111,7 @@ impl AgentRepository<'_> {
             .db
             .begin(op, WriteLock::Exclusive(Owner::Group(agent.group)))
             .await?;
+
         let inserted = sql(
             op,
             "INSERT INTO agents (id, group_id, name, key_hash, version, enrolled_s, approved_s, ephemeral, \
@@ -125,9 +126,11 @@ impl AgentRepository<'_> {
         .bind(agent.allow_relay)
         .execute(&mut tx)
         .await?;
+
         if revocations::exists(&mut tx, &Credential::Agent(agent.id)).await? {
             mark_revoked(&mut tx, agent.id, now_s).await?;
         }
+
         tx.commit().await?;
         Ok(inserted > 0)
     }
@@ -146,6 +149,7 @@ impl AgentRepository<'_> {
             .db
             .begin(op, WriteLock::Exclusive(Owner::Agent(id)))
             .await?;
+
         let revoked = mark_revoked(&mut tx, id, now_s).await?;
         if revoked && is_swept {
             sql(op, "UPDATE agents SET swept = 1 WHERE id = $1")
@@ -155,6 +159,7 @@ impl AgentRepository<'_> {
         } else if revoked {
             record_revocation(&mut tx, id).await?;
         }
+
         tx.commit().await?;
         Ok(revoked)
     }
@@ -178,12 +183,12 @@ impl AgentRepository<'_> {
                 "UPDATE agents SET last_seen_s = $1 WHERE id IN ({})",
                 parameters.join(", ")
             );
-            let statement = sql("record when agents were last seen", text).bind(now_s);
-            batch
-                .iter()
-                .fold(statement, |statement, id| statement.bind(*id))
-                .execute(self.db)
-                .await?;
+
+            let mut update = sql("record when agents were last seen", text).bind(now_s);
+            for id in batch {
+                update = update.bind(*id);
+            }
+            update.execute(self.db).await?;
         }
         Ok(())
     }

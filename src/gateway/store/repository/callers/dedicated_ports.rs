@@ -56,6 +56,7 @@ impl DedicatedPortRepository<'_> {
             .db
             .begin("save a caller's dedicated ports", lock)
             .await?;
+
         // Deleting a resource waits for its tenant's lock, which only a global caller still lacks.
         if caller.scope == Scope::All {
             let groups: BTreeSet<_> = ports.iter().map(|port| port.group).collect();
@@ -63,6 +64,7 @@ impl DedicatedPortRepository<'_> {
                 tx.lock(WriteLock::Shared(Owner::Group(group))).await?;
             }
         }
+
         let outcome = save_in_transaction(&mut tx, previous, caller, ports, quarantine_s).await?;
         match outcome {
             PortSaveOutcome::Saved(_) => tx.commit().await?,
@@ -83,6 +85,7 @@ impl DedicatedPortRepository<'_> {
             .db
             .begin(op, WriteLock::Shared(Owner::Caller(id)))
             .await?;
+
         // The revocation does not depend on the scope, whose names this cannot return.
         let text = "DELETE FROM callers WHERE id = $1 RETURNING id, name, NULL AS customer, NULL AS group_id, \
              allowed_resources, created_s, token_hash, token_declared, scram_verifier, expires_s, creator_id, \
@@ -94,12 +97,15 @@ impl DedicatedPortRepository<'_> {
         let (mut tx, caller) = tx
             .continue_if_ok(caller.ok_or_else(|| not_found("caller", id)))
             .await?;
+
         let release_ports = release(&tx, "caller = $1").bind(id);
         tx.defer(release_ports);
+
         let revoked = Vec::from_iter(Revocation::of_caller(&caller, None, now_ms()));
         let record = revocations::insert_rows(&tx, &revoked);
         tx.defer(record);
         tx.add_to_journal_on_commit(revoked);
+
         tx.commit().await
     }
 
@@ -108,15 +114,19 @@ impl DedicatedPortRepository<'_> {
     pub async fn release_expired(self, retention_s: u64, time: ClockReading) -> Result<u64> {
         let op = "release expired dedicated ports";
         let mut tx = self.db.begin(op, WriteLock::None).await?;
+
         let query = "DELETE FROM callers WHERE dedicated_port IS NOT NULL AND expires_s <= $1";
         let before_s = time.trusted_s.saturating_sub(retention_s);
         let deleted = sql(op, query).bind(before_s).execute(&mut tx).await?;
+
         // A port that was released while the clock was ahead would stay in quarantine until then.
         let redated = release(&tx, "caller IS NULL AND released_s > $1")
             .bind(time.wall_s + TOLERANCE_S)
             .fetch_rows(&mut tx)
             .await?;
-        if deleted + redated.len() as u64 + release_invalid(&mut tx, time).await? > 0 {
+        let released = release_invalid(&mut tx, time).await?;
+
+        if deleted > 0 || !redated.is_empty() || released > 0 {
             tx.commit().await?;
         } else {
             tx.rollback().await?;
@@ -199,12 +209,13 @@ impl DedicatedPortRepository<'_> {
              FROM ports p LEFT JOIN callers u ON u.id = p.caller LEFT JOIN customers c ON c.id = u.customer \
              LEFT JOIN groups g ON g.id = u.group_id LEFT JOIN customers o ON o.id = g.customer \
              WHERE p.version IS NOT NULL";
-        let read = |row: &DbRow| match row.get::<Option<String>>("id")? {
-            Some(_) => held_from_row(row, caller_from_row(row)?),
-            None => released_from_row(row),
-        };
         sql("read dedicated ports", query)
-            .fetch_valid(self.db, "p.port", ports, read)
+            .fetch_valid(self.db, "p.port", ports, |row| {
+                match row.get::<Option<String>>("id")? {
+                    Some(_) => held_from_row(row, caller_from_row(row)?),
+                    None => released_from_row(row),
+                }
+            })
             .await
     }
 }
@@ -391,6 +402,7 @@ pub(super) async fn replace_caller(
     if updated == 0 {
         return Ok(None);
     }
+
     // A new version makes gateways read the caller again.
     let version = next_version(tx);
     let touch =
@@ -399,6 +411,7 @@ pub(super) async fn replace_caller(
         .bind(caller.id)
         .fetch_all(&mut *tx, |row| held_from_row(row, caller.clone()))
         .await?;
+
     for record in &mut records {
         let DedicatedPort {
             port,
@@ -409,14 +422,16 @@ pub(super) async fn replace_caller(
             .allow
             .iter()
             .any(|grant| grant.covers(*group, resource));
-        if !is_allowed || caller.token_hash != previous.token_hash {
-            let statement = release(tx, "port = $1 AND caller IS NOT NULL").bind(*port);
-            if let Some(released) = statement
-                .fetch_optional(&mut *tx, released_from_row)
-                .await?
-            {
-                *record = released;
-            }
+        if is_allowed && caller.token_hash == previous.token_hash {
+            continue;
+        }
+
+        let statement = release(tx, "port = $1 AND caller IS NOT NULL").bind(*port);
+        if let Some(released) = statement
+            .fetch_optional(&mut *tx, released_from_row)
+            .await?
+        {
+            *record = released;
         }
     }
     Ok(Some(records))

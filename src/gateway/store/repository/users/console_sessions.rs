@@ -30,6 +30,7 @@ impl ConsoleSessionRepository<'_> {
             .db
             .begin(op, WriteLock::Exclusive(Owner::from(&user.scope)))
             .await?;
+
         // Another sign-in may give the same user another scope.
         tx.lock_value(&user.id.to_string()).await?;
         if let Some(before) = fetch(&mut tx, user.id).await?
@@ -40,6 +41,7 @@ impl ConsoleSessionRepository<'_> {
             record_revocations(&mut tx, &before, None).await?;
             delete_row(&mut tx, before.id).await?;
         }
+
         let extend = "UPDATE users SET sso_subject = $2, expires_s = $3, sort_key = $4 WHERE id = $1 AND sso_subject IS NOT NULL";
         let extend = sql(op, extend)
             .bind(user.id)
@@ -52,16 +54,13 @@ impl ConsoleSessionRepository<'_> {
                 hash: revocations::unusable_hash(),
                 ..user.token
             };
-            super::insert(
-                &mut tx,
-                op,
-                &UserRecord {
-                    token,
-                    ..user.clone()
-                },
-            )
-            .await?;
+            let user = UserRecord {
+                token,
+                ..user.clone()
+            };
+            super::insert(&mut tx, op, &user).await?;
         }
+
         insert(&mut tx, op, user.id, &user.token, &[]).await?;
         tx.commit().await
     }
@@ -91,18 +90,19 @@ impl ConsoleSessionRepository<'_> {
             .db
             .begin(op, WriteLock::Exclusive(Owner::User(user)))
             .await?;
+
         let owner =
             "SELECT id FROM users WHERE id = $1 AND (token_hash = $2 OR previous_token_hash = $2)";
-        if sql(op, owner)
+        let owner = sql(op, owner)
             .bind(user)
             .bind(parent_hash)
             .fetch_optional_row(&mut tx)
-            .await?
-            .is_none()
-        {
+            .await?;
+        if owner.is_none() {
             tx.rollback().await?;
             return Ok(false);
         }
+
         insert(&mut tx, op, user, session, parent_hash).await?;
         tx.commit().await?;
         Ok(true)
@@ -128,6 +128,8 @@ impl ConsoleSessionRepository<'_> {
     /// Ends the session with this hash. An SSO user is deleted with its last session.
     pub async fn end(self, token_hash: &[u8; 32]) -> Result<()> {
         let op = "sign out a user";
+
+        // The user determines which lock the transaction takes.
         let find = sql(
             op,
             "SELECT user_id FROM console_sessions WHERE token_hash = $1",
@@ -139,6 +141,7 @@ impl ConsoleSessionRepository<'_> {
         else {
             return Ok(());
         };
+
         let mut tx = self
             .db
             .begin(op, WriteLock::Exclusive(Owner::User(user)))
@@ -152,6 +155,7 @@ impl ConsoleSessionRepository<'_> {
             .fetch_optional(&mut tx, revocation_from_row)
             .await?;
         revocations::record(&mut tx, ended).await?;
+
         let delete_user = "DELETE FROM users WHERE id = $1 AND sso_subject IS NOT NULL \
              AND NOT EXISTS (SELECT 1 FROM console_sessions WHERE user_id = $1)";
         sql(op, delete_user).bind(user).execute(&mut tx).await?;
@@ -170,6 +174,7 @@ pub(super) async fn list_revocations(
         "list console sessions",
         "SELECT * FROM console_sessions WHERE user_id = $1",
     );
+
     let mut sessions = Vec::new();
     for row in query.bind(user).fetch_rows(tx).await? {
         let session = revocation_from_row(&row)?;
@@ -177,6 +182,7 @@ pub(super) async fn list_revocations(
             sessions.push(session);
             continue;
         };
+
         // A session from SSO has no parent.
         let own_parent = row.hash("parent_hash").ok().map(Credential::Token);
         if let Some(parent) = parents
@@ -218,6 +224,7 @@ async fn insert(
         .await?;
     ended.retain(|ended| !ended.is_expired(session.created_s));
     revocations::record(tx, ended).await?;
+
     let insert = "INSERT INTO console_sessions (token_hash, user_id, parent_hash, created_s, expires_s) \
                   VALUES ($1, $2, $3, $4, $5)";
     sql(op, insert)
@@ -235,6 +242,8 @@ async fn insert(
 fn session_from_row(row: &DbRow) -> Result<Option<UserRecord>> {
     let user = user_from_row(row)?;
     let mut expires_s: u64 = row.number("session_expires_s")?;
+
+    // A session that began with an API token must not outlive it.
     if user.sso_name.is_none() {
         let parent_hash = row.hash("parent_hash")?;
         let Some(limit_s) = user.matching_token_expiry(|hash| *hash == parent_hash) else {
@@ -242,6 +251,7 @@ fn session_from_row(row: &DbRow) -> Result<Option<UserRecord>> {
         };
         expires_s = expires_s.min(limit_s);
     }
+
     let token = UserToken {
         hash: row.hash("session_hash")?,
         created_s: row.number("session_created_s")?,

@@ -72,9 +72,10 @@ impl DeliveryRepository<'_> {
     /// Counts the pending deliveries of each destination that has any.
     pub async fn count_pending(self) -> Result<BTreeMap<Destination, u32>> {
         let text = "SELECT destination, count(*) AS count FROM deliveries WHERE state = 'pending' GROUP BY destination";
-        let read = |row: &DbRow| Ok((row.parse("destination")?, row.number("count")?));
         let counts: Vec<(Destination, u32)> = sql("count pending deliveries", text)
-            .fetch_all(self.db, read)
+            .fetch_all(self.db, |row| {
+                Ok((row.parse("destination")?, row.number("count")?))
+            })
             .await?;
         Ok(counts.into_iter().collect())
     }
@@ -86,9 +87,10 @@ impl DeliveryRepository<'_> {
     ) -> Result<BTreeMap<WebhookId, u32>> {
         let text = "SELECT destination, count(*) AS count FROM deliveries WHERE state = 'pending' \
             AND destination IN (?) GROUP BY destination";
-        let read = |row: &DbRow| Ok((row.parse("destination")?, row.number("count")?));
         let counts: Vec<(WebhookId, u32)> = sql("count pending deliveries", text)
-            .fetch_by_keys(self.db, webhooks.to_vec(), read)
+            .fetch_by_keys(self.db, webhooks.to_vec(), |row| {
+                Ok((row.parse("destination")?, row.number("count")?))
+            })
             .await?;
         Ok(counts.into_iter().collect())
     }
@@ -113,11 +115,11 @@ impl DeliveryRepository<'_> {
             ) due WHERE turn <= $2\
             ) placed WHERE webhook IS NOT NULL OR place <= ($3 + 7) / 8 \
             ORDER BY webhook IS NOT NULL, attempts > 0, turn, next_attempt_ms, event LIMIT $3";
-        let query = sql("list due deliveries", text)
+
+        sql("list due deliveries", text)
             .bind(now_ms)
             .bind(per_customer)
-            .bind(limit);
-        query
+            .bind(limit)
             .bind(now_ms.saturating_add(MAX_WAIT_MS))
             .fetch_all(self.db, |row| {
                 Ok(DueDelivery {
@@ -177,21 +179,22 @@ impl DeliveryRepository<'_> {
                 attempt.remaining.join("\n"),
             )
         });
-        let read = |row: &DbRow| {
-            Ok(QueueTurn {
-                destination: row.text("destination")?,
-                group: row.text("group_id")?,
-                attempted: row.parse("event")?,
-                at_ms: row.number("last_attempt_ms")?,
-            })
-        };
 
         let turns = sql(op, update)
             .bind_rows(rows)
-            .fetch_all(&mut tx, read)
+            .fetch_all(&mut tx, |row| {
+                Ok(QueueTurn {
+                    destination: row.text("destination")?,
+                    group: row.text("group_id")?,
+                    attempted: row.parse("event")?,
+                    at_ms: row.number("last_attempt_ms")?,
+                })
+            })
             .await?;
+
         schedule_next(&mut tx, &turns).await?;
-        tx.commit().await.map(|()| true)
+        tx.commit().await?;
+        Ok(true)
     }
 
     /// Makes a delivery pending and due, whatever its state.
