@@ -37,6 +37,8 @@ use crate::{
 
 mod owner_changes;
 mod sections;
+#[cfg(test)]
+mod tests;
 mod users;
 mod webhooks;
 
