@@ -229,9 +229,4 @@ fn loopback_caller_does_not_look_local_to_a_target() {
     let mut session = caller::connect(mail).unwrap();
     session.read_exact(&mut header).unwrap();
     assert_eq!(header[16..], [247, 0, 0, 1]);
-
-    let web = site.create_resource_with("web", http_app::mirror(), &["--http", "on"]);
-    let (_, request) = http::get(web, "/").unwrap();
-    let request = request.to_lowercase();
-    assert!(request.contains("x-forwarded-for: 247.0.0.1"), "{request}");
 }

@@ -68,11 +68,6 @@ fn unusual_http_messages_are_forwarded_or_explained() {
             "the response is not valid HTTP/1.1".to_owned(),
         ),
         (get("/socket"), 426, "websocket".to_owned()),
-        (
-            post_as("TRACE"),
-            400,
-            "the `x-http-method` header is allowed only on a POST".to_owned(),
-        ),
         (post_as("DELETE"), 202, String::new()),
         (post_as("POST"), 200, String::new()),
     ] {

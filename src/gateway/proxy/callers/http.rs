@@ -87,6 +87,8 @@ mod prefetched_body;
 mod request_policy;
 mod response_body;
 mod s3;
+#[cfg(test)]
+mod tests;
 mod token;
 mod upload;
 mod webdav;

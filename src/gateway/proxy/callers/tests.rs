@@ -5,34 +5,52 @@ use std::collections::BTreeSet;
 use axum::http::{HeaderMap, HeaderValue, header};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use warren_access::token_owner::AuthError;
-use warren_core::id::{CallerId, GroupId, Name};
+use warren_core::{
+    config::{GroupDocument, ResourceType},
+    group::signed_config::testing,
+    id::{CallerId, CustomerId, GroupId, Name},
+};
 use warren_fleet::testing::{
-    connect_agent, echo_handler, enroll_agents, group_at, name, open_test_store, test_group_id,
+    TestGroup, connect_agent, echo_handler, enroll_agents, group_at, name, open_test_store,
+    test_group_id,
 };
 use warren_identity::{KeyRing, bearer_secret};
-use warren_store::{CallerRecord, ResourceGrant, Scope, Store, clock::now_s};
+use warren_store::{
+    CallerRecord, CustomerRef, GroupRecord, ResourceGrant, Scope, Store, clock::now_s,
+};
+use warren_tunnel::IncomingSession;
 
 use super::*;
 use crate::dispatch::DispatchLimits;
 
 const RESOURCES: usize = 50;
+pub(super) const DOMAIN: &str = "apps.example.com";
 
-struct Fixture {
+pub(super) struct Fixture {
     store: Store,
-    authenticator: Authenticator,
-    resolver: ResourceResolver,
+    pub(super) authenticator: Authenticator,
+    pub(super) resolver: ResourceResolver,
 }
 
 async fn fixture(folder: &tempfile::TempDir) -> Fixture {
+    let names: Vec<_> = (0..RESOURCES).map(|number| format!("r{number}")).collect();
+    let names: Vec<&str> = names.iter().map(String::as_str).collect();
+    fixture_with(folder, group_at(1, &[1], &names), echo_handler).await
+}
+
+/// Creates the group `site`, whose agent handles sessions with `serve`.
+pub(super) async fn fixture_with(
+    folder: &tempfile::TempDir,
+    group: TestGroup,
+    serve: fn(IncomingSession),
+) -> Fixture {
     let registry = Registry::default();
     let store = open_test_store(folder).await;
     let record = store.groups().get(test_group_id()).await.unwrap().unwrap();
     registry.directory().set_group_record(&record);
     enroll_agents(&store, &[warren_fleet::testing::test_agent_id(1)]).await;
-    let member = connect_agent(&registry, 1, echo_handler).await;
-    let names: Vec<_> = (0..RESOURCES).map(|number| format!("r{number}")).collect();
-    let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    group_at(1, &[1], &names).report(&registry, &member.tunnel);
+    let member = connect_agent(&registry, 1, serve).await;
+    group.report(&registry, &member.tunnel);
     let dispatcher = Dispatcher::new(
         registry.clone(),
         Default::default(),
@@ -47,7 +65,7 @@ async fn fixture(folder: &tempfile::TempDir) -> Fixture {
         registry,
         dispatcher,
         revocations,
-        domain: None,
+        domain: Some(DOMAIN.parse().unwrap()),
         trust_source_networks: false,
     };
     Fixture {
@@ -57,7 +75,45 @@ async fn fixture(folder: &tempfile::TempDir) -> Fixture {
     }
 }
 
-async fn create_caller(
+/// Returns a group with one agent and the resources of a config document.
+pub(super) fn group_with(document: &str) -> TestGroup {
+    let config = GroupDocument::parse("test", document).unwrap().config;
+    let settings = config
+        .resources
+        .into_iter()
+        .map(|(resource_name, resource)| testing::resource(resource_name, resource))
+        .collect();
+    group_at(1, &[1], &[]).with(settings)
+}
+
+/// Adds the group `CUSTOMER/GROUP` without connecting its agent. `number` must be above 1.
+fn add_customer_group(fixture: &Fixture, number: u64, label: &str, document: &str) -> GroupId {
+    let (customer, group) = label.split_once('/').unwrap();
+    let customer = CustomerRef {
+        id: CustomerId::from_random(number),
+        name: name(customer),
+    };
+    let record = GroupRecord::new(GroupId::from_random(number), name(group), Some(customer), 1);
+
+    let registry = &fixture.resolver.registry;
+    registry.directory().set_group_record(&record);
+    registry.set_routing_inputs(record.id, group_with(document).inputs());
+    record.id
+}
+
+/// Creates a caller that may use every resource of `groups`, and authenticates it.
+async fn principal_for(fixture: &Fixture, number: u64, groups: &[GroupId]) -> Principal {
+    let grants = groups.iter().map(|&group| ResourceGrant {
+        group,
+        resource: None,
+    });
+    let headers = create_caller(fixture, number, grants.collect(), None).await;
+
+    let principal = fixture.authenticator.authenticate_headers(&headers).await;
+    principal.unwrap()
+}
+
+pub(super) async fn create_caller(
     fixture: &Fixture,
     number: u64,
     allow: Vec<ResourceGrant>,
@@ -184,4 +240,71 @@ async fn wrong_and_expired_tokens_never_lock_out_a_valid_one() {
             .await
             .is_ok()
     );
+}
+
+#[tokio::test]
+async fn token_for_several_customers_must_name_the_customer() {
+    let folder = tempfile::tempdir().unwrap();
+    let fixture = fixture(&folder).await;
+    let document = "resources: {db: {target: 'db.corp:5432'}}";
+    let good = add_customer_group(&fixture, 2, "good/plant", document);
+    let evil = add_customer_group(&fixture, 3, "evil/plant", document);
+    let both = principal_for(&fixture, 1, &[good, evil]).await;
+    let one = principal_for(&fixture, 2, &[evil]).await;
+
+    for (principal, text, port, expected) in [
+        (&both, "db.corp", Some(5432), Err("resource_not_named")),
+        (&both, "plant/db", None, Err("ambiguous_resource")),
+        (&both, "good.plant.db", Some(80), Ok(good)),
+        (&one, "db.corp", Some(5432), Ok(evil)),
+        (&one, "plant/db", None, Ok(evil)),
+        (&one, "good/plant/db", None, Err("resource_not_allowed")),
+    ] {
+        let found = fixture.resolver.resolve(principal, text, port);
+
+        let found = found.map(|key| key.group).map_err(|error| error.reason());
+        assert_eq!(found, expected, "{}: {text}", principal.name);
+    }
+}
+
+#[tokio::test]
+async fn customer_cannot_choose_names_that_spell_another_customers_resource() {
+    let folder = tempfile::tempdir().unwrap();
+    let fixture = fixture(&folder).await;
+    let own = "resources: {erp: {type: http, target: 'erp:80'}}";
+    let lookalikes = "
+resources:
+  erp--plant: {type: http, target: 'erp:80'}
+  new--plant: {type: http, target: 'erp:80'}
+  plant.erp: {type: http, target: 'erp:80'}
+";
+    let acme = add_customer_group(&fixture, 2, "acme/plant", own);
+    let other = add_customer_group(&fixture, 3, "other/acme", lookalikes);
+    let resolver = &fixture.resolver;
+
+    for (label, expected) in [
+        ("erp--plant--acme", Some(acme)),
+        ("ERP--PLANT--ACME", Some(acme)),
+        ("new--plant--acme", None),
+        ("new--plant.acme", None),
+        ("erp--plant", None),
+        ("erp.plant.acme", None),
+    ] {
+        let found = resolver.resolve_host(&format!("{label}.{DOMAIN}"));
+        assert_eq!(found.map(|key| key.group), expected, "{label}");
+    }
+
+    let domain = resolver.domain.as_ref().unwrap();
+    for resource in ["erp--plant", "new--plant", "plant.erp"].map(name) {
+        let host = domain.resource_host(other, "other/acme", &resource, ResourceType::Http);
+        let expected = ResourceKey {
+            group: other,
+            resource,
+        };
+        assert_eq!(resolver.resolve_host(&host), Some(expected), "{host}");
+    }
+
+    let both = principal_for(&fixture, 1, &[acme, other]).await;
+    let found = resolver.resolve(&both, "acme.plant.erp", Some(80));
+    assert_eq!(found.unwrap().group, acme);
 }
