@@ -136,7 +136,7 @@ mod tests {
 
         config.listen = "127.0.0.1:0".parse().unwrap();
         config.access_log = AccessLogTarget::File("/nowhere/sessions.jsonl".into());
-        let error = Gateway::build(config, Tracer::default(), None)
+        let error = Gateway::build(config, Tracer::default(), &Default::default(), None)
             .await
             .unwrap_err();
         assert!(

@@ -29,6 +29,7 @@ use warren_net::{
     descriptors,
     drain::serve_until_replaceable,
     handover::{Generation, MAX_LINGER_TIME, MIN_LINGER_TIME, ReleasedState},
+    listener::ListenerTable,
 };
 use warren_secrets::{SealedCounters, VaultClient};
 
@@ -103,6 +104,19 @@ struct BackgroundTasks {
     initial_config: Arc<SignedConfig>,
 }
 
+/// What an agent shares with the process that runs it.
+#[derive(Debug, Default)]
+pub struct ProcessHooks {
+    /// Gateways can read recent log lines from here.
+    pub log_buffer: LogBuffer,
+    /// The agent keeps these up to date from the start, also while it waits to enroll.
+    pub conditions: ProcessConditions,
+    /// The agent binds its peer port through this table.
+    pub listeners: ListenerTable,
+    /// In a hot restart, this process's generation and what its predecessor has released.
+    pub takeover: Option<(Generation, ReleasedState)>,
+}
+
 impl Agent {
     /// Loads the agent's identity or enrolls to obtain one, binds the peer port and opens the Raft
     /// log.
@@ -118,19 +132,10 @@ impl Agent {
         config: AgentConfig,
         tracer: Tracer,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
-        Self::build_with_hooks(
-            config,
-            tracer,
-            LogBuffer::default(),
-            ProcessConditions::default(),
-            None,
-        )
+        Self::build_with_hooks(config, tracer, ProcessHooks::default())
     }
 
-    /// Like [`Self::build`], with hooks for the binary. Gateways can read recent log lines from
-    /// `log_buffer`. The agent keeps `conditions` up to date from the start, also while it waits to
-    /// enroll. In a hot restart, `takeover` has this process's generation and what its predecessor
-    /// has released.
+    /// Like [`Self::build`], for an agent that shares state with the process around it.
     ///
     /// # Errors
     ///
@@ -138,13 +143,9 @@ impl Agent {
     pub fn build_with_hooks(
         config: AgentConfig,
         tracer: Tracer,
-        log_buffer: LogBuffer,
-        conditions: ProcessConditions,
-        takeover: Option<(Generation, ReleasedState)>,
+        hooks: ProcessHooks,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
-        Box::pin(build::build(
-            config, tracer, log_buffer, conditions, takeover,
-        ))
+        Box::pin(build::build(config, tracer, hooks))
     }
 
     /// Returns the handle for hot restarts.

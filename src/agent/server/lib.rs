@@ -45,7 +45,7 @@ pub use agent::status::{
     AgentInfo, AgentStatus, EgressStatus, GroupSummary, LocalConfigStatus, LocalGroupStatus,
     LocalMemberStatus, Problem, ResourceHealth, ResourceSummary, StatusReader, StatusSource,
 };
-pub use agent::{Agent, AgentHandover, StartError};
+pub use agent::{Agent, AgentHandover, ProcessHooks, StartError};
 pub use control_service::log_buffer::LogBuffer;
 pub use gateway_tls::{TLS_TERMINATED_MESSAGE, UNTRUSTED_CA_HINT};
 pub use identity::enroll::EnrollError;

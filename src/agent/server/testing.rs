@@ -29,6 +29,7 @@ use warren_core::{
 };
 use warren_group::{Group, Options, ProposeError, RaftProfile};
 use warren_identity::{AgentCsr, CertificateAuthority, KeyRing};
+use warren_net::listener::ListenerTable;
 use warren_secrets::{SealedSecrets, SecretStore};
 use warren_tunnel::{Bundles, TunnelRole};
 
@@ -120,7 +121,9 @@ impl TestSite {
     /// Starts a Raft member with a peer listener.
     pub(crate) async fn start_member(&self, agent: u64, group: u64) -> TestMember {
         let identity = self.create_identity(agent, group);
-        let socket = PeerListener::bind(([127, 0, 0, 1], 0).into(), None).unwrap();
+        let socket =
+            PeerListener::bind(&ListenerTable::default(), ([127, 0, 0, 1], 0).into(), None)
+                .unwrap();
         let address = socket.local_addr().unwrap().to_string();
         let options = Options {
             group: identity.ids.group,

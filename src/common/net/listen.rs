@@ -136,11 +136,13 @@ mod tests {
     use tokio::net::TcpStream;
 
     use super::*;
-    use crate::listener::Listener;
+    use crate::listener::ListenerTable;
 
     #[tokio::test]
     async fn ipv6_wildcard_accepts_ipv4_clients_with_their_ipv4_address() {
-        let listener = Listener::private(bind("[::]:0".parse().unwrap()).unwrap()).unwrap();
+        let listener = ListenerTable::default()
+            .bind("test", "[::]:0".parse().unwrap(), |_| Ok(()))
+            .unwrap();
         let bound = listener.local_addr().unwrap();
         let client = TcpStream::connect(local_client_address(bound))
             .await

@@ -1,17 +1,16 @@
 //! Listening sockets that survive a hot restart.
 //!
-//! The old process [`export`]s its sockets, and its successor [`inherit`]s them before it binds
-//! anything. The two then share one accept queue for each socket, so no connection is refused or
-//! lost. Like the file descriptors themselves, this state belongs to the whole process.
+//! A process binds all of its ports through one [`ListenerTable`]. The old process exports that
+//! table's sockets, and its successor inherits them before it binds anything. The two then share
+//! one accept queue for each socket, so no connection is refused or lost.
 
 use std::{
     collections::BTreeMap,
     future::poll_fn,
     io,
     net::SocketAddr,
-    sync::{Arc, LazyLock, Weak},
+    sync::{Arc, Weak},
     task::Poll,
-    time::Duration,
 };
 
 use parking_lot::Mutex;
@@ -19,24 +18,39 @@ use serde::{Deserialize, Serialize};
 use socket2::{SockRef, Socket};
 use tokio::{
     net::{TcpListener, TcpStream},
-    sync::watch,
-    time::sleep,
+    sync::{RwLock, RwLockReadGuard, watch},
 };
 
 use crate::listen;
 
-static SOCKETS: Mutex<SocketTable> = Mutex::new(SocketTable {
-    last_id: 0,
-    bound: BTreeMap::new(),
-    inherited: BTreeMap::new(),
-});
-static SHARING: LazyLock<watch::Sender<Sharing>> =
-    LazyLock::new(|| watch::Sender::new(Sharing::Exclusive));
+/// The listening sockets of one process. Clones share the table.
+#[derive(Debug, Clone, Default)]
+pub struct ListenerTable(Arc<Table>);
+
+#[derive(Debug, Default)]
+struct Table {
+    sockets: Mutex<Sockets>,
+    sharing: watch::Sender<Sharing>,
+    /// Each [`ExportedSockets`] holds this for reading.
+    exports: RwLock<()>,
+}
+
+#[derive(Debug, Default)]
+struct Sockets {
+    next_id: SocketId,
+    bound: BTreeMap<SocketId, (SocketKey, Weak<TcpListener>)>,
+    inherited: BTreeMap<SocketKey, std::net::TcpListener>,
+}
+
+/// Numbers the sockets of a table in the order in which they were bound. The default is the first.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SocketId(u64);
 
 /// Whether another process has this one's listening sockets too.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Sharing {
     /// No other process accepts connections on them.
+    #[default]
     Exclusive,
     /// This process accepts connections, but must not change the sockets.
     Shared,
@@ -52,35 +66,17 @@ pub struct SocketKey {
     requested: SocketAddr,
 }
 
-/// A listening socket that a successor can inherit.
+/// The listening sockets that [`ListenerTable::export`] has found.
 #[derive(Debug)]
-pub struct Listener {
-    socket: Arc<TcpListener>,
-    registration: Registration,
-    key: SocketKey,
-}
-
-/// The listening sockets that [`export`] has found.
-#[derive(Debug)]
-pub struct ExportedSockets {
+pub struct ExportedSockets<'a> {
     pub sockets: Vec<(SocketKey, Arc<TcpListener>)>,
     /// Pass this to the next call to get only the sockets that were bound in between.
-    pub cursor: u64,
+    pub next: SocketId,
+    /// Declared last, so that `sockets` is dropped before [`Listener::into_std`] continues.
+    _in_use: RwLockReadGuard<'a, ()>,
 }
 
-#[derive(Debug)]
-struct SocketTable {
-    last_id: u64,
-    bound: BTreeMap<u64, (SocketKey, Weak<TcpListener>)>,
-    inherited: BTreeMap<SocketKey, std::net::TcpListener>,
-}
-
-/// Keeps a socket in [`SocketTable::bound`] until it is dropped. `None` for a socket that is never
-/// handed over.
-#[derive(Debug)]
-struct Registration(Option<u64>);
-
-impl Listener {
+impl ListenerTable {
     /// Like [`listen::bind_with`], but takes the predecessor's socket for this `purpose` and
     /// address if there is one.
     ///
@@ -88,114 +84,109 @@ impl Listener {
     ///
     /// Fails like [`listen::bind_with`].
     pub fn bind(
+        &self,
         purpose: &str,
         address: SocketAddr,
         configure: impl Fn(&Socket) -> io::Result<()>,
-    ) -> io::Result<Self> {
+    ) -> io::Result<Listener> {
         let key = SocketKey {
             purpose: purpose.to_owned(),
             requested: address,
         };
-        let inherited = SOCKETS.lock().take_inherited(&key);
+
+        let inherited = self.0.sockets.lock().take_inherited(&key);
         let Some(socket) = inherited else {
-            return Ok(Self::register(key, listen::bind_with(address, configure)?));
+            return Ok(self.register(key, listen::bind_with(address, configure)?));
         };
+
+        // The new version, or its configuration, may want other options.
         configure(&SockRef::from(&socket))?;
-        Self::from_std(key, socket)
+        self.adopt(key, socket)
     }
 
-    /// Wraps a socket that stays with this process, and that accepts connections whatever the
-    /// [`Sharing`].
-    pub fn private(socket: TcpListener) -> io::Result<Self> {
-        let key = SocketKey {
-            purpose: String::new(),
-            requested: socket.local_addr()?,
-        };
-        Ok(Self {
-            socket: Arc::new(socket),
-            registration: Registration(None),
-            key,
-        })
+    /// The reverse of [`Listener::into_std`]. The socket must be listening and nonblocking.
+    pub fn adopt(&self, key: SocketKey, socket: std::net::TcpListener) -> io::Result<Listener> {
+        Ok(self.register(key, TcpListener::from_std(socket)?))
     }
 
-    /// The reverse of [`Self::into_std`]. The socket must be listening and nonblocking.
-    pub fn from_std(key: SocketKey, socket: std::net::TcpListener) -> io::Result<Self> {
-        Ok(Self::register(key, TcpListener::from_std(socket)?))
-    }
+    /// Returns the open sockets from `first` on.
+    pub async fn export(&self, first: SocketId) -> ExportedSockets<'_> {
+        let in_use = self.0.exports.read().await;
+        let table = self.0.sockets.lock();
+        let sockets = table
+            .bound
+            .range(first..)
+            .filter_map(|(_, (key, socket))| Some((key.clone(), socket.upgrade()?)))
+            .collect();
 
-    /// Returns the socket, which is no longer exported. Call [`wait_until_exclusive`] before
-    /// changing it.
-    pub async fn into_std(self) -> io::Result<(SocketKey, std::net::TcpListener)> {
-        let Self {
-            mut socket,
-            registration,
-            key,
-        } = self;
-        drop(registration);
-        loop {
-            match Arc::try_unwrap(socket) {
-                Ok(socket) => return Ok((key, socket.into_std()?)),
-                Err(being_exported) => socket = being_exported,
-            }
-            sleep(Duration::from_millis(10)).await;
+        ExportedSockets {
+            sockets,
+            next: table.next_id,
+            _in_use: in_use,
         }
     }
 
-    /// Returns the address that the socket is bound to.
-    pub fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.socket.local_addr()
+    /// Keeps a predecessor's socket for [`Self::bind`].
+    pub fn inherit(&self, key: SocketKey, socket: std::net::TcpListener) {
+        self.0.sockets.lock().inherited.insert(key, socket);
     }
 
-    /// Accepts a connection, but waits while this process is on [`Sharing::Standby`]. Cancel safe.
-    ///
-    /// An IPv4 client of a dual-stack listener gets its IPv4 address, not the IPv4-mapped one (RFC
-    /// 4291, section 2.5.5.2), so that policies, limits and logs see one spelling.
-    pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
-        loop {
-            let accepting = poll_fn(|context| {
-                if self.registration.0.is_some() && *SHARING.borrow() == Sharing::Standby {
-                    return Poll::Ready(None);
-                }
-                self.socket.poll_accept(context).map(Some)
-            });
-            if let Some(accepted) = accepting.await {
-                let (socket, mut from) = accepted?;
-                from.set_ip(from.ip().to_canonical());
-                return Ok((socket, from));
-            }
-            wait_for_sharing(|sharing| *sharing != Sharing::Standby).await;
-        }
+    /// Closes the inherited sockets that nothing has asked for.
+    pub fn close_unclaimed(&self) {
+        self.0.sockets.lock().inherited.clear();
     }
 
-    fn register(key: SocketKey, socket: TcpListener) -> Self {
+    /// Applies `sharing` to every listener of the table.
+    pub fn set_sharing(&self, sharing: Sharing) {
+        self.0.sharing.send_replace(sharing);
+    }
+
+    /// Returns whether no hot restart is in progress.
+    pub fn is_exclusive(&self) -> bool {
+        *self.0.sharing.borrow() == Sharing::Exclusive
+    }
+
+    /// Waits until this process leaves its ports to another one.
+    pub async fn wait_until_standby(&self) {
+        self.wait_for(|sharing| *sharing == Sharing::Standby).await;
+    }
+
+    /// Waits until no hot restart is in progress.
+    pub async fn wait_until_exclusive(&self) {
+        self.wait_for(|sharing| *sharing == Sharing::Exclusive)
+            .await;
+    }
+
+    async fn wait_for(&self, condition: fn(&Sharing) -> bool) {
+        // This cannot fail, because `self` holds the sender.
+        let _ = self.0.sharing.subscribe().wait_for(condition).await;
+    }
+
+    fn register(&self, key: SocketKey, socket: TcpListener) -> Listener {
         let socket = Arc::new(socket);
-        let mut table = SOCKETS.lock();
-        table.last_id += 1;
-        let id = table.last_id;
-        table
+
+        let mut sockets = self.0.sockets.lock();
+        let id = sockets.next_id;
+        sockets.next_id.0 += 1;
+        sockets
             .bound
             .insert(id, (key.clone(), Arc::downgrade(&socket)));
-        Self {
+
+        let table = self.clone();
+        Listener {
             socket,
-            registration: Registration(Some(id)),
             key,
+            registration: Registration { table, id },
         }
     }
 }
 
-impl Drop for Registration {
-    fn drop(&mut self) {
-        if let Some(id) = self.0 {
-            SOCKETS.lock().bound.remove(&id);
-        }
-    }
-}
-
-impl SocketTable {
+impl Sockets {
     fn take_inherited(&mut self, key: &SocketKey) -> Option<std::net::TcpListener> {
         if let Some(socket) = self.inherited.remove(key) {
             return Some(socket);
         }
+
         // The predecessor may have let the system choose the port that is now requested.
         let any_port = SocketKey {
             requested: SocketAddr::new(key.requested.ip(), 0),
@@ -210,102 +201,161 @@ impl SocketTable {
     }
 }
 
-/// Returns the sockets that were bound after the call that returned `cursor`, or all of them for 0.
-pub fn export(cursor: u64) -> ExportedSockets {
-    let table = SOCKETS.lock();
-    let newer = table.bound.range(cursor + 1..);
-    let sockets = newer
-        .filter_map(|(_, (key, socket))| Some((key.clone(), socket.upgrade()?)))
-        .collect();
-    ExportedSockets {
-        sockets,
-        cursor: table.last_id,
+/// A listening socket that a successor can inherit.
+#[derive(Debug)]
+pub struct Listener {
+    socket: Arc<TcpListener>,
+    key: SocketKey,
+    registration: Registration,
+}
+
+impl Listener {
+    /// Returns the table that the socket was bound through.
+    pub fn table(&self) -> &ListenerTable {
+        &self.registration.table
+    }
+
+    /// Returns the address that the socket is bound to.
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.socket.local_addr()
+    }
+
+    /// Accepts a connection, but waits while the table is on [`Sharing::Standby`]. Cancel safe.
+    ///
+    /// An IPv4 client of a dual-stack listener gets its IPv4 address, not the IPv4-mapped one (RFC
+    /// 4291, section 2.5.5.2), so that policies, limits and logs see one spelling.
+    pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
+        let table = self.table();
+        loop {
+            // Checked at every poll, because standby can begin while this waits for a connection.
+            let accepting = poll_fn(|context| {
+                if *table.0.sharing.borrow() == Sharing::Standby {
+                    return Poll::Ready(None);
+                }
+                self.socket.poll_accept(context).map(Some)
+            });
+
+            if let Some(accepted) = accepting.await {
+                let (socket, mut from) = accepted?;
+                from.set_ip(from.ip().to_canonical());
+                return Ok((socket, from));
+            }
+            table.wait_for(|sharing| *sharing != Sharing::Standby).await;
+        }
+    }
+
+    /// Returns the socket, which is no longer exported. Call
+    /// [`ListenerTable::wait_until_exclusive`] before changing it.
+    pub async fn into_std(self) -> io::Result<(SocketKey, std::net::TcpListener)> {
+        let table = self.table().clone();
+        drop(self.registration);
+
+        // Later exports do not find the socket, but an earlier one may still be sending it.
+        drop(table.0.exports.write().await);
+        let socket = Arc::into_inner(self.socket).ok_or(io::ErrorKind::ResourceBusy)?;
+
+        Ok((self.key, socket.into_std()?))
     }
 }
 
-/// Keeps a predecessor's socket for [`Listener::bind`].
-pub fn inherit(key: SocketKey, socket: std::net::TcpListener) {
-    SOCKETS.lock().inherited.insert(key, socket);
+/// Keeps a socket in its table until it is dropped.
+#[derive(Debug)]
+struct Registration {
+    table: ListenerTable,
+    id: SocketId,
 }
 
-/// Closes the inherited sockets that nothing has asked for.
-pub fn close_unclaimed() {
-    SOCKETS.lock().inherited.clear();
-}
-
-pub fn set_sharing(sharing: Sharing) {
-    SHARING.send_replace(sharing);
-}
-
-/// Returns whether no hot restart is in progress.
-pub fn is_exclusive() -> bool {
-    *SHARING.borrow() == Sharing::Exclusive
-}
-
-/// Waits until this process leaves its ports to another one.
-pub async fn wait_until_standby() {
-    wait_for_sharing(|sharing| *sharing == Sharing::Standby).await;
-}
-
-/// Waits until no hot restart is in progress.
-pub async fn wait_until_exclusive() {
-    wait_for_sharing(|sharing| *sharing == Sharing::Exclusive).await;
-}
-
-async fn wait_for_sharing(condition: fn(&Sharing) -> bool) {
-    // This cannot fail, because the sender is static.
-    let _ = SHARING.subscribe().wait_for(condition).await;
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.table.0.sockets.lock().bound.remove(&self.id);
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
+    use futures_util::FutureExt;
+
     use super::*;
 
-    /// Does what a hot restart does with the sockets for `purpose`, within one process.
-    fn pass_on(purpose: &str) {
-        for (key, socket) in export(0)
-            .sockets
-            .into_iter()
-            .filter(|(key, _)| key.purpose == purpose)
-        {
-            inherit(key, SockRef::from(&*socket).try_clone().unwrap().into());
+    const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+
+    fn bind(table: &ListenerTable, address: SocketAddr) -> Listener {
+        table.bind("test", address, |_| Ok(())).unwrap()
+    }
+
+    /// Returns the table of a process that has inherited the sockets of `table`.
+    async fn successor_of(table: &ListenerTable) -> ListenerTable {
+        let successor = ListenerTable::default();
+        for (key, socket) in &table.export(SocketId::default()).await.sockets {
+            let copy = SockRef::from(&**socket).try_clone().unwrap();
+            successor.inherit(key.clone(), copy.into());
         }
+        successor
     }
 
     #[tokio::test]
     async fn successor_accepts_the_connections_that_were_already_waiting() {
-        let any_port = "127.0.0.1:0".parse().unwrap();
-        let mut listener = Listener::bind("waiting", any_port, |_| Ok(())).unwrap();
+        let mut listener = bind(&ListenerTable::default(), ANY_PORT);
         let address = listener.local_addr().unwrap();
-        for requested in [any_port, address, address] {
+
+        for requested in [ANY_PORT, address, address] {
             let client = TcpStream::connect(address).await.unwrap();
-            pass_on("waiting");
+            let successor = successor_of(listener.table()).await;
             drop(listener);
-            let other = Listener::bind("other", address, |_| Ok(()));
-            assert_eq!(other.unwrap_err().kind(), io::ErrorKind::AddrInUse);
-            listener = Listener::bind("waiting", requested, |_| Ok(())).unwrap();
+
+            let for_another_purpose = successor.bind("other", address, |_| Ok(()));
             assert_eq!(
-                listener.accept().await.unwrap().1,
-                client.local_addr().unwrap()
+                for_another_purpose.unwrap_err().kind(),
+                io::ErrorKind::AddrInUse
             );
+
+            listener = bind(&successor, requested);
+            let (_, from) = listener.accept().await.unwrap();
+            assert_eq!(from, client.local_addr().unwrap());
         }
     }
 
     #[tokio::test]
     async fn export_lists_only_open_sockets_that_are_new() {
-        let bind = || Listener::bind("listed", "127.0.0.1:0".parse().unwrap(), |_| Ok(())).unwrap();
-        let count = |cursor| {
-            export(cursor)
-                .sockets
-                .iter()
-                .filter(|(key, _)| key.purpose == "listed")
-                .count()
-        };
-        let _first = bind();
-        let cursor = export(0).cursor;
-        let second = bind();
-        assert_eq!((count(0), count(cursor)), (2, 1));
+        let table = ListenerTable::default();
+        let _first = bind(&table, ANY_PORT);
+        let next = table.export(SocketId::default()).await.next;
+
+        let second = bind(&table, ANY_PORT);
+        assert_eq!(table.export(SocketId::default()).await.sockets.len(), 2);
+        assert_eq!(table.export(next).await.sockets.len(), 1);
+
         drop(second);
-        assert_eq!((count(0), count(cursor)), (1, 0));
+        assert_eq!(table.export(SocketId::default()).await.sockets.len(), 1);
+        assert_eq!(table.export(next).await.sockets.len(), 0);
+    }
+
+    #[tokio::test]
+    async fn into_std_waits_for_an_export_that_has_the_socket() {
+        let table = ListenerTable::default();
+        let listener = bind(&table, ANY_PORT);
+        let exported = table.export(SocketId::default()).await;
+
+        let mut taking = Box::pin(listener.into_std());
+        assert!(taking.as_mut().now_or_never().is_none());
+
+        drop(exported);
+        taking.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn standby_leaves_connections_in_the_queue() {
+        let table = ListenerTable::default();
+        let listener = bind(&table, ANY_PORT);
+        table.set_sharing(Sharing::Standby);
+        let _client = TcpStream::connect(listener.local_addr().unwrap()).await;
+
+        let mut accepting = Box::pin(listener.accept());
+        assert!(accepting.as_mut().now_or_never().is_none());
+
+        table.set_sharing(Sharing::Shared);
+        accepting.await.unwrap();
     }
 }

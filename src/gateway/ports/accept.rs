@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use warren_net::{
     listen::{BACKLOG, ERROR_RETRY_DELAY, accept_with_retry},
-    listener::{self, Listener},
+    listener::Listener,
     preauth_pool::Pool,
 };
 
@@ -60,13 +60,15 @@ pub(super) async fn pausable_accept_loop(
     stop: &CancellationToken,
     mut open: watch::Receiver<bool>,
 ) {
+    let table = listener.table().clone();
+
     loop {
         let paused = async {
             let _ = open
                 .wait_for(|open| !open && cfg!(target_os = "linux"))
                 .await;
             // Pausing would affect the other process too.
-            listener::wait_until_exclusive().await;
+            table.wait_until_exclusive().await;
         };
         tokio::select! {
             () = accept_loop(&listener, &mut on_accept, pool, stop) => return,
@@ -83,7 +85,7 @@ pub(super) async fn pausable_accept_loop(
             resumed = pause_listener(listener, &mut open, &on_listen) => resumed,
             () = stop.cancelled() => return,
             // A successor does not inherit a paused socket, so it needs the address.
-            () = listener::wait_until_standby() => return,
+            () = table.wait_until_standby() => return,
         };
         listener = match resumed {
             Ok(listener) => listener,
@@ -108,6 +110,8 @@ async fn pause_listener(
     open: &mut watch::Receiver<bool>,
     on_listen: &impl Fn(Option<String>),
 ) -> io::Result<Listener> {
+    let table = listener.table().clone();
+
     // Deregister the socket, or tokio would report the shutdown below as readiness forever.
     let (key, listener) = listener.into_std().await?;
     let socket = SockRef::from(&listener);
@@ -119,13 +123,13 @@ async fn pause_listener(
         .await
         .map_err(io::Error::other)?;
     // After a hot restart, nothing would accept the connections.
-    listener::wait_until_exclusive().await;
+    table.wait_until_exclusive().await;
 
     let mut has_warned = false;
     loop {
         socket.set_reuse_address(true)?;
         match socket.listen(BACKLOG) {
-            Ok(()) => return Listener::from_std(key, listener),
+            Ok(()) => return table.adopt(key, listener),
             Err(error) => {
                 if !has_warned {
                     has_warned = true;

@@ -3,7 +3,10 @@
 use std::{io, net::SocketAddr, time::Duration};
 
 use socket2::Socket;
-use warren_net::{keepalive::keepalive, listener::Listener};
+use warren_net::{
+    keepalive::keepalive,
+    listener::{Listener, ListenerTable},
+};
 use warren_tunnel::splice::RESETS_WHEN_KILLED;
 
 use super::IngressError;
@@ -33,8 +36,8 @@ pub fn parse_listen_address(text: &str) -> Result<SocketAddr, IngressError> {
 /// # Errors
 ///
 /// Fails if the address is in use, is not local, or cannot be bound for another reason.
-pub fn bind(address: SocketAddr) -> Result<Listener, IngressError> {
-    open_listener("main", address, |socket| {
+pub fn bind(table: &ListenerTable, address: SocketAddr) -> Result<Listener, IngressError> {
+    open_listener(table, "main", address, |socket| {
         socket.set_tcp_keepalive(&keepalive(DEAD_CLIENT_TIMEOUT))
     })
     .map_err(|source| bind_error(address, source))
@@ -44,10 +47,11 @@ pub fn bind(address: SocketAddr) -> Result<Listener, IngressError> {
 /// this process is killed, so that a caller cannot mistake a truncated response for a complete one.
 /// Only a clean close in both directions disables the reset.
 pub(super) fn bind_resource_port(
+    table: &ListenerTable,
     address: SocketAddr,
     dead_peer_timeout: Duration,
 ) -> Result<Listener, IngressError> {
-    open_listener("resource", address, |socket: &Socket| {
+    open_listener(table, "resource", address, |socket: &Socket| {
         socket.set_tcp_keepalive(&keepalive(dead_peer_timeout))?;
         if RESETS_WHEN_KILLED {
             socket.set_linger(Some(Duration::ZERO))?;
@@ -74,11 +78,12 @@ pub(super) fn local_address(listener: &Listener) -> Result<SocketAddr, IngressEr
 }
 
 fn open_listener(
+    table: &ListenerTable,
     purpose: &str,
     address: SocketAddr,
     configure: impl Fn(&Socket) -> io::Result<()>,
 ) -> io::Result<Listener> {
-    Listener::bind(purpose, address, |socket| {
+    table.bind(purpose, address, |socket| {
         // Accepted sockets inherit these options, which saves five system calls per connection.
         socket.set_tcp_nodelay(true)?;
         configure(socket)
@@ -102,8 +107,12 @@ mod tests {
 
     #[tokio::test]
     async fn accepted_socket_inherits_listener_options() {
-        let listener =
-            bind_resource_port("127.0.0.1:0".parse().unwrap(), Duration::from_secs(900)).unwrap();
+        let listener = bind_resource_port(
+            &ListenerTable::default(),
+            "127.0.0.1:0".parse().unwrap(),
+            Duration::from_secs(900),
+        )
+        .unwrap();
         let address = local_address(&listener).unwrap();
         let (_near, accepted) = tokio::join!(TcpStream::connect(address), listener.accept());
         let (accepted, _) = accepted.unwrap();

@@ -42,7 +42,6 @@ use warren_store::{DedicatedPort, PortHolder, PortOwner, PortRecord, StoreError,
 use super::{
     Ingress,
     accept::accept_loop,
-    bind,
     port_allocator::{PortAllocator, PortUse},
 };
 
@@ -242,7 +241,7 @@ fn bind_leased_ports(
         let reserved = ingress.reserved.lock().remove(&address);
         let bound = match reserved {
             Some((_, listener)) => Ok(listener),
-            None => bind::bind_resource_port(address, ingress.dead_peer_timeout),
+            None => ingress.bind_port(address),
         };
 
         match bound {

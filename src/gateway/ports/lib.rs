@@ -46,7 +46,7 @@ use warren_fleet::{
 use warren_gateway_config::config::{IngressConfig, PortRange};
 use warren_net::{
     descriptors,
-    listener::{self, Listener},
+    listener::{Listener, ListenerTable},
     preauth_pool::Pool,
 };
 use warren_records::SessionLog;
@@ -180,6 +180,7 @@ pub trait PortHandler: std::fmt::Debug + Send + Sync {
 /// The gateway components that the ports work with.
 #[derive(Debug)]
 pub struct IngressContext {
+    pub table: ListenerTable,
     pub store: Store,
     pub registry: Registry,
     pub sessions: SessionLog,
@@ -194,6 +195,7 @@ pub struct IngressContext {
 /// Manages the resource listeners of one gateway.
 #[derive(Debug)]
 pub struct Ingress {
+    table: ListenerTable,
     listeners: Mutex<BTreeMap<ResourceKey, ResourceListener>>,
     /// The sockets of each [`Reservation`].
     reserved: Mutex<BTreeMap<SocketAddr, (GroupId, Listener)>>,
@@ -243,6 +245,7 @@ impl Ingress {
             ..
         } = *config;
         Arc::new(Self {
+            table: context.table,
             listeners: Mutex::default(),
             reserved: Mutex::default(),
             closing: Mutex::default(),
@@ -506,10 +509,14 @@ impl Ingress {
         );
     }
 
+    fn bind_port(&self, address: SocketAddr) -> Result<Listener, IngressError> {
+        bind::bind_resource_port(&self.table, address, self.dead_peer_timeout)
+    }
+
     async fn retry_bind(self: Arc<Self>, key: ResourceKey, address: SocketAddr) {
-        if !listener::is_exclusive() {
+        if !self.table.is_exclusive() {
             // The predecessor closes its paused ports when it hands over.
-            listener::wait_until_exclusive().await;
+            self.table.wait_until_exclusive().await;
             sleep(self.timeouts.handover_delay).await;
         }
         // The address may come from a resource that the same change has moved or deleted.
@@ -541,12 +548,14 @@ impl Ingress {
             .next();
         let socket = match reserved {
             Some((_, (_, socket))) => socket,
-            None => bind::bind_resource_port(listener.address, self.dead_peer_timeout)
-                .inspect_err(|error| {
-                    // During a hot restart, the other process may still have the address.
-                    let status = listener::is_exclusive().then(|| error.describe_for_status());
-                    self.set_port_error(key, status);
-                })?,
+            None => self.bind_port(listener.address).inspect_err(|error| {
+                // During a hot restart, the other process may still have the address.
+                let status = self
+                    .table
+                    .is_exclusive()
+                    .then(|| error.describe_for_status());
+                self.set_port_error(key, status);
+            })?,
         };
 
         listener.is_bound = true;

@@ -386,7 +386,7 @@ impl PortBinder {
             self.allocator.check(owner, address, quota)?;
         }
         if !self.allocator.is_used(address) {
-            return bind::bind_resource_port(address, self.ingress.dead_peer_timeout);
+            return self.ingress.bind_port(address);
         }
 
         let listeners = self.ingress.listeners.lock();

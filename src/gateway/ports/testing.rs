@@ -30,6 +30,7 @@ impl PortHandler for Echo {
 /// Returns the context of a standalone gateway whose ports echo all data.
 pub fn echo_context(store: Store, registry: Registry) -> IngressContext {
     IngressContext {
+        table: Default::default(),
         store,
         registry,
         sessions: Default::default(),

@@ -153,7 +153,7 @@ async fn resource_keeps_its_port_until_it_is_deleted() {
         .await
         .unwrap();
     assert_eq!(fixture.address("db"), None);
-    bind::bind(address).unwrap();
+    bind::bind(&ListenerTable::default(), address).unwrap();
 }
 
 #[tokio::test]
@@ -169,9 +169,9 @@ async fn port_of_a_change_that_is_not_committed_is_freed() {
         .await
         .unwrap();
     let address = reservation.address();
-    assert!(bind::bind(address).is_err());
+    assert!(bind::bind(&ListenerTable::default(), address).is_err());
     drop(reservation);
-    bind::bind(address).unwrap();
+    bind::bind(&ListenerTable::default(), address).unwrap();
 }
 
 #[tokio::test]
@@ -221,7 +221,7 @@ async fn address_in_use_at_startup_is_bound_once_free() {
 
 #[tokio::test]
 async fn reservation_errors_have_specific_reasons() {
-    let squatter = bind::bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let squatter = bind::bind(&ListenerTable::default(), "127.0.0.1:0".parse().unwrap()).unwrap();
     let port = squatter.local_addr().unwrap().port();
     let mut fixture = IngressFixture::new(PortRange {
         low: port,

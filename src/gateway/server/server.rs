@@ -55,7 +55,7 @@ use warren_net::{
     descriptors,
     drain::{ReadinessProbes, serve_until_replaceable},
     handover::Generation,
-    listener::Listener,
+    listener::{Listener, ListenerTable},
     preauth_pool::Pool,
     tick,
 };
@@ -229,14 +229,16 @@ impl Gateway {
     pub fn build(
         config: GatewayConfig,
         tracer: Tracer,
+        listeners: &ListenerTable,
         generation: Option<Generation>,
     ) -> BoxFuture<'static, Result<Self, GatewayStartError>> {
-        Box::pin(Self::open(config, tracer, generation))
+        Box::pin(Self::open(config, tracer, listeners.clone(), generation))
     }
 
     async fn open(
         config: GatewayConfig,
         tracer: Tracer,
+        listeners: ListenerTable,
         generation: Option<Generation>,
     ) -> Result<Self, GatewayStartError> {
         let now = SystemTime::now();
@@ -249,7 +251,7 @@ impl Gateway {
         registry.alert_labels().choose(&config.metrics_labels);
 
         let state = GatewayState::open(&config, now).await?;
-        let listener = bind::bind(config.listen).map_err(GatewayStartError::Listen)?;
+        let listener = bind::bind(&listeners, config.listen).map_err(GatewayStartError::Listen)?;
         let listen = listener.local_addr().map_err(GatewayStartError::Address)?;
         let url = config
             .public_url
@@ -281,7 +283,6 @@ impl Gateway {
 
         let certificates = GatewayCertificates::new(&config, certificate, &registry)?;
         let sessions = open_logs(&config, &state, &registry, tracer)?;
-        let api_threads = ApiThreads::start().map_err(GatewayStartError::ApiThreads)?;
         let components = GatewayComponents::new(
             &config,
             state,
@@ -289,8 +290,8 @@ impl Gateway {
             &info,
             registry,
             sessions,
-            api_threads,
-        );
+            listeners,
+        )?;
 
         // Load the current state from the store before accepting any connection.
         let monitor = components.follow_store().await?;
@@ -520,8 +521,9 @@ impl GatewayComponents {
         info: &GatewayInfo,
         registry: Registry,
         sessions: SessionLog,
-        api_threads: ApiThreads,
-    ) -> Self {
+        listeners: ListenerTable,
+    ) -> Result<Self, GatewayStartError> {
+        let api_threads = ApiThreads::start().map_err(GatewayStartError::ApiThreads)?;
         let GatewayCertificates {
             certificate,
             caller_certificate,
@@ -560,12 +562,12 @@ impl GatewayComponents {
             ..tunnel
         };
         let callers = builder.build_callers(&dispatcher, tunnel.clone(), login_tls);
-        let ingress = builder.build_ingress(&callers);
+        let ingress = builder.build_ingress(listeners, &callers);
         let control = builder.build_control(&ingress);
         let tunnels = builder.build_agent_tunnels(tunnel, &budget);
         let admin = builder.build_admin(&ingress, &control, &record, api_threads);
 
-        Self {
+        Ok(Self {
             config: config.clone(),
             record,
             state,
@@ -586,7 +588,7 @@ impl GatewayComponents {
             readiness_probes: ReadinessProbes::default(),
             shutdown,
             timeouts: GatewayTimeouts::DEFAULT,
-        }
+        })
     }
 
     /// Has the registry and the ports follow the store's view, and fills the view.
@@ -962,8 +964,9 @@ impl ComponentBuilder<'_> {
         )
     }
 
-    fn build_ingress(&self, callers: &Callers) -> Arc<Ingress> {
+    fn build_ingress(&self, table: ListenerTable, callers: &Callers) -> Arc<Ingress> {
         let context = IngressContext {
+            table,
             store: self.state.store.clone(),
             registry: self.registry.clone(),
             sessions: self.sessions.clone(),

@@ -39,16 +39,19 @@ use warren_identity::{TlsError, TrustStore};
 use warren_net::{
     conditions::ProcessConditions,
     dial::{Connector, inherit_dns_answers},
-    handover::{Generation, ReleasedState},
-    listener::Listener,
+    handover::Generation,
+    listener::{Listener, ListenerTable},
 };
 use warren_secrets::{SealedCounters, SealedSecrets, SecretStore, VaultClient};
 use warren_tunnel::{Budget, Bundles, Config as TunnelConfig, MAX_BULK_CONNECTIONS, TunnelRole};
 
-use super::{Agent, AgentHandover, BackgroundTasks, Phase, conditions::ConditionTask, login_state};
+use super::{
+    Agent, AgentHandover, BackgroundTasks, Phase, ProcessHooks, conditions::ConditionTask,
+    login_state,
+};
 use crate::{
     agent::status::{AgentInfo, StatusReader},
-    control_service::{ControlContext, MAX_ON_DEMAND_PROBES, log_buffer::LogBuffer},
+    control_service::{ControlContext, MAX_ON_DEMAND_PROBES},
     gateway_list::{GatewayConnector, GatewayList},
     gateway_tls::GatewayTls,
     identity::{
@@ -128,10 +131,14 @@ impl StartError {
 pub(super) async fn build(
     config: AgentConfig,
     tracer: Tracer,
-    log_buffer: LogBuffer,
-    conditions: ProcessConditions,
-    takeover: Option<(Generation, ReleasedState)>,
+    hooks: ProcessHooks,
 ) -> Result<Agent, StartError> {
+    let ProcessHooks {
+        log_buffer,
+        conditions,
+        listeners,
+        takeover,
+    } = hooks;
     let (inherited_generation, released) = takeover.unzip();
     let released = released.unwrap_or_default();
     inherit_dns_answers(&released.dns_answers);
@@ -141,7 +148,8 @@ pub(super) async fn build(
     let extra_ca = load_extra_ca(&config)?;
 
     // Bind before enrolling, so that a fatal port conflict does not use up the token.
-    let (socket, peer_bound) = bind_peer_listener(&config, &data_dir, &conditions)?.unzip();
+    let (socket, peer_bound) =
+        bind_peer_listener(&listeners, &config, &data_dir, &conditions)?.unzip();
     let login_state = login_state::start(&config.data_dir, conditions.clone()).await;
     let identity =
         Arc::new(load_or_enroll(&config, &data_dir, extra_ca.as_ref(), &conditions).await?);
@@ -679,6 +687,7 @@ fn record_info_metrics(info: &AgentInfo, name: &str) {
 
 /// Returns the peer socket and its address. While the relay is on, the agent can run without one.
 fn bind_peer_listener(
+    listeners: &ListenerTable,
     config: &AgentConfig,
     data_dir: &DataDir,
     conditions: &ProcessConditions,
@@ -687,7 +696,7 @@ fn bind_peer_listener(
         return Ok(None);
     };
 
-    let bound = PeerListener::bind(address, data_dir.last_peer_port())
+    let bound = PeerListener::bind(listeners, address, data_dir.last_peer_port())
         .and_then(|socket| socket.local_addr().map(|bound| (socket, bound)));
     let (socket, bound) = match bound {
         Ok(bound) => bound,

@@ -291,9 +291,10 @@ async fn enrollment_waits_for_approval_and_reports_it() {
     let building = tokio::spawn(Agent::build_with_hooks(
         config.clone(),
         Tracer::default(),
-        LogBuffer::default(),
-        conditions,
-        None,
+        ProcessHooks {
+            conditions,
+            ..ProcessHooks::default()
+        },
     ));
     let raised = timeout(TEST_TIMEOUT, raised.wait_for(|now| now.contains(kind)))
         .await

@@ -21,7 +21,7 @@ use warren_net::{
     keyed_limiter::Permit,
     listen,
     listen::accept_with_retry,
-    listener::Listener,
+    listener::{Listener, ListenerTable},
     preauth_pool::{Pool, Ticket},
 };
 use warren_tunnel::SessionStream;
@@ -65,11 +65,15 @@ pub(crate) struct PeerListener {
 impl PeerListener {
     /// Binds `address`. If its port is 0, tries `previous_port` first, so that a restarted agent
     /// keeps its address.
-    pub(crate) fn bind(address: SocketAddr, previous_port: Option<u16>) -> io::Result<Listener> {
+    pub(crate) fn bind(
+        listeners: &ListenerTable,
+        address: SocketAddr,
+        previous_port: Option<u16>,
+    ) -> io::Result<Listener> {
         if address.port() == 0
             && let Some(port) = previous_port
         {
-            match Listener::bind("peer", SocketAddr::new(address.ip(), port), |_| Ok(())) {
+            match listeners.bind("peer", SocketAddr::new(address.ip(), port), |_| Ok(())) {
                 Ok(socket) => return Ok(socket),
                 Err(error) => {
                     tracing::warn!(port, %error, "the previous peer port is unavailable; choosing a new port")
@@ -77,7 +81,7 @@ impl PeerListener {
             }
         }
 
-        Listener::bind("peer", address, |_| Ok(()))
+        listeners.bind("peer", address, |_| Ok(()))
     }
 
     /// `socket` is `None` without a peer port, and `relayed` is `None` if the relay is turned off.

@@ -13,6 +13,7 @@ use warren_api::v1::{self, peer_client::PeerClient};
 use warren_core::id::AgentId;
 use warren_group::{PeerDialer, current_view};
 use warren_identity::{ca::agent_server_name, tls};
+use warren_net::listener::ListenerTable;
 
 use super::*;
 use crate::{
@@ -274,11 +275,11 @@ async fn idle_handshakes_do_not_block_peers() {
 #[tokio::test]
 async fn previous_port_is_reused_unless_taken() {
     let any = "127.0.0.1:0".parse().unwrap();
-    let first = PeerListener::bind(any, None).unwrap();
+    let first = PeerListener::bind(&ListenerTable::default(), any, None).unwrap();
     let port = first.local_addr().unwrap().port();
-    let other = PeerListener::bind(any, Some(port)).unwrap();
+    let other = PeerListener::bind(&ListenerTable::default(), any, Some(port)).unwrap();
     assert_ne!(other.local_addr().unwrap().port(), port);
     drop(first);
-    let again = PeerListener::bind(any, Some(port)).unwrap();
+    let again = PeerListener::bind(&ListenerTable::default(), any, Some(port)).unwrap();
     assert_eq!(again.local_addr().unwrap().port(), port);
 }

@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde_json::json;
 use tokio::{sync::watch, time::timeout};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
-use warren_agent::{Agent, AgentInfo, LogBuffer, StatusSource, UplinkStatus};
+use warren_agent::{Agent, AgentInfo, LogBuffer, ProcessHooks, StatusSource, UplinkStatus};
 use warren_agent_config::{AgentConfig, ConfigOverrides, ProxyUrl, ReloadableConfig};
 use warren_core::condition::ConditionKind;
 use warren_fs::path_owner::become_owner;
@@ -136,7 +136,15 @@ async fn serve(
     let pages = status_page::router(site.clone());
     let metrics_server = config
         .metrics
-        .map(|address| MetricsServer::start(address, metrics_state.clone(), pages, None))
+        .map(|address| {
+            MetricsServer::start(
+                restart.listeners(),
+                address,
+                metrics_state.clone(),
+                pages,
+                None,
+            )
+        })
         .transpose()?;
     let metrics = metrics_server.as_ref().map(|server| server.address);
     config.metrics_bound = metrics;
@@ -163,9 +171,14 @@ async fn serve(
     let (tracer, exporter) = otlp::init();
     let agent_name = config.name.clone();
     let stop = signals.stop.clone();
-    let takeover = restart.wait_for_release().await?;
+    let hooks = ProcessHooks {
+        log_buffer: logs,
+        conditions,
+        listeners: restart.listeners().clone(),
+        takeover: restart.wait_for_release().await?,
+    };
     let agent = tokio::select! {
-        built = Agent::build_with_hooks(config, tracer, logs, conditions, takeover) => built?,
+        built = Agent::build_with_hooks(config, tracer, hooks) => built?,
         // The agent is still waiting for a gateway or for approval, so there is nothing to drain.
         () = signals.drain.cancelled() => return Ok(()),
     };

@@ -139,7 +139,15 @@ async fn serve(
     let proxies = Some(config.trusted_proxies.clone());
     let metrics_server = config
         .metrics
-        .map(|address| MetricsServer::start(address, metrics_state, Router::new(), proxies))
+        .map(|address| {
+            MetricsServer::start(
+                restart.listeners(),
+                address,
+                metrics_state,
+                Router::new(),
+                proxies,
+            )
+        })
         .transpose()?;
     let metrics = metrics_server.as_ref().map(|server| server.address);
 
@@ -151,7 +159,7 @@ async fn serve(
     let (tracer, exporter) = otlp::init();
     let stop = signals.stop.clone();
     let gateway = tokio::select! {
-        built = Gateway::build(config, tracer, generation) => built?,
+        built = Gateway::build(config, tracer, restart.listeners(), generation) => built?,
         () = signals.drain.cancelled() => return Ok(()),
     };
 

@@ -34,7 +34,10 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use warren_agent::{AgentHandover, RestartRequest};
 use warren_gateway::GatewayHandover;
-use warren_net::handover::{Generation, PredecessorMetrics, ReleasedState};
+use warren_net::{
+    handover::{Generation, PredecessorMetrics, ReleasedState},
+    listener::ListenerTable,
+};
 use warren_terminal::signals::ShutdownSignals;
 
 use crate::{telemetry::Telemetry, timeouts::OldProcessTimeouts};
@@ -65,6 +68,7 @@ pub(super) struct HotRestart {
     stdin: Option<File>,
     requests: Signal,
     status: RestartStatus,
+    listeners: ListenerTable,
     /// `None` unless a predecessor has started this process.
     takeover: Option<Takeover>,
 }
@@ -99,11 +103,12 @@ impl HotRestart {
         let requests =
             signal(SignalKind::user_defined2()).context("failed to install signal handler")?;
         let status = RestartStatus::default();
+        let listeners = ListenerTable::default();
 
         // A successor takes the path and the standard input from its predecessor. Its own standard
         // input is the channel, and its own binary may be a release that an update has installed.
         let (takeover, program, stdin) =
-            match Takeover::receive(&data_dir, &store, &status.predecessors).await? {
+            match Takeover::receive(&data_dir, &store, &status.predecessors, &listeners).await? {
                 Some((takeover, program, stdin)) => (Some(takeover), program, stdin),
                 None => {
                     let program = match launcher::installed_binary() {
@@ -129,6 +134,7 @@ impl HotRestart {
             stdin,
             requests,
             status,
+            listeners,
             takeover,
         })
     }
@@ -142,6 +148,11 @@ impl HotRestart {
     /// Returns why an agent that runs this way cannot take managed updates.
     pub(super) fn update_obstacle(&self) -> Option<&'static str> {
         launcher::find_update_obstacle(&self.program)
+    }
+
+    /// Returns the table through which this process must bind its ports.
+    pub(super) fn listeners(&self) -> &ListenerTable {
+        &self.listeners
     }
 
     pub(super) fn status(&self) -> RestartStatus {
@@ -202,6 +213,7 @@ impl HotRestart {
             stdin,
             requests,
             status,
+            listeners,
             takeover,
         } = self;
         let owner = Owner {
@@ -211,6 +223,7 @@ impl HotRestart {
             stdin,
             server,
             status,
+            listeners,
             telemetry,
             drain,
             stop,

@@ -24,7 +24,10 @@ use tokio_util::task::AbortOnDropHandle;
 use warren_core::{condition::ConditionSet, net::trusted_proxies::TrustedProxies};
 use warren_gateway::skip_proxy_header;
 use warren_net::{
-    drain::ReadinessProbes, listen::accept_with_retry, listener::Listener, preauth_pool::Pool,
+    drain::ReadinessProbes,
+    listen::accept_with_retry,
+    listener::{Listener, ListenerTable},
+    preauth_pool::Pool,
 };
 
 use crate::{
@@ -64,12 +67,14 @@ impl MetricsServer {
     /// Serves the endpoints, and `pages` beside them. `trusted_proxies` are the load balancers whose
     /// health checks may start with a PROXY header, and is `None` on an agent.
     pub(crate) fn start(
+        listeners: &ListenerTable,
         address: SocketAddr,
         state: MetricsState,
         pages: Router,
         trusted_proxies: Option<TrustedProxies>,
     ) -> anyhow::Result<Self> {
-        let (listener, address) = Listener::bind("metrics", address, |_| Ok(()))
+        let (listener, address) = listeners
+            .bind("metrics", address, |_| Ok(()))
             .and_then(|listener| listener.local_addr().map(|bound| (listener, bound)))
             .with_context(|| format!("failed to listen on metrics address {address}"))?;
 
@@ -99,7 +104,14 @@ impl MetricsServer {
             restart: RestartStatus::default(),
         };
         let address = address.parse().expect("the address is valid");
-        Self::start(address, state, Router::new(), None).expect("the address is free")
+        Self::start(
+            &ListenerTable::default(),
+            address,
+            state,
+            Router::new(),
+            None,
+        )
+        .expect("the address is free")
     }
 }
 

@@ -10,13 +10,18 @@ use std::{future::pending, io, path::PathBuf};
 use tokio_util::sync::CancellationToken;
 use warren_agent::AgentHandover;
 use warren_gateway::GatewayHandover;
-use warren_net::handover::{Generation, PredecessorMetrics, ReleasedState};
+use warren_net::{
+    handover::{Generation, PredecessorMetrics, ReleasedState},
+    listener::ListenerTable,
+};
 use warren_terminal::signals::ShutdownSignals;
 
 use crate::telemetry::Telemetry;
 
-#[derive(Debug)]
-pub(super) struct HotRestart;
+#[derive(Debug, Default)]
+pub(super) struct HotRestart {
+    listeners: ListenerTable,
+}
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RestartStatus {}
@@ -41,7 +46,7 @@ pub(super) fn run_current_release(_: &super::AgentArgs) -> anyhow::Result<()> {
 
 impl HotRestart {
     pub(super) async fn start(_data_dir: PathBuf, _store: String) -> anyhow::Result<Self> {
-        Ok(Self)
+        Ok(Self::default())
     }
 
     pub(super) fn generation(&self) -> Option<Generation> {
@@ -50,6 +55,11 @@ impl HotRestart {
 
     pub(super) fn update_obstacle(&self) -> Option<&'static str> {
         Some("it runs on Windows")
+    }
+
+    /// Returns the table through which this process must bind its ports.
+    pub(super) fn listeners(&self) -> &ListenerTable {
+        &self.listeners
     }
 
     pub(super) fn status(&self) -> RestartStatus {

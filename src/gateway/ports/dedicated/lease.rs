@@ -14,7 +14,7 @@ use warren_store::{
 };
 
 use crate::{
-    Ingress, IngressError, Reservation, bind,
+    Ingress, IngressError, Reservation,
     lease_error::LeaseError,
     port_allocator::{LeaseRequest, PortUse},
 };
@@ -217,7 +217,7 @@ impl Ingress {
                 .allocator
                 .choose_dedicated(&request, self.host, skipped)?;
             let address = SocketAddr::new(self.host, port);
-            match bind::bind_resource_port(address, self.dead_peer_timeout) {
+            match self.bind_port(address) {
                 Ok(socket) => {
                     let dedicated = DedicatedPort {
                         port,

@@ -19,8 +19,7 @@ use tracing::{info, warn};
 use warren_fleet::peering::PeerGatewayDialer;
 use warren_net::{
     handover::{Generation, MAX_LINGER_TIME, MIN_LINGER_TIME, ReleasedState},
-    listen,
-    listener::Listener,
+    listener::{Listener, ListenerTable},
 };
 use warren_proxy::{
     dispatch::lingering::{
@@ -71,7 +70,10 @@ impl GatewayHandover {
             loopback,
             ..
         } = &*self.0;
-        let listener = Listener::private(listen::bind((Ipv4Addr::LOCALHOST, 0).into())?)?;
+
+        // In a table of its own, the port is not handed over, and it keeps accepting on standby.
+        let address = (Ipv4Addr::LOCALHOST, 0).into();
+        let listener = ListenerTable::default().bind("loopback", address, |_| Ok(()))?;
         let port = listener.local_addr()?.port();
         let server = components
             .build_main_listener(&components.shutdown.stop)

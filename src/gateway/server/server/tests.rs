@@ -50,7 +50,7 @@ impl TestGateway {
             dir.path().join("gateway").display()
         );
         let config = GatewayConfig::parse("test", &text, &GatewayOverrides::default()).unwrap();
-        let gateway = Gateway::build(config, Tracer::default(), None)
+        let gateway = Gateway::build(config, Tracer::default(), &Default::default(), None)
             .await
             .unwrap();
         let components = gateway.components.clone();

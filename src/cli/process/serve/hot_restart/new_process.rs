@@ -18,7 +18,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use tokio::time::sleep;
 use warren_net::{
     handover::{Generation, ReleasedState},
-    listener::{self, Sharing},
+    listener::{ListenerTable, Sharing},
 };
 
 use super::{
@@ -42,6 +42,7 @@ const UNCLAIMED_SOCKET_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct Takeover {
     channel: Channel,
     predecessors: Arc<Predecessors>,
+    listeners: ListenerTable,
     pub(super) generation: Generation,
     pub(super) released: ReleasedState,
 }
@@ -107,6 +108,7 @@ impl Takeover {
         data_dir: &Path,
         own_store: &str,
         predecessors: &Arc<Predecessors>,
+        listeners: &ListenerTable,
     ) -> anyhow::Result<Option<(Self, PathBuf, Option<File>)>> {
         if env::var_os(ENVIRONMENT_VARIABLE).is_none() {
             return Ok(None);
@@ -147,11 +149,12 @@ impl Takeover {
 
         // This comes before any socket is inherited. The old process may still kill this one, and
         // any connection that it had accepted would be lost.
-        listener::set_sharing(Sharing::Standby);
+        listeners.set_sharing(Sharing::Standby);
 
         let takeover = Self {
             channel,
             predecessors: predecessors.clone(),
+            listeners: listeners.clone(),
             generation,
             released: ReleasedState::default(),
         };
@@ -175,7 +178,7 @@ impl Takeover {
     pub(super) async fn complete(&self, server: &Server) -> anyhow::Result<()> {
         if matches!(server, Server::Agent(_)) {
             // Its peers must reach it now.
-            listener::set_sharing(Sharing::Shared);
+            self.listeners.set_sharing(Sharing::Shared);
         }
 
         let committed = self.receive_step();
@@ -197,12 +200,13 @@ impl Takeover {
 
         // Other threads accept connections at once, and their sessions need the inherited state.
         server.take_over(&self.released);
-        listener::set_sharing(Sharing::Exclusive);
+        self.listeners.set_sharing(Sharing::Exclusive);
 
         // An unclaimed socket still listens, so its callers would hang instead of being refused.
-        tokio::spawn(async {
+        let listeners = self.listeners.clone();
+        tokio::spawn(async move {
             sleep(UNCLAIMED_SOCKET_TIMEOUT).await;
-            listener::close_unclaimed();
+            listeners.close_unclaimed();
         });
         Ok(())
     }
@@ -231,7 +235,7 @@ impl Takeover {
                     );
 
                     for (key, socket) in keys.into_iter().zip(sockets) {
-                        listener::inherit(key, socket.into());
+                        self.listeners.inherit(key, socket.into());
                     }
                 }
                 Some((ToSuccessor::Predecessor(info), descriptors)) => {

@@ -26,7 +26,7 @@ use warren_gateway::store::clock::now_ms;
 use warren_net::{
     block_in_place,
     handover::Generation,
-    listener::{self, Sharing},
+    listener::{ListenerTable, Sharing, SocketId},
 };
 
 use super::{
@@ -52,6 +52,7 @@ pub(super) struct Owner {
     pub(super) stdin: Option<File>,
     pub(super) server: Server,
     pub(super) status: RestartStatus,
+    pub(super) listeners: ListenerTable,
     pub(super) telemetry: Telemetry,
     pub(super) drain: CancellationToken,
     pub(super) stop: CancellationToken,
@@ -102,8 +103,8 @@ struct Successor {
     launcher: Child,
     /// Its process ID and version, once it has started.
     started: Option<(u32, String)>,
-    /// Which listening sockets it has.
-    sockets_sent: u64,
+    /// It has the listening sockets before this one.
+    next_socket: SocketId,
 }
 
 /// Returns the path by which this process was started, which may be a symbolic link that an upgrade
@@ -243,7 +244,7 @@ impl Owner {
 
         // This comes before any socket is sent, because pausing a listener would then affect the
         // successor too.
-        listener::set_sharing(Sharing::Shared);
+        self.listeners.set_sharing(Sharing::Shared);
 
         let preparing = self.prepare(&mut successor, generation);
         let prepared = self.drain.run_until_cancelled(preparing).await;
@@ -254,7 +255,7 @@ impl Owner {
                 // released state.
                 let error = successor.abort(error, self.timeouts).await;
                 self.server.resume();
-                listener::set_sharing(Sharing::Exclusive);
+                self.listeners.set_sharing(Sharing::Exclusive);
                 Err(error)
             }
         }
@@ -305,7 +306,7 @@ impl Owner {
             .await?;
 
         self.status.predecessors.pass_on(&successor.channel).await?;
-        successor.send_new_sockets().await?;
+        successor.send_new_sockets(&self.listeners).await?;
         successor
             .channel
             .send(&ToSuccessor::EndOfOffer, &[])
@@ -336,7 +337,7 @@ impl Owner {
         info!("released the state to the new process");
         successor.receive().await?;
         // This process has kept serving, and may have bound more ports since the offer.
-        successor.send_new_sockets().await?;
+        successor.send_new_sockets(&self.listeners).await?;
         Ok(requests.into())
     }
 
@@ -349,7 +350,7 @@ impl Owner {
 
         // New connections wait in the listen backlog, which the successor shares, so none is
         // refused in between.
-        listener::set_sharing(Sharing::Standby);
+        self.listeners.set_sharing(Sharing::Standby);
         self.server.commit();
         self.status.role.send_replace(Role::Lingering);
 
@@ -408,7 +409,7 @@ impl Successor {
             channel: socket.into(),
             launcher,
             started: None,
-            sockets_sent: 0,
+            next_socket: SocketId::default(),
         })
     }
 
@@ -421,9 +422,10 @@ impl Successor {
         }
     }
 
-    async fn send_new_sockets(&mut self) -> io::Result<()> {
-        let exported = listener::export(self.sockets_sent);
-        self.sockets_sent = exported.cursor;
+    async fn send_new_sockets(&mut self, listeners: &ListenerTable) -> io::Result<()> {
+        let exported = listeners.export(self.next_socket).await;
+        self.next_socket = exported.next;
+
         for batch in exported.sockets.chunks(MAX_DESCRIPTORS) {
             let keys = batch.iter().map(|(key, _)| key.clone()).collect();
             let sockets: Vec<_> = batch.iter().map(|(_, socket)| socket.as_fd()).collect();
