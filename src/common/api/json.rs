@@ -182,7 +182,9 @@ fn rename_enums(value: &mut Value, kind: &Kind, rename: fn(&EnumDescriptor, &str
         (Kind::Enum(kind), Value::String(name)) => *name = rename(kind, name),
         (Kind::Message(kind), Value::Object(fields)) => {
             for (name, value) in fields {
-                if let Some(field) = kind.get_field_by_name(name).filter(|field| !field.is_map()) {
+                if let Some(field) = kind.get_field_by_name(name)
+                    && !field.is_map()
+                {
                     rename_enums(value, &field.kind(), rename);
                 }
             }

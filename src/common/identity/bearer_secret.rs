@@ -22,10 +22,13 @@ pub fn generate_secret() -> String {
 /// Returns whether a secret that a user has chosen has the [`FORMAT`]. The store keeps only an
 /// unsalted hash, so it must be as long as a generated one.
 pub fn is_well_formed(secret: &str) -> bool {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
-    secret
-        .strip_prefix(PREFIX)
-        .is_some_and(|random| (28..=200).contains(&random.len()) && random.bytes().all(is_allowed))
+    let Some(random) = secret.strip_prefix(PREFIX) else {
+        return false;
+    };
+    (28..=200).contains(&random.len())
+        && random
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
 }
 
 /// Returns the hash to store. Unsalted SHA-256 is enough for 168 random bits. Never use this for

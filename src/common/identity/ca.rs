@@ -228,10 +228,12 @@ impl CertificateAuthority {
         params: &CertificateParams,
         key: &impl PublicKeyData,
     ) -> Result<CertificateDer<'static>, CaError> {
-        let sign_error = |source| CaError::Sign { source };
-        let issuer =
-            Issuer::from_ca_cert_der(&self.certificate, self.key.pair()).map_err(sign_error)?;
-        Ok(params.signed_by(key, &issuer).map_err(sign_error)?.into())
+        let issuer = Issuer::from_ca_cert_der(&self.certificate, self.key.pair())
+            .map_err(|source| CaError::Sign { source })?;
+        let certificate = params
+            .signed_by(key, &issuer)
+            .map_err(|source| CaError::Sign { source })?;
+        Ok(certificate.into())
     }
 
     fn from_parts(key: PrivateKey, certificate: CertificateDer<'static>) -> Result<Self, CaError> {

@@ -66,9 +66,13 @@ impl CookieKey {
                 sealed,
             )
             .ok()?;
+
         let (token_hash, expires_s) = content.split_first_chunk::<32>()?;
         let expires_s = u64::from_be_bytes(expires_s.try_into().ok()?);
-        (now_s < expires_s).then_some(BrowserSession {
+        if now_s >= expires_s {
+            return None;
+        }
+        Some(BrowserSession {
             token_hash: *token_hash,
             expires_s,
         })

@@ -110,10 +110,8 @@ impl OperatorKey {
     /// Encrypts `plaintext`. Decryption requires the same key and `purpose`.
     pub fn seal(&self, purpose: &str, plaintext: &[u8]) -> Result<String, SealError> {
         let fingerprint = self.fingerprint();
-        let encryption_failed = |_| SealError::EncryptionFailed {
-            purpose: purpose.to_owned(),
-        };
         let nonce = random::<NONCE_LEN>();
+
         // Encrypt in place, so that no copy of the plaintext remains.
         let mut sealed =
             Zeroizing::new(Vec::with_capacity(plaintext.len() + AES_256_GCM.tag_len()));
@@ -123,7 +121,10 @@ impl OperatorKey {
                 let aad = Aad::from(associated_data(&fingerprint, purpose));
                 key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), aad, &mut *sealed)
             })
-            .map_err(encryption_failed)?;
+            .map_err(|_| SealError::EncryptionFailed {
+                purpose: purpose.to_owned(),
+            })?;
+
         let body = URL_SAFE_NO_PAD.encode([&nonce[..], &sealed[..]].concat());
         Ok(format!("{FORMAT}.{fingerprint}.{body}"))
     }
@@ -145,21 +146,19 @@ impl OperatorKey {
     /// Fails if the value is malformed, was sealed with another key or for another purpose, or was
     /// modified.
     pub fn open(&self, purpose: &str, sealed: &str) -> Result<Zeroizing<Vec<u8>>, SealError> {
-        let sealed = Some(self.find_own_ciphertext(sealed))
-            .filter(|own| !own.is_empty())
-            .unwrap_or(sealed);
-        let not_sealed = || SealError::NotSealed {
-            purpose: purpose.to_owned(),
-        };
-        let auth_failed = || SealError::AuthenticationFailed {
-            purpose: purpose.to_owned(),
-        };
+        // Without a value for this key, the checks below report which key the text was sealed with.
+        let own = self.find_own_ciphertext(sealed);
+        let sealed = if own.is_empty() { sealed } else { own };
+
         let mut parts = sealed.trim().splitn(3, '.');
         let (Some(FORMAT), Some(sealed_under), Some(body)) =
             (parts.next(), parts.next(), parts.next())
         else {
-            return Err(not_sealed());
+            return Err(SealError::NotSealed {
+                purpose: purpose.to_owned(),
+            });
         };
+
         let configured = self.fingerprint();
         if sealed_under != configured {
             let sealed_under = sealed_under.chars().take(16).collect();
@@ -169,17 +168,23 @@ impl OperatorKey {
                 configured,
             });
         }
-        let mut body = Zeroizing::new(URL_SAFE_NO_PAD.decode(body).map_err(|_| auth_failed())?);
-        let (nonce, rest) = body
-            .split_first_chunk_mut::<NONCE_LEN>()
-            .ok_or_else(auth_failed)?;
+
+        self.decrypt(&configured, purpose, body)
+            .ok_or_else(|| SealError::AuthenticationFailed {
+                purpose: purpose.to_owned(),
+            })
+    }
+
+    /// Decrypts the encoded nonce and ciphertext in `body`. `fingerprint` is that of this key.
+    fn decrypt(&self, fingerprint: &str, purpose: &str, body: &str) -> Option<Zeroizing<Vec<u8>>> {
+        let mut body = Zeroizing::new(URL_SAFE_NO_PAD.decode(body).ok()?);
+        let (nonce, rest) = body.split_first_chunk_mut::<NONCE_LEN>()?;
         let nonce = Nonce::assume_unique_for_key(*nonce);
-        let aad = Aad::from(associated_data(&configured, purpose));
-        let key = self.cipher(purpose).map_err(|_| auth_failed())?;
-        let plaintext = key
-            .open_in_place(nonce, aad, rest)
-            .map_err(|_| auth_failed())?;
-        Ok(Zeroizing::new(plaintext.to_vec()))
+        let aad = Aad::from(associated_data(fingerprint, purpose));
+
+        let key = self.cipher(purpose).ok()?;
+        let plaintext = key.open_in_place(nonce, aad, rest).ok()?;
+        Some(Zeroizing::new(plaintext.to_vec()))
     }
 
     /// Derives a key from another uniformly random secret.

@@ -99,20 +99,26 @@ impl KeyRing {
     }
 
     fn new(seed: &[u8; 32], retired: &[[u8; 32]]) -> Result<Self, TokenError> {
-        let derive_pair = |label| {
-            Ed25519KeyPair::from_seed_unchecked(derive(seed, label).as_ref())
-                .map_err(|_| TokenError::Key)
-        };
-        let statements = derive_pair("warren statements 1")?;
-        let public = statements.public_key().as_ref().try_into();
-        let public = public.map_err(|_| TokenError::Key)?;
+        let statements = derive_pair(seed, "warren statements 1")?;
+        let public = statements
+            .public_key()
+            .as_ref()
+            .try_into()
+            .map_err(|_| TokenError::Key)?;
         Ok(Self {
             seed: Zeroizing::new(*seed),
             statements,
-            registration_tokens: TokenKey::new(&derive_pair("warren registration tokens 1")?)?,
+            registration_tokens: TokenKey::new(&derive_pair(
+                seed,
+                "warren registration tokens 1",
+            )?)?,
             public_keys: [&[public], retired].concat(),
         })
     }
+}
+
+fn derive_pair(seed: &[u8; 32], label: &str) -> Result<Ed25519KeyPair, TokenError> {
+    Ed25519KeyPair::from_seed_unchecked(derive(seed, label).as_ref()).map_err(|_| TokenError::Key)
 }
 
 fn derive(seed: &[u8; 32], label: &str) -> hmac::Tag {

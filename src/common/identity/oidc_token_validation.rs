@@ -88,6 +88,7 @@ impl Jwks {
         now: SystemTime,
     ) -> Result<Claims, IdTokenError> {
         let claims = self.verify_signature(token)?;
+
         if claims.get("iss").and_then(Value::as_str) != Some(expected.issuer) {
             return Err(IdTokenError::WrongIssuer);
         }
@@ -97,19 +98,15 @@ impl Jwks {
         if claims.get("nonce").and_then(Value::as_str) != Some(expected.nonce) {
             return Err(IdTokenError::WrongNonce);
         }
+
         let now_s = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        let timestamp = |name: &str| {
-            claims
-                .get(name)
-                .and_then(Value::as_f64)
-                .map(|timestamp| timestamp as u64)
-        };
-        let expires_s = timestamp("exp").ok_or(IdTokenError::Malformed)?;
+        let expires_s = read_timestamp(&claims, "exp").ok_or(IdTokenError::Malformed)?;
         if now_s >= expires_s.saturating_add(LEEWAY_S) {
             return Err(IdTokenError::Expired(now_s - expires_s));
         }
-        let not_before_s = timestamp("iat")
-            .max(timestamp("nbf"))
+
+        let not_before_s = read_timestamp(&claims, "iat")
+            .max(read_timestamp(&claims, "nbf"))
             .ok_or(IdTokenError::Malformed)?;
         if not_before_s > now_s + LEEWAY_S {
             return Err(IdTokenError::NotYetValid(not_before_s - now_s));
@@ -135,11 +132,13 @@ impl Jwks {
         if token.len() > MAX_TOKEN_BYTES {
             return Err(IdTokenError::Malformed);
         }
+
         let header = jsonwebtoken::decode_header(token).map_err(|error| match error.kind() {
             // The library reports an unknown algorithm, such as `none`, as a JSON error.
             ErrorKind::Json(_) => IdTokenError::UnsupportedAlgorithm,
             _ => IdTokenError::Malformed,
         })?;
+
         let candidates = self.0.iter().filter(|key| {
             header.kid.is_none() || key.common.key_id.is_none() || key.common.key_id == header.kid
         });
@@ -151,11 +150,17 @@ impl Jwks {
                 Err(error) => last_error = error,
             }
         }
+
         if !SUPPORTED_ALGORITHMS.contains(&header.alg) {
             return Err(IdTokenError::UnsupportedAlgorithm);
         }
         Err(last_error)
     }
+}
+
+/// Returns a claim that is a time, in whole Unix seconds.
+fn read_timestamp(claims: &Claims, name: &str) -> Option<u64> {
+    Some(claims.get(name)?.as_f64()? as u64)
 }
 
 const SUPPORTED_ALGORITHMS: [Algorithm; 9] = [

@@ -40,20 +40,16 @@ pub enum KeyFileError {
 /// also fails if other users have access, because the key may have leaked (see
 /// [`permissions::insecure_key_mode`]).
 pub fn read_private(path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, KeyFileError> {
-    let io_error = |operation| {
-        move |source| KeyFileError::Io {
-            operation,
-            path: path.to_owned(),
-            source,
-        }
-    };
     let file = match File::open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(io_error("open")(error)),
+        Err(error) => return Err(io_error("open", path, error)),
     };
+
     // Check the open file rather than the path, which could be replaced after the check.
-    let metadata = file.metadata().map_err(io_error("stat"))?;
+    let metadata = file
+        .metadata()
+        .map_err(|error| io_error("stat", path, error))?;
     if !metadata.is_file() {
         return Err(KeyFileError::NotAFile {
             path: path.to_owned(),
@@ -65,6 +61,7 @@ pub fn read_private(path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, KeyFileEr
             mode,
         });
     }
+
     // Allocate once: reallocation would leave copies of the key in freed memory.
     let capacity = metadata.len().min(MAX_FILE_BYTES) + 1;
     let mut bytes = Zeroizing::new(Vec::with_capacity(
@@ -72,7 +69,7 @@ pub fn read_private(path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, KeyFileEr
     ));
     file.take(MAX_FILE_BYTES + 1)
         .read_to_end(&mut bytes)
-        .map_err(io_error("read"))?;
+        .map_err(|error| io_error("read", path, error))?;
     if bytes.len() as u64 > MAX_FILE_BYTES {
         return Err(KeyFileError::TooLarge {
             path: path.to_owned(),
@@ -125,10 +122,12 @@ pub fn is_disk_unwritable(error: &io::Error) -> bool {
 fn write_temp_file(path: &Path, bytes: &[u8]) -> Result<PathBuf, KeyFileError> {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(format!(".{}.new", URL_SAFE_NO_PAD.encode(random::<9>())));
+
     let temp_path = path.with_file_name(name);
     let written = permissions::with_private_mode(OpenOptions::new().write(true).create_new(true))
         .open(&temp_path)
         .and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()));
+
     match written {
         Ok(()) => Ok(temp_path),
         Err(source) => {
@@ -148,22 +147,26 @@ fn finish_write(
     temp_path: &Path,
     link_result: io::Result<()>,
 ) -> Result<bool, KeyFileError> {
-    let io_error = |operation| {
-        move |source| KeyFileError::Io {
-            operation,
-            path: path.to_owned(),
-            source,
-        }
-    };
     // The temporary file still exists after a hard link or a failure, but not after a rename.
     let _ = fs::remove_file(temp_path);
+
     let created = match link_result {
         Ok(()) => true,
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => false,
-        Err(error) => return Err(io_error("create")(error)),
+        Err(error) => return Err(io_error("create", path, error)),
     };
-    permissions::sync_dir_entry(path).map_err(io_error("sync the parent directory of"))?;
+
+    permissions::sync_dir_entry(path)
+        .map_err(|error| io_error("sync the parent directory of", path, error))?;
     Ok(created)
+}
+
+fn io_error(operation: &'static str, path: &Path, source: io::Error) -> KeyFileError {
+    KeyFileError::Io {
+        operation,
+        path: path.to_owned(),
+        source,
+    }
 }
 
 #[cfg(test)]

@@ -93,17 +93,18 @@ impl Validity {
 
     fn from_certificate(certificate: &X509Certificate<'_>) -> Result<Self, IdentityError> {
         let validity = certificate.validity();
-        let time = |seconds: i64| {
-            let seconds = u64::try_from(seconds).map_err(|_| IdentityError::Malformed)?;
-            UNIX_EPOCH
-                .checked_add(Duration::from_secs(seconds))
-                .ok_or(IdentityError::Malformed)
-        };
         Ok(Self {
-            not_before: time(validity.not_before.timestamp())?,
-            not_after: time(validity.not_after.timestamp())?,
+            not_before: to_system_time(validity.not_before.timestamp())?,
+            not_after: to_system_time(validity.not_after.timestamp())?,
         })
     }
+}
+
+fn to_system_time(unix_s: i64) -> Result<SystemTime, IdentityError> {
+    let seconds = u64::try_from(unix_s).map_err(|_| IdentityError::Malformed)?;
+    UNIX_EPOCH
+        .checked_add(Duration::from_secs(seconds))
+        .ok_or(IdentityError::Malformed)
 }
 
 /// The identity of the agent at the other end of a connection. Revocation must be checked
@@ -157,6 +158,7 @@ impl PeerIdentity {
             not_before,
             not_after,
         } = self.validity;
+
         if let Ok(wait) = not_before.duration_since(now)
             && !wait.is_zero()
         {
@@ -165,6 +167,7 @@ impl PeerIdentity {
                 wait,
             });
         }
+
         match now.duration_since(not_after) {
             Ok(ago) if !ago.is_zero() => Err(IdentityError::Expired {
                 agent: self.agent,
@@ -211,6 +214,7 @@ impl UnverifiedCertificate {
     pub fn parse(der: &[u8]) -> Result<Self, IdentityError> {
         let certificate = parse_certificate(der)?;
         let identity = read_agent_identity(&certificate)?;
+
         let key_hash = digest::digest(
             &digest::SHA256,
             &certificate.public_key().subject_public_key.data,
@@ -220,6 +224,7 @@ impl UnverifiedCertificate {
             .and_then(|unit| unit.as_str().ok())
             .unwrap_or_default()
             .to_owned();
+
         Ok(Self {
             identity,
             key_hash: key_hash.as_ref().to_vec(),

@@ -148,30 +148,27 @@ impl TokenKey {
         if text.len() > MAX_TOKEN_BYTES {
             return Err(TokenError::Malformed);
         }
+
         let payload = self.verify_signature(text)?;
         if payload["iss"] != ISSUER || payload["aud"] != AUDIENCE {
             return Err(TokenError::WrongAudience);
         }
+
         let claims: TokenClaims =
             serde_json::from_value(payload).map_err(|_| TokenError::Malformed)?;
         if claims.customer.is_some() && claims.org_only {
             return Err(TokenError::ConflictingScope);
         }
-        let to_time = |seconds| {
-            UNIX_EPOCH
-                .checked_add(Duration::from_secs(seconds))
-                .ok_or(TokenError::Malformed)
-        };
-        let expires = to_time(claims.expires_at)?;
+
+        let expires = to_system_time(claims.expires_at)?;
         if now >= expires {
             return Err(TokenError::Expired { at: expires });
         }
-        if let Some(not_before) = claims.not_before
-            && now < to_time(not_before)?
-        {
-            return Err(TokenError::NotYetValid {
-                at: to_time(not_before)?,
-            });
+        if let Some(not_before) = claims.not_before {
+            let starts = to_system_time(not_before)?;
+            if now < starts {
+                return Err(TokenError::NotYetValid { at: starts });
+            }
         }
         Ok(claims)
     }
@@ -192,6 +189,12 @@ impl TokenKey {
                 _ => TokenError::Malformed,
             })
     }
+}
+
+fn to_system_time(unix_s: u64) -> Result<SystemTime, TokenError> {
+    UNIX_EPOCH
+        .checked_add(Duration::from_secs(unix_s))
+        .ok_or(TokenError::Malformed)
 }
 
 impl fmt::Debug for TokenKey {

@@ -69,22 +69,22 @@ pub fn parse_cluster_keys(text: &str) -> Result<Jwks, ClusterKeysError> {
 fn pem_to_jwk(block: &Pem) -> Option<Value> {
     let info = match block.label.as_str() {
         "CERTIFICATE" => {
-            X509Certificate::from_der(&block.contents)
-                .ok()?
-                .1
-                .tbs_certificate
-                .subject_pki
+            let (_, certificate) = X509Certificate::from_der(&block.contents).ok()?;
+            certificate.tbs_certificate.subject_pki
         }
         _ => SubjectPublicKeyInfo::from_der(&block.contents).ok()?.1,
     };
-    let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
+
     match info.parsed().ok()? {
         PublicKey::RSA(key) => {
             // A DER integer starts with a zero byte if its top bit is set.
             let modulus = key.modulus.strip_prefix(&[0]).unwrap_or(key.modulus);
-            Some(json!({"kty": "RSA", "n": encode(modulus), "e": encode(key.exponent)}))
+            let n = URL_SAFE_NO_PAD.encode(modulus);
+            let e = URL_SAFE_NO_PAD.encode(key.exponent);
+            Some(json!({"kty": "RSA", "n": n, "e": e}))
         }
         PublicKey::EC(point) => {
+            // An uncompressed point starts with the byte 4 (SEC 1, section 2.3.3).
             let coordinates = point.data().strip_prefix(&[4])?;
             let curve = match coordinates.len() {
                 64 => "P-256",
@@ -92,7 +92,9 @@ fn pem_to_jwk(block: &Pem) -> Option<Value> {
                 _ => return None,
             };
             let (x, y) = coordinates.split_at(coordinates.len() / 2);
-            Some(json!({"kty": "EC", "crv": curve, "x": encode(x), "y": encode(y)}))
+            let x = URL_SAFE_NO_PAD.encode(x);
+            let y = URL_SAFE_NO_PAD.encode(y);
+            Some(json!({"kty": "EC", "crv": curve, "x": x, "y": y}))
         }
         _ => None,
     }
@@ -154,20 +156,23 @@ impl<'a> ServiceAccountToken<'a> {
     ///
     /// Fails if the token has no expiry, has expired or is not valid yet.
     pub fn check_lifetime(&self, now: SystemTime) -> Result<(), TokenLifetimeError> {
-        // A NumericDate may have a fraction (RFC 7519, section 2).
-        let time = |claim: &str| {
-            UNIX_EPOCH.checked_add(Duration::from_secs(
-                (self.claims[claim].as_f64()? as u64).min(LAST_TIME_S),
-            ))
-        };
-        match (time("exp"), time("nbf")) {
-            (None, _) => Err(TokenLifetimeError::NoExpiry),
-            (Some(end), _) if now >= end => Err(TokenLifetimeError::Expired(end)),
-            (_, Some(start)) if now + NOT_BEFORE_LEEWAY < start => {
-                Err(TokenLifetimeError::NotYetValid(start))
-            }
-            _ => Ok(()),
+        let end = self.read_time("exp").ok_or(TokenLifetimeError::NoExpiry)?;
+        if now >= end {
+            return Err(TokenLifetimeError::Expired(end));
         }
+
+        if let Some(start) = self.read_time("nbf")
+            && now + NOT_BEFORE_LEEWAY < start
+        {
+            return Err(TokenLifetimeError::NotYetValid(start));
+        }
+        Ok(())
+    }
+
+    fn read_time(&self, claim: &str) -> Option<SystemTime> {
+        // A NumericDate may have a fraction (RFC 7519, section 2).
+        let seconds = self.claims[claim].as_f64()? as u64;
+        UNIX_EPOCH.checked_add(Duration::from_secs(seconds.min(LAST_TIME_S)))
     }
 }
 

@@ -185,6 +185,7 @@ impl SiteKey {
             body,
             ..
         } = SealedSecret::parse(sealed).map_err(SiteKeyError::NotSealed)?;
+
         let configured = self.public.fingerprint();
         if fingerprint != configured {
             return Err(SiteKeyError::WrongKey {
@@ -192,6 +193,7 @@ impl SiteKey {
                 configured,
             });
         }
+
         let (key, ciphertext) = body
             .split_at_checked(ENCAPSULATED_KEY_BYTES)
             .ok_or(SiteKeyError::AuthenticationFailed)?;
@@ -223,12 +225,14 @@ impl SitePublicKey {
         if !(1..=MAX_SEALED_VALUE_LEN).contains(&value.len()) {
             return Err(SiteKeyError::ValueLength);
         }
+
         let header = format_header(&self.fingerprint(), policy).map_err(SiteKeyError::Policy)?;
         let counter = std::time::UNIX_EPOCH
             .elapsed()
             .unwrap_or_default()
             .as_millis();
         let header = format!("{header}.{counter}");
+
         let aad = associated_data(&header, secret_path);
         let sealed = hpke_suite().seal(HPKE_INFO, &aad, value, &HpkePublicKey(self.0.to_vec()));
         let (encapsulated_key, ciphertext) = sealed.map_err(|_| SiteKeyError::EncryptionFailed)?;

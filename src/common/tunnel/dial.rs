@@ -198,36 +198,45 @@ async fn open_websocket(
             url: format!("wss://{}", gateway.authority),
         });
     };
+
     let outer = TunnelUrl {
         path,
         ..gateway.clone()
     };
-    let opening = async {
-        let no_roots = |_| DialError::Tls {
-            host: outer.host.clone(),
-            failure: TlsFailure::UnknownIssuer,
-        };
-        let config = Arc::new(middlebox_client_config(cas).await.map_err(no_roots)?);
-        let stream = tls_handshake(
-            &outer,
-            outer.server_name()?,
-            config,
-            transport,
-            UPGRADE_ALPN,
-        )
-        .await?;
-        // The load balancer reads this request, so it must not carry a token.
-        let DialedStream { stream, read_buf } =
-            request_upgrade(&outer, HeaderMap::new(), stream).await?;
-        websocket_transport::open(stream, &read_buf, WebSocketSide::Client).map_err(|_| {
-            DialError::NotAGateway {
-                host: outer.host.clone(),
-            }
-        })
-    };
-    opening
+    connect_websocket(&outer, cas, transport)
         .await
         .map_err(|error| DialError::WebSocket(Box::new(error)))
+}
+
+/// Runs the TLS handshake with the load balancer at `outer`, and upgrades the connection.
+async fn connect_websocket(
+    outer: &TunnelUrl,
+    cas: &[TrustAnchor<'static>],
+    transport: Transport,
+) -> Result<Transport, DialError> {
+    let config = middlebox_client_config(cas)
+        .await
+        .map_err(|_| DialError::Tls {
+            host: outer.host.clone(),
+            failure: TlsFailure::UnknownIssuer,
+        })?;
+    let stream = tls_handshake(
+        outer,
+        outer.server_name()?,
+        Arc::new(config),
+        transport,
+        UPGRADE_ALPN,
+    )
+    .await?;
+
+    // The load balancer reads this request, so it must not carry a token.
+    let DialedStream { stream, read_buf } =
+        request_upgrade(outer, HeaderMap::new(), stream).await?;
+    websocket_transport::open(stream, &read_buf, WebSocketSide::Client).map_err(|_| {
+        DialError::NotAGateway {
+            host: outer.host.clone(),
+        }
+    })
 }
 
 /// Sets a tunnel's socket options: `TCP_NODELAY` and keepalive, and on Linux `TCP_NOTSENT_LOWAT`
@@ -280,32 +289,44 @@ impl TunnelUrl {
     }
 
     fn parse(url: &str) -> Result<Self, DialError> {
-        let invalid_url = || DialError::Url {
-            url: url.to_owned(),
-        };
-        let uri: Uri = url.parse().map_err(|_| invalid_url())?;
+        let uri: Uri = url.parse().map_err(|_| Self::invalid(url))?;
         if !matches!(uri.scheme_str(), Some("https" | "wss")) {
-            return Err(invalid_url());
+            return Err(Self::invalid(url));
         }
 
-        let authority = uri.authority().ok_or_else(invalid_url)?;
+        let authority = uri.authority().ok_or_else(|| Self::invalid(url))?;
         let host = authority
             .host()
             .trim_start_matches('[')
             .trim_end_matches(']')
             .to_owned();
         if host.is_empty() || authority.as_str().contains('@') {
-            return Err(invalid_url());
+            return Err(Self::invalid(url));
         }
-        let path = |endpoint: &str| format!("{}{endpoint}", uri.path().trim_end_matches('/'));
+
+        let prefix = uri.path().trim_end_matches('/');
+        let websocket_path = match uri.scheme_str() {
+            Some("wss") => Some(format!("{prefix}{}", websocket_transport::PATH)),
+            _ => None,
+        };
         Ok(Self {
             host,
             port: authority.port_u16().unwrap_or(443),
             authority: authority.to_string(),
-            path: path(accept_websocket::PATH),
-            websocket_path: (uri.scheme_str() == Some("wss"))
-                .then(|| path(websocket_transport::PATH)),
+            path: format!("{prefix}{}", accept_websocket::PATH),
+            websocket_path,
         })
+    }
+
+    fn invalid(url: &str) -> DialError {
+        DialError::Url {
+            url: url.to_owned(),
+        }
+    }
+
+    /// Converts the error of an HTTP exchange with this host.
+    fn http_error(&self, source: hyper::Error) -> DialError {
+        DialError::from_upgrade_error(&self.host, source)
     }
 }
 
@@ -335,11 +356,10 @@ async fn request_upgrade(
     headers: HeaderMap,
     stream: TlsStream,
 ) -> Result<DialedStream, DialError> {
-    let upgrade_failed =
-        |source: hyper::Error| DialError::from_upgrade_error(&gateway.host, source);
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
         .await
-        .map_err(upgrade_failed)?;
+        .map_err(|source| gateway.http_error(source))?;
+
     let key = BASE64_STANDARD.encode(rand::random::<[u8; 16]>());
     let mut request = gateway.build_request(&[
         (header::CONNECTION, "upgrade"),
@@ -348,8 +368,12 @@ async fn request_upgrade(
         (header::SEC_WEBSOCKET_KEY, &key),
     ])?;
     request.headers_mut().extend(headers);
+
     let exchange = async {
-        let response = sender.send_request(request).await.map_err(upgrade_failed)?;
+        let response = sender
+            .send_request(request)
+            .await
+            .map_err(|source| gateway.http_error(source))?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             return Err(response::read_rejection(response).await);
         }
@@ -359,8 +383,11 @@ async fn request_upgrade(
                 host: gateway.host.clone(),
             });
         }
-        hyper::upgrade::on(response).await.map_err(upgrade_failed)
+        hyper::upgrade::on(response)
+            .await
+            .map_err(|source| gateway.http_error(source))
     };
+
     let mut exchange = std::pin::pin!(exchange);
     let upgraded = timeout(timeouts::HANDSHAKE, async {
         tokio::select! {
@@ -373,6 +400,7 @@ async fn request_upgrade(
         step: "WebSocket upgrade",
         after: timeouts::HANDSHAKE,
     })??;
+
     let parts = upgraded
         .downcast::<TokioIo<TlsStream>>()
         .expect("the upgraded stream has the type passed to the handshake");

@@ -66,6 +66,7 @@ pub async fn check_echo(
 async fn send_and_compare(handle: &TunnelHandle, time_limit: Duration) -> Result<(), EchoError> {
     let mut sent = [0; CHECK_LEN];
     rand::rng().fill(&mut sent);
+
     let (mut stream, response) = handle
         .open_early(OpenRequest {
             deadline: time_limit,
@@ -75,6 +76,7 @@ async fn send_and_compare(handle: &TunnelHandle, time_limit: Duration) -> Result
     stream.send_bytes(Bytes::copy_from_slice(&sent)).await?;
     stream.shutdown().await?;
     response.await?;
+
     let mut received = Vec::with_capacity(CHECK_LEN);
     // Read one extra byte, to detect a reply that is too long.
     (&mut stream)

@@ -156,6 +156,7 @@ impl Tunnel {
         if config.max_bulk_connections > 0 && !config.resume_timeout.is_zero() {
             hello.features |= Hello::BULK_SUPPORT;
         }
+
         Self {
             role,
             hello,
@@ -411,23 +412,25 @@ impl Tunnel {
             }
             return;
         }
+
         self.phase = if send_close {
             TunnelPhase::Closing
         } else {
             TunnelPhase::Closed
         };
-        let is_protocol_error = reason == CloseReason::ProtocolError;
+
         for id in self.lanes.unsent_opens() {
             if let Some(entry) = self.sessions.get_mut(&id) {
                 entry.open_unsent = true;
             }
         }
-        self.lanes
-            .clear_for_close(if send_close && !is_protocol_error {
-                MAX_FRAMES_BEFORE_CLOSE
-            } else {
-                0
-            });
+        let kept_frames = if send_close && reason != CloseReason::ProtocolError {
+            MAX_FRAMES_BEFORE_CLOSE
+        } else {
+            0
+        };
+        self.lanes.clear_for_close(kept_frames);
+
         let mut ids = self.session_ids(|entry| entry.phase != SessionPhase::TunnelEnded);
         if self.is_bulk() {
             self.bundle_events.push(BundleEvent::BulkChanged);
@@ -437,7 +440,10 @@ impl Tunnel {
             }
             self.bundle_events.push(BundleEvent::Ended { reason });
         }
-        if let Some(drain) = self.drain.as_mut().filter(|drain| !drain.done) {
+
+        if let Some(drain) = &mut self.drain
+            && !drain.done
+        {
             drain.done = true;
             let moved = self.is_resumable && reason.allows_resume();
             let reset_count = if moved { 0 } else { self.resource_sessions };
@@ -449,9 +455,12 @@ impl Tunnel {
                 detail: detail.to_owned(),
             });
         }
+
         let cause = reason.reset_reason();
         for session in ids {
             let entry = self.sessions.get(&session);
+
+            // A session whose data has all arrived stays, so that the application can still read it.
             if entry.is_some_and(|entry| !entry.released && entry.is_fully_delivered()) {
                 self.set_phase(session, SessionPhase::TunnelEnded);
             } else {
@@ -459,6 +468,7 @@ impl Tunnel {
             }
             self.emit_reset(session, cause, detail, false);
         }
+
         self.events.push_back(TunnelEvent::Closed {
             reason,
             detail: detail.to_owned(),
@@ -468,17 +478,18 @@ impl Tunnel {
 
     /// Schedules a credit for the session, if one is due and not scheduled yet.
     fn schedule_credit(&mut self, id: u64, now: Instant) {
-        let Some(entry) = self
-            .sessions
-            .get_mut(&id)
-            .filter(|entry| entry.phase == SessionPhase::Open)
-        else {
+        let Some(entry) = self.sessions.get_mut(&id) else {
             return;
         };
+        if entry.phase != SessionPhase::Open {
+            return;
+        }
+
         let due = entry.session.recv.credit_due();
         if due == entry.credit_scheduled {
             return;
         }
+
         match (entry.credit_scheduled, due) {
             (_, CreditDue::Now) => {
                 entry.credit_scheduled = due;
@@ -642,16 +653,22 @@ impl Tunnel {
         request: OpenRequest,
         now: Instant,
     ) -> Result<(), OpenRejection> {
-        let reject = |result, detail| Err(OpenRejection { result, detail });
         if self.role != TunnelRole::Gateway
             || id <= self.last_opened
             || self.phase != TunnelPhase::Ready
         {
-            return reject(OpenResult::Internal, "the tunnel cannot open this session");
+            return Err(OpenRejection::new(
+                OpenResult::Internal,
+                "the tunnel cannot open this session",
+            ));
         }
         if request.name.len() > MAX_NAME_LEN {
-            return reject(OpenResult::Unknown, "the resource name is too long");
+            return Err(OpenRejection::new(
+                OpenResult::Unknown,
+                "the resource name is too long",
+            ));
         }
+
         // The preface must fit in the initial window. The agent may read it before accepting, but
         // sends credit only afterward.
         let max_preface = self
@@ -659,20 +676,28 @@ impl Tunnel {
             .map_or(0, |peer| peer.window)
             .min(MAX_PREFACE_LEN.into());
         if u32::from(request.preface) > max_preface {
-            return reject(
+            return Err(OpenRejection::new(
                 OpenResult::Internal,
                 "the session preface exceeds the agent's limit",
-            );
+            ));
         }
+
         if request.kind == SessionKind::Resource && (self.drain.is_some() || self.peer_draining) {
-            return reject(OpenResult::Draining, "the tunnel is draining");
+            return Err(OpenRejection::new(
+                OpenResult::Draining,
+                "the tunnel is draining",
+            ));
         }
         if let Some(detail) = self.capacity_error() {
-            return reject(OpenResult::Busy, detail);
+            return Err(OpenRejection::new(OpenResult::Busy, detail));
         }
         if self.lanes.control_len() >= self.config.max_control_queue / 2 {
-            return reject(OpenResult::Busy, "the tunnel's send queue is full");
+            return Err(OpenRejection::new(
+                OpenResult::Busy,
+                "the tunnel's send queue is full",
+            ));
         }
+
         let deadline = now + request.deadline + self.config.open_grace;
         self.create_session(id, request.kind, SessionPhase::Opening { deadline });
         self.lanes.push_control(Frame::Open {
@@ -684,25 +709,25 @@ impl Tunnel {
 
     /// Agent: accepts a session, typically once the target is connected.
     pub fn accept(&mut self, id: u64) {
-        if self.session_phase(id) == Some(SessionPhase::Offered) {
-            self.set_phase(id, SessionPhase::Open);
-            let window = self.config.initial_window;
-            let result = OpenResult::Ok;
-            let detail = String::new();
-            self.lanes.push_control(Frame::OpenAck {
-                session: id,
-                result,
-                window,
-                detail,
-                preface: 0,
-            });
-            // Bytes that were read before accepting are acknowledged only now.
-            if let Some(entry) = self.sessions.get_mut(&id)
-                && entry.session.recv.credit_due() != CreditDue::No
-            {
-                entry.credit_scheduled = CreditDue::Now;
-                self.lanes.push_credit(id);
-            }
+        if self.session_phase(id) != Some(SessionPhase::Offered) {
+            return;
+        }
+
+        self.set_phase(id, SessionPhase::Open);
+        self.lanes.push_control(Frame::OpenAck {
+            session: id,
+            result: OpenResult::Ok,
+            window: self.config.initial_window,
+            detail: String::new(),
+            preface: 0,
+        });
+
+        // Bytes that were read before accepting are acknowledged only now.
+        if let Some(entry) = self.sessions.get_mut(&id)
+            && entry.session.recv.credit_due() != CreditDue::No
+        {
+            entry.credit_scheduled = CreditDue::Now;
+            self.lanes.push_credit(id);
         }
     }
 
@@ -803,6 +828,7 @@ impl Tunnel {
         let Some(entry) = self.sessions.get_mut(&id) else {
             return;
         };
+
         match entry.phase {
             SessionPhase::TunnelEnded => self.remove_session(id),
             SessionPhase::Offered => self.reject(
@@ -834,6 +860,7 @@ impl Tunnel {
         if self.is_ended() {
             return;
         }
+
         let at = now + deadline;
         match &mut self.drain {
             Some(drain) => drain.deadline = drain.deadline.min(at),
@@ -848,6 +875,7 @@ impl Tunnel {
                 })
             }
         }
+
         let deadline_ms = u32::try_from(deadline.as_millis()).unwrap_or(u32::MAX);
         self.lanes.push_control(Frame::Drain {
             deadline_ms,

@@ -75,26 +75,24 @@ impl Budget {
     /// limit.
     pub(crate) fn try_reserve_growth(&self, bytes: usize) -> bool {
         let half = self.0.limit / 2;
-        let add_within_limit = |grown: usize| grown.checked_add(bytes).filter(|sum| *sum <= half);
-        if self.held_bytes() >= half
-            || self
-                .0
-                .grown
-                .fetch_update(Relaxed, Relaxed, add_within_limit)
-                .is_err()
-        {
+        if self.held_bytes() >= half {
             return false;
         }
-        if self
-            .0
-            .parent
-            .as_ref()
-            .is_none_or(|parent| parent.try_reserve_growth(bytes))
-        {
-            return true;
+
+        let reserved = self.0.grown.fetch_update(Relaxed, Relaxed, |grown| {
+            grown.checked_add(bytes).filter(|sum| *sum <= half)
+        });
+        if reserved.is_err() {
+            return false;
         }
-        self.0.grown.fetch_sub(bytes, Relaxed);
-        false
+
+        if let Some(parent) = &self.0.parent
+            && !parent.try_reserve_growth(bytes)
+        {
+            self.0.grown.fetch_sub(bytes, Relaxed);
+            return false;
+        }
+        true
     }
 
     /// Adds `bytes` of window growth without checking the limit, for a session that moves in from

@@ -71,11 +71,14 @@ pub async fn relay(first: impl RelayEndpoint, second: SessionStream) -> RelayOut
         )
         .map_or_else(|end| end, |_| RelayOutcome::Finished)
     };
+
+    // A copy that waits for one session would not notice a reset of the other.
     let end = tokio::select! {
         end = both => end,
         error = first.session().wait_for_reset() => RelayOutcome::FirstReset(error),
         error = second.wait_for_reset() => RelayOutcome::SecondReset(error),
     };
+
     match &end {
         RelayOutcome::Finished => {}
         RelayOutcome::FirstReset(error) => propagate_reset(error, &second).await,
@@ -113,14 +116,14 @@ async fn propagate_reset(reset: &SessionError, other: &SessionStream) {
 }
 
 fn to_session_error(error: &io::Error) -> SessionError {
-    let internal = || SessionError {
-        reason: ResetReason::Internal,
-        detail: error.to_string(),
-        by_peer: false,
-    };
-    SessionError::from_io_error(error)
-        .cloned()
-        .unwrap_or_else(internal)
+    match SessionError::from_io_error(error) {
+        Some(error) => error.clone(),
+        None => SessionError {
+            reason: ResetReason::Internal,
+            detail: error.to_string(),
+            by_peer: false,
+        },
+    }
 }
 
 #[cfg(test)]

@@ -128,17 +128,22 @@ impl GatewaySelector {
     }
 
     fn route(self, own: GatewayId) -> TunnelRoute {
-        let forward = |id, or_accept| {
-            GatewayId::from_number(id).map(|to| TunnelRoute::Forward { to, or_accept })
-        };
         match self {
             Self::Except(id) if id == own.number() => TunnelRoute::Decline,
-            Self::Prefer(id) if id != own.number() => {
-                forward(id, true).unwrap_or(TunnelRoute::Accept)
-            }
-            Self::Only(id, _) if id != own.number() => {
-                forward(id, false).unwrap_or(TunnelRoute::Decline)
-            }
+            Self::Prefer(id) if id != own.number() => match GatewayId::from_number(id) {
+                Some(to) => TunnelRoute::Forward {
+                    to,
+                    or_accept: true,
+                },
+                None => TunnelRoute::Accept,
+            },
+            Self::Only(id, _) if id != own.number() => match GatewayId::from_number(id) {
+                Some(to) => TunnelRoute::Forward {
+                    to,
+                    or_accept: false,
+                },
+                None => TunnelRoute::Decline,
+            },
             _ => TunnelRoute::Accept,
         }
     }

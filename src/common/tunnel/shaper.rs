@@ -132,12 +132,20 @@ pub(crate) struct ShapedFlow {
 #[derive(Debug, Default)]
 struct FlowState {
     tags: [FlowTag; 2],
-    /// The request that is waiting: its stage, its ticket and its size in bytes.
-    pending: Option<(usize, Ticket, u64)>,
+    pending: Option<PendingRequest>,
     /// Bytes that all stages have granted and the session has not used.
     allowance: usize,
     /// Bytes that the peer was allowed to send without a grant. They are paid from the next ones.
     debt: u64,
+}
+
+/// A flow's request that is waiting at one of the stages.
+#[derive(Debug, Clone, Copy)]
+struct PendingRequest {
+    stage: usize,
+    ticket: Ticket,
+    /// In bytes.
+    len: u64,
 }
 
 impl ShapedFlow {
@@ -162,14 +170,16 @@ impl ShapedFlow {
         if flow.allowance > 0 {
             return Poll::Ready(flow.allowance);
         }
+
         let (first, mut ticket, mut len) = match flow.pending.take() {
-            Some((stage, ticket, len)) => (stage, Some(ticket), len),
+            Some(PendingRequest { stage, ticket, len }) => (stage, Some(ticket), len),
             None => (0, None, wanted as u64 + flow.debt),
         };
         for (stage, shaper) in self.stages.iter().enumerate().skip(first) {
             if ticket.is_none() && !shaper.is_limited.load(Relaxed) {
                 continue;
             }
+
             let mut state = shaper.state.lock();
             let ticket = ticket.take().unwrap_or_else(|| {
                 // An earlier stage must not be charged for more than a later one grants.
@@ -186,13 +196,15 @@ impl ShapedFlow {
                 shaper.grant_and_arm(&mut state);
                 ticket
             });
+
             if let Some(waker) = state.queue.waiting_mut(ticket) {
                 *waker = Some(cx.waker().clone());
-                flow.pending = Some((stage, ticket, len));
+                flow.pending = Some(PendingRequest { stage, ticket, len });
                 return Poll::Pending;
             }
             len = len.min(state.queue.quantum());
         }
+
         let repaid = flow.debt.min(len / 2);
         flow.debt -= repaid;
         flow.allowance = (len - repaid) as usize;
@@ -212,7 +224,7 @@ impl ShapedFlow {
 
 impl Drop for ShapedFlow {
     fn drop(&mut self) {
-        if let Some((stage, ticket, _)) = self.state.get_mut().pending {
+        if let Some(PendingRequest { stage, ticket, .. }) = self.state.get_mut().pending {
             self.stages[stage].state.lock().queue.cancel(ticket);
         }
     }

@@ -133,6 +133,7 @@ async fn finish_splice(
             session.reset(on_socket_loss, &detail);
         }
     }
+
     let meter = session.meter();
     SpliceReport {
         to_socket: meter.received(),
@@ -171,6 +172,7 @@ async fn copy_bidirectional(writer: &SocketWriter, read: &mut OwnedReadHalf) -> 
         Box::pin(wait_for_socket_error(writer.socket())).await
     });
     let mut reset = pin!(session.wait_for_reset());
+
     let mut read_all = false;
     let mut written_all = false;
     while !(read_all && written_all) {
@@ -201,6 +203,7 @@ async fn copy_bidirectional(writer: &SocketWriter, read: &mut OwnedReadHalf) -> 
             error = &mut error_after_eof => return SpliceOutcome::Socket(error),
             reset = &mut reset => reset,
         };
+
         if !written_all && reset.reason == ResetReason::Retired {
             // All data has been read from the session, but a slow client may not have taken the
             // last of it.
@@ -224,24 +227,13 @@ async fn copy_from_socket(
     eof: &Notify,
 ) -> Result<(), SpliceOutcome> {
     let session = &writer.session;
-    let finish = || {
-        if writer.has_failed() {
-            return Err(SpliceOutcome::Socket(io::ErrorKind::ConnectionReset.into()));
-        }
-        session.finish();
-        eof.notify_one();
-        Ok(())
-    };
     let mut read_size = MIN_READ_SIZE;
     let mut short_read = ShortReadGuard::new();
     loop {
-        match short_read
-            .readable(socket.as_ref())
-            .await
-            .map_err(SpliceOutcome::Socket)?
-        {
+        let wakeup = short_read.readable(socket.as_ref()).await;
+        match wakeup.map_err(SpliceOutcome::Socket)? {
             ReadWakeup::Readable => {}
-            ReadWakeup::Data(bytes) if bytes.is_empty() => return finish(),
+            ReadWakeup::Data(bytes) if bytes.is_empty() => return forward_eof(writer, eof),
             ReadWakeup::Data(bytes) => {
                 session
                     .send_bytes(bytes)
@@ -250,6 +242,7 @@ async fn copy_from_socket(
                 continue;
             }
         }
+
         if read_size > MIN_READ_SIZE {
             wait_until_backlog_sent(session, socket.as_ref()).await;
         }
@@ -261,11 +254,13 @@ async fn copy_from_socket(
             consume_budget().await;
             continue;
         };
+
         let buffer = read.map_err(SpliceOutcome::Socket)?;
         let count = buffer.len();
         if count == 0 {
-            return finish();
+            return forward_eof(writer, eof);
         }
+
         if count < read_size {
             // The socket is most likely empty.
             short_read.record_short_read();
@@ -276,6 +271,18 @@ async fn copy_from_socket(
             .await
             .map_err(outcome_from_send_error)?;
     }
+}
+
+/// Closes the session for writing, after a read from the socket has returned nothing.
+fn forward_eof(writer: &SocketWriter, eof: &Notify) -> Result<(), SpliceOutcome> {
+    // A write may have consumed the socket's error, and a reset must not pass for a clean close.
+    if writer.has_failed() {
+        return Err(SpliceOutcome::Socket(io::ErrorKind::ConnectionReset.into()));
+    }
+
+    writer.session.finish();
+    eof.notify_one();
+    Ok(())
 }
 
 /// Adapts the size of reads after one of `read_size` has returned `count` bytes.

@@ -71,6 +71,7 @@ pub fn encode_header(side: WebSocketSide, opcode: Opcode, len: usize, out: &mut 
     } else {
         0
     };
+
     out.put_u8(0x80 | opcode as u8);
     match len {
         0..=125 => out.put_u8(mask_bit | len as u8),
@@ -83,6 +84,8 @@ pub fn encode_header(side: WebSocketSide, opcode: Opcode, len: usize, out: &mut 
             out.put_u64(len as u64);
         }
     }
+
+    // A client must send a masking key. A key of zeros leaves the payload as it is.
     if side == WebSocketSide::Client {
         out.put_u32(0);
     }

@@ -35,34 +35,40 @@ impl From<ServiceState> for v1::ServiceState {
 
 /// Encodes conditions for the admin API.
 pub fn conditions_to_proto(conditions: &ConditionSet) -> Vec<v1::Condition> {
-    let encode = |condition: &Condition| v1::Condition {
-        code: condition.kind.code().to_owned(),
-        severity: v1::Severity::from(condition.kind.severity()).into(),
-        message: condition.to_string(),
-        advice: condition.kind.advice().to_owned(),
-    };
-    conditions.iter().map(encode).collect()
+    conditions
+        .iter()
+        .map(|condition| v1::Condition {
+            code: condition.kind.code().to_owned(),
+            severity: v1::Severity::from(condition.kind.severity()).into(),
+            message: condition.to_string(),
+            advice: condition.kind.advice().to_owned(),
+        })
+        .collect()
 }
 
 /// Encodes an agent's conditions for its self-report.
 pub fn reported_conditions_to_proto(conditions: &ConditionSet) -> Vec<v1::ReportedCondition> {
-    let encode = |condition: &Condition| v1::ReportedCondition {
-        code: condition.kind.code().to_owned(),
-        detail: condition.detail.clone(),
-    };
-    conditions.iter().map(encode).collect()
+    conditions
+        .iter()
+        .map(|condition| v1::ReportedCondition {
+            code: condition.kind.code().to_owned(),
+            detail: condition.detail.clone(),
+        })
+        .collect()
 }
 
 /// Decodes the conditions in an agent's self-report. An agent speaks only for itself, so conditions
 /// of other scopes are dropped, as are unknown codes.
 pub fn reported_conditions_from_proto(reported: &[v1::ReportedCondition]) -> ConditionSet {
-    let decode = |reported: &v1::ReportedCondition| {
-        let kind = ConditionKind::from_code(&reported.code)?;
-        (kind.scope() == ConditionScope::Agent).then(|| Condition::new(kind, &reported.detail))
-    };
     reported
         .iter()
         .take(ConditionKind::ALL.len())
-        .filter_map(decode)
+        .filter_map(|reported| {
+            let kind = ConditionKind::from_code(&reported.code)?;
+            if kind.scope() != ConditionScope::Agent {
+                return None;
+            }
+            Some(Condition::new(kind, &reported.detail))
+        })
         .collect()
 }

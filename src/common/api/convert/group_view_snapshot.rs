@@ -119,6 +119,8 @@ pub fn snapshot_to_proto(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnap
         version: member.version.clone(),
         ..member_with_attributes(&member.attributes)
     });
+
+    // The agent's own entries come first, so that the limit drops those of other members.
     let (own_health, other_health): (Vec<_>, Vec<_>) = state
         .resource_health
         .iter()
@@ -135,6 +137,7 @@ pub fn snapshot_to_proto(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnap
                     health: Some(health_to_proto(entry)),
                 })
         });
+
     v1::GroupSnapshot {
         member: view.me.to_string(),
         config: Some(config_version_to_proto(state.signed_config.version())),
@@ -165,53 +168,24 @@ pub fn snapshot_to_proto(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnap
 ///
 /// Fails if a field is invalid or the snapshot exceeds a limit.
 pub fn snapshot_from_proto(snapshot: &v1::GroupSnapshot) -> Result<Snapshot, ConvertError> {
-    let found = snapshot.members.len();
-    if found > MAX_MEMBERS {
-        return Err(ConvertError::TooMany {
-            what: "agents",
-            found,
-            max: MAX_MEMBERS,
-        });
-    }
-    let mut fields = snapshot
-        .members
-        .iter()
-        .flat_map(|m| [&m.name, &m.peer_address, &m.version]);
-    if fields.any(|text| text.len() > MAX_FIELD_LEN) {
-        let what = "an agent's name, address or version";
-        return Err(ConvertError::TooLong {
-            what,
-            max: MAX_FIELD_LEN,
-        });
-    }
-    // The health has a limit of its own, and is not stored.
-    let stored_len = |member: &v1::Member| {
-        member.encoded_len() - member.health.as_ref().map_or(0, Message::encoded_len)
-    };
-    if snapshot.members.iter().map(stored_len).sum::<usize>() > MAX_MEMBERS_BYTES {
-        return Err(ConvertError::TooLong {
-            what: "the list of agents",
-            max: MAX_MEMBERS_BYTES,
-        });
-    }
-    // JSON escapes would multiply the stored size.
-    let printable =
-        |text: &str| text.replace(|c: char| c.is_control() || matches!(c, '"' | '\\'), "?");
+    check_member_limits(&snapshot.members)?;
+
     let mut members = BTreeMap::new();
     let mut member_health = BTreeMap::new();
     for member in &snapshot.members {
         let id: AgentId = member.id.parse()?;
         let info = MemberInfo {
-            name: printable(&member.name),
-            peer_address: printable(&member.peer_address),
+            name: to_printable(&member.name),
+            peer_address: to_printable(&member.peer_address),
             role: role_from_proto(member.role)?,
-            version: printable(&member.version),
+            version: to_printable(&member.version),
             attributes: attributes_from_proto(member),
             declared_at: member.declared_at,
         };
         members.insert(id, Box::new(info));
         member_health.insert(id, truncated_health_from_proto(member.health.as_ref())?);
     }
+
     let (own, others): (Vec<_>, Vec<_>) = snapshot
         .health
         .iter()
@@ -227,44 +201,23 @@ pub fn snapshot_from_proto(snapshot: &v1::GroupSnapshot) -> Result<Snapshot, Con
             );
         }
     }
+
     let mut self_report = snapshot.self_.clone().unwrap_or_default();
-    let recovering = &mut self_report.recovering_resources;
-    recovering.truncate(MAX_RESOURCES);
-    recovering.sort_unstable();
-    recovering.dedup();
-    recovering.retain(|name| name.parse::<Name>().is_ok());
-    recovering.shrink_to_fit();
     bound_self_report(&mut self_report);
-    let ids = |ids: &[String]| {
-        ids.iter()
-            .take(MAX_MEMBERS)
-            .map(|id| id.parse())
-            .collect::<Result<_, _>>()
-    };
-    let reachable = snapshot
-        .reachability
-        .as_ref()
-        .map(|reachability| ids(&reachability.reachable_peers));
-    let exited = snapshot
-        .reachability
-        .as_ref()
-        .map(|reachability| ids(&reachability.exited_peers));
-    let lost = snapshot
-        .reachability
-        .as_ref()
-        .map(|reachability| ids(&reachability.lost_peers));
-    let signed_voters = &snapshot.signed_voters;
+    let reachability = snapshot.reachability.as_ref();
     let mut error = snapshot.error.clone();
     truncate_message(&mut error);
+
     Ok(Snapshot {
         member: parse_optional_agent_id(&snapshot.member)?
             .ok_or(ConvertError::MissingField("member"))?,
         config: config_version_from_proto(snapshot.config),
         replicated_config: config_version_from_proto(snapshot.replicated_config),
         feature_level: FeatureLevel::capped_to_newest(snapshot.feature_level),
-        known_voters: (!signed_voters.is_empty())
-            .then(|| signed_voters.parse())
-            .transpose()?,
+        known_voters: match snapshot.signed_voters.as_str() {
+            "" => None,
+            text => Some(text.parse()?),
+        },
         leader: parse_optional_agent_id(&snapshot.leader)?,
         term: snapshot.term,
         quorum: snapshot.quorum,
@@ -282,18 +235,71 @@ pub fn snapshot_from_proto(snapshot: &v1::GroupSnapshot) -> Result<Snapshot, Con
         resource_health,
         usage: usage_from_proto(&self_report)?,
         self_report,
-        reachable_peers: reachable.transpose()?,
-        exited_peers: exited.transpose()?.unwrap_or_default(),
-        lost_peers: lost.transpose()?.unwrap_or_default(),
+        reachable_peers: reachability
+            .map(|peers| parse_agent_ids(&peers.reachable_peers))
+            .transpose()?,
+        exited_peers: parse_agent_ids(reachability.map_or(&[][..], |peers| &peers.exited_peers))?,
+        lost_peers: parse_agent_ids(reachability.map_or(&[][..], |peers| &peers.lost_peers))?,
     })
+}
+
+/// Checks the number of members, and the size of what the gateway stores about them.
+fn check_member_limits(members: &[v1::Member]) -> Result<(), ConvertError> {
+    if members.len() > MAX_MEMBERS {
+        return Err(ConvertError::TooMany {
+            what: "agents",
+            found: members.len(),
+            max: MAX_MEMBERS,
+        });
+    }
+
+    let mut fields = members
+        .iter()
+        .flat_map(|member| [&member.name, &member.peer_address, &member.version]);
+    if fields.any(|text| text.len() > MAX_FIELD_LEN) {
+        return Err(ConvertError::TooLong {
+            what: "an agent's name, address or version",
+            max: MAX_FIELD_LEN,
+        });
+    }
+
+    // The health has a limit of its own, and is not stored.
+    let stored_len: usize = members
+        .iter()
+        .map(|member| member.encoded_len() - member.health.as_ref().map_or(0, Message::encoded_len))
+        .sum();
+    if stored_len > MAX_MEMBERS_BYTES {
+        return Err(ConvertError::TooLong {
+            what: "the list of agents",
+            max: MAX_MEMBERS_BYTES,
+        });
+    }
+    Ok(())
+}
+
+/// Replaces control characters, quotes and backslashes, whose JSON escapes would multiply the
+/// stored size.
+fn to_printable(text: &str) -> String {
+    text.replace(|c: char| c.is_control() || matches!(c, '"' | '\\'), "?")
+}
+
+/// Parses up to [`MAX_MEMBERS`] of `ids`.
+fn parse_agent_ids<C: FromIterator<AgentId>>(ids: &[String]) -> Result<C, ConvertError> {
+    ids.iter()
+        .take(MAX_MEMBERS)
+        .map(|id| id.parse::<AgentId>().map_err(ConvertError::from))
+        .collect()
 }
 
 /// Drops the conditions and targets that are unknown or exceed the limits.
 fn bound_self_report(report: &mut v1::SelfReport) {
-    let is_name = |name: &str| name.parse::<Name>().is_ok();
-    let is_resource_code = |code: &str| {
-        ConditionKind::from_code(code).is_some_and(|kind| kind.scope() == ConditionScope::Resource)
-    };
+    let recovering = &mut report.recovering_resources;
+    recovering.truncate(MAX_RESOURCES);
+    recovering.sort_unstable();
+    recovering.dedup();
+    recovering.retain(|name| is_name(name));
+    recovering.shrink_to_fit();
+
     let conditions = convert::reported_conditions_from_proto(&report.conditions);
     report.conditions = convert::reported_conditions_to_proto(&conditions);
     report
@@ -304,14 +310,13 @@ fn bound_self_report(report: &mut v1::SelfReport) {
         .drain()
         .take(MAX_RESOURCES)
         .collect();
+
     let bandwidth = report
         .bandwidth
         .take()
         .and_then(|text| text.parse::<BandwidthLimit>().ok());
     report.bandwidth = bandwidth.and_then(BandwidthLimit::to_optional_string);
-    let is_word = |text: &String| {
-        text.len() <= MAX_FIELD_LEN && text.bytes().all(|byte| byte.is_ascii_graphic())
-    };
+
     if !is_word(&report.platform) {
         report.platform = String::new();
     }
@@ -320,10 +325,14 @@ fn bound_self_report(report: &mut v1::SelfReport) {
         truncate_message(&mut update.disabled_reason);
         truncate_message(&mut update.reason);
     }
+
     if report.site_key.len() > MAX_FIELD_LEN {
         report.site_key = String::new();
     }
-    bound_list(&mut report.gateway_urls, MAX_GATEWAY_URLS, is_word);
+
+    bound_list(&mut report.gateway_urls, MAX_GATEWAY_URLS, |url| {
+        is_word(url)
+    });
     bound_list(&mut report.relayed_peers, MAX_MEMBERS, |peer| {
         peer.parse::<AgentId>().is_ok()
     });
@@ -335,10 +344,10 @@ fn bound_self_report(report: &mut v1::SelfReport) {
             && failing.target.len() <= MAX_FIELD_LEN
             && is_name(&failing.resource)
     });
-    report
-        .failing_targets
-        .iter_mut()
-        .for_each(|failing| truncate_message(&mut failing.message));
+    for failing in &mut report.failing_targets {
+        truncate_message(&mut failing.message);
+    }
+
     bound_list(&mut report.resolved_targets, MAX_RESOURCES, |resolved| {
         resolved.target.len() <= MAX_FIELD_LEN
             && resolved.addresses.len() <= warren_core::net::destination::MAX_ADDRESSES
@@ -348,6 +357,19 @@ fn bound_self_report(report: &mut v1::SelfReport) {
                 .all(|address| address.parse::<std::net::IpAddr>().is_ok())
     });
     super::tcp_stats::bound_tcp_stats(&mut report.tcp_stats);
+}
+
+fn is_name(text: &str) -> bool {
+    text.parse::<Name>().is_ok()
+}
+
+fn is_resource_code(code: &str) -> bool {
+    ConditionKind::from_code(code).is_some_and(|kind| kind.scope() == ConditionScope::Resource)
+}
+
+/// Returns whether `text` is short, and has only visible ASCII characters.
+fn is_word(text: &str) -> bool {
+    text.len() <= MAX_FIELD_LEN && text.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
 /// Returns a member in which only the fields for `attributes` are set.

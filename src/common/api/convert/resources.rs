@@ -36,10 +36,12 @@ impl v1::Resource {
         {
             *interval = Default::default();
         }
+
         let problems = ProblemCollector::default();
         let mut fields = SectionReader::root(json::set_fields("Resource", &message)?, &problems);
         let mut spec = ResourceSpec::read(&mut fields).unwrap_or_default();
         spec.target.take_if(|target| target.is_empty());
+
         problems.into_result("resource", spec).map_err(|error| {
             let errors = error.problems.into_iter().map(|problem| FieldError {
                 field: problem.path,

@@ -11,29 +11,33 @@ const MAX_REPORTED_TUNNELS: usize = 16;
 const MAX_NAME_LEN: usize = 16;
 
 pub fn tcp_stats_to_proto(all: Vec<TunnelTcpStats>) -> Vec<v1::TcpStats> {
-    let encode = |stats: TunnelTcpStats| v1::TcpStats {
-        tunnel: stats.tunnel,
-        connections: stats.connections,
-        congestion_control: stats.congestion_control,
-        rtt: Some(time::duration(stats.rtt)),
-        segments_sent: stats.segments_sent,
-        segments_retransmitted: stats.segments_retransmitted,
-    };
-    all.into_iter().map(encode).collect()
+    all.into_iter()
+        .map(|stats| v1::TcpStats {
+            tunnel: stats.tunnel,
+            connections: stats.connections,
+            congestion_control: stats.congestion_control,
+            rtt: Some(time::duration(stats.rtt)),
+            segments_sent: stats.segments_sent,
+            segments_retransmitted: stats.segments_retransmitted,
+        })
+        .collect()
 }
 
 /// Drops the entries of an agent's report that no honest agent would send.
 pub(super) fn bound_tcp_stats(all: &mut Vec<v1::TcpStats>) {
-    let is_name =
-        |text: &str| text.len() <= MAX_NAME_LEN && text.bytes().all(|byte| byte.is_ascii_graphic());
-    let is_rtt = |rtt: prost_types::Duration| {
-        (0..3_600).contains(&rtt.seconds) && (0..1_000_000_000).contains(&rtt.nanos)
-    };
     bound_list(all, MAX_REPORTED_TUNNELS, |stats| {
         is_name(&stats.tunnel)
             && is_name(&stats.congestion_control)
-            && stats.rtt.is_some_and(is_rtt)
+            && stats.rtt.is_some_and(is_plausible_rtt)
     });
+}
+
+fn is_name(text: &str) -> bool {
+    text.len() <= MAX_NAME_LEN && text.bytes().all(|byte| byte.is_ascii_graphic())
+}
+
+fn is_plausible_rtt(rtt: prost_types::Duration) -> bool {
+    (0..3_600).contains(&rtt.seconds) && (0..1_000_000_000).contains(&rtt.nanos)
 }
 
 #[cfg(test)]

@@ -7,11 +7,10 @@ use crate::{time, v1};
 
 /// Sets the usage fields of `report`.
 pub fn set_usage(report: &mut v1::SelfReport, usage: &HostUsage) {
-    let encode = |one: &UsageSample| Some(usage_to_proto(one));
-    report.cpu = encode(&usage.cpu);
-    report.memory = encode(&usage.memory);
-    report.files = encode(&usage.files);
-    report.disk = encode(&usage.disk);
+    report.cpu = Some(usage_to_proto(&usage.cpu));
+    report.memory = Some(usage_to_proto(&usage.memory));
+    report.files = Some(usage_to_proto(&usage.files));
+    report.disk = Some(usage_to_proto(&usage.disk));
 }
 
 pub fn usage_to_proto(reading: &UsageSample) -> v1::Usage {

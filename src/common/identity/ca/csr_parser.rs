@@ -30,15 +30,18 @@ impl AgentCsr {
         if csr.len() > MAX_CSR_BYTES {
             return Err(CaError::RequestTooLarge);
         }
+
         let der = CertificateSigningRequestDer::from(csr);
         let request = CertificateSigningRequestParams::from_der(&der)
             .map_err(|source| CaError::InvalidRequest { source })?;
+
         // rcgen infers the key type from the signature alone. An uncompressed P-256 point has 65
         // bytes.
         let key = request.public_key;
         if key.algorithm() != &PKCS_ECDSA_P256_SHA256 || key.der_bytes().len() != 65 {
             return Err(CaError::UnsupportedKeyType);
         }
+
         Ok(Self {
             public_key: key,
             predecessor: 0,

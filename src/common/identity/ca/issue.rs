@@ -76,6 +76,7 @@ impl CertificateAuthority {
             Ok(ip) => GeneralSubtree::IpAddress(CidrSubnet::from_addr_prefix(ip, u8::MAX)),
             Err(_) => GeneralSubtree::DnsName(name.trim_start_matches("*.").to_owned()),
         });
+
         let mut params = self.reissue_params(BasicConstraints::Constrained(0))?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         params.name_constraints = Some(NameConstraints {
@@ -115,9 +116,11 @@ impl CertificateAuthority {
                 .distinguished_name
                 .push(DnType::OrganizationalUnitName, attributes.as_str());
         }
-        let serial = match request.is_unrecorded {
-            true => serial::generate_unrecorded(now, request.predecessor),
-            false => serial::generate(now, request.predecessor),
+
+        let serial = if request.is_unrecorded {
+            serial::generate_unrecorded(now, request.predecessor)
+        } else {
+            serial::generate(now, request.predecessor)
         };
         sign(self, params, &request.public_key, serial, now, lifetime)
     }
@@ -139,6 +142,7 @@ impl CertificateAuthority {
         if names.is_empty() {
             return Err(CaError::NoName);
         }
+
         let mut sans = vec![
             uri_san(peer_identity::gateway_uri(id))?,
             dns_san(gateway_dns_name(id))?,
@@ -146,23 +150,17 @@ impl CertificateAuthority {
         for name in names {
             sans.push(parse_gateway_san(name)?);
         }
+
         let usages = vec![
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
         let params = leaf_params(&id.to_string(), sans, usages);
+
         let key = PrivateKey::generate()?;
-        Ok((
-            sign(
-                self,
-                params,
-                key.pair(),
-                serial::generate(now, 0),
-                now,
-                lifetime,
-            )?,
-            key,
-        ))
+        let serial = serial::generate(now, 0);
+        let certificate = sign(self, params, key.pair(), serial, now, lifetime)?;
+        Ok((certificate, key))
     }
 }
 
@@ -195,6 +193,7 @@ fn sign(
     if now >= root_expiry {
         return Err(CaError::Expired);
     }
+
     let not_after = now
         .checked_add(lifetime)
         .map_or(root_expiry, |end| end.min(root_expiry));
@@ -202,6 +201,7 @@ fn sign(
         not_before: truncate_to_seconds(now - CLOCK_SKEW_ALLOWANCE),
         not_after: truncate_to_seconds(not_after),
     };
+
     let serial_hex = peer_identity::hex_serial(serial.as_ref());
     params.not_before = validity.not_before.into();
     params.not_after = validity.not_after.into();
@@ -227,30 +227,40 @@ fn truncate_to_seconds(time: SystemTime) -> SystemTime {
 }
 
 fn parse_gateway_san(name: &str) -> Result<SanType, CaError> {
-    let invalid = |reason| CaError::InvalidName {
-        name: name.to_owned(),
-        reason,
-    };
     if let Ok(address) = name.parse::<IpAddr>() {
         return Ok(SanType::IpAddress(address));
     }
+
     let lower = name.to_ascii_lowercase();
     let base_name = lower.strip_prefix("*.").unwrap_or(&lower);
     if !matches!(ServerName::try_from(base_name), Ok(ServerName::DnsName(_)))
         || base_name.ends_with('.')
     {
-        return Err(invalid("expected a DNS name or an IP address"));
+        return Err(invalid_name(name, "expected a DNS name or an IP address"));
     }
+
     // These names would let a gateway impersonate an agent or another gateway.
-    let is_in_domain =
-        |domain: &str| base_name == domain || base_name.ends_with(&format!(".{domain}"));
-    if is_in_domain(AGENT_DOMAIN) {
-        return Err(invalid("this domain is reserved for agents"));
+    if is_in_domain(base_name, AGENT_DOMAIN) {
+        return Err(invalid_name(name, "this domain is reserved for agents"));
     }
-    if is_in_domain(GATEWAY_DOMAIN) {
-        return Err(invalid("this domain is reserved for gateway peering"));
+    if is_in_domain(base_name, GATEWAY_DOMAIN) {
+        return Err(invalid_name(
+            name,
+            "this domain is reserved for gateway peering",
+        ));
     }
     dns_san(lower)
+}
+
+fn is_in_domain(name: &str, domain: &str) -> bool {
+    name == domain || name.ends_with(&format!(".{domain}"))
+}
+
+fn invalid_name(name: &str, reason: &'static str) -> CaError {
+    CaError::InvalidName {
+        name: name.to_owned(),
+        reason,
+    }
 }
 
 fn dns_san(name: String) -> Result<SanType, CaError> {

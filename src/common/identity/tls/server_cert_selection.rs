@@ -29,19 +29,21 @@ impl From<Arc<SwappableKey>> for GatewayCertResolver {
     }
 }
 
+/// Returns whether the client lists the gateway's own CA among those that it trusts.
+fn trusts_internal_ca(hello: &ClientHello<'_>) -> bool {
+    hello
+        .certificate_authorities()
+        .is_some_and(|names| names.iter().any(is_internal_root))
+}
+
 impl ResolvesServerCert for GatewayCertResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let trusts_internal_ca = || {
-            hello
-                .certificate_authorities()
-                .is_some_and(|names| names.iter().any(is_internal_root))
-        };
         let internal = self.internal.current();
         Some(match &self.public {
-            Some(public) if !trusts_internal_ca() => public.current(),
+            Some(public) if !trusts_internal_ca(&hello) => public.current(),
             // Cross-certificates are for agents that missed a CA rotation. They could confuse other
             // clients.
-            None if internal.cert.len() > 1 && !trusts_internal_ca() => Arc::new(
+            None if internal.cert.len() > 1 && !trusts_internal_ca(&hello) => Arc::new(
                 CertifiedKey::new(internal.cert[..1].to_vec(), internal.key.clone()),
             ),
             _ => internal,

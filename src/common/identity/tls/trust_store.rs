@@ -129,6 +129,7 @@ impl Verifiers {
         if roots.is_empty() {
             return Err(TlsError::NoRoots);
         }
+
         let mut internal_roots = roots.subjects();
         internal_roots.retain(is_internal_root);
         let internal = roots
@@ -138,15 +139,15 @@ impl Verifiers {
         let internal = Arc::new(RootCertStore {
             roots: internal.cloned().collect(),
         });
+
         let roots = Arc::new(roots);
-        let verifier_error = |source| TlsError::Verifier { source };
         Ok(Self {
             clients: WebPkiClientVerifier::builder_with_provider(roots.clone(), crypto_provider())
                 .build()
-                .map_err(verifier_error)?,
+                .map_err(|source| TlsError::Verifier { source })?,
             servers: WebPkiServerVerifier::builder_with_provider(roots.clone(), crypto_provider())
                 .build()
-                .map_err(verifier_error)?,
+                .map_err(|source| TlsError::Verifier { source })?,
             internal_servers: WebPkiServerVerifier::builder_with_provider(
                 internal,
                 crypto_provider(),

@@ -136,7 +136,10 @@ impl Bundles {
         for old in replaced {
             old.handle_peer_restart();
         }
+
         let (handle, driver) = attach_tunnel(&shared, tunnel, wire, frames);
+
+        // A tunnel that joins late has missed the handover and the start of the drain.
         if self.has_handed_over() {
             shared.update_bundle(Bundle::announce_handover);
         }
@@ -167,27 +170,36 @@ impl Bundles {
     pub async fn drain(&self, time_limit: Duration, detail: &'static str) -> usize {
         let deadline = Instant::now() + time_limit;
         *self.inner.drain.lock() = Some((deadline, detail));
+
         let mut tunnels = self.tunnels();
         for tunnel in &tunnels {
             tunnel.start_drain(time_limit, detail);
         }
+
         let mut reset_count = 0;
         loop {
             for tunnel in &tunnels {
                 reset_count += tunnel.drained().await;
             }
+
             // Checked first, so that a session that resumes right now is found on its tunnel.
             let may_resume = Instant::now() < deadline && self.may_resume_while_draining();
             tunnels = self.tunnels();
             tunnels.retain(|tunnel| !tunnel.status().borrow().is_drained_or_closed());
-            match (tunnels.is_empty(), may_resume) {
-                (true, true) => sleep(PARKED_POLL_INTERVAL).await,
-                (true, false) => break,
-                (false, _) => {}
+            if tunnels.is_empty() {
+                if !may_resume {
+                    break;
+                }
+                sleep(PARKED_POLL_INTERVAL).await;
             }
         }
+
         let bundles = self.all_bundles();
-        reset_count + bundles.iter().map(|one| one.reset_parked()).sum::<usize>()
+        reset_count
+            + bundles
+                .iter()
+                .map(|bundle| bundle.reset_parked())
+                .sum::<usize>()
     }
 
     /// Starts closing all tunnels because this process is shutting down, and returns them.
@@ -207,21 +219,25 @@ impl Bundles {
     /// Whether a session waits for a tunnel that can still come. A draining gateway gets one only through
     /// its successor.
     fn may_resume_while_draining(&self) -> bool {
-        let has_parked = |bundle: &Arc<SharedBundle>| bundle.state.lock().bundle.parked_count() > 0;
         let can_connect = self.inner.side == WebSocketSide::Client || self.has_handed_over();
-        can_connect && self.all_bundles().iter().any(has_parked)
+        can_connect
+            && self
+                .all_bundles()
+                .iter()
+                .any(|shared| shared.state.lock().bundle.parked_count() > 0)
     }
 
     /// Resets the sessions that are waiting for a new tunnel to a peer that is known to be down,
     /// and returns their number. `detail` becomes the reset message. Sessions that are still on a
     /// tunnel are not affected.
     pub fn reset_parked_for_peer(&self, peer_id: u64, detail: &str) -> usize {
-        let reset_parked =
-            |bundle: &mut Bundle| bundle.reset_parked(ResetReason::TunnelLost, detail, now());
-        self.bundles_of(peer_id)
-            .iter()
-            .map(|bundle| bundle.update_bundle(reset_parked))
-            .sum()
+        let mut reset_count = 0;
+        for shared in self.bundles_of(peer_id) {
+            reset_count += shared.update_bundle(|bundle| {
+                bundle.reset_parked(ResetReason::TunnelLost, detail, now())
+            });
+        }
+        reset_count
     }
 
     /// Like [`Self::reset_parked_for_peer`], for only the gateway process that sent `gateway`.
@@ -328,9 +344,10 @@ impl Bundles {
             bundles.retain(|peer| peer.bundle.strong_count() > 0);
             !bundles.is_empty()
         });
+
         let bundles = peers.entry(peer_id).or_default();
         let mut replaced = Vec::new();
-        let mut found = None;
+        let mut existing = None;
         for peer in bundles.iter() {
             let Some(bundle) = peer.bundle.upgrade() else {
                 continue;
@@ -340,12 +357,13 @@ impl Bundles {
                 TunnelRole::Gateway => peer.process.boot_id < process.boot_id,
             };
             if peer.process == process {
-                found = Some(bundle);
+                existing = Some(bundle);
             } else if is_replaced {
                 replaced.push(bundle);
             }
         }
-        let shared = found.unwrap_or_else(|| {
+
+        let shared = existing.unwrap_or_else(|| {
             let shared = SharedBundle::new(Bundle::new(self.inner.config.clone(), self.inner.role));
             bundles.push(PeerBundle {
                 process,

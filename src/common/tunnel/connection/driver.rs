@@ -196,6 +196,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
                     self.phase != DriverPhase::Done && self.wire.poll_discard(cx).is_ready();
                 return false;
             }
+
             // The handshake may have read past its end. The socket will not wake the driver for
             // those bytes.
             let read_result = if self.phase == DriverPhase::Starting {
@@ -231,10 +232,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
                     "frame received"
                 );
                 // The first violation is the cause, and any later one only its result.
-                violation = violation
-                    .take()
-                    .or(state.bundle.handle_frame(key, frame, now).err());
+                if let Err(error) = state.bundle.handle_frame(key, frame, now) {
+                    violation.get_or_insert(error);
+                }
             }
+
             match read_result {
                 Ok(ReadOutcome::Bytes(count)) => return count,
                 Ok(ReadOutcome::Eof) => {
@@ -243,18 +245,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
                     });
                 }
                 Err(error) => {
-                    let ended = state.bundle.with_tunnel(key, now, |tunnel| {
-                        let ended = tunnel.is_ended();
+                    let had_ended = state.bundle.with_tunnel(key, now, |tunnel| {
+                        let had_ended = tunnel.is_ended();
                         tunnel.close_with_protocol_error(&error);
-                        ended
+                        had_ended
                     });
-                    violation = violation
-                        .take()
-                        .or_else(|| (ended == Some(false)).then_some(error));
+                    if had_ended == Some(false) {
+                        violation.get_or_insert(error);
+                    }
                 }
             }
             0
         });
+
         self.inbound.add_bytes(count);
         if let Some(error) = violation {
             warn!(
@@ -277,6 +280,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             if bytes_moved >= MAX_BYTES_PER_POLL && (self.wire.has_batch() || self.has_transmit()) {
                 return true;
             }
+
             if !self.wire.has_batch() && !self.fill_batch() {
                 // TLS may still buffer the last batch, and nothing else would send it.
                 if let Poll::Ready(Err(error)) = self.wire.poll_flush(cx) {
@@ -284,6 +288,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
                 }
                 return false;
             }
+
             match self.wire.poll_write(cx) {
                 Poll::Ready(Ok(count)) => {
                     bytes_moved += count;
@@ -316,30 +321,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     fn fill_batch(&mut self) -> bool {
         let mut state = self.shared.state.lock();
         let key = self.signals.key;
-        let has_work = |tunnel: &Tunnel| {
-            tunnel.has_transmit() || tunnel.has_events() || tunnel.has_bundle_events()
-        };
-        if !state.bundle.tunnel(key).is_some_and(has_work) {
+        let tunnel = match state.bundle.tunnel(key) {
+            Some(tunnel)
+                if tunnel.has_transmit() || tunnel.has_events() || tunnel.has_bundle_events() =>
+            {
+                tunnel
+            }
             // A WebSocket pong may still be due.
-            return self.wire.fill_batch(|_| 0);
-        }
-        if state
-            .bundle
-            .tunnel(key)
-            .is_some_and(Tunnel::has_unsent_open_or_resume)
-            && self.wire.is_peer_closed()
-        {
+            _ => return self.wire.fill_batch(|_| 0),
+        };
+        if tunnel.has_unsent_open_or_resume() && self.wire.is_peer_closed() {
             drop(state);
             self.handle_connection_lost("the peer closed the connection");
             return false;
         }
-        let frames = |state: &BundleState| {
-            state
-                .bundle
-                .tunnel(key)
-                .map_or(0, |tunnel| tunnel.frame_counts().1)
-        };
-        let before = frames(&state);
+
+        let (_, frames_before) = tunnel.frame_counts();
         let mut bytes = 0;
         let filled = self.wire.fill_batch(|batch| {
             bytes = state
@@ -348,8 +345,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             bytes
         });
         if filled {
-            self.coalescer.record_batch(frames(&state) - before, bytes);
+            let (_, frames_after) = state
+                .bundle
+                .tunnel(key)
+                .map_or((0, 0), Tunnel::frame_counts);
+            self.coalescer
+                .record_batch(frames_after - frames_before, bytes);
         }
+
         self.phase.begin_close_if_ended(state.bundle.tunnel(key));
         state.dispatch_events(key, &mut self.deferred);
         drop(state);
@@ -405,6 +408,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
                 Poll::Pending => {}
             }
         }
+
         match self.phase {
             DriverPhase::Lingering { .. } if self.peer_closed => self.phase = DriverPhase::Done,
             // A peer that neither reads nor closes must not keep the task alive.
@@ -428,8 +432,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             .tunnel(key)
             .map_or((0, 0), Tunnel::frame_counts);
         drop(state);
+
         self.inbound.set_frames(frames_in);
         self.outbound.set_frames(frames_out);
+
         let deadline = match self.phase {
             DriverPhase::Closing { deadline } | DriverPhase::Lingering { deadline } => {
                 Some(deadline)
@@ -441,6 +447,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         let Some(deadline) = deadline else {
             return false;
         };
+
         // A timer that fires early costs one empty turn, which is cheaper than moving it for each frame.
         if deadline < self.timer.deadline() || self.timer.is_elapsed() {
             self.timer.as_mut().reset(deadline);
@@ -471,6 +478,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Future for Driver<S> {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
+
         this.begin_turn(cx);
         loop {
             let more_in = this.read(cx);
@@ -480,6 +488,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Future for Driver<S> {
             if this.phase == DriverPhase::Done {
                 return Poll::Ready(this.close_reason());
             }
+
             if this.arm_timer(cx) {
                 // The deadline has passed already, so the timer will not wake the task.
                 this.begin_turn(cx);
@@ -505,6 +514,7 @@ impl<S> Drop for Driver<S> {
             tunnel.handle_connection_lost("the tunnel task was stopped")
         });
         state.dispatch_events(key, &mut self.deferred);
+
         // Bulk connections come and go with the load, so their end is not reported.
         let is_bulk = state.bundle.tunnel(key).is_some_and(Tunnel::is_bulk);
         let closed = if is_bulk {
@@ -512,10 +522,12 @@ impl<S> Drop for Driver<S> {
         } else {
             state.closed(key).cloned()
         };
+
         state.remove_closed_tunnel(key);
         state.bundle.handle_driver_stopped(key);
         drop(state);
         self.shared.run_deferred(&self.signals, &mut self.deferred);
+
         if let Some(TunnelClosed {
             reason,
             detail,

@@ -140,11 +140,13 @@ impl TunnelHandle {
         request: OpenRequest,
     ) -> Result<(SessionStream, PendingOpen), OpenError> {
         self.ready().await.map_err(OpenError::TunnelLost)?;
+
         let key = self.signals.key;
         self.shared.with_tunnel(key, |state| {
             if let Some(closed) = state.closed(key) {
                 return Err(OpenError::TunnelLost(closed.clone()));
             }
+
             // Allocated under the lock, so that IDs increase on every tunnel.
             let session = NEXT_SESSION_ID.fetch_add(1, Relaxed);
             let compressed = CompressedSession::for_request(TunnelRole::Gateway, &request);
@@ -174,23 +176,21 @@ impl TunnelHandle {
     /// Agent: waits for the gateway to open a session. Returns `None` once the tunnel is closed.
     pub async fn accept(&self) -> Option<IncomingSession> {
         loop {
+            // The future is created before the check, so that it cannot miss a close that happens in between.
             let notified = self.signals.incoming.notified();
             {
                 let mut state = self.shared.state.lock();
-                let queue = state
-                    .tunnels
-                    .get_mut(&self.signals.key)
-                    .map(|tunnel| &mut tunnel.incoming);
-                if let Some((queue, (session, request))) =
-                    queue.and_then(|queue| queue.pop_front().map(|first| (queue, first)))
+                if let Some(tunnel) = state.tunnels.get_mut(&self.signals.key)
+                    && let Some((session, request)) = tunnel.incoming.pop_front()
                 {
-                    if !queue.is_empty() {
+                    if !tunnel.incoming.is_empty() {
                         // One notification may cover several sessions, so pass it on to the next
                         // acceptor.
                         self.signals.incoming.notify_one();
                     }
                     return Some(IncomingSession::new(self.shared.clone(), session, request));
                 }
+
                 if self.signals.status.borrow().closed.is_some() {
                     state.remove_closed_tunnel(self.signals.key);
                     self.signals.incoming.notify_one();
@@ -380,6 +380,7 @@ impl TunnelHandle {
             .get(&key)
             .map_or((0, 0), |tunnel| (tunnel.bytes_in, tunnel.bytes_out));
         let tunnel = state.bundle.tunnel(key);
+
         TunnelStats {
             liveness: tunnel.map_or(Liveness::Dead, Tunnel::liveness),
             rtt: tunnel.and_then(Tunnel::rtt),

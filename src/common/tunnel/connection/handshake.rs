@@ -59,6 +59,7 @@ pub(super) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
         exchange_hellos(&mut wire, &mut tunnel, &mut frames),
     )
     .await;
+
     match result {
         Ok(Ok(peer)) => Ok(NegotiatedTunnel {
             wire,
@@ -90,12 +91,16 @@ async fn exchange_hellos<S: AsyncRead + AsyncWrite + Unpin>(
                 break;
             }
         }
+
+        // Frames that follow the hello are left for the driver.
         frames.extend(rest);
+
         // Checked after the frames, because a version mismatch is more informative than a decode
         // error behind it.
         if let Err(error) = read_result {
             tunnel.close_with_protocol_error(&error);
         }
+
         if tunnel.is_ready()
             && let Some(&peer) = tunnel.peer()
         {
@@ -108,6 +113,7 @@ async fn exchange_hellos<S: AsyncRead + AsyncWrite + Unpin>(
             let _ = poll_fn(|cx| wire.poll_close(cx)).await;
             return Err(close_reason);
         }
+
         let read = poll_fn(|cx| wire.poll_read(cx, frames)).await;
         read_result = match read {
             Ok(Ok(super::websocket_io::ReadOutcome::Eof)) => {
@@ -125,17 +131,17 @@ async fn flush_tunnel<S: AsyncRead + AsyncWrite + Unpin>(
     wire: &mut Transport<S>,
     tunnel: &mut Tunnel,
 ) -> Result<(), TunnelClosed> {
-    let write_failed =
-        |error: std::io::Error| connection_lost_error(format!("write failed: {error}"));
     wire.fill_batch(|batch| tunnel.poll_transmit(now(), MAX_BATCH_SIZE, batch));
     while wire.has_batch() {
         poll_fn(|cx| wire.poll_write(cx))
             .await
-            .map_err(write_failed)?;
+            .map_err(write_error)?;
     }
-    poll_fn(|cx| wire.poll_flush(cx))
-        .await
-        .map_err(write_failed)
+    poll_fn(|cx| wire.poll_flush(cx)).await.map_err(write_error)
+}
+
+fn write_error(error: std::io::Error) -> TunnelClosed {
+    connection_lost_error(format!("write failed: {error}"))
 }
 
 /// Extracts the close reason from the tunnel's events.

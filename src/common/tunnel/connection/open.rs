@@ -62,13 +62,10 @@ impl Future for PendingOpen {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut state = self.shared.state.lock();
-        let internal = |detail: &str| OpenError::Rejected {
-            result: OpenResult::Internal,
-            detail: detail.to_owned(),
-        };
         let Some(slot) = state.slots.get_mut(&self.session) else {
-            return Poll::Ready(Err(internal("the stream was dropped")));
+            return Poll::Ready(Err(internal_error("the stream was dropped")));
         };
+
         match &slot.open_state {
             OpenState::Pending | OpenState::Awaited(_) => {
                 slot.open_state = OpenState::Awaited(cx.waker().clone());
@@ -81,9 +78,16 @@ impl Future for PendingOpen {
             })),
             OpenState::Reset => Poll::Ready(Err(match &slot.error {
                 Some(error) => OpenError::Reset(error.clone()),
-                None => internal("session lost for an unknown reason"),
+                None => internal_error("session lost for an unknown reason"),
             })),
         }
+    }
+}
+
+fn internal_error(detail: &str) -> OpenError {
+    OpenError::Rejected {
+        result: OpenResult::Internal,
+        detail: detail.to_owned(),
     }
 }
 

@@ -29,12 +29,12 @@ async fn expire_parked_sessions(shared: Arc<SharedBundle>) {
             state.has_expiry_task = next.is_some();
             next
         };
+
         wakers.into_iter().for_each(std::task::Waker::wake);
-        match next {
-            Some(at) => {
-                sleep_until(Instant::from_std(at).min(Instant::now() + CHECK_INTERVAL)).await
-            }
-            None => return,
-        }
+
+        let Some(deadline) = next else {
+            return;
+        };
+        sleep_until(Instant::from_std(deadline).min(Instant::now() + CHECK_INTERVAL)).await;
     }
 }

@@ -123,21 +123,16 @@ impl SessionStream {
     fn poll_recv_turn(&self, state: &mut BundleState, cx: &Context<'_>, max: usize) -> Poll<usize> {
         // Dropping the unit returns it. Only a read that gets data is charged.
         drop(ready!(poll_proceed(&mut Context::from_waker(cx.waker()))));
-        let Some(flow) = self
-            .flows
-            .as_ref()
-            .map(|flows| &flows.recv)
-            .filter(|flow| flow.is_limited())
-        else {
-            return Poll::Ready(max);
+
+        let flow = match &self.flows {
+            Some(flows) if flows.recv.is_limited() => &flows.recv,
+            _ => return Poll::Ready(max),
         };
-        let Some(buffers) = state
-            .bundle
-            .buffers_mut(self.session)
-            .filter(|one| one.unread_len() > 0)
-        else {
-            return Poll::Ready(max);
+        let buffers = match state.bundle.buffers_mut(self.session) {
+            Some(buffers) if buffers.unread_len() > 0 => buffers,
+            _ => return Poll::Ready(max),
         };
+
         let allowance = ready!(flow.poll_allowance(cx, buffers.unread_len()));
         flow.add_debt(buffers.recv.pace_next_credit(allowance));
         Poll::Ready(allowance.min(max))
@@ -278,6 +273,7 @@ impl SessionStream {
             if let Some(compressed) = &self.compressed {
                 return self.poll_peek_compressed(cx, compressed);
             }
+
             self.shared.with_session(self.session, |state| {
                 if let Some(bytes) = state
                     .bundle
@@ -286,6 +282,7 @@ impl SessionStream {
                 {
                     return Poll::Ready(Ok(FirstRead::Data(bytes)));
                 }
+
                 match state.bundle.recv(self.session, 0, now()) {
                     RecvOutcome::Finished => Poll::Ready(Ok(FirstRead::Eof)),
                     RecvOutcome::Gone => Poll::Ready(Err(state.session_error(self.session))),
@@ -331,6 +328,7 @@ impl SessionStream {
         if let Some(compressed) = &self.compressed {
             return self.poll_recv_many_compressed(cx, compressed, max, out);
         }
+
         self.shared.with_session(self.session, |state| {
             let max = ready!(self.poll_recv_turn(state, cx, max));
             let mut count = 0;
@@ -348,11 +346,14 @@ impl SessionStream {
                     other => break Some(other),
                 }
             };
+
+            // An EOF or error that follows data is reported by the next call.
             if count > 0 {
                 self.meter.received.fetch_add(count as u64, Relaxed);
                 self.consume_recv_allowance(count);
                 return Poll::Ready(Ok(true));
             }
+
             match last {
                 Some(RecvOutcome::Finished) => {
                     self.report_first_read(state, || FirstRead::Eof);
@@ -415,9 +416,12 @@ impl SessionStream {
         if bytes.is_empty() {
             return Poll::Ready(Ok(0));
         }
+
         if let Some(compressed) = &self.compressed {
-            let take = |count| bytes.slice(..count);
-            let count = ready!(self.poll_send_compressed(cx, compressed, bytes.len(), take))?;
+            let count = ready!(
+                self.poll_send_compressed(cx, compressed, bytes.len(), |count| bytes
+                    .slice(..count))
+            )?;
             bytes.advance(count);
             return Poll::Ready(Ok(count));
         }
@@ -427,6 +431,7 @@ impl SessionStream {
             bytes.advance(count);
             return Poll::Ready(Ok(count));
         }
+
         self.shared.with_session(self.session, |state| {
             let sent = state.bundle.send(self.session, bytes);
             self.handle_send_result(state, cx, sent)
@@ -538,16 +543,18 @@ impl SessionStream {
     /// Discards input until EOF or a reset. It is not decompressed, because a window of compressed
     /// data can expand to gigabytes. Do not read from the session afterward.
     pub async fn discard_input(&self) {
-        let recv = |cx: &mut Context<'_>| {
-            self.shared.with_session(self.session, |state| {
-                let data = ready!(self.poll_recv_wire(state, cx, MAX_RECV_SIZE))?;
-                if self.compressed.is_none() {
-                    self.record_read(state, data.as_ref());
-                }
-                Poll::Ready(Ok::<_, SessionError>(data))
-            })
-        };
-        while let Ok(Some(_)) = poll_fn(recv).await {}
+        while let Ok(Some(_)) = poll_fn(|cx| self.poll_discard(cx)).await {}
+    }
+
+    /// Reads the next bytes as they are on the wire. Returns `None` at EOF.
+    fn poll_discard(&self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, SessionError>> {
+        self.shared.with_session(self.session, |state| {
+            let data = ready!(self.poll_recv_wire(state, cx, MAX_RECV_SIZE))?;
+            if self.compressed.is_none() {
+                self.record_read(state, data.as_ref());
+            }
+            Poll::Ready(Ok(data))
+        })
     }
 
     /// Resolves when the session is reset, for use while neither reading nor writing. Only one task
@@ -701,25 +708,21 @@ impl AsyncWrite for SessionStream {
         if length == 0 {
             return Poll::Ready(Ok(0));
         }
-        let copy_front = |count: usize| {
-            let mut bytes = Vec::with_capacity(count);
-            for slice in slices {
-                bytes.extend_from_slice(&slice[..slice.len().min(count - bytes.len())]);
-            }
-            Bytes::from(bytes)
-        };
+
         if let Some(compressed) = &self.compressed {
-            return self.poll_send_compressed(cx, compressed, length, copy_front);
+            return self
+                .poll_send_compressed(cx, compressed, length, |count| copy_front(slices, count));
         }
         if let Some(flow) = self.limited_send_flow() {
-            return self.poll_send_shaped(cx, flow, length, copy_front);
+            return self.poll_send_shaped(cx, flow, length, |count| copy_front(slices, count));
         }
+
         self.shared.with_session(self.session, |state| {
             // Check the capacity first, to avoid copying bytes that cannot be queued.
             let sent = match state.bundle.send_capacity(self.session) {
                 Ok(capacity) if capacity > 0 => state
                     .bundle
-                    .send(self.session, &mut copy_front(capacity.min(length))),
+                    .send(self.session, &mut copy_front(slices, capacity.min(length))),
                 other => other,
             };
             self.handle_send_result(state, cx, sent)
@@ -735,6 +738,15 @@ impl AsyncWrite for SessionStream {
         self.finish();
         Poll::Ready(Ok(()))
     }
+}
+
+/// Copies the first `count` bytes of `slices`.
+fn copy_front(slices: &[io::IoSlice<'_>], count: usize) -> Bytes {
+    let mut bytes = Vec::with_capacity(count);
+    for slice in slices {
+        bytes.extend_from_slice(&slice[..slice.len().min(count - bytes.len())]);
+    }
+    Bytes::from(bytes)
 }
 
 impl Drop for SessionStream {

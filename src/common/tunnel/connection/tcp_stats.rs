@@ -72,6 +72,7 @@ impl TrackedSocket {
         let (before, _) = last
             .replace((info.clone(), detail))
             .unwrap_or((TcpInfo::default(), detail));
+
         let tunnel = if detail == MetricDetail::PerTunnel {
             self.tunnel.as_str()
         } else {
@@ -113,6 +114,7 @@ pub(super) fn sample_sockets(
         let Some(info) = socket.sample(detail) else {
             continue;
         };
+
         let stats = by_tunnel.entry(socket.tunnel.as_str()).or_default();
         stats.tunnel.clone_from(&socket.tunnel);
         stats.connections += 1;
@@ -121,6 +123,7 @@ pub(super) fn sample_sockets(
         stats.segments_sent += u64::from(info.segments_sent);
         stats.segments_retransmitted += u64::from(info.segments_retransmitted);
     }
+
     if detail == MetricDetail::PerTunnel {
         for stats in by_tunnel.values() {
             let labels = metric_labels(&stats.tunnel, &stats.congestion_control);

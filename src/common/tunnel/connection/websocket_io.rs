@@ -134,16 +134,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Transport<S> {
         debug_assert!(!self.has_batch());
         self.batch.clear();
         self.next_unwritten = 0;
+
         let mut header = BytesMut::new();
         if let Some(pong) = self.pong.take() {
             self.encode_control_frame(Opcode::Pong, &pong, &mut header);
         }
+
         // A placeholder for the header, which depends on the length of the rest.
         self.batch.push(Bytes::new());
         let len = fill(&mut self.batch);
         if len > 0 {
             websocket::encode_header(self.side, Opcode::Binary, len, &mut header);
         }
+
         self.batch[0] = header.freeze();
         if self.batch[0].is_empty() {
             self.batch.clear();
@@ -163,11 +166,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Transport<S> {
             *slice = IoSlice::new(chunk);
             used += 1;
         }
+
         let count = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, &slices[..used]))?;
         if count == 0 {
             return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
         }
         self.unflushed = true;
+
         let mut rest = count;
         while let Some(chunk) = self.batch.get_mut(self.next_unwritten) {
             if chunk.len() > rest {
@@ -243,6 +248,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Transport<S> {
                 }
             }
         }
+
         // Release the decoders' empty chunks, which would keep a buffer allocated on an idle
         // tunnel.
         self.websocket.push(BytesMut::new());

@@ -48,15 +48,20 @@ pub fn select_bbr(socket: &TcpStream) -> io::Result<()> {
 /// Selects BBR if `bbr` is set, and reports the result. A loopback connection is left alone,
 /// because pacing would only cost CPU time there.
 pub(crate) fn configure(socket: &TcpStream, bbr: bool) -> SenderPath {
-    let Some(endpoints) =
-        TcpEndpoints::of(socket).filter(|it| !it.peer.ip().to_canonical().is_loopback())
-    else {
+    let Some(endpoints) = TcpEndpoints::of(socket) else {
         return SenderPath::default();
     };
+    if endpoints.peer.ip().to_canonical().is_loopback() {
+        return SenderPath::default();
+    }
+
     // The accepting side has not set this yet. Without it, small messages only wait longer.
     #[cfg(target_os = "linux")]
     let _ = socket2::SockRef::from(socket).set_tcp_notsent_lowat(crate::dial::NOTSENT_LOWAT);
+
     let selected = bbr.then(|| select_bbr(socket));
+
+    // BBR may also be the system's default.
     let info = endpoints.info().ok();
     let path = SenderPath {
         uses_bbr: matches!(selected, Some(Ok(())))
@@ -65,6 +70,7 @@ pub(crate) fn configure(socket: &TcpStream, bbr: bool) -> SenderPath {
                 .is_some_and(|info| info.congestion_control.starts_with("bbr")),
         tcp_rtt: info.map(|info| info.rtt),
     };
+
     debug!(
         bbr = path.uses_bbr,
         tcp_rtt_ms = path.tcp_rtt.map(|rtt| rtt.as_secs_f64() * 1e3),

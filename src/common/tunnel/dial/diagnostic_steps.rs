@@ -87,14 +87,17 @@ async fn send_probe_request(
     gateway: &TunnelUrl,
     stream: TlsStream,
 ) -> Result<GatewayResponse, DialError> {
-    let request_failed =
-        |source: hyper::Error| DialError::from_upgrade_error(&gateway.host, source);
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
         .await
-        .map_err(request_failed)?;
+        .map_err(|source| gateway.http_error(source))?;
     let request = gateway.build_request(&[(header::CONNECTION, "close")])?;
+
     let exchange = async {
-        Ok(read_probe_response(sender.send_request(request).await.map_err(request_failed)?).await)
+        let response = sender
+            .send_request(request)
+            .await
+            .map_err(|source| gateway.http_error(source))?;
+        Ok(read_probe_response(response).await)
     };
     let mut exchange = std::pin::pin!(exchange);
     tokio::select! {
@@ -105,9 +108,8 @@ async fn send_probe_request(
 }
 
 async fn read_probe_response(response: Response<Incoming>) -> GatewayResponse {
-    let header = |name: &str| Some(response.headers().get(name)?.to_str().ok()?.to_owned());
-    let reason = header(REASON_HEADER);
-    let date = header(header::DATE.as_str());
+    let reason = header_text(&response, REASON_HEADER);
+    let date = header_text(&response, header::DATE.as_str());
     let status = response.status().as_u16();
     GatewayResponse {
         status,
@@ -115,4 +117,8 @@ async fn read_probe_response(response: Response<Incoming>) -> GatewayResponse {
         text: read_body_text(response.into_body()).await,
         date,
     }
+}
+
+fn header_text(response: &Response<Incoming>, name: &str) -> Option<String> {
+    Some(response.headers().get(name)?.to_str().ok()?.to_owned())
 }

@@ -21,20 +21,19 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) async fn read_rejection(response: Response<Incoming>) -> DialError {
     let (head, body) = response.into_parts();
     let body = read_body_text(body).await;
-    match head
+
+    // Only a gateway sets this header.
+    let Some(reason) = head
         .headers
         .get(REASON_HEADER)
         .and_then(|reason| reason.to_str().ok())
-    {
-        Some(reason) => {
-            let body = body.replace(char::is_control, " ");
-            DialError::Rejected {
-                status: head.status.as_u16(),
-                reason: reason.to_owned(),
-                body,
-            }
-        }
-        None => DialError::Middlebox(MiddleboxResponse::new(head.status, &body)),
+    else {
+        return DialError::Middlebox(MiddleboxResponse::new(head.status, &body));
+    };
+    DialError::Rejected {
+        status: head.status.as_u16(),
+        reason: reason.to_owned(),
+        body: body.replace(char::is_control, " "),
     }
 }
 

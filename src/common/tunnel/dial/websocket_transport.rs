@@ -84,6 +84,7 @@ impl WebSocketBytes {
             let Some(message) = ready!(self.messages.poll_next_unpin(cx)) else {
                 break;
             };
+
             let message = message.map_err(to_io_error)?;
             if message.is_binary() {
                 self.unread = message.into_payload().into();

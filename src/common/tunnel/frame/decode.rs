@@ -18,9 +18,11 @@ use super::{
 /// Maximum payload of a non-data frame, in bytes. This release needs about 500, and the rest is for
 /// later versions.
 const MAX_CONTROL_PAYLOAD_LEN: usize = 4096;
+/// Length of the offset field of a data frame, in bytes.
+const OFFSET_LEN: usize = 8;
 /// Length of a data frame's header plus its offset field, in bytes. The decoder needs both before
 /// it can return any data.
-const DATA_HEADER_LEN: usize = HEADER_LEN + 8;
+const DATA_HEADER_LEN: usize = HEADER_LEN + OFFSET_LEN;
 
 /// A malformed frame. Every decode error closes the tunnel.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -129,11 +131,13 @@ impl FrameDecoder {
                     return Ok(None);
                 }
             }
+
             if let Some(rest) = &mut self.data {
                 let len = self.chunk.len().min(rest.remaining);
                 if len == 0 && rest.remaining > 0 {
                     return Ok(None);
                 }
+
                 let frame = Frame::Data {
                     session: rest.session,
                     offset: rest.offset,
@@ -146,6 +150,7 @@ impl FrameDecoder {
                 }
                 return Ok(Some(frame));
             }
+
             if !self.buffer_up_to(HEADER_LEN) {
                 return Ok(None);
             }
@@ -154,6 +159,7 @@ impl FrameDecoder {
                 self.partial.clear();
                 continue;
             }
+
             let head = FrameHeader::parse(&self.partial)?;
             let needed = if head.kind == FrameType::Data {
                 DATA_HEADER_LEN
@@ -163,13 +169,14 @@ impl FrameDecoder {
             if !self.buffer_up_to(needed) {
                 return Ok(None);
             }
+
             let mut payload = &self.partial[HEADER_LEN..];
             if head.kind == FrameType::Data {
                 let offset = payload.get_u64();
                 self.data = Some(PartialData {
                     session: head.session,
                     offset,
-                    remaining: head.length - 8,
+                    remaining: head.length - OFFSET_LEN,
                 });
                 self.partial.clear();
                 continue;
@@ -224,32 +231,37 @@ impl FrameHeader {
         let reserved = bytes.get_u16();
         let length = bytes.get_u32();
         let session = bytes.get_u64();
+
         if flags != 0 {
             return Err(DecodeError::Flags { frame, flags });
         }
         if reserved != 0 {
             return Err(DecodeError::Reserved { frame, reserved });
         }
+
         let max = if kind == FrameType::Data {
-            MAX_DATA_LEN + 8
+            MAX_DATA_LEN + OFFSET_LEN
         } else {
             MAX_CONTROL_PAYLOAD_LEN
         } as u32;
         if length > max {
             return Err(DecodeError::Oversize { frame, length, max });
         }
-        match (is_tunnel_level(kind), session) {
-            (true, 1..) => return Err(DecodeError::SessionUnexpected { frame, session }),
-            (false, 0) => return Err(DecodeError::SessionMissing { frame }),
-            _ => {}
+
+        if is_tunnel_level(kind) && session != 0 {
+            return Err(DecodeError::SessionUnexpected { frame, session });
         }
-        if kind == FrameType::Data && length <= 8 {
+        if !is_tunnel_level(kind) && session == 0 {
+            return Err(DecodeError::SessionMissing { frame });
+        }
+        if kind == FrameType::Data && length as usize <= OFFSET_LEN {
             // Empty data frames would let a peer cause work without making progress.
             return Err(DecodeError::Truncated {
                 frame,
                 field: "bytes",
             });
         }
+
         Ok(Self {
             kind,
             length: length as usize,
@@ -280,35 +292,10 @@ fn parse(head: &FrameHeader, payload: &[u8]) -> Result<Frame, DecodeError> {
     let f = &mut FieldReader::new(head.kind.into_str(), payload);
     Ok(match head.kind {
         FrameType::Hello => Frame::Hello(f.read_hello()?),
-        FrameType::Open => {
-            let kind = f.read_code("kind", SessionKind::from_repr)?;
-            let deadline = Duration::from_millis(f.u32("deadline")?.into());
-            let min_revision = f.u64("min_revision")?;
-            let trace = f.read_array("trace")?;
-            let span = f.read_array("span")?;
-            let name = f.read_short_string("name", MAX_NAME_LEN)?;
-            let caller = f.read_short_string("caller", MAX_CALLER_ADDRESS_LEN)?;
-            let Extensions {
-                caller_name,
-                preface,
-                public_id,
-                offers_compression,
-            } = f.read_extensions()?;
-            let request = OpenRequest {
-                kind,
-                name,
-                deadline,
-                min_revision,
-                trace,
-                span,
-                caller,
-                caller_name,
-                preface,
-                public_id,
-                offers_compression,
-            };
-            Frame::Open { session, request }
-        }
+        FrameType::Open => Frame::Open {
+            session,
+            request: parse_open(f)?,
+        },
         FrameType::OpenAck => Frame::OpenAck {
             session,
             result: OpenResult::from_code(f.u8("result")?),
@@ -380,5 +367,35 @@ fn parse(head: &FrameHeader, payload: &[u8]) -> Result<Frame, DecodeError> {
             detail: f.read_detail()?,
         },
         FrameType::Handover => Frame::Handover,
+    })
+}
+
+fn parse_open(f: &mut FieldReader<'_>) -> Result<OpenRequest, DecodeError> {
+    let kind = f.read_code("kind", SessionKind::from_repr)?;
+    let deadline = Duration::from_millis(f.u32("deadline")?.into());
+    let min_revision = f.u64("min_revision")?;
+    let trace = f.read_array("trace")?;
+    let span = f.read_array("span")?;
+    let name = f.read_short_string("name", MAX_NAME_LEN)?;
+    let caller = f.read_short_string("caller", MAX_CALLER_ADDRESS_LEN)?;
+    let Extensions {
+        caller_name,
+        preface,
+        public_id,
+        offers_compression,
+    } = f.read_extensions()?;
+
+    Ok(OpenRequest {
+        kind,
+        name,
+        deadline,
+        min_revision,
+        trace,
+        span,
+        caller,
+        caller_name,
+        preface,
+        public_id,
+        offers_compression,
     })
 }

@@ -13,6 +13,7 @@ use super::{
 pub fn encode(frame: &Frame, out: &mut BytesMut) {
     let start = out.len();
     put_header(out, frame.frame_type(), frame.session(), 0);
+
     match frame {
         Frame::Hello(hello) => {
             out.put_u16(hello.version_min);
@@ -96,6 +97,8 @@ pub fn encode(frame: &Frame, out: &mut BytesMut) {
         }
         Frame::Handover => {}
     }
+
+    // The length is known only now, and replaces the 0 in the header.
     let length = (out.len() - start - HEADER_LEN) as u32;
     out[start + 4..start + 8].copy_from_slice(&length.to_be_bytes());
 }
@@ -141,6 +144,7 @@ fn put_open(out: &mut BytesMut, request: &OpenRequest) {
     out.put_u64(request.min_revision);
     out.put_slice(&request.trace);
     out.put_slice(&request.span);
+
     for (text, max) in [
         (&request.name, MAX_NAME_LEN),
         (&request.caller, MAX_CALLER_ADDRESS_LEN),
@@ -149,6 +153,7 @@ fn put_open(out: &mut BytesMut, request: &OpenRequest) {
         out.put_u8(text.len() as u8);
         out.put_slice(text.as_bytes());
     }
+
     if !request.caller_name.is_empty() {
         let name = truncate_utf8(&request.caller_name, MAX_CALLER_NAME_LEN);
         put_extension(out, extension_type_codes::CALLER_NAME, name.as_bytes());

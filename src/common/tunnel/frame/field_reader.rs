@@ -52,6 +52,7 @@ impl<'a> FieldReader<'a> {
         if !hello.is_version_supported() {
             return Ok(hello);
         }
+
         Ok(Hello {
             features: self.u64("features")?,
             boot_id: self.u64("boot_id")?,

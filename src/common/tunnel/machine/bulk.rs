@@ -98,6 +98,7 @@ impl BulkSenders {
         if !self.is_path_wide || self.base_rtt.is_none_or(|rtt| rtt < MIN_WAN_RTT) {
             return false;
         }
+
         let before = self.count();
         if !is_bulk_sender(entry) {
             // Under load, a transfer keeps its place between two bursts.
@@ -113,14 +114,16 @@ impl BulkSenders {
                     is_active: true,
                 },
             );
-            self.is_loaded = self.is_loaded
-                || self
+            if !self.is_loaded {
+                let total: u64 = self
                     .senders
                     .values()
                     .map(|sender| sender.unacknowledged)
-                    .sum::<u64>()
-                    >= LOAD_THRESHOLD;
+                    .sum();
+                self.is_loaded = total >= LOAD_THRESHOLD;
+            }
         }
+
         self.count() > before
     }
 

@@ -105,12 +105,14 @@ impl Bundle {
         if !self.config.resume_timeout.is_zero() {
             tunnel.enable_resumption();
         }
+
         self.next_key += 1;
         let key = TunnelKey(self.next_key);
         if tunnel.is_bulk() {
             self.join_bulk(key, tunnel, now);
             return key;
         }
+
         let is_abandoned = self.abandoned.is_abandoned_by_peer(tunnel.connection_seq());
         self.tunnels.insert(key, tunnel);
         if is_abandoned {
@@ -176,29 +178,33 @@ impl Bundle {
             self.distribute_segments(Some(now));
             return result;
         }
-        let opened = if let Frame::Open { session, .. } = frame {
-            Some(session)
-        } else {
-            None
+
+        let opened = match frame {
+            Frame::Open { session, .. } => Some(session),
+            _ => None,
         };
-        if let Some(session) =
-            opened.filter(|id| self.role == TunnelRole::Agent && self.has_session(*id))
+        // A tunnel knows only its own sessions, so it cannot detect an ID that another one has.
+        if let Some(session) = opened
+            && self.role == TunnelRole::Agent
+            && self.has_session(session)
         {
-            let error = ProtocolError::SessionReused { session };
             if self.tunnels.get(&key).is_none_or(Tunnel::is_ended) {
                 return Ok(());
             }
+            let error = ProtocolError::SessionReused { session };
             self.with_tunnel(key, now, |tunnel| tunnel.close_with_protocol_error(&error));
             return Err(error);
         }
+
         let result = self
             .with_tunnel(key, now, |tunnel| tunnel.handle_frame(frame, now))
             .unwrap_or(Ok(()));
-        if let Some(id) = opened.filter(|id| {
-            self.tunnels
+        if let Some(id) = opened
+            && self
+                .tunnels
                 .get(&key)
-                .is_some_and(|tunnel| tunnel.has_session(*id))
-        }) {
+                .is_some_and(|tunnel| tunnel.has_session(id))
+        {
             self.offered.insert(id);
             self.session_tunnels.insert(id, key);
         }

@@ -114,6 +114,12 @@ pub struct OpenRejection {
     pub detail: &'static str,
 }
 
+impl OpenRejection {
+    pub(super) fn new(result: OpenResult, detail: &'static str) -> Self {
+        Self { result, detail }
+    }
+}
+
 /// The result of [`Tunnel::recv`](super::Tunnel::recv).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RecvOutcome {

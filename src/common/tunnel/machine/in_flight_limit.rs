@@ -149,11 +149,10 @@ impl InFlightLimit {
                 interval = interval.max(ping.send_time);
             }
         }
-        let delivered_in =
-            |time: Duration| (delivered as f64 * time.div_duration_f64(interval)) as u64;
+
         let proven = delivered * MAX_THIN_GROWTH;
         let horizon = (min_rtt * 2 + MAX_QUEUE_DELAY).min(MAX_HORIZON);
-        self.is_wide |= delivered_in(horizon).min(proven) >= WIDE_LIMIT;
+        self.is_wide |= scale(delivered, interval, horizon).min(proven) >= WIDE_LIMIT;
         if self.is_wide {
             // Without a queue, the sender may just have had little to send, so the old limit only
             // fades.
@@ -162,7 +161,9 @@ impl InFlightLimit {
             } else {
                 0
             };
-            self.limit = delivered_in(horizon).max(remembered).max(MIN_WIDE_LIMIT);
+            self.limit = scale(delivered, interval, horizon)
+                .max(remembered)
+                .max(MIN_WIDE_LIMIT);
             return;
         }
 
@@ -170,19 +171,26 @@ impl InFlightLimit {
         if rtt < self.base_rtt || self.limit == PACKET_LEN && delivered <= 2 * PACKET_LEN {
             self.base_rtt = rtt;
         }
+
         let horizon = (self.base_rtt + MAX_QUEUE_DELAY).min(MAX_THIN_HORIZON);
         let remembered = if rtt <= horizon {
             self.limit
         } else {
             self.limit / 2
         };
+
         // With a constant added, tunnels and directions converge to equal shares.
         let increase = (delivered / 8).min(PACKET_LEN);
-        self.limit = (delivered_in(horizon) + increase)
+        self.limit = (scale(delivered, interval, horizon) + increase)
             .min(proven)
             .max(remembered)
             .max(PACKET_LEN);
     }
+}
+
+/// Returns the bytes that a path delivers in `horizon`, if it has `delivered` some in `interval`.
+fn scale(delivered: u64, interval: Duration, horizon: Duration) -> u64 {
+    (delivered as f64 * horizon.div_duration_f64(interval)) as u64
 }
 
 #[cfg(test)]

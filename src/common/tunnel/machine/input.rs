@@ -52,6 +52,7 @@ impl Tunnel {
         {
             return Err(ProtocolError::BeforeHello(frame.name()));
         }
+
         // On a slow path, the peer is not suspect yet.
         if self.keepalive.is_stalled(now) {
             self.reset_sessions_that_forbid_delay();
@@ -59,13 +60,14 @@ impl Tunnel {
         if self.keepalive.handle_frame_received(now) {
             self.events.push_back(TunnelEvent::Recovered);
         }
+
         let name = frame.name();
         if let Some(link) = &mut self.bulk_link
             && link.handle_frame(&frame)?
         {
             return Ok(());
         }
-        let is_unordered = self.supports_bulk();
+
         match frame {
             Frame::Hello(hello) => self.receive_hello(hello, now)?,
             Frame::Open { session, request } => self.receive_open(session, request)?,
@@ -82,54 +84,13 @@ impl Tunnel {
                 session,
                 offset,
                 bytes,
-            } => {
-                let Some(entry) = self.established_session(session, name)? else {
-                    return Ok(());
-                };
-                let violation = |source| ProtocolError::Session { session, source };
-                let had_fin = entry.session.recv.has_received_fin();
-                match is_unordered {
-                    true => entry
-                        .session
-                        .handle_unordered_data(offset, bytes)
-                        .map_err(violation)?,
-                    false => entry
-                        .session
-                        .handle_data(offset, bytes)
-                        .map_err(violation)?,
-                }
-                // After the fin, only duplicates are accepted.
-                if !had_fin {
-                    self.wake_reader(session);
-                }
-            }
+            } => self.receive_data(session, offset, bytes, name)?,
             Frame::Credit {
                 session,
                 consumed,
                 window,
-            } => {
-                let Some(entry) = self.established_session(session, name)? else {
-                    return Ok(());
-                };
-                let result = entry.session.handle_credit(consumed, window);
-                result.map_err(|source| ProtocolError::Session { session, source })?;
-                self.schedule_send(session, Lane::Bulk);
-                self.wake_writer(session);
-                self.remove_if_complete(session);
-            }
-            Frame::Fin { session, offset } => {
-                let Some(entry) = self.established_session(session, name)? else {
-                    return Ok(());
-                };
-                let result = match is_unordered {
-                    true => entry.session.handle_unordered_fin(offset),
-                    false => entry.session.recv.handle_fin(offset),
-                };
-                result.map_err(|source| ProtocolError::Session { session, source })?;
-                self.wake_reader(session);
-                self.schedule_credit(session, now);
-                self.remove_if_complete(session);
-            }
+            } => self.receive_credit(session, consumed, window, name)?,
+            Frame::Fin { session, offset } => self.receive_fin(session, offset, name, now)?,
             Frame::Reset {
                 session,
                 reason,
@@ -148,37 +109,12 @@ impl Tunnel {
                     });
                 }
             }
-            Frame::Ping { nonce } => {
-                self.lanes.push_pong(nonce);
-                if self.role == TunnelRole::Agent && self.in_flight.is_empty() {
-                    self.keepalive.defer_to_peer_ping(now);
-                }
-            }
-            Frame::Pong { nonce, clock_us } => {
-                self.confirm_drain(nonce);
-                if let Some(rtt) = self.keepalive.handle_pong(nonce, now)
-                    && !self.is_bulk()
-                {
-                    self.in_flight
-                        .handle_pong(nonce, rtt, self.keepalive.min_rtt().unwrap_or(rtt));
-                    self.ping_to_confirm_data();
-                    self.bulk_senders.is_path_wide = self.in_flight.is_path_wide();
-                    self.bulk_senders.record_rtt(rtt, is_unordered);
-                    if let Some(clock_us) = clock_us {
-                        self.measure_queue_delay(clock_us, rtt, now);
-                    }
-                    self.events.push_back(TunnelEvent::RoundTrip { rtt });
-                }
-            }
+            Frame::Ping { nonce } => self.receive_ping(nonce, now),
+            Frame::Pong { nonce, clock_us } => self.receive_pong(nonce, clock_us, now),
             Frame::Drain {
                 deadline_ms,
                 detail,
-            } => {
-                self.peer_draining = true;
-                let deadline = Duration::from_millis(deadline_ms.into());
-                self.events
-                    .push_back(TunnelEvent::PeerDraining { deadline, detail });
-            }
+            } => self.receive_drain(deadline_ms, detail),
             Frame::Handover => self.events.push_back(TunnelEvent::PeerHandedOver),
             Frame::Close { reason, detail } => {
                 self.terminate(reason, &reason.explain(detail), true, false)
@@ -197,19 +133,19 @@ impl Tunnel {
                 .push(BundleEvent::Abandon { connection_seq }),
             Frame::ResumeDone { connection_seq } => self.receive_resume_done(connection_seq)?,
             Frame::BulkDemand { connections } => {
-                if is_unordered {
+                if self.supports_bulk() {
                     self.bundle_events
                         .push(BundleEvent::BulkDemand { connections });
                 }
             }
             Frame::BulkAck { .. } => return Err(ProtocolError::ConnectionKind(name)),
         }
-        match self.lanes.control_len() {
-            count if count > self.config.max_control_queue => {
-                Err(ProtocolError::ControlQueueFull { count })
-            }
-            _ => Ok(()),
+
+        let count = self.lanes.control_len();
+        if count > self.config.max_control_queue {
+            return Err(ProtocolError::ControlQueueFull { count });
         }
+        Ok(())
     }
 
     fn receive_hello(&mut self, hello: Hello, now: Instant) -> Result<(), ProtocolError> {
@@ -226,6 +162,7 @@ impl Tunnel {
             self.terminate(CloseReason::VersionMismatch, &detail, false, true);
             return Ok(());
         }
+
         for (field, value, min) in [
             ("window", hello.window, MIN_WINDOW),
             ("max_frame", hello.max_frame, MIN_MAX_FRAME),
@@ -234,6 +171,7 @@ impl Tunnel {
                 return Err(ProtocolError::Hello { field, value, min });
             }
         }
+
         self.peer = Some(hello);
         if hello.is_bulk_connection() || self.hello.is_bulk_connection() {
             self.bulk_link = Some(Box::default());
@@ -251,6 +189,7 @@ impl Tunnel {
         if session <= self.last_opened {
             return Err(ProtocolError::SessionReused { session });
         }
+
         self.last_opened = session;
         if request.kind == SessionKind::Resource && self.drain.is_some() {
             self.queue_open_rejection(session, OpenResult::Draining, "the agent is draining");
@@ -285,6 +224,7 @@ impl Tunnel {
         if !matches!(entry.phase, SessionPhase::Opening { .. }) {
             return Err(ProtocolError::DuplicateAck { session });
         }
+
         if result == OpenResult::Ok {
             entry.session.handle_window(window);
             self.set_phase(session, SessionPhase::Open);
@@ -293,12 +233,121 @@ impl Tunnel {
         } else {
             self.remove_session(session);
         }
+
         self.events.push_back(TunnelEvent::Opened {
             session,
             result,
             detail: result.explain(detail),
         });
         Ok(())
+    }
+
+    fn receive_data(
+        &mut self,
+        session: u64,
+        offset: u64,
+        bytes: Bytes,
+        frame_name: &'static str,
+    ) -> Result<(), ProtocolError> {
+        // With bulk connections, other data of the session may take another path.
+        let is_unordered = self.supports_bulk();
+        let Some(entry) = self.established_session(session, frame_name)? else {
+            return Ok(());
+        };
+
+        let had_fin = entry.session.recv.has_received_fin();
+        let result = if is_unordered {
+            entry.session.handle_unordered_data(offset, bytes)
+        } else {
+            entry.session.handle_data(offset, bytes)
+        };
+        result.map_err(|source| ProtocolError::Session { session, source })?;
+
+        // After the fin, only duplicates are accepted.
+        if !had_fin {
+            self.wake_reader(session);
+        }
+        Ok(())
+    }
+
+    fn receive_credit(
+        &mut self,
+        session: u64,
+        consumed: u64,
+        window: u32,
+        frame_name: &'static str,
+    ) -> Result<(), ProtocolError> {
+        let Some(entry) = self.established_session(session, frame_name)? else {
+            return Ok(());
+        };
+        let result = entry.session.handle_credit(consumed, window);
+        result.map_err(|source| ProtocolError::Session { session, source })?;
+
+        self.schedule_send(session, Lane::Bulk);
+        self.wake_writer(session);
+        self.remove_if_complete(session);
+        Ok(())
+    }
+
+    fn receive_fin(
+        &mut self,
+        session: u64,
+        offset: u64,
+        frame_name: &'static str,
+        now: Instant,
+    ) -> Result<(), ProtocolError> {
+        let is_unordered = self.supports_bulk();
+        let Some(entry) = self.established_session(session, frame_name)? else {
+            return Ok(());
+        };
+
+        let result = if is_unordered {
+            entry.session.handle_unordered_fin(offset)
+        } else {
+            entry.session.recv.handle_fin(offset)
+        };
+        result.map_err(|source| ProtocolError::Session { session, source })?;
+
+        self.wake_reader(session);
+        self.schedule_credit(session, now);
+        self.remove_if_complete(session);
+        Ok(())
+    }
+
+    fn receive_ping(&mut self, nonce: u64, now: Instant) {
+        self.lanes.push_pong(nonce);
+        if self.role == TunnelRole::Agent && self.in_flight.is_empty() {
+            self.keepalive.defer_to_peer_ping(now);
+        }
+    }
+
+    fn receive_pong(&mut self, nonce: u64, clock_us: Option<u64>, now: Instant) {
+        self.confirm_drain(nonce);
+        let Some(rtt) = self.keepalive.handle_pong(nonce, now) else {
+            return;
+        };
+        if self.is_bulk() {
+            return;
+        }
+
+        self.in_flight
+            .handle_pong(nonce, rtt, self.keepalive.min_rtt().unwrap_or(rtt));
+        self.ping_to_confirm_data();
+
+        let supports_bulk = self.supports_bulk();
+        self.bulk_senders.is_path_wide = self.in_flight.is_path_wide();
+        self.bulk_senders.record_rtt(rtt, supports_bulk);
+        if let Some(clock_us) = clock_us {
+            self.measure_queue_delay(clock_us, rtt, now);
+        }
+        self.events.push_back(TunnelEvent::RoundTrip { rtt });
+    }
+
+    fn receive_drain(&mut self, deadline_ms: u32, detail: String) {
+        self.peer_draining = true;
+        let deadline = Duration::from_millis(deadline_ms.into());
+        self.events
+            .push_back(TunnelEvent::PeerDraining { deadline, detail });
     }
 
     fn receive_reset(
@@ -311,6 +360,7 @@ impl Tunnel {
         let Some(entry) = self.sessions.get(&session) else {
             return self.check_was_opened(session, "reset");
         };
+
         let premature = entry.phase != SessionPhase::Open;
         let released = entry.released;
         self.remove_session(session);
@@ -323,6 +373,7 @@ impl Tunnel {
                 by_peer: true,
             });
         }
+
         if premature {
             self.count_premature_reset(now)
         } else {
@@ -459,6 +510,7 @@ impl Tunnel {
             self.emit_reset(id, ResetReason::Internal, "invalid resume offset", true);
             return;
         }
+
         entry.session.move_to_budget(self.budget.clone());
         let offered = entry.phase == SessionPhase::Offered;
         let result = if offered {
@@ -466,6 +518,7 @@ impl Tunnel {
         } else {
             ResumeResult::Ok
         };
+
         let point = entry.session.recv.resume_point();
         self.insert_session(id, entry);
         self.lanes.push_control(Frame::ResumeAck {
@@ -540,6 +593,7 @@ impl Tunnel {
         let SessionPhase::Resuming { opening } = entry.phase else {
             return Err(ProtocolError::DuplicateAck { session });
         };
+
         match (result, opening) {
             (ResumeResult::Ok | ResumeResult::Pending, _) => {
                 entry
@@ -556,16 +610,18 @@ impl Tunnel {
                     }
                     _ => SessionPhase::Open,
                 };
+
                 self.set_phase(session, next);
+
+                // The open was accepted, but its acknowledgment was lost with the old tunnel.
                 if next == SessionPhase::Open && opening.is_some() {
-                    let result = OpenResult::Ok;
-                    let detail = String::new();
                     self.events.push_back(TunnelEvent::Opened {
                         session,
-                        result,
-                        detail,
+                        result: OpenResult::Ok,
+                        detail: String::new(),
                     });
                 }
+
                 self.events.push_back(TunnelEvent::Resumed { session });
                 self.continue_after_resume(session, now);
             }
@@ -687,13 +743,9 @@ impl Tunnel {
     }
 
     fn expire_opens(&mut self, now: Instant) {
-        while let Some((_, session)) = self
-            .open_deadlines
-            .first()
-            .copied()
-            .filter(|(at, _)| now >= *at + self.slack())
+        while let Some(&(deadline, session)) = self.open_deadlines.first()
+            && now >= deadline + self.slack()
         {
-            let detail = "no response to the session request".to_owned();
             let reset = Frame::Reset {
                 session,
                 reason: ResetReason::CallerDisconnected,
@@ -704,7 +756,7 @@ impl Tunnel {
             self.events.push_back(TunnelEvent::Opened {
                 session,
                 result: OpenResult::AgentTimeout,
-                detail,
+                detail: "no response to the session request".to_owned(),
             });
         }
     }
@@ -725,13 +777,13 @@ impl Tunnel {
     }
 
     fn expire_drain(&mut self, now: Instant) {
-        let Some(drain) = self
-            .drain
-            .as_mut()
-            .filter(|drain| !drain.done && now >= drain.deadline)
-        else {
+        let Some(drain) = &mut self.drain else {
             return;
         };
+        if drain.done || now < drain.deadline {
+            return;
+        }
+
         // Set first, so that the resets below do not also emit `Drained`.
         drain.done = true;
         let ids = self.resource_session_ids();

@@ -142,10 +142,17 @@ impl Keepalive {
         let (_, at) = self.outstanding.remove(index)?;
         self.outstanding.drain(..index);
         let rtt = now.saturating_duration_since(at);
+
         // An outage does not make a fast path slow, and must not delay the detection of the next one.
         let spans_stall = self.recovered_at.is_some_and(|recovered| at < recovered);
-        let sample = |old: Duration| if spans_stall { rtt.min(old * 4) } else { rtt };
-        self.rtt = Some(self.rtt.map_or(rtt, |old| (old * 7 + sample(old)) / 8));
+        self.rtt = Some(match self.rtt {
+            Some(old) => {
+                let sample = if spans_stall { rtt.min(old * 4) } else { rtt };
+                (old * 7 + sample) / 8
+            }
+            None => rtt,
+        });
+
         if self.min_rtt.is_none_or(|(min, at)| {
             rtt <= min || now.saturating_duration_since(at) > MIN_RTT_WINDOW
         }) {

@@ -84,9 +84,10 @@ impl SendQueues {
 
     /// The sessions whose open or resume frame is still queued.
     pub(super) fn unsent_opens_and_resumes(&self) -> impl Iterator<Item = u64> {
-        let is_request =
-            |frame: &&Frame| matches!(frame, Frame::Open { .. } | Frame::Resume { .. });
-        self.control.iter().filter(is_request).map(Frame::session)
+        self.control
+            .iter()
+            .filter(|frame| matches!(frame, Frame::Open { .. } | Frame::Resume { .. }))
+            .map(Frame::session)
     }
 
     /// The sessions whose open frame is still queued.
@@ -102,24 +103,21 @@ impl SendQueues {
     /// close frame does.
     pub(super) fn clear_for_close(&mut self, max_kept: usize) {
         let unknown_to_peer: BTreeSet<u64> = self.unsent_opens_and_resumes().collect();
-        let queued = std::mem::take(&mut self.control);
-        let is_termination = |frame: &Frame| match frame {
-            Frame::Reset { session, .. } => !unknown_to_peer.contains(session),
-            Frame::OpenAck { result, .. } => *result != OpenResult::Ok,
-            _ => false,
-        };
-        let control = queued
+        let control = std::mem::take(&mut self.control)
             .into_iter()
-            .filter(is_termination)
+            .filter(|frame| match frame {
+                Frame::Reset { session, .. } => !unknown_to_peer.contains(session),
+                Frame::OpenAck { result, .. } => *result != OpenResult::Ok,
+                _ => false,
+            })
             .take(max_kept)
             .collect();
-        let batch = self.batch;
-        let frames = self.frames;
+
         *self = Self {
             hello: self.hello.take(),
             control,
-            batch,
-            frames,
+            batch: self.batch,
+            frames: self.frames,
             ..Self::default()
         };
     }
@@ -170,6 +168,7 @@ impl Tunnel {
         if self.phase == TunnelPhase::Closed {
             return 0;
         }
+
         let first = out.len();
         self.lanes.batch += 1;
         self.transmit_hello_and_pings(now);
@@ -215,6 +214,7 @@ impl Tunnel {
         if self.bulk_senders.observe(id, entry) {
             self.bundle_events.push(BundleEvent::BulkChanged);
         }
+
         let is_resuming = matches!(entry.phase, SessionPhase::Resuming { .. });
         if is_resuming
             || entry.lane != Lane::None
@@ -222,6 +222,7 @@ impl Tunnel {
         {
             return;
         }
+
         entry.lane = match self.bulk_senders.route(id, entry) {
             BulkRoute::Tunnel => lane,
             BulkRoute::BulkConnection => Lane::Offload,
@@ -249,6 +250,7 @@ impl Tunnel {
             self.in_flight.record_ping(nonce, now);
             self.lanes.encode_frame(&Frame::Ping { nonce });
         }
+
         // A draining peer concludes from a pong that it has received every open.
         if self.peer_draining && self.has_unsent_open_or_resume() {
             return;
@@ -269,6 +271,7 @@ impl Tunnel {
                 return true;
             };
             self.lanes.encode_frame(&frame);
+
             match (frame, &mut self.drain) {
                 (Frame::Open { session, .. } | Frame::OpenAck { session, .. }, _) => {
                     let entry = self.sessions.get(&session);
@@ -301,11 +304,13 @@ impl Tunnel {
         if let Some(received) = link.poll_ack(self.keepalive.min_rtt(), now) {
             self.lanes.encode_frame(&Frame::BulkAck { received });
         }
+
         let mut bytes = 0;
         for _ in 0..MAX_BATCH_FRAMES {
             let Some(segment) = link.poll_segment() else {
                 return;
             };
+
             self.lanes.frames += 1;
             encode_data_header(
                 segment.session,
@@ -315,6 +320,7 @@ impl Tunnel {
             );
             self.lanes.move_encoded_to(out);
             out.extend(segment.chunks);
+
             bytes += segment.len;
             if bytes >= max_bytes {
                 return;
@@ -332,6 +338,7 @@ impl Tunnel {
         };
         let rtt = self.keepalive.min_rtt().map(|rtt| rtt * delay_factor);
         let max_window = self.config.max_window;
+
         while self.lanes.scratch.len() < max_bytes {
             let Some(id) = self.lanes.credits.pop_front() else {
                 return;
@@ -339,6 +346,7 @@ impl Tunnel {
             let Some(entry) = self.sessions.get_mut(&id) else {
                 continue;
             };
+
             entry.credit_scheduled = CreditDue::No;
             let (consumed, window) = entry.session.next_credit(now, rtt, max_window);
             self.lanes.encode_frame(&Frame::Credit {
@@ -377,6 +385,7 @@ impl Tunnel {
         let mut skipped = 0;
         let shares = self.lanes.bulk.len().max(2);
         let share = max_bytes.div_ceil(shares).max(MIN_QUANTUM).min(max_bytes);
+
         // Stop early rather than make a session spend its turn on less than half a share.
         while bytes + share / 2 < max_bytes
             && frames < max_frames
@@ -389,16 +398,16 @@ impl Tunnel {
             let Some(entry) = self.sessions.get_mut(&id) else {
                 continue;
             };
-            match entry.batch {
-                (number, count) if number == batch && count >= FRAMES_PER_SESSION => {
-                    self.lanes.bulk.push_back(id);
-                    skipped += 1;
-                    continue;
-                }
-                (number, count) => {
-                    entry.batch = (batch, if number == batch { count + 1 } else { 1 })
-                }
+
+            let (last_batch, count) = entry.batch;
+            let count = if last_batch == batch { count } else { 0 };
+            if count >= FRAMES_PER_SESSION {
+                self.lanes.bulk.push_back(id);
+                skipped += 1;
+                continue;
             }
+            entry.batch = (batch, count + 1);
+
             // A lone session may use the whole batch.
             let quantum = if self.lanes.bulk.is_empty() {
                 usize::MAX
@@ -423,10 +432,12 @@ impl Tunnel {
             return 0;
         };
         entry.lane = Lane::None;
+
         // The session may have become a bulk sender since it was queued.
         if self.bulk_senders.route(id, entry) != BulkRoute::Tunnel {
             return 0;
         }
+
         let count = entry.session.send.sendable_len().min(max).min(max_frame);
         if count > 0 {
             if entry.kind == SessionKind::Resource {
@@ -442,6 +453,7 @@ impl Tunnel {
             self.lanes.move_encoded_to(out);
             entry.session.send.next_data(count, out);
         }
+
         if entry.session.send.fin_sendable() {
             let offset = entry.session.send.next_fin();
             self.lanes.encode_frame(&Frame::Fin {
@@ -449,6 +461,7 @@ impl Tunnel {
                 offset,
             });
         }
+
         self.wake_writer(id);
         self.remove_if_complete(id);
         count

@@ -134,7 +134,9 @@ impl RecvSide {
         max_fragments: usize,
     ) -> Result<(), SessionViolation> {
         let end = offset.saturating_add(bytes.len() as u64);
-        if let Some(fin) = self.announced_fin().filter(|fin| end > *fin) {
+        if let Some(fin) = self.announced_fin()
+            && end > fin
+        {
             return Err(SessionViolation::AfterFin { fin });
         }
         if end > self.limit {
@@ -146,11 +148,15 @@ impl RecvSide {
         if end <= self.received {
             return Ok(());
         }
+
         let start = offset.max(self.received);
         let reorder = self.reorder.get_or_insert_default();
+
+        // Data that is next in order is accepted at the limit too, or the gaps could never be filled.
         if reorder.run_count() >= max_fragments && start > self.received {
             return Err(SessionViolation::Fragments { max: max_fragments });
         }
+
         bytes.advance((start - offset) as usize);
         reorder.insert(start, bytes);
         Ok(())
@@ -177,6 +183,7 @@ impl RecvSide {
         let Some(reorder) = &mut self.reorder else {
             return false;
         };
+
         let before = (self.received, self.fin);
         while let Some(mut run) = reorder.take_run(self.received) {
             self.received += run.len() as u64;
@@ -184,6 +191,7 @@ impl RecvSide {
                 self.queue.push(chunk);
             }
         }
+
         if reorder.fin == Some(self.received) {
             self.fin = reorder.fin.take();
         }
@@ -294,6 +302,7 @@ impl RecvSide {
                 .paced_growth
                 .saturating_add(step.saturating_sub(read) as u32);
         }
+
         self.credited = self.credit_offset();
         (self.credited, (self.limit - self.consumed) as u32)
     }
@@ -362,6 +371,7 @@ impl RecvSide {
             self.measurement_start = None;
             return;
         }
+
         if self.reorder_span() > u64::from(self.window / 4) {
             self.try_grow_window(2, max_window, budget);
         }
@@ -384,6 +394,7 @@ impl RecvSide {
         let Some(rtt) = rtt.filter(|rtt| elapsed < *rtt * MAX_FILL_RTTS) else {
             return;
         };
+
         for factor in [16, 8, 4, 2]
             .into_iter()
             .skip_while(|factor| *factor > max_growth_factor(elapsed, rtt))

@@ -34,8 +34,11 @@ impl ReorderBuffer {
     /// Stores the bytes that are not buffered yet.
     pub(super) fn insert(&mut self, mut offset: u64, mut bytes: Bytes) {
         while !bytes.is_empty() {
-            let previous = self.runs.range(..=offset).next_back();
-            let previous = previous.map(|(start, run)| (*start, start + run.len() as u64));
+            let previous = self
+                .runs
+                .range(..=offset)
+                .next_back()
+                .map(|(start, run)| (*start, start + run.len() as u64));
             let start = match previous {
                 Some((_, end)) if end > offset => {
                     let count = (end - offset).min(bytes.len() as u64);
@@ -46,6 +49,7 @@ impl ReorderBuffer {
                 Some((start, end)) if end == offset => start,
                 _ => offset,
             };
+
             let gap = self
                 .runs
                 .range(offset..)

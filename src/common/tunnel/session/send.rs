@@ -143,6 +143,7 @@ impl SendSide {
             window,
             finished,
         } = *point;
+
         let ended = received == self.max_sent && self.is_fin_sent();
         let possible = self.acked <= consumed && consumed <= received && received <= self.max_sent;
         if !possible || (finished && !ended) || (!finished && self.fin == FinState::Acknowledged) {
@@ -152,6 +153,7 @@ impl SendSide {
                 sent: self.max_sent,
             });
         }
+
         let freed = self.acknowledge(consumed, window);
         self.seek(received);
         if self.fin == FinState::Sent && !finished {

@@ -50,6 +50,7 @@ async fn copy_bidirectional<S: SocketStream>(
     let mut from = pin!(copy_from_stream(session, read));
     let mut to = pin!(copy_to_stream(session, write));
     let mut reset = pin!(session.wait_for_reset());
+
     let mut read_all = false;
     let mut written_all = false;
     while !(read_all && written_all) {
@@ -89,6 +90,7 @@ async fn copy_from_stream(
             session.finish();
             return Ok(());
         }
+
         read_size = next_read_size(read_size, count);
         session
             .send_bytes(buffer.freeze())
@@ -115,12 +117,16 @@ async fn copy_to_stream(
             })
         });
         written.await.map_err(SpliceOutcome::Socket)?;
+
+        // A layer such as TLS may buffer the data, and no further write may come to push it out.
         write.flush().await.map_err(SpliceOutcome::Socket)?;
+
         if since_yield >= YIELD_AFTER_BYTES {
             since_yield = 0;
             tokio::task::yield_now().await;
         }
     }
+
     match write.shutdown().await {
         // An already closed socket is not an error, because all of its data was written.
         Err(error) if error.kind() != io::ErrorKind::NotConnected => {

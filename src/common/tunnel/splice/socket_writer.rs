@@ -98,11 +98,13 @@ impl SocketWriter {
                 state.has_write_failed = true;
                 return Poll::Ready(Err(SpliceOutcome::Socket(error)));
             }
+
             if copied > MAX_WRITE_SIZE {
                 // Give other sessions a turn.
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
+
             let read = self.session.poll_recv_many(cx, MAX_WRITE_SIZE, unwritten);
             if !ready!(read).map_err(SpliceOutcome::Session)? {
                 return Poll::Ready(Ok(()));

@@ -67,10 +67,13 @@ impl ShortReadGuard {
                 ready = poll_fn(|cx| socket.poll_read_ready(cx)) => return ready.map(|()| ReadWakeup::Readable),
                 () = timer.as_mut() => {}
             }
+
             if std::mem::take(&mut self.read_since_armed) {
                 timer.as_mut().reset(Instant::now() + RECHECK_DELAY);
                 continue;
             }
+
+            // This bypasses tokio, which takes the socket for empty and would not even try to read.
             let mut buffer = vec![0; RECHECK_READ_SIZE];
             match (&*SockRef::from(socket)).read(&mut buffer) {
                 Ok(count) => {

@@ -83,6 +83,7 @@ impl WebSocketDecoder {
                     *self.frame.insert(frame)
                 }
             };
+
             if frame.opcode == Opcode::Binary {
                 if frame.remaining == 0 {
                     self.frame = None;
@@ -90,6 +91,8 @@ impl WebSocketDecoder {
                 }
                 return Ok(self.take_payload(frame).map(WebSocketItem::Payload));
             }
+
+            // Unlike a binary frame, a control frame is returned whole.
             if !self.buffer_up_to(frame.remaining as usize) {
                 return Ok(None);
             }
@@ -129,6 +132,7 @@ impl WebSocketDecoder {
         let second = self.partial[1];
         let fin = first & 0x80 != 0;
         let masked = second & 0x80 != 0;
+
         if first & 0x70 != 0 {
             return Err(WebSocketError::Reserved(first & 0x70));
         }
@@ -139,6 +143,7 @@ impl WebSocketDecoder {
             (WebSocketSide::Client, true) => return Err(WebSocketError::Masked),
             _ => {}
         }
+
         let length_len = match second & 0x7f {
             126 => 2,
             127 => 8,
@@ -147,6 +152,7 @@ impl WebSocketDecoder {
         if !self.buffer_up_to(2 + length_len + if masked { 4 } else { 0 }) {
             return Ok(None);
         }
+
         let mut rest = &self.partial[2..];
         let (remaining, shortest) = match length_len {
             2 => (u64::from(rest.get_u16()), 126),
@@ -159,6 +165,7 @@ impl WebSocketDecoder {
             [0; 4]
         };
         self.partial.clear();
+
         if remaining < shortest {
             return Err(WebSocketError::NonMinimalLength(remaining));
         }
@@ -188,6 +195,7 @@ impl WebSocketDecoder {
             (Opcode::Binary, Some(_)) => return Err(WebSocketError::InterleavedMessage),
             (_, before) => before.unwrap_or(0),
         };
+
         let message = before.saturating_add(len);
         if message > MAX_MESSAGE_LEN {
             return Err(WebSocketError::TooLong);

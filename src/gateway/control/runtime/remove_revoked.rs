@@ -30,7 +30,6 @@ use crate::GatewayKey;
 /// How long to wait before a removal is proposed again. Even after a success, the voters may not
 /// all report it.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
-/// The author of removals in the audit log.
 
 /// Periodically removes revoked members from all groups.
 #[derive(Debug)]

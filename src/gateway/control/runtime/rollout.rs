@@ -44,6 +44,10 @@ use crate::timeouts::RolloutTimeouts;
 
 /// The key of the rollout in the store's settings.
 const SETTING: &str = "rollout";
+/// Maximum number of groups in which one round tries to start an update.
+const MAX_GROUPS_PER_ROUND: usize = 100;
+/// Maximum length of the reason for a failure in the log and the audit log.
+const MAX_REASON_BYTES: usize = 300;
 
 /// Reads the rollout from the store.
 ///
@@ -245,7 +249,7 @@ impl RolloutTask {
 
         let Attempt { agent, version, .. } = attempt;
         let result = state.into_str();
-        let reason = warren_core::message_formatting::truncate(reason, 300);
+        let reason = warren_core::message_formatting::truncate(reason, MAX_REASON_BYTES);
         let outcome = match state {
             UpdateState::Installed => "ok".to_owned(),
             _ => format!("{result}: {reason}"),
@@ -285,7 +289,7 @@ impl RolloutTask {
             .iter()
             .copied()
             .filter(|group| self.is_due(&rollout, *group))
-            .sample(&mut rand::rng(), 100);
+            .sample(&mut rand::rng(), MAX_GROUPS_PER_ROUND);
         for group in due {
             let rollout = self.registry.health().rollout();
             let customer = self.registry.directory().customer(group);

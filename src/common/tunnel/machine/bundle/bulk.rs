@@ -29,7 +29,10 @@ use super::{
 };
 use crate::{
     frame::{CloseReason, Frame, MAX_DATA_LEN},
-    machine::{PACKET_PAYLOAD_SIZE, ProtocolError, Tunnel, TunnelRole, bulk::Offload},
+    machine::{
+        PACKET_PAYLOAD_SIZE, ProtocolError, Tunnel, TunnelRole,
+        bulk::{BulkSenders, Offload},
+    },
 };
 
 /// Time between two reviews of the load.
@@ -141,11 +144,13 @@ impl Bundle {
     /// How many bulk connections the bundle has and needs. A change also modifies its tunnels: see
     /// [`Self::take_modified_tunnels`].
     pub fn bulk_counts(&self) -> BulkCounts {
-        let counts = |pool: &BulkPool| BulkCounts {
+        let Some(pool) = &self.bulk else {
+            return BulkCounts::default();
+        };
+        BulkCounts {
             wanted: pool.wanted,
             open: pool.connections.len(),
-        };
-        self.bulk.as_deref().map(counts).unwrap_or_default()
+        }
     }
 
     pub(super) fn join_bulk(&mut self, key: TunnelKey, mut connection: Tunnel, now: Instant) {
@@ -178,6 +183,7 @@ impl Bundle {
     ) -> Result<(), ProtocolError> {
         self.with_tunnel(key, now, |tunnel| tunnel.handle_frame(frame.clone(), now))
             .unwrap_or(Ok(()))?;
+
         let Some(pool) = &mut self.bulk else {
             return Ok(());
         };
@@ -185,6 +191,7 @@ impl Bundle {
         let Some(window) = pool.connections.get_mut(&key) else {
             return Ok(());
         };
+
         let result = match frame {
             Frame::Data {
                 session,
@@ -204,6 +211,7 @@ impl Bundle {
             }
             _ => Ok(()),
         };
+
         if let Err(error) = &result {
             self.with_tunnel(key, now, |tunnel| tunnel.close_with_protocol_error(error));
         }
@@ -232,11 +240,13 @@ impl Bundle {
                 session,
             });
         }
+
         let result = match key.and_then(|key| self.tunnels.get_mut(&key)) {
             Some(tunnel) => tunnel.receive_bulk_data(session, offset, bytes),
-            None => self.parked.get_mut(session).map_or(Ok(()), |entry| {
-                entry.session.handle_bulk_data(offset, bytes)
-            }),
+            None => match self.parked.get_mut(session) {
+                Some(entry) => entry.session.handle_bulk_data(offset, bytes),
+                None => Ok(()),
+            },
         };
         if let Some(key) = key {
             mark_modified(&mut self.modified, key);
@@ -294,7 +304,12 @@ impl Bundle {
         let Some(pool) = &mut self.bulk else {
             return false;
         };
-        let carriers = self.tunnels.iter().filter(|(_, it)| it.carries_sessions());
+
+        // Senders that wait for a bulk connection come first, and the tunnels take turns.
+        let carriers = self
+            .tunnels
+            .iter()
+            .filter(|(_, tunnel)| tunnel.carries_sessions());
         let senders = carriers.filter_map(|(source, tunnel)| {
             let is_shared = tunnel.bulk_senders.waiting.is_empty();
             Some((*source, tunnel.next_bulk_sender(may_share)?, is_shared))
@@ -333,10 +348,8 @@ impl Bundle {
         if let Some(limit) = &mut pool.queue_limit {
             limit.record_in_flight(in_flight);
         }
-        if let Some(link) = self
-            .tunnels
-            .get_mut(&key)
-            .and_then(|it| it.bulk_link.as_mut())
+        if let Some(connection) = self.tunnels.get_mut(&key)
+            && let Some(link) = &mut connection.bulk_link
         {
             link.push_segment(segment);
             mark_modified(&mut self.modified, key);
@@ -346,19 +359,17 @@ impl Bundle {
 
     /// Adapts to a change in the connections or the load. Also due at [`BulkPool::next_update`].
     pub(super) fn update_bulk(&mut self, now: Instant) {
-        let is_loaded = || {
-            self.session_carriers()
-                .any(|tunnel| tunnel.bulk_senders.count() > 0)
-        };
-        if self.bulk.is_none() && !is_loaded() {
+        if self.bulk.is_none() && self.loaded_senders().next().is_none() {
             return;
         }
+
         let mut pool = self.bulk.take().unwrap_or_else(|| BulkPool::new(now));
         pool.rtt = self
             .session_carriers()
             .filter_map(Tunnel::rtt)
             .min()
             .unwrap_or(pool.rtt);
+
         let is_review = pool.next_update() <= now;
         if is_review {
             self.review_load(&mut pool, now);
@@ -366,40 +377,58 @@ impl Bundle {
         self.update_demand(&mut pool, is_review, now);
         self.remove_bulk_connections(&mut pool, now);
 
-        let first_sender = self
-            .session_carriers()
-            .filter_map(|tunnel| tunnel.bulk_senders.first_behind_proxy())
-            .min();
-        let offload = if !pool.connections.is_empty() {
-            pool.wait_deadline = None;
-            match pool.is_warming_up() {
-                true => Offload::WarmingUp(first_sender),
-                false => Offload::All,
-            }
-        } else if let Some(first) = first_sender
-            && now
-                < *pool
-                    .wait_deadline
-                    .get_or_insert(now + (pool.rtt * FIRST_CONNECTION_RTTS).max(UPDATE_INTERVAL))
-        {
-            Offload::AllExcept(first)
-        } else {
-            Offload::None
-        };
+        let offload = self.choose_offload(&mut pool, now);
+
         let is_idle = pool.connections.is_empty() && pool.last_wanted + IDLE_TIMEOUT <= now;
         let mut needs_probe = pool.queue_limit.is_some();
-        for (key, tunnel) in self
-            .tunnels
-            .iter_mut()
-            .filter(|(_, tunnel)| tunnel.carries_sessions())
-        {
+        for (key, tunnel) in &mut self.tunnels {
+            if !tunnel.carries_sessions() {
+                continue;
+            }
+            // Only the first tunnel probes.
             tunnel.set_probing(std::mem::take(&mut needs_probe));
             tunnel.set_offload(offload);
             tunnel.bulk_senders.next_update = (!is_idle).then(|| pool.next_update());
             mark_modified(&mut self.modified, *key);
         }
+
         self.bulk = (!is_idle).then_some(pool);
         self.distribute_segments(Some(now));
+    }
+
+    /// Decides which bulk senders leave their data to the bulk connections.
+    fn choose_offload(&self, pool: &mut BulkPool, now: Instant) -> Offload {
+        let first_sender = self
+            .session_carriers()
+            .filter_map(|tunnel| tunnel.bulk_senders.first_behind_proxy())
+            .min();
+
+        if !pool.connections.is_empty() {
+            pool.wait_deadline = None;
+            return if pool.is_warming_up() {
+                Offload::WarmingUp(first_sender)
+            } else {
+                Offload::All
+            };
+        }
+
+        let Some(first) = first_sender else {
+            return Offload::None;
+        };
+        // The wait for the first connection is limited, because it may never open.
+        let wait = (pool.rtt * FIRST_CONNECTION_RTTS).max(UPDATE_INTERVAL);
+        if now < *pool.wait_deadline.get_or_insert(now + wait) {
+            Offload::AllExcept(first)
+        } else {
+            Offload::None
+        }
+    }
+
+    /// Returns the bulk senders of each tunnel that has any.
+    fn loaded_senders(&self) -> impl Iterator<Item = &BulkSenders> {
+        self.session_carriers()
+            .map(|tunnel| &tunnel.bulk_senders)
+            .filter(|senders| senders.count() > 0)
     }
 
     fn session_carriers(&self) -> impl Iterator<Item = &Tunnel> {
@@ -435,17 +464,16 @@ impl Bundle {
 
     /// Computes the demand, and announces it if it has risen or a review is due.
     fn update_demand(&mut self, pool: &mut BulkPool, is_review: bool, now: Instant) {
-        let loaded = || {
-            self.session_carriers()
-                .map(|tunnel| &tunnel.bulk_senders)
-                .filter(|it| it.count() > 0)
-        };
         let load = BulkLoad {
-            senders: loaded().map(|senders| senders.count()).sum(),
-            tolerates_loss: loaded()
-                .all(|it| it.base_rtt().is_some_and(|rtt| it.path.tolerates_loss(rtt))),
+            senders: self.loaded_senders().map(BulkSenders::count).sum(),
+            tolerates_loss: self.loaded_senders().all(|senders| {
+                senders
+                    .base_rtt()
+                    .is_some_and(|rtt| senders.path.tolerates_loss(rtt))
+            }),
             bytes_per_rtt: pool.bytes_per_rtt,
         };
+
         let max = usize::from(self.config.max_bulk_connections);
         let demand = load.connections().min(max);
         let wanted = demand.max(pool.peer_demand.connections(now).min(max));
@@ -461,6 +489,7 @@ impl Bundle {
                 "demand for bulk connections changed"
             );
         }
+
         if demand > pool.demand || (is_review && demand > 0) {
             // The tunnels may still be draining data from before the first bulk connection.
             let first_connection = pool.connections.keys().next().copied();
@@ -473,11 +502,16 @@ impl Bundle {
                 }
             }
         }
+
         if wanted > 0 {
             pool.last_wanted = now;
         }
         let uses_bbr = demand > 0 && load.tolerates_loss && !pool.connections.is_empty();
-        pool.queue_limit = uses_bbr.then(|| pool.queue_limit.take().unwrap_or_default());
+        if uses_bbr {
+            pool.queue_limit.get_or_insert_default();
+        } else {
+            pool.queue_limit = None;
+        }
         pool.demand = demand;
         pool.wanted = wanted;
     }
@@ -501,15 +535,15 @@ impl Bundle {
                 }
                 mark_modified(&mut self.modified, key);
             }
-            let undelivered = pool
-                .connections
-                .remove(&key)
-                .map(|window| window.undelivered());
-            for (session, offset) in undelivered.unwrap_or_default() {
+
+            let Some(window) = pool.connections.remove(&key) else {
+                continue;
+            };
+            for (session, offset) in window.undelivered() {
                 // A parked session needs nothing: it resumes from the peer's first gap.
-                self.tunnels
-                    .values_mut()
-                    .for_each(|tunnel| tunnel.retransmit_from(session, offset));
+                for tunnel in self.tunnels.values_mut() {
+                    tunnel.retransmit_from(session, offset);
+                }
             }
         }
     }

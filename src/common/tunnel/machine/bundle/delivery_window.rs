@@ -126,6 +126,7 @@ impl DeliveryWindow {
                 sent: self.sent,
             });
         }
+
         let count = received - std::mem::replace(&mut self.delivered, received);
         if received > self.round_start {
             self.rounds = self.rounds.saturating_add(1);
@@ -141,6 +142,7 @@ impl DeliveryWindow {
             .pop_front_if(|segment| segment.end <= received)
             .is_some()
         {}
+
         let weighted = if is_prompt {
             count * PROMPT_WEIGHT
         } else {
@@ -150,6 +152,7 @@ impl DeliveryWindow {
             Some((start, bytes)) if now <= *start + rtt / 4 => *bytes += weighted,
             _ => self.recent.push_back((now, weighted)),
         }
+
         self.limit += weighted;
         self.last_used = now;
         self.expire(rtt, now);

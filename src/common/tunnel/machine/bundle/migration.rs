@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::{ABANDONED_BY_PEER, Bundle, TunnelKey, parked::ParkedSession};
 use crate::{
     frame::{CloseReason, OpenResult, ResetReason, ResumePoint, ResumeResult},
-    machine::{BundleEvent, Liveness, Tunnel, TunnelEvent, TunnelRole},
+    machine::{BundleEvent, Liveness, TunnelEvent, TunnelRole},
 };
 
 /// Sessions preferably migrate to a tunnel that received a frame within this time, since a silent
@@ -17,10 +17,8 @@ const AGENT_GRACE: Duration = Duration::from_secs(5);
 
 impl Bundle {
     pub(super) fn handle_bundle_events(&mut self, key: TunnelKey, now: Instant) {
-        while let Some(tunnel) = self
-            .tunnels
-            .get_mut(&key)
-            .filter(|tunnel| tunnel.has_bundle_events())
+        while let Some(tunnel) = self.tunnels.get_mut(&key)
+            && tunnel.has_bundle_events()
         {
             for event in tunnel.take_bundle_events() {
                 match event {
@@ -61,11 +59,13 @@ impl Bundle {
             Vec::new()
         };
         self.abandoned.record_ended(key, connection_seq);
-        let other = self.best_tunnel(now);
+
+        let next_tunnel = self.best_tunnel(now);
         for (id, entry) in resumable {
             self.session_tunnels.remove(&id);
             let must_reset = entry.forbids_delay() && reason == CloseReason::ConnectionLost;
-            let other = if must_reset { None } else { other };
+            let can_move_now = next_tunnel.is_some() && !must_reset;
+
             let timeout = entry.resume_timeout.unwrap_or(self.config.resume_timeout);
             let wait = match self.role {
                 // The tunnel was replaced on purpose, so the session can move without a stall.
@@ -82,22 +82,21 @@ impl Bundle {
                 connection_seq,
                 deadline,
             };
+
             // If the agent cannot know of the session, or no data was sent with the open, retrying
             // on another agent is better than waiting for this one.
-            if other.is_none() && parked.entry.open_unsent {
+            if !can_move_now && parked.entry.open_unsent {
                 if !parked.entry.released {
-                    let result = OpenResult::Internal;
-                    let detail =
-                        "the tunnel was lost before the session request was sent".to_owned();
                     self.events.push_back(TunnelEvent::Opened {
                         session: id,
-                        result,
-                        detail,
+                        result: OpenResult::Internal,
+                        detail: "the tunnel was lost before the session request was sent"
+                            .to_owned(),
                     });
                 }
                 continue;
             }
-            if other.is_none() && parked.is_pending_open_without_data() {
+            if !can_move_now && parked.is_pending_open_without_data() {
                 let detail = "tunnel lost while the session was opening";
                 self.drop_parked_session(id, parked, ResetReason::TunnelLost, detail, now);
                 continue;
@@ -107,19 +106,20 @@ impl Bundle {
                 self.drop_parked_session(id, parked, ResetReason::TunnelLost, detail, now);
                 continue;
             }
+
             self.parked.insert(id, parked);
         }
-        if let Some(other) = other {
-            self.migrate_to(other);
+
+        if let Some(next_tunnel) = next_tunnel {
+            self.migrate_to(next_tunnel);
         }
     }
 
     /// Selects the tunnel to migrate sessions to, if any is alive.
     fn best_tunnel(&self, now: Instant) -> Option<TunnelKey> {
-        let usable =
-            |tunnel: &Tunnel| tunnel.carries_sessions() && tunnel.liveness() == Liveness::Alive;
-        let usable = self.tunnels.iter().filter(|(_, tunnel)| usable(tunnel));
-        usable
+        self.tunnels
+            .iter()
+            .filter(|(_, tunnel)| tunnel.carries_sessions() && tunnel.liveness() == Liveness::Alive)
             .min_by_key(|(key, tunnel)| {
                 let stale = tunnel.time_since_last_frame(now) > RECENT_ACTIVITY;
                 (
@@ -137,10 +137,13 @@ impl Bundle {
         if self.config.resume_timeout.is_zero() || self.best_tunnel(now).is_none() {
             return;
         }
-        let suspect = |(key, tunnel): (&TunnelKey, &Tunnel)| {
-            (tunnel.is_ready() && tunnel.liveness() == Liveness::Suspect).then_some(*key)
-        };
-        let suspects: Vec<_> = self.tunnels.iter().filter_map(suspect).collect();
+
+        let suspects: Vec<_> = self
+            .tunnels
+            .iter()
+            .filter(|(_, tunnel)| tunnel.is_ready() && tunnel.liveness() == Liveness::Suspect)
+            .map(|(key, _)| *key)
+            .collect();
         for key in suspects {
             let detail = "moved sessions from an unresponsive tunnel to another tunnel";
             self.close_tunnel(key, CloseReason::ConnectionLost, detail, now);
@@ -154,11 +157,13 @@ impl Bundle {
         let Some(tunnel) = self.tunnels.get_mut(&key) else {
             return;
         };
+
         let abandoned = self.abandoned.take_announcements(key);
         // Sent first, so that late frames on the old tunnels cannot undo the resumes.
         for connection_seq in &abandoned {
             tunnel.queue_abandon(*connection_seq);
         }
+
         if self.role == TunnelRole::Gateway {
             for (id, ParkedSession { entry, .. }) in self.parked.take_all() {
                 // The application never looks up a released session.
@@ -167,9 +172,9 @@ impl Bundle {
                 }
                 tunnel.request_resume(id, entry);
             }
-            abandoned
-                .into_iter()
-                .for_each(|connection_seq| tunnel.queue_resume_done(connection_seq));
+            for connection_seq in abandoned {
+                tunnel.queue_resume_done(connection_seq);
+            }
         }
         self.modified.push(key);
     }
@@ -184,6 +189,7 @@ impl Bundle {
                 .values_mut()
                 .find_map(|tunnel| tunnel.detach_session(id))
         });
+
         let failure = if self.completed.contains(id) {
             ResumeResult::Finished
         } else if self.offered.was_never_inserted(id) {
@@ -191,6 +197,7 @@ impl Bundle {
         } else {
             ResumeResult::Unknown
         };
+
         let Some(tunnel) = self.tunnels.get_mut(&key) else {
             return;
         };
@@ -206,15 +213,15 @@ impl Bundle {
     }
 
     fn handle_abandon(&mut self, sender: TunnelKey, connection_seq: u64, now: Instant) {
-        let is_abandoned = |(key, tunnel): (&TunnelKey, &Tunnel)| {
-            (tunnel.connection_seq() == connection_seq
-                && *key != sender
-                && !tunnel.is_ended()
-                && !tunnel.is_bulk())
-            .then_some(*key)
-        };
         self.abandoned.record_peer_abandoned(connection_seq);
-        if let Some(key) = self.tunnels.iter().find_map(is_abandoned) {
+
+        let abandoned = self.tunnels.iter().find(|(key, tunnel)| {
+            tunnel.connection_seq() == connection_seq
+                && **key != sender
+                && !tunnel.is_ended()
+                && !tunnel.is_bulk()
+        });
+        if let Some((&key, _)) = abandoned {
             self.close_tunnel(key, CloseReason::ConnectionLost, ABANDONED_BY_PEER, now);
         } else if self.role == TunnelRole::Gateway
             && !self.abandoned.has_ended(connection_seq)
@@ -254,14 +261,17 @@ impl Bundle {
             .phase
             .open_deadline()
             .is_some_and(|deadline| deadline <= now);
+
         if !released && (done || entry.is_fully_delivered()) {
             self.parked.keep_for_reader(session, entry);
         }
+
         // The application needs no event if it has released the session or seen both directions
         // close.
         if released || done {
             return;
         }
+
         self.events.push_back(if timed_out {
             TunnelEvent::Opened {
                 session,

@@ -88,10 +88,11 @@ impl ParkedSessions {
 
     /// The sessions that were last on the tunnel with this `connection_seq`.
     pub(super) fn ids_from_tunnel(&self, connection_seq: u64) -> Vec<u64> {
-        let matching = |(id, parked): (&u64, &ParkedSession)| {
-            (parked.connection_seq == connection_seq).then_some(*id)
-        };
-        self.sessions.iter().filter_map(matching).collect()
+        self.sessions
+            .iter()
+            .filter(|(_, parked)| parked.connection_seq == connection_seq)
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {

@@ -59,6 +59,7 @@ impl QueueLimit {
     pub(super) fn update(&mut self, delay: Duration, base_rtt: Duration, now: Instant) -> bool {
         let peak = self.peak;
         self.peak *= 15.0 / 16.0;
+
         let target = (base_rtt / 3).max(MIN_TARGET);
         let threshold = if self.applied.is_some() {
             target
@@ -67,6 +68,7 @@ impl QueueLimit {
         };
         let is_high = delay > threshold && self.paused_until.is_none_or(|until| until <= now);
         self.high_samples = if is_high { self.high_samples + 1 } else { 0 };
+
         let Some((limit, floor)) = self.applied else {
             self.apply_if_queue_stands(peak, base_rtt, now);
             return true;
@@ -78,6 +80,7 @@ impl QueueLimit {
             };
             return false;
         }
+
         // Half of the change that would reach the target, because its effect shows a round trip
         // late.
         let change = ((base_rtt + target).div_duration_f64(base_rtt + delay) - 1.0) / 2.0;
