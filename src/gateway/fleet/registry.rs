@@ -14,10 +14,10 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     sync::{
-        Arc, OnceLock,
+        Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use agent_usage::own_usage;
@@ -93,6 +93,22 @@ pub struct Registry {
     inner: Arc<RegistryInner>,
 }
 
+/// What a [`Registry`] knows from the start, and keeps for as long as the process runs.
+#[derive(Debug, Default)]
+pub struct RegistrySettings {
+    pub generation: Generation,
+    /// Signs this gateway's statements. All gateways that share a store use the same key. Only
+    /// tests run without one.
+    pub signing_key: Option<Arc<KeyRing>>,
+    /// The lifetime of agent certificates, which determines when a renewal is overdue.
+    pub certificate_lifetime: Duration,
+    pub quotas: QuotaTable,
+    /// The labels of customers, groups and resources that metrics carry.
+    pub alert_label_keys: Vec<String>,
+    /// Makes metrics describe all groups together.
+    pub drops_group_labels: bool,
+}
+
 #[derive(Debug, Default)]
 struct RegistryInner {
     generation: Generation,
@@ -112,9 +128,10 @@ struct RegistryInner {
     report_budgets: Mutex<BTreeMap<Tenant, Arc<report_budget::TenantReportBudget>>>,
     /// Incremented whenever any group changes.
     changed: watch::Sender<u64>,
-    signer: OnceLock<Arc<KeyRing>>,
+    signer: Option<Arc<KeyRing>>,
+    certificate_lifetime: Duration,
     /// Set if metrics have no group labels. The counts of deleted groups then remain in the sum.
-    shared_session_counters: OnceLock<Arc<SessionCounters>>,
+    shared_session_counters: Option<Arc<SessionCounters>>,
     /// The gateway URLs that are advertised to agents.
     advertised_urls: RwLock<Vec<String>>,
     /// Canceled once this process routes no more sessions, because its successor does.
@@ -136,11 +153,22 @@ pub struct CarriedSession {
 }
 
 impl Registry {
-    /// Creates the empty registry of the gateway process `generation`.
-    pub fn new(generation: Generation) -> Self {
+    /// Creates a registry without any group.
+    pub fn new(settings: RegistrySettings) -> Self {
+        let shared_session_counters = if settings.drops_group_labels {
+            Some(Arc::default())
+        } else {
+            None
+        };
+
         Self {
             inner: Arc::new(RegistryInner {
-                generation,
+                generation: settings.generation,
+                signer: settings.signing_key,
+                certificate_lifetime: settings.certificate_lifetime,
+                quotas: settings.quotas,
+                alert_labels: AlertLabels::new(settings.alert_label_keys),
+                shared_session_counters,
                 ..RegistryInner::default()
             }),
         }
@@ -166,13 +194,8 @@ impl Registry {
         &self.inner.alert_labels
     }
 
-    /// Makes metrics describe all groups together. Call this before the first session.
-    pub fn drop_group_labels(&self) {
-        self.inner.shared_session_counters.get_or_init(Arc::default);
-    }
-
     pub fn shared_session_counters(&self) -> Option<&Arc<SessionCounters>> {
-        self.inner.shared_session_counters.get()
+        self.inner.shared_session_counters.as_ref()
     }
 
     /// Returns the meters for a new session of the group.
@@ -183,12 +206,6 @@ impl Registry {
             label: entry.label(),
             counters: counters.unwrap_or(&entry.session_counters).clone(),
         })
-    }
-
-    /// Sets the key that signs this gateway's statements. Only the first call has an effect.
-    pub fn set_signing_key(&self, key: Arc<KeyRing>) {
-        // All gateways that share a store use the same key.
-        let _ = self.inner.signer.set(key);
     }
 
     /// Sets the gateway URLs to advertise, and notifies agents if they have changed.
@@ -208,7 +225,10 @@ impl Registry {
 
     /// Returns the Ed25519 public key that verifies what gateways sign.
     pub(crate) fn signer_public_keys(&self) -> &[[u8; 32]] {
-        self.inner.signer.get().map_or(&[], |key| key.public_keys())
+        self.inner
+            .signer
+            .as_ref()
+            .map_or(&[], |key| key.public_keys())
     }
 
     /// Returns the group as this gateway sees it, or `None` if none of its agents has connected
@@ -529,7 +549,7 @@ impl Registry {
 
     /// Returns the key that signs proofs of revocation.
     pub(crate) fn revocation_signer(&self) -> Option<&KeyRing> {
-        self.inner.signer.get().map(Arc::as_ref)
+        self.inner.signer.as_deref()
     }
 
     /// Returns the tunnels of all groups.

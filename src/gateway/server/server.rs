@@ -43,7 +43,7 @@ use warren_fleet::{
     peer_relay::PeerRelay,
     peer_responder::PeerResponder,
     peering::{PeerConnector, PeerGateways},
-    registry::Registry,
+    registry::{QuotaTable, Registry, RegistrySettings},
     tunnels::{AgentTunnels, TunnelLimits, agent_monitor::AgentMonitor},
 };
 use warren_gateway_config::{
@@ -243,14 +243,10 @@ impl Gateway {
     ) -> Result<Self, GatewayStartError> {
         let now = SystemTime::now();
         let is_hot_restart = generation.is_some();
-        let registry =
-            Registry::new(generation.unwrap_or_else(|| Generation::first(now, rand::random())));
-        if !config.metrics_group_labels {
-            registry.drop_group_labels();
-        }
-        registry.alert_labels().choose(&config.metrics_labels);
-
+        let generation = generation.unwrap_or_else(|| Generation::first(now, rand::random()));
         let state = GatewayState::open(&config, now).await?;
+        let registry = new_registry(&config, &state, generation);
+
         let listener = bind::bind(&listeners, config.listen).map_err(GatewayStartError::Listen)?;
         let listen = listener.local_addr().map_err(GatewayStartError::Address)?;
         let url = config
@@ -532,7 +528,6 @@ impl GatewayComponents {
         } = certificates;
         let shutdown = ShutdownTokens::new();
         let record = gateway_record(config, info);
-        configure_registry(&registry, config, &state);
 
         let peers = PeerGateways::new(&state.store);
         if state.store.is_shared() {
@@ -1082,27 +1077,28 @@ fn gateway_record(config: &GatewayConfig, info: &GatewayInfo) -> GatewayRecord {
     }
 }
 
-/// Gives the registry its signing key and its limits, and marks the gateway as starting.
-fn configure_registry(registry: &Registry, config: &GatewayConfig, state: &GatewayState) {
-    registry.set_signing_key(state.key_ring.clone());
-
+/// Creates the registry of a gateway that is starting.
+fn new_registry(config: &GatewayConfig, state: &GatewayState, generation: Generation) -> Registry {
     let pools = [
         (Quota::Sessions, config.limits.sessions),
         (Quota::Tunnels, config.limits.tunnels),
         (Quota::Ports, config.ingress.ports.size()),
         (Quota::DedicatedPorts, config.ingress.dedicated_ports.size()),
     ];
-    registry
-        .quotas()
-        .set_defaults(config.quotas.clone(), &pools);
+    let registry = Registry::new(RegistrySettings {
+        generation,
+        signing_key: Some(state.key_ring.clone()),
+        certificate_lifetime: config.certificate_lifetime,
+        quotas: QuotaTable::new(config.quotas.clone(), &pools),
+        alert_label_keys: config.metrics_labels.clone(),
+        drops_group_labels: !config.metrics_group_labels,
+    });
 
-    registry
-        .health()
-        .set_certificate_lifetime(config.certificate_lifetime);
     registry
         .health()
         .gateway_conditions()
         .raise(ConditionKind::NotAccepting, "the gateway is starting");
+    registry
 }
 
 async fn wait_for_either(first: &CancellationToken, second: &CancellationToken) {

@@ -28,7 +28,7 @@ use warren_core::{
 use warren_fleet::{
     client::info::{ClientInfo, REASON_HEADER},
     peering::forwarded_api,
-    registry::Registry,
+    registry::{QuotaTable, Registry, RegistrySettings},
     testing,
     tunnels::{AgentTunnels, TunnelLimits},
 };
@@ -84,13 +84,13 @@ impl TestGateway {
         let foundation = GatewayState::open(&config, SystemTime::now())
             .await
             .unwrap();
-        let registry = Registry::default();
         let sessions = SessionLog::default();
         let stop = CancellationToken::new();
         // An unoptimized build needs many times the CPU time.
-        registry
-            .quotas()
-            .set_defaults(Quotas([(Quota::ApiCpuMsPerSecond, 10_000)].into()), &[]);
+        let registry = Registry::new(RegistrySettings {
+            quotas: QuotaTable::new(Quotas([(Quota::ApiCpuMsPerSecond, 10_000)].into()), &[]),
+            ..RegistrySettings::default()
+        });
         let store = foundation.store.clone();
         let ports = echo_context(store.clone(), registry.clone());
         let ingress = Ingress::new(&config.ingress, ports, stop.clone());

@@ -1,10 +1,7 @@
 //! The labels of customers, groups and resources that metrics carry, so that alerts can be routed
 //! by them.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::OnceLock,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::RwLock;
 use warren_core::{
@@ -23,16 +20,18 @@ pub type ChosenLabels = BTreeMap<String, String>;
 /// the chosen labels has no entry.
 #[derive(Debug, Default)]
 pub struct AlertLabels {
-    keys: OnceLock<Vec<String>>,
+    keys: Vec<String>,
     customers: RwLock<BTreeMap<CustomerId, ChosenLabels>>,
     groups: RwLock<BTreeMap<GroupId, ChosenLabels>>,
     resources: RwLock<BTreeMap<GroupId, BTreeMap<Name, ChosenLabels>>>,
 }
 
 impl AlertLabels {
-    /// Chooses the labels. Call this before the store is read.
-    pub fn choose(&self, keys: &[String]) {
-        self.keys.get_or_init(|| keys.to_vec());
+    pub(super) fn new(keys: Vec<String>) -> Self {
+        Self {
+            keys,
+            ..Self::default()
+        }
     }
 
     /// Returns the labels of a group and its customer. The customer's win, because its own users can
@@ -111,8 +110,9 @@ impl AlertLabels {
     }
 
     fn select(&self, metadata: &Metadata) -> ChosenLabels {
-        let keys = self.keys.get().into_iter().flatten();
-        keys.filter_map(|key| Some((key.clone(), metadata.labels.get(key)?.clone())))
+        self.keys
+            .iter()
+            .filter_map(|key| Some((key.clone(), metadata.labels.get(key)?.clone())))
             .collect()
     }
 }

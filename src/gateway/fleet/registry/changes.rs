@@ -144,7 +144,10 @@ mod tests {
 
     impl Fixture {
         fn new() -> Self {
-            let registry = Registry::default();
+            let registry = Registry::new(crate::registry::RegistrySettings {
+                certificate_lifetime: Duration::from_secs(400),
+                ..Default::default()
+            });
             let others = (1_001..1_100).map(GroupId::from_random);
             for group in others.chain([test_group_id()]) {
                 add_offline_group(&registry, group);
@@ -243,8 +246,6 @@ mod tests {
     #[test]
     fn group_is_evaluated_when_a_certificate_becomes_overdue_and_when_it_expires() {
         let mut fixture = Fixture::new();
-        let health = fixture.registry.health();
-        health.set_certificate_lifetime(Duration::from_secs(400));
         let entry = fixture.registry.get_or_create_group(test_group_id());
         entry.with_health_tracker(|tracker| {
             for agent in tracker.facts.enrolled.values_mut() {

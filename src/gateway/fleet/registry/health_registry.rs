@@ -5,14 +5,8 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{
-        Arc,
-        atomic::{
-            AtomicU64,
-            Ordering::{Relaxed, SeqCst},
-        },
-    },
-    time::{Duration, Instant},
+    sync::{Arc, atomic::Ordering::SeqCst},
+    time::Instant,
 };
 
 use parking_lot::{Mutex, RwLock};
@@ -61,8 +55,6 @@ pub(super) struct GatewayHealthFacts {
     /// The resource ports that are not listening on this gateway, and on its peers.
     port_errors: RwLock<PortErrors>,
     peer_port_errors: RwLock<PortErrors>,
-    /// The lifetime of agent certificates, in seconds.
-    certificate_lifetime_s: AtomicU64,
     rollout: RwLock<Arc<Rollout>>,
     /// The groups with a resource whose history has yet to be saved.
     unsaved_history: Mutex<BTreeSet<GroupId>>,
@@ -72,14 +64,6 @@ pub(super) struct GatewayHealthFacts {
 }
 
 impl<'a> HealthRegistry<'a> {
-    /// Sets the lifetime of agent certificates, which determines when a renewal is overdue. Call
-    /// this before any group is evaluated.
-    pub fn set_certificate_lifetime(self, lifetime: Duration) {
-        self.facts()
-            .certificate_lifetime_s
-            .store(lifetime.as_secs(), Relaxed);
-    }
-
     /// Returns the versions that operators have set, as last read from the store.
     pub fn rollout(self) -> Arc<Rollout> {
         self.facts().rollout.read().clone()
@@ -217,7 +201,7 @@ impl<'a> HealthRegistry<'a> {
                 .map(|target| target.kind());
             facts.locked_resources = policy.locks.resources_of(group.id).cloned().collect();
             // Agents renew when half of the lifetime is left.
-            facts.renewal_overdue_s = self.facts().certificate_lifetime_s.load(Relaxed) / 4;
+            facts.renewal_overdue_s = self.registry.inner.certificate_lifetime.as_secs() / 4;
             facts.port_errors = self.port_errors_of_group(group.id);
 
             let rollout = self.rollout();

@@ -12,21 +12,25 @@ use warren_store::{CustomerRecord, Keys};
 /// Returned by [`Registry::quotas`](super::Registry::quotas).
 #[derive(Debug, Default)]
 pub struct QuotaTable {
-    defaults: RwLock<Quotas>,
+    defaults: Quotas,
     /// The size of each pool that a quota divides.
-    pools: RwLock<BTreeMap<Quota, usize>>,
+    pools: BTreeMap<Quota, usize>,
     by_customer: RwLock<BTreeMap<CustomerId, Quotas>>,
 }
 
 impl QuotaTable {
-    /// Sets the limits from the gateway's config. One that it lacks for any of the `pools` is a share
+    /// Takes the limits from the gateway's config. One that it lacks for any of the `pools` is a share
     /// of that pool's size.
-    pub fn set_defaults(&self, mut defaults: Quotas, pools: &[(Quota, usize)]) {
+    pub fn new(mut defaults: Quotas, pools: &[(Quota, usize)]) -> Self {
         for &(quota, size) in pools {
             defaults.0.entry(quota).or_insert(default_share(size));
         }
-        *self.defaults.write() = defaults;
-        *self.pools.write() = pools.iter().copied().collect();
+
+        Self {
+            defaults,
+            pools: pools.iter().copied().collect(),
+            by_customer: RwLock::default(),
+        }
     }
 
     /// Replaces the limits that `customers` have of their own.
@@ -45,7 +49,7 @@ impl QuotaTable {
     }
 
     pub fn defaults(&self) -> Quotas {
-        self.defaults.read().clone()
+        self.defaults.clone()
     }
 
     /// Returns a customer's limit for a quota on a pool. A group without a customer has none, and is
@@ -61,7 +65,7 @@ impl QuotaTable {
     /// `quota`. Raising one quota then raises all that goes with it, such as connections with
     /// sessions.
     pub fn share_of(&self, capacity: usize, tenant: Tenant, quota: Quota) -> usize {
-        let pool = self.pools.read().get(&quota).copied();
+        let pool = self.pools.get(&quota).copied();
         let (Some(limit), Some(pool @ 1..)) = (self.pool_limit(tenant, quota), pool) else {
             return capacity;
         };
@@ -77,7 +81,7 @@ impl QuotaTable {
             Tenant::Group(_) => None,
         };
         own.unwrap_or(&Quotas::default())
-            .limit(quota, &self.defaults.read())
+            .limit(quota, &self.defaults)
     }
 }
 
@@ -89,9 +93,8 @@ mod tests {
 
     #[test]
     fn ten_full_customers_leave_half_of_each_pool() {
-        let table = QuotaTable::default();
         let pools = [(Quota::Sessions, 100_000), (Quota::Ports, 200)];
-        table.set_defaults(Quotas::default(), &pools);
+        let table = QuotaTable::new(Quotas::default(), &pools);
         let customer = Tenant::Customer(CustomerId::from_random(1));
         assert_eq!(table.pool_limit(customer, Quota::Ports), Some(10));
         assert_eq!(table.share_of(50_000, customer, Quota::Sessions), 2_500);
@@ -100,7 +103,7 @@ mod tests {
         assert_eq!(table.pool_limit(group, Quota::Ports), None);
         assert_eq!(table.share_of(50_000, group, Quota::Sessions), 50_000);
 
-        table.set_defaults(Quotas([(Quota::Sessions, 20_000)].into()), &pools);
+        let table = QuotaTable::new(Quotas([(Quota::Sessions, 20_000)].into()), &pools);
         assert_eq!(table.share_of(50_000, customer, Quota::Sessions), 10_000);
     }
 }

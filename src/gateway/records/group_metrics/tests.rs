@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use warren_core::status::SessionEvent;
 use warren_fleet::{
-    registry::{EnrolledAgent, PeerGroupReports, RemoteAgent},
+    registry::{EnrolledAgent, PeerGroupReports, RegistrySettings, RemoteAgent},
     testing::{
         add_offline_group, connect_agent, echo_handler, group_at, name, test_agent_id,
         test_group_id,
@@ -56,9 +56,12 @@ async fn idle_group_has_at_most_ten_series() {
 
 #[test]
 fn series_without_group_labels_are_sums() {
-    let metrics = new_metrics();
+    let registry = Registry::new(RegistrySettings {
+        drops_group_labels: true,
+        ..RegistrySettings::default()
+    });
+    let metrics = GroupMetrics::new(registry, SessionLog::default(), "https://warren.example");
     let registry = &metrics.registry;
-    registry.drop_group_labels();
     let groups = [1, 2, 3, 4].map(GroupId::from_random);
     for group in groups {
         add_offline_group(registry, group);

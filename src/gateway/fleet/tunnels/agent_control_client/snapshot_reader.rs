@@ -146,13 +146,14 @@ mod tests {
     use warren_core::limits::quota::{Quota, Quotas};
 
     use super::*;
+    use crate::registry::{QuotaTable, RegistrySettings};
 
     #[test]
     fn snapshot_counts_toward_the_quota_from_its_header_until_it_is_dropped() {
-        let registry = Registry::default();
-        registry
-            .quotas()
-            .set_defaults(Quotas([(Quota::ReportBytes, 5)].into()), &[]);
+        let registry = Registry::new(RegistrySettings {
+            quotas: QuotaTable::new(Quotas([(Quota::ReportBytes, 5)].into()), &[]),
+            ..RegistrySettings::default()
+        });
         let framing = |group| SnapshotFraming {
             registry: registry.clone(),
             group: GroupId::from_random(group),
