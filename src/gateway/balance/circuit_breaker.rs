@@ -127,3 +127,57 @@ impl CircuitBreaker {
             .is_none_or(|until| now.saturating_duration_since(until) > TRIP_RESET_TIMEOUT)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TICK: Duration = Duration::from_millis(1);
+
+    /// Opens the breaker at `now`, and returns for how long.
+    fn trip(breaker: &mut CircuitBreaker, now: Instant) -> Duration {
+        breaker.open(1, now);
+        breaker.open_until(now).unwrap() - now
+    }
+
+    #[test]
+    fn closing_early_does_not_shorten_the_next_open_period() {
+        let now = Instant::now();
+        let mut breaker = CircuitBreaker::default();
+        assert_eq!(trip(&mut breaker, now), BASE_EJECTION_TIME);
+        assert!(breaker.is_tripped());
+
+        breaker.close();
+        assert!(!breaker.is_tripped() && !breaker.is_blocking(now));
+        assert_eq!(trip(&mut breaker, now), BASE_EJECTION_TIME * 2);
+    }
+
+    #[test]
+    fn trips_are_forgotten_after_a_quiet_period() {
+        let now = Instant::now();
+        let mut breaker = CircuitBreaker::default();
+        let remembered_until = now + trip(&mut breaker, now) + TRIP_RESET_TIMEOUT;
+
+        assert_eq!(
+            trip(&mut breaker.clone(), remembered_until),
+            BASE_EJECTION_TIME * 2
+        );
+        assert_eq!(
+            trip(&mut breaker, remembered_until + TICK),
+            BASE_EJECTION_TIME
+        );
+    }
+
+    #[test]
+    fn member_counts_as_ejected_until_a_base_period_after_its_trial_was_due() {
+        let now = Instant::now();
+        let mut breaker = CircuitBreaker::default();
+        let end = now + trip(&mut breaker, now) + BASE_EJECTION_TIME;
+
+        assert!(breaker.is_ejecting(end - TICK));
+        assert!(!breaker.is_ejecting(end));
+
+        breaker.close();
+        assert!(!breaker.is_ejecting(now));
+    }
+}

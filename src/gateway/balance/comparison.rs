@@ -45,6 +45,7 @@ pub struct Assignment {
 }
 
 /// The result of a comparison.
+#[derive(Debug, PartialEq, Eq)]
 pub(super) enum ComparisonResult {
     Undecided,
     Cleared,
@@ -213,5 +214,138 @@ impl fmt::Display for OutlierEvidence {
             f,
             "{failed} of {sessions} sessions {what}, while other agents served {peers_served} of {peers_sessions}"
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ComparisonResult::{Cleared, Outlier, Undecided};
+
+    const PROBE: f64 = 0.0;
+    const CONTROL: f64 = 0.9;
+    const RESET: Option<PathFault> = Some(PathFault::Reset);
+
+    /// Returns the comparison of a member that has failed three times, where 5% of all sessions do.
+    fn comparison(fault: PathFault) -> Comparison {
+        Comparison::new(AgentId::from_random(1), fault, 3, 0.05, Instant::now())
+    }
+
+    /// Runs `count` equal sessions, of which only the last may decide the comparison.
+    #[track_caller]
+    fn run(
+        comparison: &mut Comparison,
+        count: u32,
+        draw: f64,
+        fault: Option<PathFault>,
+    ) -> ComparisonResult {
+        let now = comparison.started;
+        let mut result = Undecided;
+        for _ in 0..count {
+            assert_eq!(result, Undecided);
+            let assignment = comparison.assign(true, draw, now);
+            result = comparison.record(assignment, fault, now);
+        }
+        result
+    }
+
+    /// The guarantee in the module's documentation rests on this.
+    #[test]
+    fn expected_ratio_is_one_if_outcomes_do_not_depend_on_the_draw() {
+        let mut comparison = comparison(PathFault::Reset);
+        let now = comparison.started;
+        let probe = comparison.assign(false, PROBE, now);
+        let control = comparison.assign(false, CONTROL, now);
+
+        for has_failed in [false, true] {
+            let expected = PROBE_SHARE * comparison.likelihood_ratio(probe, has_failed)
+                + (1.0 - PROBE_SHARE) * comparison.likelihood_ratio(control, has_failed);
+            assert!((expected - 1.0).abs() < 1e-9, "{expected}");
+        }
+    }
+
+    #[test]
+    fn failed_probes_and_served_controls_make_an_outlier() {
+        // A served control is worth 0.32 bits, and a failed probe 1.8.
+        let mut comparison = comparison(PathFault::Refused);
+        assert_eq!(run(&mut comparison, 3, CONTROL, None), Undecided);
+        let Outlier(evidence) = run(&mut comparison, 11, PROBE, RESET) else {
+            panic!("{comparison:?}");
+        };
+
+        assert_eq!(
+            evidence.to_string(),
+            "14 of 14 sessions were reset before a response, while other agents served 3 of 3"
+        );
+    }
+
+    #[test]
+    fn unresponsive_suspect_takes_fewer_probes() {
+        let mut comparison = comparison(PathFault::Timeout);
+        run(&mut comparison, 3, CONTROL, None);
+        assert!(matches!(run(&mut comparison, 7, PROBE, RESET), Outlier(_)));
+    }
+
+    #[test]
+    fn one_side_alone_proves_nothing() {
+        let mut target_is_down = comparison(PathFault::Reset);
+        assert_eq!(run(&mut target_is_down, 100, PROBE, RESET), Undecided);
+        assert!(matches!(
+            run(&mut target_is_down, 3, CONTROL, None),
+            Outlier(_)
+        ));
+
+        let mut probes_are_pending = comparison(PathFault::Reset);
+        assert_eq!(run(&mut probes_are_pending, 100, CONTROL, None), Undecided);
+        assert!(matches!(
+            run(&mut probes_are_pending, 2, PROBE, RESET),
+            Outlier(_)
+        ));
+    }
+
+    #[test]
+    fn served_probe_clears_the_suspect_at_once_only_if_it_is_the_first() {
+        let mut recovered = comparison(PathFault::Reset);
+        run(&mut recovered, 20, CONTROL, None);
+        assert_eq!(run(&mut recovered, 1, PROBE, None), Cleared);
+
+        let mut intermittent = comparison(PathFault::Reset);
+        run(&mut intermittent, 1, PROBE, RESET);
+        assert_eq!(run(&mut intermittent, 2, PROBE, None), Cleared);
+    }
+
+    #[test]
+    fn failed_control_clears_the_suspect() {
+        assert_eq!(
+            run(&mut comparison(PathFault::Reset), 1, CONTROL, RESET),
+            Cleared
+        );
+    }
+
+    #[test]
+    fn probes_are_rare_only_for_an_unresponsive_suspect_without_pinned_sessions() {
+        for (fault, is_pinned, share) in [
+            (PathFault::Reset, false, PROBE_SHARE),
+            (PathFault::Timeout, true, PROBE_SHARE),
+            (PathFault::Timeout, false, 0.125),
+        ] {
+            for (draw, is_probe) in [(share - 0.001, true), (share, false)] {
+                let mut comparison = comparison(fault);
+                let now = comparison.started + Duration::from_secs(1);
+                let assignment = comparison.assign(is_pinned, draw, now);
+                assert_eq!(
+                    assignment.is_probe, is_probe,
+                    "{fault:?} {is_pinned} {draw}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn comparison_expires_without_outcomes() {
+        let comparison = comparison(PathFault::Reset);
+        let deadline = comparison.started + OUTCOME_TIMEOUT;
+        assert!(!comparison.is_expired(deadline));
+        assert!(comparison.is_expired(deadline + Duration::from_millis(1)));
     }
 }

@@ -150,3 +150,34 @@ impl PeakEwma {
         (-age.div_duration_f64(Timing::current().latency_decay)).exp()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[track_caller]
+    fn assert_near(actual: f64, expected: f64) {
+        assert!((actual - expected).abs() < 1e-9, "{actual} != {expected}");
+    }
+
+    #[test]
+    fn slow_start_begins_when_suppression_ends_and_grows_linearly() {
+        let now = Instant::now();
+        let until = now + Duration::from_secs(7);
+        let stats = MemberStats::new(now, false, CircuitBreaker::default(), Some(until));
+        assert!(stats.is_suppressed(now) && !stats.is_suppressed(until));
+
+        let window = Timing::current().slow_start_window;
+        assert_near(stats.slow_start_factor(until), 0.1);
+        assert_near(stats.slow_start_factor(until + window / 2), 0.55);
+        assert_near(stats.slow_start_factor(until + window * 2), 1.0);
+    }
+
+    #[test]
+    fn one_slow_sample_is_averaged_and_a_second_is_believed() {
+        let now = Instant::now();
+        let after_one = PeakEwma::new(1.0, now).with_sample(11.0, now);
+        assert_near(after_one.estimate_at(now), 3.0);
+        assert_near(after_one.with_sample(21.0, now).estimate_at(now), 11.0);
+    }
+}

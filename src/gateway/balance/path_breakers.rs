@@ -456,3 +456,253 @@ impl Path {
         Some(*evidence)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::BASE_EJECTION_TIME;
+
+    const SUSPECT: AgentId = AgentId::from_random(1);
+    const PEER: AgentId = AgentId::from_random(2);
+    const ANSWERED: Response = Response::Answered {
+        after: Duration::from_millis(1),
+        is_greeting: false,
+    };
+    const RESET: Response = Response::Failed(PathFault::Reset);
+
+    struct Fixture {
+        paths: PathBreakers,
+        now: Instant,
+    }
+
+    impl Fixture {
+        fn new() -> Self {
+            Self {
+                paths: PathBreakers::default(),
+                now: Instant::now(),
+            }
+        }
+
+        /// Starts a comparison of a member whose last three sessions ended with `response`.
+        fn comparing(response: Response) -> Self {
+            let mut fixture = Self::new();
+            fixture.respond(PEER, ANSWERED, 1);
+            fixture.respond(SUSPECT, response, 3);
+            fixture.compare(PEER, ANSWERED);
+            fixture
+        }
+
+        /// Finishes such a comparison, with the member ejected.
+        fn ejected(response: Response) -> (Self, OutlierEvidence) {
+            let mut fixture = Self::comparing(response);
+            for _ in 0..20 {
+                let outlier = fixture
+                    .compare(PEER, ANSWERED)
+                    .or_else(|| fixture.compare(SUSPECT, response));
+                if let Some((agent, evidence)) = outlier {
+                    assert_eq!(agent, SUSPECT);
+                    return (fixture, evidence);
+                }
+            }
+            panic!("{:?}", fixture.paths);
+        }
+
+        fn respond(&mut self, agent: AgentId, response: Response, times: u32) {
+            for _ in 0..times {
+                self.paths.record_response(agent, None, response, self.now);
+            }
+        }
+
+        /// Runs a probe on the suspect, or a control on another member.
+        fn compare(
+            &mut self,
+            agent: AgentId,
+            response: Response,
+        ) -> Option<(AgentId, OutlierEvidence)> {
+            let draw = if agent == SUSPECT { 0.0 } else { 0.9 };
+            let assignment = self.paths.assign(SUSPECT, true, draw, self.now);
+            assert!(assignment.is_some());
+            self.paths
+                .record_response(agent, assignment, response, self.now)
+        }
+
+        fn suspect(&self, is_pinned: bool) -> Option<AgentId> {
+            self.paths.find_suspect(&[PEER, SUSPECT], is_pinned)
+        }
+
+        /// Returns the number of failures after which the member is suspected.
+        fn fail_until_suspected(&mut self, is_pinned: bool) -> u32 {
+            for count in 1..100 {
+                self.respond(SUSPECT, RESET, 1);
+                if self.suspect(is_pinned) == Some(SUSPECT) {
+                    return count;
+                }
+            }
+            panic!("{:?}", self.paths);
+        }
+    }
+
+    #[test]
+    fn suspicion_takes_more_failures_where_failures_are_usual() {
+        // The failure rates are 0.01, 0.05, 0.26 and 0.96.
+        for (usual, times, needed) in [
+            (ANSWERED, 200, 2),
+            (ANSWERED, 0, 3),
+            (RESET, 16, 6),
+            (RESET, 200, MAX_RUN),
+        ] {
+            let mut fixture = Fixture::new();
+            fixture.respond(AgentId::from_random(3), usual, times);
+            assert_eq!(fixture.fail_until_suspected(false), needed, "{usual:?}");
+        }
+
+        assert_eq!(Fixture::new().fail_until_suspected(true), MIN_PINNED_RUN);
+    }
+
+    #[test]
+    fn member_is_failing_from_its_second_failure_and_has_failed_recently_from_its_first() {
+        let mut fixture = Fixture::new();
+        fixture
+            .paths
+            .record_miss(SUSPECT, PathFault::Refused, fixture.now);
+        assert!(!fixture.paths.has_failed_recently(SUSPECT));
+
+        for failing in [&[][..], &[SUSPECT], &[SUSPECT]] {
+            fixture.respond(SUSPECT, RESET, 1);
+            assert_eq!(Vec::from_iter(fixture.paths.failing_members()), failing);
+            assert!(fixture.paths.has_failed_recently(SUSPECT));
+        }
+    }
+
+    #[test]
+    fn comparison_is_about_the_latest_fault() {
+        let mut fixture = Fixture::new();
+        fixture.respond(SUSPECT, RESET, 2);
+        fixture.respond(SUSPECT, Response::Failed(PathFault::Timeout), 1);
+        fixture.compare(PEER, ANSWERED);
+        assert!(fixture.paths.comparison.unwrap().is_unresponsive);
+    }
+
+    #[test]
+    fn outlier_is_ejected_for_longer_if_it_does_not_answer() {
+        for (response, periods) in [(RESET, 1), (Response::Silent, UNRESPONSIVE_TRIPS)] {
+            let (Fixture { paths, now }, evidence) = Fixture::ejected(response);
+            assert_eq!(
+                Vec::from_iter(paths.ejected_members(now)),
+                [(SUSPECT, evidence)]
+            );
+
+            let end = now + BASE_EJECTION_TIME * periods;
+            assert_eq!(
+                paths.exclusion(SUSPECT, end - Duration::from_millis(1)),
+                Some(Exclusion::Outlier)
+            );
+            assert_eq!(paths.exclusion(SUSPECT, end), None);
+        }
+    }
+
+    #[test]
+    fn failed_trial_adds_to_the_evidence() {
+        let (Fixture { mut paths, now }, first) = Fixture::ejected(RESET);
+        let trial_at = now + BASE_EJECTION_TIME;
+        paths.record_reached(SUSPECT, trial_at);
+
+        let second = OutlierEvidence {
+            failed: first.failed + 1,
+            sessions: first.sessions + 1,
+            ..first
+        };
+        assert_eq!(
+            paths.record_response(SUSPECT, None, RESET, trial_at),
+            Some((SUSPECT, second))
+        );
+    }
+
+    #[test]
+    fn ejected_member_returns_early_only_by_serving_a_control() {
+        for (response, exclusion) in [(ANSWERED, None), (RESET, Some(Exclusion::Unreachable))] {
+            let mut fixture = Fixture::comparing(RESET);
+            let misses = [(); 3].map(|()| {
+                fixture
+                    .paths
+                    .record_miss(PEER, PathFault::Unreachable, fixture.now)
+                    .is_some()
+            });
+            assert_eq!(misses, [false, false, true]);
+
+            fixture.compare(PEER, response);
+            assert_eq!(fixture.paths.exclusion(PEER, fixture.now), exclusion);
+        }
+    }
+
+    #[test]
+    fn comparison_ends_if_the_suspect_is_unavailable_or_nothing_happens() {
+        for (is_available, idle_s, suspect) in [
+            (true, 600, Some(SUSPECT)),
+            (true, 601, None),
+            (false, 0, None),
+        ] {
+            let mut fixture = Fixture::comparing(RESET);
+            let now = fixture.now + Duration::from_secs(idle_s);
+            fixture.paths.end_stalled_comparison(|_| is_available, now);
+            assert_eq!(fixture.suspect(false), suspect, "{is_available} {idle_s}");
+        }
+    }
+
+    #[test]
+    fn comparison_ends_if_the_suspect_leaves_but_not_if_a_peer_does() {
+        for (leaving, suspect) in [(SUSPECT, None), (PEER, Some(SUSPECT))] {
+            let mut fixture = Fixture::comparing(RESET);
+            fixture.paths.remove_member(leaving);
+            assert_eq!(fixture.suspect(false), suspect);
+        }
+    }
+
+    #[test]
+    fn slightly_late_answer_clears_a_member_that_was_suspected_of_hanging() {
+        // The deadline is 500 ms.
+        for (fault, agent, after_ms, suspect) in [
+            (Response::Silent, SUSPECT, 1_500, None),
+            (Response::Silent, SUSPECT, 1_501, Some(SUSPECT)),
+            (Response::Silent, PEER, 1_500, Some(SUSPECT)),
+            (RESET, SUSPECT, 1_500, Some(SUSPECT)),
+        ] {
+            let mut fixture = Fixture::comparing(fault);
+            fixture.respond(agent, Response::Late(Duration::from_millis(after_ms)), 1);
+            assert_eq!(fixture.suspect(false), suspect, "{fault:?} {after_ms}");
+        }
+    }
+
+    #[test]
+    fn greeting_is_expected_after_several_in_a_row() {
+        let mut fixture = Fixture::new();
+        let greeting = Response::from_first_bytes(b"SSH-2.0-x", Duration::ZERO);
+        fixture.respond(PEER, greeting, 3);
+        assert!(!fixture.paths.expectation().has_greeting);
+
+        fixture.respond(PEER, greeting, 1);
+        assert!(fixture.paths.expectation().has_greeting);
+    }
+
+    #[test]
+    fn no_member_counts_as_slow_while_callers_are_pinned() {
+        let mut fixture = Fixture::new();
+        let slow = Response::Answered {
+            after: Duration::from_secs(1),
+            is_greeting: false,
+        };
+        fixture.paths.sticky_at = Some(fixture.now);
+
+        for elapsed_s in 1..=MAX_SAMPLE_AGE.as_secs() {
+            assert_eq!(
+                fixture.paths.slow_members(fixture.now).count(),
+                0,
+                "{elapsed_s}"
+            );
+            fixture.now += Duration::from_secs(1);
+            fixture.respond(PEER, ANSWERED, 1);
+            fixture.respond(SUSPECT, slow, 1);
+        }
+        assert_eq!(fixture.paths.slow_members(fixture.now).count(), 1);
+    }
+}

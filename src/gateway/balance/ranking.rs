@@ -396,3 +396,56 @@ impl Balancer {
         scored.sort_by(|a, b| turns.pass(a.agent).total_cmp(&turns.pass(b.agent)));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn scored(share: f64, in_flight: u32, latency: f64) -> ScoredCandidate {
+        ScoredCandidate {
+            agent: AgentId::from_random(1),
+            weight: 100,
+            share,
+            latency,
+            in_flight,
+            load: in_flight,
+        }
+    }
+
+    #[test]
+    fn score_is_the_latency_in_milliseconds_times_the_next_load() {
+        assert_eq!(format!("{:.1}", scored(1.0, 2, 0.04).score()), "150.0");
+    }
+
+    #[test]
+    fn only_sessions_beyond_a_fair_share_count_as_load() {
+        // The shares of 41 sessions are 11 and 31, rounded up.
+        let mut members = [scored(100.0, 15, 0.0), scored(300.0, 25, 0.0)];
+        discount_fair_shares(&mut members);
+        assert_eq!(members.map(|member| member.load), [5, 0]);
+    }
+
+    #[test]
+    fn latencies_within_three_times_the_lowest_count_as_equal() {
+        let mut members = [0.01, 0.049, 0.051].map(|latency| scored(1.0, 0, latency));
+        equalize_similar_latencies(&mut members);
+        assert_eq!(members.map(|member| member.latency), [0.01, 0.01, 0.051]);
+    }
+
+    #[test]
+    fn mean_needs_a_number() {
+        assert_eq!(mean([1.0, 2.0, 6.0].into_iter()), Some(3.0));
+        assert_eq!(mean(std::iter::empty()), None);
+    }
+
+    #[test]
+    fn second_choice_is_drawn_by_weight_from_all_other_members() {
+        let mut members = [
+            scored(1.0, 9, 0.0),
+            scored(0.0, 9, 0.0),
+            scored(1.0, 0, 0.0),
+        ];
+        sort_by_p2c(&mut members, &mut SplitMix64(1));
+        assert_eq!(members[0].in_flight, 0);
+    }
+}

@@ -179,3 +179,162 @@ impl MemberTimes {
 fn step_toward(median: f64, sample: f64) -> f64 {
     sample.clamp(median / MEDIAN_STEP, median * MEDIAN_STEP)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SUSPECT: AgentId = AgentId::from_random(1);
+    const PEER: AgentId = AgentId::from_random(2);
+
+    struct Fixture {
+        times: ResponseTimes,
+        now: Instant,
+    }
+
+    impl Fixture {
+        fn new() -> Self {
+            Self {
+                times: ResponseTimes::default(),
+                now: Instant::now(),
+            }
+        }
+
+        /// Lets `gap_s` pass before each of the suspect's responses, which the peer precedes with one.
+        fn with_responses(peer_ms: u64, suspect_ms: &[u64], gap_s: f64) -> Self {
+            let mut fixture = Self::new();
+            for &ms in suspect_ms {
+                fixture.now += Duration::from_secs_f64(gap_s);
+                fixture.record(PEER, peer_ms);
+                fixture.record(SUSPECT, ms);
+            }
+            fixture
+        }
+
+        fn record(&mut self, agent: AgentId, ms: u64) {
+            self.times
+                .record(agent, Duration::from_millis(ms), self.now);
+        }
+
+        fn evidence(&self) -> Option<String> {
+            let (_, evidence) = self
+                .times
+                .slow_members(self.now)
+                .find(|(id, _)| *id == SUSPECT)?;
+            Some(evidence.to_string())
+        }
+    }
+
+    #[test]
+    fn deadline_is_five_times_a_median_that_moves_in_small_steps() {
+        for (second_ms, deadline_ms) in [(2_200, 11_000), (60_000, 12_100), (1, 10_000)] {
+            let mut fixture = Fixture::new();
+            fixture.record(PEER, 2_200);
+            fixture.record(PEER, second_ms);
+            assert_eq!(fixture.times.deadline().as_millis(), deadline_ms);
+        }
+    }
+
+    #[test]
+    fn slow_member_takes_three_times_as_long_and_a_tenth_of_a_second_more() {
+        for (peer_ms, suspect_ms, is_slow) in [
+            (500, 1_500, false),
+            (500, 1_501, true),
+            (10, 109, false),
+            (10, 111, true),
+        ] {
+            let fixture = Fixture::with_responses(peer_ms, &[suspect_ms; 5], 2.0);
+            assert_eq!(
+                fixture.evidence().is_some(),
+                is_slow,
+                "{peer_ms} {suspect_ms}"
+            );
+        }
+    }
+
+    #[test]
+    fn slow_member_has_five_slow_responses_in_a_row_over_five_seconds() {
+        assert_eq!(
+            Fixture::with_responses(100, &[900, 800, 700, 800, 900], 1.25)
+                .evidence()
+                .unwrap(),
+            "its last 5 responses took 700 ms or more, and another agent's take 100 ms"
+        );
+
+        assert_eq!(
+            Fixture::with_responses(100, &[900; 4], 10.0).evidence(),
+            None
+        );
+        assert_eq!(
+            Fixture::with_responses(100, &[900; 3], 10.0).evidence(),
+            None
+        );
+        assert_eq!(
+            Fixture::with_responses(100, &[900; 5], 1.2).evidence(),
+            None
+        );
+        assert_eq!(
+            Fixture::with_responses(100, &[900, 900, 250, 900, 900, 900], 2.0).evidence(),
+            None
+        );
+    }
+
+    #[test]
+    fn short_burst_of_slow_responses_does_not_count_by_growing_older() {
+        let mut fixture = Fixture::with_responses(100, &[900; 5], 0.1);
+        fixture.now += MIN_SLOW_PERIOD;
+        fixture.record(PEER, 100);
+        assert_eq!(fixture.evidence(), None);
+    }
+
+    #[test]
+    fn evidence_needs_recent_responses_from_both_members() {
+        for active in [SUSPECT, PEER] {
+            let mut fixture = Fixture::with_responses(100, &[900; 5], 2.0);
+            fixture.now += MAX_SAMPLE_AGE;
+            fixture.record(active, if active == PEER { 100 } else { 900 });
+            assert_eq!(fixture.evidence(), None);
+        }
+    }
+
+    #[test]
+    fn peer_that_has_slowed_down_too_or_has_left_is_no_evidence() {
+        let mut slowed = Fixture::with_responses(100, &[900; 5], 2.0);
+        for _ in 0..20 {
+            slowed.record(PEER, 900);
+        }
+        assert_eq!(slowed.evidence(), None);
+
+        let mut left = Fixture::with_responses(100, &[900; 5], 2.0);
+        left.times.remove_member(PEER);
+        assert_eq!(left.evidence(), None);
+    }
+
+    #[test]
+    fn run_must_be_longer_if_the_peer_has_slow_responses_too() {
+        let mut fixture = Fixture::with_responses(100, &[900; 5], 2.0);
+        fixture.record(PEER, 60_000);
+        assert!(fixture.evidence().is_some());
+
+        // Two give the peer a slow rate of 0.12, at which six in a row are still too likely.
+        fixture.record(PEER, 60_000);
+        fixture.record(SUSPECT, 900);
+        assert_eq!(fixture.evidence(), None);
+
+        fixture.record(SUSPECT, 900);
+        assert!(fixture.evidence().is_some());
+    }
+
+    #[test]
+    fn only_responses_beyond_three_times_a_peers_raise_the_slow_rate() {
+        let mut fixture = Fixture::new();
+        fixture.record(PEER, 500);
+        for (ms, rate) in [(1_500, 0.0), (1_501, 1.0 / 16.0), (1_501, 31.0 / 256.0)] {
+            fixture.record(SUSPECT, ms);
+            assert_eq!(
+                fixture.times.members[&SUSPECT].slow_rate.total_cmp(&rate),
+                std::cmp::Ordering::Equal
+            );
+        }
+    }
+}

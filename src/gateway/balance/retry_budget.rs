@@ -48,3 +48,34 @@ impl RetryBudget {
         affordable
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    /// Spends all that is left, and returns the number of retries.
+    fn drain(budget: &mut RetryBudget, now: Instant) -> usize {
+        (0..10_000).take_while(|_| budget.try_withdraw(now)).count()
+    }
+
+    #[test]
+    fn time_earns_ten_retries_a_second_up_to_a_hundred() {
+        let now = Instant::now();
+        let mut budget = RetryBudget::new(now);
+        assert_eq!(drain(&mut budget, now), 100);
+        assert_eq!(drain(&mut budget, now + Duration::from_secs(2)), 20);
+        assert_eq!(drain(&mut budget, now + Duration::from_secs(60)), 100);
+    }
+
+    #[test]
+    fn sessions_earn_at_most_a_thousand_more() {
+        let now = Instant::now();
+        let mut budget = RetryBudget::new(now);
+        for _ in 0..100_000 {
+            budget.deposit();
+        }
+        assert_eq!(drain(&mut budget, now), 1_100);
+    }
+}

@@ -35,3 +35,34 @@ pub(super) fn is_overloaded(in_flight: u32, total: u32, share: f64, shares: f64)
     let fair = f64::from(total.saturating_add(1)) * share / shares;
     f64::from(in_flight) + 1.0 > (MAX_LOAD_FACTOR * fair).ceil().max(MIN_SESSION_ALLOWANCE)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Gateways of different versions must send a caller to the same member.
+    #[test]
+    fn scores_never_change() {
+        let score = rendezvous_score(caller_key(b"etl"), AgentId::from_random(7), 3.0);
+        assert_eq!(format!("{score:.9}"), "2.515195234");
+    }
+
+    #[test]
+    fn callers_are_spread_by_weight() {
+        let [light, heavy] = [1, 2].map(AgentId::from_random);
+        let on_light = (0..4_000_u32)
+            .map(|number| caller_key(&number.to_be_bytes()))
+            .filter(|&key| rendezvous_score(key, light, 1.0) > rendezvous_score(key, heavy, 3.0))
+            .count();
+        assert!((900..1_100).contains(&on_light), "{on_light}");
+    }
+
+    #[test]
+    fn member_may_have_a_quarter_more_than_its_share_or_sixteen_sessions() {
+        assert!(!is_overloaded(124, 199, 1.0, 2.0));
+        assert!(is_overloaded(125, 199, 1.0, 2.0));
+
+        assert!(!is_overloaded(15, 15, 1.0, 2.0));
+        assert!(is_overloaded(16, 16, 1.0, 2.0));
+    }
+}

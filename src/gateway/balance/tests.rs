@@ -10,6 +10,7 @@ use warren_core::{
 use super::*;
 
 mod outliers;
+mod plans;
 mod rebalance;
 
 fn agent(number: u64) -> AgentId {

@@ -66,3 +66,37 @@ impl Turns {
         self.members.remove(&agent);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: AgentId = AgentId::from_random(1);
+    const B: AgentId = AgentId::from_random(2);
+
+    /// Returns turns of two members of weight 4, after `A` has taken 100 in a row.
+    fn lopsided() -> Turns {
+        let mut turns = Turns::default();
+        turns.set_shares([(A, 4.0), (B, 4.0)].into_iter(), 2.0);
+        for _ in 0..100 {
+            turns.take_turn(A);
+        }
+        turns
+    }
+
+    #[test]
+    fn member_is_at_most_a_few_turns_ahead_or_behind() {
+        let mut turns = lopsided();
+        turns.set_shares([(A, 4.0), (B, 4.0)].into_iter(), 2.0);
+
+        // The fair pass is 100 / 8, and a turn is worth 1 / 4.
+        assert_eq!([turns.pass(A), turns.pass(B)], [13.0, 12.0]);
+    }
+
+    #[test]
+    fn member_that_returns_has_no_saved_turns() {
+        let mut turns = lopsided();
+        turns.remove_member(B);
+        assert_eq!([turns.pass(A), turns.pass(B)], [25.0, 12.5]);
+    }
+}

@@ -298,4 +298,13 @@ mod tests {
             );
         }
     }
+
+    #[test]
+    fn isolated_gateway_drains_for_the_drain_timeout() {
+        let states = run(&[(StaleBehindPeer, 60)]);
+        assert!(states[0].drain().is_none());
+
+        let drain = states[59].drain().unwrap();
+        assert_eq!(drain.deadline - drain.started, DRAIN_TIMEOUT);
+    }
 }

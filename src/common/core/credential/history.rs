@@ -242,3 +242,113 @@ impl<'a> History<'a> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    const ROUTE: Route = Route::DEFAULT;
+
+    fn at(seconds: u64) -> Moment {
+        Moment::EARLIEST + Duration::from_secs(seconds)
+    }
+
+    /// Returns an agent that has worked at second 1, and has failed once at each of `failed_s`.
+    fn agent(failed_s: &[u64]) -> AgentRecord {
+        let mut agent = AgentRecord::default();
+        let route = agent.route_mut(ROUTE);
+        route.record_success(at(1));
+        for &time_s in failed_s {
+            route.push_failure(Failure {
+                id: time_s,
+                at: at(time_s),
+                kind: FailureKind::Login,
+                is_early: false,
+            });
+        }
+        agent
+    }
+
+    /// Returns the history as the first of `agents` sees it.
+    fn history(agents: &[AgentRecord]) -> History<'_> {
+        let ids = (1..).map(AgentId::from_random);
+        History::new(&agents[0], ids.zip(&agents[1..]))
+    }
+
+    #[test]
+    fn only_later_failures_count_against_a_success() {
+        let agents = [agent(&[1, 5])];
+        let history = history(&agents);
+
+        assert_eq!(history.failure_count(), 1);
+        assert!(history.has_failed_since(ROUTE, at(4)));
+        assert!(!history.has_failed_since(ROUTE, at(5)));
+    }
+
+    #[test]
+    fn agent_that_has_not_failed_ends_its_pause_a_second_earlier() {
+        let mut agents = [agent(&[10, 11]), agent(&[12]), agent(&[])];
+        assert_eq!(
+            history(&agents).paused_until(ROUTE, Lockout::DEFAULT),
+            Some(at(27))
+        );
+        assert!(!history(&agents).is_any_route_paused(Lockout::DEFAULT, at(27)));
+
+        agents.reverse();
+        assert_eq!(
+            history(&agents).paused_until(ROUTE, Lockout::DEFAULT),
+            Some(at(26))
+        );
+    }
+
+    #[test]
+    fn value_is_failing_from_its_first_pause() {
+        for (failed_s, number) in [
+            (&[10, 11][..], None),
+            (&[10, 11, 12], Some(1)),
+            (&[10, 11, 12, 30], Some(2)),
+        ] {
+            let agents = [agent(failed_s)];
+            assert_eq!(history(&agents).pause_number(Lockout::DEFAULT), number);
+            assert_eq!(
+                history(&agents).is_failing(Lockout::DEFAULT),
+                number.is_some()
+            );
+        }
+    }
+
+    #[test]
+    fn other_value_is_due_after_one_own_failure_unless_any_agent_has_had_two() {
+        for (own_s, peer_s, expected) in [
+            (&[10][..], &[11][..], true),
+            (&[], &[11], false),
+            (&[10], &[11, 12], false),
+        ] {
+            let agents = [agent(own_s), agent(peer_s)];
+            assert_eq!(history(&agents).has_tried_only_one_value(ROUTE), expected);
+        }
+    }
+
+    #[test]
+    fn spare_attempt_is_gone_once_two_sources_have_used_up_the_limit() {
+        let lockout = Lockout::Account { max_failures: 2 };
+        let other_route = Route::named("other");
+
+        for (first_s, second_s, expected) in [(&[10, 11][..], &[][..], true), (&[10], &[11], false)]
+        {
+            let mut agents = [agent(first_s), agent(second_s)];
+            // The spare attempt was made during the pause.
+            let last = agents
+                .iter_mut()
+                .flat_map(|agent| &mut agent.route_mut(ROUTE).failures)
+                .last();
+            last.unwrap().is_early = true;
+
+            assert_eq!(
+                history(&agents).is_unaffected(other_route, lockout),
+                expected
+            );
+        }
+    }
+}

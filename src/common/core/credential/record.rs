@@ -260,3 +260,76 @@ impl RouteRecord {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: u64) -> Moment {
+        Moment::from_system_time(UNIX_EPOCH + Duration::from_secs(seconds))
+    }
+
+    /// Returns a route that has worked at `accepted_s`, and has failed once at each of `failed_s`.
+    fn route(accepted_s: u64, failed_s: &[u64]) -> RouteRecord {
+        let mut route = RouteRecord::default();
+        route.record_success(at(accepted_s));
+        for &time_s in failed_s {
+            route.push_failure(Failure {
+                id: time_s,
+                at: at(time_s),
+                kind: FailureKind::Login,
+                is_early: false,
+            });
+        }
+        route
+    }
+
+    fn times_of(route: &RouteRecord) -> Vec<Moment> {
+        let failures = route.failures.iter().map(|failure| failure.at);
+        route.accepted_at.into_iter().chain(failures).collect()
+    }
+
+    #[test]
+    fn failures_are_kept_in_order_of_time() {
+        assert_eq!(times_of(&route(1, &[4, 2, 3])), [1, 2, 3, 4].map(at));
+    }
+
+    #[test]
+    fn slow_report_does_not_move_the_times_of_a_faster_one_about_the_same_secret() {
+        let record = AgentRecord {
+            routes: [(Route::DEFAULT, route(10, &[20, 30]))].into(),
+            ..AgentRecord::default()
+        };
+
+        // The report has taken 3 s, and may have taken 5.
+        for (known_version, expected_s) in [(None, [10, 20, 30]), (Some(1), [8, 23, 33])] {
+            let known = AgentRecord {
+                version: known_version,
+                ..record.clone()
+            };
+            let report = LoginReport {
+                created_at: at(40),
+                record: record.clone(),
+            };
+
+            let local = report.into_local_time(Some(&known), Duration::from_secs(5), at(43));
+            assert_eq!(times_of(&local.routes[&Route::DEFAULT]), expected_s.map(at));
+        }
+    }
+
+    #[test]
+    fn oversized_report_is_cut() {
+        let routes = (0..100).map(|number| (Route(number), route(1, &[])));
+        let record = AgentRecord {
+            routes: routes.collect(),
+            ..AgentRecord::default()
+        };
+        let report = LoginReport {
+            created_at: at(1),
+            record,
+        };
+
+        let local = report.into_local_time(None, Duration::ZERO, at(1));
+        assert_eq!(local.routes.len(), MAX_ROUTES);
+    }
+}

@@ -188,3 +188,64 @@ impl Pause {
         time < self.start + self.length / 2
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: u64) -> Moment {
+        Moment::EARLIEST + Duration::from_secs(seconds)
+    }
+
+    /// Returns the pause after failed logins at these seconds. The one at `early_s` was made during a
+    /// pause on purpose.
+    fn pause(lockout: Lockout, times_s: &[u64], early_s: Option<u64>) -> Option<Pause> {
+        let failures: Vec<_> = times_s
+            .iter()
+            .map(|&time_s| Failure {
+                id: time_s,
+                at: at(time_s),
+                kind: FailureKind::Login,
+                is_early: Some(time_s) == early_s,
+            })
+            .collect();
+        lockout.pause_after(&failures, true, false)
+    }
+
+    #[test]
+    fn failure_in_the_first_half_of_a_pause_does_not_lengthen_it() {
+        // The second pause lasts from 20 to 80.
+        for (fifth_s, end_s) in [(49, 80), (50, 350)] {
+            let pause = pause(Lockout::DEFAULT, &[0, 1, 2, 20, fifth_s], None).unwrap();
+            assert_eq!((pause.early_end(), pause.end()), (at(end_s - 1), at(end_s)));
+        }
+    }
+
+    #[test]
+    fn each_long_pause_starts_a_new_count_toward_the_limit() {
+        let lockout = Lockout::Account { max_failures: 2 };
+        for (times_s, early_s, is_exhausted) in [
+            (&[0, 1][..], None, true),
+            (&[0, 1, 2_000], None, false),
+            (&[0, 1, 2_000, 2_001], None, false),
+            (&[0, 1, 2_000, 2_001], Some(2_001), true),
+        ] {
+            let pause = pause(lockout, times_s, early_s).unwrap();
+            assert_eq!(pause.is_exhausted, is_exhausted, "{times_s:?} {early_s:?}");
+        }
+    }
+
+    #[test]
+    fn pauses_for_a_host_double_from_the_second_failure() {
+        assert!(pause(Lockout::Host, &[0], None).is_none());
+        assert_eq!(
+            pause(Lockout::Host, &[0, 100, 200], None).unwrap().end(),
+            at(230)
+        );
+    }
+
+    #[test]
+    fn only_attempt_cannot_be_set_aside() {
+        assert!(!Lockout::Account { max_failures: 1 }.allows_early_attempts());
+    }
+}

@@ -4,6 +4,8 @@ use proptest::prelude::*;
 
 use super::*;
 
+mod rules;
+
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);

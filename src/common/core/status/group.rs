@@ -446,4 +446,75 @@ mod tests {
         );
         assert_eq!(worst(&[drained]), ConditionKind::AllAgentsDrained);
     }
+
+    #[test]
+    fn group_without_members_is_offline_unless_an_agent_is_joining() {
+        let joining = MemberObservations {
+            tunnels: 1,
+            ..enrolled()
+        };
+        assert_eq!(
+            group(&[joining]).outage(),
+            Some(StateReason::NoAgentsJoined)
+        );
+
+        let offline = MemberObservations {
+            tunnels: 0,
+            ..enrolled()
+        };
+        assert_eq!(
+            group(&[offline]).outage().unwrap().as_str(),
+            "no_agents_serving"
+        );
+    }
+
+    #[test]
+    fn serving_group_has_a_condition_only_without_quorum() {
+        for quorum in [false, true] {
+            let observed = GroupObservations {
+                quorum,
+                ..group(&[serving_member()])
+            };
+            assert_eq!(
+                group_conditions(&observed).contains(ConditionKind::NoQuorum),
+                !quorum
+            );
+        }
+    }
+
+    #[test]
+    fn quorum_is_at_risk_if_it_needs_every_reachable_voter() {
+        let learner = MemberObservations {
+            voter: false,
+            ..serving_member()
+        };
+        let voters = [
+            serving_member(),
+            serving_member(),
+            serving_member(),
+            disconnected_member(),
+        ];
+        assert_eq!(
+            assess_site(&group(&voters)),
+            StateReason::QuorumAtRisk {
+                reachable: 3,
+                voters: 4
+            }
+        );
+        assert_eq!(
+            assess_site(&group(&[learner.clone(), learner])),
+            StateReason::Ok
+        );
+    }
+
+    #[test]
+    fn reason_counts_the_failing_resources() {
+        let resources = [
+            StateReason::SessionsFailing,
+            StateReason::PortUnavailable,
+            StateReason::Ok,
+        ];
+        let reason = assess_group(StateReason::Ok, resources.into_iter());
+        assert_eq!(reason.to_string(), "2 resources are failing");
+    }
 }

@@ -174,4 +174,55 @@ mod tests {
             assert_eq!(next, has_ended.then(|| failing.cleared(201)), "{case}");
         }
     }
+
+    #[test]
+    fn target_that_never_responds_has_worked_once_its_opens_start_to_fail() {
+        const OPENED: SessionEvent<'_> = SessionEvent::Opened;
+        const REFUSED: SessionEvent<'_> = SessionEvent::OpenFailed("refused");
+
+        for (events, has_health_checks, expected) in [
+            (&[OPENED, REFUSED][..], false, true),
+            (&[OPENED, REFUSED], true, false),
+            (&[OPENED], false, false),
+            (&[REFUSED], false, false),
+            (&[OPENED, RESET, REFUSED], false, false),
+        ] {
+            let observed = ResourceObservations {
+                has_health_checks,
+                ..Default::default()
+            };
+            let mut sessions = SessionOutcomes::default();
+            for event in events {
+                sessions.record(*event, 1);
+            }
+            assert_eq!(has_worked(&observed, &sessions), expected, "{events:?}");
+        }
+    }
+
+    #[test]
+    fn outage_of_opens_ends_with_an_open_after_its_start() {
+        let observed = healthy_resource();
+        let mut sessions = sessions_with(SUCCESS, 0..1);
+        for now_s in 10..1_000 {
+            sessions.record(SessionEvent::OpenFailed("refused"), now_s);
+        }
+        let failing =
+            ResourceHistory::update(Some(&Default::default()), &observed, &sessions, 1_000);
+        assert_eq!(
+            failing.as_ref().unwrap().outage.as_ref().unwrap().error,
+            "refused"
+        );
+
+        for (opened_s, has_ended) in [(10, false), (11, true)] {
+            let sessions = sessions_with(SessionEvent::Opened, opened_s..opened_s + 1);
+            let next = ResourceHistory::update(failing.as_ref(), &observed, &sessions, 1_001);
+            assert_eq!(next.is_some(), has_ended);
+        }
+    }
+
+    #[test]
+    fn later_record_has_a_later_time_even_if_the_clock_is_behind() {
+        let record = ResourceHistory::default().cleared(100);
+        assert_eq!([record.changed_s, record.cleared(50).changed_s], [100, 101]);
+    }
 }

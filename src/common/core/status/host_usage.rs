@@ -253,4 +253,13 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn time_is_that_of_the_first_measurement_or_the_latest_change() {
+        let mut usage = HostUsage::default();
+        for (used, now_ms, since_ms) in [(1, 10, 10), (2, 20, 10), (99, 30, 30)] {
+            usage.record(UsageMetric::Disk, used, 100, now_ms);
+            assert_eq!(usage.disk.since_ms, since_ms);
+        }
+    }
 }

@@ -635,4 +635,95 @@ mod tests {
             "it does its work"
         );
     }
+
+    #[test]
+    fn member_that_is_out_of_service_says_why() {
+        for (admin_state, member, expected) in [
+            (
+                None,
+                serving_member(),
+                "Awaiting setup: connected, but has not joined its group yet",
+            ),
+            (
+                None,
+                disconnected_member(),
+                "Awaiting setup: has not joined its group yet",
+            ),
+            (
+                Some(MemberAdminState::Draining),
+                serving_member(),
+                "Draining: drained by an operator",
+            ),
+        ] {
+            let MemberAssessment { status, reason, .. } = assess_member(&MemberObservations {
+                admin_state,
+                ..member
+            });
+            assert_eq!(format!("{}: {reason}", status.as_str()), expected);
+        }
+    }
+
+    #[test]
+    fn active_member_has_no_reason() {
+        for &kind in ConditionKind::ALL
+            .iter()
+            .filter(|kind| kind.severity() == Severity::Info)
+        {
+            let assessment = assess_member(&reporting(kind));
+            assert_eq!(
+                assessment.reason.is_empty(),
+                assessment.status == MemberStatus::Active,
+                "{kind:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn condition_without_a_detail_is_described_by_its_summary() {
+        let condition = Condition::new(ConditionKind::ConfigBehind, "");
+        assert_eq!(short_reason(&condition), condition.to_string());
+    }
+
+    #[test]
+    fn overdue_renewal_matters_only_while_the_agent_is_connected() {
+        for (member, is_raised) in [(serving_member(), true), (disconnected_member(), false)] {
+            let certificate = CertificateState::RenewalOverdue(SystemTime::UNIX_EPOCH);
+            let conditions = assess_member(&MemberObservations {
+                certificate,
+                ..member
+            })
+            .conditions;
+            assert_eq!(
+                conditions.contains(ConditionKind::CertificateExpiring),
+                is_raised
+            );
+        }
+    }
+
+    #[test]
+    fn report_of_a_stopped_log_costs_the_vote_only_while_it_is_current() {
+        let mut member = reporting(ConditionKind::RaftStopped);
+        member.reachability = reachability(2, 2);
+        assert!(!member.counts_toward_quorum());
+
+        member.tunnels = 0;
+        assert!(member.counts_toward_quorum());
+    }
+
+    #[test]
+    fn agent_that_has_not_joined_shows_only_the_cause() {
+        for &kind in ConditionKind::ALL {
+            let member = MemberObservations {
+                admin_state: None,
+                ..reporting(kind)
+            };
+            let assessment = assess_member(&member);
+            if assessment.status == MemberStatus::AwaitingSetup {
+                assert_eq!(
+                    assessment.conditions.clone().without_symptoms(),
+                    assessment.conditions
+                );
+            }
+        }
+    }
 }

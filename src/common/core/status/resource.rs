@@ -192,4 +192,73 @@ mod tests {
         };
         assert_eq!(assess(offline), site_down);
     }
+
+    #[test]
+    fn resource_without_a_serving_agent_names_the_cause() {
+        for (selected, enabled, is_view_partial, expected) in [
+            (2, 0, false, StateReason::Disabled),
+            (2, 2, true, StateReason::AgentsElsewhere),
+            (2, 2, false, StateReason::NoSelectedAgent),
+            (0, 0, true, StateReason::NoSelectedAgent),
+        ] {
+            let observed = ResourceObservations {
+                selected,
+                enabled,
+                is_view_partial,
+                ..Default::default()
+            };
+            assert_eq!(observed.expected_outage(), Some(expected));
+        }
+    }
+
+    #[test]
+    fn only_a_recent_success_makes_up_for_missing_reports() {
+        let observed = ResourceObservations {
+            lacks_peer_reports: true,
+            ..healthy_resource()
+        };
+        let sessions = sessions_with(
+            SessionEvent::Responded(ResponseClass::Success, ""),
+            100..101,
+        );
+
+        for (now_s, expected) in [
+            (159, StateReason::Ok),
+            (160, StateReason::SessionsElsewhere),
+        ] {
+            assert_eq!(
+                assess_resource(&observed, &sessions, None, 0, now_s),
+                expected
+            );
+        }
+    }
+
+    #[test]
+    fn recorded_outage_stands_without_new_sessions() {
+        let observed = healthy_resource();
+        let failures = sessions_with(SessionEvent::OpenFailed("refused"), 0..1_000);
+        let history =
+            ResourceHistory::update(Some(&Default::default()), &observed, &failures, 1_000);
+
+        let reason = assess_resource(&observed, &Default::default(), history.as_ref(), 0, 2_000);
+        assert_eq!(reason, StateReason::SessionsFailing);
+    }
+
+    #[test]
+    fn resource_with_one_selected_agent_has_lost_no_failover() {
+        for (selected, expected) in [
+            (1, StateReason::Ok),
+            (2, StateReason::OneAgentServing { members: 2 }),
+        ] {
+            let observed = ResourceObservations {
+                selected,
+                usable: 1,
+                ..healthy_resource()
+            };
+            assert_eq!(
+                assess_resource(&observed, &Default::default(), None, 0, NOW_S),
+                expected
+            );
+        }
+    }
 }

@@ -236,4 +236,41 @@ mod tests {
         ];
         assert_eq!(level_after(&events), FailureLevel::NearlyAll);
     }
+
+    #[test]
+    fn not_found_is_served_but_forbidden_is_not() {
+        assert_eq!(
+            ResponseClass::from_http_status(404),
+            ResponseClass::ClientError
+        );
+        assert_eq!(ResponseClass::from_http_status(403), ResponseClass::Refused);
+    }
+
+    #[test]
+    fn failure_of_either_step_ages_and_ends_in_the_same_way() {
+        for (failure, pass) in [
+            (SessionEvent::OpenFailed("refused"), SessionEvent::Opened),
+            (
+                SessionEvent::Responded(ResponseClass::Reset, "reset"),
+                SessionEvent::Delivered,
+            ),
+        ] {
+            let mut sessions = SessionOutcomes::default();
+            sessions.record(failure, 100);
+            assert!(sessions.has_recent_failures());
+            assert_eq!(sessions.last_failure_s(), Some(100));
+
+            sessions.expire(200);
+            assert!(sessions.has_failures() && !sessions.has_recent_failures());
+
+            let mut repaired = sessions.clone();
+            repaired.forget_failures_until(100);
+            assert!(!repaired.has_failures());
+
+            let mut peer = SessionOutcomes::default();
+            peer.record(pass, 200);
+            sessions.learn_from(&peer);
+            assert!(!sessions.has_failures());
+        }
+    }
 }

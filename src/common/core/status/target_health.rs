@@ -208,4 +208,16 @@ mod tests {
             prop_assert_eq!(tracker.status(), HealthState::Suspect);
         }
     }
+
+    #[test]
+    fn each_relapse_doubles_the_passes_that_a_target_needs() {
+        let mut tracker = HealthTracker::default();
+        for needed in [2, 4, 8, 16, 16] {
+            tracker.record_check(PermanentFail);
+            assert!(!tracker.may_change_on_next_check());
+
+            let passes = (1..100).find(|_| tracker.record_check(Pass).is_some());
+            assert_eq!(passes, Some(needed));
+        }
+    }
 }

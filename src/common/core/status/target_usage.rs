@@ -347,4 +347,20 @@ mod tests {
             None
         );
     }
+
+    #[test]
+    fn target_stays_full_until_its_last_session_ends() {
+        let now = Instant::now();
+        let mut usage = TargetUsage::new(80);
+        usage.record_open(now);
+        usage.record_open(now);
+        usage.record_failure(usage.begin_protocol_check(), None, now);
+
+        usage.record_close();
+        assert_eq!(usage.occupancy(), Some(Occupancy::Full));
+
+        usage.record_close();
+        usage.record_open(now);
+        assert_eq!(usage.occupancy(), Some(Occupancy::InUse));
+    }
 }

@@ -85,3 +85,58 @@ fn clock_that_was_set_back_hides_no_failures() {
     failing.merge(&passing);
     assert_eq!(failing.failure_level(), NearlyAll);
 }
+
+#[test]
+fn failure_counts_until_it_has_left_the_window_although_a_pass_has_followed() {
+    let mut outcomes = Outcomes::default();
+    outcomes.record_failure("refused", 100);
+    outcomes.record_pass(101);
+    assert_eq!(
+        (outcomes.last_failure_s(), outcomes.last_pass_s()),
+        (Some(100), Some(101))
+    );
+
+    outcomes.expire(114);
+    assert!(outcomes.has_failures());
+    outcomes.expire(115);
+    assert!(!outcomes.has_failures());
+}
+
+#[test]
+fn pass_is_dropped_if_the_clock_goes_back_by_more_than_the_window() {
+    let mut outcomes = Outcomes::default();
+    outcomes.record_pass(100);
+
+    outcomes.expire(85);
+    assert_eq!(outcomes.last_pass_s(), Some(100));
+    outcomes.expire(84);
+    assert_eq!(outcomes.last_pass_s(), None);
+}
+
+#[test]
+fn what_a_peer_has_seen_in_the_same_second_changes_nothing() {
+    let mut peer = Outcomes::default();
+    peer.record_failure("theirs", 100);
+    peer.record_pass(100);
+    let mut own = Outcomes::default();
+    own.record_failure("ours", 100);
+
+    own.merge(&peer);
+
+    assert!(own.streak.is_some());
+    assert_eq!(own.last_error(), "ours");
+}
+
+#[test]
+fn nearly_all_means_nine_in_ten() {
+    for (passes, level) in [(1, NearlyAll), (2, Most)] {
+        let mut outcomes = Outcomes::default();
+        for now_s in 0..9 {
+            outcomes.record_failure("refused", now_s);
+        }
+        for _ in 0..passes {
+            outcomes.record_pass(9);
+        }
+        assert_eq!(outcomes.failure_level(), level);
+    }
+}
