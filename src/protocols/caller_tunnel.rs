@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes, BytesMut};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, BufReader},
     time::timeout,
@@ -33,6 +33,11 @@ const MAX_REQUEST_LINE_LEN: u64 = 16 << 10;
 /// Maximum length of the message in an HTTP response or an HTTP/2 `GOAWAY` frame, in bytes.
 const MAX_PHRASE_LEN: usize = 400;
 
+// HTTP/2 frame types and an error code (RFC 9113, sections 6.5, 6.8 and 7).
+const H2_SETTINGS: u8 = 4;
+const H2_GOAWAY: u8 = 7;
+const H2_REFUSED_STREAM: u32 = 7;
+
 /// Sends `rejection` in the client's protocol and closes the stream. If the protocol is not
 /// recognized, returns the stream, which should be reset.
 ///
@@ -55,14 +60,7 @@ pub async fn reject_client<S: ByteStream + 'static>(
     let prepare = async {
         let protocol = match protocol {
             Some(protocol) => protocol,
-            None if target_port == MYSQL_PORT => Protocol::Login(LoginProtocol::Mysql),
-            None => {
-                let received = timeout(FIRST_BYTE_TIMEOUT, client.fill_buf())
-                    .await
-                    .ok()?
-                    .ok()?;
-                guess_protocol(*received.first()?)?
-            }
+            None => detect_protocol(&mut client, target_port).await?,
         };
 
         match protocol {
@@ -80,6 +78,20 @@ pub async fn reject_client<S: ByteStream + 'static>(
 
     send_rejection(&mut client, &encoded).await;
     None
+}
+
+async fn detect_protocol(
+    client: &mut BufReader<impl ByteStream>,
+    target_port: u16,
+) -> Option<Protocol> {
+    if target_port == MYSQL_PORT {
+        return Some(Protocol::Login(LoginProtocol::Mysql));
+    }
+
+    let Ok(Ok(received)) = timeout(FIRST_BYTE_TIMEOUT, client.fill_buf()).await else {
+        return None;
+    };
+    guess_protocol(*received.first()?)
 }
 
 /// Encodes an HTTP/1.1 response. The message is also its reason phrase, which is all that many
@@ -132,18 +144,35 @@ async fn prepare_http_rejection(
     let line = line.trim_ascii_end();
 
     if line == b"PRI * HTTP/2.0" {
-        // Empty SETTINGS, then GOAWAY with no streams processed, REFUSED_STREAM and debug data (RFC
-        // 9113, sections 6.5 and 6.8).
-        let payload = [&[0, 0, 0, 0, 0, 0, 0, 7][..], phrase(rejection).as_bytes()].concat();
-        let [high, low] = u16::try_from(payload.len()).ok()?.to_be_bytes();
-        let headers = [0, 0, 0, 4, 0, 0, 0, 0, 0, 0, high, low, 7, 0, 0, 0, 0, 0];
-        return Some([&headers[..], &payload[..]].concat().into());
+        return Some(encode_h2_rejection(rejection));
     }
 
     if !line.ends_with(b" HTTP/1.1") && !line.ends_with(b" HTTP/1.0") {
         return None;
     }
     Some(encode_http_rejection(rejection).into())
+}
+
+/// Encodes empty `SETTINGS`, then a `GOAWAY` that has the message as its debug data.
+fn encode_h2_rejection(rejection: &Rejection) -> Bytes {
+    let mut goaway = Vec::new();
+    goaway.put_u32(0); // The last stream that was processed.
+    goaway.put_u32(H2_REFUSED_STREAM);
+    goaway.put_slice(phrase(rejection).as_bytes());
+
+    let mut frames = BytesMut::new();
+    put_h2_frame(&mut frames, H2_SETTINGS, &[]);
+    put_h2_frame(&mut frames, H2_GOAWAY, &goaway);
+    frames.freeze()
+}
+
+/// Appends a frame that applies to the whole connection (RFC 9113, section 4.1).
+fn put_h2_frame(out: &mut BytesMut, kind: u8, payload: &[u8]) {
+    out.put_uint(payload.len() as u64, 3);
+    out.put_u8(kind);
+    out.put_u8(0); // Flags.
+    out.put_u32(0); // Stream ID.
+    out.put_slice(payload);
 }
 
 /// Returns the message as one line of printable ASCII.

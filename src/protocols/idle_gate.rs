@@ -72,12 +72,20 @@ enum GatePhase {
     /// Holds what the server and the client have yet to be sent.
     Retired {
         quit: Bytes,
-        error: Option<Bytes>,
+        farewell: Option<Farewell>,
     },
     /// The client has closed its side first.
     ClientClosed,
     /// See [`GateOutcome::MustReset`].
     Interrupted,
+}
+
+/// How the stream to a retired session's client ends.
+#[derive(Debug)]
+enum Farewell {
+    Eof,
+    /// An encoded error, followed by EOF.
+    Error(Bytes),
 }
 
 /// How a gate has ended its part in a session.
@@ -176,10 +184,10 @@ impl IdleGate {
         }
     }
 
-    /// Once the gate has closed, returns the client's last bytes, which may be empty. Does so once.
-    fn take_error(&self) -> Option<Bytes> {
+    /// Once the gate has closed, returns what the client has yet to be sent. Does so once.
+    fn take_farewell(&self) -> Option<Farewell> {
         match &mut self.0.lock().phase {
-            GatePhase::Retired { error, .. } => error.take(),
+            GatePhase::Retired { farewell, .. } => farewell.take(),
             _ => None,
         }
     }
@@ -214,7 +222,7 @@ impl GateState {
             }
             Activity::Idle if stage >= RetirementStage::Quiet => {
                 // Some pools would take an error for the answer to their validation, and pass it on.
-                self.close(Bytes::new());
+                self.close(Farewell::Eof);
                 ControlFlow::Break(GateOutcome::Closed)
             }
             _ => ControlFlow::Continue(period),
@@ -231,25 +239,27 @@ impl GateState {
         }
 
         match self.tracker.classify_request(request) {
-            RequestKind::Ping => self.close(Bytes::new()),
+            RequestKind::Ping => self.close(Farewell::Eof),
             RequestKind::PossiblePing if now >= self.last_used + MIN_PAUSE_BEFORE_PING => {
-                self.close(Bytes::new())
+                self.close(Farewell::Eof)
             }
             RequestKind::NewWork if stage == RetirementStage::Urgent => {
                 let message = format!(
                     "closing the connection between transactions: {}",
                     self.reason
                 );
-                self.close(self.tracker.encode_shutdown_error(&message));
+                self.close(Farewell::Error(
+                    self.tracker.encode_shutdown_error(&message),
+                ));
             }
             _ => {}
         }
     }
 
-    fn close(&mut self, error: Bytes) {
+    fn close(&mut self, farewell: Farewell) {
         self.phase = GatePhase::Retired {
             quit: self.tracker.encode_quit(),
-            error: Some(error),
+            farewell: Some(farewell),
         };
         if let Some(reader) = self.reader.take() {
             reader.wake();
@@ -287,9 +297,12 @@ impl<S> GatedStream<S> {
 impl<S: AsyncWrite + Unpin> GatedStream<S> {
     /// Sends the client its last bytes and EOF, if the gate has closed.
     fn poll_close_client(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if let Some(error) = self.gate.as_ref().and_then(IdleGate::take_error) {
-            self.closing = Some(Closing::Sending(error));
+        match self.gate.as_ref().and_then(IdleGate::take_farewell) {
+            Some(Farewell::Eof) => self.closing = Some(Closing::Sending(Bytes::new())),
+            Some(Farewell::Error(error)) => self.closing = Some(Closing::Sending(error)),
+            None => {}
         }
+
         if let Some(Closing::Sending(error)) = &mut self.closing {
             let mut stream = Pin::new(&mut self.stream);
             // If these fail, the client has gone.
@@ -439,9 +452,9 @@ impl RelayEndpoint for GatedSession {
 
     async fn recv(&self) -> Result<Option<Bytes>, SessionError> {
         let received = poll_fn(|cx| self.poll_recv(cx)).await;
-        if let Some(error) = self.gate.as_ref().and_then(IdleGate::take_error) {
+        if let Some(farewell) = self.gate.as_ref().and_then(IdleGate::take_farewell) {
             let mut is_finished = self.is_finished.lock().await;
-            if !error.is_empty() {
+            if let Farewell::Error(error) = farewell {
                 // If this fails, the client has gone.
                 let _ = self.session.send_bytes(error).await;
             }

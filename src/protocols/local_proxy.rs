@@ -26,6 +26,25 @@ const SOCKS_UDP_ASSOCIATE: u8 = 3;
 const SOCKS_IPV4: u8 = 1;
 const SOCKS_DOMAIN_NAME: u8 = 3;
 const SOCKS_IPV6: u8 = 4;
+const SOCKS_NO_AUTHENTICATION: u8 = 0;
+
+/// Reply codes (RFC 1928, section 6).
+#[derive(Debug, Clone, Copy)]
+enum SocksReply {
+    Succeeded = 0,
+    NotAllowed = 2,
+    HostUnreachable = 4,
+    ConnectionRefused = 5,
+    TtlExpired = 6,
+    CommandNotSupported = 7,
+}
+
+impl SocksReply {
+    /// The bound address is always 0.0.0.0:0.
+    const fn encode(self) -> [u8; 10] {
+        [SOCKS_VERSION, self as u8, 0, SOCKS_IPV4, 0, 0, 0, 0, 0, 0]
+    }
+}
 
 /// The proxy protocol that a client uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,9 +56,9 @@ pub enum ProxyProtocol {
 impl ProxyProtocol {
     /// Returns the reply that reports a successful connection.
     pub const fn success_reply(self) -> &'static [u8] {
+        const SOCKS_SUCCESS: &[u8] = &SocksReply::Succeeded.encode();
         match self {
-            // Granted, from 0.0.0.0:0.
-            Self::Socks => &[SOCKS_VERSION, 0, 0, 1, 0, 0, 0, 0, 0, 0],
+            Self::Socks => SOCKS_SUCCESS,
             Self::Http => b"HTTP/1.1 200 OK\r\n\r\n",
         }
     }
@@ -47,8 +66,7 @@ impl ProxyProtocol {
     /// Returns the reply for a proxy whose own token the gateway has rejected.
     pub fn token_rejected_reply(self, rejection: &Rejection) -> Vec<u8> {
         match self {
-            // Connection not allowed by ruleset.
-            Self::Socks => vec![SOCKS_VERSION, 2, 0, 1, 0, 0, 0, 0, 0, 0],
+            Self::Socks => SocksReply::NotAllowed.encode().to_vec(),
             Self::Http => encode_http_rejection(rejection),
         }
     }
@@ -57,15 +75,13 @@ impl ProxyProtocol {
     pub fn failure_reply(self, result: OpenResult, reason: &str) -> Vec<u8> {
         match self {
             Self::Socks => {
-                // RFC 1928, section 6: not allowed, connection refused, TTL expired, or host
-                // unreachable.
-                let code = match result {
-                    OpenResult::Denied => 2,
-                    OpenResult::Refused => 5,
-                    OpenResult::Timeout => 6,
-                    _ => 4,
+                let reply = match result {
+                    OpenResult::Denied => SocksReply::NotAllowed,
+                    OpenResult::Refused => SocksReply::ConnectionRefused,
+                    OpenResult::Timeout => SocksReply::TtlExpired,
+                    _ => SocksReply::HostUnreachable,
                 };
-                vec![SOCKS_VERSION, code, 0, 1, 0, 0, 0, 0, 0, 0]
+                reply.encode().to_vec()
             }
             Self::Http => {
                 let status = status_for_open_result(result);
@@ -92,17 +108,26 @@ impl ProxyProtocol {
 pub async fn read_request(
     socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
 ) -> io::Result<Option<(String, ProxyProtocol, Vec<u8>)>> {
-    let first = socket.read_u8().await?;
-    if first != SOCKS_VERSION {
-        return Ok(read_http_request(socket, first)
-            .await?
-            .map(|(authority, first)| (authority, ProxyProtocol::Http, first)));
+    let first_byte = socket.read_u8().await?;
+    if first_byte == SOCKS_VERSION {
+        let destination = read_socks_request(socket).await?;
+        Ok(destination.map(|destination| (destination, ProxyProtocol::Socks, Vec::new())))
+    } else {
+        let request = read_http_request(socket, first_byte).await?;
+        Ok(request.map(|(destination, head)| (destination, ProxyProtocol::Http, head)))
     }
+}
 
+/// Reads a SOCKS greeting, after its version byte, and then the request. Returns the destination.
+async fn read_socks_request(
+    socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
+) -> io::Result<Option<String>> {
     let methods = socket.read_u8().await?;
     socket.read_exact(&mut vec![0; methods.into()]).await?;
     // No authentication is required, because the port is meant for local clients.
-    socket.write_all(&[SOCKS_VERSION, 0]).await?;
+    socket
+        .write_all(&[SOCKS_VERSION, SOCKS_NO_AUTHENTICATION])
+        .await?;
 
     let mut head = [0; 4];
     socket.read_exact(&mut head).await?;
@@ -121,9 +146,8 @@ pub async fn read_request(
     let port = socket.read_u16().await?;
 
     if command != SOCKS_CONNECT {
-        // "Command not supported": only CONNECT is.
         socket
-            .write_all(&[SOCKS_VERSION, 7, 0, 1, 0, 0, 0, 0, 0, 0])
+            .write_all(&SocksReply::CommandNotSupported.encode())
             .await?;
         if command == SOCKS_UDP_ASSOCIATE {
             let message =
@@ -135,16 +159,12 @@ pub async fn read_request(
 
     if !is_printable(&host) {
         socket
-            .write_all(&ProxyProtocol::Socks.failure_reply(OpenResult::DnsFailed, ""))
+            .write_all(&SocksReply::HostUnreachable.encode())
             .await?;
         return Ok(None);
     }
 
-    Ok(Some((
-        format!("{host}:{port}"),
-        ProxyProtocol::Socks,
-        Vec::new(),
-    )))
+    Ok(Some(format!("{host}:{port}")))
 }
 
 /// Reads an HTTP proxy request: `CONNECT`, or any method with an absolute `http://` URL. Reads byte

@@ -17,12 +17,35 @@ use zeroize::Zeroizing;
 use crate::reader::ByteReader;
 
 const SIGNATURE: &[u8; 8] = b"NTLMSSP\0";
-/// The flags that the client negotiates: `NEGOTIATE_UNICODE`, `REQUEST_TARGET`, `NTLM`,
-/// `ALWAYS_SIGN`, `EXTENDED_SESSIONSECURITY` and `128` (MS-NLMP, section 2.2.2.5).
-const FLAGS: u32 = 0x1 | 0x4 | 0x200 | 0x8000 | 0x8_0000 | 0x2000_0000;
+// Message types (MS-NLMP, section 2.2.1).
+const NEGOTIATE_MESSAGE: u32 = 1;
+const CHALLENGE_MESSAGE: u32 = 2;
+const AUTHENTICATE_MESSAGE: u32 = 3;
+
+/// The flags that the client negotiates.
+const FLAGS: u32 = flag::UNICODE
+    | flag::REQUEST_TARGET
+    | flag::NTLM
+    | flag::ALWAYS_SIGN
+    | flag::EXTENDED_SESSION_SECURITY
+    | flag::KEY_128;
+/// Starts an `NTLMv2_CLIENT_CHALLENGE`: two version bytes and six reserved ones (MS-NLMP, section
+/// 2.2.2.7).
+const BLOB_HEADER: [u8; 8] = [1, 1, 0, 0, 0, 0, 0, 0];
+const LM_RESPONSE_LEN: usize = 24;
 /// Offset of the payload in an `AUTHENTICATE_MESSAGE`, after its fields, version and MIC.
 const PAYLOAD_OFFSET: usize = 88;
 const MIC_OFFSET: usize = 72;
+
+/// Negotiation flags (MS-NLMP, section 2.2.2.5).
+mod flag {
+    pub(super) const UNICODE: u32 = 0x1;
+    pub(super) const REQUEST_TARGET: u32 = 0x4;
+    pub(super) const NTLM: u32 = 0x200;
+    pub(super) const ALWAYS_SIGN: u32 = 0x8000;
+    pub(super) const EXTENDED_SESSION_SECURITY: u32 = 0x8_0000;
+    pub(super) const KEY_128: u32 = 0x2000_0000;
+}
 
 /// The `AvId` values of target information pairs (MS-NLMP, section 2.2.2.1).
 mod av_id {
@@ -70,7 +93,7 @@ impl fmt::Debug for NtlmLogin<'_> {
 /// Returns the `NEGOTIATE_MESSAGE` (MS-NLMP, section 2.2.1.1).
 pub fn negotiate_message() -> Vec<u8> {
     let mut message = SIGNATURE.to_vec();
-    for part in [1, FLAGS, 0, 0, 0, 0] {
+    for part in [NEGOTIATE_MESSAGE, FLAGS, 0, 0, 0, 0] {
         message.extend(part.to_le_bytes());
     }
     message
@@ -90,20 +113,12 @@ pub fn authenticate_message(
 ) -> Result<Vec<u8>, NtlmError> {
     let parsed = Challenge::parse(challenge).ok_or(NtlmError::Malformed)?;
     let (domain, user) = login.user.split_once('\\').unwrap_or(("", login.user));
-    let key = {
-        let password = str::from_utf8(login.password).map_err(|_| NtlmError::PasswordEncoding)?;
-        let password = Zeroizing::new(encode_utf16(password));
-        let secret = Zeroizing::new(<[u8; 16]>::from(Md4::digest(&*password)));
-        Zeroizing::new(hmac_md5(
-            &*secret,
-            &[&encode_utf16(&(user.to_uppercase() + domain))],
-        ))
-    };
+    let key = derive_response_key(login.password, user, domain)?;
 
     let target_info = parsed.client_target_info(login);
     let time = parsed.time.unwrap_or_else(|| time.to_le_bytes());
     let blob = [
-        &[1, 1, 0, 0, 0, 0, 0, 0],
+        &BLOB_HEADER,
         &time[..],
         &client_challenge,
         &[0; 4],
@@ -116,7 +131,7 @@ pub fn authenticate_message(
 
     // The LM response is all zeros. The workstation and the encrypted session key are empty.
     let parts = [
-        vec![0; 24],
+        vec![0; LM_RESPONSE_LEN],
         [&proof[..], &blob].concat(),
         encode_utf16(domain),
         encode_utf16(user),
@@ -124,19 +139,8 @@ pub fn authenticate_message(
         Vec::new(),
     ];
 
-    let mut message = [&SIGNATURE[..], &3_u32.to_le_bytes()].concat();
-    let mut offset = PAYLOAD_OFFSET;
-    for part in &parts {
-        let length = u16::try_from(part.len()).map_err(|_| NtlmError::Malformed)?;
-        message.extend([length.to_le_bytes(), length.to_le_bytes()].concat());
-        message.extend(
-            u32::try_from(offset)
-                .map_err(|_| NtlmError::Malformed)?
-                .to_le_bytes(),
-        );
-        offset += part.len();
-    }
-
+    let mut message = [&SIGNATURE[..], &AUTHENTICATE_MESSAGE.to_le_bytes()].concat();
+    push_field_descriptors(&mut message, &parts)?;
     message.extend((FLAGS & parsed.flags).to_le_bytes());
     message.resize(PAYLOAD_OFFSET, 0);
     message.extend(parts.concat());
@@ -144,6 +148,40 @@ pub fn authenticate_message(
     let mic = hmac_md5(&*session_key, &[&negotiate_message(), challenge, &message]);
     message[MIC_OFFSET..PAYLOAD_OFFSET].copy_from_slice(&mic);
     Ok(message)
+}
+
+/// Computes `NTOWFv2` (MS-NLMP, section 3.3.2).
+fn derive_response_key(
+    password: &[u8],
+    user: &str,
+    domain: &str,
+) -> Result<Zeroizing<[u8; 16]>, NtlmError> {
+    let password = str::from_utf8(password).map_err(|_| NtlmError::PasswordEncoding)?;
+    let password = Zeroizing::new(encode_utf16(password));
+    let secret = Zeroizing::new(<[u8; 16]>::from(Md4::digest(&*password)));
+
+    let identity = encode_utf16(&(user.to_uppercase() + domain));
+    Ok(Zeroizing::new(hmac_md5(&*secret, &[&identity])))
+}
+
+/// Appends the length, maximum length and offset of each part of the payload.
+fn push_field_descriptors(message: &mut Vec<u8>, parts: &[Vec<u8>]) -> Result<(), NtlmError> {
+    let mut offset = PAYLOAD_OFFSET;
+    for part in parts {
+        let length = u16::try_from(part.len()).map_err(|_| NtlmError::Malformed)?;
+        let start = u32::try_from(offset).map_err(|_| NtlmError::Malformed)?;
+        message.extend(length.to_le_bytes());
+        message.extend(length.to_le_bytes());
+        message.extend(start.to_le_bytes());
+        offset += part.len();
+    }
+    Ok(())
+}
+
+/// Returns the value of the first pair with this ID, if it has `N` bytes.
+fn find_pair<const N: usize>(pairs: &[(u16, &[u8])], wanted: u16) -> Option<[u8; N]> {
+    let (_, value) = pairs.iter().find(|(id, _)| *id == wanted)?;
+    (*value).try_into().ok()
 }
 
 struct Challenge<'a> {
@@ -157,7 +195,7 @@ struct Challenge<'a> {
 impl<'a> Challenge<'a> {
     fn parse(message: &'a [u8]) -> Option<Self> {
         let mut reader = ByteReader(message.strip_prefix(SIGNATURE)?);
-        if reader.read_u32_le()? != 2 {
+        if u32::from_le_bytes(reader.read_array()?) != CHALLENGE_MESSAGE {
             return None;
         }
 
@@ -179,10 +217,7 @@ impl<'a> Challenge<'a> {
             target_info.push((id, pairs.read_bytes(u16::from_le_bytes([c, d]).into())?));
         }
 
-        let time = target_info
-            .iter()
-            .find(|(id, _)| *id == av_id::TIMESTAMP)
-            .and_then(|(_, value)| (*value).try_into().ok());
+        let time = find_pair(&target_info, av_id::TIMESTAMP);
         Some(Self {
             flags,
             server_challenge,
@@ -194,12 +229,7 @@ impl<'a> Challenge<'a> {
     /// Returns the server's target information with the client's flags, channel binding and target
     /// name.
     fn client_target_info(&self, login: NtlmLogin<'_>) -> Vec<u8> {
-        let flags = self
-            .target_info
-            .iter()
-            .find(|(id, _)| *id == av_id::FLAGS)
-            .and_then(|(_, value)| (*value).try_into().ok())
-            .map_or(0, u32::from_le_bytes);
+        let flags = find_pair(&self.target_info, av_id::FLAGS).map_or(0, u32::from_le_bytes);
         let binding = login.channel_binding.map_or([0; 16], |channel_binding| {
             let application_data = [b"tls-server-end-point:", channel_binding].concat();
             // The initiator and acceptor addresses are empty (RFC 2744, section 3.11).

@@ -17,8 +17,34 @@ use super::{ConfigOverrides, GatewayUrl};
 
 /// The value that disables the proxy, whatever the environment says.
 const DISABLED: &str = "none";
-/// The [`ProxySettings::source`] of `proxy.url`.
-const CONFIG_FILE: &str = "config file";
+
+/// Where the proxy's URL comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ProxySource {
+    /// The named flag or variable, which takes precedence over the config file.
+    Override(&'static str),
+    ConfigFile,
+    /// The named standard variable, such as `HTTPS_PROXY`.
+    Environment(&'static str),
+}
+
+impl ProxySource {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Override(name) | Self::Environment(name) => name,
+            Self::ConfigFile => "config file",
+        }
+    }
+
+    /// Returns the key under which an invalid URL is reported.
+    fn key(self) -> &'static str {
+        match self {
+            Self::Override(_) => "proxy",
+            Self::ConfigFile => "proxy.url",
+            Self::Environment(name) => name,
+        }
+    }
+}
 
 /// A proxy URL from a flag or an environment variable. Redacted in `Debug` output, as it may
 /// contain a password.
@@ -161,11 +187,11 @@ impl ProxySettings {
         ) {
             (Some(ProxyUrl { source, url }), ..) => {
                 root.problems().mark_overridden("proxy");
-                self.select(root, "proxy", source, url);
+                self.select(root, ProxySource::Override(source), url);
             }
-            (None, Some(url), _) => self.select(root, "proxy.url", CONFIG_FILE, &url),
+            (None, Some(url), _) => self.select(root, ProxySource::ConfigFile, &url),
             (None, None, Some(ProxyUrl { source, url })) => {
-                self.select(root, source, source, url);
+                self.select(root, ProxySource::Environment(source), url);
                 if !root.has("proxy.no_proxy")
                     && let Some(text) = &overrides.environment_no_proxy
                 {
@@ -183,26 +209,25 @@ impl ProxySettings {
         self.no_proxy_entries = self.no_proxy.iter().map(ToString::to_string).collect();
     }
 
-    /// Selects the proxy at `url`, which comes from `source`, and reports its errors under `key`.
+    /// Selects the proxy at `url`.
     ///
     /// `proxy.password_file` applies if `url` comes from the config file, or if `url` has a
     /// username but no password.
-    fn select(&mut self, root: &SectionReader<'_>, key: &str, source: &str, url: &str) {
-        self.source = Some(source.to_owned());
+    fn select(&mut self, root: &SectionReader<'_>, source: ProxySource, url: &str) {
+        self.source = Some(source.name().to_owned());
         if url.trim() == DISABLED {
             self.url = Some(DISABLED.to_owned());
             return;
         }
 
-        let parsed = match (Proxy::parse(url, None), self.password_file.take()) {
-            (_, file @ Some(_)) if source == CONFIG_FILE => Proxy::parse(url, file),
-            (Ok(proxy), file @ Some(_)) if proxy.lacks_password() => Proxy::parse(url, file),
-            // A SOCKS5 URL with a username but no password fails to parse without the file.
-            (Err(ProxyUrlError::Socks), file @ Some(_)) => Proxy::parse(url, file),
-            (parsed, _) => parsed,
-        };
+        if source != ProxySource::ConfigFile && !lacks_password(url) {
+            self.password_file = None;
+        }
 
-        self.proxy = parsed.map_err(|error| root.report(key, error)).ok();
+        let parsed = Proxy::parse(url, self.password_file.take());
+        self.proxy = parsed
+            .map_err(|error| root.report(source.key(), error))
+            .ok();
         self.url = self.proxy.as_ref().map(Proxy::url_without_password);
         self.password_file = self.proxy.as_ref().and_then(Proxy::password_file).cloned();
 
@@ -214,6 +239,15 @@ impl ProxySettings {
                 format!("failed to read `{}`: {error}", path.display()),
             );
         }
+    }
+}
+
+/// Returns whether `url` has a username but no password.
+fn lacks_password(url: &str) -> bool {
+    match Proxy::parse(url, None) {
+        Ok(proxy) => proxy.lacks_password(),
+        // Such a SOCKS5 URL fails to parse without a password file.
+        Err(error) => matches!(error, ProxyUrlError::Socks),
     }
 }
 

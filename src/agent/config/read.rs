@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use warren_core::{
     config::MAX_LABELS,
     id::Name,
-    net::destination::{EgressRules, MAX_DENIED_NAMES, Target},
+    net::destination::{DestinationPattern, EgressRules, MAX_DENIED_NAMES, Target},
     settings::config_reader::{ConfigError, SectionReader},
 };
 use warren_fs::text_file;
@@ -19,6 +19,9 @@ use super::{
     QuickStartResource, ReloadableConfig, SiteKeyArgument, approved_targets, commands, folders,
     protected_paths, secrets,
 };
+
+/// The smallest `audit_log.max_size`, in bytes.
+const MIN_AUDIT_LOG_SIZE: u64 = 64 << 20;
 
 /// Reads and validates the config. On a reload, `running` is the config that the agent started
 /// with.
@@ -87,7 +90,7 @@ fn validate_agent(config: &mut AgentConfig, root: &SectionReader<'_>) {
 
     root.check("ca", check_ca_file);
     root.check("extra_ca", check_ca_file);
-    if config.audit_log.max_size.0 < 64 << 20 {
+    if config.audit_log.max_size.0 < MIN_AUDIT_LOG_SIZE {
         root.report("audit_log.max_size", "must be at least 64MiB");
     }
 
@@ -140,13 +143,7 @@ fn validate_reloadable(config: &mut ReloadableConfig, root: &SectionReader<'_>) 
         "list the addresses of the other agents, or remove the key",
     );
 
-    config.egress = EgressRules {
-        allow: config.egress_section.allow.clone(),
-        deny: config.egress_section.deny.clone(),
-    };
-    config.allowed_peers = config.egress_section.peers.clone();
-
-    let names = config.egress.denied_names().count();
+    let names = egress_rules(&config.egress_section).denied_names().count();
     if names > MAX_DENIED_NAMES {
         root.report(
             "egress.deny",
@@ -189,9 +186,7 @@ fn apply_environment(
     root: &SectionReader<'_>,
     running: Option<&AgentConfig>,
 ) {
-    allow_only_quick_start_target(config);
-    allow_only_loopback_for_local_gateways(config);
-    add_approved_targets(config, root);
+    resolve_egress_policy(config, root);
 
     let overrides = &config.source.overrides;
     if overrides.require_egress_policy && config.reloadable.egress.allow.is_empty() {
@@ -214,6 +209,15 @@ fn apply_environment(
         );
     }
 
+    config.reloadable.secrets = Arc::new(build_secrets_config(config, root, running));
+}
+
+fn build_secrets_config(
+    config: &mut AgentConfig,
+    root: &SectionReader<'_>,
+    running: Option<&AgentConfig>,
+) -> SecretsConfig {
+    let overrides = &config.source.overrides;
     let reloadable = &mut config.reloadable;
     let site_key = read_site_key(reloadable, root, overrides);
     let local = secrets::build_secrets(root, &reloadable.secret_sections);
@@ -238,17 +242,40 @@ fn apply_environment(
         .clone()
         .map(|vault| Arc::new(VaultConfig { proxy, ..vault }));
 
-    reloadable.secrets = Arc::new(SecretsConfig {
+    SecretsConfig {
         local,
         site_key: site_key.map(Arc::new),
         vault,
-    });
+    }
+}
+
+/// Completes the `egress` section, so that a dump shows the effective policy, and derives the rules
+/// from it.
+fn resolve_egress_policy(config: &mut AgentConfig, root: &SectionReader<'_>) {
+    allow_only_quick_start_target(config);
+    allow_only_loopback_for_local_gateways(config);
+    add_approved_targets(config, root);
+
+    let reloadable = &mut config.reloadable;
+    reloadable.egress = egress_rules(&reloadable.egress_section);
+    reloadable.allowed_peers = reloadable.egress_section.peers.clone();
+}
+
+fn egress_rules(section: &EgressSection) -> EgressRules {
+    EgressRules {
+        allow: section.allow.clone(),
+        deny: section.deny.clone(),
+    }
+}
+
+fn builtin_pattern(text: &'static str) -> DestinationPattern {
+    text.parse().expect("built-in patterns are valid")
 }
 
 /// Limits a quick-start agent to its own target, unless the site has written an allow list.
 fn allow_only_quick_start_target(config: &mut AgentConfig) {
-    let reloadable = &mut config.reloadable;
-    if !reloadable.egress.allow.is_empty() {
+    let egress = &mut config.reloadable.egress_section;
+    if !egress.allow.is_empty() {
         return;
     }
     let Some(app) = &config.app else {
@@ -256,19 +283,14 @@ fn allow_only_quick_start_target(config: &mut AgentConfig) {
     };
 
     match app.target.to_string().parse() {
-        Ok(pattern) => reloadable.egress.allow.push(pattern),
-        Err(_) => reloadable.egress.deny.extend("*".parse().ok()),
+        Ok(pattern) => egress.allow.push(pattern),
+        Err(_) => egress.deny.push(builtin_pattern("*")),
     }
+
     // Peers are still dialed at any port, as they are without a policy.
-    if reloadable.allowed_peers.is_empty() {
-        reloadable.allowed_peers.extend("*".parse().ok());
+    if egress.peers.is_empty() {
+        egress.peers.push(builtin_pattern("*"));
     }
-    // A dump shows the effective policy.
-    reloadable.egress_section = EgressSection {
-        allow: reloadable.egress.allow.clone(),
-        deny: reloadable.egress.deny.clone(),
-        peers: reloadable.allowed_peers.clone(),
-    };
 }
 
 /// Without an allow list, gateways on this host can reach only what they could reach anyway.
@@ -277,10 +299,9 @@ fn allow_only_loopback_for_local_gateways(config: &mut AgentConfig) {
         url.host() == "localhost" || url.host().parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
     });
 
-    let allow = &mut config.reloadable.egress.allow;
+    let allow = &mut config.reloadable.egress_section.allow;
     if allow.is_empty() && are_gateways_local {
-        allow.extend(["127.0.0.0/8", "::1"].into_iter().flat_map(str::parse));
-        config.reloadable.egress_section.allow.clone_from(allow);
+        allow.extend(["127.0.0.0/8", "::1"].map(builtin_pattern));
     }
 }
 
@@ -294,12 +315,12 @@ fn add_approved_targets(config: &mut AgentConfig, root: &SectionReader<'_>) {
     let reloadable = &mut config.reloadable;
     reloadable.allow_list_source = AllowListSource::Startup;
     // Approvals extend the site's choice of a policy. They do not stand in for it.
-    if reloadable.egress.allow.is_empty() {
+    if reloadable.egress_section.allow.is_empty() {
         return;
     }
 
     match approved_targets::load(&config.data_dir) {
-        Ok(approved) => reloadable.egress.allow.extend(approved),
+        Ok(approved) => reloadable.egress_section.allow.extend(approved),
         Err(error) => {
             let path = approved_targets::path(&config.data_dir);
             root.report(
@@ -308,7 +329,6 @@ fn add_approved_targets(config: &mut AgentConfig, root: &SectionReader<'_>) {
             );
         }
     }
-    reloadable.egress_section.allow = reloadable.egress.allow.clone();
 }
 
 fn read_site_key(

@@ -45,8 +45,8 @@ pub(super) async fn check_data_dir(config: &AgentConfig, runner: &mut CheckRunne
     };
 
     runner.record(evaluate::data_dir_check(&config.data_dir, &state));
-    if let Some((used, size)) = disk {
-        runner.record(evaluate::disk_space_check(used, size));
+    if let Some(disk) = disk {
+        runner.record(evaluate::disk_space_check(disk.used, disk.limit));
     }
 
     match state {

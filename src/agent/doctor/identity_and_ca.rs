@@ -54,6 +54,28 @@ struct CaSource {
     store: Arc<TrustStore>,
 }
 
+/// What the data directory and the configured CA files contain.
+#[derive(Debug)]
+struct LoadedCredentials {
+    state: EnrollmentState,
+    ca_check: CheckResult,
+    credentials: AgentCredentials,
+}
+
+/// The CAs that a starting agent would trust, and the TLS settings that use them.
+#[derive(Debug)]
+struct TrustedCas {
+    tls: GatewayTls,
+    sources: Vec<CaSource>,
+}
+
+/// Why an agent has no identity.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum NoIdentity {
+    NeverEnrolled,
+    LeftGroup,
+}
+
 impl AgentCredentials {
     pub(super) fn agent_id(&self) -> Option<AgentId> {
         self.identity.as_ref().map(|identity| identity.ids.agent)
@@ -98,7 +120,11 @@ pub(super) async fn check_identity(
         }
     };
 
-    let (state, mut roots, mut credentials) = match loaded {
+    let LoadedCredentials {
+        state,
+        mut ca_check,
+        mut credentials,
+    } = match loaded {
         Ok(loaded) => loaded,
         Err(panicked) => {
             let state = EnrollmentState::Unreadable {
@@ -116,10 +142,10 @@ pub(super) async fn check_identity(
         if let Ok(timed) = runner.run_step(runner.timeouts.step, discovery).await
             && let Some(discovered) = timed.result
         {
-            roots = discovered;
+            ca_check = discovered;
         }
     }
-    runner.record(roots);
+    runner.record(ca_check);
 
     credentials
 }
@@ -159,13 +185,9 @@ async fn trust_discovered_ca(
     Some(check)
 }
 
-fn load_credentials(config: &AgentConfig) -> (EnrollmentState, CheckResult, AgentCredentials) {
+fn load_credentials(config: &AgentConfig) -> LoadedCredentials {
     let ca = read_configured_ca(config);
     let (state, identity) = load_identity(config, ca.as_ref().ok().and_then(Option::as_deref));
-    let mut credentials = AgentCredentials {
-        identity,
-        ..AgentCredentials::default()
-    };
 
     let hint = match &ca {
         Err(_) => {
@@ -179,19 +201,29 @@ fn load_credentials(config: &AgentConfig) -> (EnrollmentState, CheckResult, Agen
         }
     };
 
-    let roots = match ca.and_then(|ca| load_trusted_cas(config, ca.as_deref(), &mut credentials)) {
-        Ok(()) => {
-            let description: Vec<_> = credentials
-                .ca_sources
-                .iter()
-                .map(|ca| &*ca.description)
-                .collect();
-            CheckKind::Ca.passed(format!("trusting {}", description.join(" and ")))
+    let trusted = ca.and_then(|ca| load_trusted_cas(config, ca.as_deref(), identity.as_ref()));
+    let (ca_check, tls, ca_sources) = match trusted {
+        Ok(TrustedCas { tls, sources }) => {
+            let descriptions: Vec<_> = sources.iter().map(|ca| &*ca.description).collect();
+            let message = format!("trusting {}", descriptions.join(" and "));
+            (CheckKind::Ca.passed(message), Some(tls), sources)
         }
-        Err(error) => CheckKind::Ca.failed(error_chain(&error), hint),
+        Err(error) => (
+            CheckKind::Ca.failed(error_chain(&error), hint),
+            None,
+            Vec::new(),
+        ),
     };
 
-    (state, roots, credentials)
+    LoadedCredentials {
+        state,
+        ca_check,
+        credentials: AgentCredentials {
+            identity,
+            tls,
+            ca_sources,
+        },
+    }
 }
 
 /// Reads the `ca` file, if configured, and checks that it contains a certificate.
@@ -213,20 +245,20 @@ fn load_identity(
 ) -> (EnrollmentState, Option<AgentIdentity>) {
     let data_dir = DataDir::open_read_only(&config.data_dir);
     if data_dir.has_left_group() {
-        return (not_enrolled(config, true), None);
+        return (not_enrolled(config, NoIdentity::LeftGroup), None);
     }
 
     let identity = match data_dir.load_identity(ca) {
         Ok(Some(identity)) => identity,
         Ok(None) => match data_dir.pending_approval() {
             Some(message) => return (EnrollmentState::AwaitingApproval(message), None),
-            None => return (not_enrolled(config, false), None),
+            None => return (not_enrolled(config, NoIdentity::NeverEnrolled), None),
         },
-        Err(error) => return unreadable(&error),
+        Err(error) => return (unreadable(&error), None),
     };
     let validity = match identity.validity() {
         Ok(validity) => validity,
-        Err(error) => return unreadable(&error),
+        Err(error) => return (unreadable(&error), None),
     };
 
     let ids = &identity.ids;
@@ -243,25 +275,21 @@ fn load_identity(
     (state, Some(identity))
 }
 
-fn unreadable(
-    error: &(dyn std::error::Error + 'static),
-) -> (EnrollmentState, Option<AgentIdentity>) {
+fn unreadable(error: &(dyn std::error::Error + 'static)) -> EnrollmentState {
     let mut chain = std::iter::successors(Some(error), |error| error.source());
     let is_permission_denied = chain.any(|cause| {
         let io = cause.downcast_ref::<io::Error>();
         io.is_some_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
     });
-    (
-        EnrollmentState::Unreadable {
-            cause: error_chain(error),
-            is_permission_denied,
-        },
-        None,
-    )
+
+    EnrollmentState::Unreadable {
+        cause: error_chain(error),
+        is_permission_denied,
+    }
 }
 
-/// Describes the token of an agent that has no identity, or has `left` its group.
-fn not_enrolled(config: &AgentConfig, left: bool) -> EnrollmentState {
+/// Describes the token of an agent that has no identity.
+fn not_enrolled(config: &AgentConfig, reason: NoIdentity) -> EnrollmentState {
     let text = config
         .token
         .as_ref()
@@ -273,7 +301,7 @@ fn not_enrolled(config: &AgentConfig, left: bool) -> EnrollmentState {
         return EnrollmentState::HasServiceAccount { account, lifetime };
     }
     EnrollmentState::NotEnrolled {
-        left,
+        left: reason == NoIdentity::LeftGroup,
         token: text.map(|text| read_token_claims(&text)),
     }
 }
@@ -290,8 +318,8 @@ fn read_token_claims(text: &str) -> TokenClaims {
 fn load_trusted_cas(
     config: &AgentConfig,
     ca: Option<&str>,
-    credentials: &mut AgentCredentials,
-) -> Result<(), CaCheckError> {
+    identity: Option<&AgentIdentity>,
+) -> Result<TrustedCas, CaCheckError> {
     let mut ca_sources = Vec::new();
     match (ca, &config.ca) {
         (Some(pem), Some(path)) => ca_sources.push(CaSource {
@@ -304,12 +332,12 @@ fn load_trusted_cas(
                 store: TrustStore::new(roots)?,
             }),
             // The bundle received at enrollment is sufficient.
-            Err(_) if credentials.identity.is_some() => {}
+            Err(_) if identity.is_some() => {}
             Err(error) => return Err(error.into()),
         },
     }
 
-    if let Some(identity) = &credentials.identity {
+    if let Some(identity) = identity {
         ca_sources.push(CaSource {
             description: "the CA received at enrollment".to_owned(),
             store: identity.peer_cas.clone(),
@@ -322,22 +350,15 @@ fn load_trusted_cas(
         });
     }
 
-    let gateway_cas = match &credentials.identity {
+    let gateway_cas = match identity {
         Some(identity) => identity.gateway_cas.clone(),
         None => TrustStore::new(tls::gateway_roots(ca, None)?)?,
     };
-    let client_cert = credentials
-        .identity
-        .as_ref()
-        .map(|identity| identity.certificate.clone());
+    let client_cert = identity.map(|identity| identity.certificate.clone());
     let extra_ca = load_extra_ca(config)?;
 
-    credentials.tls = Some(GatewayTls::new(
-        gateway_cas,
-        extra_ca,
-        client_cert,
-        uplink::ALPN,
-    )?);
-    credentials.ca_sources = ca_sources;
-    Ok(())
+    Ok(TrustedCas {
+        tls: GatewayTls::new(gateway_cas, extra_ca, client_cert, uplink::ALPN)?,
+        sources: ca_sources,
+    })
 }

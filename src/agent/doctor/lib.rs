@@ -47,7 +47,7 @@ pub use check_result::{CheckKind, CheckResult, CheckStatus, DoctorOutcome, Docto
 #[cfg(target_os = "linux")]
 pub use diagnostics_socket::DiagnosticsSocket;
 pub use reachability::is_gateway_reachable;
-pub use running_agent::{query_agent, query_status};
+pub use running_agent::{AgentResponse, query_agent, query_status};
 
 /// What a run of `doctor` may do.
 #[derive(Debug, Clone, Copy)]

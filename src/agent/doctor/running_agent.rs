@@ -1,16 +1,9 @@
 //! Queries the running agent's status and metrics, the only sources for the health of its peers and
 //! resources.
 
-use std::{io, net::SocketAddr, path::Path, time::Duration};
+use std::{io, net::SocketAddr, path::Path};
 
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper::{Request, body::Bytes, client::conn::http1, header};
-use hyper_util::rt::TokioIo;
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
-    time::timeout,
-};
+use hyper::StatusCode;
 use warren_agent::{AgentStatus, Problem, ResourceHealth};
 use warren_agent_config::AgentConfig;
 use warren_agent_records::metrics;
@@ -23,10 +16,12 @@ use warren_group::metrics as group;
 use warren_tunnel::metrics as tunnel;
 
 use super::{CheckResult, CheckRunner, StepTimeout, check_result::CheckKind, evaluate};
+use metrics_text::{MetricsText, find_label};
 
-/// Maximum response size in bytes, enough for more than 1,000 resources.
-const MAX_RESPONSE_SIZE: usize = 4 << 20;
-const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+mod client;
+mod metrics_text;
+
+pub use client::{AgentResponse, query_agent, query_status};
 
 /// The text added to a check's message when the running agent cannot be queried.
 const NOT_CHECKED: &str = "peers and resources were not checked";
@@ -102,12 +97,12 @@ async fn fetch_responses(
     data_dir: &Path,
     address: Option<SocketAddr>,
 ) -> io::Result<AgentResponses> {
-    let (readyz_status, readyz_body) = query_agent(data_dir, address, "/readyz").await?;
-    let (_, metrics) = query_agent(data_dir, address, "/metrics").await?;
+    let readyz = query_agent(data_dir, address, "/readyz").await?;
+    let metrics = query_agent(data_dir, address, "/metrics").await?;
     Ok(AgentResponses {
-        readyz_status,
-        readyz_body,
-        metrics,
+        readyz_status: readyz.status.as_u16(),
+        readyz_body: readyz.body,
+        metrics: metrics.body,
         status: query_status(data_dir, address).await.ok(),
     })
 }
@@ -254,7 +249,7 @@ fn evaluate_resources(status: &AgentStatus) -> Vec<CheckResult> {
 
 /// Evaluates an agent that reports no critical condition that this version knows.
 fn evaluate_readiness(responses: &AgentResponses, samples: MetricsText<'_>) -> CheckResult {
-    if responses.readyz_status != 200 {
+    if responses.readyz_status != StatusCode::OK {
         let reason = responses
             .readyz_body
             .lines()
@@ -300,8 +295,8 @@ fn evaluate_tunnel(labels: &str, rtt_s: f64, samples: MetricsText<'_>) -> Option
     let name = find_label(labels, "tunnel")?;
     let algorithm = find_label(labels, "congestion_control")?;
 
-    let sent = series_value(samples, tunnel::TCP_SEGMENTS_TOTAL, labels);
-    let retransmitted = series_value(samples, tunnel::TCP_RETRANSMITS_TOTAL, labels);
+    let sent = samples.series_value(tunnel::TCP_SEGMENTS_TOTAL, labels);
+    let retransmitted = samples.series_value(tunnel::TCP_RETRANSMITS_TOTAL, labels);
     let percent = 100.0 * retransmitted / sent.max(1.0);
     let message = format!(
         "{:.1} ms RTT, {algorithm}, {percent:.1}% of {sent} segments retransmitted",
@@ -323,14 +318,6 @@ fn evaluate_tunnel(labels: &str, rtt_s: f64, samples: MetricsText<'_>) -> Option
         CheckKind::Tunnel.passed(message)
     };
     Some(check.with_subject(name))
-}
-
-/// Returns the value of `metric` with these raw `labels`, or 0 if there is no such series.
-fn series_value(samples: MetricsText<'_>, metric: &str, labels: &str) -> f64 {
-    samples
-        .samples(metric)
-        .find(|(other, _)| *other == labels)
-        .map_or(0.0, |(_, value)| value)
 }
 
 fn evaluate_peers(samples: MetricsText<'_>, conditions: &ConditionSet) -> CheckResult {
@@ -371,6 +358,10 @@ fn count_members(samples: MetricsText<'_>, health: &str) -> f64 {
 /// Converts a resource's health gauge `up` to a check result. Returns `None` for a removed
 /// resource, whose gauge is NaN.
 fn evaluate_resource_gauge(name: &str, up: f64, samples: MetricsText<'_>) -> Option<CheckResult> {
+    if up.is_nan() {
+        return None;
+    }
+
     let kind = samples
         .samples(metrics::RESOURCE_CONDITION)
         .find(|(labels, value)| *value >= 1.0 && find_label(labels, "resource") == Some(name))
@@ -383,137 +374,18 @@ fn evaluate_resource_gauge(name: &str, up: f64, samples: MetricsText<'_>) -> Opt
         kind.advice()
     );
 
-    let check = match up {
-        up if up >= 1.0 => CheckKind::Target.passed("health checks are passing"),
-        up if up > 0.0 => CheckKind::Target.warning(
+    // The gauge is 1 for a healthy resource, 0 for one that is down, and otherwise in between.
+    let check = if up >= 1.0 {
+        CheckKind::Target.passed("health checks are passing")
+    } else if up > 0.0 {
+        CheckKind::Target.warning(
             format!("recent health checks or connections failed: {cause}"),
             hint,
-        ),
-        up if up <= 0.0 => {
-            CheckKind::Target.failed(format!("health checks are failing: {cause}"), hint)
-        }
-        _ => return None,
+        )
+    } else {
+        CheckKind::Target.failed(format!("health checks are failing: {cause}"), hint)
     };
     Some(check.with_subject(name))
-}
-
-/// A minimal parser for the Prometheus text format as agents write it. The values of the labels
-/// that are looked up must not contain quotes.
-#[derive(Debug, Clone, Copy)]
-struct MetricsText<'a>(&'a str);
-
-impl<'a> MetricsText<'a> {
-    /// Returns the raw labels and the value of each sample of metric `name`.
-    fn samples(self, name: &str) -> impl Iterator<Item = (&'a str, f64)> {
-        self.0.lines().filter_map(move |line| {
-            let rest = line.strip_prefix(name)?;
-            let (labels, value) = match rest.strip_prefix('{') {
-                Some(rest) => rest.rsplit_once("} ")?,
-                None => ("", rest.strip_prefix(' ')?),
-            };
-            Some((labels, value.trim().parse().ok()?))
-        })
-    }
-
-    /// Returns the value of `label` and the sample value for each sample of metric `name`.
-    fn samples_by_label(self, name: &str, label: &str) -> impl Iterator<Item = (&'a str, f64)> {
-        self.samples(name)
-            .filter_map(move |(labels, value)| Some((find_label(labels, label)?, value)))
-    }
-
-    fn first_label(self, name: &str, label: &str) -> Option<&'a str> {
-        self.samples_by_label(name, label)
-            .map(|(value, _)| value)
-            .next()
-    }
-
-    fn first_value(self, name: &str) -> Option<f64> {
-        self.samples(name).map(|(_, value)| value).next()
-    }
-}
-
-fn find_label<'a>(labels: &'a str, label: &str) -> Option<&'a str> {
-    let prefix = format!("{label}=\"");
-    let at = match labels.starts_with(&prefix) {
-        true => prefix.len(),
-        false => labels.find(&format!(",{prefix}"))? + 1 + prefix.len(),
-    };
-    labels[at..].split('"').next()
-}
-
-/// Returns the status of the agent that uses `data_dir`. See [`query_agent`].
-///
-/// # Errors
-///
-/// Fails with [`io::ErrorKind::TimedOut`] if the agent does not respond within 5 seconds.
-pub async fn query_status(data_dir: &Path, metrics: Option<SocketAddr>) -> io::Result<AgentStatus> {
-    match timeout(STATUS_TIMEOUT, query_agent(data_dir, metrics, "/status")).await?? {
-        (200, body) => Ok(serde_json::from_str(&body)?),
-        (code, body) => {
-            let reason = message_formatting::truncate(body.trim(), 200);
-            Err(io::Error::other(format!(
-                "it responded with status {code}: {reason}"
-            )))
-        }
-    }
-}
-
-/// Sends a GET request to the agent that uses `data_dir`, and returns the status and up to 4 MiB of
-/// body. Tries its diagnostics socket, and then its `metrics` address.
-pub async fn query_agent(
-    #[cfg_attr(not(target_os = "linux"), expect(unused_variables))] data_dir: &Path,
-    metrics: Option<SocketAddr>,
-    path: &str,
-) -> io::Result<(u16, String)> {
-    #[cfg(target_os = "linux")]
-    let error = match super::DiagnosticsSocket::of(data_dir)?.connect().await {
-        Ok(socket) => return http_get(socket, path).await,
-        Err(error) => error,
-    };
-    #[cfg(not(target_os = "linux"))]
-    let error =
-        io::Error::other("it has no metrics address (set one with --metrics 127.0.0.1:9101)");
-    let address = metrics.filter(|address| address.port() > 0).ok_or(error)?;
-    let socket = TcpStream::connect(warren_net::listen::local_client_address(address)).await?;
-    http_get(socket, path).await
-}
-
-async fn http_get(
-    socket: impl AsyncRead + AsyncWrite + Unpin,
-    path: &str,
-) -> io::Result<(u16, String)> {
-    let (mut sender, connection) = http1::handshake(TokioIo::new(socket))
-        .await
-        .map_err(io::Error::other)?;
-
-    let request = Request::get(path)
-        .header(header::HOST, "localhost")
-        .header(header::CONNECTION, "close")
-        .body(Empty::<Bytes>::new())
-        .map_err(io::Error::other)?;
-
-    let fetch = async {
-        let response = sender
-            .send_request(request)
-            .await
-            .map_err(io::Error::other)?;
-        let status = response.status().as_u16();
-        let body = Limited::new(response.into_body(), MAX_RESPONSE_SIZE)
-            .collect()
-            .await
-            .map_err(io::Error::other)?;
-        Ok((
-            status,
-            String::from_utf8_lossy(&body.to_bytes()).into_owned(),
-        ))
-    };
-
-    let mut fetch = std::pin::pin!(fetch);
-    tokio::select! {
-        result = &mut fetch => result,
-        // The connection has finished, so the request already has its data or its error.
-        _ = connection => fetch.await,
-    }
 }
 
 #[cfg(test)]

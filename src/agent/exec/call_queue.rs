@@ -51,7 +51,27 @@ struct CallQueue {
 /// Reports a call that had to wait, even if its future is dropped because the caller disconnected.
 struct WaitReport<'a> {
     command: &'a str,
-    result: &'static str,
+    outcome: QueueOutcome,
+}
+
+/// What became of a call that arrived at the concurrency limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum QueueOutcome {
+    Full,
+    Started,
+    Timeout,
+    Canceled,
+}
+
+impl QueueOutcome {
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::Full => "full",
+            Self::Started => "started",
+            Self::Timeout => "timeout",
+            Self::Canceled => "canceled",
+        }
+    }
 }
 
 /// The places that the calls of another process take up in the queues, until this is dropped.
@@ -75,29 +95,18 @@ impl ExternalCalls {
             .retain(|command, _| counts.contains_key(command));
 
         for (command, count) in counts {
-            let queue = self
-                .queues
-                .0
-                .lock()
-                .entry(command.clone())
-                .or_default()
-                .clone();
-            self.permits
-                .entry(command)
-                .or_default()
-                .resize_with(count, || {
-                    let mut ticket = 0;
-                    queue.send_modify(|queue| ticket = queue.append());
-                    CallPermit {
-                        queue: queue.clone(),
-                        ticket,
-                    }
-                });
+            let queue = self.queues.queue(&command);
+            let permits = self.permits.entry(command).or_default();
+            permits.resize_with(count, || CallPermit::append(&queue));
         }
     }
 }
 
 impl CallQueues {
+    fn queue(&self, command: &str) -> watch::Sender<CallQueue> {
+        self.0.lock().entry(command.to_owned()).or_default().clone()
+    }
+
     /// Returns the number of running and waiting calls of each command that has any.
     pub(crate) fn count_calls(&self) -> BTreeMap<String, usize> {
         let queues = self.0.lock();
@@ -120,7 +129,7 @@ impl CallQueues {
             ..
         } = *limits;
 
-        let queue = self.0.lock().entry(command.to_owned()).or_default().clone();
+        let queue = self.queue(command);
         let mut ticket = None;
         queue.send_if_modified(|queue| {
             ticket = queue.join(max_concurrency + max_queued);
@@ -128,7 +137,7 @@ impl CallQueues {
             false
         });
         let Some(ticket) = ticket else {
-            report(command, "full");
+            report(command, QueueOutcome::Full);
             return Err(QueueError::Full(max_concurrency));
         };
 
@@ -145,10 +154,12 @@ impl CallQueues {
         )
         .await
         .is_ok();
-        wait.finish(if is_started { "started" } else { "timeout" });
+
         if is_started {
+            wait.finish(QueueOutcome::Started);
             Ok(permit)
         } else {
+            wait.finish(QueueOutcome::Timeout);
             Err(QueueError::Timeout(queue_timeout))
         }
     }
@@ -171,6 +182,18 @@ impl CallQueue {
     }
 }
 
+impl CallPermit {
+    /// Takes the last place in `queue`, whatever its limits are.
+    fn append(queue: &watch::Sender<CallQueue>) -> Self {
+        let mut ticket = 0;
+        queue.send_modify(|queue| ticket = queue.append());
+        Self {
+            queue: queue.clone(),
+            ticket,
+        }
+    }
+}
+
 impl Drop for CallPermit {
     fn drop(&mut self) {
         self.queue
@@ -183,26 +206,28 @@ impl<'a> WaitReport<'a> {
         gauge!(COMMAND_QUEUE_LENGTH, "command" => command.to_owned()).increment(1);
         Self {
             command,
-            result: "canceled",
+            outcome: QueueOutcome::Canceled,
         }
     }
 
-    fn finish(&mut self, result: &'static str) {
-        self.result = result;
+    fn finish(&mut self, outcome: QueueOutcome) {
+        self.outcome = outcome;
     }
 }
 
 impl Drop for WaitReport<'_> {
     fn drop(&mut self) {
         gauge!(COMMAND_QUEUE_LENGTH, "command" => self.command.to_owned()).decrement(1);
-        report(self.command, self.result);
+        report(self.command, self.outcome);
     }
 }
 
-fn report(command: &str, result: &'static str) {
+fn report(command: &str, outcome: QueueOutcome) {
+    let result = outcome.as_str();
     counter!(COMMAND_QUEUE_CALLS_TOTAL, "command" => command.to_owned(), "result" => result)
         .increment(1);
-    if result != "started" {
+
+    if outcome != QueueOutcome::Started {
         tracing::info!(
             command,
             result,

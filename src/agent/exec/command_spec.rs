@@ -37,7 +37,7 @@ pub struct CommandSpec {
 }
 
 /// One item of a command's `run` list.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CommandArgument {
     /// The argument. `{table}` is a placeholder if `table` is a parameter, and `{!table}` is the
     /// text `{table}`.
@@ -76,7 +76,7 @@ pub struct CommandLimits {
 }
 
 /// A Unix user account on the agent's host.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UnixUser {
     pub name: String,
     pub uid: u32,
@@ -173,15 +173,13 @@ impl CommandSpec {
             return Err(CommandSpecError::Nul);
         }
 
-        let conditions: Vec<_> = argv
+        for name in argv
             .iter()
-            .filter_map(|argument| argument.condition.as_deref())
-            .collect();
-        if let Some(name) = conditions
-            .iter()
-            .find(|name| !parameters.contains_key(**name))
+            .filter_map(|argument| argument.condition.as_ref())
         {
-            return Err(CommandSpecError::UndefinedParameter((*name).to_owned()));
+            if !parameters.contains_key(name) {
+                return Err(CommandSpecError::UndefinedParameter(name.clone()));
+            }
         }
 
         let templates = argv[1..]
@@ -192,7 +190,23 @@ impl CommandSpec {
             .collect::<Result<Vec<_>, _>>()
             .map_err(|DoubledBraces(name)| CommandSpecError::DoubledBraces(name))?;
 
-        for (name, pattern) in &parameters {
+        let command = Self {
+            argv,
+            templates,
+            description,
+            parameters,
+            persistent,
+            limits: CommandLimits::default(),
+        };
+        command.check_parameters()?;
+        command.check_optional_options()?;
+        Ok(command)
+    }
+
+    /// Checks each parameter's name and pattern. The arguments must use every parameter, or none if
+    /// the command is persistent.
+    fn check_parameters(&self) -> Result<(), CommandSpecError> {
+        for (name, pattern) in &self.parameters {
             if name.is_empty() || name.contains(['{', '}', '!']) {
                 return Err(CommandSpecError::InvalidParameterName(name.clone()));
             }
@@ -201,42 +215,54 @@ impl CommandSpec {
                 cause: cause.to_string(),
             })?;
 
-            let is_used = conditions.contains(&name.as_str())
-                || templates
-                    .iter()
-                    .flat_map(ArgumentTemplate::placeholders)
-                    .any(|used| used == name);
-            if is_used && persistent {
+            let is_used = self.uses_parameter(name);
+            if is_used && self.persistent {
                 return Err(CommandSpecError::PlaceholderInPersistent(name.clone()));
             }
-            if !is_used && !persistent {
+            if !is_used && !self.persistent {
                 return Err(CommandSpecError::UnusedParameter(name.clone()));
             }
         }
 
-        // An empty value turns `-o{file}` into `-o`, which takes the next argument as its value.
-        for (CommandArgument { value, condition }, template) in
-            argv[1..].iter().zip(&templates).rev().skip(1)
-        {
-            let is_attached = value.starts_with('-') && !value.contains('=');
-            if is_attached
-                && template.placeholders().next().is_some()
-                && template.placeholders().all(|name| {
-                    condition.as_deref() != Some(name) && matches_pattern(&parameters[name], "")
-                })
+        Ok(())
+    }
+
+    fn uses_parameter(&self, name: &str) -> bool {
+        self.arguments().any(|(argument, template)| {
+            argument.condition.as_deref() == Some(name)
+                || template.placeholders().any(|used| used == name)
+        })
+    }
+
+    /// Rejects an option whose attached value may be empty. That would turn `-o{file}` into `-o`,
+    /// which takes the next argument as its value.
+    fn check_optional_options(&self) -> Result<(), CommandSpecError> {
+        // No argument follows the last one.
+        for (argument, template) in self.arguments().rev().skip(1) {
+            let is_option = argument.value.starts_with('-') && !argument.value.contains('=');
+            let has_attached_value = is_option && template.placeholders().next().is_some();
+            if has_attached_value
+                && template
+                    .placeholders()
+                    .all(|name| self.may_be_empty(name, argument))
             {
-                return Err(CommandSpecError::OptionalOptionValue(value.clone()));
+                return Err(CommandSpecError::OptionalOptionValue(
+                    argument.value.clone(),
+                ));
             }
         }
 
-        Ok(Self {
-            argv,
-            templates,
-            description,
-            parameters,
-            persistent,
-            limits: CommandLimits::default(),
-        })
+        Ok(())
+    }
+
+    /// Returns whether `argument` can be passed while the parameter `name` is empty.
+    fn may_be_empty(&self, name: &str, argument: &CommandArgument) -> bool {
+        argument.condition.as_deref() != Some(name) && matches_pattern(&self.parameters[name], "")
+    }
+
+    /// Returns each argument after the executable, with its parsed form.
+    fn arguments(&self) -> impl DoubleEndedIterator<Item = (&CommandArgument, &ArgumentTemplate)> {
+        self.argv[1..].iter().zip(&self.templates)
     }
 
     /// Returns the executable and its arguments, with placeholders intact.
@@ -272,8 +298,8 @@ impl CommandSpec {
         values: &BTreeMap<String, String>,
     ) -> Result<Vec<String>, ParameterError> {
         let mut arguments = Vec::new();
-        let mut length = 0;
-        for (argument, template) in self.argv[1..].iter().zip(&self.templates) {
+        let mut len_without_omitted = 0;
+        for (argument, template) in self.arguments() {
             if let Some(condition) = &argument.condition
                 && is_unset(values, condition)
             {
@@ -294,12 +320,12 @@ impl CommandSpec {
                 .placeholders()
                 .any(|name| values.contains_key(name));
             if has_value || !filled.is_empty() || argument.value.is_empty() {
-                length = arguments.len() + 1;
+                len_without_omitted = arguments.len() + 1;
             }
             arguments.push(filled);
         }
 
-        arguments.truncate(length);
+        arguments.truncate(len_without_omitted);
         Ok(arguments)
     }
 

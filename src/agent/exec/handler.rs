@@ -244,10 +244,10 @@ async fn handle_mcp(
             );
         }
         mcp::McpAction::Cancel(id) => {
-            let response = json_response(StatusCode::ACCEPTED, &Value::Null);
+            let response = empty_response(StatusCode::ACCEPTED);
             return with_header(CANCEL_HEADER, request.cancel_key(&id), response);
         }
-        mcp::McpAction::Acknowledge => return json_response(StatusCode::ACCEPTED, &Value::Null),
+        mcp::McpAction::Acknowledge => return empty_response(StatusCode::ACCEPTED),
         mcp::McpAction::CallTool(tool) => tool,
     };
 
@@ -267,7 +267,11 @@ async fn handle_mcp(
             values: mcp::tool_arguments(&request.text),
             caller: &request.caller,
         };
-        call_tool(&call, &tool).await
+        if command.is_persistent() {
+            call_tool_in_worker(&call, &tool).await
+        } else {
+            call_tool_in_process(&call, &tool).await
+        }
     });
 
     if !is_streamed {
@@ -290,39 +294,34 @@ impl McpRequest {
     }
 }
 
-async fn call_tool(call: &Call<'_>, tool: &mcp::ToolCall) -> ToolReply {
-    let name = call.name;
-    let (result, header) = if call.command.is_persistent() {
-        let result = call.send_to_worker().await;
-        let header = worker_access_log_header(name, &result);
-        (
-            result.map(|reply| (json_to_text(&reply.result), false)),
-            header,
-        )
-    } else {
-        match call.spawn().await {
-            Ok(running) => {
-                let output = collect_output(running).await;
-                let is_error = output.termination != Termination::Exited(Some(0));
-                (
-                    Ok((output.to_mcp_text(), is_error)),
-                    access_log_result_header(name, output.termination),
-                )
-            }
-            Err(error) => (Err(error), access_log_result_header(name, NOT_RUN)),
+async fn call_tool_in_worker(call: &Call<'_>, tool: &mcp::ToolCall) -> ToolReply {
+    let result = call.send_to_worker().await;
+    let access_log_header = worker_access_log_header(call.name, &result);
+
+    match result {
+        Ok(reply) => ToolReply {
+            message: tool.response(&json_to_text(&reply.result), false),
+            access_log_header,
+            is_agent_error: false,
+        },
+        Err(error) => error.into_tool_reply(tool, access_log_header),
+    }
+}
+
+async fn call_tool_in_process(call: &Call<'_>, tool: &mcp::ToolCall) -> ToolReply {
+    let running = match call.spawn().await {
+        Ok(running) => running,
+        Err(error) => {
+            return error.into_tool_reply(tool, access_log_result_header(call.name, NOT_RUN));
         }
     };
 
-    // An error that a persistent command reports is its own output.
-    let is_agent_error = !matches!(
-        result,
-        Ok(_) | Err(CallError::Worker(WorkerError::Reported(_)))
-    );
-    let (text, is_error) = result.unwrap_or_else(|error| (error.to_string(), true));
+    let output = collect_output(running).await;
+    let is_error = output.termination != Termination::SUCCESS;
     ToolReply {
-        message: tool.response(&text, is_error),
-        access_log_header: header,
-        is_agent_error,
+        message: tool.response(&output.to_mcp_text(), is_error),
+        access_log_header: access_log_result_header(call.name, output.termination),
+        is_agent_error: false,
     }
 }
 
@@ -425,6 +424,11 @@ fn invalid_json_response(cause: impl Display) -> CommandResponse {
 }
 
 impl Call<'_> {
+    /// Returns `SET/COMMAND`, which identifies the command's queue and worker.
+    fn key(&self) -> String {
+        format!("{}/{}", self.set, self.name)
+    }
+
     /// Starts a new process for the call.
     async fn spawn(&self) -> Result<RunningCommand, CallError> {
         let Self {
@@ -473,11 +477,7 @@ impl Call<'_> {
         let _permit = self.acquire_permit().await?;
         let call = json!({ "command": name, "caller": caller, "parameters": parameters });
         let started_at = Instant::now();
-        let result = self
-            .executor
-            .workers
-            .call(&format!("{set}/{name}"), command, call)
-            .await;
+        let result = self.executor.workers.call(&self.key(), command, call).await;
 
         let duration_ms = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         tracing::info!(command_set = %set, command = %name, caller, success = result.is_ok(), duration_ms, "command finished");
@@ -490,7 +490,7 @@ impl Call<'_> {
     async fn acquire_permit(&self) -> Result<CallPermit, QueueError> {
         self.executor
             .queues
-            .acquire(&format!("{}/{}", self.set, self.name), &self.command.limits)
+            .acquire(&self.key(), &self.command.limits)
             .await
     }
 }
@@ -529,14 +529,18 @@ impl OutputBuffer {
 impl CommandOutput {
     fn into_response(self) -> CommandResponse {
         let status = match self.termination {
-            Termination::Exited(Some(0)) => StatusCode::OK,
+            Termination::SUCCESS => StatusCode::OK,
             Termination::Exited(_)
             | Termination::Signaled(_)
             | Termination::OutputLimitExceeded => StatusCode::INTERNAL_SERVER_ERROR,
             Termination::TimedOut => StatusCode::GATEWAY_TIMEOUT,
         };
+
+        let is_truncated = self.stdout.is_truncated
+            || self.stderr.is_truncated
+            || self.termination == Termination::OutputLimitExceeded;
         let mut payload = json!({
-            "truncated": self.stdout.is_truncated || self.stderr.is_truncated || self.termination == Termination::OutputLimitExceeded,
+            "truncated": is_truncated,
             "duration_ms": self.duration_ms,
         });
         self.termination.insert_into(&mut payload);
@@ -563,13 +567,22 @@ impl CommandOutput {
         }
 
         match self.termination {
-            Termination::Exited(Some(0)) => text,
+            Termination::SUCCESS => text,
             end => format!("{text}\n[{end}]"),
         }
     }
 }
 
 impl CallError {
+    fn into_tool_reply(self, tool: &mcp::ToolCall, access_log_header: HeaderMap) -> ToolReply {
+        ToolReply {
+            message: tool.response(&self.to_string(), true),
+            access_log_header,
+            // An error that a persistent command reports is its own output.
+            is_agent_error: !matches!(self, Self::Worker(WorkerError::Reported(_))),
+        }
+    }
+
     fn into_response(self) -> CommandResponse {
         let status = match &self {
             Self::InvalidParameters(_) => StatusCode::BAD_REQUEST,
@@ -597,16 +610,12 @@ fn error_response(status: StatusCode, message: &str) -> CommandResponse {
     }
 }
 
-/// Creates a JSON response. `null` produces an empty body.
+fn empty_response(status: StatusCode) -> CommandResponse {
+    json_text_response(status, String::new())
+}
+
 fn json_response(status: StatusCode, reply: &Value) -> CommandResponse {
-    json_text_response(
-        status,
-        if reply.is_null() {
-            String::new()
-        } else {
-            format!("{reply}\n")
-        },
-    )
+    json_text_response(status, format!("{reply}\n"))
 }
 
 fn json_text_response(status: StatusCode, text: String) -> CommandResponse {

@@ -55,6 +55,9 @@ pub(crate) enum Termination {
 }
 
 impl Termination {
+    /// The process has exited with code 0.
+    pub(crate) const SUCCESS: Self = Self::Exited(Some(0));
+
     fn from_status(status: ExitStatus) -> Self {
         #[cfg(unix)]
         if let Some(signal) = std::os::unix::process::ExitStatusExt::signal(&status) {

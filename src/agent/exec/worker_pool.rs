@@ -8,7 +8,7 @@
 //! The first call starts the worker, and it is killed after an idle period. If it exits, the next
 //! call starts it again.
 
-use std::{collections::BTreeMap, io, process::Stdio, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, io, path::PathBuf, process::Stdio, sync::Arc, time::Duration};
 
 use bytes::BytesMut;
 use hyper::StatusCode;
@@ -23,7 +23,7 @@ use tokio::{
 };
 
 use crate::{
-    command_spec::{CommandSpec, json_to_text},
+    command_spec::{CommandArgument, CommandSpec, UnixUser, json_to_text},
     process::{ProcessGroupGuard, configure_process},
 };
 
@@ -39,12 +39,27 @@ const CALL_QUEUE_LEN: usize = 16;
 
 /// The running workers. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct WorkerPool(Arc<Mutex<BTreeMap<String, mpsc::Sender<WorkerCall>>>>);
+pub(crate) struct WorkerPool(Arc<Mutex<BTreeMap<WorkerKey, mpsc::Sender<WorkerCall>>>>);
+
+/// Everything that determines a worker's process. A changed definition gets a new worker, and the
+/// old one stops when it becomes idle.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct WorkerKey {
+    name: String,
+    argv: Vec<CommandArgument>,
+    working_dir: PathBuf,
+    user: Option<UnixUser>,
+}
+
+/// The JSON text of a call's result.
+type WorkerResult = Result<Box<RawValue>, WorkerError>;
+/// The callers that wait for a response, by request ID.
+type PendingCalls = BTreeMap<u64, oneshot::Sender<WorkerResult>>;
 
 #[derive(Debug)]
 struct WorkerCall {
     request: Value,
-    reply: oneshot::Sender<Result<Box<RawValue>, WorkerError>>,
+    reply: oneshot::Sender<WorkerResult>,
 }
 
 /// A call to a worker failed.
@@ -78,7 +93,7 @@ impl WorkerPool {
         name: &str,
         command: &CommandSpec,
         request: Value,
-    ) -> Result<Box<RawValue>, WorkerError> {
+    ) -> WorkerResult {
         let (reply, response) = oneshot::channel();
         let worker = self
             .get_or_spawn(name, command)
@@ -103,13 +118,12 @@ impl WorkerPool {
         let mut workers = self.0.lock();
         workers.retain(|_, worker| !worker.is_closed());
 
-        // A changed definition gets a new worker. The old one stops when it becomes idle.
-        let key = format!(
-            "{name} {:?} {:?} {:?}",
-            command.argv(),
-            command.limits.working_dir,
-            command.limits.user
-        );
+        let key = WorkerKey {
+            name: name.to_owned(),
+            argv: command.argv().to_vec(),
+            working_dir: command.limits.working_dir.clone(),
+            user: command.limits.user.clone(),
+        };
         if let Some(worker) = workers.get(&key) {
             return Ok(worker.clone());
         }
@@ -137,8 +151,7 @@ async fn run_worker(mut child: Child, mut calls: mpsc::Receiver<WorkerCall>, nam
     };
     tokio::spawn(log_stderr(child.stderr.take(), name.clone()));
 
-    let mut pending: BTreeMap<u64, oneshot::Sender<Result<Box<RawValue>, WorkerError>>> =
-        BTreeMap::new();
+    let mut pending = PendingCalls::new();
     let mut last_id = 0;
     let mut buffer = BytesMut::new();
     let reason = loop {
@@ -150,7 +163,7 @@ async fn run_worker(mut child: Child, mut calls: mpsc::Receiver<WorkerCall>, nam
                 // Forget calls whose callers have disconnected.
                 pending.retain(|_, reply| !reply.is_closed());
                 pending.insert(last_id, reply);
-                if !write_request(&mut stdin, &request).await {
+                if write_request(&mut stdin, &request).await.is_err() {
                     break "not reading stdin";
                 }
             }
@@ -179,39 +192,39 @@ async fn run_worker(mut child: Child, mut calls: mpsc::Receiver<WorkerCall>, nam
     tracing::info!(command = name, reason, status, "persistent command stopped");
 }
 
-async fn write_request(stdin: &mut ChildStdin, request: &Value) -> bool {
+async fn write_request(stdin: &mut ChildStdin, request: &Value) -> io::Result<()> {
     let line = format!("{request}\n");
     let write = async {
         stdin.write_all(line.as_bytes()).await?;
         stdin.flush().await
     };
-    matches!(timeout(WRITE_TIMEOUT, write).await, Ok(Ok(())))
+    timeout(WRITE_TIMEOUT, write).await?
 }
 
-fn complete_pending_call(
-    line: &[u8],
-    pending: &mut BTreeMap<u64, oneshot::Sender<Result<Box<RawValue>, WorkerError>>>,
-    name: &str,
-) {
-    let mut response: BTreeMap<String, Box<RawValue>> =
-        serde_json::from_slice(line).unwrap_or_default();
-    let id = response
-        .get("id")
-        .and_then(|id| id.get().parse::<u64>().ok());
-    let Some(reply) = id.and_then(|id| pending.remove(&id)) else {
-        tracing::warn!(
-            command = name,
-            "ignoring persistent command output that does not match any pending request"
-        );
-        return;
-    };
+/// Returns the request ID and the result in a line of output, or `None` if it is not a response.
+fn parse_response(line: &[u8]) -> Option<(u64, WorkerResult)> {
+    let mut response: BTreeMap<String, Box<RawValue>> = serde_json::from_slice(line).ok()?;
+    let id = response.get("id")?.get().parse().ok()?;
 
     let result = match response.remove("error") {
         Some(error) if error.get() != "null" => Err(WorkerError::Reported(json_to_text(&error))),
         _ => Ok(response.remove("result").unwrap_or_default()),
     };
-    // This fails only if the caller has disconnected.
-    let _ = reply.send(result);
+    Some((id, result))
+}
+
+fn complete_pending_call(line: &[u8], pending: &mut PendingCalls, name: &str) {
+    if let Some((id, result)) = parse_response(line)
+        && let Some(reply) = pending.remove(&id)
+    {
+        // This fails only if the caller has disconnected.
+        let _ = reply.send(result);
+    } else {
+        tracing::warn!(
+            command = name,
+            "ignoring persistent command output that does not match any pending request"
+        );
+    }
 }
 
 /// Copies the worker's stderr to the agent's log.

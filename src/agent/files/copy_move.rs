@@ -38,6 +38,14 @@ pub(crate) enum CopyMoveKind {
     ShallowCopy,
 }
 
+/// How a copy or a move treats its destination.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum WriteMode {
+    /// dav-server has asked for the existing destination to be deleted first.
+    Replace,
+    Create,
+}
+
 #[derive(Debug, Clone, Copy, Error)]
 pub(crate) enum CopyMoveError {
     #[error("the destination must not be the source, contain it or be inside it")]
@@ -77,33 +85,29 @@ impl CopyMoveFs {
     fn copy_or_move_once<'a>(
         &'a self,
         destination: &'a DavPath,
-        overwrite: bool,
+        mode: WriteMode,
     ) -> FsFuture<'a, ()> {
         Box::pin(async move {
             let result = self
                 .result
-                .get_or_init(|| self.run(destination, overwrite))
+                .get_or_init(|| self.run(destination, mode))
                 .await;
             // The response is built from `error`, so this value only stops the library.
             result.map_err(|_| FsError::Forbidden)
         })
     }
 
-    async fn run(&self, destination: &DavPath, overwrite: bool) -> Result<(), CopyMoveError> {
+    async fn run(&self, destination: &DavPath, mode: WriteMode) -> Result<(), CopyMoveError> {
         let operation = self.operation;
         let destination = relative_path(destination).map_err(CopyMoveError::Disk)?;
 
         // A copy continues after its caller disconnects, so the number of copies is limited.
         let permit = match operation {
             CopyMoveKind::Move => None,
-            _ => self
-                .folder
-                .shared
-                .copy_permits
-                .clone()
-                .acquire_owned()
-                .await
-                .ok(),
+            CopyMoveKind::Copy | CopyMoveKind::ShallowCopy => {
+                let permits = self.folder.shared.copy_permits.clone();
+                permits.acquire_owned().await.ok()
+            }
         };
 
         let folder = self.folder.clone();
@@ -111,7 +115,7 @@ impl CopyMoveFs {
             .run_blocking_write(&self.source, move |dir, from| {
                 let _permit = permit;
                 let to = unicode_names::match_unicode_form_on_disk(dir, &destination);
-                Ok(copy_or_move(&folder, operation, from, &to, overwrite))
+                Ok(copy_or_move(&folder, operation, from, &to, mode))
             })
             .await
             .map_err(CopyMoveError::Disk)?
@@ -176,19 +180,19 @@ impl DavFileSystem for CopyMoveFs {
     }
 
     fn remove_file<'a>(&'a self, destination: &'a DavPath) -> FsFuture<'a, ()> {
-        self.copy_or_move_once(destination, true)
+        self.copy_or_move_once(destination, WriteMode::Replace)
     }
 
     fn create_dir<'a>(&'a self, destination: &'a DavPath) -> FsFuture<'a, ()> {
-        self.copy_or_move_once(destination, false)
+        self.copy_or_move_once(destination, WriteMode::Create)
     }
 
     fn rename<'a>(&'a self, _: &'a DavPath, destination: &'a DavPath) -> FsFuture<'a, ()> {
-        self.copy_or_move_once(destination, false)
+        self.copy_or_move_once(destination, WriteMode::Create)
     }
 
     fn copy<'a>(&'a self, _: &'a DavPath, destination: &'a DavPath) -> FsFuture<'a, ()> {
-        self.copy_or_move_once(destination, false)
+        self.copy_or_move_once(destination, WriteMode::Create)
     }
 }
 
@@ -238,7 +242,7 @@ fn copy_or_move(
     operation: CopyMoveKind,
     from: &Path,
     to: &Path,
-    overwrite: bool,
+    mode: WriteMode,
 ) -> Result<(), CopyMoveError> {
     let dir = &folder.dir;
     if is_within(dir, from, to) || is_within(dir, to, from) {
@@ -257,17 +261,16 @@ fn copy_or_move(
     }
 
     if operation == CopyMoveKind::Move {
-        rename_with_rollback(dir, from, to, overwrite)?;
+        rename_with_rollback(dir, from, to, mode)?;
     } else {
-        let is_recursive = operation == CopyMoveKind::Copy;
-        copy_atomically(dir, from, to, overwrite, is_recursive, folder.limits)?;
+        copy_atomically(dir, from, to, mode, operation, folder.limits)?;
     }
     Ok(())
 }
 
 /// Renames `from` to `to`. If that fails, an existing destination is kept.
-fn rename_with_rollback(dir: &Dir, from: &Path, to: &Path, overwrite: bool) -> io::Result<()> {
-    if !overwrite || !(dir.is_dir(from) || dir.is_dir(to)) {
+fn rename_with_rollback(dir: &Dir, from: &Path, to: &Path, mode: WriteMode) -> io::Result<()> {
+    if mode == WriteMode::Create || !(dir.is_dir(from) || dir.is_dir(to)) {
         return dir.rename(from, dir, to);
     }
 
@@ -327,11 +330,11 @@ fn copy_atomically(
     dir: &Dir,
     from: &Path,
     to: &Path,
-    overwrite: bool,
-    recursive: bool,
+    mode: WriteMode,
+    operation: CopyMoveKind,
     limits: WriteLimits,
 ) -> io::Result<()> {
-    if !recursive && dir.is_dir(to) {
+    if operation == CopyMoveKind::ShallowCopy && dir.is_dir(to) {
         // A shallow copy never deletes the contents of a directory.
         return if dir.is_dir(from) {
             Ok(())
@@ -339,10 +342,11 @@ fn copy_atomically(
             Err(io::ErrorKind::IsADirectory.into())
         };
     }
+
     let scratch = create_scratch_dir(dir, to)?;
     let new = scratch.join("new");
-    let result = copy_tree(dir, from, &new, recursive, limits)
-        .and_then(|()| rename_with_rollback(dir, &new, to, overwrite));
+    let result = copy_tree(dir, from, &new, operation, limits)
+        .and_then(|()| rename_with_rollback(dir, &new, to, mode));
     remove_scratch_dir(dir, &scratch);
     result.and_then(|()| sync_parent_dir(dir, to))
 }
@@ -353,7 +357,7 @@ fn copy_tree(
     dir: &Dir,
     from: &Path,
     to: &Path,
-    recursive: bool,
+    operation: CopyMoveKind,
     limits: WriteLimits,
 ) -> io::Result<()> {
     let mut pending = vec![(from.to_owned(), to.to_owned())];
@@ -376,7 +380,7 @@ fn copy_tree(
         } else {
             limits.check_write(dir, 0)?;
             dir.create_dir(&to)?;
-            if !recursive {
+            if operation == CopyMoveKind::ShallowCopy {
                 break;
             }
 

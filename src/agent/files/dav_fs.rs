@@ -35,26 +35,58 @@ use super::{
 pub(crate) const LISTING_BATCH_SIZE: usize = 128;
 
 impl FolderFs {
-    fn wrap_file(
-        &self,
-        file: std::fs::File,
-        temp_file: Option<TempFile>,
-        size: Option<u64>,
-    ) -> Box<dyn DavFile> {
-        let file = File::from_std(file);
-        let meter = self.upload_meter();
-        let locks = self.locks.clone();
-        let checksums = self.upload_checksums.clone();
+    async fn open_for_download(&self, path: &DavPath) -> FsResult<OpenFile> {
+        // Check the file type first: opening a pipe would block forever.
+        let file = self
+            .run_blocking(path, |dir, path| {
+                file_or_dir_metadata(dir, path).and_then(|_| dir.open(path))
+            })
+            .await?;
+        Ok(OpenFile::without_upload(file))
+    }
+
+    async fn create_empty_file(&self, path: &DavPath) -> FsResult<OpenFile> {
+        let limits = self.limits;
+        let file = self
+            .run_blocking_write(path, move |dir, path| {
+                limits.check_write(dir, 0)?;
+                dir.open_with(path, OpenOptions::new().write(true).create_new(true))
+            })
+            .await?;
+        Ok(OpenFile::without_upload(file))
+    }
+
+    async fn open_for_upload(&self, path: &DavPath, options: DavOptions) -> FsResult<OpenFile> {
+        let limits = self.limits;
+        let is_new = options.create_new;
+        let size = options.size;
+        let dir = self.dir.clone();
         let upload_error = self.upload_error.clone();
-        Box::new(OpenFile {
-            file,
+        let created = self.run_blocking_write(path, move |_, path| {
+            if is_new && dir.metadata(path).is_ok() {
+                return Err(io::ErrorKind::AlreadyExists.into());
+            }
+            limits.check_write(&dir, size.unwrap_or_default())?;
+            TempFile::create_for_upload(dir, path).inspect_err(|error| {
+                if let Some(error) = OverwriteError::from_io_error(error) {
+                    let _ = upload_error.set(UploadError::Overwrite(error));
+                }
+            })
+        });
+        let (file, temp_file) = created.await?;
+
+        let upload = PendingUpload {
             temp_file,
             size,
             mtime: self.upload_mtime,
-            checksums,
-            upload_error,
-            meter,
-            locks,
+            checksums: self.upload_checksums.clone(),
+            error: self.upload_error.clone(),
+            meter: self.upload_meter(),
+            locks: self.locks.clone(),
+        };
+        Ok(OpenFile {
+            file: File::from_std(file),
+            upload: Some(upload),
         })
     }
 
@@ -126,46 +158,15 @@ impl DavFileSystem for FolderFs {
         options: DavOptions,
     ) -> FsFuture<'a, Box<dyn DavFile>> {
         Box::pin(async move {
-            if !options.write {
-                // Check the file type first: opening a pipe would block forever.
-                let file = self
-                    .run_blocking(path, |dir, path| {
-                        file_or_dir_metadata(dir, path).and_then(|_| dir.open(path))
-                    })
-                    .await?;
-                return Ok(self.wrap_file(file.into_std(), None, None));
-            }
-
-            let limits = self.limits;
-            // `LOCK` on an unmapped URL creates an empty file (RFC 4918, section 7.3).
-            if !options.truncate {
-                let file = self
-                    .run_blocking_write(path, move |dir, path| {
-                        limits.check_write(dir, 0)?;
-                        dir.open_with(path, OpenOptions::new().write(true).create_new(true))
-                    })
-                    .await?;
-                return Ok(self.wrap_file(file.into_std(), None, None));
-            }
-
-            let is_new = options.create_new;
-            let size = options.size;
-            let dir = self.dir.clone();
-            let upload_error = self.upload_error.clone();
-            let created = self.run_blocking_write(path, move |_, path| {
-                if is_new && dir.metadata(path).is_ok() {
-                    return Err(io::ErrorKind::AlreadyExists.into());
-                }
-                limits.check_write(&dir, size.unwrap_or_default())?;
-                TempFile::create_for_upload(dir, path).inspect_err(|error| {
-                    if let Some(error) = OverwriteError::from_io_error(error) {
-                        let _ = upload_error.set(UploadError::Overwrite(error));
-                    }
-                })
-            });
-
-            let (file, temp_file) = created.await?;
-            Ok(self.wrap_file(file, Some(temp_file), size))
+            let file = if !options.write {
+                self.open_for_download(path).await?
+            } else if options.truncate {
+                self.open_for_upload(path, options).await?
+            } else {
+                // `LOCK` on an unmapped URL creates an empty file (RFC 4918, section 7.3).
+                self.create_empty_file(path).await?
+            };
+            Ok(Box::new(file) as Box<dyn DavFile>)
         })
     }
 
@@ -269,8 +270,10 @@ impl DavFileSystem for FolderFs {
     ) -> FsFuture<'a, Vec<DavProp>> {
         Box::pin(async move {
             let mut properties = self.load_properties(path).await?;
-            for property in &mut properties {
-                property.xml.take_if(|_| !with_content);
+            if !with_content {
+                for property in &mut properties {
+                    property.xml = None;
+                }
             }
             Ok(properties)
         })
@@ -327,13 +330,29 @@ fn remove_dir_with_hidden_entries(dir: &Dir, path: &Path) -> io::Result<()> {
 #[derive(Debug)]
 struct OpenFile {
     file: File,
-    temp_file: Option<TempFile>,
+    /// `None` if the file cannot be written, or once the upload has been flushed.
+    upload: Option<PendingUpload>,
+}
+
+impl OpenFile {
+    fn without_upload(file: cap_std::fs::File) -> Self {
+        Self {
+            file: File::from_std(file.into_std()),
+            upload: None,
+        }
+    }
+}
+
+/// An upload that has not replaced its destination yet.
+#[derive(Debug)]
+struct PendingUpload {
+    temp_file: TempFile,
     /// The length of the upload as declared by the client, in bytes.
     size: Option<u64>,
     /// The modification time that the client asked for.
     mtime: Option<SystemTime>,
     checksums: ChecksumVerifier,
-    upload_error: Arc<OnceLock<UploadError>>,
+    error: Arc<OnceLock<UploadError>>,
     meter: UploadMeter,
     locks: RequestLocks,
 }
@@ -356,12 +375,13 @@ impl DavFile for OpenFile {
 
     fn write_bytes(&mut self, bytes: Bytes) -> FsFuture<'_, ()> {
         Box::pin(async move {
-            self.temp_file.as_ref().ok_or(FsError::Forbidden)?;
-            self.meter
+            let upload = self.upload.as_mut().ok_or(FsError::Forbidden)?;
+            upload
+                .meter
                 .add_bytes(bytes.len())
                 .await
                 .map_err(to_fs_error)?;
-            self.checksums.update(&bytes);
+            upload.checksums.update(&bytes);
             self.file.write_all(&bytes).await.map_err(to_fs_error)
         })
     }
@@ -384,16 +404,16 @@ impl DavFile for OpenFile {
     /// Completes an upload by syncing the temporary file and renaming it into place.
     fn flush(&mut self) -> FsFuture<'_, ()> {
         Box::pin(async {
-            let Some(temp_file) = self.temp_file.take() else {
+            let Some(mut upload) = self.upload.take() else {
                 return Ok(());
             };
 
             // An upload that was cut short must not replace the file.
-            if self.size.is_some_and(|size| size != self.meter.written) {
+            if upload.size.is_some_and(|size| size != upload.meter.written) {
                 return Err(FsError::GeneralFailure);
             }
-            if let Err(error) = self.checksums.finish() {
-                let _ = self.upload_error.set(error);
+            if let Err(error) = upload.checksums.finish() {
+                let _ = upload.error.set(error);
                 return Err(FsError::Forbidden);
             }
 
@@ -402,15 +422,17 @@ impl DavFile for OpenFile {
             self.file.sync_all().await.map_err(to_fs_error)?;
 
             // Another client may have locked the path during the upload.
-            if !self
+            if !upload
                 .locks
-                .is_write_allowed(temp_file.destination.clone(), WriteKind::Content)
+                .is_write_allowed(upload.temp_file.destination.clone(), WriteKind::Content)
                 .await
             {
                 return Err(FsError::Forbidden);
             }
 
-            let mtime = self.mtime;
+            let PendingUpload {
+                temp_file, mtime, ..
+            } = upload;
             let renamed = spawn_blocking(move || {
                 if let Some(mtime) = mtime {
                     modified_time::set_for_upload(&temp_file.dir, &temp_file.temp_path, mtime);

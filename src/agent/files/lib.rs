@@ -17,19 +17,18 @@ use std::{
     fmt, io,
     path::{Path, PathBuf},
     sync::{Arc, LazyLock, OnceLock},
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, SystemTime},
 };
 
-use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use cap_std::{
     ambient_authority,
-    fs::{Dir, DirEntry, Metadata},
+    fs::{Dir, Metadata},
 };
 use dav_server::{
     DavHandler, DavMethodSet,
     davpath::DavPath,
-    fs::{DavMetaData, DavProp, FsError, FsResult},
+    fs::{DavProp, FsError, FsResult},
 };
 use http_body_util::combinators::UnsyncBoxBody;
 use hyper::{Request, Response, body::Incoming};
@@ -40,17 +39,19 @@ use tokio::{
     task::spawn_blocking,
     time::timeout,
 };
-use warren_core::{group::state::FolderIdentity, id::Name, trusted_clock::TrustedClock};
+use warren_core::{group::state::FolderIdentity, id::Name};
 use warren_protocols::{
     http::{ERROR_HEADER, error_header_value},
     rejection::MAX_MESSAGE_LEN,
     s3::{BUCKET_HEADER, PATH_PREFIX},
 };
 
+mod abandoned_uploads;
 mod copy_move;
 mod dav_fs;
 mod dead_properties;
 mod doctype;
+mod file_info;
 mod identity;
 mod locks;
 mod modified_time;
@@ -65,9 +66,11 @@ mod upload_checksum;
 mod webdav;
 mod write_limits;
 
+use abandoned_uploads::{CLOCK, remove_temp_if_abandoned};
+use file_info::FileInfo;
 use identity::RecordFile;
 pub use identity::{FolderRecord, MARKER_FILE, forget_folder};
-use locks::{LOCK_DIR, RequestLocks, WriteKind};
+use locks::{RequestLocks, WriteKind};
 use overwrite::{OverwriteError, permissions_without_setuid};
 pub use protected_path_check::{OverlapError, ProtectedPath};
 use temp_file::{TempFile, sync_parent_dir};
@@ -79,10 +82,6 @@ pub use write_limits::WriteLimits;
 const TEMP_PREFIX: &str = ".warren-part-";
 /// The extended attribute that holds an S3 object's metadata.
 const S3_METADATA_ATTRIBUTE: &str = "user.warren.s3";
-/// A temporary file that has not been written to for this long is considered abandoned.
-const ABANDONED_AGE: Duration = Duration::from_secs(86_400);
-/// A temporary file that was accessed this recently is in use, whatever its modification time.
-const IN_USE_AGE: Duration = Duration::from_secs(3_600);
 /// The last second of the year 9999. An HTTP date cannot be later.
 const MAX_UNIX_TIME_S: u64 = 253_402_300_799;
 const READ_BUFFER_SIZE: usize = 256 << 10;
@@ -373,9 +372,8 @@ impl FolderConfig {
         LazyLock::force(&CLOCK);
 
         let dir = Arc::new(self.open_dir()?);
-        // S3 requests never hold locks, so the caller name is empty. WebDAV requests substitute
-        // their own.
-        let locks = RequestLocks::new(dir.clone(), shared.clone(), "");
+        // S3 requests never hold locks. WebDAV requests substitute their own.
+        let locks = RequestLocks::without_caller(dir.clone(), shared.clone());
         let fs = FolderFs {
             dir,
             writable: self.writable,
@@ -433,7 +431,11 @@ impl FolderHandler {
         if request.uri().path().starts_with(PATH_PREFIX)
             && let Some(bucket) = request.headers().get(BUCKET_HEADER).cloned()
         {
-            return s3::handle_request(self, [bucket.as_bytes(), name.as_bytes()], request).await;
+            let bucket_names = s3::BucketNames {
+                resource: bucket.as_bytes(),
+                folder: name.as_bytes(),
+            };
+            return s3::handle_request(self, bucket_names, request).await;
         }
 
         Box::pin(webdav::handle_request(self, request)).await
@@ -540,57 +542,6 @@ fn file_or_dir_metadata(dir: &Dir, path: &Path) -> io::Result<Metadata> {
     }
 }
 
-/// Tells whether the ages of files can be trusted. The clock may have jumped before the agent
-/// started, so it is in doubt at first.
-static CLOCK: LazyLock<Mutex<TrustedClock>> =
-    LazyLock::new(|| Mutex::new(TrustedClock::new(0, wall_clock_s(), Instant::now())));
-
-fn wall_clock_s() -> u64 {
-    let since_epoch = SystemTime::UNIX_EPOCH.elapsed();
-    since_epoch.unwrap_or_default().as_secs()
-}
-
-/// Removes a temporary file or directory that a killed agent or a client abandoned more than a day
-/// ago.
-fn remove_temp_if_abandoned(dir: &Dir, entry: &DirEntry) {
-    // Never remove the lock table, which may be in use, or the marker.
-    if entry.file_name() == LOCK_DIR || entry.file_name() == MARKER_FILE {
-        return;
-    }
-
-    // After a jump of the clock, uploads that are in progress look abandoned.
-    let time = CLOCK.lock().observe(wall_clock_s(), None, Instant::now());
-    if time.is_in_doubt() {
-        return;
-    }
-
-    let Ok(metadata) = entry.metadata() else {
-        return;
-    };
-
-    // An upload gets its client's modification time just before it is renamed.
-    if metadata.is_file() && age_of(metadata.accessed()).is_none_or(|age| age < IN_USE_AGE) {
-        return;
-    }
-    if age_of(metadata.modified()).is_none_or(|age| age <= ABANDONED_AGE) {
-        return;
-    }
-
-    let removed = if metadata.is_dir() {
-        dir.remove_dir_all(entry.file_name())
-    } else {
-        entry.remove_file()
-    };
-    if removed.is_ok() {
-        tracing::info!(name = %entry.file_name().display(), "removed an abandoned upload");
-    }
-}
-
-/// Returns how long ago a file's `time` was, or `None` if it is unknown or in the future.
-fn age_of(time: io::Result<cap_std::time::SystemTime>) -> Option<Duration> {
-    time.ok()?.into_std().elapsed().ok()
-}
-
 fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -611,71 +562,5 @@ fn to_fs_error(error: io::Error) -> FsError {
             tracing::debug!(%error, "folder operation failed");
             FsError::GeneralFailure
         }
-    }
-}
-
-/// The file metadata that callers can see.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct FileInfo {
-    length: u64,
-    modified: Option<SystemTime>,
-    is_dir: bool,
-    /// The inode number and the status change time, in seconds and nanoseconds. Unlike the
-    /// modification time, they cannot be set, so they change with the content. Zero on Windows.
-    revision: (u64, i64, i64),
-}
-
-impl FileInfo {
-    fn from_metadata(metadata: &Metadata) -> Self {
-        let modified = metadata
-            .modified()
-            .ok()
-            .map(cap_std::time::SystemTime::into_std);
-        // Formatting an HTTP date panics outside this range.
-        let latest = SystemTime::UNIX_EPOCH + Duration::from_secs(MAX_UNIX_TIME_S);
-        let modified = modified.map(|modified| modified.clamp(SystemTime::UNIX_EPOCH, latest));
-
-        #[cfg(unix)]
-        let revision = {
-            use cap_std::fs::MetadataExt;
-            (metadata.ino(), metadata.ctime(), metadata.ctime_nsec())
-        };
-        #[cfg(not(unix))]
-        let revision = (0, 0, 0);
-
-        Self {
-            length: if metadata.is_dir() { 0 } else { metadata.len() },
-            modified,
-            is_dir: metadata.is_dir(),
-            revision,
-        }
-    }
-}
-
-impl DavMetaData for FileInfo {
-    fn len(&self) -> u64 {
-        self.length
-    }
-
-    fn modified(&self) -> FsResult<SystemTime> {
-        self.modified.ok_or(FsError::NotImplemented)
-    }
-
-    fn is_dir(&self) -> bool {
-        self.is_dir
-    }
-
-    /// Has the form of a multipart upload's ETag, `HASH-PARTS`. Some S3 clients treat an ETag
-    /// without a hyphen as an MD5 digest, and others take the text before it as a checksum.
-    fn etag(&self) -> Option<String> {
-        let since = self.modified?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
-        let (inode, changed_s, changed_ns) = self.revision;
-        let text = format!(
-            "{} {} {inode} {changed_s} {changed_ns}",
-            self.length,
-            since.as_nanos()
-        );
-        let hash = digest(&SHA256, text.as_bytes());
-        Some(format!("{}-1", hex::encode(&hash.as_ref()[..8])))
     }
 }

@@ -24,6 +24,7 @@ mod dav;
 mod storage;
 mod table;
 
+pub(crate) use storage::unix_seconds;
 pub(crate) use table::WriteKind;
 use table::{LockTable, MAX_LOCKS};
 
@@ -70,6 +71,15 @@ pub(crate) enum LockError {
 }
 
 impl RequestLocks {
+    /// Creates the locks of a request that holds none of its own.
+    pub(crate) fn without_caller(dir: Arc<Dir>, shared: Arc<FolderShared>) -> Self {
+        Self {
+            dir,
+            shared,
+            request: Arc::default(),
+        }
+    }
+
     pub(crate) fn new(dir: Arc<Dir>, shared: Arc<FolderShared>, caller: &str) -> Self {
         let request = RequestLockState {
             caller: caller.to_owned(),

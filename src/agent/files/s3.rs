@@ -14,8 +14,8 @@ use std::{collections::BTreeMap, convert::Infallible, io, time::Duration};
 
 use bytes::Bytes;
 use dav_server::fs::DavMetaData;
-use futures_util::stream;
-use http_body_util::{BodyExt, Full, StreamBody};
+use futures_util::{StreamExt, stream};
+use http_body_util::{BodyExt, Full, StreamBody, combinators::UnsyncBoxBody};
 use hyper::{
     HeaderMap, Method, Request, Response, StatusCode,
     body::{Frame, Incoming},
@@ -26,13 +26,13 @@ use tokio::{
     task::{JoinError, spawn_blocking},
     time::timeout,
 };
-use tokio_util::sync::CancellationToken;
 use warren_protocols::s3::{self, PATH_PREFIX, REQUEST_ID, percent_encode_object_key};
 
 mod directories;
 mod error;
 mod key_path;
 mod list;
+mod list_objects;
 mod metadata;
 mod multipart;
 mod name_cache;
@@ -69,11 +69,18 @@ struct S3Request {
 
 type S3Result = Result<FolderResponse, S3Error>;
 
-/// Serves one S3 request. `bucket_names` holds the resource's name and the folder's name, either of
-/// which clients may use.
+/// The names by which clients may address the bucket.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct BucketNames<'a> {
+    pub(crate) resource: &'a [u8],
+    /// The folder's key in the agent's config file.
+    pub(crate) folder: &'a [u8],
+}
+
+/// Serves one S3 request.
 pub(crate) async fn handle_request(
     folder: &FolderHandler,
-    bucket_names: [&[u8]; 2],
+    bucket_names: BucketNames<'_>,
     request: Request<Incoming>,
 ) -> FolderResponse {
     let path = request.uri().path();
@@ -84,11 +91,19 @@ pub(crate) async fn handle_request(
     let mut response = match route(folder, bucket_names, &path, request).await {
         Ok(response) => response,
         Err(error) => {
-            let text = s3::error_xml(error.code, &error.message, &path, &id);
-            let mut response = xml_response(if is_head { String::new() } else { text });
+            let body = if is_head {
+                Bytes::new()
+            } else {
+                s3::error_xml(error.code, &error.message, &path, &id).into()
+            };
+            let mut response = with_xml_body(full_body(body));
             *response.status_mut() = error.status;
+
             // These two are answers rather than failures.
-            if !matches!(error.code, "NoSuchKey" | "PreconditionFailed") {
+            if !matches!(
+                error.code,
+                S3Error::NO_SUCH_KEY | S3Error::PRECONDITION_FAILED
+            ) {
                 mark_as_error(&mut response, &error.message);
             }
             response
@@ -101,7 +116,7 @@ pub(crate) async fn handle_request(
 
 async fn route(
     folder: &FolderHandler,
-    bucket_names: [&[u8]; 2],
+    bucket_names: BucketNames<'_>,
     path: &str,
     request: Request<Incoming>,
 ) -> S3Result {
@@ -129,7 +144,7 @@ async fn route(
     let body = S3Body::new(&request.headers, body);
     request.reject_unsupported_headers()?;
 
-    let resource = String::from_utf8_lossy(bucket_names[0]);
+    let resource = String::from_utf8_lossy(bucket_names.resource);
     if request.bucket.is_empty() {
         request.allow_only_parameters(&[
             "max-buckets",
@@ -140,7 +155,8 @@ async fn route(
         return list_buckets(&folder.fs, &resource).await;
     }
 
-    if !bucket_names.contains(&request.bucket.as_bytes()) {
+    let bucket = request.bucket.as_bytes();
+    if bucket != bucket_names.resource && bucket != bucket_names.folder {
         let message = format!(
             "bucket not found; this endpoint serves only bucket `{resource}` and requires path-style addressing"
         );
@@ -195,7 +211,7 @@ async fn route_bucket_request(
         Method::GET if request.has_parameter("uploads") => {
             multipart::list_uploads(&folder.fs, &request).await
         }
-        Method::GET => list_objects(&folder.fs, &request).await,
+        Method::GET => list_objects::list_objects(&folder.fs, &request).await,
         Method::POST if request.has_parameter("delete") => {
             objects::delete_objects(&folder.fs, body).await
         }
@@ -272,11 +288,10 @@ impl S3Request {
             .query
             .keys()
             .find(|name| *name != "x-id" && !names.contains(&name.as_str()));
-        other.map_or(Ok(()), |name| {
-            Err(S3Error::not_implemented(format!(
-                "`{name}` is not supported"
-            )))
-        })
+        match other {
+            Some(name) => Err(S3Error::unsupported(name)),
+            None => Ok(()),
+        }
     }
 
     /// Rejects headers that request a feature the client would then rely on, such as encryption or
@@ -298,9 +313,7 @@ impl S3Request {
                     .any(|prefix| name.as_str().starts_with(prefix))
         });
         if let Some(name) = unsupported {
-            return Err(S3Error::not_implemented(format!(
-                "`{name}` is not supported"
-            )));
+            return Err(S3Error::unsupported(name));
         }
 
         match self.header("x-amz-acl") {
@@ -393,119 +406,11 @@ async fn list_buckets(fs: &FolderFs, name: &str) -> S3Result {
     Ok(xml_response(result.finish()))
 }
 
-/// Serves `ListObjects` and `ListObjectsV2`.
-async fn list_objects(fs: &FolderFs, request: &S3Request) -> S3Result {
-    if request.is_list_v2() {
-        request.allow_only_parameters(&[
-            "list-type",
-            "prefix",
-            "delimiter",
-            "max-keys",
-            "encoding-type",
-            "continuation-token",
-            "start-after",
-            "fetch-owner",
-        ])?;
-    } else {
-        request.allow_only_parameters(&[
-            "prefix",
-            "delimiter",
-            "max-keys",
-            "encoding-type",
-            "marker",
-        ])?;
-    }
-
-    let use_delimiter = match request.parameter("delimiter") {
-        "" => false,
-        "/" => true,
-        other => {
-            return Err(S3Error::not_implemented(format!(
-                "delimiter `{other}` is not supported; use `/`"
-            )));
-        }
-    };
-
-    // Stop the blocking directory walk if the caller disconnects.
-    let canceled = CancellationToken::new();
-    let _cancel_on_drop = canceled.clone().drop_guard();
-    let query = list::ListQuery {
-        prefix: request.parameter("prefix").to_owned(),
-        after: request.list_start()?,
-        use_delimiter,
-        max: request.page_size("max-keys")?,
-        remove_abandoned: fs.writable,
-        canceled,
-    };
-
-    let shared = fs.shared.clone();
-    let (page, query) = fs
-        .run_blocking_at(".".into(), move |dir, _| {
-            Ok((list::list_page(dir, &shared.name_cache, &query), query))
-        })
-        .await?;
-
-    Ok(xml_response(listing_xml(request, &query, &page?)))
-}
-
-/// Returns the `ListBucketResult` document for one page.
-fn listing_xml(request: &S3Request, query: &list::ListQuery, page: &list::ListPage) -> String {
-    let mut result = XmlWriter::new("ListBucketResult")
-        .with_element("Name", &request.bucket)
-        .with_element("Prefix", request.encode_key(&query.prefix));
-    if query.use_delimiter {
-        result.add_element("Delimiter", "/");
-    }
-    if request.wants_url_encoding() {
-        result.add_element("EncodingType", "url");
-    }
-    result.add_element("MaxKeys", query.max);
-    result.add_element("IsTruncated", page.is_truncated);
-
-    let last = match page.entries.last() {
-        Some((key, _)) if page.is_truncated => Some(key),
-        _ => None,
-    };
-    if request.is_list_v2() {
-        result.add_element("KeyCount", page.entries.len());
-        let token = request.parameter("continuation-token");
-        if !token.is_empty() {
-            result.add_element("ContinuationToken", token);
-        }
-        if let Some(last) = last {
-            result.add_element("NextContinuationToken", hex::encode(last));
-        }
-    } else {
-        result.add_element("Marker", request.encode_key(&query.after));
-        if let Some(last) = last {
-            result.add_element("NextMarker", request.encode_key(last));
-        }
-    }
-
-    for (key, info) in &page.entries {
-        let key = request.encode_key(key);
-        match info {
-            Some(info) => result.add_nested("Contents", |file| {
-                file.add_key("Key", &key);
-                file.add_element("LastModified", xml::format_timestamp(info.modified));
-                file.add_element("ETag", metadata::quoted_etag(info));
-                file.add_element("Size", info.length);
-                file.add_element("StorageClass", "STANDARD");
-            }),
-            None => result.add_nested("CommonPrefixes", |folder| folder.add_key("Prefix", &key)),
-        }
-    }
-
-    result.finish()
-}
-
 /// Runs disk I/O on the blocking thread pool.
 async fn run_blocking<T: Send + 'static>(
     task: impl FnOnce() -> Result<T, S3Error> + Send + 'static,
 ) -> Result<T, S3Error> {
-    spawn_blocking(task)
-        .await
-        .map_err(|_| S3Error::from(io::Error::other("the operation was aborted")))?
+    spawn_blocking(task).await.map_err(aborted_error)?
 }
 
 /// Sets a response header, unless `value` is not a valid header value.
@@ -521,14 +426,14 @@ fn empty_response(status: StatusCode) -> FolderResponse {
     response
 }
 
-/// Creates an XML response, adding the XML declaration if `text` lacks one.
+/// Creates a response from the output of an [`XmlWriter`], which has no XML declaration.
 fn xml_response(text: String) -> FolderResponse {
-    let text = if text.is_empty() || text.starts_with("<?xml") {
-        text
-    } else {
-        XML_DECLARATION.to_owned() + &text
-    };
-    let mut response = Response::new(full_body(text.into()));
+    let document = XML_DECLARATION.to_owned() + &text;
+    with_xml_body(full_body(document.into()))
+}
+
+fn with_xml_body(body: UnsyncBoxBody<Bytes, io::Error>) -> FolderResponse {
+    let mut response = Response::new(body);
     response.headers_mut().insert(
         header::CONTENT_TYPE,
         HeaderValue::from_static("application/xml"),
@@ -536,7 +441,7 @@ fn xml_response(text: String) -> FolderResponse {
     response
 }
 
-fn full_body(bytes: Bytes) -> http_body_util::combinators::UnsyncBoxBody<Bytes, io::Error> {
+fn full_body(bytes: Bytes) -> UnsyncBoxBody<Bytes, io::Error> {
     Full::new(bytes)
         .map_err(|never: Infallible| match never {})
         .boxed_unsync()
@@ -565,35 +470,32 @@ async fn respond_with_keepalive(
         return outcome.map_err(aborted_error)?.map(xml_response);
     }
 
-    let chunks = stream::unfold((Some(task), true), move |(task, is_first)| async move {
+    let rest = stream::unfold(Some(task), |task| async move {
         let mut task = task?;
-        if is_first {
-            return Some((XML_DECLARATION.to_owned(), (Some(task), false)));
-        }
-
         let Ok(outcome) = timeout(KEEPALIVE_INTERVAL, &mut task).await else {
-            return Some((" ".to_owned(), (Some(task), false)));
+            return Some((" ".to_owned(), Some(task)));
         };
 
         let text = outcome
             .map_err(aborted_error)
             .flatten()
-            .unwrap_or_else(|error| {
-                let xml = s3::error_xml(error.code, &error.message, "", "");
-                xml.strip_prefix(XML_DECLARATION)
-                    .map(str::to_owned)
-                    .unwrap_or(xml)
-            });
-        Some((text, (None, false)))
+            .unwrap_or_else(|error| error_element(&error));
+        Some((text, None))
     });
 
-    let chunks = stream::StreamExt::map(chunks, |text| Ok(Frame::data(Bytes::from(text))));
-    let mut response = Response::new(StreamBody::new(chunks).boxed_unsync());
-    response.headers_mut().insert(
-        header::CONTENT_TYPE,
-        HeaderValue::from_static("application/xml"),
-    );
-    Ok(response)
+    let frames = stream::iter([XML_DECLARATION.to_owned()])
+        .chain(rest)
+        .map(|text| Ok(Frame::data(Bytes::from(text))));
+    Ok(with_xml_body(StreamBody::new(frames).boxed_unsync()))
+}
+
+/// Formats `error` for a response whose XML declaration has already been sent.
+fn error_element(error: &S3Error) -> String {
+    let document = s3::error_xml(error.code, &error.message, "", "");
+    document
+        .strip_prefix(XML_DECLARATION)
+        .unwrap_or(&document)
+        .to_owned()
 }
 
 fn aborted_error(_: JoinError) -> S3Error {

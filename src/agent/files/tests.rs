@@ -1,15 +1,17 @@
 //! Tests that send complete requests. Each request gets a new handler that shares only the disk
 //! with the others, as if it had been routed to a different agent.
 
-use std::{convert::Infallible, fs};
+use std::{convert::Infallible, fs, time::Instant};
 
 use dav_server::fs::{DavFileSystem, OpenOptions as DavOptions, ReadDirMeta};
 use futures_util::future::join_all;
 use http_body_util::{BodyExt, Full};
 use hyper::{StatusCode, client::conn::http1, server, service::service_fn};
 use hyper_util::rt::TokioIo;
+use warren_core::trusted_clock::TrustedClock;
 
 use super::*;
+use crate::locks::unix_seconds;
 
 pub(crate) const LOCK_BODY: &str = "<lockinfo xmlns='DAV:'><lockscope><exclusive/></lockscope><locktype><write/></locktype>\
                     <owner>Ann</owner></lockinfo>";
@@ -320,7 +322,7 @@ async fn listing_removes_abandoned_temp_files() {
     let inner = config.create_handler(Arc::default()).unwrap().fs;
     assert!(inner.read_dir(&root, ReadDirMeta::Data).await.is_ok());
     assert_eq!(names().len(), 3, "the clock is in doubt after a start");
-    *CLOCK.lock() = TrustedClock::new(wall_clock_s(), wall_clock_s(), Instant::now());
+    *CLOCK.lock() = TrustedClock::new(unix_seconds(), unix_seconds(), Instant::now());
     for (may_write, remaining) in [
         (
             false,

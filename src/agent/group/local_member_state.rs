@@ -31,7 +31,7 @@ use crate::{
         pool::PeerPool,
         table::{PeerDemands, PeerTable},
     },
-    raft::types::{RaftMembership, RaftMetrics, RaftNode, Types, agent_id, describe_log},
+    raft::types::{LocalLog, RaftMembership, RaftMetrics, RaftNode, Types, agent_id},
     store::{AppliedState, LogStore, StateMachine, disk_latency},
     timeouts::MemberTimeouts,
     trust::peer_trust::PeerTrust,
@@ -219,11 +219,16 @@ impl LocalMember {
     /// Returns whether the applied state includes everything that was committed before the log was
     /// created or emptied.
     pub(crate) fn has_caught_up(&self) -> bool {
-        let log_id = self.log.identity().log_id;
-        let resync_term = self.log.resync_term();
-        self.applied_state
-            .borrow()
-            .has_caught_up(self.me(), log_id, resync_term)
+        let log = self.local_log();
+        self.applied_state.borrow().has_caught_up(log)
+    }
+
+    pub(crate) fn local_log(&self) -> LocalLog {
+        LocalLog {
+            owner: self.me(),
+            instance: self.log.identity().log_id,
+            resync_term: self.log.resync_term(),
+        }
     }
 
     pub(crate) fn describe_log(&self) -> RaftReport {
@@ -233,14 +238,8 @@ impl LocalMember {
             .borrow_watched()
             .membership_config
             .clone();
-        let log = &self.log;
-        describe_log(
-            self.me(),
-            log.identity().log_id,
-            log.resync_term(),
-            log.last_log_id(),
-            &membership,
-        )
+        self.local_log()
+            .describe(self.log.last_log_id(), &membership)
     }
 
     /// Returns whether this member may start an election: its log is admitted, and not known to

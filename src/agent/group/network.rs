@@ -262,8 +262,10 @@ impl RaftConnection {
         let peer = self.peer_if_allowed()?;
         // Followers that cannot store entries still acknowledge heartbeats. Without heartbeats, a
         // leader that commits nothing loses its quorum, and can be replaced.
-        let (stall, waiting_bytes) = self.log.commit_stall();
-        if stall > self.timing.quorum_wait_timeout() + transfer_allowance(waiting_bytes) {
+        if let Some(stall) = self.log.commit_stall()
+            && stall.duration
+                > self.timing.quorum_wait_timeout() + transfer_allowance(stall.waiting_bytes)
+        {
             return Err(Unreachable::from_string("no entries are being committed"));
         }
 

@@ -41,82 +41,117 @@ pub(crate) async fn submit(
         return Err(ProposeError::Busy);
     };
 
-    let started = Instant::now();
-    let mut sent = false;
-    let mut transport_error = None;
+    let mut retries = RetryState {
+        started: Instant::now(),
+        deadline,
+        sent: false,
+        transport_error: None,
+    };
     loop {
-        let result = match member.status() {
-            RaftStatus::Uninitialized => Err(LeaderError::Failed(ProposeError::NotReady)),
-            RaftStatus::Stopped(cause) => Err(LeaderError::Failed(ProposeError::Stopped(cause))),
-            RaftStatus::Leader | RaftStatus::LeaderWithoutQuorum => {
-                execute_as_leader(member, &request, member.me(), deadline).await
-            }
-            RaftStatus::Follower(leader) => {
-                forward_to_leader(member, leader, &request, deadline).await
-            }
-            RaftStatus::Leaderless => Err(LeaderError::NotLeader { sent: false }),
-        };
-        let failure = match result {
+        match submit_once(member, &request, deadline).await {
             Ok(response) => return Ok(response),
-            Err(failure) => failure,
-        };
-
-        let waited_too_long =
-            Instant::now() >= deadline || started.elapsed() >= member.timing.quorum_wait_timeout();
-        match failure {
-            // After a brief stall, the leader regains its quorum or another leader is elected.
-            LeaderError::Failed(ProposeError::NoQuorum {
-                voters,
-                reachable,
-                sent: reached,
-            }) => {
-                sent |= reached;
-                if waited_too_long {
-                    return Err(ProposeError::NoQuorum {
-                        voters,
-                        reachable,
-                        sent,
-                    });
-                }
-            }
-            // An earlier attempt may have reached a log, so the outcome is unknown despite this
-            // error.
-            LeaderError::Failed(error) if sent && !error.may_still_be_applied() => {
-                return Err(ProposeError::Timeout);
-            }
-            LeaderError::Failed(error) => return Err(error),
-            LeaderError::NotLeader { sent: reached } => sent |= reached,
-            LeaderError::Unreachable(error) => {
-                sent = true;
-                transport_error = Some(error);
-            }
+            Err(failure) => retries.record_failure(member, failure)?,
         }
 
         let now = Instant::now();
-        if member.status() == RaftStatus::Leaderless {
-            // If a majority is reachable, a leader will be elected. Otherwise, waiting longer does
-            // not help.
-            let error = member.no_leader_error(sent);
-            let no_quorum = matches!(error, ProposeError::NoQuorum { .. });
-            if now >= deadline
-                || (no_quorum && now.duration_since(started) >= member.timing.quorum_wait_timeout())
-            {
-                return Err(error);
-            }
-        }
-        if now >= deadline {
-            return Err(match transport_error {
-                Some(error) => error,
-                None if sent => ProposeError::Timeout,
-                None => ProposeError::NoLeader,
-            });
-        }
+        retries.check_time_left(member, now)?;
 
         tokio::select! {
             // Always pause, because the known leader may be the one that just died.
             () = sleep(member.timeouts.leader_poll_interval.min(deadline - now)) => {}
             () = member.stop.cancelled() => return Err(ProposeError::Stopped("shutting down".to_owned())),
         }
+    }
+}
+
+async fn submit_once(
+    member: &Arc<LocalMember>,
+    request: &LeaderRequest,
+    deadline: Instant,
+) -> Result<ProposalResult, LeaderError> {
+    match member.status() {
+        RaftStatus::Uninitialized => Err(LeaderError::Failed(ProposeError::NotReady)),
+        RaftStatus::Stopped(cause) => Err(LeaderError::Failed(ProposeError::Stopped(cause))),
+        RaftStatus::Leader | RaftStatus::LeaderWithoutQuorum => {
+            execute_as_leader(member, request, member.me(), deadline).await
+        }
+        RaftStatus::Follower(leader) => forward_to_leader(member, leader, request, deadline).await,
+        RaftStatus::Leaderless => Err(LeaderError::NotLeader { sent: false }),
+    }
+}
+
+/// What the failed attempts of one request have shown.
+struct RetryState {
+    started: Instant,
+    deadline: Instant,
+    /// Whether any attempt may have reached a log.
+    sent: bool,
+    transport_error: Option<ProposeError>,
+}
+
+impl RetryState {
+    /// Records a failed attempt. Fails if the request must not be retried.
+    fn record_failure(
+        &mut self,
+        member: &LocalMember,
+        failure: LeaderError,
+    ) -> Result<(), ProposeError> {
+        match failure {
+            // After a brief stall, the leader regains its quorum or another leader is elected.
+            LeaderError::Failed(ProposeError::NoQuorum {
+                voters,
+                reachable,
+                sent,
+            }) => {
+                self.sent |= sent;
+                let now = Instant::now();
+                if now >= self.deadline || self.has_waited_for_quorum(member, now) {
+                    return Err(ProposeError::NoQuorum {
+                        voters,
+                        reachable,
+                        sent: self.sent,
+                    });
+                }
+            }
+            // An earlier attempt may have reached a log, so the outcome is unknown despite this error.
+            LeaderError::Failed(error) if self.sent && !error.may_still_be_applied() => {
+                return Err(ProposeError::Timeout);
+            }
+            LeaderError::Failed(error) => return Err(error),
+            LeaderError::NotLeader { sent } => self.sent |= sent,
+            LeaderError::Unreachable(error) => {
+                self.sent = true;
+                self.transport_error = Some(error);
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Fails with the request's final error if waiting any longer cannot help.
+    fn check_time_left(&mut self, member: &LocalMember, now: Instant) -> Result<(), ProposeError> {
+        // If a majority is reachable, a leader will be elected. Otherwise, waiting longer does not help.
+        if member.status() == RaftStatus::Leaderless {
+            let error = member.no_leader_error(self.sent);
+            let no_quorum = matches!(error, ProposeError::NoQuorum { .. });
+            if now >= self.deadline || (no_quorum && self.has_waited_for_quorum(member, now)) {
+                return Err(error);
+            }
+        }
+
+        if now < self.deadline {
+            return Ok(());
+        }
+
+        Err(match self.transport_error.take() {
+            Some(error) => error,
+            None if self.sent => ProposeError::Timeout,
+            None => ProposeError::NoLeader,
+        })
+    }
+
+    fn has_waited_for_quorum(&self, member: &LocalMember, now: Instant) -> bool {
+        now.duration_since(self.started) >= member.timing.quorum_wait_timeout()
     }
 }
 

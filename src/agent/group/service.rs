@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use openraft::{
     EntryPayload,
     async_runtime::WatchReceiver,
@@ -34,12 +34,12 @@ use crate::{
     local_member_state::{LocalMember, RaftStatus},
     membership::{self, JoiningMember},
     metrics::count_rejection,
-    network::{InstallSnapshotHeader, PAUSE_LEASE, PAUSE_METADATA_KEY, SNAPSHOT_CHUNK_BYTES},
+    network::{InstallSnapshotHeader, PAUSE_LEASE, PAUSE_METADATA_KEY},
     options::PeerCaller,
     proposals::leader_message_types::{LeaderError, LeaderRequest},
     raft::types::{AppendResponse, LogId, RaftNode, RaftSnapshot, Types, Vote},
     route_to_leader,
-    store::{decode_state, sha256},
+    store::decode_state,
     tasks::{
         bandwidth_exchange,
         login_exchange::MAX_REPORT_BYTES,
@@ -51,12 +51,12 @@ use crate::{
         term_check,
     },
 };
+use snapshot::{next_chunk, receive_snapshot};
 
 pub(crate) mod authorize_raft_rpc;
 pub(crate) mod message_limits;
+mod snapshot;
 
-/// Maximum snapshot size, in bytes. A group's state takes a few MiB.
-const MAX_SNAPSHOT_BYTES: u64 = 512 << 20;
 /// Maximum length of the name, address and version in a join request, in bytes.
 const MAX_JOIN_FIELD_BYTES: usize = 256;
 /// Maximum size of a member's proposal, in bytes.
@@ -68,6 +68,26 @@ const MAX_PROPOSAL_BYTES: usize = MAX_CONFIG_BYTES + (1 << 20);
 pub(crate) struct PeerService {
     member: Arc<LocalMember>,
     timeouts: PeerServiceTimeouts,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RpcKind {
+    Join,
+    Other,
+}
+
+/// Why an RPC is denied. The name is the label of the rejection metric.
+#[derive(Debug, Clone, Copy, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+enum Denial {
+    Misaddressed,
+    Revoked,
+    #[strum(serialize = "not_a_member")]
+    NotMember,
+    #[strum(serialize = "not_a_voter")]
+    NotVoter,
+    Term,
+    LogBehind,
 }
 
 impl PeerService {
@@ -85,49 +105,50 @@ impl PeerService {
         envelope: Option<&v1::Envelope>,
     ) -> Result<AgentId, Status> {
         let caller = request.extensions().get::<PeerCaller>().copied();
-        self.check_caller(caller, envelope, false)
+        self.check_caller(caller, envelope, RpcKind::Other)
     }
 
     fn check_caller(
         &self,
         caller: Option<PeerCaller>,
         envelope: Option<&v1::Envelope>,
-        is_join: bool,
+        kind: RpcKind,
     ) -> Result<AgentId, Status> {
         let member = &self.member;
         let me = self.member.me();
-        let caller = check_envelope(caller, envelope, &member.options.group.to_string(), me)
-            .inspect_err(|_| count_rejection("misaddressed"))?;
+        let (caller, envelope) =
+            check_envelope(caller, envelope, &member.options.group.to_string(), me)
+                .inspect_err(|_| count_rejection(Denial::Misaddressed.into()))?;
         if member.trust.is_revoked(caller) {
             let message = format!(
                 "agent {caller} was revoked; clear its data directory and enroll it as a new agent"
             );
-            return Err(reject_and_count("revoked", message));
+            return Err(reject_and_count(Denial::Revoked, message));
         }
 
-        let v1::Envelope {
-            epoch,
-            from_log_id,
-            to_log_id: to_log,
-            ..
-        } = envelope.cloned().unwrap_or_default();
-        let from = LogIdentity {
-            epoch,
-            log_id: from_log_id,
-        };
         let rpc = IncomingRpc {
             caller,
-            from,
-            to_log,
-            is_join,
+            from: LogIdentity {
+                epoch: envelope.epoch,
+                log_id: envelope.from_log_id,
+            },
+            to_log: envelope.to_log_id,
+            is_join: kind == RpcKind::Join,
         };
 
         let checked = rpc_epoch_fence::check_epoch_and_log_ids(me, member.log.identity(), rpc);
-        if let Err(FenceError::NewerEpoch { epoch, group, .. }) = &checked {
-            let is_member = member.membership().nodes.contains_key(&caller);
-            member
-                .trust
-                .record_epoch_claim(caller, *epoch, *group, is_member);
+        if let Err(FenceError::NewerEpoch {
+            epoch, own_epoch, ..
+        }) = checked
+        {
+            // Claims by agents that neither this member nor the gateway knows are only logged.
+            let trust = &member.trust;
+            if member.membership().nodes.contains_key(&caller)
+                || trust.is_voter_per_gateway(caller) == Some(true)
+            {
+                trust.record_epoch_claim(caller, epoch);
+            }
+            trust.log_epoch_claim(caller, epoch, own_epoch);
         }
 
         match checked {
@@ -142,7 +163,7 @@ impl PeerService {
     /// Stores the epoch from the leader's RPC as this member's own epoch, if this member has no
     /// Raft log yet.
     async fn adopt_epoch(&self, envelope: Option<&v1::Envelope>) -> Result<(), Status> {
-        let epoch = envelope.map_or(0, |envelope| envelope.epoch);
+        let epoch = envelope.map_or(rpc_epoch_fence::NO_EPOCH, |envelope| envelope.epoch);
         self.member
             .log
             .adopt_epoch(epoch)
@@ -159,9 +180,17 @@ impl PeerService {
             return Ok(());
         }
         Err(reject_and_count(
-            "not_a_member",
+            Denial::NotMember,
             format!("agent {caller} is not a member of this group"),
         ))
+    }
+
+    /// Like [`Self::require_member`], but accepts a listed member even after Raft has stopped.
+    fn require_member_even_if_stopped(&self, caller: AgentId) -> Result<(), Status> {
+        if self.member.membership().nodes.contains_key(&caller) {
+            return Ok(());
+        }
+        self.require_member(caller)
     }
 
     /// Rejects callers that are not voters. Raft would let anyone with a higher term overwrite the
@@ -172,7 +201,7 @@ impl PeerService {
             return Ok(());
         }
         Err(reject_and_count(
-            "not_a_voter",
+            Denial::NotVoter,
             format!("agent {caller} is not a known voter in this group"),
         ))
     }
@@ -182,17 +211,19 @@ impl PeerService {
     fn check_vote_term_and_sender(&self, caller: AgentId, vote: &Vote) -> Result<(), Status> {
         if vote.leader_id.node_id != caller.number() {
             let message = format!("agent {caller} sent a Raft request on behalf of another agent");
-            return Err(reject_and_count("term", message));
+            return Err(reject_and_count(Denial::Term, message));
         }
+
         let claimed = term_check::vote_term(vote);
         let own = self.member.raft.metrics().borrow_watched().current_term;
         if term_check::is_plausible_term(claimed, own) {
             return Ok(());
         }
+
         let message = format!(
             "agent {caller} claims an implausible term ({claimed}); the current term is {own}"
         );
-        Err(reject_and_count("term", message))
+        Err(reject_and_count(Denial::Term, message))
     }
 
     /// Rejects `entries` that no elected leader with `vote` can have. If they contradict committed
@@ -204,13 +235,15 @@ impl PeerService {
     ) -> Result<(), Status> {
         if !vote.committed || entries.clone().any(|id| id.leader_id > vote.leader_id) {
             let message = "only an elected leader may send entries, and none from a later term";
-            return Err(reject_and_count("term", message.to_owned()));
+            return Err(reject_and_count(Denial::Term, message.to_owned()));
         }
+
         if self.member.log.has_diverged_from(vote, entries) {
             self.member
                 .diverged_in_term
                 .get_or_init(|| term_check::vote_term(vote));
         }
+
         match self.member.diverged_in_term.get() {
             Some(_) => Err(Status::unavailable(
                 "this agent's Raft log has diverged and is being replaced",
@@ -231,7 +264,7 @@ impl PeerService {
             || trust.lacks_committed_entries(log.identity().epoch, candidate_index)
         {
             return Err(reject_and_count(
-                "log_behind",
+                Denial::LogBehind,
                 format!("agent {caller} may lack committed entries"),
             ));
         }
@@ -260,7 +293,10 @@ impl PeerService {
         node: RaftNode,
         process_id: u64,
     ) -> Result<(), Status> {
-        let any_log = RaftNode { log_id: 0, ..node };
+        let any_log = RaftNode {
+            log_id: RaftNode::UNKNOWN_LOG,
+            ..node
+        };
         let incumbent = ping_peer(&self.member, caller, &any_log, self.timeouts.incumbent).await;
         if incumbent.is_some_and(|incumbent| incumbent.process_id != process_id) {
             count_rejection("duplicate_process");
@@ -371,7 +407,7 @@ impl PeerService {
             ));
         }
 
-        let log_id = envelope.map_or(0, |envelope| envelope.from_log_id);
+        let log_id = envelope.map_or(RaftNode::UNKNOWN_LOG, |envelope| envelope.from_log_id);
         let node = RaftNode {
             address: peer_address,
             name,
@@ -446,7 +482,7 @@ impl PeerService {
         }
 
         let message = "a forwarded join request needs the certificate of a new agent of this group";
-        Err(reject_and_count("misaddressed", message.to_owned()))
+        Err(reject_and_count(Denial::Misaddressed, message.to_owned()))
     }
 
     fn leader_hint(&self) -> v1::JoinResponse {
@@ -560,7 +596,7 @@ impl Peer for PeerService {
             .ok_or_else(|| Status::invalid_argument("empty snapshot"))?;
 
         let caller = extensions.get::<PeerCaller>().copied();
-        let caller = self.check_caller(caller, first.envelope.as_ref(), false)?;
+        let caller = self.check_caller(caller, first.envelope.as_ref(), RpcKind::Other)?;
         self.require_voter(caller)?;
         self.adopt_epoch(first.envelope.as_ref()).await?;
 
@@ -636,7 +672,8 @@ impl Peer for PeerService {
         use v1::join_response::Outcome;
 
         let caller = request.extensions().get::<PeerCaller>().copied();
-        let caller = self.check_caller(caller, request.get_ref().envelope.as_ref(), true)?;
+        let caller =
+            self.check_caller(caller, request.get_ref().envelope.as_ref(), RpcKind::Join)?;
 
         let mut request = request.into_inner();
         let caller = match request.forwarded_for.take() {
@@ -741,9 +778,8 @@ impl Peer for PeerService {
     ) -> Result<Response<v1::ReportBandwidthResponse>, Status> {
         // A member whose Raft has stopped still serves sessions, so it needs the report too.
         let caller = self.authenticate(&request, request.get_ref().envelope.as_ref())?;
-        if !self.member.membership().nodes.contains_key(&caller) {
-            self.require_member(caller)?;
-        }
+        self.require_member_even_if_stopped(caller)?;
+
         bandwidth_exchange::record(&self.member, caller, &request.get_ref().demands);
         Ok(Response::new(v1::ReportBandwidthResponse {}))
     }
@@ -754,9 +790,7 @@ impl Peer for PeerService {
     ) -> Result<Response<v1::ExchangeLoginsResponse>, Status> {
         // A member whose Raft has stopped still logs in to targets.
         let caller = self.authenticate(&request, request.get_ref().envelope.as_ref())?;
-        if !self.member.membership().nodes.contains_key(&caller) {
-            self.require_member(caller)?;
-        }
+        self.require_member_even_if_stopped(caller)?;
 
         let Some(respond) = self.member.context.login_responder.get() else {
             return Err(Status::unavailable("the agent is starting"));
@@ -822,17 +856,18 @@ impl Peer for PeerService {
     }
 }
 
-fn reject_and_count(reason: &'static str, message: String) -> Status {
-    count_rejection(reason);
+fn reject_and_count(denial: Denial, message: String) -> Status {
+    count_rejection(denial.into());
     Status::permission_denied(message)
 }
 
-fn check_envelope(
+/// Returns the caller's ID and the envelope, if they agree with each other and address this member.
+fn check_envelope<'a>(
     caller: Option<PeerCaller>,
-    envelope: Option<&v1::Envelope>,
+    envelope: Option<&'a v1::Envelope>,
     group: &str,
     me: AgentId,
-) -> Result<AgentId, Status> {
+) -> Result<(AgentId, &'a v1::Envelope), Status> {
     let caller = caller
         .ok_or_else(|| Status::permission_denied("a verified client certificate is required"))?;
     if caller.group.to_string() != group {
@@ -863,50 +898,7 @@ fn check_envelope(
         return Err(Status::failed_precondition(message));
     }
 
-    Ok(caller.agent)
-}
-
-async fn next_chunk(
-    chunks: &mut Streaming<v1::SnapshotChunk>,
-    chunk_timeout: Duration,
-) -> Result<Option<v1::SnapshotChunk>, Status> {
-    let chunk = timeout(chunk_timeout, chunks.message()).await;
-    chunk.map_err(|_| Status::deadline_exceeded("timed out waiting for the next snapshot chunk"))?
-}
-
-/// Reads a snapshot's chunks, and verifies its declared size and checksum.
-async fn receive_snapshot(
-    first: v1::SnapshotChunk,
-    chunks: &mut Streaming<v1::SnapshotChunk>,
-    chunk_timeout: Duration,
-) -> Result<Bytes, Status> {
-    let size = match usize::try_from(first.size) {
-        Ok(size) if first.size <= MAX_SNAPSHOT_BYTES => size,
-        _ => return Err(Status::resource_exhausted("snapshot is too large")),
-    };
-
-    // Grow the buffer as data arrives, instead of trusting the declared size.
-    let mut data = BytesMut::with_capacity(size.min(SNAPSHOT_CHUNK_BYTES));
-    data.extend_from_slice(&first.data);
-    while let Some(chunk) = next_chunk(chunks, chunk_timeout).await? {
-        if data.len() + chunk.data.len() > size {
-            return Err(invalid_snapshot("larger than its declared size"));
-        }
-        data.extend_from_slice(&chunk.data);
-    }
-
-    if data.len() != size {
-        return Err(invalid_snapshot("smaller than its declared size"));
-    }
-    if sha256(&data) != first.sha256 {
-        return Err(invalid_snapshot("checksum mismatch"));
-    }
-
-    Ok(data.freeze())
-}
-
-fn invalid_snapshot(problem: &str) -> Status {
-    Status::invalid_argument(format!("invalid snapshot: {problem}"))
+    Ok((caller.agent, envelope))
 }
 
 /// Returns the response to a join request that the group rejects.
@@ -973,6 +965,7 @@ mod tests {
                 };
                 let caller = caller.map(|(group, agent)| PeerCaller { group, agent });
                 check_envelope(caller, Some(&envelope), &ours.to_string(), me)
+                    .map(|(caller, _)| caller)
                     .map_err(|status| status.code())
             };
         assert_eq!(check_call(Some((ours, peer)), ours, peer, me), Ok(peer));

@@ -49,7 +49,7 @@ use crate::{
     store::{LogLocation, LogWriter, RaftStore, STALL_TIMEOUT, STALLED_MESSAGE},
     tasks::{election_timer, metadata_persistence, ping, view_publisher::ViewPublisher},
     timeouts::{MemberTimeouts, SupervisorTimeouts},
-    trust::persisted_gateway_trust::PersistedTrust,
+    trust::{persisted_gateway_trust::PersistedTrust, rpc_epoch_fence::NO_EPOCH},
 };
 
 /// Timeout for sending a whole snapshot, in milliseconds.
@@ -106,6 +106,67 @@ enum LogRewrite {
     Diverged(u64),
 }
 
+/// Decides how long to wait before each restart, and logs each new cause of failure once.
+#[derive(Debug)]
+struct RestartPolicy {
+    backoff: Backoff,
+    /// The number of failures since the member last reached a stable uptime.
+    crashes: u32,
+    logged_failure: Option<String>,
+}
+
+impl RestartPolicy {
+    const fn new() -> Self {
+        Self {
+            backoff: Backoff::STANDARD,
+            crashes: 0,
+            logged_failure: None,
+        }
+    }
+
+    fn record_start(&mut self) {
+        if self.logged_failure.take().is_some() {
+            count_repair("restart");
+            tracing::info!("Raft restarted");
+        }
+    }
+
+    /// Records that a member has stopped, and returns the minimum delay if it has failed.
+    fn record_stop(
+        &mut self,
+        uptime: Duration,
+        reason: &StopReason,
+        timeouts: &SupervisorTimeouts,
+    ) -> Duration {
+        if uptime >= timeouts.stable_uptime {
+            self.backoff.record_uptime(uptime);
+            self.crashes = 0;
+        }
+        if matches!(reason, StopReason::Failed(_)) {
+            self.crashes = self.crashes.saturating_add(1);
+        }
+
+        // Each restart resets the gateway's timer for a tie-break, so stay down for longer.
+        if self.crashes >= CRASH_LOOP_THRESHOLD {
+            return 2 * Timing::current().grant_delay;
+        }
+        timeouts.min_restart_delay
+    }
+
+    /// Logs `cause` if it is new, and returns the backoff to add to the minimum delay.
+    fn record_failure(&mut self, cause: String) -> Duration {
+        if self.logged_failure.as_ref() != Some(&cause) {
+            tracing::error!(
+                error = cause,
+                "Raft stopped, serving the last known config and retrying"
+            );
+        }
+
+        self.logged_failure = Some(cause);
+        self.backoff.next_delay(rand::random())
+    }
+}
+
 impl Supervisor {
     /// Starts the first member. If the disk is unusable, publishes what can be read from it and
     /// returns the cause as the inner error.
@@ -142,39 +203,20 @@ impl Supervisor {
 
     /// Keeps a member running until shutdown. `started` is the result of [`Self::start`].
     pub(crate) async fn run(mut self, mut started: Result<RunningMember, String>) {
-        let mut backoff = Backoff::STANDARD;
-        let mut logged_failure = None;
-        let mut crashes = 0_u32;
+        let mut restarts = RestartPolicy::new();
         let log_lock = self.context.log_lock.clone();
         let mut log_guard = log_lock.lock().await;
 
         loop {
-            let mut min_delay = self.timeouts.min_restart_delay;
-            let reason = match started {
+            let (reason, min_delay) = match started {
                 Ok(running) => {
-                    if logged_failure.take().is_some() {
-                        count_repair("restart");
-                        tracing::info!("Raft restarted");
-                    }
-
+                    restarts.record_start();
                     let since = Instant::now();
                     let reason = self.supervise(running).await;
-
-                    if since.elapsed() >= self.timeouts.stable_uptime {
-                        backoff.record_uptime(since.elapsed());
-                        crashes = 0;
-                    }
-                    if matches!(reason, StopReason::Failed(_)) {
-                        crashes = crashes.saturating_add(1);
-                    }
-                    if crashes >= CRASH_LOOP_THRESHOLD {
-                        // Each restart resets the gateway's timer for a tie-break, so stay down for
-                        // longer.
-                        min_delay = 2 * Timing::current().grant_delay;
-                    }
-                    reason
+                    let min_delay = restarts.record_stop(since.elapsed(), &reason, &self.timeouts);
+                    (reason, min_delay)
                 }
-                Err(cause) => StopReason::Failed(cause),
+                Err(cause) => (StopReason::Failed(cause), self.timeouts.min_restart_delay),
             };
 
             let failure = match reason {
@@ -187,14 +229,7 @@ impl Supervisor {
                 StopReason::Suspended | StopReason::Released => None,
                 StopReason::Failed(cause) => Some(cause),
                 StopReason::Rewrite(rewrite) => {
-                    let mut rewriting = Box::pin(self.rewrite_log(rewrite));
-                    let result = match timeout(STALL_TIMEOUT, &mut rewriting).await {
-                        Ok(result) => result,
-                        Err(_) => {
-                            self.publish_stopped(Some(STALLED_MESSAGE));
-                            rewriting.await
-                        }
-                    };
+                    let result = self.rewrite_log_reporting_stall(rewrite).await;
                     result.err().map(|error| error_chain(&error))
                 }
             };
@@ -206,14 +241,7 @@ impl Supervisor {
 
             if let Some(cause) = failure {
                 self.publish_stopped(Some(&cause));
-                if logged_failure.as_ref() != Some(&cause) {
-                    tracing::error!(
-                        error = cause,
-                        "Raft stopped, serving the last known config and retrying"
-                    );
-                }
-                logged_failure = Some(cause);
-                let delay = min_delay + backoff.next_delay(rand::random());
+                let delay = min_delay + restarts.record_failure(cause);
                 self.shutdown.run_until_cancelled(sleep(delay)).await;
             }
 
@@ -259,7 +287,10 @@ impl Supervisor {
             if self.context.is_log_wanted.load(SeqCst) {
                 break StopReason::Released;
             }
-            if let Some(reason) = running.failure().or_else(|| self.needed_rewrite(&member)) {
+            if let Some(reason) = running
+                .failure()
+                .or_else(|| self.take_needed_rewrite(&member))
+            {
                 break reason;
             }
 
@@ -303,7 +334,8 @@ impl Supervisor {
         reason
     }
 
-    fn needed_rewrite(&self, member: &LocalMember) -> Option<StopReason> {
+    /// Returns the rewrite that is due, if any. Consumes a pending epoch grant, even to decline it.
+    fn take_needed_rewrite(&self, member: &LocalMember) -> Option<StopReason> {
         let trust = &self.context.trust;
         let epoch = member.log.identity().epoch;
         if let Some(grant) = trust.take_pending_grant(epoch) {
@@ -325,7 +357,7 @@ impl Supervisor {
 
         // A member without a log adopts whichever epoch it joins.
         if let Some(later) = trust.confirmed_epoch()
-            && epoch > 0
+            && epoch != NO_EPOCH
             && later > epoch
         {
             return Some(StopReason::Rewrite(LogRewrite::Superseded(later)));
@@ -333,6 +365,17 @@ impl Supervisor {
 
         let term = *member.diverged_in_term.get()?;
         Some(StopReason::Rewrite(LogRewrite::Diverged(term)))
+    }
+
+    /// Rewrites the log, and publishes a failure in the meantime if the disk stalls.
+    async fn rewrite_log_reporting_stall(&self, rewrite: LogRewrite) -> Result<(), OpenLogError> {
+        let mut rewriting = Box::pin(self.rewrite_log(rewrite));
+        if let Ok(result) = timeout(STALL_TIMEOUT, &mut rewriting).await {
+            return result;
+        }
+
+        self.publish_stopped(Some(STALLED_MESSAGE));
+        rewriting.await
     }
 
     async fn rewrite_log(&self, rewrite: LogRewrite) -> Result<(), OpenLogError> {

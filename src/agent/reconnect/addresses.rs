@@ -146,12 +146,15 @@ impl<U: Clone + PartialEq> Uplink<U> {
 
     fn remove_gateway(&mut self, removed: usize) {
         self.gateways.remove(removed);
-        self.draining.retain(|(_, gateway)| *gateway != removed);
+        self.draining.retain(|draining| draining.gateway != removed);
         let in_slots = self
             .slots
             .iter_mut()
             .flat_map(TunnelSlot::gateway_indexes_mut);
-        let draining = self.draining.iter_mut().map(|(_, gateway)| gateway);
+        let draining = self
+            .draining
+            .iter_mut()
+            .map(|draining| &mut draining.gateway);
         for gateway in in_slots.chain(draining).chain([&mut self.last_verified]) {
             if *gateway > removed {
                 *gateway -= 1;

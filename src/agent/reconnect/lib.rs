@@ -113,9 +113,8 @@ pub struct Uplink<U = usize> {
     first_gateway: usize,
     epoch: u64,
     commands: VecDeque<UplinkCommand>,
-    /// The epoch and gateway index of each draining connection, at most
-    /// [`MAX_DRAINING_CONNECTIONS`].
-    draining: VecDeque<(u64, usize)>,
+    /// Oldest first, and at most [`MAX_DRAINING_CONNECTIONS`].
+    draining: VecDeque<DrainingConnection>,
     /// When to next try moving a tunnel to a gateway that has none.
     rebalance_at: Option<Instant>,
     rebalance_backoff: Backoff,
@@ -129,14 +128,21 @@ pub struct Uplink<U = usize> {
     timeouts: UplinkTimeouts,
 }
 
+/// A connection to a draining gateway, which stays open for its sessions.
+#[derive(Debug, Clone, Copy)]
+struct DrainingConnection {
+    epoch: u64,
+    gateway: usize,
+}
+
 #[derive(Debug)]
 struct GatewayHistory<U> {
     address: GatewayAddress<U>,
     failures: u32,
     /// Whether a dial has failed since a tunnel was last verified.
     is_failing: bool,
-    /// The epoch of the latest dial, or 0.
-    last_dial: u64,
+    /// The epoch of the latest dial.
+    last_dial: Option<u64>,
     avoid_until: Option<Instant>,
 }
 
@@ -146,7 +152,7 @@ impl<U> GatewayHistory<U> {
             address,
             failures: 0,
             is_failing: false,
-            last_dial: 0,
+            last_dial: None,
             avoid_until: None,
         }
     }
@@ -289,10 +295,12 @@ impl<U: Clone + PartialEq> Uplink<U> {
         let Some(state) = self.current_slot(slot, epoch) else {
             return;
         };
+
         let released = state.on_verified(now);
         let gateway = state.connection.gateway;
         self.gateways[gateway].on_verified();
         self.last_verified = gateway;
+
         if let Some(epoch) = released {
             self.commands
                 .push_back(UplinkCommand::Release { slot, epoch });
@@ -308,11 +316,14 @@ impl<U: Clone + PartialEq> Uplink<U> {
         let Some(gateway) = self.disconnect(slot, epoch, DisconnectReason::Closed, now) else {
             return;
         };
+
         self.gateways[gateway].avoid_until = Some(now + self.timeouts.draining_avoid_period);
+
         if self.draining.len() == MAX_DRAINING_CONNECTIONS {
             self.draining.pop_front();
         }
-        self.draining.push_back((epoch, gateway));
+        self.draining
+            .push_back(DrainingConnection { epoch, gateway });
         self.schedule_rebalance(now);
     }
 
@@ -353,8 +364,8 @@ impl<U: Clone + PartialEq> Uplink<U> {
         if let Some(index) = self
             .draining
             .iter()
-            .position(|(draining, _)| *draining == epoch)
-            && let Some((_, gateway)) = self.draining.remove(index)
+            .position(|draining| draining.epoch == epoch)
+            && let Some(DrainingConnection { gateway, .. }) = self.draining.remove(index)
         {
             // The draining process has ended, and a new one may start soon.
             self.gateways[gateway].avoid_until = None;
@@ -385,9 +396,9 @@ impl<U: Clone + PartialEq> Uplink<U> {
     /// Records that the agent has a new certificate. Tunnels that were refused are redialed
     /// immediately.
     pub fn on_credential_changed(&mut self, now: Instant) {
-        self.slots
-            .iter_mut()
-            .for_each(|slot| slot.retry_if_refused(now));
+        for slot in &mut self.slots {
+            slot.retry_if_refused(now);
+        }
     }
 
     /// Stops dialing. Existing connections are not affected.
@@ -488,7 +499,7 @@ impl<U: Clone + PartialEq> Uplink<U> {
 
     fn dial(&mut self, index: usize, gateway: usize) {
         self.epoch += 1;
-        self.gateways[gateway].last_dial = self.epoch;
+        self.gateways[gateway].last_dial = Some(self.epoch);
         self.slots[index].start_dialing(gateway, self.epoch);
         self.commands.push_back(UplinkCommand::Dial {
             slot: index,
@@ -506,14 +517,16 @@ impl<U: Clone + PartialEq> Uplink<U> {
         reason: DisconnectReason,
         now: Instant,
     ) -> Option<usize> {
+        if let Some(gateway) = self.slots.get_mut(slot)?.remove_spare(epoch) {
+            return Some(gateway);
+        }
+
         let timeouts = self.timeouts;
         let random = self.random;
-        self.slots.get_mut(slot)?.remove_spare(epoch).or_else(|| {
-            let slot = self.current_slot(slot, epoch)?;
-            let gateway = slot.connection.gateway;
-            slot.on_disconnected(reason, now, random, timeouts);
-            Some(gateway)
-        })
+        let slot = self.current_slot(slot, epoch)?;
+        let gateway = slot.connection.gateway;
+        slot.on_disconnected(reason, now, random, timeouts);
+        Some(gateway)
     }
 
     /// Returns the slot if its connection has this `epoch` and is not verified yet.

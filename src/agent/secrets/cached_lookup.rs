@@ -17,7 +17,7 @@ use crate::{
     config::{CurrentConfig, LocalSecret, SecretSource, SecretsConfig},
     local_sources::SourceError,
     release::{Secret, SecretEvent, SecretObserver, SecretValue},
-    sealed_counters::{SealedCounters, counter_of},
+    sealed_counters::{CounterRefusal, SealedCounters, counter_of},
     vault::VaultClient,
 };
 
@@ -265,14 +265,13 @@ impl SecretStore {
         }
 
         let (secret, counter) = &cache[name];
-        if self.sealed.counters.is_unreadable() {
-            return Err(SecretError::CountersUnreadable(name.clone()));
+        match self.sealed.counters.admit(name, *counter) {
+            Ok(()) => Ok(secret.clone()),
+            Err(CounterRefusal::Unreadable) => Err(SecretError::CountersUnreadable(name.clone())),
+            Err(CounterRefusal::Full | CounterRefusal::RolledBack) => {
+                Err(SecretError::RolledBack(name.clone()))
+            }
         }
-        if !self.sealed.counters.admit(name, *counter) {
-            return Err(SecretError::RolledBack(name.clone()));
-        }
-
-        Ok(secret.clone())
     }
 }
 

@@ -16,6 +16,17 @@ use warren_net::offload;
 /// No name is ever forgotten, so beyond this many, secrets with new names are refused.
 const MAX_NAMES: usize = 50_000;
 
+/// Why a sealed value must not be used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CounterRefusal {
+    /// The file exists but could not be loaded, so any value may be an earlier one.
+    Unreadable,
+    /// The name is new, and there are already [`MAX_NAMES`].
+    Full,
+    /// A later value has been seen.
+    RolledBack,
+}
+
 /// The highest counters, by secret. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct SealedCounters {
@@ -32,9 +43,11 @@ impl SealedCounters {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeMap::new()),
             read => read.and_then(|saved| Ok(serde_json::from_slice(&saved)?)),
         };
+
         if let Err(error) = &loaded {
             tracing::error!(path = %path.display(), %error, "failed to read the counters of sealed secrets; no sealed secret will be used");
         }
+
         Self {
             is_unreadable: loaded.is_err(),
             highest: Arc::new(Mutex::new(loaded.unwrap_or_default())),
@@ -42,23 +55,27 @@ impl SealedCounters {
         }
     }
 
-    /// Whether the file exists but could not be loaded. Any value may then be an earlier one.
-    pub(crate) const fn is_unreadable(&self) -> bool {
-        self.is_unreadable
-    }
+    /// Records the counter of a value, and checks that the value may be used.
+    pub(crate) fn admit(&self, name: &Name, counter: u64) -> Result<(), CounterRefusal> {
+        if self.is_unreadable {
+            return Err(CounterRefusal::Unreadable);
+        }
 
-    /// Records the counter of a value. Returns `false` if a later one has been seen.
-    pub(crate) fn admit(&self, name: &Name, counter: u64) -> bool {
         let mut counters = self.highest.lock();
         if counters.len() >= MAX_NAMES && !counters.contains_key(name) {
-            return false;
+            return Err(CounterRefusal::Full);
         }
+
         // Anyone can seal a value. One from the future must not block the site's next one.
         let now = UNIX_EPOCH.elapsed().unwrap_or_default();
         let now_ms = now.as_millis().try_into().unwrap_or(u64::MAX);
         let highest = counters.entry(name.clone()).or_default();
         *highest = counter.min(now_ms).max(*highest);
-        counter >= *highest
+
+        if counter < *highest {
+            return Err(CounterRefusal::RolledBack);
+        }
+        Ok(())
     }
 
     /// Records and saves each of the group's secrets, whether or not it is used.
@@ -77,10 +94,12 @@ impl SealedCounters {
             }
 
             for (name, secret) in secrets.iter() {
-                self.admit(name, counter_of(&secret.text));
+                // A refusal is reported when the secret is used.
+                let _ = self.admit(name, counter_of(&secret.text));
             }
 
-            let json = serde_json::to_vec(&*self.highest.lock()).unwrap_or_default();
+            let json =
+                serde_json::to_vec(&*self.highest.lock()).expect("names serialize as JSON keys");
             let path = self.path.clone();
             match offload!(owner_only_file::write_private(&path, &json)).await {
                 Ok(()) => saved = secrets,
@@ -94,6 +113,7 @@ impl SealedCounters {
     }
 }
 
+/// Returns the counter of a sealed value. A malformed one gets the lowest, so it supersedes none.
 pub(crate) fn counter_of(sealed: &str) -> u64 {
     SealedSecret::parse(sealed).map_or(0, |sealed| sealed.counter)
 }

@@ -9,7 +9,7 @@
 //! continues even if the login that caused it is canceled. Otherwise Vault might create a database
 //! user that nobody receives, and then another for the next login.
 
-use std::{collections::BTreeMap, sync::Arc, time::Instant};
+use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc, time::Instant};
 
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -61,6 +61,12 @@ struct VaultPathEntry {
     request_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
+/// A response, with the generation of the token that obtained it.
+struct AuthenticatedResponse {
+    response: VaultResponse,
+    token_generation: u64,
+}
+
 impl VaultClient {
     /// Creates a client that calls `config` for the current settings.
     pub fn new(config: impl Fn() -> Arc<SecretsConfig> + Send + Sync + 'static) -> Self {
@@ -86,21 +92,19 @@ impl VaultClient {
         let started = Instant::now();
         let entry = self.entry_for(reference)?;
 
-        let refresh = freshness == Freshness::Refreshed;
-        let trigger = RefreshTrigger::Login { refresh };
+        let trigger = RefreshTrigger::Login(freshness);
         if entry.cache.lock().due_action(trigger, Instant::now()) != DueAction::Wait {
-            // The result does not matter, because the cache records both success and failure.
-            let _ = match entry.request_lock.clone().try_lock_owned() {
+            // The results do not matter, because the cache records both success and failure.
+            let limit = self.0.timeouts.lookup;
+            match entry.request_lock.clone().try_lock_owned() {
                 Ok(guard) => {
                     let task =
                         tokio::spawn(self.clone().refresh_entry(entry.clone(), trigger, guard));
-                    timeout(self.0.timeouts.lookup, task).await.is_ok()
+                    drop(timeout(limit, task).await);
                 }
                 // Another request is in flight, so wait for that one.
-                Err(_) => timeout(self.0.timeouts.lookup, entry.request_lock.lock())
-                    .await
-                    .is_ok(),
-            };
+                Err(_) => drop(timeout(limit, entry.request_lock.lock()).await),
+            }
         }
 
         entry.cache.lock().secret_value(reference, started)
@@ -132,7 +136,7 @@ impl VaultClient {
 
         let started = Instant::now();
         let guard = entry.request_lock.clone().lock_owned().await;
-        let trigger = RefreshTrigger::Login { refresh: false };
+        let trigger = RefreshTrigger::Login(Freshness::Cached);
         self.clone()
             .refresh_entry(entry.clone(), trigger, guard)
             .await;
@@ -149,9 +153,8 @@ impl VaultClient {
         path: &str,
     ) -> Result<bool, VaultError> {
         let mount_path = format!("sys/internal/ui/mounts/{path}");
-        let (mount, _) = self
-            .send_authenticated(config, &VaultRequest::get(&mount_path))
-            .await?;
+        let request = VaultRequest::get(&mount_path);
+        let mount = self.send_authenticated(config, &request).await?.response;
 
         let engine = mount.data.unwrap_or_default().remove("type");
         Ok(matches!(
@@ -167,7 +170,7 @@ impl VaultClient {
         path: &str,
     ) -> Result<(), VaultError> {
         let request = VaultRequest::post("sys/capabilities-self", json!({ "paths": [path] }));
-        let (response, _) = self.send_authenticated(config, &request).await?;
+        let response = self.send_authenticated(config, &request).await?.response;
 
         let capabilities = response
             .data
@@ -267,39 +270,52 @@ impl VaultClient {
         _guard: OwnedMutexGuard<()>,
     ) {
         let due = entry.cache.lock().due_action(trigger, Instant::now());
-        let lease = entry.cache.lock().lease();
-        if let (DueAction::Renew, Some(lease)) = (due, lease) {
-            let body =
-                json!({ "lease_id": &*lease.id, "increment": lease.ttl.renewal_increment() });
-            match self
-                .send_authenticated(&entry.config, &VaultRequest::post("sys/leases/renew", body))
-                .await
-            {
-                Ok((response, _)) => {
-                    return entry
-                        .cache
-                        .lock()
-                        .record_renewal(response.lease_duration, Instant::now());
-                }
-                // The lease has been revoked, so fetch a new one now.
-                Err(
-                    VaultError::BadRequest(_)
-                    | VaultError::Forbidden
-                    | VaultError::ForbiddenOrExpired
-                    | VaultError::NotFound(_),
-                ) => {}
-                Err(error) => return entry.record_failure(&error),
+        let flow = match due {
+            DueAction::Wait => ControlFlow::Break(()),
+            DueAction::Renew => self.renew_lease(&entry).await,
+            DueAction::Replace => ControlFlow::Continue(()),
+        };
+
+        if flow.is_continue() {
+            self.read_path(&entry, trigger).await;
+        }
+    }
+
+    /// Renews the lease of one path. Continues if the path must be read again instead.
+    async fn renew_lease(&self, entry: &VaultPathEntry) -> ControlFlow<()> {
+        let Some(lease) = entry.cache.lock().lease() else {
+            return ControlFlow::Continue(());
+        };
+
+        let body = json!({ "lease_id": &*lease.id, "increment": lease.ttl.renewal_increment() });
+        let request = VaultRequest::post("sys/leases/renew", body);
+        match self.send_authenticated(&entry.config, &request).await {
+            Ok(AuthenticatedResponse { response, .. }) => {
+                entry
+                    .cache
+                    .lock()
+                    .record_renewal(response.lease_duration, Instant::now());
             }
+            // The lease has been revoked, so fetch a new one now.
+            Err(
+                VaultError::BadRequest(_)
+                | VaultError::Forbidden
+                | VaultError::ForbiddenOrExpired
+                | VaultError::NotFound(_),
+            ) => return ControlFlow::Continue(()),
+            Err(error) => entry.record_failure(&error),
         }
 
-        if due == DueAction::Wait {
-            return;
-        }
-        match self
-            .send_authenticated(&entry.config, &VaultRequest::get(&entry.path))
-            .await
-        {
-            Ok((response, token)) => {
+        ControlFlow::Break(())
+    }
+
+    async fn read_path(&self, entry: &VaultPathEntry, trigger: RefreshTrigger) {
+        let request = VaultRequest::get(&entry.path);
+        match self.send_authenticated(&entry.config, &request).await {
+            Ok(AuthenticatedResponse {
+                response,
+                token_generation,
+            }) => {
                 if !response.lease_id.is_empty() {
                     tracing::info!(
                         path = entry.path,
@@ -307,11 +323,13 @@ impl VaultClient {
                         "Vault issued dynamic credentials"
                     );
                 }
-                if entry
-                    .cache
-                    .lock()
-                    .record_response(response, token, trigger, Instant::now())
-                {
+
+                if entry.cache.lock().record_response(
+                    response,
+                    token_generation,
+                    trigger,
+                    Instant::now(),
+                ) {
                     tracing::info!(path = entry.path, "Vault secret is readable again");
                 }
             }
@@ -319,13 +337,12 @@ impl VaultClient {
         }
     }
 
-    /// Sends an authenticated request, and returns the response with the token's generation. Logs
-    /// in again and retries once if the token is no longer valid.
+    /// Sends an authenticated request. Logs in again and retries once if the token is no longer valid.
     async fn send_authenticated(
         &self,
         config: &Arc<VaultConfig>,
         request: &VaultRequest<'_>,
-    ) -> Result<(VaultResponse, u64), VaultError> {
+    ) -> Result<AuthenticatedResponse, VaultError> {
         let token = self.0.tokens.lock().await.get_or_log_in(config).await?;
         match token.send(config, request).await {
             Err(VaultError::Forbidden) => {
@@ -336,9 +353,16 @@ impl VaultClient {
                 if newer.generation == token.generation {
                     return Err(VaultError::Forbidden);
                 }
-                Ok((newer.send(config, request).await?, newer.generation))
+
+                Ok(AuthenticatedResponse {
+                    response: newer.send(config, request).await?,
+                    token_generation: newer.generation,
+                })
             }
-            result => Ok((result?, token.generation)),
+            result => Ok(AuthenticatedResponse {
+                response: result?,
+                token_generation: token.generation,
+            }),
         }
     }
 

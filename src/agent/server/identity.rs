@@ -65,6 +65,14 @@ use warren_net::{block_in_place, offload};
 
 use crate::timeouts::IdentityTimeouts;
 
+const KEY_FILE: &str = "agent.key";
+const CERTIFICATE_FILE: &str = "agent.crt";
+const CA_BUNDLE_FILE: &str = "ca-bundle.pem";
+pub(crate) const IDS_FILE: &str = "agent.json";
+const INSTANCE_FILE: &str = "boot-id";
+const REVOCATIONS_FILE: &str = "agent.revocations";
+const PEER_PORT_FILE: &str = "peer.port";
+const PEER_ADDRESS_FILE: &str = "peer.address";
 const LEFT_GROUP_FILE: &str = "left-group";
 const PENDING_APPROVAL_FILE: &str = "pending-approval";
 /// The name of a file in the data directory that makes the agent leave its group permanently,
@@ -171,10 +179,11 @@ impl DataDir {
     /// Loads the private key, or generates and stores one. A retried enrollment therefore uses the
     /// same key.
     pub(crate) fn load_or_create_key(&self) -> Result<PrivateKey, StoredIdentityError> {
-        let path = self.path("agent.key");
+        let path = self.path(KEY_FILE);
         if let Some(key) = PrivateKey::load(&path)? {
             return Ok(key);
         }
+
         let key = PrivateKey::generate()?;
         key.save(&path)?;
         Ok(key)
@@ -189,7 +198,7 @@ impl DataDir {
             return Ok(None);
         };
 
-        let key_path = self.path("agent.key");
+        let key_path = self.path(KEY_FILE);
         let key =
             PrivateKey::load(&key_path)?.ok_or(StoredIdentityError::Missing { path: key_path })?;
         let issued = self.load_certificate()?;
@@ -219,31 +228,32 @@ impl DataDir {
         issued: &IssuedCertificate,
     ) -> Result<(), StoredIdentityError> {
         self.store_certificate(issued)?;
-        let path = self.path("agent.json");
+        let path = self.path(IDS_FILE);
         let text =
             serde_json::to_vec_pretty(ids).map_err(|source| StoredIdentityError::CorruptIds {
                 path: path.clone(),
                 source,
             })?;
+
         Ok(owner_only_file::write_private(&path, &text)?)
     }
 
     /// Returns the peer port that an earlier start chose.
     pub(crate) fn last_peer_port(&self) -> Option<u16> {
-        self.read_line("peer.port")
+        self.read_line(PEER_PORT_FILE)
     }
 
     pub(crate) fn store_peer_port(&self, port: u16) {
-        warn_if_not_saved(self.write_line("peer.port", port));
+        warn_if_not_saved(self.write_line(PEER_PORT_FILE, port));
     }
 
     /// Returns the peer address that was last advertised.
     pub(crate) fn last_peer_address(&self) -> Option<IpAddr> {
-        self.read_line("peer.address")
+        self.read_line(PEER_ADDRESS_FILE)
     }
 
     pub(crate) fn store_peer_address(&self, address: IpAddr) -> Result<(), StoredIdentityError> {
-        self.write_line("peer.address", address)
+        self.write_line(PEER_ADDRESS_FILE, address)
     }
 
     /// Returns this process's place in the history of the directory, and stores it. If that fails,
@@ -270,7 +280,7 @@ impl DataDir {
     }
 
     fn last_instance(&self) -> Option<AgentInstance> {
-        self.read_line("boot-id")
+        self.read_line(INSTANCE_FILE)
     }
 
     /// Stores this process's place in the history of the directory, unless it is already stored.
@@ -278,12 +288,12 @@ impl DataDir {
         &self,
         instance: &AgentInstance,
     ) -> Result<(), StoredIdentityError> {
-        let is_saved = fs::read_to_string(self.path("boot-id"))
+        let is_saved = fs::read_to_string(self.path(INSTANCE_FILE))
             .is_ok_and(|text| text.trim() == instance.to_string());
         if is_saved {
             Ok(())
         } else {
-            self.write_line("boot-id", instance)
+            self.write_line(INSTANCE_FILE, instance)
         }
     }
 
@@ -296,12 +306,9 @@ impl DataDir {
         if let Some(message) = message {
             return self.write_line(PENDING_APPROVAL_FILE, message);
         }
+
         let path = self.path(PENDING_APPROVAL_FILE);
-        remove_if_present(&path).map_err(|source| StoredIdentityError::Io {
-            action: "remove",
-            path,
-            source,
-        })
+        remove_if_present(&path).map_err(|source| StoredIdentityError::io("remove", &path, source))
     }
 
     /// Returns the pending-approval message, if enrollment is waiting for an operator.
@@ -320,11 +327,7 @@ impl DataDir {
                 .duration_since(requested_at)
                 .is_ok_and(|ago| ago <= LEAVE_REQUEST_TTL)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            Err(source) => Err(StoredIdentityError::Io {
-                action: "remove",
-                path,
-                source,
-            }),
+            Err(source) => Err(StoredIdentityError::io("remove", &path, source)),
         }
     }
 
@@ -357,11 +360,11 @@ impl DataDir {
         Group::delete_log(&self.0)?;
 
         for name in [
-            "agent.json",
-            "agent.key",
-            "agent.crt",
-            "agent.revocations",
-            "ca-bundle.pem",
+            IDS_FILE,
+            KEY_FILE,
+            CERTIFICATE_FILE,
+            REVOCATIONS_FILE,
+            CA_BUNDLE_FILE,
             PENDING_APPROVAL_FILE,
             LEFT_GROUP_FILE,
         ] {
@@ -372,22 +375,22 @@ impl DataDir {
 
     fn load_certificate(&self) -> Result<IssuedCertificate, StoredIdentityError> {
         Ok(IssuedCertificate {
-            certificate: self.read_file("agent.crt")?,
-            bundle: self.read_file("ca-bundle.pem")?,
+            certificate: self.read_file(CERTIFICATE_FILE)?,
+            bundle: self.read_file(CA_BUNDLE_FILE)?,
         })
     }
 
     fn store_certificate(&self, issued: &IssuedCertificate) -> Result<(), StoredIdentityError> {
         // Write the CA bundle first: the certificate is useless without it.
-        owner_only_file::write_private(&self.path("ca-bundle.pem"), issued.bundle.as_bytes())?;
+        owner_only_file::write_private(&self.path(CA_BUNDLE_FILE), issued.bundle.as_bytes())?;
         Ok(owner_only_file::write_private(
-            &self.path("agent.crt"),
+            &self.path(CERTIFICATE_FILE),
             issued.certificate.as_bytes(),
         )?)
     }
 
     fn load_ids(&self) -> Result<Option<AgentIds>, StoredIdentityError> {
-        let path = self.path("agent.json");
+        let path = self.path(IDS_FILE);
         let Some(text) = owner_only_file::read_private(&path)? else {
             return Ok(None);
         };
@@ -400,11 +403,7 @@ impl DataDir {
         let path = self.path(name);
         fs::read_to_string(&path).map_err(|source| match source.kind() {
             io::ErrorKind::NotFound => StoredIdentityError::Missing { path },
-            _ => StoredIdentityError::Io {
-                action: "read",
-                path,
-                source,
-            },
+            _ => StoredIdentityError::io("read", &path, source),
         })
     }
 
@@ -445,13 +444,10 @@ pub(crate) fn warn_if_not_saved<T>(result: Result<T, StoredIdentityError>) {
 
 #[allow(clippy::disallowed_methods, reason = "blocking API")]
 pub(crate) fn remove_if_present(path: &Path) -> io::Result<()> {
-    fs::remove_file(path).or_else(|error| {
-        if error.kind() == io::ErrorKind::NotFound {
-            Ok(())
-        } else {
-            Err(error)
-        }
-    })
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
 }
 
 /// Signals that a trusted CA was revoked, which ends every connection that it may have
@@ -553,10 +549,12 @@ impl AgentIdentity {
         let renewed = SwappableKey::new(&issued.certificate, self.key.to_rustls())?;
         self.check_agent_id(&renewed, SystemTime::now())?;
         let is_revocation = self.trusts_ca_revoked_by(&issued.bundle);
+
         self.peer_cas.swap(peers)?;
         self.gateway_cas.swap(gateways)?;
         self.certificate
             .swap(&issued.certificate, self.key.to_rustls())?;
+
         if is_revocation {
             tracing::warn!("the gateway's previous CA was revoked, closing all connections");
             self.ca_revocations.notify();
@@ -590,7 +588,7 @@ impl AgentIdentity {
     }
 
     pub(crate) fn revocations_path(&self) -> PathBuf {
-        self.data_dir.path("agent.revocations")
+        self.data_dir.path(REVOCATIONS_FILE)
     }
 
     /// Checks that the certificate names this agent. An expired one is accepted, so that the agent

@@ -53,6 +53,6 @@ pub use identity::enrollment_client::GatewayRequestError;
 pub use identity::uninstall_guard::contains_only_agent_files;
 pub use identity::{LEAVE_REQUEST_FILE, StoredIdentityError};
 pub use membership::pause::{PauseRequest, PauseState};
-pub use update::{RestartRequest, admit_release_start, find_current_release};
+pub use update::{RestartRequest, UpdateOutcome, admit_release_start, find_current_release};
 pub use uplink::{REVOKED_MESSAGE, UplinkStatus};
 pub use warren_files::forget_folder;

@@ -21,7 +21,10 @@ use tokio::{
 };
 use warren_agent_config::ReloadableConfig;
 use warren_agent_records::{
-    audit_log::{AuditLog, AuditSource, session_summary::SessionSummary},
+    audit_log::{
+        AuditLog, AuditSource,
+        session_summary::{SessionOutcome, SessionSummary},
+    },
     metrics,
 };
 use warren_agent_targets::{
@@ -297,9 +300,8 @@ impl SessionHandler {
         incoming: IncomingSession,
         gateway: u64,
     ) -> Option<impl Future<Output = ()>> {
-        let id = incoming.session();
         let trace = TraceId(incoming.request().trace);
-        let traced = SessionTrace::new(&self.0.tracer, incoming.request(), gateway, id);
+        let traced = SessionTrace::new(&self.0.tracer, &incoming, gateway);
         let public_id: Arc<str> = incoming.request().public_id.as_str().into();
         let sampler = failed_session_sampler(!incoming.request().caller_name.is_empty());
         let logged_request =
@@ -381,7 +383,7 @@ impl SessionHandler {
         let session = request.public_id.as_str();
         let trace_id = TraceId(request.trace);
         tracing::debug!(%session, %trace_id, "caller disconnected before the target connection was established");
-        sessions_counter("cancelled").increment(1);
+        sessions_counter(SessionOutcome::Canceled.as_str()).increment(1);
 
         if let Some(traced) = traced {
             traced.export_session_span(&SessionSummary::canceled());
@@ -428,15 +430,7 @@ impl SessionHandler {
         traced: Option<&SessionTrace>,
     ) -> Result<(SessionPermit, OpenedBackend), OpenRejection> {
         let request = incoming.request();
-        if *self.0.is_on_hold.borrow() {
-            // This cannot fail: we hold the sender.
-            let _ = self
-                .0
-                .is_on_hold
-                .subscribe()
-                .wait_for(|is_on_hold| !is_on_hold)
-                .await;
-        }
+        self.wait_while_on_hold().await;
 
         let (mut permit, _dial_permit) = self.acquire_permits()?;
         if !self.wait_for_revision(request.min_revision).await {
@@ -482,25 +476,11 @@ impl SessionHandler {
         }
 
         let preface = read_preface(incoming, resource).await?;
-        let is_cancel = matches!(
-            preface,
-            SessionPreface::Login {
-                is_cancel: true,
-                ..
-            }
-        );
+        let is_cancel = preface.is_cancel();
+
         // A cancel request needs no slot, because the query that it cancels may hold the last one.
         if !is_cancel {
-            let slot = self
-                .0
-                .resource_slots
-                .acquire_slot(name, resource.max_sessions)
-                .await
-                .map_err(|error| OpenRejection {
-                    result: OpenResult::MaxSessions,
-                    detail: error.to_string(),
-                })?;
-            permit.resource_slot = Some(slot);
+            permit.resource_slot = Some(self.acquire_resource_slot(name, resource).await?);
         }
 
         let request = &TargetRequest {
@@ -520,6 +500,30 @@ impl SessionHandler {
             && resource.compression.is_on()
             && self.0.config.borrow().allow_compression;
         Ok((permit, opened))
+    }
+
+    async fn wait_while_on_hold(&self) {
+        if *self.0.is_on_hold.borrow() {
+            // This cannot fail: we hold the sender.
+            let mut is_on_hold = self.0.is_on_hold.subscribe();
+            let _ = is_on_hold.wait_for(|is_on_hold| !is_on_hold).await;
+        }
+    }
+
+    /// Waits briefly for a slot under the resource's `max_sessions`.
+    async fn acquire_resource_slot(
+        &self,
+        name: &Name,
+        resource: &Resource,
+    ) -> Result<Permit<Name>, OpenRejection> {
+        let slot = self
+            .0
+            .resource_slots
+            .acquire_slot(name, resource.max_sessions);
+        slot.await.map_err(|error| OpenRejection {
+            result: OpenResult::MaxSessions,
+            detail: error.to_string(),
+        })
     }
 
     /// Admits a session under the agent's limits. The second permit is for its connection attempt.
@@ -689,6 +693,7 @@ impl SessionHandler {
             let one = Cow::Owned(request.resource.with_only_target(target));
             attempts.push(self.open_backend(request, one, time_limit));
         }
+
         let first_success = join_all(attempts).await.into_iter().reduce(Result::or);
         first_success
             .unwrap_or_else(|| Err(DialFailure::UnknownResource(request.name.to_string()).into()))
@@ -778,6 +783,7 @@ impl SessionHandler {
         if self.0.view.borrow().state.revision >= revision {
             return true;
         }
+
         let mut view = self.0.view.clone();
         let applied = view.wait_for(|view| view.state.revision >= revision);
         matches!(timeout(REVISION_WAIT_TIMEOUT, applied).await, Ok(Ok(_)))
@@ -786,17 +792,23 @@ impl SessionHandler {
     fn try_acquire_session_permit(&self) -> Option<SessionPermit> {
         let mut is_allowed = false;
         self.0.open_count.send_if_modified(|open_count| {
-            is_allowed = *open_count < self.0.max_sessions;
-            *open_count += usize::from(is_allowed);
+            if *open_count < self.0.max_sessions {
+                *open_count += 1;
+                is_allowed = true;
+            }
+
+            // Receivers are notified only when the number reaches zero.
             false
         });
-        is_allowed.then(|| {
-            self.0.metrics.open_count.increment(1.0);
-            SessionPermit {
-                handler: self.0.clone(),
-                resource_slot: None,
-                is_in_metrics: true,
-            }
+        if !is_allowed {
+            return None;
+        }
+
+        self.0.metrics.open_count.increment(1.0);
+        Some(SessionPermit {
+            handler: self.0.clone(),
+            resource_slot: None,
+            is_in_metrics: true,
         })
     }
 }
@@ -818,6 +830,18 @@ enum SessionPreface {
     None,
     Login { bytes: Bytes, is_cancel: bool },
     Http(HttpPreface),
+}
+
+impl SessionPreface {
+    const fn is_cancel(&self) -> bool {
+        matches!(
+            self,
+            Self::Login {
+                is_cancel: true,
+                ..
+            }
+        )
+    }
 }
 
 #[derive(Debug)]
@@ -1003,7 +1027,7 @@ fn log_session_end(request: &OpenRequest, report: &SpliceReport) {
             trace_id = %TraceId(request.trace),
             to_target = report.to_socket,
             from_target = report.from_socket,
-            outcome = summary.outcome,
+            outcome = summary.outcome.as_str(),
     error = (!summary.detail.is_empty()).then_some(&*summary.detail),
             "session closed"
         );

@@ -10,8 +10,22 @@ pub(crate) mod sampler;
 
 pub(crate) use memory::memory_usage;
 
-/// The field of `/proc/self/stat` with the start of the process, in clock ticks since boot.
+// Fields of `/proc/self/stat`, all in clock ticks. The start time counts from boot.
+const USER_TIME_FIELD: usize = 14;
+const SYSTEM_TIME_FIELD: usize = 15;
 const START_TIME_FIELD: usize = 22;
+
+// Columns of the `cpu` line in `/proc/stat`, counting from 0.
+const IDLE_COLUMN: usize = 3;
+const IO_WAIT_COLUMN: usize = 4;
+const FIRST_GUEST_COLUMN: usize = 8;
+
+/// How much of a resource is in use, and how much there is, in the same unit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Usage {
+    pub used: u64,
+    pub limit: u64,
+}
 
 /// The resource usage of this process at one point in time.
 #[derive(Debug, Clone, Copy)]
@@ -82,34 +96,37 @@ impl DiskSpace {
 
 /// Returns the used and the usable bytes of the file system that contains `path`.
 #[allow(clippy::disallowed_methods, reason = "blocking API")]
-pub fn disk_usage(path: &Path) -> Option<(u64, u64)> {
-    DiskSpace::of(path).map(|space| {
-        (
-            space.used_bytes,
-            space.used_bytes.saturating_add(space.available_bytes),
-        )
+pub fn disk_usage(path: &Path) -> Option<Usage> {
+    let space = DiskSpace::of(path)?;
+    Some(Usage {
+        used: space.used_bytes,
+        limit: space.used_bytes.saturating_add(space.available_bytes),
     })
 }
 
 /// Returns the host's busy and total CPU time since boot, in milliseconds.
-pub(crate) fn host_cpu_time() -> Option<(u64, u64)> {
-    let (busy, total) = parse_host_ticks(&read_proc("stat")?)?;
+pub(crate) fn host_cpu_time() -> Option<Usage> {
+    let ticks = parse_host_ticks(&read_proc("stat")?)?;
     let tick_ms = 1_000 / clock_ticks_per_second();
-    Some((busy * tick_ms, total * tick_ms))
+    Some(Usage {
+        used: ticks.used * tick_ms,
+        limit: ticks.limit * tick_ms,
+    })
 }
 
 /// Returns the number of open file descriptors, and their limit.
-pub(crate) fn fd_usage() -> Option<(u64, u64)> {
+pub(crate) fn fd_usage() -> Option<Usage> {
     #[cfg(unix)]
     {
         use rustix::{io::Errno, process};
         let limit = process::getrlimit(process::Resource::Nofile).current?;
         match count_open_fds() {
-            Ok(open) => Some((open, limit)),
+            Ok(used) => Some(Usage { used, limit }),
             // No descriptor was left for listing the directory.
-            Err(error) => {
-                (Errno::from_io_error(&error) == Some(Errno::MFILE)).then_some((limit, limit))
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::MFILE) => {
+                Some(Usage { used: limit, limit })
             }
+            Err(_) => None,
         }
     }
     #[cfg(not(unix))]
@@ -144,7 +161,11 @@ fn count_open_fds() -> io::Result<u64> {
 
 #[allow(clippy::disallowed_methods, reason = "reads only /proc")]
 fn read_proc(name: &str) -> Option<String> {
-    cfg!(unix).then(|| fs::read_to_string(Path::new("/proc").join(name)).ok())?
+    if !cfg!(unix) {
+        return None;
+    }
+
+    fs::read_to_string(Path::new("/proc").join(name)).ok()
 }
 
 fn clock_ticks_per_second() -> u64 {
@@ -156,7 +177,7 @@ fn clock_ticks_per_second() -> u64 {
 
 /// Returns busy and total ticks from `/proc/stat`. Idle and I/O wait time are not busy. Guest time
 /// is already included in user time.
-fn parse_host_ticks(stat: &str) -> Option<(u64, u64)> {
+fn parse_host_ticks(stat: &str) -> Option<Usage> {
     let fields: Vec<u64> = stat
         .lines()
         .next()?
@@ -164,9 +185,13 @@ fn parse_host_ticks(stat: &str) -> Option<(u64, u64)> {
         .skip(1)
         .flat_map(str::parse)
         .collect();
-    let total: u64 = fields.iter().take(8).sum();
-    let idle = fields.get(3)? + fields.get(4)?;
-    Some((total.saturating_sub(idle), total))
+
+    let total: u64 = fields.iter().take(FIRST_GUEST_COLUMN).sum();
+    let idle = fields.get(IDLE_COLUMN)? + fields.get(IO_WAIT_COLUMN)?;
+    Some(Usage {
+        used: total.saturating_sub(idle),
+        limit: total,
+    })
 }
 
 fn parse_boot_time(stat: &str) -> Option<u64> {
@@ -178,7 +203,7 @@ fn parse_boot_time(stat: &str) -> Option<u64> {
 }
 
 fn parse_process_ticks(stat: &str) -> Option<u64> {
-    Some(stat_field(stat, 14)? + stat_field(stat, 15)?)
+    Some(stat_field(stat, USER_TIME_FIELD)? + stat_field(stat, SYSTEM_TIME_FIELD)?)
 }
 
 /// Returns field `number` of `/proc/PID/stat` as an integer. `number` must be at least 3, because
@@ -199,7 +224,13 @@ mod tests {
     #[test]
     fn host_cpu_time_excludes_idle_and_iowait() {
         let stat = "cpu  10 1 5 100 4 0 0 2 7 0\ncpu0 1 1 1 1 1 1 1 1 1 1\n";
-        assert_eq!(parse_host_ticks(stat), Some((18, 122)));
+        assert_eq!(
+            parse_host_ticks(stat),
+            Some(Usage {
+                used: 18,
+                limit: 122
+            })
+        );
         assert_eq!(parse_host_ticks("cpu 1"), None);
     }
 

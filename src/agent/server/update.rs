@@ -74,8 +74,29 @@ const MAX_VERSION_BYTES: usize = 64;
 pub struct RestartRequest {
     /// The release to try, or `None` for the usual binary.
     pub program: Option<PathBuf>,
-    /// If the hot restart fails, takes what that means for the update, and the reason.
-    pub failure: oneshot::Sender<(UpdateState, String)>,
+    /// Takes the outcome of the update if the hot restart fails.
+    pub failure: oneshot::Sender<UpdateOutcome>,
+}
+
+/// How an attempt to update has ended.
+#[derive(Debug)]
+pub struct UpdateOutcome {
+    pub state: UpdateState,
+    /// Empty if the release was installed.
+    pub reason: String,
+}
+
+impl UpdateOutcome {
+    fn new(state: UpdateState, reason: impl Into<String>) -> Self {
+        Self {
+            state,
+            reason: reason.into(),
+        }
+    }
+
+    fn interrupted(reason: impl Into<String>) -> Self {
+        Self::new(UpdateState::Interrupted, reason)
+    }
 }
 
 /// Why the agent did not run a release.
@@ -258,8 +279,8 @@ impl UpdateTask {
             && let Some(trial) = self.state.record.trial.clone()
             && trial.problem.is_none()
         {
-            let reason = "the agent was stopped or reloaded during the trial".to_owned();
-            self.finish(&trial.version, UpdateState::Interrupted, reason)
+            let reason = "the agent was stopped or reloaded during the trial";
+            self.finish(&trial.version, UpdateOutcome::interrupted(reason))
                 .await;
         }
     }
@@ -273,9 +294,8 @@ impl UpdateTask {
                 Ok(None) => return,
                 Err(_) => {
                     if let Some(Transfer { version, .. }) = transfer.take() {
-                        let reason = "the transfer was interrupted".to_owned();
-                        self.finish(&version, UpdateState::Interrupted, reason)
-                            .await;
+                        let outcome = UpdateOutcome::interrupted("the transfer was interrupted");
+                        self.finish(&version, outcome).await;
                     }
                     continue;
                 }
@@ -300,8 +320,11 @@ impl UpdateTask {
 
     /// Returns `None` if the agent refuses the release.
     async fn begin_attempt(&mut self, first: v1::InstallReleaseRequest) -> Option<Transfer> {
-        let version = Some(&first.version).filter(|text| text.len() <= MAX_VERSION_BYTES);
-        let version: Version = version?.parse().ok()?;
+        if first.version.len() > MAX_VERSION_BYTES {
+            return None;
+        }
+        let version: Version = first.version.parse().ok()?;
+
         let attempt = AttemptReport {
             id: first.attempt,
             state: UpdateState::InProgress,
@@ -309,24 +332,30 @@ impl UpdateTask {
         };
         self.state.record.attempt = Some(attempt.clone());
         self.state.attempt.send_replace(Some(attempt));
+
         match self.open_transfer(&version, first).await {
-            Ok(transfer) => return Some(transfer),
-            Err(error) => self.fail(&version, &error).await,
+            Ok(transfer) => Some(transfer),
+            Err(error) => {
+                self.fail(&version, &error).await;
+                None
+            }
         }
-        None
     }
 
     /// Saves a part, or starts the trial if `data` is empty. Returns `None` if the attempt has ended.
     async fn continue_attempt(&mut self, mut transfer: Transfer, data: &[u8]) -> Option<Transfer> {
-        let result = match data {
-            [] => self.install(&transfer).await,
-            data => self.save_part(&mut transfer, data).await,
-        };
-        if let Err(error) = result {
+        if data.is_empty() {
+            if let Err(error) = self.install(&transfer).await {
+                self.fail(&transfer.version, &error).await;
+            }
+            return None;
+        }
+
+        if let Err(error) = self.save_part(&mut transfer, data).await {
             self.fail(&transfer.version, &error).await;
             return None;
         }
-        (!data.is_empty()).then_some(transfer)
+        Some(transfer)
     }
 
     async fn open_transfer(
@@ -391,29 +420,39 @@ impl UpdateTask {
 
         let trial = Trial {
             version: transfer.version.clone(),
-            passing: self.health.borrow().resources_with(true),
+            passing: self.health.borrow().passing_resources(),
             problem: None,
         };
         self.state.record.trial = Some(trial.clone());
         self.state.dir.save(self.state.record.clone()).await?;
         self.log(&trial.version, UpdateState::InProgress, "");
 
-        let (state, reason) = match self.restart(Some(program)).await {
-            (UpdateState::RolledBack, reason) => self.judge_rollback(&trial, reason).await,
-            failure => failure,
-        };
-        self.finish(&trial.version, state, reason).await;
+        let mut outcome = self.restart(Some(program)).await;
+        if outcome.state == UpdateState::RolledBack {
+            outcome = self.judge_rollback(&trial, outcome.reason).await;
+        }
+
+        self.finish(&trial.version, outcome).await;
         Ok(())
     }
 
     /// Keeps this release once it has been healthy for long enough. Otherwise, never returns.
-    async fn run_trial(&mut self, mut trial: Trial) {
+    async fn run_trial(&mut self, trial: Trial) {
         let period = Timing::current().update_trial;
         let _watchdog = exit_unless_dropped_within(period * TRIAL_PERIODS + self.timeouts.rollback);
+
+        if let Err(problem) = self.keep_once_healthy(&trial, period).await {
+            self.roll_back(trial, problem, period).await;
+        }
+    }
+
+    /// Makes this release the current one once it has been healthy for `period`. Fails with the
+    /// problem that it still has at the end of the trial.
+    async fn keep_once_healthy(&mut self, trial: &Trial, period: Duration) -> Result<(), String> {
         let deadline = Instant::now() + period * TRIAL_PERIODS;
         let mut healthy_since = Instant::now();
 
-        let problem = loop {
+        loop {
             sleep(period / 10).await;
             let mut problem = self.find_problem(&trial.passing);
             if problem.is_none() && healthy_since.elapsed() >= period {
@@ -422,19 +461,23 @@ impl UpdateTask {
                 match self.state.dir.save(record.clone()).await {
                     Ok(()) => {
                         self.state.is_on_trial.store(false, Relaxed);
-                        return self.publish(&trial.version, record).await;
+                        self.publish(&trial.version, record).await;
+                        return Ok(());
                     }
                     Err(error) => problem = Some(error_chain(&UpdateError::Io(error))),
                 }
             }
 
             match problem {
-                Some(problem) if Instant::now() >= deadline => break problem,
+                Some(problem) if Instant::now() >= deadline => return Err(problem),
                 Some(_) => healthy_since = Instant::now(),
                 None => {}
             }
-        };
+        }
+    }
 
+    /// Requests hot restarts to the previous binary until one succeeds. Never returns.
+    async fn roll_back(&mut self, mut trial: Trial, problem: String, period: Duration) {
         warn!(problem, "the release is not healthy, rolling back");
         trial.problem = Some(problem);
         self.state.record.trial = Some(trial);
@@ -461,7 +504,7 @@ impl UpdateTask {
         if !self.view.borrow().quorum {
             return Some("its group has no quorum".to_owned());
         }
-        let failing = self.health.borrow().resources_with(false);
+        let failing = self.health.borrow().failing_resources();
         let broken = failing.intersection(passing).next();
         let broken = broken.map(|name| format!("resource {name} now fails its health check"));
         fault.map(ToString::to_string).or(broken)
@@ -473,7 +516,7 @@ impl UpdateTask {
 
     /// In the previous version, decides whether the release is to blame for its failed trial. It
     /// does not wait for a problem to pass, because the site may have fixed it by then.
-    async fn judge_rollback(&self, trial: &Trial, reason: String) -> (UpdateState, String) {
+    async fn judge_rollback(&self, trial: &Trial, reason: String) -> UpdateOutcome {
         let period = Timing::current().update_trial;
         let deadline = Instant::now() + period * TRIAL_PERIODS;
         // A hot restart may be followed by an election.
@@ -481,18 +524,22 @@ impl UpdateTask {
         while !self.has_checked(&trial.passing) && Instant::now() < deadline {
             sleep(period / 10).await;
         }
+
         let Some(problem) = self.find_problem(&trial.passing) else {
-            return (UpdateState::RolledBack, reason);
+            return UpdateOutcome::new(UpdateState::RolledBack, reason);
         };
-        let reason = format!("the previous version is not healthy either: {problem}");
-        (UpdateState::Interrupted, reason)
+        UpdateOutcome::interrupted(format!(
+            "the previous version is not healthy either: {problem}"
+        ))
     }
 
     /// Reports a trial that another process has left unfinished.
     async fn close_earlier_trial(&mut self, trial: &Trial) {
-        let (state, reason) = match &trial.problem {
+        let outcome = match &trial.problem {
             // An admin has installed the version meanwhile.
-            _ if trial.version <= release::own_version() => (UpdateState::Installed, String::new()),
+            _ if trial.version <= release::own_version() => {
+                UpdateOutcome::new(UpdateState::Installed, "")
+            }
             Some(problem) => {
                 self.judge_rollback(trial, format!("not healthy: {problem}"))
                     .await
@@ -500,19 +547,19 @@ impl UpdateTask {
             None if self.state.is_successor => {
                 let reason =
                     "the agent was reloaded during the trial, or could not write to its disk";
-                (UpdateState::Interrupted, reason.to_owned())
+                UpdateOutcome::interrupted(reason)
             }
             None => {
                 let reason = "the agent crashed or was killed during the trial of the release";
-                (UpdateState::RolledBack, reason.to_owned())
+                UpdateOutcome::new(UpdateState::RolledBack, reason)
             }
         };
 
-        self.finish(&trial.version, state, reason).await;
+        self.finish(&trial.version, outcome).await;
     }
 
     /// Returns only if the hot restart fails.
-    async fn restart(&self, program: Option<PathBuf>) -> (UpdateState, String) {
+    async fn restart(&self, program: Option<PathBuf>) -> UpdateOutcome {
         let (failure, failed) = oneshot::channel();
         drop(
             self.restarts
@@ -526,12 +573,12 @@ impl UpdateTask {
     }
 
     async fn fail(&mut self, version: &Version, error: &UpdateError) {
-        self.finish(version, error.state(), error_chain(error))
-            .await;
+        let outcome = UpdateOutcome::new(error.state(), error_chain(error));
+        self.finish(version, outcome).await;
     }
 
-    async fn finish(&mut self, version: &Version, state: UpdateState, reason: String) {
-        let record = self.state.record.ended(state, &reason);
+    async fn finish(&mut self, version: &Version, outcome: UpdateOutcome) {
+        let record = self.state.record.ended(outcome.state, &outcome.reason);
         if self.state.record.trial.is_some()
             && let Err(error) = self.state.dir.save(record.clone()).await
         {

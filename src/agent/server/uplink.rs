@@ -221,7 +221,7 @@ impl Uplink {
                         .collect(),
                     context: self.context.clone(),
                     tunnels: self.tunnels.clone(),
-                    events: self.events.0.clone(),
+                    events: Some(self.events.0.clone()),
                     timeouts: ResumeTimeouts::DEFAULT,
                 };
                 tokio::spawn(tunnel.run());

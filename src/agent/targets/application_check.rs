@@ -29,10 +29,36 @@ use crate::{
 const MAX_RESPONSE_LEN: usize = 16 << 10;
 
 /// Why checks are suspended after one has reached a MySQL server, which counts it toward
-/// `max_connect_errors`.
-const MYSQL_FOUND: &str = "a health check reached MySQL, which blocks a host whose checks do not log in; use a `mysql` resource";
-/// The same, if the greeting was what the check expects.
-const MYSQL_EXPECTED: &str = "a health check passed at MySQL, which blocks a host whose checks do not log in; use a `mysql` resource";
+/// `max_connect_errors`. A suspension keeps only the message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum MysqlFinding {
+    /// The greeting was what the check expects.
+    Expected,
+    Unexpected,
+}
+
+impl MysqlFinding {
+    const fn message(self) -> &'static str {
+        match self {
+            Self::Expected => {
+                "a health check passed at MySQL, which blocks a host whose checks do not log in; use a `mysql` resource"
+            }
+            Self::Unexpected => {
+                "a health check reached MySQL, which blocks a host whose checks do not log in; use a `mysql` resource"
+            }
+        }
+    }
+
+    fn from_message(message: &str) -> Option<Self> {
+        [Self::Expected, Self::Unexpected]
+            .into_iter()
+            .find(|finding| finding.message() == message)
+    }
+
+    fn outcome(self) -> Outcome {
+        Outcome::Failed(FailureKind::Incompatible, self.message().to_owned())
+    }
+}
 
 /// The clients through which a check reaches its target.
 #[derive(Debug, Clone, Copy)]
@@ -98,7 +124,7 @@ impl ApplicationChecker<'_> {
         if let Err(suspended) = handshakes.check(Login::default()).await {
             // The last response stands, for as long as the port is open.
             self.targets.probe(target, time_limit).await?;
-            if suspended.message == MYSQL_EXPECTED {
+            if MysqlFinding::from_message(&suspended.message) == Some(MysqlFinding::Expected) {
                 return Ok(());
             }
             return Err(LoginFailure::suspended(target)(suspended));
@@ -125,21 +151,9 @@ pub(crate) async fn unless_mysql(
     resource: &Resource,
     check: impl Future<Output = Result<(), LoginFailure>>,
 ) -> Result<(), LoginFailure> {
-    let Some(target) = resource.target() else {
+    let Some(target) = target_to_guard(resource) else {
         return check.await;
     };
-    if let Some(server) = resource.login_target()
-        && backend_for(server.protocol).servers_block_hosts()
-    {
-        return check.await;
-    }
-    // That check sees the greeting itself.
-    if matches!(
-        resource.application_check,
-        Some(ApplicationCheck::SendExpect(_))
-    ) {
-        return check.await;
-    }
 
     let handshakes = check_handshakes(target, resource);
     let admitted = handshakes.check(Login::default()).await;
@@ -167,15 +181,32 @@ pub(crate) async fn unless_mysql(
         && let Ok(socket) = targets.dial_for_caller(target, None, time_limit).await
     {
         if is_mysql_server(socket, time_limit).await {
-            attempt.record(Outcome::Failed(
-                FailureKind::Incompatible,
-                MYSQL_FOUND.to_owned(),
-            ));
+            attempt.record(MysqlFinding::Unexpected.outcome());
         } else {
             attempt.record(Outcome::Accepted);
         }
     }
     result
+}
+
+/// Returns the resource's target, if its check could reach a MySQL server without noticing.
+fn target_to_guard(resource: &Resource) -> Option<&Target> {
+    let target = resource.target()?;
+    if let Some(server) = resource.login_target()
+        && backend_for(server.protocol).servers_block_hosts()
+    {
+        return None;
+    }
+
+    // A send-expect check sees the greeting itself.
+    if matches!(
+        resource.application_check,
+        Some(ApplicationCheck::SendExpect(_))
+    ) {
+        return None;
+    }
+
+    Some(target)
 }
 
 /// Checks of one target have no reason to take turns.
@@ -192,12 +223,17 @@ fn begin_check(handshakes: &Account) -> LoginAttempt<HandshakeSettings> {
 async fn is_mysql_server(mut stream: impl AsyncRead + Unpin, time_limit: Duration) -> bool {
     let mut start = [0; 6];
     let read = timeout(time_limit, stream.read_exact(&mut start)).await;
-    read.is_ok() && (is_mysql_greeting(&start) || matches!(start, [_, 0, 0, 0, 0xff, _]))
+    read.is_ok() && (is_mysql_greeting(&start) || is_mysql_error(&start))
 }
 
 /// Matches a short packet with sequence ID 0, protocol version 10 and the server's version.
 const fn is_mysql_greeting(bytes: &[u8]) -> bool {
     matches!(bytes, [_, 0, 0, 0, 10, b'0'..=b'9', ..])
+}
+
+/// Matches a short packet with sequence ID 0 and the header of an error.
+const fn is_mysql_error(bytes: &[u8]) -> bool {
+    matches!(bytes, [_, 0, 0, 0, 0xff, _, ..])
 }
 
 async fn send_and_expect(
@@ -223,15 +259,12 @@ async fn send_and_expect(
         let is_expected = check.expect.is_in(&response[start..length]);
 
         if is_mysql_greeting(&response[..length]) {
-            let message = if is_expected {
-                MYSQL_EXPECTED
+            let finding = if is_expected {
+                MysqlFinding::Expected
             } else {
-                MYSQL_FOUND
+                MysqlFinding::Unexpected
             };
-            attempt.record(Outcome::Failed(
-                FailureKind::Incompatible,
-                message.to_owned(),
-            ));
+            attempt.record(finding.outcome());
         }
 
         if is_expected {

@@ -262,7 +262,7 @@ impl ApplicationClient {
         http: &HttpConfig,
         time_limit: Duration,
     ) -> Result<(), LoginFailure> {
-        let application = self.build_application("", target, http, false);
+        let application = self.application_for_check(target, http);
         let secrets = self.read_secrets(&application).await?;
         let peer = if application.key.tls == HttpTls::Off {
             self.targets.probe(target, time_limit).await?;
@@ -302,6 +302,11 @@ impl ApplicationClient {
             }
             ResourceKind::Tcp(_) | ResourceKind::Login(_) => None,
         }
+    }
+
+    /// Returns an HTTP/1.1 application for a health check, which belongs to no resource's pool.
+    fn application_for_check(&self, target: &Target, http: &HttpConfig) -> Application {
+        self.build_application("", target, http, false)
     }
 
     fn build_application(

@@ -53,7 +53,7 @@ pub use prober::Prober;
 pub use report::{HealthReport, busy_targets_from_proto};
 pub use scheduler::HealthResults;
 
-use scheduler::ProbeScheduler;
+use scheduler::{ProbeResult, ProbeScheduler};
 
 /// Maximum number of concurrent probes. Further probes wait.
 const MAX_CONCURRENT_PROBES: usize = scheduler::MAX_DOWN_PROBES + 16;
@@ -92,11 +92,28 @@ pub struct HealthCheckerChannels {
 struct CompletedProbe {
     name: Name,
     kind: ResourceKind,
+    /// `None` if the probe has passed.
+    failure: Option<ProbeFailure>,
+}
+
+#[derive(Debug)]
+struct ProbeFailure {
     evidence: CheckResult,
     detail: String,
-    cause: Option<ConditionKind>,
+    cause: ConditionKind,
     /// How long it is until suspended logins may be tried again.
     retry_delay: Option<Duration>,
+}
+
+impl From<LoginFailure> for ProbeFailure {
+    fn from(failure: LoginFailure) -> Self {
+        Self {
+            evidence: failure.health_check_result(),
+            detail: truncate_message(failure.to_string()),
+            cause: failure.condition(),
+            retry_delay: failure.retry_delay(),
+        }
+    }
 }
 
 impl HealthChecker {
@@ -196,10 +213,7 @@ impl HealthChecker {
                         self.record_result(probe);
                     }
                 }
-                Some(outcome) = self.dial_outcomes.recv() => {
-                    let changed = self.scheduler.record_dial_outcome(&outcome, Instant::now());
-                    self.log_health_and_update_gauge(&outcome.resource, changed, outcome.failure.as_deref().unwrap_or_default());
-                }
+                Some(outcome) = self.dial_outcomes.recv() => self.record_dial_outcome(&outcome),
                 _ = samples.tick() => {
                     // A login that was in progress during a deletion may have recorded the value
                     // again.
@@ -246,7 +260,7 @@ impl HealthChecker {
     fn advance_schedule(&mut self) {
         self.scheduler.expire_results(Instant::now());
         for name in self.scheduler.take_reset_resources() {
-            self.log_health_and_update_gauge(&name, None, "");
+            self.update_health_gauge(&name);
         }
 
         self.publish_results(None);
@@ -297,9 +311,8 @@ impl HealthChecker {
         });
 
         if let Some(addresses) = update {
-            self.report.send_if_modified(|report| {
-                std::mem::replace(&mut report.addresses, addresses) != report.addresses
-            });
+            self.report
+                .send_if_modified(|report| replace_if_changed(&mut report.addresses, addresses));
         }
     }
 
@@ -326,9 +339,8 @@ impl HealthChecker {
                 .is_some_and(|resource| resource.probe != HealthCheckMode::Off)
         });
 
-        self.report.send_if_modified(|report| {
-            std::mem::replace(&mut report.failing_targets, failing) != report.failing_targets
-        });
+        self.report
+            .send_if_modified(|report| replace_if_changed(&mut report.failing_targets, failing));
     }
 
     /// Reports each busy target for every resource that has it, since they all lead to the same
@@ -343,8 +355,9 @@ impl HealthChecker {
                 }
             }
         }
+
         self.report
-            .send_if_modified(|report| std::mem::replace(&mut report.busy, busy) != report.busy);
+            .send_if_modified(|report| replace_if_changed(&mut report.busy, busy));
     }
 
     /// Passes changed results on to the gateways and the metrics. `failure` is the cause of a check
@@ -380,23 +393,11 @@ impl HealthChecker {
             let prober = self.prober.clone();
             self.in_flight.spawn(async move {
                 let result = prober.probe_by_name(&name).await;
-                let cause = result.as_ref().err().map(LoginFailure::condition);
-                let retry_delay = result.as_ref().err().and_then(LoginFailure::retry_delay);
-                let (evidence, detail) = match result {
-                    Ok(_) => (CheckResult::Pass, String::new()),
-                    Err(failure) => (
-                        failure.health_check_result(),
-                        truncate_message(failure.to_string()),
-                    ),
-                };
-
+                let failure = result.err().map(ProbeFailure::from);
                 CompletedProbe {
                     name,
                     kind,
-                    evidence,
-                    detail,
-                    cause,
-                    retry_delay,
+                    failure,
                 }
             });
         }
@@ -415,43 +416,46 @@ impl HealthChecker {
         let CompletedProbe {
             name,
             kind,
-            evidence,
-            detail,
-            cause,
-            retry_delay,
+            failure,
         } = probe;
+        let result = match &failure {
+            Some(failure) => ProbeResult {
+                evidence: failure.evidence,
+                detail: &failure.detail,
+            },
+            None => ProbeResult::PASS,
+        };
 
         let interval = self.config.borrow().health_check.interval;
         let now = Instant::now();
-        let changed = self.scheduler.record_probe(
-            &name,
-            &kind,
-            evidence,
-            &detail,
-            interval,
-            now,
-            rand::random(),
-        );
+        let changed =
+            self.scheduler
+                .record_probe(&name, &kind, result, interval, now, rand::random());
 
         // Otherwise every pause would last up to one interval longer.
-        if let Some(delay) = retry_delay {
+        if let Some(failure) = &failure
+            && let Some(delay) = failure.retry_delay
+        {
             self.scheduler.make_due_by(&name, now + delay);
         }
 
-        tracing::trace!(resource = %name, success = evidence == CheckResult::Pass, "health check finished");
-        self.log_health_and_update_gauge(&name, changed, &detail);
-        self.publish_results(cause.map(|cause| (name, cause)));
+        tracing::trace!(resource = %name, success = result.evidence == CheckResult::Pass, "health check finished");
+        if let Some(health) = changed {
+            log_health_change(&name, health, result.detail);
+        }
+        self.update_health_gauge(&name);
+        self.publish_results(failure.map(|failure| (name, failure.cause)));
     }
 
-    fn log_health_and_update_gauge(&self, name: &Name, changed: Option<HealthState>, detail: &str) {
-        match changed {
-            Some(HealthState::Up) => tracing::info!(resource = %name, "resource is healthy"),
-            Some(health) => {
-                tracing::warn!(resource = %name, health = health.into_str(), error = detail, "resource is unhealthy");
-            }
-            None => {}
+    fn record_dial_outcome(&mut self, outcome: &DialOutcome) {
+        if let Some(health) = self.scheduler.record_dial_outcome(outcome, Instant::now()) {
+            let detail = outcome.failure.as_deref().unwrap_or_default();
+            log_health_change(&outcome.resource, health, detail);
         }
+        self.update_health_gauge(&outcome.resource);
+    }
 
+    fn update_health_gauge(&self, name: &Name) {
         if let Some(health) = self.scheduler.health_of(name) {
             let gauge_value = match health {
                 HealthState::Up => 1.0,
@@ -462,6 +466,21 @@ impl HealthChecker {
                 .set(gauge_value);
         }
     }
+}
+
+fn log_health_change(name: &Name, health: HealthState, detail: &str) {
+    if health == HealthState::Up {
+        tracing::info!(resource = %name, "resource is healthy");
+    } else {
+        tracing::warn!(resource = %name, health = health.into_str(), error = detail, "resource is unhealthy");
+    }
+}
+
+/// Stores `value`, and returns whether it differs from the previous one.
+fn replace_if_changed<T: PartialEq>(current: &mut T, value: T) -> bool {
+    let has_changed = *current != value;
+    *current = value;
+    has_changed
 }
 
 fn set_condition_gauge(resource: &Name, cause: ConditionKind, value: f64) {

@@ -4,7 +4,7 @@
 //! its agents. Each agent computes its share from the demand that its peers report. The gateway
 //! paces inbound data too, but only to smooth bursts.
 
-use std::{fmt, str::FromStr};
+use std::{fmt, num::NonZeroU32, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
@@ -19,9 +19,29 @@ pub use share::{Demand, DemandReport, LimitKey, fair_share, process_share};
 /// The lowest limit, in kbit/s. Below it, logins and health checks would time out.
 const MIN_KILOBITS: u32 = 64;
 const MAX_KILOBITS: u32 = 1_000_000_000;
-/// The units of a rate in kbit/s, largest first. As in `tc` and on data sheets, the prefixes are
-/// decimal.
-const UNITS: [(&str, u32); 3] = [("Gbit", 1_000_000), ("Mbit", 1_000), ("kbit", 1)];
+const BYTES_PER_KILOBIT: u64 = 125;
+
+/// A unit of rate. As in `tc` and on data sheets, the prefixes are decimal.
+#[derive(Debug, Clone, Copy)]
+struct RateUnit {
+    prefix: &'static str,
+    kilobits: u32,
+}
+
+const KILOBIT: RateUnit = RateUnit {
+    prefix: "k",
+    kilobits: 1,
+};
+const MEGABIT: RateUnit = RateUnit {
+    prefix: "M",
+    kilobits: 1_000,
+};
+const GIGABIT: RateUnit = RateUnit {
+    prefix: "G",
+    kilobits: 1_000_000,
+};
+/// Largest first.
+const UNITS: [RateUnit; 3] = [GIGABIT, MEGABIT, KILOBIT];
 
 /// TCP payload of a 1,500-byte IPv4 packet with timestamps, in bytes.
 const SEGMENT_PAYLOAD: u64 = 1_448;
@@ -59,8 +79,10 @@ impl TrafficDirection {
 /// `none`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct BandwidthLimit {
-    /// Kilobits per second by [`TrafficDirection`]. 0 means no limit.
-    kilobits: [u32; 2],
+    /// In kbit/s.
+    outbound: Option<NonZeroU32>,
+    /// In kbit/s.
+    inbound: Option<NonZeroU32>,
 }
 
 /// Text is not a valid [`BandwidthLimit`].
@@ -82,7 +104,11 @@ pub enum BandwidthLimitError {
 impl BandwidthLimit {
     /// Returns the limit in wire bytes per second, or `None` if `direction` is not limited.
     pub fn bytes_per_second(&self, direction: TrafficDirection) -> Option<u64> {
-        Some(u64::from(self.kilobits[direction as usize]) * 125).filter(|rate| *rate > 0)
+        let kilobits = match direction {
+            TrafficDirection::Outbound => self.outbound?,
+            TrafficDirection::Inbound => self.inbound?,
+        };
+        Some(u64::from(kilobits.get()) * BYTES_PER_KILOBIT)
     }
 
     pub fn is_unlimited(&self) -> bool {
@@ -100,12 +126,15 @@ impl FromStr for BandwidthLimit {
 
     fn from_str(text: &str) -> Result<Self, BandwidthLimitError> {
         if !text.contains('=') {
+            let rate = parse_rate(text.trim())?;
             return Ok(Self {
-                kilobits: [parse_rate(text.trim())?; 2],
+                outbound: rate,
+                inbound: rate,
             });
         }
 
-        let mut rates = [None; 2];
+        let mut limit = Self::default();
+        let mut seen = Vec::new();
         for setting in text.split(',') {
             let Some((key, rate)) = setting.split_once('=') else {
                 return Err(BandwidthLimitError::Direction(text.to_owned()));
@@ -115,26 +144,30 @@ impl FromStr for BandwidthLimit {
                 .find(|direction| direction.into_str() == key.trim())
                 .ok_or_else(|| BandwidthLimitError::Direction(text.to_owned()))?;
 
-            let previous = rates[direction as usize].replace(parse_rate(rate.trim())?);
-            if previous.is_some() {
+            let rate = parse_rate(rate.trim())?;
+            if seen.contains(&direction) {
                 return Err(BandwidthLimitError::Direction(text.to_owned()));
+            }
+            seen.push(direction);
+
+            match direction {
+                TrafficDirection::Outbound => limit.outbound = rate,
+                TrafficDirection::Inbound => limit.inbound = rate,
             }
         }
 
-        Ok(Self {
-            kilobits: rates.map(Option::unwrap_or_default),
-        })
+        Ok(limit)
     }
 }
 
 impl fmt::Display for BandwidthLimit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.kilobits {
-            [0, 0] => f.write_str("none"),
-            [both, inbound] if both == inbound => f.write_str(&format_rate(both)),
-            [outbound, 0] => write!(f, "outbound={}", format_rate(outbound)),
-            [0, inbound] => write!(f, "inbound={}", format_rate(inbound)),
-            [outbound, inbound] => {
+        match (self.outbound, self.inbound) {
+            (None, None) => f.write_str("none"),
+            (Some(both), Some(inbound)) if both == inbound => f.write_str(&format_rate(both)),
+            (Some(outbound), None) => write!(f, "outbound={}", format_rate(outbound)),
+            (None, Some(inbound)) => write!(f, "inbound={}", format_rate(inbound)),
+            (Some(outbound), Some(inbound)) => {
                 write!(
                     f,
                     "outbound={},inbound={}",
@@ -148,11 +181,11 @@ impl fmt::Display for BandwidthLimit {
 
 crate::text_value!(BandwidthLimit);
 
-/// Parses `90Mbit`, `90Mbit/s` or `90Mbps` into kbit/s, and `none` into 0. A capital `B` means
+/// Parses `90Mbit`, `90Mbit/s` or `90Mbps` into kbit/s, and `none` into `None`. A capital `B` means
 /// bytes, and is rejected rather than taken for an eighth of what was meant.
-fn parse_rate(text: &str) -> Result<u32, BandwidthLimitError> {
+fn parse_rate(text: &str) -> Result<Option<NonZeroU32>, BandwidthLimitError> {
     if text == "none" {
-        return Ok(0);
+        return Ok(None);
     }
 
     let Some(unit_start) = text.find(|c: char| c.is_ascii_alphabetic()) else {
@@ -163,25 +196,26 @@ fn parse_rate(text: &str) -> Result<u32, BandwidthLimitError> {
     let prefix = ["bit", "bit/s", "bps", "b/s"]
         .into_iter()
         .find_map(|suffix| unit.strip_suffix(suffix));
-    let (_, scale) = UNITS
+    let unit = UNITS
         .into_iter()
-        .find(|(name, _)| prefix.is_some_and(|prefix| prefix.eq_ignore_ascii_case(&name[..1])))
+        .find(|unit| prefix.is_some_and(|prefix| prefix.eq_ignore_ascii_case(unit.prefix)))
         .ok_or_else(|| BandwidthLimitError::Rate(text.to_owned()))?;
 
     let number: f64 = number
         .trim_end()
         .parse()
         .map_err(|_| BandwidthLimitError::Rate(text.to_owned()))?;
-    match (number * f64::from(scale)).round() as u32 {
-        kilobits @ MIN_KILOBITS..=MAX_KILOBITS => Ok(kilobits),
+    match (number * f64::from(unit.kilobits)).round() as u32 {
+        kilobits @ MIN_KILOBITS..=MAX_KILOBITS => Ok(NonZeroU32::new(kilobits)),
         _ => Err(BandwidthLimitError::Range(text.to_owned())),
     }
 }
 
-fn format_rate(kilobits: u32) -> String {
-    let (unit, scale) = UNITS
+fn format_rate(kilobits: NonZeroU32) -> String {
+    let unit = UNITS
         .into_iter()
-        .find(|(_, scale)| kilobits >= *scale)
-        .unwrap_or(UNITS[2]);
-    format!("{}{unit}", f64::from(kilobits) / f64::from(scale))
+        .find(|unit| kilobits.get() >= unit.kilobits)
+        .unwrap_or(KILOBIT);
+    let number = f64::from(kilobits.get()) / f64::from(unit.kilobits);
+    format!("{number}{}bit", unit.prefix)
 }

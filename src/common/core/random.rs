@@ -12,9 +12,12 @@ pub fn splitmix64(number: u64) -> u64 {
 #[derive(Debug)]
 pub struct SplitMix64(pub u64);
 
+/// What SplitMix64 adds to its state at each step.
+pub(crate) const SPLITMIX64_INCREMENT: u64 = 0x9e37_79b9_7f4a_7c15;
+
 impl SplitMix64 {
     fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        self.0 = self.0.wrapping_add(SPLITMIX64_INCREMENT);
         splitmix64(self.0)
     }
 

@@ -30,6 +30,8 @@ pub const MIN_OPERATOR_KEY_BYTES: usize = 32;
 const FORMAT: &str = "warren-sealed-1";
 const SALT: &[u8] = b"warren operator key 1";
 const FINGERPRINT_BYTES: usize = 6;
+/// Maximum length of another key's fingerprint in an error, in characters.
+const MAX_QUOTED_FINGERPRINT_LEN: usize = 16;
 
 /// An error in loading the operator key, or in encrypting or decrypting with it.
 #[derive(Debug, Error)]
@@ -89,11 +91,13 @@ impl OperatorKey {
         if let Some(bytes) = owner_only_file::read_private(path)? {
             return Self::from_bytes(&bytes);
         }
+
         let secret = Zeroizing::new(random::<32>());
         let text = Zeroizing::new(STANDARD_NO_PAD.encode(&secret[..]) + "\n");
         if owner_only_file::create_private(path, text.as_bytes())? {
             return Self::from_text(&text);
         }
+
         Self::from_bytes(&owner_only_file::read_private(path)?.unwrap_or_default())
     }
 
@@ -130,13 +134,12 @@ impl OperatorKey {
     }
 
     /// Returns this key's entry in `sealed`, a whitespace-separated list of values sealed with
-    /// different keys. Returns an empty string if there is none.
-    pub fn find_own_ciphertext<'s>(&self, sealed: &'s str) -> &'s str {
+    /// different keys.
+    pub fn find_own_ciphertext<'s>(&self, sealed: &'s str) -> Option<&'s str> {
         let prefix = format!("{FORMAT}.{}.", self.fingerprint());
         sealed
             .split_whitespace()
             .find(|part| part.starts_with(&prefix))
-            .unwrap_or_default()
     }
 
     /// Decrypts the output of [`Self::seal`]. `sealed` may also list values sealed with other keys.
@@ -147,8 +150,7 @@ impl OperatorKey {
     /// modified.
     pub fn open(&self, purpose: &str, sealed: &str) -> Result<Zeroizing<Vec<u8>>, SealError> {
         // Without a value for this key, the checks below report which key the text was sealed with.
-        let own = self.find_own_ciphertext(sealed);
-        let sealed = if own.is_empty() { sealed } else { own };
+        let sealed = self.find_own_ciphertext(sealed).unwrap_or(sealed);
 
         let mut parts = sealed.trim().splitn(3, '.');
         let (Some(FORMAT), Some(sealed_under), Some(body)) =
@@ -161,7 +163,10 @@ impl OperatorKey {
 
         let configured = self.fingerprint();
         if sealed_under != configured {
-            let sealed_under = sealed_under.chars().take(16).collect();
+            let sealed_under = sealed_under
+                .chars()
+                .take(MAX_QUOTED_FINGERPRINT_LEN)
+                .collect();
             return Err(SealError::WrongKey {
                 purpose: purpose.to_owned(),
                 sealed_under,
@@ -290,7 +295,7 @@ mod tests {
                 key('a').find_own_ciphertext(&both),
                 key('b').find_own_ciphertext(&a)
             ),
-            (a.as_str(), "")
+            (Some(a.as_str()), None)
         );
         assert!(matches!(
             key('c').open("ca key", &both),

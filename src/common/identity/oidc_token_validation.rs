@@ -138,6 +138,9 @@ impl Jwks {
             ErrorKind::Json(_) => IdTokenError::UnsupportedAlgorithm,
             _ => IdTokenError::Malformed,
         })?;
+        if !is_supported(header.alg) {
+            return Err(IdTokenError::UnsupportedAlgorithm);
+        }
 
         let candidates = self.0.iter().filter(|key| {
             header.kid.is_none() || key.common.key_id.is_none() || key.common.key_id == header.kid
@@ -151,9 +154,6 @@ impl Jwks {
             }
         }
 
-        if !SUPPORTED_ALGORITHMS.contains(&header.alg) {
-            return Err(IdTokenError::UnsupportedAlgorithm);
-        }
         Err(last_error)
     }
 }
@@ -163,22 +163,27 @@ fn read_timestamp(claims: &Claims, name: &str) -> Option<u64> {
     Some(claims.get(name)?.as_f64()? as u64)
 }
 
-const SUPPORTED_ALGORITHMS: [Algorithm; 9] = [
+const RSA_ALGORITHMS: &[Algorithm] = &[
     Algorithm::RS256,
     Algorithm::RS384,
     Algorithm::RS512,
     Algorithm::PS256,
     Algorithm::PS384,
     Algorithm::PS512,
-    Algorithm::ES256,
-    Algorithm::ES384,
-    Algorithm::EdDSA,
 ];
+
+fn is_supported(algorithm: Algorithm) -> bool {
+    RSA_ALGORITHMS.contains(&algorithm)
+        || matches!(
+            algorithm,
+            Algorithm::ES256 | Algorithm::ES384 | Algorithm::EdDSA
+        )
+}
 
 /// Returns the signature algorithms allowed for `key`. Symmetric algorithms are never allowed.
 fn allowed_algorithms(key: &Jwk) -> &'static [Algorithm] {
     match &key.algorithm {
-        AlgorithmParameters::RSA(_) => &SUPPORTED_ALGORITHMS[..6],
+        AlgorithmParameters::RSA(_) => RSA_ALGORITHMS,
         AlgorithmParameters::EllipticCurve(key) if key.curve == EllipticCurve::P256 => {
             &[Algorithm::ES256]
         }

@@ -39,6 +39,13 @@ struct HeldPermits {
 #[error("the resource has reached its session limit (max_sessions: {0})")]
 pub struct SlotsFullError(NonZeroU32);
 
+/// A key has reached its limit or used up its fair share.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LimitReached {
+    /// The number of permits that the key holds.
+    pub held: usize,
+}
+
 /// One permit of a [`KeyedLimiter`], released on drop.
 #[derive(Debug)]
 pub struct Permit<K: Ord> {
@@ -74,8 +81,8 @@ impl<K: Ord + Clone> KeyedLimiter<K> {
     ///
     /// # Errors
     ///
-    /// Returns the number of permits that `key` holds if it has used up its fair share.
-    pub fn try_acquire(&self, key: K) -> Result<Permit<K>, usize> {
+    /// Fails if `key` has used up its fair share.
+    pub fn try_acquire(&self, key: K) -> Result<Permit<K>, LimitReached> {
         self.try_acquire_up_to(key, usize::MAX)
     }
 
@@ -83,15 +90,15 @@ impl<K: Ord + Clone> KeyedLimiter<K> {
     ///
     /// # Errors
     ///
-    /// Returns the number of permits that `key` holds if it has reached `limit` or used up its fair
-    /// share.
-    pub fn try_acquire_up_to(&self, key: K, limit: usize) -> Result<Permit<K>, usize> {
+    /// Fails if `key` has reached `limit` or used up its fair share.
+    pub fn try_acquire_up_to(&self, key: K, limit: usize) -> Result<Permit<K>, LimitReached> {
         let mut counts = self.0.lock();
         let held = counts.by_key.get(&key).map_or(0, |held| held.count);
         let fair_share = (counts.capacity - counts.in_use).saturating_mul(counts.share_factor);
         if held >= limit.min(fair_share) {
-            return Err(held);
+            return Err(LimitReached { held });
         }
+
         counts.in_use += 1;
         counts.by_key.entry(key.clone()).or_default().count += 1;
         Ok(Permit {
@@ -133,17 +140,11 @@ impl<K: Ord + Clone> KeyedLimiter<K> {
             .map_err(|_| SlotsFullError(limit))
     }
 
+    /// Returns a future for the next release of a permit of `key`, or `None` if it holds none.
     fn subscribe(&self, key: &K) -> Option<OwnedNotified> {
-        Some(
-            self.0
-                .lock()
-                .by_key
-                .get_mut(key)?
-                .released
-                .get_or_insert_default()
-                .clone()
-                .notified_owned(),
-        )
+        let mut counts = self.0.lock();
+        let released = counts.by_key.get_mut(key)?.released.get_or_insert_default();
+        Some(released.clone().notified_owned())
     }
 }
 

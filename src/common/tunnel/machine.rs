@@ -97,7 +97,7 @@ pub struct Tunnel {
     credit_deadline: Option<Instant>,
     drain: Option<DrainState>,
     peer_draining: bool,
-    premature_resets: (Instant, u32),
+    premature_resets: PrematureResets,
     lanes: SendQueues,
     in_flight: InFlightLimit,
     padding: Padding,
@@ -119,6 +119,32 @@ enum TunnelPhase {
     /// The close frame has not been sent yet.
     Closing,
     Closed,
+}
+
+/// How a tunnel ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Ending {
+    /// This side ends the tunnel, and sends a close frame.
+    Local,
+    /// The peer has sent a close frame.
+    ByPeer,
+    /// The connection has failed, so no close frame can be sent.
+    ConnectionLost,
+}
+
+/// The side that caused a session's reset.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    Local,
+    Peer,
+}
+
+/// Counts the sessions that the peer has reset before they were accepted.
+#[derive(Debug)]
+struct PrematureResets {
+    /// The start of the current [`Config::premature_resets_window`].
+    since: Instant,
+    count: u32,
 }
 
 #[derive(Debug)]
@@ -174,7 +200,10 @@ impl Tunnel {
             credit_deadline: None,
             drain: None,
             peer_draining: false,
-            premature_resets: (now, 0),
+            premature_resets: PrematureResets {
+                since: now,
+                count: 0,
+            },
             lanes: SendQueues::new(Frame::Hello(hello)),
             in_flight: InFlightLimit::default(),
             padding: Padding::default(),
@@ -198,9 +227,14 @@ impl Tunnel {
         !self.events.is_empty()
     }
 
-    /// The numbers of frames received and sent.
-    pub fn frame_counts(&self) -> (u64, u64) {
-        (self.frames_in, self.lanes.frame_count())
+    /// The number of frames received.
+    pub fn frames_received(&self) -> u64 {
+        self.frames_in
+    }
+
+    /// The number of frames sent.
+    pub fn frames_sent(&self) -> u64 {
+        self.lanes.frame_count()
     }
 
     /// The peer's hello, once received.
@@ -369,15 +403,15 @@ impl Tunnel {
             detail: detail.to_owned(),
         });
         self.remove_session(id);
-        self.emit_reset(id, reason, detail, false);
+        self.emit_reset(id, reason, detail, Origin::Local);
     }
 
-    fn emit_reset(&mut self, session: u64, reason: ResetReason, detail: &str, by_peer: bool) {
+    fn emit_reset(&mut self, session: u64, reason: ResetReason, detail: &str, origin: Origin) {
         self.events.push_back(TunnelEvent::Reset {
             session,
             reason,
             detail: detail.to_owned(),
-            by_peer,
+            by_peer: origin == Origin::Peer,
         });
     }
 
@@ -392,7 +426,8 @@ impl Tunnel {
     }
 
     fn check_drained(&mut self) {
-        if let Some(drain) = self.drain.as_mut().filter(|drain| !drain.done)
+        if let Some(drain) = &mut self.drain
+            && !drain.done
             && drain.notice == DrainNotice::Confirmed
             && self.resource_sessions == 0
         {
@@ -402,10 +437,10 @@ impl Tunnel {
         }
     }
 
-    /// Ends the tunnel, and sends a close frame if `send_close` is set. Sessions that can resume on
-    /// another tunnel are kept, and the rest are dropped. Resets that are already queued are sent
-    /// before the close frame.
-    fn terminate(&mut self, reason: CloseReason, detail: &str, by_peer: bool, send_close: bool) {
+    /// Ends the tunnel. Sessions that can resume on another tunnel are kept, and the rest are dropped.
+    /// If there is a close frame to send, resets that are already queued go before it.
+    fn terminate(&mut self, reason: CloseReason, detail: &str, ending: Ending) {
+        let send_close = ending == Ending::Local;
         if self.is_ended() {
             if !send_close {
                 self.phase = TunnelPhase::Closed;
@@ -466,13 +501,13 @@ impl Tunnel {
             } else {
                 self.remove_session(session);
             }
-            self.emit_reset(session, cause, detail, false);
+            self.emit_reset(session, cause, detail, Origin::Local);
         }
 
         self.events.push_back(TunnelEvent::Closed {
             reason,
             detail: detail.to_owned(),
-            by_peer,
+            by_peer: ending == Ending::ByPeer,
         });
     }
 
@@ -894,12 +929,12 @@ impl Tunnel {
 
     /// Closes the tunnel and sends the reason to the peer.
     pub fn close(&mut self, reason: CloseReason, detail: &str) {
-        self.terminate(reason, detail, false, true);
+        self.terminate(reason, detail, Ending::Local);
     }
 
     /// Ends the tunnel without a close frame, because its connection has failed.
     pub fn handle_connection_lost(&mut self, detail: &str) {
-        self.terminate(CloseReason::ConnectionLost, detail, false, false);
+        self.terminate(CloseReason::ConnectionLost, detail, Ending::ConnectionLost);
     }
 
     /// Returns the reason if a limit prevents another session.

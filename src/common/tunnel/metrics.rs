@@ -132,7 +132,8 @@ pub(crate) struct TrafficCounters {
 
 impl TrafficCounters {
     /// Returns the counters for `direction`, which is `"in"` or `"out"`.
-    pub(crate) fn for_direction(direction: &'static str) -> Self {
+    pub(crate) fn for_direction(direction: Direction) -> Self {
+        let direction = direction.as_str();
         Self {
             bytes: counter!(BYTES_TOTAL, "direction" => direction),
             frames: counter!(FRAMES_TOTAL, "direction" => direction),
@@ -140,7 +141,24 @@ impl TrafficCounters {
     }
 }
 
-pub(crate) fn record_compression(direction: &'static str, data_len: usize, wire_len: usize) {
+/// The value of the `direction` label.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Direction {
+    In,
+    Out,
+}
+
+impl Direction {
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::In => "in",
+            Self::Out => "out",
+        }
+    }
+}
+
+pub(crate) fn record_compression(direction: Direction, data_len: usize, wire_len: usize) {
+    let direction = direction.as_str();
     counter!(UNCOMPRESSED_BYTES_TOTAL, "direction" => direction).increment(data_len as u64);
     counter!(COMPRESSED_BYTES_TOTAL, "direction" => direction).increment(wire_len as u64);
 }

@@ -44,7 +44,7 @@ pub enum GatewaySelector {
     Any,
     /// This gateway if it is reachable, and otherwise any.
     Prefer(u64),
-    /// This generation of this gateway, or none.
+    /// Only this gateway (the first field) in this generation (the second).
     Only(u64, u32),
     /// Whichever gateway receives the connection, unless it is this one.
     Except(u64),
@@ -178,18 +178,23 @@ pub async fn resume_sessions<F: Future<Output = ()>>(
     mut run_tunnel: impl FnMut() -> F,
 ) {
     let mut backoff = Backoff::FAST;
-    let key = (gateway.gateway_id, gateway.generation);
     loop {
         sleep(MIN_RESUME_DELAY + backoff.next_delay_capped(MAX_RESUME_BACKOFF, rand::random()))
             .await;
-        let is_wanted =
-            std::mem::take(&mut may_have_missed_opens) || bundles.has_parked_resources(gateway);
-        if !is_wanted || bundles.has_tunnel(gateway) || !bundles.resuming().insert(key) {
+
+        let must_try = std::mem::take(&mut may_have_missed_opens);
+        let is_wanted = must_try || bundles.has_parked_resources(gateway);
+        if !is_wanted || bundles.has_tunnel(gateway) {
             return;
         }
+        if !bundles.try_begin_resuming(gateway) {
+            // A concurrent call is already dialing this gateway.
+            return;
+        }
+
         let started = Instant::now();
         run_tunnel().await;
-        bundles.resuming().remove(&key);
+        bundles.end_resuming(gateway);
         backoff.record_uptime(started.elapsed());
     }
 }

@@ -69,6 +69,7 @@ impl Shaper {
     /// Waits until the limit has allowed `bytes` that travel outside of a shaped session. They get
     /// the share of one session.
     pub async fn charge(self: &Arc<Self>, mut bytes: usize) {
+        // A flow has two stages. The first one here has no limit.
         let flow = ShapedFlow::new([Arc::default(), self.clone()]);
         while bytes > 0 {
             let allowed = std::future::poll_fn(|cx| flow.poll_allowance(cx, bytes)).await;
@@ -171,44 +172,55 @@ impl ShapedFlow {
             return Poll::Ready(flow.allowance);
         }
 
-        let (first, mut ticket, mut len) = match flow.pending.take() {
-            Some(PendingRequest { stage, ticket, len }) => (stage, Some(ticket), len),
-            None => (0, None, wanted as u64 + flow.debt),
-        };
-        for (stage, shaper) in self.stages.iter().enumerate().skip(first) {
-            if ticket.is_none() && !shaper.is_limited.load(Relaxed) {
+        let mut pending = flow.pending.take();
+        let first_stage = pending.map_or(0, |request| request.stage);
+        let mut len = pending.map_or_else(|| wanted as u64 + flow.debt, |request| request.len);
+
+        for (stage, shaper) in self.stages.iter().enumerate().skip(first_stage) {
+            if pending.is_none() && !shaper.is_limited.load(Relaxed) {
                 continue;
             }
 
             let mut state = shaper.state.lock();
-            let ticket = ticket.take().unwrap_or_else(|| {
-                // An earlier stage must not be charged for more than a later one grants.
-                let later = self.stages[stage + 1..]
-                    .iter()
-                    .map(|next| next.state.lock().queue.quantum());
-                len = later.fold(len.min(state.queue.quantum()), u64::min);
-                let ticket = state.queue.enqueue(
-                    &mut flow.tags[stage],
-                    len,
-                    None,
-                    Instant::now().into_std(),
-                );
-                shaper.grant_and_arm(&mut state);
-                ticket
-            });
+            let request = match pending.take() {
+                Some(request) => request,
+                None => self.enqueue_at(stage, &mut state, &mut flow.tags[stage], len),
+            };
 
-            if let Some(waker) = state.queue.waiting_mut(ticket) {
+            if let Some(waker) = state.queue.waiting_mut(request.ticket) {
                 *waker = Some(cx.waker().clone());
-                flow.pending = Some(PendingRequest { stage, ticket, len });
+                flow.pending = Some(request);
                 return Poll::Pending;
             }
-            len = len.min(state.queue.quantum());
+            len = request.len.min(state.queue.quantum());
         }
 
+        // At most half of a grant repays debt, so that the flow keeps moving.
         let repaid = flow.debt.min(len / 2);
         flow.debt -= repaid;
         flow.allowance = (len - repaid) as usize;
         Poll::Ready(flow.allowance)
+    }
+
+    /// Requests up to `len` bytes from the shaper of `stage`, whose locked state is `state`.
+    fn enqueue_at(
+        &self,
+        stage: usize,
+        state: &mut ShaperState,
+        tag: &mut FlowTag,
+        len: u64,
+    ) -> PendingRequest {
+        // An earlier stage must not be charged for more than a later one grants.
+        let len = self.stages[stage + 1..]
+            .iter()
+            .map(|next| next.state.lock().queue.quantum())
+            .fold(len.min(state.queue.quantum()), u64::min);
+
+        let ticket = state
+            .queue
+            .enqueue(tag, len, None, Instant::now().into_std());
+        self.stages[stage].grant_and_arm(state);
+        PendingRequest { stage, ticket, len }
     }
 
     pub(crate) fn consume(&self, bytes: usize) {

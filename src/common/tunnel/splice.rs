@@ -175,21 +175,19 @@ async fn copy_bidirectional(writer: &SocketWriter, read: &mut OwnedReadHalf) -> 
 
     let mut read_all = false;
     let mut written_all = false;
-    while !(read_all && written_all) {
-        let reset = tokio::select! {
+    let reset = loop {
+        if read_all && written_all {
+            return SpliceOutcome::Finished;
+        }
+
+        tokio::select! {
             read = &mut from, if !read_all => match read {
-                Ok(()) => {
-                    read_all = true;
-                    continue;
-                }
-                Err(SpliceOutcome::Session(reset)) => reset,
+                Ok(()) => read_all = true,
+                Err(SpliceOutcome::Session(reset)) => break reset,
                 Err(end) => return end,
             },
             written = &mut to, if !written_all => match written {
-                Ok(()) => {
-                    written_all = true;
-                    continue;
-                }
+                Ok(()) => written_all = true,
                 Err(SpliceOutcome::Socket(error)) => {
                     if !read_all {
                         // The socket accepts no more data, but what it already sent, such as an
@@ -201,23 +199,26 @@ async fn copy_bidirectional(writer: &SocketWriter, read: &mut OwnedReadHalf) -> 
                 Err(end) => return end,
             },
             error = &mut error_after_eof => return SpliceOutcome::Socket(error),
-            reset = &mut reset => reset,
-        };
-
-        if !written_all && reset.reason == ResetReason::Retired {
-            // All data has been read from the session, but a slow client may not have taken the
-            // last of it.
-            if let Err(end @ SpliceOutcome::Socket(_)) = to.await {
-                return end;
-            }
-        } else if !written_all && reset.by_peer && is_remote_socket_failure(reset.reason) {
-            // All data that preceded the reset has arrived, but some may not have been written to
-            // the socket yet.
-            let _ = Box::pin(timeout(FLUSH_TIMEOUT, to)).await;
+            reset = &mut reset => break reset,
         }
+    };
+
+    if written_all {
         return SpliceOutcome::Session(reset);
     }
-    SpliceOutcome::Finished
+
+    if reset.reason == ResetReason::Retired {
+        // All data has been read from the session, but a slow client may not have taken the last
+        // of it.
+        if let Err(end @ SpliceOutcome::Socket(_)) = to.await {
+            return end;
+        }
+    } else if reset.by_peer && is_remote_socket_failure(reset.reason) {
+        // All data that preceded the reset has arrived, but some may not have been written to the
+        // socket yet.
+        let _ = Box::pin(timeout(FLUSH_TIMEOUT, to)).await;
+    }
+    SpliceOutcome::Session(reset)
 }
 
 /// Copies from the socket to the session until EOF, then notifies `eof`.

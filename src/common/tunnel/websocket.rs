@@ -21,6 +21,17 @@ pub const MAX_MESSAGE_LEN: u64 = 1 << 20;
 /// Maximum payload of a ping, pong or close, in bytes (RFC 6455, section 5.5).
 pub const MAX_CONTROL_LEN: usize = 125;
 
+// The fields of a header's first byte (RFC 6455, section 5.2).
+const FIN_BIT: u8 = 0x80;
+const RESERVED_BITS: u8 = 0x70;
+const OPCODE_BITS: u8 = 0x0f;
+// The fields of its second byte.
+const MASK_BIT: u8 = 0x80;
+const LENGTH_BITS: u8 = 0x7f;
+// The values of the length field that announce a 16-bit or 64-bit length.
+const LENGTH_16: u8 = 126;
+const LENGTH_64: u8 = 127;
+
 /// The WebSocket role. A client masks its frames, and a server does not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WebSocketSide {
@@ -67,20 +78,20 @@ pub enum WebSocketError {
 /// Appends the header of an unfragmented frame with `len` bytes of payload.
 pub fn encode_header(side: WebSocketSide, opcode: Opcode, len: usize, out: &mut BytesMut) {
     let mask_bit = if side == WebSocketSide::Client {
-        0x80
+        MASK_BIT
     } else {
         0
     };
 
-    out.put_u8(0x80 | opcode as u8);
+    out.put_u8(FIN_BIT | opcode as u8);
     match len {
         0..=125 => out.put_u8(mask_bit | len as u8),
         126..=0xffff => {
-            out.put_u8(mask_bit | 126);
+            out.put_u8(mask_bit | LENGTH_16);
             out.put_u16(len as u16);
         }
         _ => {
-            out.put_u8(mask_bit | 127);
+            out.put_u8(mask_bit | LENGTH_64);
             out.put_u64(len as u64);
         }
     }

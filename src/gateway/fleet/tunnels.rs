@@ -29,7 +29,7 @@ use warren_core::{
 use warren_identity::{IdentityError, PeerIdentity};
 use warren_net::{
     handover::MAX_LINGER_TIME,
-    keyed_limiter::{KeyedLimiter, Permit},
+    keyed_limiter::{KeyedLimiter, LimitReached, Permit},
     tick::next_tick,
 };
 use warren_store::{AgentRecord, Store, StoreError, clock::now_s};
@@ -565,11 +565,11 @@ impl AgentTunnels {
             .try_acquire_up_to(tenant, usize::try_from(limit).unwrap_or(usize::MAX))
         {
             Ok(permit) => Ok(permit),
-            Err(held) if held as u64 >= limit => {
+            Err(LimitReached { held }) if held as u64 >= limit => {
                 count_exceeded_quota(quota);
                 Err(AgentTunnelRejection::Quota(QuotaExceeded { quota, limit }))
             }
-            Err(held) => Err(AgentTunnelRejection::TunnelLimit { held }),
+            Err(LimitReached { held }) => Err(AgentTunnelRejection::TunnelLimit { held }),
         }
     }
 }

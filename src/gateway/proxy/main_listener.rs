@@ -60,7 +60,7 @@ use warren_fleet::{
 use warren_identity::{GatewayIdentity, PeerIdentity, tls::failure_reason};
 use warren_net::{
     descriptors,
-    keyed_limiter::{KeyedLimiter, Permit},
+    keyed_limiter::{KeyedLimiter, LimitReached, Permit},
     listen::is_disconnect,
     listener::Listener,
     preauth_pool::Ticket,
@@ -612,7 +612,7 @@ impl ConnectionPermits {
         }
     }
 
-    fn try_acquire_share(&self, tenant: Tenant) -> Result<Permit<Tenant>, usize> {
+    fn try_acquire_share(&self, tenant: Tenant) -> Result<Permit<Tenant>, LimitReached> {
         let capacity = self.by_tenant.capacity();
         let limit = self
             .registry

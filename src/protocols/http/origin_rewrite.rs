@@ -33,11 +33,10 @@ impl Origin {
     /// Creates an origin. `authority` is a host with an optional port, as in a `Host` header.
     pub fn new(is_tls: bool, authority: &str) -> Self {
         let authority = authority.to_ascii_lowercase();
-        let default_port = if is_tls { ":443" } else { ":80" };
-        let authority = authority
-            .strip_suffix(default_port)
-            .map(str::to_owned)
-            .unwrap_or(authority);
+        let authority = match authority.rsplit_once(':') {
+            Some((host, port)) if port == default_port(is_tls) => host.to_owned(),
+            _ => authority,
+        };
         Self { is_tls, authority }
     }
 
@@ -64,11 +63,14 @@ impl Origin {
         host == "localhost" || host.starts_with('[') || host.parse::<std::net::IpAddr>().is_ok()
     }
 
-    /// Returns whether the origin has this port. An HTTP/1.0 request without `Host` matches any.
-    pub(super) fn has_port(&self, port: u16) -> bool {
-        let default = if self.is_tls { 443 } else { 80 };
+    /// Whether this is the origin of an HTTP/1.0 request without `Host`.
+    fn is_unspecified(&self) -> bool {
         self.authority.is_empty()
-            || self.port().map_or(Some(default), |own| own.parse().ok()) == Some(port)
+    }
+
+    /// Returns whether the origin has this port. An unspecified origin matches any.
+    pub(super) fn has_port(&self, port: u16) -> bool {
+        self.is_unspecified() || self.port().parse() == Ok(port)
     }
 
     /// Returns the host without the port.
@@ -76,18 +78,17 @@ impl Origin {
         split_host_port(&self.authority).0
     }
 
-    fn port(&self) -> Option<&str> {
-        split_host_port(&self.authority).1
+    fn port(&self) -> &str {
+        split_host_port(&self.authority)
+            .1
+            .unwrap_or_else(|| default_port(self.is_tls))
     }
 
     /// Returns whether a URL with this authority refers to this origin. A missing port matches,
     /// because applications behind a proxy often omit it or assume the wrong scheme.
     fn matches_authority(&self, authority: &str) -> bool {
         let (host, port) = split_host_port(authority);
-        let own_port = self
-            .port()
-            .unwrap_or(if self.is_tls { "443" } else { "80" });
-        host.eq_ignore_ascii_case(self.host()) && port.is_none_or(|port| port == own_port)
+        host.eq_ignore_ascii_case(self.host()) && port.is_none_or(|port| port == self.port())
     }
 }
 
@@ -136,7 +137,7 @@ impl OriginRewriter {
 
     /// Returns the `Host` value that the application receives.
     pub fn authority(&self) -> &str {
-        if self.preserves_host && !self.public.authority.is_empty() {
+        if self.preserves_host && !self.public.is_unspecified() {
             &self.public.authority
         } else {
             &self.upstream.authority
@@ -162,7 +163,7 @@ impl OriginRewriter {
             return None;
         }
 
-        let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+        let (authority, path) = split_authority(rest);
         if !self.upstream.matches_authority(authority) && !self.public.matches_authority(authority)
         {
             return None;
@@ -185,10 +186,8 @@ impl OriginRewriter {
     /// origin.
     pub(super) fn other_origin(&self, url: &str) -> Option<Origin> {
         let (scheme, rest) = url.split_once("://")?;
-        let origin = Origin::new(
-            scheme.eq_ignore_ascii_case("https"),
-            rest.split(['/', '?', '#']).next()?,
-        );
+        let (authority, _) = split_authority(rest);
+        let origin = Origin::new(scheme.eq_ignore_ascii_case("https"), authority);
         (origin != self.upstream && origin != self.public).then_some(origin)
     }
 
@@ -211,6 +210,15 @@ fn is_http_scheme(text: &str) -> bool {
     ["", "http:", "https:"]
         .iter()
         .any(|scheme| text.eq_ignore_ascii_case(scheme))
+}
+
+const fn default_port(is_tls: bool) -> &'static str {
+    if is_tls { "443" } else { "80" }
+}
+
+/// Splits what follows the `//` of a URL into the authority and the rest.
+fn split_authority(text: &str) -> (&str, &str) {
+    text.split_at(text.find(['/', '?', '#']).unwrap_or(text.len()))
 }
 
 fn split_host_port(authority: &str) -> (&str, Option<&str>) {

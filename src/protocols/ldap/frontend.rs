@@ -56,6 +56,26 @@ pub enum UnboundOutcome {
     Closed,
 }
 
+/// What the gateway does with a bind request.
+#[derive(Debug)]
+enum BindDecision {
+    /// Respond without involving the site.
+    Answer {
+        code: u32,
+        diagnostic: String,
+    },
+    LogIn,
+}
+
+impl BindDecision {
+    fn answer(code: u32, diagnostic: impl Into<String>) -> Self {
+        Self::Answer {
+            code,
+            diagnostic: diagnostic.into(),
+        }
+    }
+}
+
 #[async_trait]
 impl Frontend for LdapFrontend {
     async fn handshake(
@@ -164,16 +184,14 @@ async fn negotiate_tls(
 ) -> Result<Option<TlsStream>, HandshakeError> {
     let mut first_byte = [0];
     socket.peek(&mut first_byte).await?;
-    let starts_tls = first_byte == [TLS_HANDSHAKE]
-        || serve_unbound(&mut socket, ClientTransport::Cleartext)
-            .await
-            .map_err(handshake_error)?
-            == UnboundOutcome::StartTls;
-    Ok(if starts_tls {
-        Some(gateway.accept_tls(socket).await?)
-    } else {
-        None
-    })
+    if first_byte != [TLS_HANDSHAKE] {
+        let outcome = serve_unbound(&mut socket, ClientTransport::Cleartext).await;
+        if outcome.map_err(handshake_error)? != UnboundOutcome::StartTls {
+            return Ok(None);
+        }
+    }
+
+    Ok(Some(gateway.accept_tls(socket).await?))
 }
 
 /// Answers a client's requests until it starts TLS or binds with a token. Nothing is sent to the
@@ -207,9 +225,11 @@ async fn answer_requests(
 
         let (id, request) = codec::decode_request(&message)?;
         let response = match request {
-            LdapRequest::Bind(bind) => match local_bind_result(&bind, transport) {
-                Some((code, diagnostic)) => codec::encode_bind_result(id, code, &diagnostic),
-                None => {
+            LdapRequest::Bind(bind) => match decide_bind(&bind, transport) {
+                BindDecision::Answer { code, diagnostic } => {
+                    codec::encode_bind_result(id, code, &diagnostic)
+                }
+                BindDecision::LogIn => {
                     let token =
                         String::from_utf8_lossy(bind.password.unwrap_or_default()).into_owned();
                     let name = String::from_utf8_lossy(bind.name).into_owned();
@@ -245,35 +265,50 @@ async fn answer_requests(
     Err(CodecError::TooManyRequests)
 }
 
-/// Returns the result code and diagnostic for a bind that the gateway answers itself, or `None` if
-/// the bind is a login attempt that must be processed. Any form of bind name is accepted.
-fn local_bind_result(bind: &BindRequest<'_>, transport: ClientTransport) -> Option<(u32, String)> {
-    Some(match bind.password {
-        _ if bind.version != 3 => (
+/// Any form of bind name is accepted.
+fn decide_bind(bind: &BindRequest<'_>, transport: ClientTransport) -> BindDecision {
+    if bind.version != 3 {
+        return BindDecision::answer(
             result_code::PROTOCOL_ERROR,
-            "only LDAP version 3 is supported".to_owned(),
-        ),
-        _ if bind.has_critical_control => (
+            "only LDAP version 3 is supported",
+        );
+    }
+    if bind.has_critical_control {
+        return BindDecision::answer(
             result_code::UNAVAILABLE_CRITICAL_EXTENSION,
-            "bind controls are not supported".to_owned(),
-        ),
-        None => (
+            "bind controls are not supported",
+        );
+    }
+    let Some(password) = bind.password else {
+        return BindDecision::answer(
             result_code::AUTH_METHOD_NOT_SUPPORTED,
             format!("SASL is not supported; {BIND_HINT}"),
-        ),
-        _ if bind.is_anonymous() && transport == ClientTransport::Tunnel => return None,
-        _ if bind.is_anonymous() => (result_code::SUCCESS, String::new()),
-        // A client could mistake success for a verified password (RFC 4513, section 5.1.2).
-        Some([]) => (
+        );
+    };
+
+    if bind.is_anonymous() {
+        return match transport {
+            ClientTransport::Tunnel => BindDecision::LogIn,
+            ClientTransport::Cleartext | ClientTransport::Tls => {
+                BindDecision::answer(result_code::SUCCESS, "")
+            }
+        };
+    }
+
+    // A client could mistake success for a verified password (RFC 4513, section 5.1.2).
+    if password.is_empty() {
+        return BindDecision::answer(
             result_code::UNWILLING_TO_PERFORM,
             format!("empty password; {BIND_HINT}"),
-        ),
-        _ if transport == ClientTransport::Cleartext => (
+        );
+    }
+    if transport == ClientTransport::Cleartext {
+        return BindDecision::answer(
             result_code::CONFIDENTIALITY_REQUIRED,
             Rejection::tls_required().message,
-        ),
-        _ => return None,
-    })
+        );
+    }
+    BindDecision::LogIn
 }
 
 fn refuse_unbound(id: u32, response: u8) -> Vec<u8> {

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::{
     capability,
     error::encode_rejection,
-    packet::{self, HEADER_LEN, payload_len},
+    packet::{self, EOF_MARKER, ERR_MARKER, HEADER_LEN, OK_MARKER, payload_len},
 };
 use crate::{
     activity::{Activity, ActivityTracker, MessageScanner, RequestKind, has_prefix},
@@ -49,6 +49,16 @@ const COM_RESET_CONNECTION: u8 = 0x1f;
 const COM_STMT_BULK_EXECUTE: u8 = 0xfa;
 
 const BINLOG_DUMP_NON_BLOCK: u16 = 1;
+/// The bits of `COM_STMT_EXECUTE`'s flags that ask for a cursor.
+const CURSOR_TYPE_BITS: u8 = 0b111;
+/// The first byte of the server's request for a file.
+const LOCAL_INFILE_MARKER: u8 = 0xfb;
+
+// The first byte of a length-encoded integer is its value, or tells how many bytes follow.
+const LENENC_MAX_INLINE: u8 = 0xfa;
+const LENENC_2_BYTES: u8 = 0xfc;
+const LENENC_3_BYTES: u8 = 0xfd;
+const LENENC_8_BYTES: u8 = 0xfe;
 
 const STATUS_IN_TRANS: u16 = 1;
 const STATUS_MORE_RESULTS_EXISTS: u16 = 1 << 3;
@@ -81,8 +91,9 @@ struct ExchangeState {
     /// The prepared statements that have rows left to fetch.
     cursors: BTreeSet<u32>,
     is_in_transaction: bool,
-    /// The server's status shows neither of these.
+    /// Inferred from the client's statements, because the server's status does not report it.
     has_table_locks: bool,
+    /// The client is `mysqldump`, judging by its statements.
     is_dump: bool,
     replication: Replication,
 }
@@ -244,9 +255,10 @@ impl ExchangeState {
 
         // Servers also end the stream of a client that has no ID.
         let is_finite = flags & BINLOG_DUMP_NON_BLOCK != 0 || server_id == 0;
-        self.replication = match is_finite {
-            true => Replication::Finite,
-            false => Replication::Requested,
+        self.replication = if is_finite {
+            Replication::Finite
+        } else {
+            Replication::Requested
         };
         Some(())
     }
@@ -277,7 +289,16 @@ impl ExchangeState {
             return Some(());
         }
 
-        let [_, _, _, 0] = header else { return None };
+        // Each command starts a new sequence.
+        let [.., sequence_id] = *header;
+        if sequence_id != 0 {
+            return None;
+        }
+        self.on_command(payload)
+    }
+
+    /// Returns `None` if the session cannot be followed after this command.
+    fn on_command(&mut self, payload: &[u8]) -> Option<()> {
         let mut reader = ByteReader(payload);
         let code = reader.read_u8()?;
         let statement = reader.read_array().map(u32::from_le_bytes);
@@ -295,7 +316,7 @@ impl ExchangeState {
             }
             COM_STMT_EXECUTE => {
                 self.has_long_data = false;
-                let cursor_type = reader.read_u8()? & 0b111;
+                let cursor_type = reader.read_u8()? & CURSOR_TYPE_BITS;
                 let cursor = if cursor_type == 0 { None } else { statement };
                 Command::Statement { cursor }
             }
@@ -342,7 +363,7 @@ impl ExchangeState {
         if self.has_requested_binlog() && self.unanswered.is_empty() {
             // Each event follows an OK byte.
             self.replication = match (self.replication, payload.first()) {
-                (Replication::Requested | Replication::Streaming, Some(0)) => {
+                (Replication::Requested | Replication::Streaming, Some(&OK_MARKER)) => {
                     Replication::Streaming
                 }
                 _ => Replication::Finite,
@@ -352,12 +373,12 @@ impl ExchangeState {
 
         let command = *self.unanswered.front()?;
         // A row starts with this byte only if its first value fills the packet.
-        let is_terminator = *payload.first()? == 0xfe && !self.is_server_continued;
+        let is_terminator = *payload.first()? == EOF_MARKER && !self.is_server_continued;
 
         match (self.phase, command, payload) {
-            // MariaDB's progress report.
-            (_, _, [0xff, 0xff, 0xff, ..]) => {}
-            (_, _, [0xff, ..]) => self.fail_command(command),
+            // MariaDB's progress report is an error with the code 0xffff.
+            (_, _, [ERR_MARKER, 0xff, 0xff, ..]) => {}
+            (_, _, [ERR_MARKER, ..]) => self.fail_command(command),
             (ResponsePhase::Definitions(1), ..) | (_, Command::Statistics, _) => {
                 self.complete_command()
             }
@@ -377,18 +398,20 @@ impl ExchangeState {
                 self.end_result(command, self.parse_terminator_status(payload)?);
             }
             (ResponsePhase::Columns | ResponsePhase::Rows, ..) | (_, Command::Fetch { .. }, _) => {}
-            (_, Command::Prepare, [0, ..]) => match self.count_definitions(payload)? {
+            (_, Command::Prepare, [OK_MARKER, ..]) => match self.count_definitions(payload)? {
                 0 => self.complete_command(),
                 count => self.phase = ResponsePhase::Definitions(count),
             },
-            (_, _, [0, ..]) => self.end_result(command, parse_ok_status(payload)?),
+            (_, _, [OK_MARKER, ..]) => self.end_result(command, parse_ok_status(payload)?),
             // A request for a file. Commands that are already on their way would be taken for its
             // content.
-            (_, Command::Statement { .. }, [0xfb, ..]) if self.unanswered.len() == 1 => {
+            (_, Command::Statement { .. }, [LOCAL_INFILE_MARKER, ..])
+                if self.unanswered.len() == 1 =>
+            {
                 self.is_uploading = true
             }
             // The number of columns.
-            (_, Command::Statement { .. }, [1..=0xfa | 0xfc, ..]) => {
+            (_, Command::Statement { .. }, [1..=LENENC_MAX_INLINE | LENENC_2_BYTES, ..]) => {
                 self.phase = if self.has_eof_packets {
                     ResponsePhase::Columns
                 } else {
@@ -472,10 +495,10 @@ fn parse_ok_status(payload: &[u8]) -> Option<u16> {
     let mut reader = ByteReader(payload.get(1..)?);
     for _ in 0..2 {
         let len = match reader.read_u8()? {
-            0..=0xfa => 0,
-            0xfc => 2,
-            0xfd => 3,
-            0xfe => 8,
+            0..=LENENC_MAX_INLINE => 0,
+            LENENC_2_BYTES => 2,
+            LENENC_3_BYTES => 3,
+            LENENC_8_BYTES => 8,
             _ => return None,
         };
         reader.read_bytes(len)?;

@@ -16,7 +16,9 @@ use warren_tunnel::SessionStream;
 use super::{
     CACHING_SHA2_PLUGIN, CLEAR_PASSWORD_PLUGIN, CONNECT_PREFACE, ED25519_PLUGIN, Greeting,
     HandshakeResponse, MAX_PAYLOAD_LEN, NATIVE_PASSWORD_PLUGIN, auth, capability,
-    change_user_filter::ChangeUserFilter, packet, writable::check_writable,
+    change_user_filter::ChangeUserFilter,
+    packet::{self, ERR_MARKER, OK_MARKER},
+    writable::check_writable,
 };
 use crate::{
     backend::{Backend, BackendContext, LoginOutcome, PendingLogin, TlsSettings},
@@ -31,6 +33,24 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(9);
 const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for the server to close the connection after `COM_QUIT`.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
+
+// The first byte of an `AuthSwitchRequest` and of `AuthMoreData`.
+const AUTH_SWITCH_MARKER: u8 = 0xfe;
+const AUTH_MORE_DATA_MARKER: u8 = 0x01;
+// The `AuthMoreData` of `caching_sha2_password`. Full authentication needs the password itself.
+const FAST_AUTH_SUCCEEDED: u8 = 3;
+const FULL_AUTH_REQUIRED: u8 = 4;
+
+// Nonce lengths, in bytes.
+const SCRAMBLE_NONCE_LEN: usize = 20;
+const ED25519_NONCE_LEN: usize = 32;
+/// The length of an error's SQLSTATE, including the `#` before it.
+const SQL_STATE_LEN: usize = 6;
+
+const ACCESS_DENIED_CODES: [u16; 2] = [1045, 1698];
+/// The host is blocked or not allowed, the password has expired, or the account is locked or
+/// blocked.
+const ACCOUNT_ERROR_CODES: [u16; 8] = [1129, 1130, 1820, 1862, 3118, 3955, 4150, 4151];
 
 #[derive(Debug)]
 pub(crate) struct MysqlBackend;
@@ -76,9 +96,7 @@ impl Backend for MysqlBackend {
         agent: &mut dyn BackendContext,
     ) -> Result<(), LoginError> {
         let connection = GreetedConnection::new(socket, agent).await?;
-        let (mut stream, _) = connection
-            .authenticate(HandshakeResponse::for_probe(), "", agent)
-            .await?;
+        let mut stream = connection.authenticate_without_caller(agent).await?;
         let result = if agent.requires_writable() {
             check_writable(&mut stream).await
         } else {
@@ -201,10 +219,18 @@ impl GreetedConnection {
             .unwrap_or(Err(LoginError::Timeout(AUTHENTICATION_TIMEOUT)))
     }
 
-    async fn log_in_and_quit(self, agent: &mut dyn BackendContext) -> Result<(), LoginError> {
+    async fn authenticate_without_caller(
+        self,
+        agent: &mut dyn BackendContext,
+    ) -> Result<TargetStream, LoginError> {
         let (stream, _) = self
             .authenticate(HandshakeResponse::for_probe(), "", agent)
             .await?;
+        Ok(stream)
+    }
+
+    async fn log_in_and_quit(self, agent: &mut dyn BackendContext) -> Result<(), LoginError> {
+        let stream = self.authenticate_without_caller(agent).await?;
         quit(stream).await;
         Ok(())
     }
@@ -231,7 +257,7 @@ pub async fn read_greeting(socket: &mut TcpStream) -> Result<Greeting, LoginErro
             std::io::ErrorKind::InvalidData => LoginError::Protocol,
             _ => error.into(),
         })?;
-    if payload.first() == Some(&0xff) {
+    if payload.first() == Some(&ERR_MARKER) {
         return Err(LoginError::Server(parse_error(&payload)));
     }
     Greeting::parse(&payload).ok_or(LoginError::Protocol)
@@ -287,14 +313,26 @@ pub async fn log_in(
     response.auth_response = compute_auth_response(plugin, password, &greeting.nonce)?;
     send_packet(&mut stream, sequence_id, &response.to_payload()).await?;
 
+    let ok_payload = finish_authentication(&mut stream, &account, password, peer.as_ref()).await?;
+    Ok((stream, ok_payload))
+}
+
+/// Answers the server's authentication requests, and returns the payload of its `OK_Packet`.
+/// `password` has been released for challenge-response methods only.
+async fn finish_authentication(
+    stream: &mut TargetStream,
+    account: &Account<'_>,
+    password: &[u8],
+    peer: Option<&TlsPeer>,
+) -> Result<Bytes, LoginError> {
     let mut sent_cleartext = false;
     loop {
-        let (received_id, payload) = packet::read(&mut stream, MAX_PAYLOAD_LEN).await?;
-        sequence_id = received_id.wrapping_add(1);
+        let (received_id, payload) = packet::read(stream, MAX_PAYLOAD_LEN).await?;
+        let sequence_id = received_id.wrapping_add(1);
 
         match payload.split_first() {
-            Some((0, _)) => return Ok((stream, payload)),
-            Some((0xff, _)) => {
+            Some((&OK_MARKER, _)) => return Ok(payload),
+            Some((&ERR_MARKER, _)) => {
                 let error = parse_error(&payload);
                 let may_quote = sent_cleartext && error.cause == ErrorCause::Password;
                 return Err(LoginError::Server(if may_quote {
@@ -304,26 +342,22 @@ pub async fn log_in(
                 }));
             }
             _ if sent_cleartext => return Err(LoginError::Protocol),
-            // `AuthSwitchRequest`, with a new nonce.
-            Some((0xfe, switch_request)) => {
+            Some((&AUTH_SWITCH_MARKER, switch_request)) => {
                 let mut reader = ByteReader(switch_request);
                 let plugin = String::from_utf8_lossy(reader.read_cstr()).into_owned();
                 sent_cleartext = plugin == CLEAR_PASSWORD_PLUGIN;
                 let auth_response = if sent_cleartext {
-                    release_cleartext_password(&account, peer.as_ref())?
+                    release_cleartext_password(account, peer)?
                 } else {
                     compute_auth_response(&plugin, password, reader.0)?
                 };
-                send_packet(&mut stream, sequence_id, &auth_response).await?;
+                send_packet(stream, sequence_id, &auth_response).await?;
             }
-            // `caching_sha2_password`: fast authentication succeeded.
-            Some((1, [3])) => {}
-            // `caching_sha2_password`: the server requires full authentication, with the password
-            // itself.
-            Some((1, [4])) => {
-                let auth_response = release_cleartext_password(&account, peer.as_ref())?;
+            Some((&AUTH_MORE_DATA_MARKER, [FAST_AUTH_SUCCEEDED])) => {}
+            Some((&AUTH_MORE_DATA_MARKER, [FULL_AUTH_REQUIRED])) => {
+                let auth_response = release_cleartext_password(account, peer)?;
                 sent_cleartext = true;
-                send_packet(&mut stream, sequence_id, &auth_response).await?;
+                send_packet(stream, sequence_id, &auth_response).await?;
             }
             _ => return Err(LoginError::Protocol),
         }
@@ -353,9 +387,18 @@ pub(super) fn compute_auth_response(
     nonce: &[u8],
 ) -> Result<Vec<u8>, LoginError> {
     match plugin {
-        NATIVE_PASSWORD_PLUGIN => Ok(auth::scramble_native(password, nonce_prefix(nonce, 20)?)),
-        CACHING_SHA2_PLUGIN => Ok(auth::scramble_sha2(password, nonce_prefix(nonce, 20)?)),
-        ED25519_PLUGIN => Ok(auth::sign_ed25519(password, nonce_prefix(nonce, 32)?)),
+        NATIVE_PASSWORD_PLUGIN => Ok(auth::scramble_native(
+            password,
+            nonce_prefix(nonce, SCRAMBLE_NONCE_LEN)?,
+        )),
+        CACHING_SHA2_PLUGIN => Ok(auth::scramble_sha2(
+            password,
+            nonce_prefix(nonce, SCRAMBLE_NONCE_LEN)?,
+        )),
+        ED25519_PLUGIN => Ok(auth::sign_ed25519(
+            password,
+            nonce_prefix(nonce, ED25519_NONCE_LEN)?,
+        )),
         other => Err(LoginError::UnsupportedMethod(other.to_owned())),
     }
 }
@@ -373,16 +416,15 @@ fn parse_error(payload: &Bytes) -> ServerError {
         .map(u16::from_le_bytes)
         .unwrap_or_default();
     if reader.0.first() == Some(&b'#') {
-        reader.read_bytes(6);
+        reader.read_bytes(SQL_STATE_LEN);
     }
 
-    let cause = match code {
-        // Access denied.
-        1045 | 1698 => ErrorCause::Password,
-        // The host is blocked or not allowed; the password has expired; the account is locked or
-        // blocked.
-        1129 | 1130 | 1820 | 1862 | 3118 | 3955 | 4150 | 4151 => ErrorCause::Account,
-        _ => ErrorCause::Other,
+    let cause = if ACCESS_DENIED_CODES.contains(&code) {
+        ErrorCause::Password
+    } else if ACCOUNT_ERROR_CODES.contains(&code) {
+        ErrorCause::Account
+    } else {
+        ErrorCause::Other
     };
 
     let message = String::from_utf8_lossy(reader.0).into_owned();

@@ -56,11 +56,14 @@ impl Frontend for MysqlFrontend {
             .with_aliased_connection_id(rand::random());
         let mut exchange = ClientExchange::send_greeting(&mut socket, &offered, true).await?;
 
-        let rejection =
-            match timeout(AUTHENTICATION_TIMEOUT, exchange.read_response(&mut socket)).await {
-                Ok(response) => response?.map(|_| Rejection::tls_required()),
-                Err(_) => Some(timeout_rejection(gateway)),
-            };
+        let response = timeout(AUTHENTICATION_TIMEOUT, exchange.read_response(&mut socket)).await;
+        let rejection = match response {
+            // The client has asked for TLS.
+            Ok(Ok(None)) => None,
+            Ok(Ok(Some(_))) => Some(Rejection::tls_required()),
+            Ok(Err(error)) => return Err(error.into()),
+            Err(_) => Some(timeout_rejection(gateway)),
+        };
         if let Some(rejection) = rejection {
             reject(&mut exchange, &mut socket, &rejection).await;
             return Ok(None);
@@ -236,31 +239,23 @@ async fn forward_login(
         packet::encode(0, caller.name().as_bytes()),
         packet::encode(0, &response.without_credentials().to_payload()),
     ];
-    let mut unsent = Some(request.concat());
+    // If sending fails, so does the read that follows.
+    let _ = session.stream().send_bytes(request.concat().into()).await;
+
     let mut may_retry = true;
     let rejection = loop {
-        if let Some(request) = unsent.take() {
-            // If this fails, so does the read that follows.
-            let _ = session.stream().send_bytes(request.into()).await;
-        }
-
         let payload = match packet::read(session.stream(), MAX_PAYLOAD_LEN).await {
             Ok((_, payload)) => payload,
             Err(error) if may_retry && is_agent_lost(&error) => {
                 may_retry = false;
                 session.fail_login(&error);
 
-                let next = match open_session(caller).await {
-                    Ok(next) => next,
-                    Err(rejection) => break rejection,
-                };
-                *session = next.session;
-                // The new agent may have reached another of the resource's servers.
-                if client_flags & next.greeting.flags != client_flags & greeting.flags {
-                    break settings_changed_rejection();
+                if let Err(rejection) =
+                    reopen_session(session, greeting, caller, client_flags).await
+                {
+                    break rejection;
                 }
-                *greeting = next.greeting;
-                unsent = Some(request.concat());
+                let _ = session.stream().send_bytes(request.concat().into()).await;
                 continue;
             }
             Err(error) => break session.fail_login(&error),
@@ -272,7 +267,7 @@ async fn forward_login(
                 client_flags & greeting.flags,
                 &payload,
             )));
-            return Ok(payload.first() == Some(&0));
+            return Ok(payload.first() == Some(&packet::OK_MARKER));
         };
         *greeting = newer;
     };
@@ -281,6 +276,24 @@ async fn forward_login(
         .send_packet(client, &encode_rejection(&rejection))
         .await?;
     Ok(false)
+}
+
+/// Replaces `session` and its `greeting` after the agent was lost.
+async fn reopen_session(
+    session: &mut Box<dyn AgentSession>,
+    greeting: &mut Greeting,
+    caller: &dyn AuthorizedCaller,
+    client_flags: u32,
+) -> Result<(), Rejection> {
+    let next = open_session(caller).await?;
+    *session = next.session;
+
+    // The new agent may have reached another of the resource's servers.
+    if client_flags & next.greeting.flags != client_flags & greeting.flags {
+        return Err(settings_changed_rejection());
+    }
+    *greeting = next.greeting;
+    Ok(())
 }
 
 /// Runs `login` with a timeout and counts its failures. Returns whether the client is logged in.

@@ -1,5 +1,7 @@
 //! The server's initial handshake packet (MySQL protocol documentation, `Protocol::HandshakeV10`).
 
+use std::ops::Range;
+
 use aws_lc_rs::{
     digest::{SHA256, digest},
     rand::fill,
@@ -13,6 +15,17 @@ use crate::reader::ByteReader;
 pub(super) const MIN_ALIAS: u32 = 1_000_000_000;
 /// Number of values from which a random connection ID alias is chosen.
 const ALIAS_RANGE_LEN: u32 = 1_000_000_000;
+/// Aliases start here instead if the server's IDs are in `IDS_NEEDING_HIGH_ALIAS`.
+const MIN_HIGH_ALIAS: u32 = 3 * MIN_ALIAS;
+const IDS_NEEDING_HIGH_ALIAS: Range<u32> = 900_000_000..2_900_000_000;
+
+const PROTOCOL_VERSION: u8 = 10;
+/// The nonce is sent in two parts, and a NUL byte follows the second.
+const NONCE_LEN: usize = 20;
+const NONCE_HEAD_LEN: usize = 8;
+const NONCE_TAIL_LEN: usize = NONCE_LEN - NONCE_HEAD_LEN;
+/// The capabilities that every supported server has.
+const FALLBACK_FLAGS: u32 = 0x003f_a78f;
 
 /// A `HandshakeV10` packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,7 +39,8 @@ pub struct Greeting {
     pub(super) charset_and_status: [u8; 3],
     /// The reserved bytes, in which MariaDB sends its extended capabilities.
     pub(super) reserved: [u8; 10],
-    pub(super) nonce: [u8; 20],
+    /// Identifies the server instead in a greeting from [`Self::for_gateway`].
+    pub(super) nonce: [u8; NONCE_LEN],
     /// The server's default authentication plugin.
     pub(super) plugin: String,
 }
@@ -36,13 +50,13 @@ impl Greeting {
     /// required capability.
     pub fn parse(payload: &[u8]) -> Option<Self> {
         let mut reader = ByteReader(payload);
-        if reader.read_array() != Some([10]) {
+        if reader.read_array() != Some([PROTOCOL_VERSION]) {
             return None;
         }
 
         let version = reader.read_cstr().to_vec();
         let connection_id = reader.read_array()?;
-        let nonce_head: [u8; 8] = reader.read_array()?;
+        let nonce_head: [u8; NONCE_HEAD_LEN] = reader.read_array()?;
         reader.read_bytes(1)?;
 
         let [a, b] = reader.read_array()?;
@@ -57,10 +71,11 @@ impl Greeting {
 
         let [length] = reader.read_array()?;
         let reserved = reader.read_array()?;
-        let nonce_tail = reader.read_bytes(usize::from(length).saturating_sub(8).max(13))?;
-        let mut nonce = [0; 20];
-        nonce[..8].copy_from_slice(&nonce_head);
-        nonce[8..].copy_from_slice(nonce_tail.get(..12)?);
+        let tail_len = usize::from(length).saturating_sub(NONCE_HEAD_LEN);
+        let nonce_tail = reader.read_bytes(tail_len.max(NONCE_TAIL_LEN + 1))?;
+        let mut nonce = [0; NONCE_LEN];
+        nonce[..NONCE_HEAD_LEN].copy_from_slice(&nonce_head);
+        nonce[NONCE_HEAD_LEN..].copy_from_slice(nonce_tail.get(..NONCE_TAIL_LEN)?);
 
         let plugin = String::from_utf8_lossy(reader.read_cstr()).into_owned();
         Some(Self {
@@ -80,11 +95,11 @@ impl Greeting {
         Self {
             version: b"8.0.11-Warren".to_vec(),
             connection_id: [0; 4],
-            flags: 0x003f_a78f,
+            flags: FALLBACK_FLAGS,
             // utf8mb4, and autocommit.
             charset_and_status: [45, 2, 0],
             reserved: [0; 10],
-            nonce: [1; 20],
+            nonce: [1; NONCE_LEN],
             plugin: CACHING_SHA2_PLUGIN.to_owned(),
         }
     }
@@ -101,9 +116,8 @@ impl Greeting {
     /// read the ID as a signed number.
     #[must_use]
     pub fn with_aliased_connection_id(&self, random: u32) -> Self {
-        let is_near_low_range = (900_000_000..2_900_000_000).contains(&self.connection_id());
-        let range_start = if is_near_low_range {
-            3 * MIN_ALIAS
+        let range_start = if IDS_NEEDING_HIGH_ALIAS.contains(&self.connection_id()) {
+            MIN_HIGH_ALIAS
         } else {
             MIN_ALIAS
         };
@@ -146,7 +160,7 @@ impl Greeting {
     /// Returns the greeting to send to a client. It uses `nonce` and the `caching_sha2_password`
     /// plugin, and offers TLS if `has_tls` is set.
     #[must_use]
-    pub fn for_client(&self, nonce: [u8; 20], has_tls: bool) -> Self {
+    pub fn for_client(&self, nonce: [u8; NONCE_LEN], has_tls: bool) -> Self {
         let flags = if has_tls {
             self.flags | capability::SSL
         } else {
@@ -163,16 +177,16 @@ impl Greeting {
     pub fn to_payload(&self) -> Vec<u8> {
         let [a, b, c, d] = self.flags.to_le_bytes();
         [
-            &[10][..],
+            &[PROTOCOL_VERSION][..],
             &self.version,
             &[0],
             &self.connection_id,
-            &self.nonce[..8],
+            &self.nonce[..NONCE_HEAD_LEN],
             &[0, a, b],
             &self.charset_and_status,
-            &[c, d, 21],
+            &[c, d, NONCE_LEN as u8 + 1],
             &self.reserved,
-            &self.nonce[8..],
+            &self.nonce[NONCE_HEAD_LEN..],
             &[0],
             self.plugin.as_bytes(),
             &[0],
@@ -182,8 +196,8 @@ impl Greeting {
 }
 
 /// Returns a random nonce without NUL bytes, at which some clients would truncate it.
-pub fn nonce() -> [u8; 20] {
-    let mut nonce = [1; 20];
+pub fn nonce() -> [u8; NONCE_LEN] {
+    let mut nonce = [1; NONCE_LEN];
     // This cannot fail in practice, and authentication does not depend on the nonce.
     let _ = fill(&mut nonce);
     nonce.map(|byte| byte % 127 + 1)

@@ -45,6 +45,52 @@ impl<S> KillRewriter<S> {
             pending: None,
         }
     }
+
+    /// Moves as many scanned bytes as fit to `out`.
+    fn drain_scanned(&mut self, out: &mut ReadBuf<'_>) {
+        let length = self.scanned.min(out.remaining());
+        out.put_slice(&self.buffer[..length]);
+        self.buffer.advance(length);
+        self.scanned -= length;
+
+        if self.buffer.is_empty() {
+            // An idle session keeps no buffer.
+            self.buffer = BytesMut::new();
+        }
+    }
+
+    fn start_lookup(&mut self, kill: KillCommand) {
+        let lookup = (self.resolve)(kill.alias);
+        self.pending = Some((kill, lookup));
+    }
+
+    /// Rewrites the command that is being held back, if any, once its alias is resolved.
+    fn poll_lookup(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if let Some((kill, lookup)) = &mut self.pending {
+            if let Some(connection_id) = ready!(lookup.as_mut().poll(cx)) {
+                kill.rewrite(&mut self.buffer, connection_id);
+            }
+            self.pending = None;
+        }
+        Poll::Ready(())
+    }
+
+    /// Returns how many of the bytes that were just read can be forwarded at once, and buffers the
+    /// rest.
+    fn accept_read(&mut self, read: &[u8]) -> usize {
+        if !self.buffer.is_empty() {
+            self.buffer.extend_from_slice(read);
+            return 0;
+        }
+
+        // Usually everything is forwarded, and nothing is copied.
+        let (forwarded, kill) = self.scanner.scan(read);
+        self.buffer.extend_from_slice(&read[forwarded..]);
+        if let Some(kill) = kill {
+            self.start_lookup(kill);
+        }
+        forwarded
+    }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for KillRewriter<S> {
@@ -58,49 +104,32 @@ impl<S: AsyncRead + Unpin> AsyncRead for KillRewriter<S> {
 
         while out.remaining() > 0 && out.filled().len() == start {
             if this.scanned > 0 {
-                let length = this.scanned.min(out.remaining());
-                out.put_slice(&this.buffer[..length]);
-                this.buffer.advance(length);
-                this.scanned -= length;
-                if this.buffer.is_empty() {
-                    // An idle session keeps no buffer.
-                    this.buffer = BytesMut::new();
-                }
+                this.drain_scanned(out);
                 break;
             }
+            ready!(this.poll_lookup(cx));
 
-            if let Some((kill, lookup)) = &mut this.pending {
-                if let Some(connection_id) = ready!(lookup.as_mut().poll(cx)) {
-                    kill.rewrite(&mut this.buffer, connection_id);
-                }
-                this.pending = None;
-            }
-
-            let (mut scanned, mut kill) = this.scanner.scan(&this.buffer);
-            if scanned == 0 && kill.is_none() {
-                ready!(Pin::new(&mut this.stream).poll_read(cx, out))?;
-                let read = &out.filled()[start..];
-                if read.is_empty() && this.buffer.is_empty() {
-                    break;
-                }
-
-                let mut forwarded = 0;
-                if read.is_empty() {
-                    // The stream ended inside a packet.
-                    scanned = this.buffer.len();
-                } else if this.buffer.is_empty() {
-                    // The usual case, which copies nothing.
-                    (forwarded, kill) = this.scanner.scan(read);
-                }
-                this.buffer.extend_from_slice(&read[forwarded..]);
-                out.set_filled(start + forwarded);
-            }
-
+            let (scanned, kill) = this.scanner.scan(&this.buffer);
             this.scanned = scanned;
-            this.pending = kill.map(|kill| {
-                let lookup = (this.resolve)(kill.alias);
-                (kill, lookup)
-            });
+            if let Some(kill) = kill {
+                this.start_lookup(kill);
+                continue;
+            }
+            if scanned > 0 {
+                continue;
+            }
+
+            ready!(Pin::new(&mut this.stream).poll_read(cx, out))?;
+            let read = &out.filled()[start..];
+            if !read.is_empty() {
+                let forwarded = this.accept_read(read);
+                out.set_filled(start + forwarded);
+            } else if this.buffer.is_empty() {
+                break;
+            } else {
+                // The stream ended inside a packet.
+                this.scanned = this.buffer.len();
+            }
         }
 
         Poll::Ready(Ok(()))

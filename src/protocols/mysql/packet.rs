@@ -11,6 +11,11 @@ use crate::reader::ByteReader;
 /// Size of a packet's header, in bytes.
 pub(super) const HEADER_LEN: usize = 4;
 
+// The first byte of an `OK_Packet`, an `EOF_Packet` and an `ERR_Packet`.
+pub(super) const OK_MARKER: u8 = 0x00;
+pub(super) const EOF_MARKER: u8 = 0xfe;
+pub(super) const ERR_MARKER: u8 = 0xff;
+
 /// Returns the length of the payload that follows `header`.
 pub(super) fn payload_len(header: &[u8; HEADER_LEN]) -> usize {
     let [a, b, c, _] = *header;

@@ -30,15 +30,15 @@ pub(super) async fn check_writable(stream: &mut impl ByteStream) -> Result<(), L
         let (_, payload) = packet::read(stream, MAX_PAYLOAD_LEN).await?;
         // One `EOF_Packet` ends the columns, and another ends the rows.
         match payload[..] {
-            [0xff, low, high, ..] => {
+            [packet::ERR_MARKER, low, high, ..] => {
                 let code = u16::from_le_bytes([low, high]);
                 return Err(LoginError::Other(format!(
                     "the query for read-only mode failed ({code})"
                 )));
             }
-            [0xfe, ..] if has_rows => return Err(LoginError::NotWritable),
-            [0xfe, ..] if has_read_columns => return Ok(()),
-            [0xfe, ..] => has_read_columns = true,
+            [packet::EOF_MARKER, ..] if has_rows => return Err(LoginError::NotWritable),
+            [packet::EOF_MARKER, ..] if has_read_columns => return Ok(()),
+            [packet::EOF_MARKER, ..] => has_read_columns = true,
             _ => has_rows = has_read_columns,
         }
     }

@@ -26,7 +26,11 @@ use warren_net::tls;
 use super::{
     ALPN, FirstPacket, SCRAM_USER_PREFIX, Startup, StartupError, TERMINATE,
     error::{encode_fatal, encode_notice},
-    keepalives, message,
+    keepalives,
+    message::{
+        self, AUTH_CLEARTEXT_PASSWORD, AUTH_MD5_PASSWORD, AUTH_OK, AUTH_SASL, AUTH_SASL_CONTINUE,
+        AUTH_SASL_FINAL,
+    },
     scram_client::ScramChallenge,
     startup_response::find_cancel_key,
     writable,
@@ -56,15 +60,14 @@ const POOLER_PASSWORD_MESSAGES: [&str; 6] = [
     "PAM authentication failed",
     "LDAP authentication failed",
 ];
+/// An `SSLRequest`: its length, and the code 80877103.
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 
-// The codes of the server's authentication messages.
-const AUTH_OK: u32 = 0;
-const AUTH_CLEARTEXT_PASSWORD: u32 = 3;
-const AUTH_MD5_PASSWORD: u32 = 5;
-const AUTH_SASL: u32 = 10;
-const AUTH_SASL_CONTINUE: u32 = 11;
-const AUTH_SASL_FINAL: u32 = 12;
+// SQLSTATEs (PostgreSQL manual, "PostgreSQL Error Codes").
+const INVALID_AUTHORIZATION_CLASS: &str = "28";
+const INVALID_AUTHORIZATION: &str = "28000";
+const INVALID_PASSWORD: &str = "28P01";
+const INVALID_CATALOG_NAME: &str = "3D000";
 
 #[derive(Debug)]
 pub(crate) struct PostgresBackend;
@@ -281,7 +284,7 @@ async fn lacks_database(session: &mut StartedSession, name: &str) -> bool {
 
 fn is_unknown_database(error: &ServerError) -> bool {
     // The second is PgBouncer's, whose code says nothing.
-    error.code == "3D000" || error.message.starts_with("no such database")
+    error.code == INVALID_CATALOG_NAME || error.message.starts_with("no such database")
 }
 
 /// Returns the server's error. Some servers refuse a session before they authenticate, and others after.
@@ -425,13 +428,17 @@ pub async fn log_in(
     account: Account<'_>,
     requirements: ServerRequirements,
 ) -> Result<Bytes, LoginError> {
-    let peer = stream.tls_peer();
+    let mut exchange = AuthExchange {
+        account,
+        requirements,
+        peer: stream.tls_peer(),
+        is_channel_bound: false,
+        sent_cleartext: false,
+        was_challenged: false,
+    };
     write_and_flush(stream, &apply_account(startup, account).to_packet()).await?;
 
     let mut forwarded = BytesMut::new();
-    let mut is_channel_bound = false;
-    let mut sent_cleartext = false;
-    let mut was_challenged = false;
     loop {
         if forwarded.len() > MAX_MESSAGE_LEN {
             return Err(LoginError::Protocol);
@@ -439,71 +446,104 @@ pub async fn log_in(
 
         let (message_type, body) = message::read(stream, MAX_MESSAGE_LEN).await?;
         match message_type {
-            b'E' if sent_cleartext => {
-                let mut error = parse_error(&body);
-                // The `ldap`, `pam` and `radius` methods report a wrong password with this generic
-                // code.
-                if error.code == "28000" {
-                    error.cause = ErrorCause::Password;
-                }
-                return Err(LoginError::Server(redact_error(error)));
-            }
-            b'E' => return Err(LoginError::Server(parse_error(&body))),
+            b'E' => return Err(LoginError::Server(exchange.parse_error(&body))),
             // It may quote the password.
-            b'N' if sent_cleartext => {}
+            b'N' if exchange.sent_cleartext => {}
             // Notices and `NegotiateProtocolVersion` are forwarded to the client.
             b'N' | b'v' => forwarded.extend_from_slice(&message::encode(message_type, &[&body])),
             b'R' => {
-                let Some((auth_code, data)) = body.split_first_chunk() else {
-                    return Err(LoginError::Protocol);
-                };
-
-                match u32::from_be_bytes(*auth_code) {
-                    AUTH_OK if requirements.requires_channel_binding && !is_channel_bound => {
-                        return Err(LoginError::ChannelBindingRequired);
-                    }
-                    AUTH_OK => {
-                        // A server must not evade the policy's TLS requirement by asking for no
-                        // password.
-                        if !was_challenged {
-                            account
-                                .password
-                                .release(AuthMethod::ChallengeResponse, peer.as_ref())?;
-                        }
-                        forwarded.extend_from_slice(&message::encode(message_type, &[&body]));
-                        return Ok(forwarded.freeze());
-                    }
-                    _ if sent_cleartext => return Err(LoginError::Protocol),
-                    AUTH_CLEARTEXT_PASSWORD | AUTH_MD5_PASSWORD
-                        if requirements.requires_channel_binding =>
-                    {
-                        return Err(LoginError::ChannelBindingRequired);
-                    }
-                    AUTH_CLEARTEXT_PASSWORD => {
-                        let password = account
-                            .password
-                            .release(AuthMethod::Cleartext, peer.as_ref())?;
-                        send_password(stream, password).await?;
-                        sent_cleartext = true;
-                    }
-                    AUTH_MD5_PASSWORD => {
-                        let salt = data.try_into().map_err(|_| LoginError::Protocol)?;
-                        let password = account.password.release(AuthMethod::Weak, peer.as_ref())?;
-                        let hash = md5_hash(account.user.as_bytes(), password, salt);
-                        send_password(stream, hash.as_bytes()).await?;
-                    }
-                    AUTH_SASL => {
-                        is_channel_bound =
-                            authenticate_scram(stream, data, account.password, requirements).await?
-                    }
-                    auth_code => {
-                        return Err(LoginError::UnsupportedMethod(auth_method_name(auth_code)));
-                    }
+                let (auth_code, data) = body.split_first_chunk().ok_or(LoginError::Protocol)?;
+                let auth_code = u32::from_be_bytes(*auth_code);
+                if auth_code == AUTH_OK {
+                    exchange.check_acceptable()?;
+                    forwarded.extend_from_slice(&message::encode(message_type, &[&body]));
+                    return Ok(forwarded.freeze());
                 }
-                was_challenged = true;
+                exchange.answer_request(stream, auth_code, data).await?;
             }
             _ => return Err(LoginError::Protocol),
         }
+    }
+}
+
+/// The progress of authenticating to a server.
+struct AuthExchange<'a> {
+    account: Account<'a>,
+    requirements: ServerRequirements,
+    peer: Option<tls::TlsPeer>,
+    is_channel_bound: bool,
+    sent_cleartext: bool,
+    was_challenged: bool,
+}
+
+impl AuthExchange<'_> {
+    /// Answers an authentication message other than `AuthenticationOk`.
+    async fn answer_request(
+        &mut self,
+        stream: &mut TargetStream,
+        auth_code: u32,
+        data: &[u8],
+    ) -> Result<(), LoginError> {
+        if self.sent_cleartext {
+            return Err(LoginError::Protocol);
+        }
+
+        let Account { user, password, .. } = self.account;
+        match auth_code {
+            AUTH_CLEARTEXT_PASSWORD | AUTH_MD5_PASSWORD
+                if self.requirements.requires_channel_binding =>
+            {
+                return Err(LoginError::ChannelBindingRequired);
+            }
+            AUTH_CLEARTEXT_PASSWORD => {
+                let password = password.release(AuthMethod::Cleartext, self.peer.as_ref())?;
+                send_password(stream, password).await?;
+                self.sent_cleartext = true;
+            }
+            AUTH_MD5_PASSWORD => {
+                let salt = data.try_into().map_err(|_| LoginError::Protocol)?;
+                let password = password.release(AuthMethod::Weak, self.peer.as_ref())?;
+                let hash = md5_hash(user.as_bytes(), password, salt);
+                send_password(stream, hash.as_bytes()).await?;
+            }
+            AUTH_SASL => {
+                self.is_channel_bound =
+                    authenticate_scram(stream, data, password, self.requirements).await?;
+            }
+            _ => return Err(LoginError::UnsupportedMethod(auth_method_name(auth_code))),
+        }
+
+        self.was_challenged = true;
+        Ok(())
+    }
+
+    /// Fails if the server may not accept the login after the exchange so far.
+    fn check_acceptable(&self) -> Result<(), LoginError> {
+        if self.requirements.requires_channel_binding && !self.is_channel_bound {
+            return Err(LoginError::ChannelBindingRequired);
+        }
+
+        // A server must not evade the policy's TLS requirement by asking for no password.
+        if !self.was_challenged {
+            self.account
+                .password
+                .release(AuthMethod::ChallengeResponse, self.peer.as_ref())?;
+        }
+        Ok(())
+    }
+
+    /// Parses an `ErrorResponse`, and redacts it if the server has seen the password.
+    fn parse_error(&self, body: &Bytes) -> ServerError {
+        let mut error = parse_error(body);
+        if !self.sent_cleartext {
+            return error;
+        }
+
+        // The `ldap`, `pam` and `radius` methods report a wrong password with this generic code.
+        if error.code == INVALID_AUTHORIZATION {
+            error.cause = ErrorCause::Password;
+        }
+        redact_error(error)
     }
 }
 
@@ -541,27 +581,33 @@ fn apply_account(mut startup: Startup, account: Account<'_>) -> Startup {
 }
 
 /// Returns `APPLICATION (CALLER)`, with the application name truncated to fit the server's limit.
-fn format_application_name(mut application: &[u8], caller: &str) -> Vec<u8> {
+fn format_application_name(application: &[u8], caller: &str) -> Vec<u8> {
     let suffix = format!(" ({caller})");
-    let mut length = suffix.len();
-    let overflow = application.iter().position(|byte| {
-        // Since version 16, the server stores any other byte as `\xNN`.
-        length += if matches!(byte, b' '..=b'~') { 1 } else { 4 };
-        length > MAX_APPLICATION_NAME_LEN
-    });
-    if let Some(end) = overflow {
-        let end = match str::from_utf8(application) {
-            Ok(text) => text.floor_char_boundary(end),
-            Err(_) => end,
-        };
-        application = &application[..end];
-    }
+    let application = truncate_name(
+        application,
+        MAX_APPLICATION_NAME_LEN.saturating_sub(suffix.len()),
+    );
 
     if application.is_empty() {
         caller.into()
     } else {
         [application, suffix.as_bytes()].concat()
     }
+}
+
+/// Returns the longest prefix of `name` that the server stores in at most `max_len` bytes, without
+/// splitting a character of valid UTF-8.
+fn truncate_name(name: &[u8], max_len: usize) -> &[u8] {
+    let mut stored_len = 0;
+    for (index, byte) in name.iter().enumerate() {
+        // Since version 16, the server stores any other byte as `\xNN`.
+        stored_len += if matches!(byte, b' '..=b'~') { 1 } else { 4 };
+        if stored_len > max_len {
+            let end = str::from_utf8(name).map_or(index, |text| text.floor_char_boundary(index));
+            return &name[..end];
+        }
+    }
+    name
 }
 
 async fn send_password(stream: &mut TargetStream, password: &[u8]) -> io::Result<()> {
@@ -637,7 +683,7 @@ fn offers_mechanism(offered: &[u8], name: &str) -> bool {
 fn redact_error(error: ServerError) -> ServerError {
     let mut error = error.redact_message();
     if error.code.len() != 5 {
-        error.code = "28000".to_owned();
+        error.code = INVALID_AUTHORIZATION.to_owned();
     }
     error.encoded = encode_fatal(&error.code, &error.message);
     error
@@ -661,9 +707,9 @@ fn parse_error(body: &Bytes) -> ServerError {
         .iter()
         .any(|known| known.eq_ignore_ascii_case(&text));
     let cause = match code.as_str() {
-        "28P01" => ErrorCause::Password,
+        INVALID_PASSWORD => ErrorCause::Password,
         code if POOLER_ERROR_CODES.contains(&code) && is_pooler_rejection => ErrorCause::Password,
-        code if code.starts_with("28") => ErrorCause::Account,
+        code if code.starts_with(INVALID_AUTHORIZATION_CLASS) => ErrorCause::Account,
         _ => ErrorCause::Other,
     };
     ServerError {

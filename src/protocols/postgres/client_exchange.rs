@@ -7,12 +7,15 @@ use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use warren_net::listen::is_disconnect;
 
-use super::{FirstPacket, StartupError, message, startup::MAX_PACKET_LEN};
+use super::{
+    FirstPacket, StartupError,
+    message::{self, AUTH_CLEARTEXT_PASSWORD},
+    startup::MAX_PACKET_LEN,
+};
 use crate::stream::{ByteStream, write_and_flush};
 
 /// Maximum size of a password or SASL message, in bytes.
 const MAX_PASSWORD_LEN: usize = 4_096;
-const AUTH_CLEARTEXT_PASSWORD: u32 = 3;
 
 /// Why a client's login failed before authentication.
 #[derive(Debug, Error)]

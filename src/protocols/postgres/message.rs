@@ -6,6 +6,14 @@ use std::io;
 use bytes::{BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
+// The codes of the server's authentication messages.
+pub(super) const AUTH_OK: u32 = 0;
+pub(super) const AUTH_CLEARTEXT_PASSWORD: u32 = 3;
+pub(super) const AUTH_MD5_PASSWORD: u32 = 5;
+pub(super) const AUTH_SASL: u32 = 10;
+pub(super) const AUTH_SASL_CONTINUE: u32 = 11;
+pub(super) const AUTH_SASL_FINAL: u32 = 12;
+
 /// Reads exactly one message and returns its type and body. Fails if the body exceeds `max_len`
 /// bytes.
 pub(super) async fn read(

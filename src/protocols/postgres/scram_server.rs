@@ -15,7 +15,7 @@ use zeroize::Zeroizing;
 use super::{
     ClientLoginError,
     client_exchange::{read_password_message, send_auth_message},
-    message,
+    message::{self, AUTH_SASL, AUTH_SASL_CONTINUE, AUTH_SASL_FINAL},
 };
 use crate::stream::ByteStream;
 
@@ -112,7 +112,11 @@ impl ScramProof {
         ));
         Some(message::encode(
             b'R',
-            &[&12_u32.to_be_bytes(), b"v=", server_signature.as_bytes()],
+            &[
+                &AUTH_SASL_FINAL.to_be_bytes(),
+                b"v=",
+                server_signature.as_bytes(),
+            ],
         ))
     }
 }
@@ -135,7 +139,12 @@ pub async fn request_scram_proof(
     } else {
         String::new()
     };
-    send_auth_message(stream, 10, &format!("{plus_offer}{SCRAM_SHA_256}\0\0")).await?;
+    send_auth_message(
+        stream,
+        AUTH_SASL,
+        &format!("{plus_offer}{SCRAM_SHA_256}\0\0"),
+    )
+    .await?;
     let Some(client_first) = read_password_message(stream).await? else {
         return Ok(None);
     };
@@ -150,44 +159,26 @@ pub async fn request_scram_proof(
     rand::fill(&mut server_nonce).map_err(|_| ClientLoginError::ExpectedScram)?;
     let nonce = format!("r={nonce}{}", BASE64_STANDARD.encode(server_nonce));
     let server_first = format!("{nonce},s={},i={ITERATIONS}", BASE64_STANDARD.encode(SALT));
-    send_auth_message(stream, 11, &server_first).await?;
+    send_auth_message(stream, AUTH_SASL_CONTINUE, &server_first).await?;
 
     let Some(client_final) = read_password_message(stream).await? else {
         return Ok(None);
     };
     let client_final =
-        std::str::from_utf8(&client_final).map_err(|_| ClientLoginError::ExpectedScram)?;
-    let (client_final, proof) = client_final
-        .rsplit_once(",p=")
-        .ok_or(ClientLoginError::ExpectedScram)?;
-    let (binding, rest) = client_final
-        .split_once(',')
-        .ok_or(ClientLoginError::ExpectedScram)?;
-    if rest != nonce {
-        return Err(ClientLoginError::ExpectedScram);
-    }
-
-    let proof = BASE64_STANDARD
-        .decode(proof)
-        .ok()
-        .and_then(|proof| proof.try_into().ok())
-        .ok_or(ClientLoginError::ExpectedScram)?;
+        ClientFinalMessage::parse(&client_final, &nonce).ok_or(ClientLoginError::ExpectedScram)?;
 
     let binding_data: &[u8] = match channel_binding {
         Some(data) if header.starts_with(GS2_TLS_SERVER_END_POINT) => data,
         _ => &[],
     };
-    if binding
-        != format!(
-            "c={}",
-            BASE64_STANDARD.encode([header.as_bytes(), binding_data].concat())
-        )
-    {
+    let expected_binding = BASE64_STANDARD.encode([header.as_bytes(), binding_data].concat());
+    if client_final.binding != format!("c={expected_binding}") {
         return Err(ClientLoginError::ChannelBindingMismatch);
     }
+
     Ok(Some(ScramProof {
-        auth_message: format!("{bare},{server_first},{client_final}"),
-        proof,
+        auth_message: format!("{bare},{server_first},{}", client_final.without_proof),
+        proof: client_final.proof,
     }))
 }
 
@@ -202,8 +193,10 @@ struct ClientFirstMessage<'a> {
 impl<'a> ClientFirstMessage<'a> {
     /// Parses the body of a `SASLInitialResponse`: the mechanism, a length and the message.
     fn parse(body: &'a [u8], can_bind: bool) -> Option<Self> {
-        let (mechanism, rest) = body.split_at_checked(body.iter().position(|byte| *byte == 0)?)?;
-        let message = std::str::from_utf8(rest.get(5..)?).ok()?;
+        let mechanism_len = body.iter().position(|byte| *byte == 0)?;
+        let mechanism = &body[..mechanism_len];
+        let message_start = mechanism_len + 1 + size_of::<u32>();
+        let message = std::str::from_utf8(body.get(message_start..)?).ok()?;
         let (end, _) = message.match_indices(',').nth(1)?;
         let (header, bare) = message.split_at(end + 1);
 
@@ -224,6 +217,32 @@ impl<'a> ClientFirstMessage<'a> {
             header,
             bare,
             nonce,
+        })
+    }
+}
+
+/// A parsed `client-final-message` (RFC 5802, section 7).
+struct ClientFinalMessage<'a> {
+    without_proof: &'a str,
+    /// The `c=` attribute.
+    binding: &'a str,
+    proof: [u8; 32],
+}
+
+impl<'a> ClientFinalMessage<'a> {
+    /// Returns `None` if the message is malformed or does not repeat `nonce`, the `r=` attribute.
+    fn parse(body: &'a [u8], nonce: &str) -> Option<Self> {
+        let (without_proof, proof) = std::str::from_utf8(body).ok()?.rsplit_once(",p=")?;
+        let (binding, rest) = without_proof.split_once(',')?;
+        if rest != nonce {
+            return None;
+        }
+
+        let proof = BASE64_STANDARD.decode(proof).ok()?.try_into().ok()?;
+        Some(Self {
+            without_proof,
+            binding,
+            proof,
         })
     }
 }

@@ -109,7 +109,7 @@ async fn start_session(
                 ));
             }
             AttemptOutcome::Redirected(redirect) => {
-                let host = redirect.server.split('\\').next().unwrap_or_default();
+                let host = host_of(&redirect.server);
                 let Ok(target) = format!("{host}:{}", redirect.port).parse::<Target>() else {
                     return Err(LoginError::Other(
                         "the server redirected to an invalid host".to_owned(),
@@ -218,7 +218,7 @@ pub async fn log_in(
     verification: Option<&CertVerification>,
     tls_mode: TlsMode,
 ) -> Result<AttemptOutcome, LoginError> {
-    let host = server.split('\\').next().unwrap_or_default();
+    let host = host_of(server);
     let Some(mut stream) = negotiate_tls(socket, request, host, verification, tls_mode).await?
     else {
         return Ok(AttemptOutcome::StrictTlsRequired);
@@ -254,36 +254,36 @@ pub async fn log_in(
     let body = message.body();
     let login_response =
         LoginResponse::parse(&body, login.is_tds72()).ok_or(LoginError::Protocol)?;
-    match (
-        login_response.version_offset,
-        login_response.redirect,
-        login_response.error,
-    ) {
-        (Some(_), Some(redirect), _) => Ok(AttemptOutcome::Redirected(redirect)),
-        (Some(offset), None, _) => {
-            // The client used another TDS version with the gateway, and its driver checks the
-            // acknowledged version.
-            if client_version != login.version()
-                && body.get(offset..offset + 4) == Some(&login.version().to_be_bytes())
-            {
-                message.patch(offset, &client_version.to_be_bytes());
-            }
-            Ok(AttemptOutcome::LoggedIn {
-                stream,
-                response: message.into_packets(),
-            })
-        }
-        (None, _, Some(error)) => {
-            let error = to_server_error(error, message);
-            let may_quote = error.cause == ErrorCause::Password;
-            Err(LoginError::Server(if may_quote {
-                error.redact_message()
-            } else {
-                error
-            }))
-        }
-        (None, _, None) => Err(LoginError::Protocol),
+    let Some(version_offset) = login_response.version_offset else {
+        // The server has not acknowledged the login.
+        let error = to_server_error(login_response.error.ok_or(LoginError::Protocol)?, message);
+        let may_quote_password = error.cause == ErrorCause::Password;
+        return Err(LoginError::Server(if may_quote_password {
+            error.redact_message()
+        } else {
+            error
+        }));
+    };
+    if let Some(redirect) = login_response.redirect {
+        return Ok(AttemptOutcome::Redirected(redirect));
     }
+
+    // The client used another TDS version with the gateway, and its driver checks the acknowledged
+    // version.
+    if client_version != login.version()
+        && body.get(version_offset..version_offset + 4) == Some(&login.version().to_be_bytes())
+    {
+        message.patch(version_offset, &client_version.to_be_bytes());
+    }
+    Ok(AttemptOutcome::LoggedIn {
+        stream,
+        response: message.into_packets(),
+    })
+}
+
+/// Removes the instance name from `HOST\INSTANCE`.
+fn host_of(server: &str) -> &str {
+    server.split_once('\\').map_or(server, |(host, _)| host)
 }
 
 /// Exchanges `PRELOGIN` messages, with TLS before or after them. Returns `None` if the server does

@@ -1,54 +1,63 @@
 //! Encodes a rejection as `ERROR` and `DONE` tokens (MS-TDS, section 2.2.7).
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
 
-use super::packet::{self, encode_utf16};
+use super::{
+    login_response::{DONE, ERROR, LOGIN_FAILED},
+    packet::{self, encode_utf16},
+};
 use crate::rejection::{MAX_MESSAGE_LEN, Rejection, RejectionKind};
+
+// Error numbers, by which drivers decide whether to retry.
+const RESOURCE_LIMIT_REACHED: u32 = 10_928;
+const INVALID_LOGIN_PACKET: u32 = 17_832;
+const DATABASE_UNAVAILABLE: u32 = 40_613;
+
+/// An error's state is arbitrary.
+const ERROR_STATE: u8 = 1;
+const SERVER_NAME: &str = "warren";
+/// The status flag of a `DONE` token that follows an error.
+const DONE_ERROR: u16 = 2;
 
 /// Encodes a complete response message. `is_tds72` is whether the client uses TDS 7.2 or later.
 pub(super) fn encode_rejection(rejection: &Rejection, is_tds72: bool) -> Bytes {
-    // Drivers decide whether to retry by the error number.
+    let mut tokens = Vec::new();
+    put_error_token(&mut tokens, rejection, is_tds72);
+    put_done_token(&mut tokens, is_tds72);
+    packet::encode(packet::TABULAR_RESULT, &tokens)
+}
+
+fn put_error_token(out: &mut Vec<u8>, rejection: &Rejection, is_tds72: bool) {
     let (number, class) = match rejection.kind {
-        RejectionKind::InvalidToken | RejectionKind::Forbidden => (18_456_u32, 14),
-        // A resource limit has been reached.
-        RejectionKind::Overloaded => (10_928, 16),
-        // The login packet is invalid.
-        RejectionKind::Protocol => (17_832, 20),
-        // The database is not currently available.
-        RejectionKind::Unavailable => (40_613, 17),
+        RejectionKind::InvalidToken | RejectionKind::Forbidden => (LOGIN_FAILED, 14),
+        RejectionKind::Overloaded => (RESOURCE_LIMIT_REACHED, 16),
+        RejectionKind::Protocol => (INVALID_LOGIN_PACKET, 20),
+        RejectionKind::Unavailable => (DATABASE_UNAVAILABLE, 17),
     };
-
     let text = encode_utf16(&rejection.full_message(MAX_MESSAGE_LEN));
-    let mut error = Vec::from(number.to_le_bytes());
-    // The state is arbitrary.
-    error.extend([1, class]);
-    error.extend(
-        u16::try_from(text.len() / 2)
-            .unwrap_or(u16::MAX)
-            .to_le_bytes(),
-    );
-    error.extend(text);
+    let line_number_len = if is_tds72 { 4 } else { 2 };
 
-    // The server's name, after its length.
-    error.push(6);
-    error.extend(encode_utf16("warren"));
+    let mut body = Vec::new();
+    body.put_u32_le(number);
+    body.put_u8(ERROR_STATE);
+    body.put_u8(class);
+    body.put_u16_le(u16::try_from(text.len() / 2).unwrap_or(u16::MAX));
+    body.put_slice(&text);
+    body.put_u8(SERVER_NAME.len() as u8);
+    body.put_slice(&encode_utf16(SERVER_NAME));
+    body.put_u8(0); // An empty procedure name.
+    body.put_bytes(0, line_number_len);
 
-    // An empty procedure name and line 0, then a `DONE` token with the error flag and no rows.
-    let (trailer_len, done_len) = if is_tds72 { (5, 12) } else { (3, 8) };
-    error.extend(&[0; 5][..trailer_len]);
-    let mut done_token = [0; 12];
-    done_token[0] = 2;
+    out.put_u8(ERROR);
+    out.put_u16_le(u16::try_from(body.len()).unwrap_or(u16::MAX));
+    out.put_slice(&body);
+}
 
-    let length = u16::try_from(error.len()).unwrap_or(u16::MAX).to_le_bytes();
-    packet::encode(
-        packet::TABULAR_RESULT,
-        &[
-            &[0xaa][..],
-            &length,
-            &error,
-            &[0xfd],
-            &done_token[..done_len],
-        ]
-        .concat(),
-    )
+fn put_done_token(out: &mut Vec<u8>, is_tds72: bool) {
+    let row_count_len = if is_tds72 { 8 } else { 4 };
+
+    out.put_u8(DONE);
+    out.put_u16_le(DONE_ERROR);
+    out.put_u16_le(0); // No current command.
+    out.put_bytes(0, row_count_len);
 }

@@ -1,7 +1,7 @@
 //! The `LOGIN7` message (MS-TDS, section 2.2.6.4): header, offset table, strings and feature
 //! extensions.
 
-use std::fmt;
+use std::{fmt, ops::Range};
 
 use bytes::Bytes;
 
@@ -10,8 +10,19 @@ use crate::{reader::ByteReader, site_account::Account};
 
 /// Size of the fixed header that precedes the offset table, in bytes.
 const HEADER_LEN: usize = 36;
-/// Offset of the variable-length data in TDS 7.1, and in 7.2 or later.
-const DATA_OFFSETS: [usize; 2] = [86, 94];
+// The positions of fields in that header.
+const LENGTH_FIELD: Range<usize> = 0..4;
+const VERSION_FIELD: Range<usize> = 4..8;
+const PACKET_SIZE_FIELD: Range<usize> = 8..12;
+/// Offset of the variable-length data in TDS 7.1.
+const DATA_OFFSET_71: usize = 86;
+/// The same in TDS 7.2 or later.
+const DATA_OFFSET_72: usize = 94;
+const DEFAULT_PACKET_SIZE: u32 = 4_096;
+/// Each byte of a password has its halves swapped and is then XORed with this.
+const PASSWORD_MASK: u8 = 0xa5;
+/// The most significant byte of each `TDSVersion` before 7.2.
+const OLD_VERSION_PREFIXES: [u32; 3] = [0x07, 0x70, 0x71];
 /// Maximum length of a string that servers accept, in UTF-16 code units.
 const MAX_STRING_LEN: usize = 128;
 
@@ -30,6 +41,8 @@ const DATABASE: usize = 8;
 const SSPI: usize = 9;
 const NEW_PASSWORD: usize = 11;
 const FIELD_COUNT: usize = 12;
+/// TDS 7.1 lacks the new password.
+const FIELD_COUNT_71: usize = NEW_PASSWORD;
 const CLIENT_ID_INDEX: usize = SSPI;
 
 /// The bit of `OptionFlags2` that requests integrated (Kerberos or NTLM) authentication.
@@ -76,19 +89,23 @@ impl Login7 {
         let mut header: [u8; HEADER_LEN] = reader.read_array()?;
         let body = body.get(..ByteReader(&header).read_u32_le()?)?;
         // The length is recomputed when the message is encoded.
-        header[..4].fill(0);
+        header[LENGTH_FIELD].fill(0);
 
         // The first field's offset reveals the size of the offset table.
         let is_tds72 = match ByteReader(reader.0).read_u16_le()? {
-            offset if offset >= DATA_OFFSETS[1] => true,
-            offset if offset >= DATA_OFFSETS[0] => false,
+            offset if offset >= DATA_OFFSET_72 => true,
+            offset if offset >= DATA_OFFSET_71 => false,
             _ => return None,
         };
 
         let mut fields = [const { Bytes::new() }; FIELD_COUNT];
         let mut client_id = [0; 6];
         let mut total_len = 0;
-        let field_count = if is_tds72 { FIELD_COUNT } else { NEW_PASSWORD };
+        let field_count = if is_tds72 {
+            FIELD_COUNT
+        } else {
+            FIELD_COUNT_71
+        };
         let has_extension = is_tds72 && header[OPTION_FLAGS_3] & HAS_EXTENSION != 0;
         for (index, field) in fields.iter_mut().enumerate().take(field_count) {
             if index == CLIENT_ID_INDEX {
@@ -112,10 +129,7 @@ impl Login7 {
             return None;
         }
 
-        fields[PASSWORD] = fields[PASSWORD]
-            .iter()
-            .map(|byte| (byte ^ 0xa5).rotate_left(4))
-            .collect();
+        fields[PASSWORD] = fields[PASSWORD].iter().copied().map(deobfuscate).collect();
 
         let mut features = Bytes::new();
         if has_extension {
@@ -136,8 +150,8 @@ impl Login7 {
     /// Creates a TDS 7.4 login with this application name and no credentials.
     pub(super) fn new(application: &str) -> Self {
         let mut header = [0; HEADER_LEN];
-        header[4..8].copy_from_slice(&VERSION_74.to_le_bytes());
-        header[8..12].copy_from_slice(&4_096_u32.to_le_bytes());
+        header[VERSION_FIELD].copy_from_slice(&VERSION_74.to_le_bytes());
+        header[PACKET_SIZE_FIELD].copy_from_slice(&DEFAULT_PACKET_SIZE.to_le_bytes());
         let mut fields = [const { Bytes::new() }; FIELD_COUNT];
         fields[APP_NAME] = encode_utf16(application).into();
         Self {
@@ -150,36 +164,35 @@ impl Login7 {
     }
 
     pub(super) fn to_body(&self) -> Vec<u8> {
-        let mut offset = DATA_OFFSETS[usize::from(self.is_tds72)];
+        let (data_offset, field_count) = if self.is_tds72 {
+            (DATA_OFFSET_72, FIELD_COUNT)
+        } else {
+            (DATA_OFFSET_71, FIELD_COUNT_71)
+        };
         let mut encoded = self.header.to_vec();
         let mut data = Vec::new();
         let mut extension = None;
 
-        for (number, field) in self.fields.iter().enumerate() {
-            if number == CLIENT_ID_INDEX {
+        for (index, field) in self.fields.iter().enumerate().take(field_count) {
+            if index == CLIENT_ID_INDEX {
                 encoded.extend(self.client_id);
             }
-            if number == NEW_PASSWORD && !self.is_tds72 {
-                break;
-            }
 
-            encoded.extend(encode_u16(offset));
-            if number == EXTENSION && !self.features.is_empty() {
+            encoded.extend(encode_u16(data_offset + data.len()));
+            if index == EXTENSION && !self.features.is_empty() {
                 encoded.extend(encode_u16(4));
                 // The offset of the feature extensions, which is filled in below.
                 extension = Some(data.len());
                 data.extend([0; 4]);
-                offset += 4;
                 continue;
             }
 
             encoded.extend(encode_u16(field.len() / 2));
-            if number == PASSWORD {
-                data.extend(field.iter().map(|byte| byte.rotate_left(4) ^ 0xa5));
+            if index == PASSWORD {
+                data.extend(field.iter().copied().map(obfuscate));
             } else {
                 data.extend_from_slice(field);
             }
-            offset += field.len();
         }
 
         if self.is_tds72 {
@@ -187,12 +200,13 @@ impl Login7 {
         }
 
         if let Some(position) = extension {
-            data[position..position + 4].copy_from_slice(&encode_u32(offset));
+            let features_offset = encode_u32(data_offset + data.len());
+            data[position..position + 4].copy_from_slice(&features_offset);
         }
         data.extend_from_slice(&self.features);
 
         let length = encode_u32(encoded.len() + data.len());
-        encoded[..4].copy_from_slice(&length);
+        encoded[LENGTH_FIELD].copy_from_slice(&length);
         [encoded, data].concat()
     }
 
@@ -220,7 +234,7 @@ impl Login7 {
     /// field may be long enough to overflow the 16-bit offsets. A server that misread the offsets
     /// could quote the password in an error.
     pub(super) fn is_safe_for_site_password(&self) -> bool {
-        let is_old_version = matches!(self.version() >> 24, 0x07 | 0x70 | 0x71);
+        let is_old_version = OLD_VERSION_PREFIXES.contains(&(self.version() >> 24));
         let has_newer_flags = self.header[OPTION_FLAGS_3] & (CHANGES_PASSWORD | HAS_EXTENSION) != 0;
         self.auth_method() == ClientAuthMethod::Password
             && (self.is_tds72 || (is_old_version && !has_newer_flags))
@@ -256,16 +270,13 @@ impl Login7 {
     }
 
     pub(super) fn version(&self) -> u32 {
-        u32::from_le_bytes([
-            self.header[4],
-            self.header[5],
-            self.header[6],
-            self.header[7],
-        ])
+        let mut version = [0; 4];
+        version.copy_from_slice(&self.header[VERSION_FIELD]);
+        u32::from_le_bytes(version)
     }
 
     pub(super) fn set_version(&mut self, version: u32) {
-        self.header[4..8].copy_from_slice(&version.to_le_bytes());
+        self.header[VERSION_FIELD].copy_from_slice(&version.to_le_bytes());
     }
 
     /// Sets the site's credentials, the server name and the default database, and appends the
@@ -274,7 +285,9 @@ impl Login7 {
         self.fields[USER] = encode_utf16(account.user).into();
         self.fields[PASSWORD] = encode_utf16(password).into();
         self.fields[SERVER] = encode_utf16(server).into();
-        if let (true, Some(database)) = (self.fields[DATABASE].is_empty(), account.database) {
+        if self.fields[DATABASE].is_empty()
+            && let Some(database) = account.database
+        {
             self.fields[DATABASE] = encode_utf16(database).into();
         }
         if !account.caller.is_empty() {
@@ -306,6 +319,14 @@ fn format_application_name(application: &str, caller: &str) -> String {
         name.push(character);
     }
     name + &suffix
+}
+
+const fn obfuscate(byte: u8) -> u8 {
+    byte.rotate_left(4) ^ PASSWORD_MASK
+}
+
+const fn deobfuscate(byte: u8) -> u8 {
+    (byte ^ PASSWORD_MASK).rotate_left(4)
 }
 
 /// Encodes an offset or a length in little-endian order, saturating at the maximum.

@@ -8,14 +8,31 @@ use crate::{
 };
 
 const ENVCHANGE: u8 = 0xe3;
-const ERROR: u8 = 0xaa;
+pub(super) const ERROR: u8 = 0xaa;
 const INFO: u8 = 0xab;
 const LOGINACK: u8 = 0xad;
 const FEATUREEXTACK: u8 = 0xae;
 const SESSIONSTATE: u8 = 0xe4;
-const DONE: u8 = 0xfd;
+pub(super) const DONE: u8 = 0xfd;
 /// The `ENVCHANGE` types for routing and enhanced routing.
 const ROUTING_TYPES: [u8; 2] = [20, 21];
+// The length of a `DONE` token after its type, in TDS 7.1 and in later versions.
+const DONE_LEN_71: usize = 8;
+const DONE_LEN_72: usize = 12;
+
+/// The error number for a wrong user or password.
+pub(super) const LOGIN_FAILED: u32 = 18_456;
+/// The error numbers for a login that fails for a reason other than the password.
+const ACCOUNT_ERRORS: [u32; 8] = [
+    18_452, // Only Windows authentication is allowed.
+    18_470, // The account is disabled.
+    18_486, // The account is locked.
+    18_487, // The password has expired.
+    18_488, // The password must be changed.
+    17_892, // A logon trigger failed.
+    40_615, // A firewall rule denies this address.
+    40_914, // A virtual network rule denies this address.
+];
 
 /// The relevant contents of a login response.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -51,7 +68,7 @@ impl LoginResponse {
         while let Some(token) = reader.read_u8() {
             match token {
                 DONE => {
-                    reader.read_bytes(if is_tds72 { 12 } else { 8 })?;
+                    reader.read_bytes(if is_tds72 { DONE_LEN_72 } else { DONE_LEN_71 })?;
                     continue;
                 }
                 SESSIONSTATE => {
@@ -78,14 +95,13 @@ impl LoginResponse {
                     let message = token_reader.read_utf16_string()?;
                     response.error = Some(ErrorToken { number, message });
                 }
-                ENVCHANGE
-                    if token_reader
-                        .read_u8()
-                        .is_some_and(|kind| ROUTING_TYPES.contains(&kind)) =>
-                {
-                    response.redirect = Some(Redirect::parse(token_reader)?);
+                ENVCHANGE => {
+                    let kind = token_reader.read_u8();
+                    if kind.is_some_and(|kind| ROUTING_TYPES.contains(&kind)) {
+                        response.redirect = Some(Redirect::parse(token_reader)?);
+                    }
                 }
-                ENVCHANGE | ERROR | INFO => {}
+                ERROR | INFO => {}
                 // For example an SSPI token, which a password login never causes.
                 _ => return None,
             }
@@ -117,13 +133,8 @@ impl Redirect {
 
 pub(super) fn to_server_error(token: ErrorToken, message: TdsMessage) -> ServerError {
     let cause = match token.number {
-        18_456 => ErrorCause::Password,
-        // Only Windows authentication is allowed, the account is disabled or locked, the password
-        // has expired or must be changed, a logon trigger failed, or a firewall rule denies this
-        // address.
-        18_452 | 18_470 | 18_486 | 18_487 | 18_488 | 17_892 | 40_615 | 40_914 => {
-            ErrorCause::Account
-        }
+        LOGIN_FAILED => ErrorCause::Password,
+        number if ACCOUNT_ERRORS.contains(&number) => ErrorCause::Account,
         _ => ErrorCause::Other,
     };
     let code = token.number.to_string();

@@ -31,7 +31,7 @@ const MAX_TABLE_SIZE: usize = 1 << 20;
 const IO_TIMEOUT: Duration = Duration::from_secs(8);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-pub(super) fn unix_seconds() -> u64 {
+pub(crate) fn unix_seconds() -> u64 {
     SystemTime::UNIX_EPOCH
         .elapsed()
         .unwrap_or_default()

@@ -1,5 +1,7 @@
 //! S3 error responses, with the error codes that clients expect.
 
+use std::fmt::Display;
+
 use dav_server::fs::FsError;
 use hyper::StatusCode;
 use thiserror::Error;
@@ -16,6 +18,12 @@ pub(super) struct S3Error {
 }
 
 impl S3Error {
+    // The codes that callers match on.
+    pub(super) const INVALID_PART: &str = "InvalidPart";
+    pub(super) const NO_SUCH_KEY: &str = "NoSuchKey";
+    pub(super) const NO_SUCH_UPLOAD: &str = "NoSuchUpload";
+    pub(super) const PRECONDITION_FAILED: &str = "PreconditionFailed";
+
     pub(super) fn new(status: StatusCode, code: &'static str, message: impl Into<String>) -> Self {
         Self {
             status,
@@ -36,10 +44,15 @@ impl S3Error {
         Self::new(StatusCode::NOT_IMPLEMENTED, "NotImplemented", message)
     }
 
+    /// Rejects the header, query parameter or XML element `name`.
+    pub(super) fn unsupported(name: impl Display) -> Self {
+        Self::not_implemented(format!("`{name}` is not supported"))
+    }
+
     pub(super) fn no_such_key() -> Self {
         Self::new(
             StatusCode::NOT_FOUND,
-            "NoSuchKey",
+            Self::NO_SUCH_KEY,
             "the specified key does not exist",
         )
     }
@@ -55,7 +68,7 @@ impl S3Error {
         let message = "at least one of the specified pre-conditions failed";
         Self::new(
             StatusCode::PRECONDITION_FAILED,
-            "PreconditionFailed",
+            Self::PRECONDITION_FAILED,
             message,
         )
     }
@@ -67,7 +80,7 @@ impl S3Error {
 
     pub(super) fn no_such_upload() -> Self {
         let message = "multipart upload not found; it may have been completed or aborted, or it may have expired after 24 hours of inactivity";
-        Self::new(StatusCode::NOT_FOUND, "NoSuchUpload", message)
+        Self::new(StatusCode::NOT_FOUND, Self::NO_SUCH_UPLOAD, message)
     }
 }
 

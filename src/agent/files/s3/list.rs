@@ -4,7 +4,7 @@
 //! before `dir.txt`, which sorts before `dir/x`. A directory is therefore sorted by its name with a
 //! trailing slash.
 
-use std::{collections::BinaryHeap, io, path::Path, time::Instant};
+use std::{collections::BinaryHeap, io, ops::ControlFlow, path::Path, time::Instant};
 
 use cap_std::fs::{Dir, DirEntry, FileType};
 use tokio_util::sync::CancellationToken;
@@ -38,10 +38,28 @@ pub(super) struct ListQuery {
 /// One page of a listing.
 #[derive(Debug, Default)]
 pub(super) struct ListPage {
-    /// The keys in order. Common prefixes have no metadata.
-    pub(super) entries: Vec<(String, Option<FileInfo>)>,
+    /// In key order.
+    pub(super) entries: Vec<ListEntry>,
     /// Whether more keys follow.
     pub(super) is_truncated: bool,
+}
+
+#[derive(Debug)]
+pub(super) enum ListEntry {
+    Object {
+        key: String,
+        info: FileInfo,
+    },
+    /// A subdirectory in a listing with a delimiter.
+    CommonPrefix(String),
+}
+
+impl ListEntry {
+    pub(super) fn key(&self) -> &str {
+        match self {
+            Self::Object { key, .. } | Self::CommonPrefix(key) => key,
+        }
+    }
 }
 
 /// Lists one page. Fails if any entry is unreadable, because sync clients delete their copy of
@@ -73,7 +91,8 @@ pub(super) fn list_page(
     if let Some(opened) = ignore_not_found(opened, base)?
         && query.max > 0
     {
-        walker.visit_dir(&opened, base)?;
+        // The page itself records whether it is full.
+        let _ = walker.visit_dir(&opened, base)?;
     }
     Ok(walker.page)
 }
@@ -120,8 +139,8 @@ struct DirWalker<'a> {
 }
 
 impl DirWalker<'_> {
-    /// Adds a directory's keys to the page. Returns whether the page is full.
-    fn visit_dir(&mut self, dir: &Dir, base: &str) -> Result<bool, S3Error> {
+    /// Adds a directory's keys to the page. Breaks if the page is full.
+    fn visit_dir(&mut self, dir: &Dir, base: &str) -> Result<ControlFlow<()>, S3Error> {
         let ListQuery { prefix, after, .. } = self.query;
         // The first name that can match. If `after` is in a subdirectory, that is its name.
         let start = prefix.max(after).as_str();
@@ -132,11 +151,11 @@ impl DirWalker<'_> {
                 .unwrap_or_default()
                 .to_owned(),
             None if start < base => String::new(),
-            None => return Ok(false),
+            None => return Ok(ControlFlow::Continue(())),
         };
 
         let Some(metadata) = ignore_not_found(dir.dir_metadata(), base)? else {
-            return Ok(false);
+            return Ok(ControlFlow::Continue(()));
         };
         let info = FileInfo::from_metadata(&metadata);
 
@@ -147,18 +166,24 @@ impl DirWalker<'_> {
             let has_marker = from.is_empty()
                 && base > after.as_str()
                 && (names.is_empty() || !directories::is_implicit(dir, Path::new(".")));
-            if has_marker && !self.add_entry(base.to_owned(), Some(info.clone())) {
-                return Ok(true);
+            if has_marker {
+                let marker = ListEntry::Object {
+                    key: base.to_owned(),
+                    info: info.clone(),
+                };
+                if self.add_entry(marker).is_break() {
+                    return Ok(ControlFlow::Break(()));
+                }
             }
 
             let is_last_batch = names.len() < NAME_BATCH_SIZE;
             for name in names {
                 let key = format!("{base}{name}");
                 if !key.starts_with(prefix) {
-                    return Ok(false);
+                    return Ok(ControlFlow::Continue(()));
                 }
-                if self.can_match_query(&key) && self.visit_entry(dir, &name, key)? {
-                    return Ok(true);
+                if self.can_match_query(&key) && self.visit_entry(dir, &name, key)?.is_break() {
+                    return Ok(ControlFlow::Break(()));
                 }
 
                 // The least string that is greater than the name.
@@ -166,35 +191,43 @@ impl DirWalker<'_> {
             }
 
             if is_last_batch {
-                return Ok(false);
+                return Ok(ControlFlow::Continue(()));
             }
         }
     }
 
-    /// Adds the keys of the entry `name` in `dir` to the page. Returns whether the page is full.
-    fn visit_entry(&mut self, dir: &Dir, name: &str, key: String) -> Result<bool, S3Error> {
+    /// Adds the keys of the entry `name` in `dir` to the page. Breaks if the page is full.
+    fn visit_entry(
+        &mut self,
+        dir: &Dir,
+        name: &str,
+        key: String,
+    ) -> Result<ControlFlow<()>, S3Error> {
         match name.strip_suffix('/') {
-            Some(_) if self.query.use_delimiter => Ok(!self.add_entry(key, None)),
+            Some(_) if self.query.use_delimiter => Ok(self.add_entry(ListEntry::CommonPrefix(key))),
             Some(folder) => match ignore_not_found(dir.open_dir(folder), &key)? {
                 Some(inner) => self.visit_dir(&inner, &key),
-                None => Ok(false),
+                None => Ok(ControlFlow::Continue(())),
             },
             None => match ignore_not_found(dir.symlink_metadata(name), &key)? {
                 Some(metadata) if metadata.is_file() => {
-                    Ok(!self.add_entry(key, Some(FileInfo::from_metadata(&metadata))))
+                    let info = FileInfo::from_metadata(&metadata);
+                    Ok(self.add_entry(ListEntry::Object { key, info }))
                 }
-                _ => Ok(false),
+                _ => Ok(ControlFlow::Continue(())),
             },
         }
     }
 
-    /// Adds an entry to the page. Returns `false` if it does not fit.
-    fn add_entry(&mut self, key: String, info: Option<FileInfo>) -> bool {
-        self.page.is_truncated = self.page.entries.len() == self.query.max;
-        if !self.page.is_truncated {
-            self.page.entries.push((key, info));
+    /// Adds an entry to the page. Breaks if it does not fit.
+    fn add_entry(&mut self, entry: ListEntry) -> ControlFlow<()> {
+        if self.page.entries.len() == self.query.max {
+            self.page.is_truncated = true;
+            return ControlFlow::Break(());
         }
-        !self.page.is_truncated
+
+        self.page.entries.push(entry);
+        ControlFlow::Continue(())
     }
 
     fn read_name_batch(
@@ -269,9 +302,9 @@ impl DirWalker<'_> {
             use_delimiter,
             ..
         } = self.query;
-        let contains_marker =
+        let contains_start =
             key.ends_with('/') && after.starts_with(key) && !(*use_delimiter && after == key);
-        (key > after.as_str() || contains_marker) && key.len() <= MAX_KEY_LEN
+        (key > after.as_str() || contains_start) && key.len() <= MAX_KEY_LEN
     }
 }
 
@@ -307,7 +340,7 @@ mod tests {
         loop {
             let page = list_page(dir, &cache, &query).unwrap();
             assert!(page.entries.len() <= max);
-            keys.extend(page.entries.into_iter().map(|(key, _)| key));
+            keys.extend(page.entries.iter().map(|entry| entry.key().to_owned()));
             if !page.is_truncated {
                 return keys;
             }
@@ -404,7 +437,7 @@ mod tests {
         assert!(is_cached);
         fs::write(folder.path().join("0001.new"), "").unwrap();
         let page = list_page(&dir, &cache, &query).unwrap();
-        assert_eq!(page.entries[1].0, "0001.new");
+        assert_eq!(page.entries[1].key(), "0001.new");
         let keys = collect_keys(&dir, &ListQuery::default(), 2 * NAME_BATCH_SIZE);
         assert!(keys.len() == NAME_BATCH_SIZE + 11 && keys.is_sorted());
     }

@@ -19,10 +19,7 @@ use std::{
 };
 
 use cap_std::fs::{Dir, Metadata, OpenOptions};
-use hyper::{
-    StatusCode,
-    header::{self, HeaderValue},
-};
+use hyper::{StatusCode, header};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -34,7 +31,7 @@ use super::{
     metadata::{ObjectMetadata, etag_of, quoted_etag},
     objects::{self, Preconditions, write_body},
     request_body::S3Body,
-    respond_with_keepalive, run_blocking,
+    respond_with_keepalive, run_blocking, set_header,
     xml::{self, XmlWriter},
     xml_response,
 };
@@ -51,6 +48,46 @@ const MAX_PARTS: u32 = 10_000;
 struct UploadManifest {
     key: String,
     metadata: ObjectMetadata,
+}
+
+/// One version of a part. The ETag is included in the part's file name, so an upload cannot be
+/// completed with a different version.
+#[derive(Debug)]
+struct PartId {
+    number: u32,
+    /// Without quotes.
+    etag: String,
+}
+
+impl PartId {
+    fn from_file_name(name: &str) -> Option<Self> {
+        let (number, etag) = name.split_once('-')?;
+        Some(Self {
+            number: number.parse().ok()?,
+            etag: etag.to_owned(),
+        })
+    }
+
+    fn file_name(&self) -> String {
+        format!("{:05}-{}", self.number, self.etag)
+    }
+
+    fn quoted_etag(&self) -> String {
+        format!("\"{}\"", self.etag)
+    }
+}
+
+/// A part that is being written.
+struct NewPart {
+    id: PartId,
+    file: std::fs::File,
+    temp_file: TempFile,
+}
+
+/// A part that has been uploaded.
+struct StoredPart {
+    id: PartId,
+    metadata: Metadata,
 }
 
 /// Returns the directory of the upload with this ID.
@@ -113,13 +150,12 @@ pub(super) async fn create_upload(fs: &FolderFs, request: &S3Request) -> S3Resul
     ))
 }
 
-/// Creates the temporary file for a part. The part's ETag is included in its file name, so an
-/// upload cannot be completed with a different version of the part.
+/// Creates the temporary file for a part.
 async fn create_part_file(
     fs: &FolderFs,
     request: &S3Request,
     id: &str,
-) -> Result<(std::fs::File, TempFile, HeaderValue), S3Error> {
+) -> Result<NewPart, S3Error> {
     request.allow_only_parameters(&["uploadId", "partNumber"])?;
     fs.check_writable()?;
 
@@ -133,7 +169,8 @@ async fn create_part_file(
     };
 
     let etag = format!("{:016x}-{number}", rand::random::<u64>());
-    let path = upload_dir(id)?.join(format!("{number:05}-{etag}"));
+    let part = PartId { number, etag };
+    let path = upload_dir(id)?.join(part.file_name());
 
     let dir = fs.dir.clone();
     let id = id.to_owned();
@@ -142,12 +179,13 @@ async fn create_part_file(
         UploadManifest::read(&dir, &id, &key)?;
         Ok(TempFile::create(dir, &path)?)
     });
-    let (file, part) = created.await?;
+    let (file, temp_file) = created.await?;
 
-    let etag = format!("\"{etag}\"")
-        .parse()
-        .map_err(|_| S3Error::no_such_upload())?;
-    Ok((file, part, etag))
+    Ok(NewPart {
+        id: part,
+        file,
+        temp_file,
+    })
 }
 
 pub(super) async fn upload_part(
@@ -156,27 +194,38 @@ pub(super) async fn upload_part(
     id: &str,
     body: S3Body,
 ) -> S3Result {
-    let (file, part, etag) = create_part_file(fs, request, id).await?;
+    let NewPart {
+        id: part,
+        file,
+        temp_file,
+    } = create_part_file(fs, request, id).await?;
     let mut response = empty_response(StatusCode::OK);
     *response.headers_mut() = write_body(fs, file, body).await?;
-    run_blocking(move || Ok(part.persist()?)).await?;
-    response.headers_mut().insert(header::ETAG, etag);
+    run_blocking(move || Ok(temp_file.persist()?)).await?;
+
+    set_header(&mut response, header::ETAG, &part.quoted_etag());
     Ok(response)
 }
 
 #[allow(clippy::disallowed_methods, reason = "runs off the runtime")]
 pub(super) async fn upload_part_copy(fs: &FolderFs, request: &S3Request, id: &str) -> S3Result {
     let source = objects::parse_copy_source(request)?;
-    let range = match request.header("x-amz-copy-source-range") {
-        Some(text) => parse_byte_range(text).ok_or_else(|| {
-            S3Error::invalid_argument(
-                "x-amz-copy-source-range must have the form `bytes=FIRST-LAST`",
-            )
-        })?,
-        None => 0..u64::MAX,
-    };
+    let range = request
+        .header("x-amz-copy-source-range")
+        .map(|text| {
+            parse_byte_range(text).ok_or_else(|| {
+                S3Error::invalid_argument(
+                    "x-amz-copy-source-range must have the form `bytes=FIRST-LAST`",
+                )
+            })
+        })
+        .transpose()?;
 
-    let (mut file, part, etag) = create_part_file(fs, request, id).await?;
+    let NewPart {
+        id: part,
+        mut file,
+        temp_file,
+    } = create_part_file(fs, request, id).await?;
     let dir = fs.dir.clone();
     let limits = fs.limits;
     let headers = request.headers.clone();
@@ -186,21 +235,19 @@ pub(super) async fn upload_part_copy(fs: &FolderFs, request: &S3Request, id: &st
             &unicode_names::match_unicode_form_on_disk(&dir, &source.path),
             &headers,
         )?;
-        from.seek(SeekFrom::Start(range.start))?;
-        let length = from
-            .metadata()?
-            .len()
-            .min(range.end)
-            .saturating_sub(range.start);
+        let start = range.as_ref().map_or(0, |range| range.start);
+        from.seek(SeekFrom::Start(start))?;
+        let size = from.metadata()?.len();
+        let end = range.map_or(size, |range| range.end.min(size));
+        let length = end.saturating_sub(start);
 
         limits.check_write(&dir, length)?;
         io::copy(&mut from.take(length), &mut file)?;
         file.sync_all()?;
-        part.persist()?;
+        temp_file.persist()?;
 
         let modified = xml::format_timestamp(Some(std::time::SystemTime::now()));
-        let result = XmlWriter::new("CopyPartResult")
-            .with_element("ETag", etag.to_str().unwrap_or_default());
+        let result = XmlWriter::new("CopyPartResult").with_element("ETag", part.quoted_etag());
         Ok(result.with_element("LastModified", modified).finish())
     });
     respond_with_keepalive(fs, copied).await
@@ -235,14 +282,19 @@ pub(super) async fn complete_upload(
         let is_etag = etag
             .bytes()
             .all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
-        is_etag.then(|| (number, format!("{number:05}-{etag}")))
+        is_etag.then(|| PartId {
+            number,
+            etag: etag.to_owned(),
+        })
     });
-    let parts: Option<Vec<(u32, String)>> = parsed.collect();
-    let parts = parts.filter(|parts| !parts.is_empty()).ok_or_else(|| {
-        let message = "each part must have a valid PartNumber and ETag";
-        S3Error::bad_request("InvalidPart", message)
-    })?;
-    if !parts.is_sorted_by(|(number, _), (next, _)| number < next) {
+    let parts = match parsed.collect::<Option<Vec<_>>>() {
+        Some(parts) if !parts.is_empty() => parts,
+        _ => {
+            let message = "each part must have a valid PartNumber and ETag";
+            return Err(S3Error::bad_request(S3Error::INVALID_PART, message));
+        }
+    };
+    if !parts.is_sorted_by(|part, next| part.number < next.number) {
         let message = "parts must be listed in ascending order of part number";
         return Err(S3Error::bad_request("InvalidPartOrder", message));
     }
@@ -252,7 +304,12 @@ pub(super) async fn complete_upload(
         let fs = owned_fs;
         let etag = match assemble_parts(&fs, &request.key, &id, parts, conditions).await {
             // A client that lost the response retries, by which time the parts are gone.
-            Err(error) if matches!(error.code, "NoSuchUpload" | "InvalidPart" | "NoSuchKey") => {
+            Err(error)
+                if matches!(
+                    error.code,
+                    S3Error::NO_SUCH_UPLOAD | S3Error::INVALID_PART | S3Error::NO_SUCH_KEY
+                ) =>
+            {
                 etag_if_already_completed(&fs, &request.key, &id)
                     .await?
                     .ok_or(error)?
@@ -298,7 +355,7 @@ async fn assemble_parts(
     fs: &FolderFs,
     key: &str,
     id: &str,
-    parts: Vec<(u32, String)>,
+    parts: Vec<PartId>,
     conditions: Preconditions,
 ) -> Result<String, S3Error> {
     let dir = fs.dir.clone();
@@ -312,7 +369,7 @@ async fn assemble_parts(
         run_blocking(move || UploadManifest::read(&dir, &id, &key)).await?
     };
 
-    let (mut file, part) = objects::create_upload_temp_file(fs, key, &conditions).await?;
+    let (mut file, temp_file) = objects::create_upload_temp_file(fs, key, &conditions).await?;
     let mut metadata = upload.metadata;
     id.clone_into(&mut metadata.upload);
 
@@ -320,27 +377,28 @@ async fn assemble_parts(
     run_blocking(move || {
         let files = parts
             .iter()
-            .filter_map(|(_, name)| dir.metadata(path.join(name)).ok());
+            .filter_map(|part| dir.metadata(path.join(part.file_name())).ok());
         fs.limits
             .check_write(&dir, files.map(|file| file.len()).sum())?;
 
-        for (number, name) in &parts {
-            let from = dir
-                .open(path.join(name))
-                .map_err(|error| match error.kind() {
-                    io::ErrorKind::NotFound => {
-                        let message =
-                            format!("part {number} was not found or its ETag does not match");
-                        S3Error::bad_request("InvalidPart", message)
-                    }
-                    _ => error.into(),
-                })?;
+        for part in &parts {
+            let from =
+                dir.open(path.join(part.file_name()))
+                    .map_err(|error| match error.kind() {
+                        io::ErrorKind::NotFound => {
+                            let number = part.number;
+                            let message =
+                                format!("part {number} was not found or its ETag does not match");
+                            S3Error::bad_request(S3Error::INVALID_PART, message)
+                        }
+                        _ => error.into(),
+                    })?;
             // This copies within the kernel, and shares extents if the file system supports it.
             io::copy(&mut from.into_std(), &mut file)?;
         }
 
         file.sync_all()?;
-        let info = objects::commit_upload(&fs, part, metadata, &conditions)?;
+        let info = objects::commit_upload(&fs, temp_file, metadata, &conditions)?;
 
         // Windows cannot remove an open file.
         drop(upload_lock);
@@ -421,14 +479,14 @@ pub(super) async fn list_parts(fs: &FolderFs, request: &S3Request, id: &str) -> 
         result.add_element("NextPartNumberMarker", last);
     }
 
-    for (number, (etag, info)) in rest.take(max) {
+    for (number, StoredPart { id, metadata }) in rest.take(max) {
         result.add_nested("Part", |part| {
             part.add_element("PartNumber", number);
-            part.add_element("ETag", format!("\"{etag}\""));
-            part.add_element("Size", info.len());
+            part.add_element("ETag", id.quoted_etag());
+            part.add_element("Size", metadata.len());
             part.add_element(
                 "LastModified",
-                xml::format_timestamp(FileInfo::from_metadata(info).modified),
+                xml::format_timestamp(FileInfo::from_metadata(metadata).modified),
             );
         });
     }
@@ -436,27 +494,25 @@ pub(super) async fn list_parts(fs: &FolderFs, request: &S3Request, id: &str) -> 
     Ok(xml_response(result.finish()))
 }
 
-/// Returns the ETag and metadata of each part that has been uploaded, by part number.
-fn read_parts(dir: &Dir, id: &str) -> Result<BTreeMap<u32, (String, Metadata)>, S3Error> {
-    let mut parts = BTreeMap::<u32, (String, Metadata)>::new();
-    for entry in dir.read_dir(upload_dir(id)?)? {
+/// Returns the parts that have been uploaded, by part number.
+fn read_parts(dir: &Dir, upload_id: &str) -> Result<BTreeMap<u32, StoredPart>, S3Error> {
+    let mut parts = BTreeMap::<u32, StoredPart>::new();
+    for entry in dir.read_dir(upload_dir(upload_id)?)? {
         let entry = entry?;
-        let name = entry.file_name().to_string_lossy().into_owned();
-        let Some((number, etag)) = name.split_once('-') else {
+        let Some(id) = PartId::from_file_name(&entry.file_name().to_string_lossy()) else {
             continue;
         };
-        let Ok(number) = number.parse::<u32>() else {
+        let Ok(metadata) = entry.metadata() else {
             continue;
         };
-        let Ok(info) = entry.metadata() else { continue };
 
         // If a part was uploaded twice, list the newer one.
-        if let Some((_, listed)) = parts.get(&number)
-            && listed.modified().ok() > info.modified().ok()
+        if let Some(listed) = parts.get(&id.number)
+            && listed.metadata.modified().ok() > metadata.modified().ok()
         {
             continue;
         }
-        parts.insert(number, (etag.to_owned(), info));
+        parts.insert(id.number, StoredPart { id, metadata });
     }
     Ok(parts)
 }

@@ -134,16 +134,16 @@ impl SortedNames {
 }
 
 fn has_precise_timestamps(info: &FileInfo) -> bool {
-    let (_, _, changed_ns) = info.revision;
     let modified = info
         .modified
         .and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
-    changed_ns != 0 || modified.is_some_and(|time| time.subsec_nanos() != 0)
+    info.revision.changed_ns != 0 || modified.is_some_and(|time| time.subsec_nanos() != 0)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::file_info::FileRevision;
 
     struct FakeDir {
         cache: NameCache,
@@ -162,7 +162,11 @@ mod tests {
                     length: 0,
                     modified: None,
                     is_dir: true,
-                    revision: (1, 1, changed_ns),
+                    revision: FileRevision {
+                        inode: 1,
+                        changed_s: 1,
+                        changed_ns,
+                    },
                 },
                 now: Instant::now(),
                 scans: 0,
@@ -218,7 +222,7 @@ mod tests {
             dir.read(0, Duration::ZERO);
             dir.read(1_000, delay_before);
             dir.names.push("new".to_owned());
-            dir.info.revision.2 = new_changed_ns;
+            dir.info.revision.changed_ns = new_changed_ns;
             dir.read(start, delay_after);
             dir.read(2_000, settle);
         }

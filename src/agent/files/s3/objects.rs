@@ -410,9 +410,7 @@ pub(super) fn open_copy_source(
         .filter(|(name, _)| name.as_str().starts_with(CONDITION_PREFIX))
     {
         if name != "x-amz-copy-source-if-match" {
-            return Err(S3Error::not_implemented(format!(
-                "`{name}` is not supported"
-            )));
+            return Err(S3Error::unsupported(name));
         }
         let if_match = Some(etag_text(value));
         Preconditions {
@@ -554,9 +552,7 @@ pub(super) async fn delete_objects(fs: &FolderFs, body: S3Body) -> S3Result {
                     .is_some_and(|value| !["", "null"].contains(&value.as_str()))
             });
         let deleted = match unsupported {
-            Some(name) => Err(S3Error::not_implemented(format!(
-                "`{name}` is not supported"
-            ))),
+            Some(name) => Err(S3Error::unsupported(name)),
             None => delete_object(fs, key, file.get("ETag").cloned()).await,
         };
 

@@ -49,18 +49,36 @@ enum MaintenanceTask {
     RemoveNode(AgentId),
 }
 
-/// Returns the most urgent maintenance task.
-///
-/// `level` is the highest feature level that all members support. `caught_up` lists the learners
-/// that are ready for promotion, `dead` the voters that have been down long enough to be demoted,
-/// and `live` counts the voters that are not down.
+/// What the leader has observed about the other members in one round.
+#[derive(Debug, Clone, Copy, Default)]
+struct Observations<'a> {
+    /// The learners that are ready for promotion.
+    caught_up: &'a [AgentId],
+    /// The voters that no member can reach.
+    down: &'a [AgentId],
+    /// The voters that have been down long enough to be demoted.
+    dead: &'a [AgentId],
+}
+
+impl Observations<'_> {
+    /// Counts the voters that are not down. A voter that has only just failed is not dead yet, but
+    /// cannot help to form a quorum either.
+    fn count_live_voters(self, membership: &RaftMembership) -> usize {
+        membership
+            .voters
+            .iter()
+            .filter(|voter| !self.down.contains(voter))
+            .count()
+    }
+}
+
+/// Returns the most urgent maintenance task. `level` is the highest feature level that all members
+/// support.
 fn next_maintenance_task(
     membership: &RaftMembership,
     state: &GroupState,
     level: FeatureLevel,
-    caught_up: &[AgentId],
-    dead: &[AgentId],
-    live: usize,
+    observed: Observations<'_>,
 ) -> Option<MaintenanceTask> {
     // A removed agent has no record either, but it needs its node removed, not a new record.
     let unrecorded = membership
@@ -75,7 +93,7 @@ fn next_maintenance_task(
         return Some(MaintenanceTask::RaiseFeatureLevel(level));
     }
 
-    if let Some(task) = next_voter_change(membership, state, caught_up, dead, live) {
+    if let Some(task) = next_voter_change(membership, state, observed) {
         return Some(task);
     }
 
@@ -87,22 +105,24 @@ fn next_maintenance_task(
     Some(MaintenanceTask::RemoveNode(*leaver))
 }
 
-/// Returns the promotion or demotion that is due, if any. The arguments are those of
-/// [`next_maintenance_task`].
+/// Returns the promotion or demotion that is due, if any.
 fn next_voter_change(
     membership: &RaftMembership,
     state: &GroupState,
-    caught_up: &[AgentId],
-    dead: &[AgentId],
-    live: usize,
+    observed: Observations<'_>,
 ) -> Option<MaintenanceTask> {
     let voters = &membership.voters;
-    let learner = caught_up.iter().copied().find(|agent| {
+    let learner = observed.caught_up.iter().copied().find(|agent| {
         !voters.contains(agent)
             && membership.nodes.contains_key(agent)
             && !state.departed.contains(agent)
     });
-    let dead_voter = dead.iter().copied().find(|agent| voters.contains(agent));
+    let dead_voter = observed
+        .dead
+        .iter()
+        .copied()
+        .find(|agent| voters.contains(agent));
+    let live = observed.count_live_voters(membership);
 
     match (learner, dead_voter) {
         (Some(learner), _) if voters.len() < MAX_VOTERS => Some(MaintenanceTask::Promote(learner)),
@@ -195,16 +215,16 @@ fn health_changes(
 /// Performs maintenance whenever this member is the leader, until the member stops.
 pub(crate) async fn run(member: Arc<LocalMember>) {
     let mut tick = shared_interval(member.timeouts.autopilot_interval);
-    let mut caught_up = ConditionTimer::default();
-    let mut dead = ConditionTimer::default();
+    let mut caught_up_timer = ConditionTimer::default();
+    let mut down_timer = ConditionTimer::default();
     let mut health_committed_at = Instant::now();
 
     while member.stop.run_until_cancelled(tick.tick()).await.is_some() {
         if !member.is_leader() {
             // The timers are not updated in the meantime. A stale start time would cause a
             // promotion or a demotion right after the next election.
-            caught_up = ConditionTimer::default();
-            dead = ConditionTimer::default();
+            caught_up_timer = ConditionTimer::default();
+            down_timer = ConditionTimer::default();
             continue;
         }
 
@@ -218,12 +238,21 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
         }
 
         let min_duration = promotion_delay(member.options.profile);
-        let caught_up =
-            caught_up.update_and_list_sustained(&caught_up_learners(&member), now, min_duration);
+        let caught_up = caught_up_timer.update_and_list_sustained(
+            &caught_up_learners(&member),
+            now,
+            min_duration,
+        );
         let down = down_voters(&member);
-        let dead = dead.update_and_list_sustained(&down, now, member.tuning.dead_voter_timeout);
+        let dead =
+            down_timer.update_and_list_sustained(&down, now, member.tuning.dead_voter_timeout);
 
-        if let Err(error) = run_next_task(&member, &caught_up, &dead, &down).await {
+        let observed = Observations {
+            caught_up: &caught_up,
+            down: &down,
+            dead: &dead,
+        };
+        if let Err(error) = run_next_task(&member, observed).await {
             tracing::debug!(error = %error, "group maintenance failed, retrying");
         }
     }
@@ -286,9 +315,7 @@ fn down_voters(member: &LocalMember) -> Vec<AgentId> {
 
 async fn run_next_task(
     member: &Arc<LocalMember>,
-    caught_up: &[AgentId],
-    dead: &[AgentId],
-    down: &[AgentId],
+    observed: Observations<'_>,
 ) -> Result<(), LeaderError> {
     // Wait for a concurrent membership change, which may affect what is needed.
     let Ok(_guard) = member.membership_lock.try_lock() else {
@@ -303,16 +330,7 @@ async fn run_next_task(
         &member.peers.feature_levels(),
     );
 
-    // This uses `down`, not `dead`, because a voter that has only just failed cannot help to form a
-    // quorum either.
-    let live = membership
-        .voters
-        .iter()
-        .filter(|voter| !down.contains(voter))
-        .count();
-    let Some(task) =
-        next_maintenance_task(&membership, &member.state(), level, caught_up, dead, live)
-    else {
+    let Some(task) = next_maintenance_task(&membership, &member.state(), level, observed) else {
         return Ok(());
     };
 
@@ -412,19 +430,12 @@ mod tests {
         caught_up: &[AgentId],
         dead: &[AgentId],
     ) -> Option<MaintenanceTask> {
-        let live = membership
-            .voters
-            .iter()
-            .filter(|voter| !dead.contains(voter))
-            .count();
-        next_maintenance_task(
-            membership,
-            state,
-            FeatureLevel::OLDEST,
+        let observed = Observations {
             caught_up,
+            down: dead,
             dead,
-            live,
-        )
+        };
+        next_maintenance_task(membership, state, FeatureLevel::OLDEST, observed)
     }
 
     #[test]
@@ -447,13 +458,13 @@ mod tests {
             "an unresponsive member counts as the oldest level"
         );
         assert_eq!(
-            next_maintenance_task(&two, &state(&[1, 2]), newest, &[], &[], 2),
+            next_maintenance_task(&two, &state(&[1, 2]), newest, Observations::default()),
             Some(MaintenanceTask::RaiseFeatureLevel(newest))
         );
         let mut raised = state(&[1, 2]);
         raised.level = newest;
         assert_eq!(
-            next_maintenance_task(&two, &raised, newest, &[], &[], 2),
+            next_maintenance_task(&two, &raised, newest, Observations::default()),
             None
         );
     }

@@ -1,14 +1,18 @@
 //! Bootstraps a new group, joins an existing one through its members, and finds the way back into
 //! it.
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
 
 use openraft::errors::{InitializeError, RaftError};
 use rand::seq::SliceRandom;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Request};
 use warren_api::v1::{JoinRequest, join_response::Outcome};
-use warren_core::id::AgentId;
+use warren_core::{group::state::GroupState, id::AgentId};
 use warren_net::tick::sleep_until_tick;
 
 use crate::{
@@ -16,7 +20,8 @@ use crate::{
     local_member_state::{LocalMember, RaftStatus},
     membership::{self, JoiningMember},
     proposals::leader_message_types::LeaderError,
-    trust::rpc_epoch_fence::LogIdentity,
+    raft::types::RaftNode,
+    trust::rpc_epoch_fence::{LogIdentity, NO_EPOCH},
 };
 
 /// Maximum number of join requests per round, including redirects.
@@ -26,8 +31,7 @@ const MAX_REQUESTS_PER_ROUND: usize = 32;
 pub(crate) async fn bootstrap(member: &Arc<LocalMember>) -> Result<(), JoinError> {
     let started = Instant::now();
     let deadline = started + member.timeouts.bootstrap;
-    let nodes: std::collections::BTreeMap<_, _> =
-        [(member.me().number(), member.raft_node())].into();
+    let nodes = BTreeMap::from([(member.me().number(), member.raft_node())]);
 
     let Ok(initialized) = timeout_at(deadline, member.raft.initialize(nodes)).await else {
         return Err(JoinError::Timeout {
@@ -91,15 +95,13 @@ pub(crate) async fn join(
 /// Waits until the local log has caught up with a join that the leader has accepted.
 async fn wait_until_replicated(member: &LocalMember, deadline: Instant) -> Result<(), JoinError> {
     let me = member.me();
-    let log_id = member.log.identity().log_id;
-    let resync_term = member.log.resync_term();
+    let log = member.local_log();
     let mut current = member.applied_state.clone();
 
     // The leader's acceptance says nothing about the local log. The record alone is not enough
     // either, because a member that copies the log replays the record of its earlier join.
-    let joined = current.wait_for(|current| {
-        current.has_caught_up(me, log_id, resync_term) && current.state.members.contains_key(&me)
-    });
+    let joined = current
+        .wait_for(|current| current.has_caught_up(log) && current.state.members.contains_key(&me));
     let is_ready = async {
         // Proposals go by Raft's metrics, which can lag behind its state machine.
         let waiter = member.raft.wait(None);
@@ -139,27 +141,10 @@ pub(crate) async fn announce_while_cut_off(member: Arc<LocalMember>) {
 
     loop {
         let fallback = member.context.fallback.lock().clone();
-        let is_listed = member.membership().nodes.get(&member.me()) == Some(&member.raft_node());
-        let state = member.state();
-        let record = state.members.get(&member.me());
-        let has_own_version = record.is_none_or(|record| record.version == member.options.version);
-        let has_joined = member.log.has_entries() || fallback.is_some();
-
-        // The first join is up to the caller of `join`, and a removed agent would only be rejected.
-        if !has_joined
-            || is_listed && has_own_version && member.has_live_leader()
-            || state.departed.contains(&member.me())
-        {
+        if !needs_announcement(&member, fallback.as_deref()) {
             due = Instant::now() + member.timeouts.announce_interval;
         } else if Instant::now() >= due {
-            let mut peers = member.context.peer_hints.lock().clone();
-            let former = fallback.iter().flat_map(|state| &state.members);
-            peers.extend(former.map(|(agent, record)| (*agent, record.peer_address.clone())));
-            peers.sort();
-            peers.dedup();
-            // Unreachable peers must not use up every round.
-            peers.shuffle(&mut rand::rng());
-
+            let peers = known_peers(&member, fallback.as_deref());
             match try_all_peers(&member, &peers, Instant::now() + member.timeouts.announce).await {
                 JoinRoundOutcome::Joined => tracing::debug!("announced this agent to its group"),
                 JoinRoundOutcome::Retry(error) => {
@@ -181,6 +166,36 @@ pub(crate) async fn announce_while_cut_off(member: Arc<LocalMember>) {
             return;
         }
     }
+}
+
+/// `fallback` is the state that the member served before it discarded its log.
+fn needs_announcement(member: &LocalMember, fallback: Option<&GroupState>) -> bool {
+    let is_listed = member.membership().nodes.get(&member.me()) == Some(&member.raft_node());
+    let state = member.state();
+    let record = state.members.get(&member.me());
+    let has_own_version = record.is_none_or(|record| record.version == member.options.version);
+    let has_joined = member.log.has_entries() || fallback.is_some();
+
+    // The first join is up to the caller of `join`, and a removed agent would only be rejected.
+    if !has_joined || state.departed.contains(&member.me()) {
+        return false;
+    }
+
+    let is_up_to_date = is_listed && has_own_version;
+    !is_up_to_date || !member.has_live_leader()
+}
+
+/// Returns the hinted peers and the members in `fallback`. The order is random, so that unreachable
+/// peers do not use up every round.
+fn known_peers(member: &LocalMember, fallback: Option<&GroupState>) -> Vec<(AgentId, String)> {
+    let mut peers = member.context.peer_hints.lock().clone();
+    let former = fallback.iter().flat_map(|state| &state.members);
+    peers.extend(former.map(|(agent, record)| (*agent, record.peer_address.clone())));
+
+    peers.sort();
+    peers.dedup();
+    peers.shuffle(&mut rand::rng());
+    peers
 }
 
 enum JoinRoundOutcome {
@@ -205,7 +220,7 @@ async fn try_all_peers(
         | RaftStatus::Leaderless => {}
     }
 
-    let mut queue = peers_to_contact(member, peers);
+    let queue = peers_to_contact(member, peers);
     if queue.is_empty() {
         // With a log but no peers, this is the only member, and it has yet to elect itself. Without
         // a log, retrying cannot help.
@@ -216,59 +231,88 @@ async fn try_all_peers(
         };
     }
 
-    let mut last = "nothing".to_owned();
-    // A peer that rejects the request may be lying or stale. Its rejection counts only if no other
-    // peer accepts.
-    let mut rejection = None;
-    let mut requests = 0;
-    let mut redirected_by = None;
-    let mut unreachable_leader = false;
-
-    while let Some((peer, address)) = queue.pop_front() {
-        requests += 1;
-        if requests > MAX_REQUESTS_PER_ROUND || Instant::now() >= deadline {
+    let mut round = JoinRound::new(member.me(), queue);
+    for _ in 0..MAX_REQUESTS_PER_ROUND {
+        if Instant::now() >= deadline {
             break;
         }
+        let Some((peer, address)) = round.queue.pop_front() else {
+            break;
+        };
 
         // A new agent may be able to reach a follower, but not the leader.
-        let forward = !member.log.has_entries() && unreachable_leader;
-        let reply = send_join_request(member, peer, &address, forward, deadline).await;
-        // If the leader that a follower named is unavailable, ask that follower again, so that it
-        // can forward a new agent's request. Doing so only once keeps the round from looping.
-        if let Some(follower) = redirected_by.take()
-            && matches!(reply, JoinReply::Unavailable(_))
-        {
-            if !unreachable_leader {
-                queue.push_back(follower);
-            }
-            unreachable_leader = true;
-        }
-
-        match reply {
-            JoinReply::Joined => return JoinRoundOutcome::Joined,
-            JoinReply::Redirect {
-                id,
-                address: leader_address,
-            } => {
-                last = format!("{peer} redirected to leader {id}");
-                // Each response adds at most one peer, and the number of requests is limited, so
-                // the round ends.
-                if id != member.me() {
-                    queue.retain(|(other, _)| *other != id);
-                    queue.push_front((id, leader_address));
-                    redirected_by = Some((peer, address));
-                }
-            }
-            JoinReply::Unavailable(reason) => last = format!("{peer}: {reason}"),
-            JoinReply::Rejected(reason) => {
-                rejection.get_or_insert(JoinError::Rejected { peer, reason });
-            }
+        let forward = !member.log.has_entries() && round.is_leader_unreachable;
+        match send_join_request(member, peer, &address, forward, deadline).await {
+            Ok(()) => return JoinRoundOutcome::Joined,
+            Err(failure) => round.record_failure(peer, address, failure),
         }
     }
 
-    match rejection {
+    match round.rejection {
         Some(error) => JoinRoundOutcome::Failed(error),
-        None => JoinRoundOutcome::Retry(last),
+        None => JoinRoundOutcome::Retry(round.last_failure),
+    }
+}
+
+/// The progress of one pass over the known peers.
+struct JoinRound {
+    me: AgentId,
+    queue: VecDeque<(AgentId, String)>,
+    last_failure: String,
+    /// The first rejection. That peer may be lying or stale, so it counts only if no other accepts.
+    rejection: Option<JoinError>,
+    /// The follower that named the peer at the front of the queue as its leader.
+    redirected_by: Option<(AgentId, String)>,
+    is_leader_unreachable: bool,
+}
+
+impl JoinRound {
+    fn new(me: AgentId, queue: VecDeque<(AgentId, String)>) -> Self {
+        Self {
+            me,
+            queue,
+            last_failure: "nothing".to_owned(),
+            rejection: None,
+            redirected_by: None,
+            is_leader_unreachable: false,
+        }
+    }
+
+    fn record_failure(&mut self, peer: AgentId, address: String, failure: JoinFailure) {
+        let redirected_by = self.redirected_by.take();
+
+        match failure {
+            JoinFailure::Redirect {
+                id,
+                address: leader_address,
+            } => {
+                self.last_failure = format!("{peer} redirected to leader {id}");
+
+                // Each response adds at most one peer, and the number of requests is limited, so the
+                // round ends.
+                if id != self.me {
+                    self.queue.retain(|(other, _)| *other != id);
+                    self.queue.push_front((id, leader_address));
+                    self.redirected_by = Some((peer, address));
+                }
+            }
+            JoinFailure::Unavailable(reason) => {
+                self.last_failure = format!("{peer}: {reason}");
+
+                // If the leader that a follower named is unavailable, ask that follower again, so that
+                // it can forward a new agent's request. Doing so only once keeps the round from looping.
+                if let Some(follower) = redirected_by
+                    && !self.is_leader_unreachable
+                {
+                    self.queue.push_back(follower);
+                    self.is_leader_unreachable = true;
+                }
+            }
+            JoinFailure::Rejected(reason) => {
+                self.rejection
+                    .get_or_insert(JoinError::Rejected { peer, reason });
+            }
+        }
     }
 }
 
@@ -324,9 +368,8 @@ fn peers_to_contact(
     all
 }
 
-/// One peer's response to a join request.
-enum JoinReply {
-    Joined,
+/// Why one peer has not accepted a join request.
+enum JoinFailure {
     Redirect { id: AgentId, address: String },
     Unavailable(String),
     Rejected(String),
@@ -338,22 +381,24 @@ async fn send_join_request(
     address: &str,
     forward: bool,
     deadline: Instant,
-) -> JoinReply {
+) -> Result<(), JoinFailure> {
     if member.trust.is_revoked(peer) {
-        return JoinReply::Unavailable("peer has been revoked".to_owned());
+        return Err(JoinFailure::Unavailable("peer has been revoked".to_owned()));
     }
+
     // A member that was superseded must not join the old epoch again through a peer that is still
     // in it.
     let own = member.log.identity();
-
-    let epoch = if own.epoch == 0 {
-        member.trust.confirmed_epoch().unwrap_or(0)
+    let epoch = if own.epoch == NO_EPOCH {
+        member.trust.confirmed_epoch().unwrap_or(NO_EPOCH)
     } else {
         own.epoch
     };
 
     let mut request = Request::new(JoinRequest {
-        envelope: member.pool.envelope(peer, LogIdentity { epoch, ..own }, 0),
+        envelope: member
+            .pool
+            .envelope(peer, LogIdentity { epoch, ..own }, RaftNode::UNKNOWN_LOG),
         process_id: member.context.process_id,
         name: member.options.name.clone(),
         peer_address: member.address(),
@@ -388,10 +433,10 @@ async fn send_join_request(
             member
                 .trust
                 .record_epoch_from_rejection(peer, &status, epoch);
-            return JoinReply::Rejected(status.message().to_owned());
+            return Err(JoinFailure::Rejected(status.message().to_owned()));
         }
-        Ok(Err(status)) => return JoinReply::Unavailable(status.message().to_owned()),
-        Err(_) => return JoinReply::Unavailable("request timed out".to_owned()),
+        Ok(Err(status)) => return Err(JoinFailure::Unavailable(status.message().to_owned())),
+        Err(_) => return Err(JoinFailure::Unavailable("request timed out".to_owned())),
     };
 
     // The certificate and the envelope have verified who listens at this address.
@@ -399,19 +444,25 @@ async fn send_join_request(
         member.pool.update_address(peer, address);
     }
 
-    match response.outcome {
-        Some(Outcome::Joined(_)) => JoinReply::Joined,
-        Some(Outcome::NotLeader(hint)) => match hint.leader {
-            Some(leader) => match leader.id.parse() {
-                Ok(id) => JoinReply::Redirect {
-                    id,
-                    address: leader.address,
-                },
-                Err(_) => JoinReply::Unavailable(format!("invalid leader ID `{}`", leader.id)),
-            },
-            None => JoinReply::Unavailable("no known leader".to_owned()),
+    parse_outcome(response.outcome)
+}
+
+fn parse_outcome(outcome: Option<Outcome>) -> Result<(), JoinFailure> {
+    let hint = match outcome {
+        Some(Outcome::Joined(_)) => return Ok(()),
+        Some(Outcome::NotLeader(hint)) => hint,
+        Some(Outcome::Refused(reason)) => return Err(JoinFailure::Rejected(reason)),
+        None => return Err(JoinFailure::Unavailable("empty response".to_owned())),
+    };
+
+    let Some(leader) = hint.leader else {
+        return Err(JoinFailure::Unavailable("no known leader".to_owned()));
+    };
+    Err(match leader.id.parse() {
+        Ok(id) => JoinFailure::Redirect {
+            id,
+            address: leader.address,
         },
-        Some(Outcome::Refused(reason)) => JoinReply::Rejected(reason),
-        None => JoinReply::Unavailable("empty response".to_owned()),
-    }
+        Err(_) => JoinFailure::Unavailable(format!("invalid leader ID `{}`", leader.id)),
+    })
 }

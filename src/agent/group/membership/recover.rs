@@ -33,7 +33,7 @@ pub(crate) fn continue_alone(
         let node = RaftNode {
             address: record.peer_address.clone(),
             name: record.name.clone(),
-            log_id: 0,
+            log_id: RaftNode::UNKNOWN_LOG,
         };
         membership.nodes.entry(*agent).or_insert(node);
     }
@@ -56,7 +56,7 @@ fn final_state(
     fallback: Option<Arc<GroupState>>,
 ) -> (Arc<GroupState>, RaftMembership) {
     let replayed = stored.replay(u64::MAX);
-    let has_caught_up = replayed.has_caught_up(me, stored.identity.log_id, stored.resync_term);
+    let has_caught_up = replayed.has_caught_up(stored.local_log(me));
     let AppliedState {
         state, membership, ..
     } = replayed;

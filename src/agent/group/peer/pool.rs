@@ -52,9 +52,18 @@ struct PooledPeer {
     failures: u8,
     /// How long the peer takes to acknowledge entries.
     latency: DiskLatency,
-    /// The time spent waiting for the last `AppendEntries` RPC if it got no response, or zero if it
-    /// got one.
-    timed_out_after: Duration,
+    /// The time spent waiting for the last `AppendEntries` RPC, if it got no response.
+    timed_out_after: Option<Duration>,
+}
+
+impl PooledPeer {
+    /// Returns the address to dial, if one is known.
+    fn address(&self) -> Option<&str> {
+        match &self.announced_address {
+            Some(announced) if !self.prefers_listed => Some(announced),
+            _ => self.listed_address.as_deref(),
+        }
+    }
 }
 
 impl PeerPool {
@@ -68,7 +77,8 @@ impl PeerPool {
     }
 
     /// Builds the header that identifies an RPC's sender and recipient. `own` identifies this
-    /// member's Raft log, and `to_log` is the ID that the recipient's log is expected to have.
+    /// member's Raft log, and `to_log` is the ID that the recipient's log is expected to have, or
+    /// [`RaftNode::UNKNOWN_LOG`](crate::raft::types::RaftNode::UNKNOWN_LOG).
     pub(crate) fn envelope(&self, to: AgentId, own: LogIdentity, to_log: u64) -> Option<Envelope> {
         Some(Envelope {
             group: self.group.to_string(),
@@ -92,18 +102,21 @@ impl PeerPool {
             pooled.channel = None;
         }
 
-        let address = match pooled.announced_address.as_deref() {
-            Some(announced) if !pooled.prefers_listed => announced,
-            _ => address,
+        let channel = match &pooled.channel {
+            Some(channel) => channel.clone(),
+            None => {
+                let channel = self
+                    .dialer
+                    .channel(peer, pooled.address().unwrap_or(address));
+                pooled.channel.insert(channel).clone()
+            }
         };
-        let channel = pooled
-            .channel
-            .get_or_insert_with(|| self.dialer.channel(peer, address));
-        client_with_limits(self.dialer.with_fallback(
-            peer,
-            address,
-            direct_channel(channel.clone()),
-        ))
+
+        let address = pooled.address().unwrap_or(address);
+        client_with_limits(
+            self.dialer
+                .with_fallback(peer, address, direct_channel(channel)),
+        )
     }
 
     /// Returns a client outside the pool, for an address that has not been verified.
@@ -142,12 +155,7 @@ impl PeerPool {
     pub(crate) fn update_address(&self, peer: AgentId, address: &str) {
         let mut peers = self.peers.lock();
         let pooled = peers.entry(peer).or_default();
-        let current = match pooled.announced_address.as_deref() {
-            Some(announced) if !pooled.prefers_listed => Some(announced),
-            _ => pooled.listed_address.as_deref(),
-        };
-
-        if current != Some(address) {
+        if pooled.address() != Some(address) {
             tracing::info!(%peer, address, "peer address changed");
             pooled.announced_address = Some(address.to_owned());
             pooled.prefers_listed = false;
@@ -163,22 +171,24 @@ impl PeerPool {
         let Some(pooled) = peers.get(&peer) else {
             return Duration::ZERO;
         };
-        (pooled
-            .latency
-            .estimate(Instant::now())
-            .max(pooled.timed_out_after)
-            * 2)
-        .min(MAX_APPEND_TIMEOUT)
-            + self.dialer.relay_delay(peer)
+
+        let latency = pooled.latency.estimate(Instant::now());
+        let slowest = latency.max(pooled.timed_out_after.unwrap_or_default());
+        (slowest * 2).min(MAX_APPEND_TIMEOUT) + self.dialer.relay_delay(peer)
     }
 
     /// Records how long an append took, or how long this member waited for it without a response.
     pub(crate) fn record_append(&self, peer: AgentId, elapsed: Duration, responded: bool) {
-        if let Some(pooled) = self.peers.lock().get_mut(&peer) {
-            pooled.timed_out_after = if responded { Duration::ZERO } else { elapsed };
-            if responded {
-                pooled.latency.record_write(elapsed, Instant::now());
-            }
+        let mut peers = self.peers.lock();
+        let Some(pooled) = peers.get_mut(&peer) else {
+            return;
+        };
+
+        if responded {
+            pooled.timed_out_after = None;
+            pooled.latency.record_write(elapsed, Instant::now());
+        } else {
+            pooled.timed_out_after = Some(elapsed);
         }
     }
 

@@ -50,8 +50,17 @@ pub(crate) enum AppendResponse {
 pub(crate) struct RaftNode {
     pub(crate) address: String,
     pub(crate) name: String,
-    /// The random ID of the member's log, or 0 if unknown.
+    /// The random ID of the member's log instance, or [`Self::UNKNOWN_LOG`].
     pub(crate) log_id: u64,
+}
+
+impl RaftNode {
+    /// The `log_id` of a node whose log instance is not known. It matches every log.
+    pub(crate) const UNKNOWN_LOG: u64 = 0;
+
+    fn matches_log(&self, instance: u64) -> bool {
+        self.log_id == Self::UNKNOWN_LOG || self.log_id == instance
+    }
 }
 
 /// The result of applying an entry, or `None` for Raft's internal entries.
@@ -62,44 +71,44 @@ pub(crate) fn agent_id(id: u64) -> Option<AgentId> {
     AgentId::from_number(id)
 }
 
-/// Returns whether a log has progressed far enough for its member to take part in the group. That
-/// is the case if `membership` lists this very log, and the entry `last` is not from before
-/// `resync_term`.
-///
-/// While a member copies the leader's log, it passes through old memberships that list its previous
-/// log.
-pub(crate) fn is_admitted(
-    me: AgentId,
-    log_id: u64,
-    resync_term: u64,
-    last: Option<LogId>,
-    membership: &StoredMembership,
-) -> bool {
-    let node = membership.membership().get_node(&me.number());
-    node.is_some_and(|node| [0, log_id].contains(&node.log_id))
-        && last.is_some_and(|last| last.leader_id.term >= resync_term)
+/// Identifies this member's log.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LocalLog {
+    pub(crate) owner: AgentId,
+    /// The random ID of this log instance, as in [`RaftNode::log_id`].
+    pub(crate) instance: u64,
+    /// The log is not admitted until it has an entry from this term or a later one.
+    pub(crate) resync_term: u64,
 }
 
-/// Describes a log for the gateway. A log that [is not admitted](is_admitted) has no voters.
-pub(crate) fn describe_log(
-    me: AgentId,
-    log_id: u64,
-    resync_term: u64,
-    last: Option<LogId>,
-    membership: &StoredMembership,
-) -> RaftReport {
-    let voters = if is_admitted(me, log_id, resync_term, last, membership) {
-        membership.voter_ids().filter_map(agent_id).collect()
-    } else {
-        BTreeSet::new()
-    };
+impl LocalLog {
+    /// Returns whether the log has progressed far enough for its member to take part in the group.
+    /// That is the case if `membership` lists this very log, and the entry `last` is not from before
+    /// `resync_term`.
+    ///
+    /// While a member copies the leader's log, it passes through old memberships that list its
+    /// previous log.
+    pub(crate) fn is_admitted(self, last: Option<LogId>, membership: &StoredMembership) -> bool {
+        let node = membership.membership().get_node(&self.owner.number());
+        node.is_some_and(|node| node.matches_log(self.instance))
+            && last.is_some_and(|last| last.leader_id.term >= self.resync_term)
+    }
 
-    RaftReport {
-        log_id,
-        last_log_term: last.map_or(0, |last| last.leader_id.term),
-        last_log_index: last.map_or(0, |last| last.index),
-        voters,
-        ..RaftReport::default()
+    /// Describes the log for the gateway. A log that [is not admitted](Self::is_admitted) has no voters.
+    pub(crate) fn describe(self, last: Option<LogId>, membership: &StoredMembership) -> RaftReport {
+        let voters = if self.is_admitted(last, membership) {
+            membership.voter_ids().filter_map(agent_id).collect()
+        } else {
+            BTreeSet::new()
+        };
+
+        RaftReport {
+            log_id: self.instance,
+            last_log_term: last.map_or(0, |last| last.leader_id.term),
+            last_log_index: last.map_or(0, |last| last.index),
+            voters,
+            ..RaftReport::default()
+        }
     }
 }
 

@@ -32,7 +32,10 @@ use super::{
 use crate::{
     error::OpenLogError,
     raft::types::{LogEntry, LogId, Vote},
-    trust::{persisted_gateway_trust::PersistedTrust, rpc_epoch_fence::LogIdentity},
+    trust::{
+        persisted_gateway_trust::PersistedTrust,
+        rpc_epoch_fence::{FIRST_EPOCH, LogIdentity, NO_EPOCH},
+    },
 };
 
 const LOG_TABLE: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
@@ -137,11 +140,19 @@ pub(super) struct DatabaseContents {
     pub(super) vote: Option<Vote>,
     pub(super) purged: Option<LogId>,
     pub(super) committed: Option<LogId>,
-    /// Each entry by index, with its encoded size in bytes.
-    pub(super) log: BTreeMap<u64, (LogEntry, usize)>,
+    /// By index.
+    pub(super) log: BTreeMap<u64, CachedEntry>,
     pub(super) snapshot: Option<VerifiedSnapshot>,
     pub(super) trust: PersistedTrust,
     pub(super) fallback: Option<Arc<GroupState>>,
+}
+
+/// A log entry in memory.
+#[derive(Debug)]
+pub(super) struct CachedEntry {
+    pub(super) entry: LogEntry,
+    /// The entry's size on disk, in bytes.
+    pub(super) encoded_len: usize,
 }
 
 /// The open database. Each transaction uses two-phase commit, syncing its data before its commit
@@ -196,8 +207,9 @@ impl LogHeader {
     /// Returns the log's ID and epoch. The epoch is 0 until the log has entries or has adopted an
     /// epoch.
     pub(super) fn identity(&self, has_entries: bool) -> LogIdentity {
+        let earliest = if has_entries { FIRST_EPOCH } else { NO_EPOCH };
         LogIdentity {
-            epoch: self.epoch.max(u64::from(has_entries)),
+            epoch: self.epoch.max(earliest),
             log_id: self.log_id,
         }
     }
@@ -338,7 +350,8 @@ impl RaftDatabase {
             let index = index.value();
             let bytes = bytes.value();
             let entry: LogEntry = from_json(&format!("entry {index}"), bytes)?;
-            log.insert(index, (entry, bytes.len()));
+            let encoded_len = bytes.len();
+            log.insert(index, CachedEntry { entry, encoded_len });
         }
 
         let snapshot = match (
@@ -367,7 +380,7 @@ impl RaftDatabase {
         }
 
         let first = purged.map_or(0, |id| id.index + 1);
-        for (expected, (index, (entry, _))) in (first..).zip(&log) {
+        for (expected, (index, CachedEntry { entry, .. })) in (first..).zip(&log) {
             if (*index, entry.log_id.index) != (expected, expected) {
                 return Err(DiskError::Gap { expected });
             }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use warren_core::{config::feature_level::FeatureLevel, id::AgentId};
 
 use super::{
-    database::{DatabaseContents, DiskError, LogHeader, WriteOp, to_json},
+    database::{CachedEntry, DatabaseContents, DiskError, LogHeader, WriteOp, to_json},
     writer::LogWriter,
 };
 use crate::{
@@ -22,7 +22,8 @@ use crate::{
         types::{LogEntry, LogId, Types, Vote, agent_id},
     },
     trust::{
-        persisted_gateway_trust::PersistedTrust, rpc_epoch_fence::LogIdentity,
+        persisted_gateway_trust::PersistedTrust,
+        rpc_epoch_fence::{FIRST_EPOCH, LogIdentity, NO_EPOCH},
         term_check::vote_term,
     },
 };
@@ -40,10 +41,18 @@ pub(crate) struct LogStore {
     writer: LogWriter,
 }
 
+/// Entries that are waiting to be committed.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CommitStall {
+    /// How long they have been waiting without any being committed.
+    pub(crate) duration: Duration,
+    pub(crate) waiting_bytes: usize,
+}
+
 /// The in-memory copy of the log. An entry is added here before its append returns.
 #[derive(Debug)]
 struct LogCache {
-    entries: BTreeMap<u64, (LogEntry, usize)>,
+    entries: BTreeMap<u64, CachedEntry>,
     purged: Option<LogId>,
     vote: Option<Vote>,
     committed: Option<LogId>,
@@ -103,7 +112,7 @@ impl LogStore {
         self.cache.lock().has_entries()
     }
 
-    /// Returns the log's ID and epoch. The epoch is 0 while the log is empty.
+    /// Returns the log's ID and epoch. The epoch is [`NO_EPOCH`] while the log is empty.
     pub(crate) fn identity(&self) -> LogIdentity {
         let cache = self.cache.lock();
         cache.header.identity(cache.has_entries())
@@ -134,7 +143,7 @@ impl LogStore {
             let own = cache
                 .entries
                 .get(&theirs.index)
-                .map(|(entry, _)| entry.log_id);
+                .map(|cached| cached.entry.log_id);
             contradicts_committed(
                 theirs,
                 committed,
@@ -146,9 +155,11 @@ impl LogStore {
     /// Durably adopts the epoch of the leader that sends the first entries. Does nothing if the log
     /// has an epoch.
     pub(crate) async fn adopt_epoch(&self, epoch: u64) -> Result<(), Arc<DiskError>> {
-        if epoch <= 1 || self.identity().epoch > 0 {
+        // The first epoch is not stored, because any log with entries has at least that one.
+        if epoch <= FIRST_EPOCH || self.identity().epoch != NO_EPOCH {
             return Ok(());
         }
+
         self.update_header(|header| LogHeader { epoch, ..header })
             .await?;
         tracing::info!(epoch, "adopted the group's epoch");
@@ -267,7 +278,7 @@ impl LogStore {
         cache
             .entries
             .last_key_value()
-            .map(|(_, (entry, _))| entry.log_id)
+            .map(|(_, cached)| cached.entry.log_id)
             .or(cache.purged)
     }
 
@@ -276,16 +287,22 @@ impl LogStore {
         self.cache.lock().committed.map_or(0, |id| id.index)
     }
 
-    /// Returns how long entries have been waiting without any being committed, and their size in
-    /// bytes. Both are zero if none are waiting.
-    pub(crate) fn commit_stall(&self) -> (Duration, usize) {
+    /// Returns `None` if all entries are committed.
+    pub(crate) fn commit_stall(&self) -> Option<CommitStall> {
         let cache = self.cache.lock();
         if !cache.has_uncommitted_entries() {
-            return (Duration::ZERO, 0);
+            return None;
         }
+
         let first = cache.committed.map_or(0, |id| id.index + 1);
-        let lengths = cache.entries.range(first..).map(|(_, (_, length))| length);
-        (cache.progress_at.elapsed(), lengths.sum())
+        let lengths = cache
+            .entries
+            .range(first..)
+            .map(|(_, cached)| cached.encoded_len);
+        Some(CommitStall {
+            duration: cache.progress_at.elapsed(),
+            waiting_bytes: lengths.sum(),
+        })
     }
 
     /// If the entries up to `applied` take more than `max_bytes`, returns the last one to purge. A
@@ -293,8 +310,8 @@ impl LogStore {
     pub(crate) fn purge_point(&self, applied: u64, max_bytes: usize) -> Option<u64> {
         let mut bytes = 0;
         let mut last_to_purge = None;
-        for (index, (_, length)) in self.cache.lock().entries.range(..=applied).rev() {
-            bytes += length;
+        for (index, cached) in self.cache.lock().entries.range(..=applied).rev() {
+            bytes += cached.encoded_len;
             if bytes > max_bytes / 4 {
                 last_to_purge.get_or_insert(*index);
             }
@@ -331,7 +348,7 @@ impl RaftLogReader<Types> for LogStore {
             .lock()
             .entries
             .range(range)
-            .map(|(_, (entry, _))| entry.clone())
+            .map(|(_, cached)| cached.entry.clone())
             .collect())
     }
 
@@ -342,12 +359,12 @@ impl RaftLogReader<Types> for LogStore {
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<LogEntry>> {
         let mut bytes = 0;
         let mut entries = Vec::new();
-        for (_, (entry, length)) in self.cache.lock().entries.range(start..end) {
-            bytes += length;
+        for (_, cached) in self.cache.lock().entries.range(start..end) {
+            bytes += cached.encoded_len;
             if bytes > MAX_APPEND_BYTES && !entries.is_empty() {
                 break;
             }
-            entries.push(entry.clone());
+            entries.push(cached.entry.clone());
         }
         Ok(entries)
     }
@@ -411,7 +428,8 @@ impl RaftLogStorage<Types> for LogStore {
         for entry in entries {
             let index = entry.log_id.index;
             let encoded = to_json("entry", &entry).map_err(io::Error::other)?;
-            cached.push((index, (entry, encoded.len())));
+            let encoded_len = encoded.len();
+            cached.push((index, CachedEntry { entry, encoded_len }));
             written.push((index, encoded));
         }
 

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     error::OpenLogError,
-    raft::types::{LeaderId, LogEntry, LogId, RaftNode, StoredMembership, Vote},
+    raft::types::{LeaderId, LocalLog, LogEntry, LogId, RaftNode, StoredMembership, Vote},
     trust::{persisted_gateway_trust::PersistedTrust, rpc_epoch_fence::LogIdentity},
 };
 
@@ -48,6 +48,14 @@ pub(crate) struct StoredRaftState {
 }
 
 impl StoredRaftState {
+    pub(crate) fn local_log(&self, owner: AgentId) -> LocalLog {
+        LocalLog {
+            owner,
+            instance: self.identity.log_id,
+            resync_term: self.resync_term,
+        }
+    }
+
     /// Returns the state after applying the entries up to and including index `last`.
     pub(crate) fn replay(&self, last: u64) -> AppliedState {
         let mut replayed = self.snapshot.clone();
@@ -85,7 +93,7 @@ impl OfflineLog {
         let last = loaded
             .log
             .last_key_value()
-            .map(|(_, (entry, _))| entry.log_id)
+            .map(|(_, cached)| cached.entry.log_id)
             .max(loaded.purged)
             .max(snapshot.applied);
         let log = loaded
@@ -99,7 +107,7 @@ impl OfflineLog {
             fallback: loaded.fallback,
             log: log
                 .into_iter()
-                .map(|(index, (entry, _))| (index, entry))
+                .map(|(index, cached)| (index, cached.entry))
                 .collect(),
             last,
             vote: loaded.vote,

@@ -11,7 +11,7 @@ use openraft::{
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use warren_core::{group::state::GroupState, id::AgentId};
+use warren_core::group::state::GroupState;
 
 use super::{
     database::{DiskError, WriteOp},
@@ -19,7 +19,7 @@ use super::{
     writer::LogWriter,
 };
 use crate::raft::types::{
-    ApplyResult, LogEntry, LogId, RaftSnapshot, SnapshotMeta, StoredMembership, Types, is_admitted,
+    ApplyResult, LocalLog, LogEntry, LogId, RaftSnapshot, SnapshotMeta, StoredMembership, Types,
 };
 
 /// The group's state as of the last applied log entry. Applying an entry copies the state only if a
@@ -54,8 +54,8 @@ impl AppliedState {
 
     /// Returns whether this state includes everything that was committed before the log was created
     /// or emptied.
-    pub(crate) fn has_caught_up(&self, me: AgentId, log_id: u64, resync_term: u64) -> bool {
-        is_admitted(me, log_id, resync_term, self.applied, &self.membership)
+    pub(crate) fn has_caught_up(&self, log: LocalLog) -> bool {
+        log.is_admitted(self.applied, &self.membership)
     }
 }
 

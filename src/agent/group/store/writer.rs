@@ -66,14 +66,14 @@ enum JobQueue {
 
 struct WriteJob {
     work: JobKind,
-    done: Completion,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
 enum JobKind {
-    Write(WriteOp),
+    Write(WriteOp, Completion),
     Fail(Arc<DiskError>),
-    Close,
+    /// Closes the file, and then replies.
+    Close(oneshot::Sender<WriteResult>),
 }
 
 type WriteResult = Result<(), Arc<DiskError>>;
@@ -172,14 +172,14 @@ impl LogWriter {
 
     /// Queues an append, and calls `flushed` once it is durable.
     pub(super) async fn append(&self, op: WriteOp, flushed: IOFlushed<Types>) -> WriteResult {
-        self.enqueue(JobKind::Write(op), Completion::Flushed(flushed))
+        self.enqueue(JobKind::Write(op, Completion::Flushed(flushed)))
             .await
     }
 
     /// Queues an operation and waits until it is durable.
     pub(super) async fn write_and_sync(&self, op: WriteOp) -> WriteResult {
         let (reply, outcome) = oneshot::channel();
-        self.enqueue(JobKind::Write(op), Completion::Reply(reply))
+        self.enqueue(JobKind::Write(op, Completion::Reply(reply)))
             .await?;
         outcome
             .await
@@ -188,46 +188,45 @@ impl LogWriter {
 
     /// Queues an operation without waiting for it to be written.
     pub(super) async fn write_in_background(&self, op: WriteOp) -> WriteResult {
-        self.enqueue(JobKind::Write(op), Completion::Detached).await
+        self.enqueue(JobKind::Write(op, Completion::Detached)).await
     }
 
     /// Waits until a snapshot that covers `index` is on disk.
     pub(super) async fn wait_for_snapshot(&self, index: u64) -> WriteResult {
         let mut progress = self.progress.clone();
         let reached = progress
-            .wait_for(|progress| !matches!(progress, Ok(to) if *to < Some(index)))
+            .wait_for(|progress| match progress {
+                Ok(snapshot) => snapshot.is_some_and(|last| last >= index),
+                Err(_) => true,
+            })
             .await;
-        reached
-            .map_err(|_| Arc::new(DiskError::Closed))?
-            .clone()
-            .map(drop)
+
+        match reached.as_deref() {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(error)) => Err(error.clone()),
+            Err(_) => Err(Arc::new(DiskError::Closed)),
+        }
     }
 
     /// Makes all later writes fail with `error`, which did not come from the disk.
     pub(super) async fn fail_later_writes(&self, error: Arc<DiskError>) -> WriteResult {
-        self.enqueue(JobKind::Fail(error), Completion::Detached)
-            .await
+        self.enqueue(JobKind::Fail(error)).await
     }
 
     /// Writes the queued jobs and closes the file, so that it can be opened again.
     pub(crate) async fn close(&self) {
         let (reply, outcome) = oneshot::channel();
         self.stop_waiting_for_space();
-        if self
-            .enqueue(JobKind::Close, Completion::Reply(reply))
-            .await
-            .is_ok()
-        {
+        if self.enqueue(JobKind::Close(reply)).await.is_ok() {
             // An error means that the thread has ended and the file is closed.
             let _ = outcome.await;
         }
     }
 
-    async fn enqueue(&self, work: JobKind, done: Completion) -> WriteResult {
+    async fn enqueue(&self, work: JobKind) -> WriteResult {
         let permit = self.queue_permits.clone().acquire_owned().await.ok();
         let job = WriteJob {
             work,
-            done,
             _permit: permit,
         };
 
@@ -273,11 +272,11 @@ impl WriterThread {
             let first = match first {
                 Ok(job) => job,
                 Err(RecvTimeoutError::Timeout) => {
-                    let _ = self.write(Vec::new());
+                    self.flush_commit_index();
                     continue;
                 }
                 Err(RecvTimeoutError::Disconnected) => {
-                    let _ = self.write(Vec::new());
+                    self.flush_commit_index();
                     return;
                 }
             };
@@ -299,21 +298,21 @@ impl WriterThread {
         let mut ops = Vec::new();
         let mut waiting = Vec::new();
         let mut closing = None;
-        let snapshot = self.progress.borrow().clone().ok().flatten();
+        let snapshot = self.snapshot_index();
 
         for job in batch {
-            match (job.work, job.done) {
-                (JobKind::Close, Completion::Reply(reply)) => {
+            match job.work {
+                JobKind::Close(reply) => {
                     closing = Some(reply);
                     break;
                 }
-                (JobKind::Close, _) => break,
-                (JobKind::Fail(error), _) => self.record_fatal_error(error),
-                (JobKind::Write(op @ WriteOp::Committed(_)), _) => self.committed = Some(op),
-                (JobKind::Write(WriteOp::Snapshot(_, index)), done) if index < snapshot => {
+                JobKind::Fail(error) => self.record_fatal_error(error),
+                JobKind::Write(op @ WriteOp::Committed(_), _) => self.committed = Some(op),
+                // A newer snapshot is already on disk.
+                JobKind::Write(WriteOp::Snapshot(_, index), done) if index < snapshot => {
                     waiting.push(done)
                 }
-                (JobKind::Write(op), done) => {
+                JobKind::Write(op, done) => {
                     ops.push(op);
                     waiting.push(done);
                 }
@@ -337,6 +336,16 @@ impl WriterThread {
             }
         }
         closing
+    }
+
+    /// Returns the last index of the snapshot on disk, unless there is none or the writer has failed.
+    fn snapshot_index(&self) -> Option<u64> {
+        self.progress.borrow().as_ref().ok().copied().flatten()
+    }
+
+    fn flush_commit_index(&mut self) {
+        // `write` records a failure, and no caller is waiting for this one.
+        let _ = self.write(Vec::new());
     }
 
     fn check_not_failed(&self) -> WriteResult {

@@ -114,7 +114,7 @@ pub(crate) async fn confirm_later_epoch(member: Arc<LocalMember>) {
 
         for (peer, address) in voters {
             let request = v1::PingRequest {
-                envelope: member.pool.envelope(peer, own, 0),
+                envelope: member.pool.envelope(peer, own, RaftNode::UNKNOWN_LOG),
                 leader: None,
             };
             let mut client = member.pool.unpooled_client(peer, &address);

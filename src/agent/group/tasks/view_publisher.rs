@@ -20,7 +20,7 @@ use crate::{
         RAFT_COMMITTED_INDEX, RAFT_IS_LEADER, RAFT_LAST_LOG_INDEX, RAFT_LEADER_CHANGES_TOTAL,
         RAFT_TERM,
     },
-    raft::types::{RaftMembership, StoredMembership, agent_id, describe_log},
+    raft::types::{RaftMembership, StoredMembership, agent_id},
     store::StoredRaftState,
 };
 
@@ -84,9 +84,9 @@ impl ViewPublisher {
     /// Publishes the committed state of a log on which Raft cannot start.
     pub(crate) fn publish_stored(&self, stored: &StoredRaftState) {
         let me = self.current().me;
-        let log_id = stored.identity.log_id;
+        let log = stored.local_log(me);
         let committed = stored.replay(stored.committed);
-        let has_caught_up = committed.has_caught_up(me, log_id, stored.resync_term);
+        let has_caught_up = committed.has_caught_up(log);
         let membership = stored.replay(u64::MAX).membership;
 
         let next = GroupView {
@@ -96,7 +96,7 @@ impl ViewPublisher {
             last_log: stored.last.map_or(0, |last| last.index),
             committed: stored.committed,
             applied: stored.committed,
-            raft: describe_log(me, log_id, stored.resync_term, stored.last, &membership),
+            raft: log.describe(stored.last, &membership),
             ..GroupView::new(me, committed.state)
         };
 

@@ -22,7 +22,7 @@ use crate::{
     trust::{
         epoch_claims::EpochClaims,
         persisted_gateway_trust::{GatewayPublicKey, PersistedTrust},
-        rpc_epoch_fence::newer_epoch_in_status,
+        rpc_epoch_fence::{NO_EPOCH, newer_epoch_in_status},
     },
 };
 
@@ -198,13 +198,13 @@ impl PeerTrust {
         (!state.gateway_voters.is_empty()).then(|| state.gateway_voters.contains(&agent))
     }
 
-    /// Records that peer `by` claims the group is at `epoch`, which is later than this member's
-    /// epoch `own`. Claims by agents that neither this member nor the gateway knows are only
-    /// logged.
-    pub(crate) fn record_epoch_claim(&self, by: AgentId, epoch: u64, own: u64, is_member: bool) {
-        if is_member || self.is_voter_per_gateway(by) == Some(true) {
-            self.state.write().claims.record_claim(by, epoch);
-        }
+    /// Records that peer `by` claims the group is at `epoch`.
+    pub(crate) fn record_epoch_claim(&self, by: AgentId, epoch: u64) {
+        self.state.write().claims.record_claim(by, epoch);
+    }
+
+    /// Warns, at a limited rate, that peer `by` claims an `epoch` later than this member's epoch `own`.
+    pub(crate) fn log_epoch_claim(&self, by: AgentId, epoch: u64, own: u64) {
         let now = Instant::now();
         let mut logged_at = self.claim_logged_at.lock();
         if logged_at.is_none_or(|logged_at| {
@@ -222,7 +222,8 @@ impl PeerTrust {
     /// epoch later than this member's epoch `own`, records it as that peer's claim.
     pub(crate) fn record_epoch_from_rejection(&self, peer: AgentId, status: &Status, own: u64) {
         if let Some(later) = newer_epoch_in_status(status, own) {
-            self.record_epoch_claim(peer, later, own, true);
+            self.record_epoch_claim(peer, later);
+            self.log_epoch_claim(peer, later, own);
         }
     }
 
@@ -234,10 +235,10 @@ impl PeerTrust {
             .confirmed_epoch(|by| !state.persisted.revoked.contains(by))
     }
 
-    /// Returns whether a gateway has reported an epoch later than `own`, which is 0 for a member
-    /// without a log.
+    /// Returns whether a gateway has reported an epoch later than `own`. A member without a log is
+    /// never outdated.
     pub(crate) fn is_epoch_outdated(&self, own: u64) -> bool {
-        own > 0 && self.state.read().claims.gateway_epoch() > own
+        own != NO_EPOCH && self.state.read().claims.gateway_epoch() > own
     }
 
     /// Returns whether the gateway knows voters that are not revoked, and none of them is a member

@@ -8,13 +8,19 @@
 //! Each log gets a random ID when it is created. A member that loses its log has forgotten its
 //! votes (Raft thesis, section 3.8). It rejects the RPCs that are meant for the old log, until the
 //! leader has demoted it and recorded the new ID.
-//!
-//! Log ID 0 means unknown and is not checked. Epoch 0 in a join request means that the sender has
-//! no log. In other RPCs it counts as epoch 1.
+
+use std::cmp::Ordering;
 
 use thiserror::Error;
 use tonic::{Code, Status, metadata::MetadataValue};
 use warren_core::{group::epoch_grant::EPOCHS_PER_RECOVERY, id::AgentId};
+
+use crate::raft::types::RaftNode;
+
+/// The epoch of a member that has no log.
+pub(crate) const NO_EPOCH: u64 = 0;
+/// The epoch of a group that has only been bootstrapped.
+pub(crate) const FIRST_EPOCH: u64 = 1;
 
 /// gRPC metadata key that tells a rejected caller the group's epoch.
 const EPOCH_METADATA_KEY: &str = "warren-epoch";
@@ -34,10 +40,21 @@ const MAX_RECOVERIES: u64 = 1_000_000_000;
 pub(crate) struct IncomingRpc {
     pub(crate) caller: AgentId,
     pub(crate) from: LogIdentity,
-    /// The log ID that the caller expects this member to have.
+    /// The log ID that the caller expects this member to have, or [`RaftNode::UNKNOWN_LOG`].
     pub(crate) to_log: u64,
     /// The RPC is a join request.
     pub(crate) is_join: bool,
+}
+
+impl IncomingRpc {
+    /// Returns the caller's epoch, or `None` if it has no log, which only a join request can claim.
+    const fn caller_epoch(&self) -> Option<u64> {
+        match self.from.epoch {
+            NO_EPOCH if self.is_join => None,
+            NO_EPOCH => Some(FIRST_EPOCH),
+            epoch => Some(epoch),
+        }
+    }
 }
 
 /// Why an RPC was rejected for a mismatched epoch or log ID.
@@ -45,21 +62,21 @@ pub(crate) struct IncomingRpc {
 #[strum(serialize_all = "snake_case")]
 pub(crate) enum FenceError {
     #[error(
-        "agent {agent} is at epoch {epoch} and must rejoin the group, which is now at epoch {group}"
+        "agent {agent} is at epoch {epoch} and must rejoin the group, which is now at epoch {own_epoch}"
     )]
     StaleEpoch {
         agent: AgentId,
         epoch: u64,
-        group: u64,
+        own_epoch: u64,
     },
     #[error(
-        "agent {agent} claims that the group is at epoch {epoch}, but this agent is at epoch {group} and \
+        "agent {agent} claims that the group is at epoch {epoch}, but this agent is at epoch {own_epoch} and \
          cannot verify the claim"
     )]
     NewerEpoch {
         agent: AgentId,
         epoch: u64,
-        group: u64,
+        own_epoch: u64,
     },
     #[error("agent {0} has a new Raft log and has not rejoined the group yet")]
     LogLost(AgentId),
@@ -79,46 +96,42 @@ pub(crate) fn check_epoch_and_log_ids(
     own: LogIdentity,
     rpc: IncomingRpc,
 ) -> Result<(), FenceError> {
-    let IncomingRpc {
-        caller,
-        from,
-        to_log,
-        is_join,
-    } = rpc;
+    let agent = rpc.caller;
+    let own_epoch = own.epoch;
 
-    if from.epoch / EPOCHS_PER_RECOVERY > MAX_RECOVERIES {
+    if rpc.from.epoch / EPOCHS_PER_RECOVERY > MAX_RECOVERIES {
         return Err(FenceError::NewerEpoch {
-            agent: caller,
-            epoch: from.epoch,
-            group: own.epoch,
+            agent,
+            epoch: rpc.from.epoch,
+            own_epoch,
         });
     }
 
     // A member without a log has nothing to protect. It adopts the epoch that comes with its first
     // entries.
-    if own.epoch > 0 {
-        let theirs = if from.epoch == 0 && !is_join {
-            1
-        } else {
-            from.epoch
-        };
-        if theirs > own.epoch {
-            return Err(FenceError::NewerEpoch {
-                agent: caller,
-                epoch: theirs,
-                group: own.epoch,
-            });
-        }
-        if theirs < own.epoch && theirs > 0 {
-            return Err(FenceError::StaleEpoch {
-                agent: caller,
-                epoch: theirs,
-                group: own.epoch,
-            });
+    if own_epoch != NO_EPOCH
+        && let Some(epoch) = rpc.caller_epoch()
+    {
+        match epoch.cmp(&own_epoch) {
+            Ordering::Greater => {
+                return Err(FenceError::NewerEpoch {
+                    agent,
+                    epoch,
+                    own_epoch,
+                });
+            }
+            Ordering::Less => {
+                return Err(FenceError::StaleEpoch {
+                    agent,
+                    epoch,
+                    own_epoch,
+                });
+            }
+            Ordering::Equal => {}
         }
     }
 
-    if to_log != 0 && to_log != own.log_id {
+    if rpc.to_log != RaftNode::UNKNOWN_LOG && rpc.to_log != own.log_id {
         return Err(FenceError::LogLost(me));
     }
 
@@ -128,10 +141,10 @@ pub(crate) fn check_epoch_and_log_ids(
 impl From<FenceError> for Status {
     fn from(error: FenceError) -> Self {
         let mut status = Self::new(Code::PermissionDenied, error.to_string());
-        if let FenceError::StaleEpoch { group, .. } = error {
+        if let FenceError::StaleEpoch { own_epoch, .. } = error {
             status
                 .metadata_mut()
-                .insert(EPOCH_METADATA_KEY, MetadataValue::from(group));
+                .insert(EPOCH_METADATA_KEY, MetadataValue::from(own_epoch));
         }
         status
     }
@@ -146,7 +159,7 @@ pub(crate) fn newer_epoch_in_status(status: &Status, own: u64) -> Option<u64> {
         .ok()?
         .parse()
         .ok()?;
-    (reported > own && own > 0).then_some(reported)
+    (own != NO_EPOCH && reported > own).then_some(reported)
 }
 
 #[cfg(test)]
@@ -177,21 +190,21 @@ mod tests {
 
     #[test]
     fn only_current_epoch_is_accepted() {
-        let past = |agent, epoch, group| {
+        let past = |agent, epoch, own_epoch| {
             Err(FenceError::StaleEpoch {
                 agent,
                 epoch,
-                group,
+                own_epoch,
             })
         };
         assert_eq!(check_fields((2, 5), (2, 6), 5, false), Ok(()));
         assert_eq!(check_fields((2, 5), (1, 6), 5, false), past(CALLER, 1, 2));
         // One caller's claim is rejected, but does not stop this member.
-        let claimed = |epoch, group| {
+        let claimed = |epoch, own_epoch| {
             Err(FenceError::NewerEpoch {
                 agent: CALLER,
                 epoch,
-                group,
+                own_epoch,
             })
         };
         assert_eq!(check_fields((1, 5), (2, 6), 5, false), claimed(2, 1));
@@ -228,7 +241,7 @@ mod tests {
         let error = FenceError::StaleEpoch {
             agent: CALLER,
             epoch: 1,
-            group: 2,
+            own_epoch: 2,
         };
         let status = Status::from(error);
         assert_eq!(newer_epoch_in_status(&status, 1), Some(2));

@@ -37,15 +37,41 @@ pub(super) struct EntryBudget {
     min_age: Duration,
     /// In bytes, by source.
     debts: BTreeMap<String, u64>,
-    /// The result of [`Self::select_debtor`]. It is reused, because each request needs it twice.
-    debtor: String,
+    key_buffer: KeyBuffer,
     total_debt: u64,
     drained_at: Instant,
-    /// The number of entries that were left out since the last gap entry, by source.
-    omitted: BTreeMap<String, u64>,
-    /// The times of the first and the last of them.
-    period: Option<(SystemTime, SystemTime)>,
+    /// The entries that were left out since the last gap entry, if any.
+    omitted: Option<OmittedEntries>,
     next_gap_at: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct OmittedEntries {
+    first: SystemTime,
+    last: SystemTime,
+    /// By source.
+    counts: BTreeMap<String, u64>,
+}
+
+/// Formats the keys of debts without allocating, because each request needs one twice.
+#[derive(Debug, Default)]
+struct KeyBuffer(String);
+
+impl KeyBuffer {
+    /// Returns the key under which `source` is charged in `debts`.
+    fn debtor_of(&mut self, source: AuditSource<'_>, debts: &BTreeMap<String, u64>) -> &str {
+        self.0.clear();
+        // Writing to a string cannot fail.
+        let _ = write!(self.0, "{source}");
+        if self.0.len() > MAX_SOURCE_BYTES {
+            self.0 = source_key(source);
+        }
+
+        if debts.len() >= MAX_DEBTORS && !debts.contains_key(&self.0) {
+            return OTHERS;
+        }
+        &self.0
+    }
 }
 
 /// The file, or a rotated copy of it, as the process finds it at startup.
@@ -69,11 +95,10 @@ impl EntryBudget {
             bucket_bytes: capacity_bytes / 2,
             min_age,
             debts: BTreeMap::new(),
-            debtor: String::new(),
+            key_buffer: KeyBuffer::default(),
             total_debt: 0,
             drained_at: now,
-            omitted: BTreeMap::new(),
-            period: None,
+            omitted: None,
             next_gap_at: None,
         };
 
@@ -96,9 +121,9 @@ impl EntryBudget {
 
     pub(super) fn has_room_for(&mut self, source: AuditSource<'_>, now: Instant) -> bool {
         self.drain(now);
-        self.select_debtor(source);
 
-        let debt = self.debts.get(&self.debtor).copied().unwrap_or(0);
+        let debtor = self.key_buffer.debtor_of(source, &self.debts);
+        let debt = self.debts.get(debtor).copied().unwrap_or(0);
         debt < self.free_bytes()
     }
 
@@ -109,27 +134,35 @@ impl EntryBudget {
     }
 
     pub(super) fn charge(&mut self, source: AuditSource<'_>, bytes: u64) {
-        self.select_debtor(source);
-        match self.debts.get_mut(&self.debtor) {
-            Some(debt) => *debt += bytes,
-            None => _ = self.debts.insert(self.debtor.clone(), bytes),
+        let debtor = self.key_buffer.debtor_of(source, &self.debts);
+        if let Some(debt) = self.debts.get_mut(debtor) {
+            *debt += bytes;
+        } else {
+            self.debts.insert(debtor.to_owned(), bytes);
         }
+
         self.total_debt += bytes;
     }
 
     pub(super) fn record_omitted(&mut self, source: AuditSource<'_>, time: SystemTime) {
+        let omitted = self.omitted.get_or_insert_with(|| OmittedEntries {
+            first: time,
+            last: time,
+            counts: BTreeMap::new(),
+        });
+        omitted.last = time;
+
         let mut source = source_key(source);
-        if self.omitted.len() >= MAX_SOURCES && !self.omitted.contains_key(&source) {
+        if omitted.counts.len() >= MAX_SOURCES && !omitted.counts.contains_key(&source) {
             source = OTHERS.to_owned();
         }
-        *self.omitted.entry(source).or_default() += 1;
-        self.period.get_or_insert((time, time)).1 = time;
+        *omitted.counts.entry(source).or_default() += 1;
     }
 
     /// Names the source with the largest debt, if the file is full or has recently left out an
     /// entry. The entry for a session that is refused for lack of room is left out too.
     pub(super) fn describe_excess(&mut self, now: Instant) -> Option<String> {
-        let has_omitted = self.period.is_some() || !self.may_write_gap(now);
+        let has_omitted = self.omitted.is_some() || !self.may_write_gap(now);
         if !self.is_full(now) && !has_omitted {
             return None;
         }
@@ -150,14 +183,19 @@ impl EntryBudget {
 
     /// Returns the entry that counts the omitted ones, if there are any.
     pub(super) fn take_gap(&mut self, now: Instant) -> Option<AuditEntry> {
-        let (first, last) = self.period.take()?;
+        let OmittedEntries {
+            first,
+            last,
+            counts,
+        } = self.omitted.take()?;
         self.next_gap_at = Some(now + GAP_INTERVAL);
+
         Some(AuditEntry::Gap {
-            lost_entries: self.omitted.values().sum(),
+            lost_entries: counts.values().sum(),
             first,
             last,
             cause: "over budget".to_owned(),
-            sources: std::mem::take(&mut self.omitted),
+            sources: counts,
         })
     }
 
@@ -190,19 +228,6 @@ impl EntryBudget {
 
     const fn free_bytes(&self) -> u64 {
         self.bucket_bytes.saturating_sub(self.total_debt)
-    }
-
-    fn select_debtor(&mut self, source: AuditSource<'_>) {
-        self.debtor.clear();
-        // Writing to a string cannot fail.
-        let _ = write!(self.debtor, "{source}");
-
-        if self.debtor.len() > MAX_SOURCE_BYTES {
-            self.debtor = source_key(source);
-        }
-        if self.debts.len() >= MAX_DEBTORS && !self.debts.contains_key(&self.debtor) {
-            OTHERS.clone_into(&mut self.debtor);
-        }
     }
 }
 

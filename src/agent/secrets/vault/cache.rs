@@ -15,6 +15,7 @@ use super::{
     renewal_schedule::{DueAction, LeaseTtl},
 };
 use crate::{
+    command_cache::Freshness,
     config::VaultSecretRef,
     local_sources::{SourceError, trim_and_validate},
     release::SecretValue,
@@ -49,8 +50,8 @@ pub(super) struct VaultLease {
 /// The reason for checking whether a cached secret must be renewed or read again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RefreshTrigger {
-    /// A login needs the secret. `refresh` is set if the target rejected the cached value.
-    Login { refresh: bool },
+    /// A login needs the secret.
+    Login(Freshness),
     /// The periodic maintenance task, with the generation of the current token.
     Maintenance { token: Option<u64> },
 }
@@ -67,10 +68,13 @@ impl PathCache {
         }
 
         match (&self.cached, trigger) {
-            (None, RefreshTrigger::Login { .. }) => DueAction::Replace,
+            (None, RefreshTrigger::Login(_)) => DueAction::Replace,
             (None, RefreshTrigger::Maintenance { .. })
-            | (Some(_), RefreshTrigger::Login { refresh: false }) => DueAction::Wait,
-            (Some(CachedSecret { lease: None, .. }), RefreshTrigger::Login { refresh: true }) => {
+            | (Some(_), RefreshTrigger::Login(Freshness::Cached)) => DueAction::Wait,
+            (
+                Some(CachedSecret { lease: None, .. }),
+                RefreshTrigger::Login(Freshness::Refreshed),
+            ) => {
                 let interval = if self.forced_refreshes == 0 {
                     Duration::ZERO
                 } else {
@@ -81,7 +85,7 @@ impl PathCache {
             (Some(CachedSecret { lease: None, .. }), RefreshTrigger::Maintenance { .. }) => {
                 self.replace_after(self.timeouts.refresh_interval, now)
             }
-            (Some(_), RefreshTrigger::Login { refresh: true }) => {
+            (Some(_), RefreshTrigger::Login(Freshness::Refreshed)) => {
                 let backoff = 2_u32.pow(self.forced_refreshes.min(8));
                 self.replace_after(self.timeouts.min_dynamic_refresh_interval * backoff, now)
             }
@@ -130,7 +134,7 @@ impl PathCache {
             ttl,
         });
 
-        self.forced_refreshes = if trigger == (RefreshTrigger::Login { refresh: true }) {
+        self.forced_refreshes = if trigger == RefreshTrigger::Login(Freshness::Refreshed) {
             self.forced_refreshes + 1
         } else {
             0
@@ -276,8 +280,8 @@ mod tests {
 
     use super::*;
 
-    const LOGIN: RefreshTrigger = RefreshTrigger::Login { refresh: false };
-    const REFRESH_LOGIN: RefreshTrigger = RefreshTrigger::Login { refresh: true };
+    const LOGIN: RefreshTrigger = RefreshTrigger::Login(Freshness::Cached);
+    const REFRESH_LOGIN: RefreshTrigger = RefreshTrigger::Login(Freshness::Refreshed);
 
     fn cache_with(response: Value, now: Instant) -> PathCache {
         let mut cache = PathCache::default();

@@ -33,6 +33,16 @@ impl LeaseTtl {
         }
     }
 
+    /// Creates a TTL that never ends, and so is never renewed.
+    pub(super) fn unlimited(now: Instant) -> Self {
+        Self {
+            granted_at: now,
+            current: None,
+            initial: Duration::ZERO,
+            is_renewable: false,
+        }
+    }
+
     pub(super) fn record_renewal(&mut self, seconds: u64, now: Instant) {
         self.granted_at = now;
         // Here, zero means that Vault refused to extend the TTL.

@@ -62,12 +62,18 @@ pub(super) struct VaultToken {
     ttl: LeaseTtl,
 }
 
+enum LoginOutcome {
+    Succeeded,
+    Failed(VaultLoginError),
+}
+
 /// Holds the current token. It is used behind a mutex, so concurrent requests share one login.
 #[derive(Default)]
 pub(super) struct TokenManager {
     token: Option<(Arc<VaultConfig>, VaultToken)>,
     last_login_at: Option<Instant>,
-    last_error: Option<VaultLoginError>,
+    /// `None` if the next login need not wait for the retry delay.
+    last_outcome: Option<LoginOutcome>,
     last_generation: u64,
     /// When the last renewal failed.
     renewal_failed_at: Option<Instant>,
@@ -104,14 +110,10 @@ impl TokenManager {
             return Ok(token.clone());
         }
 
-        let is_backing_off = self
-            .last_login_at
-            .is_some_and(|tried| tried.elapsed() < self.timeouts.retry_delay);
-        if is_backing_off
-            && provided.is_none()
-            && let Some(last_error) = &self.last_error
+        if provided.is_none()
+            && let Some(error) = self.backoff_error()
         {
-            return Err(last_error.clone());
+            return Err(error);
         }
 
         self.last_login_at = Some(Instant::now());
@@ -123,17 +125,35 @@ impl TokenManager {
 
         match result {
             Ok(token) => {
-                // Returned during the retry delay if this token is rejected immediately.
-                self.last_error = Some(VaultLoginError::NewTokenRejected);
+                self.last_outcome = Some(LoginOutcome::Succeeded);
                 self.token = Some((config.clone(), token.clone()));
                 Ok(token)
             }
             Err(error) => {
                 let login_error = VaultLoginError::Failed(config.auth_method, Box::new(error));
-                self.last_error = Some(login_error.clone());
+                self.last_outcome = Some(LoginOutcome::Failed(login_error.clone()));
                 Err(login_error)
             }
         }
+    }
+
+    /// Returns the error to report instead of logging in, if the last login is too recent.
+    fn backoff_error(&self) -> Option<VaultLoginError> {
+        if self.last_login_at?.elapsed() >= self.timeouts.retry_delay {
+            return None;
+        }
+
+        match self.last_outcome.as_ref()? {
+            // The token from that login is already unusable.
+            LoginOutcome::Succeeded => Some(VaultLoginError::NewTokenRejected),
+            LoginOutcome::Failed(error) => Some(error.clone()),
+        }
+    }
+
+    /// Discards the token, and lets the next request log in without a delay.
+    fn discard_for_new_login(&mut self) {
+        self.token = None;
+        self.last_outcome = None;
     }
 
     /// Discards `rejected` if Vault no longer accepts it at all. A 403 for a single path does not
@@ -186,10 +206,7 @@ impl TokenManager {
                     Ok(_)
                     | Err(
                         VaultError::Forbidden | VaultError::BadRequest(_) | VaultError::Failed(_),
-                    ) => {
-                        self.token = None;
-                        self.last_error = None;
-                    }
+                    ) => self.discard_for_new_login(),
                     // Retry until the token expires.
                     Err(error) => {
                         tracing::warn!(%error, "failed to renew Vault token, retrying");
@@ -199,10 +216,7 @@ impl TokenManager {
             }
             // An externally provided token can be replaced only by its provider.
             DueAction::Replace if !token.is_from_login => {}
-            DueAction::Replace => {
-                self.token = None;
-                self.last_error = None;
-            }
+            DueAction::Replace => self.discard_for_new_login(),
         }
     }
 
@@ -298,7 +312,7 @@ async fn look_up_token(
     text: Zeroizing<String>,
     generation: u64,
 ) -> Result<VaultToken, VaultLoginError> {
-    let ttl = LeaseTtl::new(0, false, Instant::now());
+    let ttl = LeaseTtl::unlimited(Instant::now());
     let mut token = VaultToken {
         value: Arc::new(text),
         generation,

@@ -55,14 +55,14 @@ use crate::{
     gateway_list::{GatewayConnector, GatewayList},
     gateway_tls::GatewayTls,
     identity::{
-        AgentIdentity, DataDir, StoredIdentityError,
+        AgentIdentity, DataDir, IDS_FILE, StoredIdentityError,
         cert_renewal::RenewalTask,
         enroll::{self, EnrollError},
         enrollment_client::{self, FailoverClient},
         warn_if_not_saved,
     },
     membership::{
-        advertise_address::initial_peer_address,
+        advertise_address::{AddressDetector, initial_peer_address},
         declaration_task::DeclarationTask,
         membership_task::MembershipTask,
         pause::{PauseRequest, PauseState, PauseTask},
@@ -206,19 +206,12 @@ pub(super) async fn build(
         sealed_counters,
     } = shared.data_path(targets, tracer).await;
 
-    // After a hot restart, gateways must take this process for the one that it replaces.
-    let instance = match inherited_generation {
-        Some(generation) => {
-            sessions.set_on_hold(true);
-            sessions.number_sessions_from(released.first_session_number);
-            data_dir.inherited_instance(generation.boot_id)
-        }
-        None => data_dir.next_instance(SystemTime::now(), rand::random()),
-    };
-    let generation = Generation {
-        boot_id: instance.boot_id,
-        number: inherited_generation.map_or(0, |generation| generation.number),
-    };
+    let (instance, generation) = identify_process(
+        &data_dir,
+        inherited_generation.as_ref(),
+        &sessions,
+        released.first_session_number,
+    );
 
     let GatewayAccess {
         gateways,
@@ -282,18 +275,7 @@ pub(super) async fn build(
     let (uplink, tunnels, uplink_status) =
         Uplink::new(tunnel_context, config.tunnels..=config.max_tunnels);
 
-    let membership = MembershipTask {
-        group: group.clone(),
-        enrollment_client: client.clone(),
-        me: info.id,
-        name: config.name.clone(),
-        address: info.peer_address.clone(),
-        address_detector,
-        config: live.subscribe(),
-        conditions: conditions.clone(),
-        uplink: uplink_status.clone(),
-        timeouts: MembershipTimeouts::DEFAULT,
-    };
+    let membership = shared.membership_task(client.clone(), address_detector, &uplink_status);
     let declaration = shared.declaration_task(&uplink_status);
     let decommission = shared.decommission(client, data_dir);
 
@@ -511,6 +493,26 @@ impl Shared<'_> {
         }
     }
 
+    fn membership_task(
+        &self,
+        enrollment_client: FailoverClient,
+        address_detector: Option<AddressDetector>,
+        uplink: &watch::Receiver<UplinkStatus>,
+    ) -> MembershipTask {
+        MembershipTask {
+            group: self.group.clone(),
+            enrollment_client,
+            me: self.info.id,
+            name: self.config.name.clone(),
+            address: self.info.peer_address.clone(),
+            address_detector,
+            config: self.live.subscribe(),
+            conditions: self.conditions.clone(),
+            uplink: uplink.clone(),
+            timeouts: MembershipTimeouts::DEFAULT,
+        }
+    }
+
     fn declaration_task(&self, uplink: &watch::Receiver<UplinkStatus>) -> DeclarationTask {
         DeclarationTask {
             group: self.group.clone(),
@@ -637,6 +639,30 @@ impl GatewayAccess {
     }
 }
 
+/// Returns the IDs by which gateways know this process. After a hot restart, they must take it for
+/// the one that it replaces, so it also holds its sessions and continues their numbering.
+fn identify_process(
+    data_dir: &DataDir,
+    inherited: Option<&Generation>,
+    sessions: &SessionHandler,
+    first_session_number: u64,
+) -> (AgentInstance, Generation) {
+    let instance = match inherited {
+        Some(generation) => {
+            sessions.set_on_hold(true);
+            sessions.number_sessions_from(first_session_number);
+            data_dir.inherited_instance(generation.boot_id)
+        }
+        None => data_dir.next_instance(SystemTime::now(), rand::random()),
+    };
+
+    let generation = Generation {
+        boot_id: instance.boot_id,
+        number: inherited.map_or(0, |generation| generation.number),
+    };
+    (instance, generation)
+}
+
 fn open_data_dir(config: &AgentConfig) -> Result<DataDir, StartError> {
     let data_dir = DataDir::open(&config.data_dir)?;
     if let Some(previous_id) = data_dir.delete_identity_if_left_group()? {
@@ -729,7 +755,7 @@ async fn load_or_enroll(
         return Ok(identity);
     }
     enroll::enroll(config, ca.as_deref(), extra_ca, data_dir, conditions).await?;
-    let path = config.data_dir.join("agent.json");
+    let path = config.data_dir.join(IDS_FILE);
     Ok(data_dir
         .load_identity(ca.as_deref())?
         .ok_or(StoredIdentityError::Missing { path })?)

@@ -97,36 +97,50 @@ impl RenewalTask {
         let mut checked_at = tokio::time::Instant::now();
 
         while let Some(schedule) = self.compute_renewal_schedule() {
-            let mut is_rejected = false;
-            while !is_rejected && let Some(wait) = schedule.time_until_due(SystemTime::now()) {
-                is_rejected = sleep_unless_rejected(
-                    wait.min(self.identity.timeouts.clock_check_interval),
-                    &mut rejections,
-                )
+            let trigger = self
+                .wait_for_trigger(&schedule, &mut rejections, &mut checked_at)
+                .await;
+            let outcome = self
+                .renew_with_retry(&schedule, trigger, &mut rejections)
                 .await;
 
-                if !is_rejected
-                    && checked_at.elapsed() >= Timing::current().configured_url_check_interval
-                {
-                    is_rejected = Box::pin(self.find_new_ca()).await.is_some();
-                    checked_at = tokio::time::Instant::now();
-                }
-            }
-
-            if self
-                .renew_with_retry(&schedule, is_rejected, &mut rejections)
-                .await
-            {
+            if outcome == RenewalOutcome::Renewed {
                 self.conditions.clear(ConditionKind::CertificateExpired);
                 rejections.mark_unchanged();
                 self.confirm_renewal().await;
-                if is_rejected {
+                if trigger == RenewalTrigger::Rejected {
                     sleep(pause.next_delay(rand::random())).await;
                 }
             }
 
             sleep(MIN_RENEWAL_INTERVAL).await;
         }
+    }
+
+    /// Waits until the certificate must be renewed. `checked_at` is the time of the last search for a
+    /// new CA.
+    async fn wait_for_trigger(
+        &self,
+        schedule: &RenewalSchedule,
+        rejections: &mut watch::Receiver<()>,
+        checked_at: &mut tokio::time::Instant,
+    ) -> RenewalTrigger {
+        while let Some(wait) = schedule.time_until_due(SystemTime::now()) {
+            let wait = wait.min(self.identity.timeouts.clock_check_interval);
+            if sleep_unless_rejected(wait, rejections).await {
+                return RenewalTrigger::Rejected;
+            }
+
+            if checked_at.elapsed() >= Timing::current().configured_url_check_interval {
+                let has_new_ca = Box::pin(self.find_new_ca()).await.is_some();
+                *checked_at = tokio::time::Instant::now();
+                if has_new_ca {
+                    return RenewalTrigger::Rejected;
+                }
+            }
+        }
+
+        RenewalTrigger::Due
     }
 
     fn compute_renewal_schedule(&self) -> Option<RenewalSchedule> {
@@ -149,14 +163,13 @@ impl RenewalTask {
         }
     }
 
-    /// Retries until the certificate is renewed. Returns `false` instead if a gateway refuses a
-    /// renewal that is not due yet.
+    /// Retries until the certificate is renewed, or a gateway refuses a renewal that is not due yet.
     async fn renew_with_retry(
         &self,
         schedule: &RenewalSchedule,
-        mut is_rejected: bool,
+        mut trigger: RenewalTrigger,
         rejections: &mut watch::Receiver<()>,
-    ) -> bool {
+    ) -> RenewalOutcome {
         let mut backoff = schedule.retry_backoff();
         let mut urgent_backoff = Backoff::SLOW;
         if schedule.urgency(SystemTime::now()) == RenewalUrgency::Expired {
@@ -166,7 +179,7 @@ impl RenewalTask {
 
         loop {
             let urgency = schedule.urgency(SystemTime::now());
-            let is_late = is_rejected || urgency == RenewalUrgency::Expired;
+            let is_late = trigger == RenewalTrigger::Rejected || urgency == RenewalUrgency::Expired;
             let result = if is_late {
                 let preferred = Box::pin(self.find_new_ca()).await;
                 self.renew_late(preferred.as_ref().unwrap_or(&self.late_client))
@@ -174,19 +187,14 @@ impl RenewalTask {
             } else {
                 self.renew().await
             };
-            let Err(error) = result else { return true };
-
-            let refusal = match &error {
-                RenewalError::Gateway(GatewayRequestError::Rejected { reason, .. }) => {
-                    Some(reason.as_str())
-                }
-                _ => None,
+            let Err(error) = result else {
+                return RenewalOutcome::Renewed;
             };
-            if refusal == Some(SWEPT) {
+
+            if error.is_swept() {
                 self.prepare_to_enroll_again();
             }
 
-            let error = error_chain(&error);
             let now = SystemTime::now();
             let remaining = schedule.validity.remaining(now);
             let wait = if is_late {
@@ -195,31 +203,48 @@ impl RenewalTask {
                 backoff.next_delay(rand::random()).min(remaining)
             };
             let wait = wait.max(MIN_RENEWAL_INTERVAL);
-            let retry_in = message_formatting::display_duration(wait);
-            let expires_in = message_formatting::display_duration(remaining);
+            self.report_failure(&error, urgency, wait, remaining);
 
-            match urgency {
-                RenewalUrgency::Expired => {
-                    self.conditions
-                        .raise(ConditionKind::CertificateExpired, &error);
-                    tracing::error!(error, %retry_in, "certificate has expired and renewal failed, retrying");
-                }
-                _ if refusal.is_some() => {
-                    // Once the renewal is due, keep trying, or the certificate would expire.
-                    tracing::error!(error, %expires_in, "gateway refused to renew the certificate");
-                    if schedule.time_until_due(now).is_some() {
-                        return false;
-                    }
-                }
-                RenewalUrgency::Normal => {
-                    tracing::info!(error, %retry_in, "certificate renewal failed, retrying")
-                }
-                RenewalUrgency::ExpiringSoon => {
-                    tracing::warn!(error, %retry_in, %expires_in, "certificate expires soon and renewal failed, retrying");
-                }
+            // Once the renewal is due, keep trying, or the certificate would expire.
+            let is_early =
+                urgency != RenewalUrgency::Expired && schedule.time_until_due(now).is_some();
+            if is_early && error.refusal_reason().is_some() {
+                return RenewalOutcome::Refused;
             }
 
-            is_rejected |= sleep_unless_rejected(wait, rejections).await;
+            if sleep_unless_rejected(wait, rejections).await {
+                trigger = RenewalTrigger::Rejected;
+            }
+        }
+    }
+
+    /// Logs a failed attempt, and raises a condition if the certificate has expired.
+    fn report_failure(
+        &self,
+        failure: &RenewalError,
+        urgency: RenewalUrgency,
+        retry_in: Duration,
+        expires_in: Duration,
+    ) {
+        let error = error_chain(failure);
+        let retry_in = message_formatting::display_duration(retry_in);
+        let expires_in = message_formatting::display_duration(expires_in);
+
+        match urgency {
+            RenewalUrgency::Expired => {
+                self.conditions
+                    .raise(ConditionKind::CertificateExpired, &error);
+                tracing::error!(error, %retry_in, "certificate has expired and renewal failed, retrying");
+            }
+            _ if failure.refusal_reason().is_some() => {
+                tracing::error!(error, %expires_in, "gateway refused to renew the certificate");
+            }
+            RenewalUrgency::Normal => {
+                tracing::info!(error, %retry_in, "certificate renewal failed, retrying");
+            }
+            RenewalUrgency::ExpiringSoon => {
+                tracing::warn!(error, %retry_in, %expires_in, "certificate expires soon and renewal failed, retrying");
+            }
         }
     }
 
@@ -372,6 +397,34 @@ enum RenewalError {
     Identity(#[from] StoredIdentityError),
     #[error(transparent)]
     Enroll(#[from] EnrollError),
+}
+
+impl RenewalError {
+    /// Returns the reason code, if a gateway has refused the renewal.
+    fn refusal_reason(&self) -> Option<&str> {
+        match self {
+            Self::Gateway(GatewayRequestError::Rejected { reason, .. }) => Some(reason.as_str()),
+            _ => None,
+        }
+    }
+
+    fn is_swept(&self) -> bool {
+        self.refusal_reason() == Some(SWEPT)
+    }
+}
+
+/// Why the certificate is being renewed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RenewalTrigger {
+    Due,
+    /// A gateway has rejected the certificate, or has replaced its CA.
+    Rejected,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RenewalOutcome {
+    Renewed,
+    Refused,
 }
 
 /// The renewal schedule of one certificate.
@@ -559,9 +612,9 @@ mod tests {
         assert!(refused.contains("warren agents approve agt-1"), "{refused}");
 
         let (renewal, mut renewed) = renewal_task(&gateway, &identity, VALID_TOKEN);
-        assert!(
-            Box::pin(renewal.renew_with_retry(&schedule, false, &mut watch::channel(()).1)).await
-        );
+        let mut rejections = watch::channel(()).1;
+        let renewing = renewal.renew_with_retry(&schedule, RenewalTrigger::Due, &mut rejections);
+        assert_eq!(Box::pin(renewing).await, RenewalOutcome::Renewed);
         assert_eq!(renewed.try_recv(), Ok(()));
         assert!(identity.validity().unwrap().remaining(SystemTime::now()) > Duration::ZERO);
         renewal.renew().await.unwrap();

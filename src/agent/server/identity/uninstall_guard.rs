@@ -3,15 +3,19 @@
 
 use std::{fs, io, path::Path};
 
+use super::{
+    CA_BUNDLE_FILE, INSTANCE_FILE, LEAVE_REQUEST_FILE, LEFT_GROUP_FILE, PENDING_APPROVAL_FILE,
+};
+
 /// Name prefixes of the files that an agent or its Raft store creates.
 const OWNED_PREFIXES: [&str; 4] = ["agent.", "audit.", "peer.", "group."];
 /// Full names of an agent's other files.
 const OWNED_NAMES: [&str; 9] = [
-    "ca-bundle.pem",
-    "boot-id",
-    "pending-approval",
-    "left-group",
-    "leave-requested",
+    CA_BUNDLE_FILE,
+    INSTANCE_FILE,
+    PENDING_APPROVAL_FILE,
+    LEFT_GROUP_FILE,
+    LEAVE_REQUEST_FILE,
     "lock",
     "upgrade.json",
     "gateways.json",

@@ -51,9 +51,8 @@ pub(crate) struct MembershipTask {
 /// The gateway's response to a discovery request: bootstrap the group, or join through these peers.
 #[derive(Debug, PartialEq, Eq)]
 struct Discovery {
-    bootstrap: bool,
-    /// The epoch in which to bootstrap the group.
-    epoch: u64,
+    /// The epoch in which to bootstrap the group, or `None` to join it.
+    bootstrap_epoch: Option<u64>,
     peers: Vec<(AgentId, String)>,
     /// IDs of the other agents that have had the group's log.
     log_holders: Vec<String>,
@@ -188,6 +187,18 @@ impl MembershipTask {
             discovered => discovered,
         };
 
+        self.record_discovery(&discovered);
+
+        if has_log {
+            return self.readvertise(discovered).await;
+        }
+
+        // Without a log, only a gateway can decide between bootstrapping and joining. A guess could
+        // start a second group.
+        self.bootstrap_or_join(discovered?).await
+    }
+
+    fn record_discovery(&self, discovered: &Result<Discovery, GatewayRequestError>) {
         let needs_approval = matches!(
             discovered,
             Err(GatewayRequestError::AwaitingApproval { .. })
@@ -197,16 +208,16 @@ impl MembershipTask {
             needs_approval.then_some(""),
         );
 
-        if let Ok(discovery) = &discovered {
+        if let Ok(discovery) = discovered {
             self.group.set_peer_hints(&discovery.peers);
         }
+    }
 
-        if !has_log {
-            // Without a log, only a gateway can decide between bootstrapping and joining. A guess
-            // could start a second group.
-            return self.bootstrap_or_join(discovered?).await;
-        }
-
+    /// Updates the group's record of an agent that already has the log, if it is stale.
+    async fn readvertise(
+        &self,
+        discovered: Result<Discovery, GatewayRequestError>,
+    ) -> Result<(), MembershipError> {
         let view = current_view(&self.group);
         if self.is_member_record_current(&view) {
             // The group's record is current. Registering with the gateway only helps new agents
@@ -231,9 +242,9 @@ impl MembershipTask {
 
     /// Starts the group or joins it for the first time, as the gateway has decided.
     async fn bootstrap_or_join(&self, discovery: Discovery) -> Result<(), MembershipError> {
-        if discovery.bootstrap {
+        if let Some(epoch) = discovery.bootstrap_epoch {
             tracing::info!("bootstrapping the group");
-            return Ok(self.group.bootstrap_at(discovery.epoch).await?);
+            return Ok(self.group.bootstrap_at(epoch).await?);
         }
 
         let log_holders = discovery.log_holders;
@@ -249,7 +260,7 @@ impl MembershipTask {
         };
 
         // The gateway asks for an approval only if a member is connected, so none needs revoking.
-        if log_holders.is_empty() || error.to_string().contains(APPROVAL_REQUIRED) {
+        if log_holders.is_empty() || needs_approval(&error) {
             return Err(error.into());
         }
         Err(MembershipError::FirstJoin { error, log_holders })
@@ -298,6 +309,12 @@ impl MembershipTask {
     }
 }
 
+/// Returns whether the gateway's relay has refused the join until an operator approves this agent.
+/// The error keeps only the text of that refusal.
+fn needs_approval(error: &JoinError) -> bool {
+    error.to_string().contains(APPROVAL_REQUIRED)
+}
+
 /// Resolves once the number of verified tunnels has increased, counting from this call.
 fn wait_for_new_tunnel(mut uplink: watch::Receiver<UplinkStatus>) -> impl Future<Output = ()> {
     // Read this outside the async block, or a tunnel that opens before the first poll is missed.
@@ -305,8 +322,11 @@ fn wait_for_new_tunnel(mut uplink: watch::Receiver<UplinkStatus>) -> impl Future
     async move {
         // Compare with the latest count, not the first, so that a tunnel that replaces a lost one
         // counts too.
-        let increased = uplink
-            .wait_for(|status| std::mem::replace(&mut previous, status.verified) < status.verified);
+        let increased = uplink.wait_for(|status| {
+            let has_increased = status.verified > previous;
+            previous = status.verified;
+            has_increased
+        });
         if increased.await.is_err() {
             std::future::pending().await
         }
@@ -373,8 +393,7 @@ fn parse_discovery(response: v1::DiscoverResponse, me: AgentId) -> Discovery {
         .into_iter()
         .filter_map(|peer| Some((peer.id.parse().ok()?, peer.address)));
     Discovery {
-        bootstrap: response.bootstrap,
-        epoch: response.epoch,
+        bootstrap_epoch: response.bootstrap.then_some(response.epoch),
         peers: peers.filter(|(id, _)| *id != me).collect(),
         log_holders: response.log_holders,
     }
@@ -431,8 +450,7 @@ mod tests {
         assert_eq!(
             parsed,
             Discovery {
-                bootstrap: false,
-                epoch: 0,
+                bootstrap_epoch: None,
                 peers: vec![(other, "10.0.0.2:7400".into())],
                 log_holders: Vec::new()
             }

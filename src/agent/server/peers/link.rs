@@ -35,6 +35,7 @@ use warren_tunnel::{SessionError, peer_relay};
 use super::{
     path_selector::{PathSelector, PeerPath},
     relay_endpoint::RelayEndpoint,
+    site_key_binding::Side,
 };
 use crate::{identity::enrollment_client::error_chain, timeouts::PeerLinkTimeouts};
 
@@ -386,7 +387,7 @@ impl PeerLink {
             .map_err(warren_net::tls::describe_tls_error)?;
         let rtt = started.elapsed();
 
-        let proofs = endpoint.binding.proofs(stream.get_ref().1, true)?;
+        let proofs = endpoint.binding.proofs(stream.get_ref().1, Side::Client)?;
         proofs.exchange(&mut stream).await?;
 
         let mut builder = http2::Builder::new(TokioExecutor::new());

@@ -26,10 +26,12 @@ use warren_net::{
 };
 use warren_tunnel::SessionStream;
 
-use super::ALPN;
 use super::{
-    InboundConnections, path_selector::PeerPath, relay_endpoint::RelayedStream,
-    site_key_binding::SiteKeyBinding, stream::PeerStream,
+    ALPN, InboundConnections,
+    path_selector::PeerPath,
+    relay_endpoint::RelayedStream,
+    site_key_binding::{Side, SiteKeyBinding},
+    stream::PeerStream,
 };
 use crate::{
     identity::{AgentIdentity, CaRevocations, enrollment_client::error_chain},
@@ -49,6 +51,22 @@ const RELAY_SOURCE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIE
 
 /// A connection to the peer port, or a stream through the relay.
 type PeerTransport = Either<TcpStream, SessionStream>;
+
+/// A connection that has not been authenticated yet.
+enum Incoming {
+    Direct(TcpStream, SocketAddr),
+    /// The peer must also pass the site key proof.
+    Relayed(SessionStream, SiteKeyBinding),
+}
+
+impl Incoming {
+    const fn source(&self) -> SocketAddr {
+        match self {
+            Self::Direct(_, from) => *from,
+            Self::Relayed(..) => RELAY_SOURCE,
+        }
+    }
+}
 
 /// Authenticates peers and serves the group's Peer service to them.
 #[derive(Debug)]
@@ -155,9 +173,7 @@ impl PeerListener {
             let (socket, from) = accept_with_retry(|| listener.accept()).await;
             handshakes.wait_for_evicted_to_close().await;
             self.spawn_handshake(
-                Either::Left(socket),
-                None,
-                from,
+                Incoming::Direct(socket, from),
                 handshakes.admit(from.ip()),
                 ready,
                 stop,
@@ -175,14 +191,7 @@ impl PeerListener {
             let handshakes = Pool::new(MAX_HANDSHAKES);
             while let Some((stream, binding)) = streams.recv().await {
                 let ticket = handshakes.admit(RELAY_SOURCE.ip());
-                self.spawn_handshake(
-                    Either::Right(stream),
-                    Some(binding),
-                    RELAY_SOURCE,
-                    ticket,
-                    ready,
-                    stop,
-                );
+                self.spawn_handshake(Incoming::Relayed(stream, binding), ticket, ready, stop);
             }
         }
         std::future::pending().await
@@ -190,13 +199,12 @@ impl PeerListener {
 
     fn spawn_handshake(
         &self,
-        socket: PeerTransport,
-        binding: Option<SiteKeyBinding>,
-        from: SocketAddr,
+        incoming: Incoming,
         mut ticket: Ticket,
         ready: &mpsc::Sender<io::Result<InboundStream>>,
         stop: &CancellationToken,
     ) {
+        let from = incoming.source();
         let acceptor = TlsAcceptor::from(self.tls.clone());
         let ready = ready.clone();
         let group = self.group_id;
@@ -206,7 +214,7 @@ impl PeerListener {
 
         tokio::spawn(async move {
             let handshake = tokio::select! {
-                result = timeout(limit, authenticate_peer(acceptor, socket, binding, group, inbound, abort_on)) => result,
+                result = timeout(limit, authenticate_peer(acceptor, incoming, group, inbound, abort_on)) => result,
                 () = ticket.evicted() => return record_rejection("handshake_evicted", from, "too many concurrent handshakes"),
             };
             drop(ticket);
@@ -228,23 +236,24 @@ impl PeerListener {
 
 async fn authenticate_peer(
     acceptor: TlsAcceptor,
-    socket: PeerTransport,
-    binding: Option<SiteKeyBinding>,
+    incoming: Incoming,
     group: GroupId,
     inbound: InboundConnections,
     abort_on: [CancellationToken; 2],
 ) -> io::Result<InboundStream> {
-    let path = match &socket {
-        Either::Left(socket) => {
+    let (socket, path, binding) = match incoming {
+        Incoming::Direct(socket, _) => {
             socket.set_nodelay(true)?;
-            PeerPath::Direct
+            (Either::Left(socket), PeerPath::Direct, None)
         }
-        Either::Right(_) => PeerPath::Relay,
+        Incoming::Relayed(stream, binding) => {
+            (Either::Right(stream), PeerPath::Relay, Some(binding))
+        }
     };
 
     let mut stream = acceptor.accept(socket).await?;
     if let Some(binding) = binding {
-        let proofs = binding.proofs(stream.get_ref().1, false)?;
+        let proofs = binding.proofs(stream.get_ref().1, Side::Server)?;
         proofs.exchange(&mut stream).await?;
     }
 
@@ -259,7 +268,14 @@ async fn authenticate_peer(
     let permit = inbound
         .admit(peer.agent, path)
         .ok_or_else(|| io::Error::other(format!("too many connections from {}", peer.agent)))?;
-    Ok(PeerStream::new(stream, (caller, permit), abort_on))
+    Ok(PeerStream::new(
+        stream,
+        AdmittedPeer {
+            caller,
+            _permit: permit,
+        },
+        abort_on,
+    ))
 }
 
 fn record_rejection(reason: &'static str, from: SocketAddr, detail: &str) {
@@ -267,8 +283,15 @@ fn record_rejection(reason: &'static str, from: SocketAddr, detail: &str) {
     tracing::debug!(remote_addr = %from, reason, error = detail, "peer connection rejected");
 }
 
+/// An authenticated peer, whose connection counts toward its limit until this is dropped.
+#[derive(Debug)]
+struct AdmittedPeer {
+    caller: PeerCaller,
+    _permit: Permit<AgentId>,
+}
+
 /// A connection from an authenticated peer.
-type InboundStream = PeerStream<TlsStream<PeerTransport>, (PeerCaller, Permit<AgentId>)>;
+type InboundStream = PeerStream<TlsStream<PeerTransport>, AdmittedPeer>;
 
 /// Makes the peer's authenticated identity available to the gRPC service, through each request's
 /// extensions.
@@ -276,6 +299,6 @@ impl Connected for InboundStream {
     type ConnectInfo = PeerCaller;
 
     fn connect_info(&self) -> PeerCaller {
-        self.context.0
+        self.context.caller
     }
 }

@@ -25,24 +25,32 @@ pub(super) struct Proofs {
     expected: Option<String>,
 }
 
+/// This agent's side of a TLS connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Side {
+    Client,
+    Server,
+}
+
 impl SiteKeyBinding {
     pub(super) fn proofs<D>(
         &self,
         tls: &impl Deref<Target = ConnectionCommon<D>>,
-        is_client: bool,
+        side: Side,
     ) -> io::Result<Proofs> {
         let binding = tls.export_keying_material([0; 32], b"EXPORTER-warren-peer", None);
         let key = self.0.borrow().secrets.site_key.clone();
         Ok(Proofs::new(
             key.as_deref(),
             &binding.map_err(io::Error::other)?,
-            is_client,
+            side,
         ))
     }
 }
 
 impl Proofs {
-    fn new(key: Option<&SiteKey>, binding: &[u8], is_client: bool) -> Self {
+    fn new(key: Option<&SiteKey>, binding: &[u8], side: Side) -> Self {
+        let is_client = side == Side::Client;
         match key {
             Some(key) => Self {
                 own: key.prove_to_peer(is_client, binding),
@@ -84,14 +92,14 @@ mod tests {
     async fn peer_needs_the_same_key_on_the_same_connection() {
         let [key, other] = ["a", "b"].map(|it| SiteKey::from_text(&it.repeat(32)).unwrap());
         for (peer, is_accepted) in [
-            (Proofs::new(Some(&key), b"this", true), true),
-            (Proofs::new(Some(&key), b"this", false), false),
-            (Proofs::new(Some(&key), b"another", true), false),
-            (Proofs::new(Some(&other), b"this", true), false),
-            (Proofs::new(None, b"this", true), false),
+            (Proofs::new(Some(&key), b"this", Side::Client), true),
+            (Proofs::new(Some(&key), b"this", Side::Server), false),
+            (Proofs::new(Some(&key), b"another", Side::Client), false),
+            (Proofs::new(Some(&other), b"this", Side::Client), false),
+            (Proofs::new(None, b"this", Side::Client), false),
         ] {
             let (mut near, mut far) = tokio::io::duplex(1_024);
-            let own = Proofs::new(Some(&key), b"this", false);
+            let own = Proofs::new(Some(&key), b"this", Side::Server);
             let (result, _) = tokio::join!(own.exchange(&mut near), peer.exchange(&mut far));
             assert_eq!(result.is_ok(), is_accepted);
         }

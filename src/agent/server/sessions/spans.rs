@@ -8,7 +8,7 @@ use warren_core::{
     net::destination::Target,
     trace::{AttributeValue, Span, SpanId, SpanSide, TraceId, Tracer},
 };
-use warren_tunnel::{OpenRequest, OpenResult};
+use warren_tunnel::{IncomingSession, OpenRequest, OpenResult};
 
 /// The trace context of a sampled session.
 #[derive(Debug)]
@@ -24,20 +24,20 @@ pub(crate) struct SessionTrace {
 type DialResult<'a> = Result<Option<SocketAddr>, &'a DialFailure>;
 
 impl SessionTrace {
-    /// Starts tracing session `session` of gateway `gateway`, or returns `None` if its trace is not
-    /// sampled. The result is boxed to keep unsampled sessions small.
+    /// Starts tracing a session that gateway `gateway` has opened, or returns `None` if its trace is
+    /// not sampled. The result is boxed to keep unsampled sessions small.
     pub(crate) fn new(
         tracer: &Tracer,
-        request: &OpenRequest,
+        incoming: &IncomingSession,
         gateway: u64,
-        session: u64,
     ) -> Option<Box<Self>> {
+        let request = incoming.request();
         let trace = TraceId(request.trace);
         tracer.is_sampled(trace).then(|| {
             Box::new(Self {
                 tracer: tracer.clone(),
                 request: request.clone(),
-                gateway_span: SpanId::for_attempt(trace, gateway, session),
+                gateway_span: SpanId::for_attempt(trace, gateway, incoming.session()),
                 start: SystemTime::now(),
             })
         })
@@ -61,7 +61,7 @@ impl SessionTrace {
     fn session_span(&self, summary: &SessionSummary, now: SystemTime) -> Span {
         let mut attributes: Vec<(&'static str, AttributeValue)> = vec![
             ("warren.resource.name", self.request.name.as_str().into()),
-            ("warren.session.outcome", summary.outcome.into()),
+            ("warren.session.outcome", summary.outcome.as_str().into()),
             (
                 "warren.session.bytes_to_target",
                 summary.bytes_to_target.into(),
@@ -76,13 +76,16 @@ impl SessionTrace {
             attributes.push(("client.port", u64::from(caller.port()).into()));
         }
 
-        let is_success = !summary.is_failure();
-        let failure = add_error_attributes(
-            is_success,
-            summary.outcome,
-            &summary.detail,
-            &mut attributes,
-        );
+        add_message(&mut attributes, &summary.detail);
+        let failure = if summary.is_failure() {
+            Some(record_failure(
+                &mut attributes,
+                summary.outcome.as_str(),
+                &summary.detail,
+            ))
+        } else {
+            None
+        };
 
         Span {
             trace: self.trace_id(),
@@ -122,8 +125,11 @@ impl SessionTrace {
             attributes.push(("network.peer.port", u64::from(peer.port()).into()));
         }
 
-        let failure =
-            add_error_attributes(outcome.is_ok(), result.as_str(), &detail, &mut attributes);
+        add_message(&mut attributes, &detail);
+        let failure = match outcome {
+            Ok(_) => None,
+            Err(_) => Some(record_failure(&mut attributes, result.as_str(), &detail)),
+        };
 
         let session = self.gateway_span.server_span(self.trace_id());
         Span {
@@ -144,31 +150,32 @@ impl SessionTrace {
     }
 }
 
-/// Adds `detail` and, on failure, `error.type` to `attributes`. Returns the span's error message.
-fn add_error_attributes(
-    is_success: bool,
-    error_type: &'static str,
-    detail: &str,
-    attributes: &mut Vec<(&'static str, AttributeValue)>,
-) -> Option<String> {
+fn add_message(attributes: &mut Vec<(&'static str, AttributeValue)>, detail: &str) {
     if !detail.is_empty() {
         attributes.push(("warren.message", detail.into()));
     }
-    (!is_success).then(|| {
-        attributes.push(("error.type", error_type.into()));
-        if detail.is_empty() {
-            error_type.to_owned()
-        } else {
-            detail.to_owned()
-        }
-    })
+}
+
+/// Adds `error.type` to `attributes`, and returns the span's error message.
+fn record_failure(
+    attributes: &mut Vec<(&'static str, AttributeValue)>,
+    error_type: &'static str,
+    detail: &str,
+) -> String {
+    attributes.push(("error.type", error_type.into()));
+    if detail.is_empty() {
+        error_type.to_owned()
+    } else {
+        detail.to_owned()
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
-    use warren_agent_records::audit_log::session_summary::CLOSED;
+    use warren_agent_records::audit_log::session_summary::SessionOutcome;
+    use warren_tunnel::ResetReason;
 
     use super::*;
 
@@ -202,10 +209,9 @@ mod tests {
         let time = session_trace.start..session_trace.start + Duration::from_millis(3);
         let dial = session_trace.dial_span(Some(&target), Ok(Some(peer)), time);
         let summary = SessionSummary {
-            outcome: CLOSED,
             bytes_to_target: 5,
             bytes_to_caller: 9,
-            ..SessionSummary::default()
+            ..SessionSummary::new(SessionOutcome::Closed)
         };
         let session =
             session_trace.session_span(&summary, session_trace.start + Duration::from_secs(1));
@@ -245,17 +251,15 @@ mod tests {
             Some("by the site".into())
         );
         assert_eq!(
-            failure(SessionSummary {
-                outcome: "tunnel_lost",
-                ..SessionSummary::default()
-            }),
+            failure(SessionSummary::new(SessionOutcome::Reset(
+                ResetReason::TunnelLost
+            ))),
             Some("tunnel_lost".into())
         );
         assert_eq!(
-            failure(SessionSummary {
-                outcome: "caller_disconnected",
-                ..SessionSummary::default()
-            }),
+            failure(SessionSummary::new(SessionOutcome::Reset(
+                ResetReason::CallerDisconnected
+            ))),
             None
         );
     }

@@ -5,6 +5,8 @@
 
 use std::{fs, path::Path};
 
+use super::Usage;
+
 /// The mount point of the cgroup file system.
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
@@ -33,16 +35,21 @@ const CGROUP_LAYOUTS: [CgroupLayout; 2] = [
 ];
 
 /// Returns the used and the total memory, in bytes.
-pub(crate) fn memory_usage() -> Option<(u64, u64)> {
+pub(crate) fn memory_usage() -> Option<Usage> {
     let host = parse_meminfo(&super::read_proc("meminfo")?)?;
-    let cgroup = read_cgroup(Path::new(CGROUP_ROOT)).filter(|(_, limit)| *limit < host.1);
-    Some(cgroup.unwrap_or(host))
+    match read_cgroup(Path::new(CGROUP_ROOT)) {
+        Some(cgroup) if cgroup.limit < host.limit => Some(cgroup),
+        _ => Some(host),
+    }
 }
 
-fn parse_meminfo(meminfo: &str) -> Option<(u64, u64)> {
+fn parse_meminfo(meminfo: &str) -> Option<Usage> {
     let total = parse_meminfo_bytes(meminfo, "MemTotal:")?;
     let available = parse_meminfo_bytes(meminfo, "MemAvailable:")?;
-    Some((total.saturating_sub(available), total))
+    Some(Usage {
+        used: total.saturating_sub(available),
+        limit: total,
+    })
 }
 
 /// Returns the value of the line that starts with `name`, converted from KiB to bytes.
@@ -53,7 +60,7 @@ fn parse_meminfo_bytes(meminfo: &str, name: &str) -> Option<u64> {
 }
 
 /// Returns the cgroup's usage and limit in bytes, or `None` if it has no limit.
-fn read_cgroup(root: &Path) -> Option<(u64, u64)> {
+fn read_cgroup(root: &Path) -> Option<Usage> {
     CGROUP_LAYOUTS.iter().find_map(|layout| {
         let used: u64 = read_cgroup_file(root, layout.used)?.trim().parse().ok()?;
         let limit: u64 = read_cgroup_file(root, layout.limit)?.trim().parse().ok()?;
@@ -61,7 +68,10 @@ fn read_cgroup(root: &Path) -> Option<(u64, u64)> {
         // The kernel can reclaim inactive page cache, so it does not count as used.
         let stat = read_cgroup_file(root, layout.stat)?;
         let inactive = parse_stat_value(&stat, layout.inactive_key);
-        Some((used.saturating_sub(inactive), limit))
+        Some(Usage {
+            used: used.saturating_sub(inactive),
+            limit,
+        })
     })
 }
 
@@ -90,13 +100,20 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
         }
+        let expected = expected.map(|(used, limit)| Usage { used, limit });
         assert_eq!(read_cgroup(temp.path()), expected, "{files:?}");
     }
 
     #[test]
     fn used_memory_is_total_minus_available() {
         let text = "MemTotal:       1000 kB\nMemFree:  1 kB\nMemAvailable:    400 kB\n";
-        assert_eq!(parse_meminfo(text), Some((600 << 10, 1_000 << 10)));
+        assert_eq!(
+            parse_meminfo(text),
+            Some(Usage {
+                used: 600 << 10,
+                limit: 1_000 << 10
+            })
+        );
         assert_eq!(parse_meminfo("MemTotal: 5 kB"), None);
     }
 

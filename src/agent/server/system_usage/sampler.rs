@@ -14,7 +14,7 @@ use warren_core::{
 };
 use warren_net::tick::shared_interval;
 
-use crate::system_usage;
+use crate::system_usage::{self, Usage};
 
 /// Interval between samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -27,7 +27,7 @@ pub(crate) struct UsageMonitor {
     data_dir: PathBuf,
     usage: HostUsage,
     /// The host's busy and total CPU time at the latest samples, in milliseconds.
-    cpu_samples: VecDeque<(u64, u64)>,
+    cpu_samples: VecDeque<Usage>,
     started: Instant,
     publisher: watch::Sender<HostUsage>,
 }
@@ -75,7 +75,7 @@ impl UsageMonitor {
         ];
 
         for (kind, reading) in readings {
-            let (used, limit) = reading.unwrap_or_default();
+            let Usage { used, limit } = reading.unwrap_or_default();
             let percent = used.saturating_mul(100).checked_div(limit);
             let name = match kind {
                 UsageMetric::Cpu => "CPU",
@@ -96,7 +96,7 @@ impl UsageMonitor {
         self.publisher.send_replace(self.usage);
     }
 
-    fn sample_cpu(&mut self) -> Option<(u64, u64)> {
+    fn sample_cpu(&mut self) -> Option<Usage> {
         let latest = system_usage::host_cpu_time()?;
         self.cpu_samples.push_back(latest);
         if self.cpu_samples.len() > CPU_WINDOW_SAMPLES + 1 {
@@ -108,10 +108,10 @@ impl UsageMonitor {
         if self.started.elapsed() < SAMPLE_INTERVAL / 2 {
             return None;
         }
-        Some((
-            latest.0.saturating_sub(first.0),
-            latest.1.saturating_sub(first.1),
-        ))
+        Some(Usage {
+            used: latest.used.saturating_sub(first.used),
+            limit: latest.limit.saturating_sub(first.limit),
+        })
     }
 }
 

@@ -79,7 +79,8 @@ pub(super) struct TunnelTask {
     pub(super) selectors: Vec<GatewaySelector>,
     pub(super) context: TunnelContext,
     pub(super) tunnels: ConnectedTunnels,
-    pub(super) events: mpsc::Sender<TunnelUpdate>,
+    /// `None` for a tunnel that only resumes sessions, which belongs to none of the uplink's slots.
+    pub(super) events: Option<mpsc::Sender<TunnelUpdate>>,
     pub(super) timeouts: ResumeTimeouts,
 }
 
@@ -117,9 +118,11 @@ impl TunnelTask {
                 && usage
                     .last_session
                     .is_some_and(|at| at.elapsed() < self.timeouts.recent_session_window);
-            let mut rounds = 0..;
+            let mut next_round = 0;
             replica::resume_sessions(&self.context.bundles, gateway, was_busy, || {
-                self.run_to_resume(gateway, rounds.next().unwrap_or(0))
+                let round = next_round;
+                next_round += 1;
+                self.run_to_resume(gateway, round)
             })
             .await;
         }
@@ -154,6 +157,7 @@ impl TunnelTask {
             connection_seq: !gateway.gateway_id.wrapping_add(gateway.generation.into()),
             gateway: url.clone(),
             selectors: vec![GatewaySelector::sender_of(gateway)],
+            events: None,
             ..self.clone()
         }
     }
@@ -262,9 +266,9 @@ impl TunnelTask {
         for selector in selectors {
             selector.append_to(&mut headers);
         }
-        // Digits and commas are always a valid header value.
-        let value =
-            HeaderValue::try_from(instance.to_string()).unwrap_or(HeaderValue::from_static(""));
+
+        let value = HeaderValue::try_from(instance.to_string())
+            .expect("digits and commas are a valid header value");
         headers.insert(INSTANCE_HEADER, value);
 
         dial_with_headers(&url, tls, connector.as_ref(), headers).await
@@ -285,12 +289,16 @@ impl TunnelTask {
         let sequence = dial_count.fetch_add(1, Relaxed) + 1;
         let ca_revoked = self.context.identity.ca_revocations.subscribe();
 
-        let after = dial_limit.unwrap_or(Duration::MAX);
-        let dialed = timeout(after, self.dial(tls, &self.selectors)).await;
-        let dialed = dialed.map_err(|_| DialError::Timeout {
-            step: "connecting",
-            after,
-        })??;
+        let dialing = self.dial(tls, &self.selectors);
+        let dialed = match dial_limit {
+            Some(after) => timeout(after, dialing)
+                .await
+                .map_err(|_| DialError::Timeout {
+                    step: "connecting",
+                    after,
+                })??,
+            None => dialing.await?,
+        };
 
         let mut hello = Hello::for_generation(*generation, sequence, self.hello_slot);
         if self.context.relay.is_some() {
@@ -411,16 +419,17 @@ impl TunnelTask {
     }
 
     async fn send_event(&self, event: TunnelEvent) {
-        if self.slot == usize::from(RESUME_SLOT) {
+        let Some(events) = &self.events else {
             return;
-        }
+        };
+
         let update = TunnelUpdate {
             slot: self.slot,
             connection_seq: self.connection_seq,
             event,
         };
         // An error means that the uplink has stopped and needs no events.
-        let _ = self.events.send(update).await;
+        let _ = events.send(update).await;
     }
 }
 

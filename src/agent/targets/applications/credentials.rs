@@ -197,60 +197,35 @@ impl ApplicationClient {
         };
 
         let purpose = application.secret_purpose(credentials, &hosts);
-        let (name, value) = match credentials {
+        let credential = match credentials {
             HttpCredentials::Basic { user, .. } => {
                 let user = secret.user().unwrap_or(user.as_str());
-                let login = Zeroizing::new(
-                    [user.as_bytes(), b":", secret.release(&purpose, channel)?].concat(),
-                );
-                let encoded = Zeroizing::new(BASE64_STANDARD.encode(&*login));
-                (
-                    header::AUTHORIZATION,
-                    Zeroizing::new([b"Basic ", encoded.as_bytes()].concat()),
-                )
+                let value = basic_value(user, secret.release(&purpose, channel)?);
+                sensitive_header(&key.target, header::AUTHORIZATION, &value)?
             }
-            HttpCredentials::Ntlm { user, .. } => {
-                return Ok(Some(RequestCredential::Ntlm(ntlm::NtlmAccount {
-                    user: secret.user().unwrap_or(user.as_str()).to_owned(),
-                    password: Arc::new(Zeroizing::new(secret.release(&purpose, channel)?.to_vec())),
-                    host: key.host().to_owned(),
-                })));
+            HttpCredentials::Ntlm { user, .. } => RequestCredential::Ntlm(ntlm::NtlmAccount {
+                user: secret.user().unwrap_or(user.as_str()).to_owned(),
+                password: Arc::new(Zeroizing::new(secret.release(&purpose, channel)?.to_vec())),
+                host: key.host().to_owned(),
+            }),
+            HttpCredentials::Bearer(_) => {
+                let value = bearer_value(secret.release(&purpose, channel)?);
+                sensitive_header(&key.target, header::AUTHORIZATION, &value)?
             }
-            HttpCredentials::Bearer(_) => (
-                header::AUTHORIZATION,
-                bearer_value(secret.release(&purpose, channel)?),
-            ),
             HttpCredentials::OAuth(account) => {
                 let token = self
                     .get_or_fetch_access_token(application, secrets, account, secret, time_limit)
                     .await?;
-                (
-                    header::AUTHORIZATION,
-                    bearer_value(token.release(&purpose, channel)?),
-                )
+                let value = bearer_value(token.release(&purpose, channel)?);
+                sensitive_header(&key.target, header::AUTHORIZATION, &value)?
             }
             HttpCredentials::Header { name, .. } => {
-                let name = match HeaderName::from_bytes(name.as_bytes()) {
-                    Ok(name) if !is_reserved_header(&name) => name,
-                    _ => {
-                        return Err(login_failure(
-                            &key.target,
-                            "the authentication header name is invalid or reserved",
-                        ));
-                    }
-                };
-                (
-                    name,
-                    Zeroizing::new(secret.release(&purpose, channel)?.to_vec()),
-                )
+                let name = custom_header_name(&key.target, name.as_bytes())?;
+                sensitive_header(&key.target, name, secret.release(&purpose, channel)?)?
             }
         };
 
-        let mut value = HeaderValue::from_bytes(&value).map_err(|_| {
-            login_failure(&key.target, "the secret is not a valid HTTP header value")
-        })?;
-        value.set_sensitive(true);
-        Ok(Some(RequestCredential::Header(name, value)))
+        Ok(Some(credential))
     }
 
     /// Returns a cached or new OAuth access token, which has the policy of the client secret.
@@ -372,6 +347,34 @@ impl ApplicationClient {
         let fetched = oauth::fetch_token(connection, account, &secret, client_secret).await;
         fetched.map_err(|error| login_failure(target, &error.to_string()))
     }
+}
+
+fn sensitive_header(
+    target: &Target,
+    name: HeaderName,
+    value: &[u8],
+) -> Result<RequestCredential, LoginFailure> {
+    let mut value = HeaderValue::from_bytes(value)
+        .map_err(|_| login_failure(target, "the secret is not a valid HTTP header value"))?;
+    value.set_sensitive(true);
+    Ok(RequestCredential::Header(name, value))
+}
+
+fn custom_header_name(target: &Target, name: &[u8]) -> Result<HeaderName, LoginFailure> {
+    match HeaderName::from_bytes(name) {
+        Ok(name) if !is_reserved_header(&name) => Ok(name),
+        _ => Err(login_failure(
+            target,
+            "the authentication header name is invalid or reserved",
+        )),
+    }
+}
+
+/// Returns the `Authorization` value for the Basic scheme (RFC 7617).
+fn basic_value(user: &str, password: &[u8]) -> Zeroizing<Vec<u8>> {
+    let login = Zeroizing::new([user.as_bytes(), b":", password].concat());
+    let encoded = Zeroizing::new(BASE64_STANDARD.encode(&*login));
+    Zeroizing::new([b"Basic ", encoded.as_bytes()].concat())
 }
 
 /// Returns the `Authorization` value for a bearer token.

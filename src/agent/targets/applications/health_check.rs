@@ -13,7 +13,6 @@ use hyper::{
     header::{self, HeaderValue},
     http::request,
 };
-use parking_lot::Mutex;
 use tokio::{net::TcpStream, time::timeout};
 use warren_core::{
     config::{ApplicationCheck, HttpCheck, HttpConfig, HttpTls},
@@ -23,8 +22,8 @@ use warren_net::{logins::LoginAttempt, tls::TlsFailure};
 use warren_protocols::stream::TargetStream;
 
 use super::{
-    Application, ApplicationClient, HttpSessionProxy, ProxyState, ResourceSecrets,
-    ResponseCounters, Upstream, UpstreamConnection, full_body, login_failure,
+    Application, ApplicationClient, HttpSessionProxy, ResourceSecrets, SiteLogin, Upstream,
+    UpstreamConnection, full_body, login_failure,
 };
 use crate::{CheckFailure, accounts::SiteCredential, logins::LoginFailure};
 
@@ -41,21 +40,24 @@ impl ApplicationClient {
         check: &HttpCheck,
         time_limit: Duration,
     ) -> Result<(), LoginFailure> {
-        let application = self.build_application("", target, http, false);
+        let application = self.application_for_check(target, http);
         let secrets = self.read_secrets(&application).await?;
-        let mut status = self
-            .send_anonymously(&application, &secrets, check, time_limit)
-            .await?;
+        let request = CheckRequest {
+            client: self,
+            application: &application,
+            check,
+            time_limit,
+        };
 
+        let mut status = request.send_anonymously(&secrets).await?;
         if asks_for_login(status, check)
             && let Some(login) = application.login(&secrets)
         {
             let attempt = login.account.begin(login.as_check(), &login.credential);
             let attempt = attempt.await.map_err(LoginFailure::suspended(target))?;
-            status = self
-                .send_with_login(&application, secrets, attempt, check, time_limit)
-                .await?;
+            status = request.send_with_login(secrets, attempt).await?;
         }
+
         expect_status(target, status, check)
     }
 
@@ -72,9 +74,14 @@ impl ApplicationClient {
 
         // A check speaks HTTP/1.1, whatever the session does.
         let target = &application.key.target;
-        let application = self.build_application("", target, &application.http, false);
-        let confirmed = self.log_in_if_in_doubt(&application, check, time_limit);
-        matches!(confirmed.await, Ok(true))
+        let application = self.application_for_check(target, &application.http);
+        let request = CheckRequest {
+            client: self,
+            application: &application,
+            check,
+            time_limit,
+        };
+        matches!(request.log_in_if_in_doubt().await, Ok(true))
     }
 
     /// Makes a request as a caller would, at an operator's request: for the path of the resource's
@@ -92,54 +99,38 @@ impl ApplicationClient {
             return Ok(());
         }
 
-        let application = self.build_application("", target, http, false);
+        let application = self.application_for_check(target, http);
         let secrets = self.read_secrets(&application).await?;
         let check = match own_check {
             Some(ApplicationCheck::Http(check)) => check.clone(),
             _ => HttpCheck::root(),
         };
-        let mut response = self
-            .send_anonymously(&application, &secrets, &check, time_limit)
-            .await;
+        let request = CheckRequest {
+            client: self,
+            application: &application,
+            check: &check,
+            time_limit,
+        };
 
-        // A gRPC server speaks only HTTP/2, and so do its callers.
-        if let Err(LoginFailure::Check {
-            source: CheckFailure::InvalidHttp,
-            ..
-        }) = response
-        {
-            let http2 = self.build_application("", target, http, true);
-            if self
-                .send_anonymously(&http2, &secrets, &check, time_limit)
-                .await
-                .is_ok()
-            {
-                return Ok(());
+        let response = match request.send_anonymously(&secrets).await {
+            Ok(StatusCode::UNAUTHORIZED) => match application.login(&secrets) {
+                Some(login) => request.test_login(&login, secrets).await,
+                None => Ok(StatusCode::UNAUTHORIZED),
+            },
+            // A gRPC server speaks only HTTP/2, and so do its callers.
+            Err(
+                error @ LoginFailure::Check {
+                    source: CheckFailure::InvalidHttp,
+                    ..
+                },
+            ) => {
+                if request.responds_to_http2(&secrets).await {
+                    return Ok(());
+                }
+                Err(error)
             }
-        }
-
-        if let Ok(StatusCode::UNAUTHORIZED) = response
-            && let Some(login) = application.login(&secrets)
-        {
-            let attempt = login.account.begin(login.as_request(), &login.credential);
-            let mut attempt = attempt.await.map_err(LoginFailure::suspended(target))?;
-            // The account may lack access to just this path. Tests must not suspend a working password.
-            if !attempt.is_trial() {
-                attempt.ignore_failure();
-            }
-
-            response = self
-                .send_with_login(&application, secrets, attempt, &check, time_limit)
-                .await;
-            if let Ok(StatusCode::UNAUTHORIZED) = response {
-                let message = format!(
-                    "the application rejected the credentials for {} with status 401; if they are only \
-                     valid for other paths, set the path of the resource's health check to one of those",
-                    check.path.as_str()
-                );
-                return Err(login_failure(target, &message));
-            }
-        }
+            response => response,
+        };
 
         match response {
             // The secret's policy need not allow this path.
@@ -151,23 +142,73 @@ impl ApplicationClient {
             response => response.map(drop),
         }
     }
+}
+
+/// The request of one health check, which can be sent with or without the site's credentials.
+#[derive(Clone, Copy)]
+struct CheckRequest<'a> {
+    client: &'a ApplicationClient,
+    application: &'a Application,
+    check: &'a HttpCheck,
+    time_limit: Duration,
+}
+
+impl CheckRequest<'_> {
+    async fn responds_to_http2(self, secrets: &ResourceSecrets) -> bool {
+        let Application { http, key, .. } = self.application;
+        let mut application = self.client.application_for_check(&key.target, http);
+        application.key.is_http2 = true;
+
+        let request = CheckRequest {
+            application: &application,
+            ..self
+        };
+        request.send_anonymously(secrets).await.is_ok()
+    }
+
+    /// Sends the request with the credentials, for an operator's test. Fails if they are rejected.
+    async fn test_login(
+        self,
+        login: &SiteLogin<'_>,
+        secrets: ResourceSecrets,
+    ) -> Result<StatusCode, LoginFailure> {
+        let target = &self.application.key.target;
+        let attempt = login.account.begin(login.as_request(), &login.credential);
+        let mut attempt = attempt.await.map_err(LoginFailure::suspended(target))?;
+
+        // The account may lack access to just this path. Tests must not suspend a working password.
+        if !attempt.is_trial() {
+            attempt.ignore_failure();
+        }
+
+        let status = self.send_with_login(secrets, attempt).await?;
+        if status == StatusCode::UNAUTHORIZED {
+            let message = format!(
+                "the application rejected the credentials for {} with status 401; if they are only \
+                 valid for other paths, set the path of the resource's health check to one of those",
+                self.check.path.as_str()
+            );
+            return Err(login_failure(target, &message));
+        }
+
+        Ok(status)
+    }
 
     /// Returns whether the password is known to work afterward. Fails if it is rejected.
-    async fn log_in_if_in_doubt(
-        &self,
-        application: &Application,
-        check: &HttpCheck,
-        time_limit: Duration,
-    ) -> Result<bool, LoginFailure> {
+    async fn log_in_if_in_doubt(self) -> Result<bool, LoginFailure> {
+        let Self {
+            client,
+            application,
+            check,
+            ..
+        } = self;
         let target = &application.key.target;
-        let secrets = self.read_secrets(application).await?;
+        let secrets = client.read_secrets(application).await?;
         let Some(login) = application.login(&secrets) else {
             return Ok(false);
         };
 
-        let status = self
-            .send_anonymously(application, &secrets, check, time_limit)
-            .await?;
+        let status = self.send_anonymously(&secrets).await?;
         if !asks_for_login(status, check) {
             return Ok(false);
         }
@@ -179,22 +220,20 @@ impl ApplicationClient {
             return Ok(true);
         }
 
-        let status = self
-            .send_with_login(application, secrets, attempt, check, time_limit)
-            .await?;
+        let status = self.send_with_login(secrets, attempt).await?;
         if status == StatusCode::UNAUTHORIZED {
             expect_status(target, status, check)?;
         }
         Ok(status < StatusCode::BAD_REQUEST)
     }
 
-    async fn send_anonymously(
-        &self,
-        application: &Application,
-        secrets: &ResourceSecrets,
-        check: &HttpCheck,
-        time_limit: Duration,
-    ) -> Result<StatusCode, LoginFailure> {
+    async fn send_anonymously(self, secrets: &ResourceSecrets) -> Result<StatusCode, LoginFailure> {
+        let Self {
+            client,
+            application,
+            check,
+            time_limit,
+        } = self;
         let target = &application.key.target;
         let authority = &application.key.authority;
         let mut head = build_request(target, authority, check)?;
@@ -214,54 +253,47 @@ impl ApplicationClient {
             head.headers.insert(header::CONNECTION, CLOSE);
         }
 
-        let stream = self
+        let stream = client
             .connect_application(application, secrets, time_limit)
             .await?;
 
         // The credential is not sent, but releasing it checks the host and may be what verifies the
         // server.
         let peer = stream.tls_peer();
-        self.release_request_credential(
-            application,
-            secrets,
-            peer.as_ref(),
-            Some(authority),
-            time_limit,
-        )
-        .await?;
+        client
+            .release_request_credential(
+                application,
+                secrets,
+                peer.as_ref(),
+                Some(authority),
+                time_limit,
+            )
+            .await?;
 
         send_request(stream, target, head, time_limit).await
     }
 
     /// Sends the check's request as a session would send a caller's.
     async fn send_with_login(
-        &self,
-        application: &Application,
+        self,
         secrets: ResourceSecrets,
         attempt: LoginAttempt<SiteCredential>,
-        check: &HttpCheck,
-        time_limit: Duration,
     ) -> Result<StatusCode, LoginFailure> {
+        let Self {
+            client,
+            application,
+            check,
+            time_limit,
+        } = self;
         let target = &application.key.target;
         let head = build_request(target, &application.key.authority, check)?;
         let upstream = Upstream::Application(Box::new(application.clone()));
-        let connection = self
+        let connection = client
             .connect_upstream(&upstream, &secrets, time_limit)
             .await?;
 
-        let session = HttpSessionProxy {
-            applications: self.clone(),
-            upstream,
-            is_http2: false,
-            secrets,
-            time_limit,
-            is_current: Box::new(|| false),
-            fallback_rewriter: None,
-            may_pool: false,
-            audit: None,
-            counters: ResponseCounters::new(""),
-            state: Mutex::new(ProxyState::new(connection)),
-        };
+        let session =
+            HttpSessionProxy::for_check(client.clone(), upstream, secrets, connection, time_limit);
         let sent = timeout(time_limit, Box::pin(session.send_for_check(attempt, head))).await;
         sent.map_err(|_| LoginFailure::Check {
             target: target.clone(),

@@ -49,8 +49,15 @@ const ERROR_CODES: [&str; 6] = [
 #[derive(Debug, Clone, Default)]
 pub(super) struct AccessTokenCache(Arc<Mutex<BTreeMap<TokenKey, Arc<TokenSlot>>>>);
 
-/// The name of an account's client secret, and its other settings.
-type TokenKey = (Name, String);
+/// The settings that identify an OAuth account.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct TokenKey {
+    client_secret: Name,
+    token_url: String,
+    client_id: String,
+    /// Empty if no scope is requested.
+    scope: String,
+}
 
 /// The cached token of one OAuth account. The mutex is held while a new token is fetched.
 pub(super) type TokenSlot = tokio::sync::Mutex<Option<CachedToken>>;
@@ -73,6 +80,18 @@ struct TokenResponse {
     /// The token's lifetime in seconds. Some servers send it as a string.
     expires_in: Option<Value>,
     error: Option<String>,
+}
+
+/// A token endpoint's answer, which may be cached.
+enum TokenReply {
+    Issued {
+        token: Secret,
+        ttl: Duration,
+    },
+    /// A client error that is not about the client's credentials.
+    Rejected(String),
+    /// The client has failed to authenticate.
+    InvalidClient(String),
 }
 
 /// Why the token endpoint issued no token.
@@ -110,7 +129,7 @@ impl AccessTokenCache {
 
     /// Forgets the tokens of every client secret for which `exists` returns false.
     pub(super) fn retain_secrets(&self, exists: impl Fn(&Name) -> bool) {
-        self.0.lock().retain(|(name, _), _| exists(name));
+        self.0.lock().retain(|key, _| exists(&key.client_secret));
     }
 
     /// Drops a token that the application has rejected, unless it is very recent. Otherwise callers
@@ -133,13 +152,13 @@ fn cache_key(account: &OAuthConfig) -> TokenKey {
         .as_ref()
         .map(|scope| scope.as_str())
         .unwrap_or_default();
-    let settings = [
-        &account.token_url.to_string(),
-        account.client_id.as_str(),
-        scope,
-    ]
-    .join("\n");
-    (account.client_secret.clone(), settings)
+
+    TokenKey {
+        client_secret: account.client_secret.clone(),
+        token_url: account.token_url.to_string(),
+        client_id: account.client_id.as_str().to_owned(),
+        scope: scope.to_owned(),
+    }
 }
 
 impl CachedToken {
@@ -179,8 +198,9 @@ pub(super) async fn fetch_token(
         form = format!("{form}&scope={}", *url_encode(scope.as_str().as_bytes()));
     }
 
-    let host = account.token_url.to_string();
-    let host = host.split('/').nth(2).unwrap_or_default();
+    // The authority follows the two slashes of the scheme.
+    let url = account.token_url.to_string();
+    let host = url.split('/').nth(2).unwrap_or_default();
     let request = Request::post(&account.token_url.path)
         .header(header::HOST, host)
         .header(header::AUTHORIZATION, login.as_str())
@@ -193,7 +213,15 @@ pub(super) async fn fetch_token(
         .send(request)
         .await
         .map_err(OAuthTokenError::transport)?;
-    let (result, ttl) = parse_token_response(response, secret).await?;
+
+    let (result, ttl) = match parse_token_response(response, secret).await? {
+        TokenReply::Issued { token, ttl } => (Ok(token), ttl),
+        TokenReply::Rejected(message) => (Err(OAuthTokenError::Rejected(message)), REJECTION_TTL),
+        // This counts as a failed login instead of being cached.
+        TokenReply::InvalidClient(message) => {
+            (Err(OAuthTokenError::InvalidClient(message)), Duration::ZERO)
+        }
+    };
 
     let fetched_at = Instant::now();
     let expires_at = fetched_at.checked_add(ttl).unwrap_or(fetched_at);
@@ -209,11 +237,11 @@ fn url_encode(text: &[u8]) -> Zeroizing<String> {
     Zeroizing::new(percent_encode(text, NON_ALPHANUMERIC).to_string())
 }
 
-/// Parses the response into a token or a rejection, and how long to cache it.
+/// Parses the response into a token or a rejection. Any other response is an error.
 async fn parse_token_response(
     response: Response<Incoming>,
     secret: &Secret,
-) -> Result<(Result<Secret, OAuthTokenError>, Duration), OAuthTokenError> {
+) -> Result<TokenReply, OAuthTokenError> {
     let status = response.status();
     let body = Limited::new(response.into_body(), MAX_RESPONSE_LEN)
         .collect()
@@ -232,50 +260,45 @@ async fn parse_token_response(
     else {
         let error = OAuthTokenError::InvalidBody(status);
         return match status {
-            StatusCode::UNAUTHORIZED => Ok(invalid_client(&error)),
+            StatusCode::UNAUTHORIZED => Ok(TokenReply::InvalidClient(error.to_string())),
             _ => Err(error),
         };
     };
 
-    match access_token.map(String::into_bytes).map(Zeroizing::new) {
-        Some(token) if status.is_success() => {
-            let seconds = match &expires_in {
-                Some(Value::String(text)) => text.trim().parse().ok(),
-                Some(value) => value.as_f64(),
-                None => None,
-            };
-            let ttl = seconds
-                .and_then(|ttl: f64| Duration::try_from_secs_f64(ttl * CACHED_FRACTION).ok());
-            Ok((
-                Ok(secret.with_derived_value(token.into())),
-                ttl.unwrap_or(DEFAULT_TTL),
-            ))
-        }
-        _ => {
-            let rejection =
-                OAuthTokenError::Rejected(describe_token_rejection(status, error.as_deref()));
-            if status == StatusCode::UNAUTHORIZED
-                || matches!(
-                    error.as_deref(),
-                    Some("invalid_client" | "invalid_grant" | "unauthorized_client")
-                )
-            {
-                Ok(invalid_client(&rejection))
-            } else if status.is_client_error() {
-                Ok((Err(rejection), REJECTION_TTL))
-            } else {
-                Err(rejection)
-            }
-        }
+    if let Some(token) = access_token.map(String::into_bytes).map(Zeroizing::new)
+        && status.is_success()
+    {
+        return Ok(TokenReply::Issued {
+            token: secret.with_derived_value(token.into()),
+            ttl: expires_in
+                .as_ref()
+                .and_then(cache_ttl)
+                .unwrap_or(DEFAULT_TTL),
+        });
+    }
+
+    let message = describe_token_rejection(status, error.as_deref());
+    let is_invalid_client = status == StatusCode::UNAUTHORIZED
+        || matches!(
+            error.as_deref(),
+            Some("invalid_client" | "invalid_grant" | "unauthorized_client")
+        );
+    if is_invalid_client {
+        Ok(TokenReply::InvalidClient(message))
+    } else if status.is_client_error() {
+        Ok(TokenReply::Rejected(message))
+    } else {
+        Err(OAuthTokenError::Rejected(message))
     }
 }
 
-/// Returns a rejection of the client's credentials, which is not cached.
-fn invalid_client(error: &OAuthTokenError) -> (Result<Secret, OAuthTokenError>, Duration) {
-    (
-        Err(OAuthTokenError::InvalidClient(error.to_string())),
-        Duration::ZERO,
-    )
+/// Returns how long to use a token with the lifetime `expires_in`, if that is valid.
+fn cache_ttl(expires_in: &Value) -> Option<Duration> {
+    let seconds: f64 = match expires_in {
+        Value::String(text) => text.trim().parse().ok()?,
+        value => value.as_f64()?,
+    };
+    Duration::try_from_secs_f64(seconds * CACHED_FRACTION).ok()
 }
 
 fn describe_token_rejection(status: StatusCode, error: Option<&str>) -> String {
@@ -298,10 +321,13 @@ mod tests {
     #[test]
     fn slot_of_a_deleted_secret_is_dropped() {
         let cache = AccessTokenCache::default();
-        cache.0.lock().insert(
-            (Secret::for_test("a").name().clone(), String::new()),
-            Arc::default(),
-        );
+        let key = TokenKey {
+            client_secret: Secret::for_test("a").name().clone(),
+            token_url: String::new(),
+            client_id: String::new(),
+            scope: String::new(),
+        };
+        cache.0.lock().insert(key, Arc::default());
         for exists in [true, false] {
             cache.retain_secrets(|_| exists);
             assert_eq!(cache.0.lock().len(), usize::from(exists));

@@ -72,8 +72,31 @@ pub struct HttpSessionProxy {
 }
 
 pub(crate) type IsCurrent = Box<dyn Fn() -> bool + Send + Sync>;
-/// The header for the site's credential. It has no value if the server has not asked for NTLM.
-type CredentialHeader = (HeaderName, Option<HeaderValue>);
+
+/// What a request carries in the header for the site's credential.
+enum CredentialHeader {
+    Value(HeaderName, HeaderValue),
+    /// Nothing, because the server has not asked for NTLM.
+    NtlmNotRequested,
+}
+
+impl CredentialHeader {
+    fn name(&self) -> &HeaderName {
+        static NTLM_HEADER: HeaderName = header::AUTHORIZATION;
+
+        match self {
+            Self::Value(name, _) => name,
+            Self::NtlmNotRequested => &NTLM_HEADER,
+        }
+    }
+}
+
+/// Whether the server has refused this request when it was sent without a credential.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SendAttempt {
+    First,
+    AfterRefusal,
+}
 
 /// The error for a session whose resource, secrets or target address have changed since it opened,
 /// or that cannot reconnect. The request is unsent or safe, so the gateway may send it again.
@@ -129,6 +152,29 @@ impl fmt::Debug for HttpSessionProxy {
 }
 
 impl HttpSessionProxy {
+    /// Creates a proxy for the one request of a health check. It is neither pooled nor audited.
+    pub(super) fn for_check(
+        applications: ApplicationClient,
+        upstream: Upstream,
+        secrets: ResourceSecrets,
+        connection: UpstreamConnection,
+        time_limit: Duration,
+    ) -> Self {
+        Self {
+            applications,
+            upstream,
+            is_http2: false,
+            secrets,
+            time_limit,
+            is_current: Box::new(|| false),
+            fallback_rewriter: None,
+            may_pool: false,
+            audit: None,
+            counters: ResponseCounters::new(""),
+            state: Mutex::new(ProxyState::new(connection)),
+        }
+    }
+
     /// Returns the address of the application, or `None` for a folder or a command set.
     pub fn peer_address(&self) -> Option<std::net::IpAddr> {
         self.state.lock().connection.as_ref()?.peer_address()
@@ -552,9 +598,9 @@ impl HttpSessionProxy {
         authority: Option<&str>,
     ) -> Result<Response<Incoming>, RequestError> {
         let mut credential = self
-            .build_credential(connection, &head, secrets, authority, false)
+            .build_credential(connection, &head, secrets, authority, SendAttempt::First)
             .await?;
-        if matches!(credential, Some((_, None))) {
+        if matches!(credential, Some(CredentialHeader::NtlmNotRequested)) {
             // `HEAD` needs no NTLM login. Only the real request can safely show whether it does.
             let mut anonymous = head.clone();
             if !is_replayable(&body) {
@@ -588,22 +634,27 @@ impl HttpSessionProxy {
                 .connect_upstream(&self.upstream, secrets, self.time_limit)
                 .await?;
             credential = self
-                .build_credential(connection, &head, secrets, authority, true)
+                .build_credential(
+                    connection,
+                    &head,
+                    secrets,
+                    authority,
+                    SendAttempt::AfterRefusal,
+                )
                 .await?;
         }
 
         self.send_request(connection, head, body, credential).await
     }
 
-    /// Returns the site's credential, if its policies allow this request on this connection. See
-    /// [`ntlm::log_in`] for `was_refused`.
+    /// Returns the site's credential, if its policies allow this request on this connection.
     async fn build_credential(
         &self,
         connection: &mut UpstreamConnection,
         head: &request::Parts,
         secrets: &ResourceSecrets,
         authority: Option<&str>,
-        was_refused: bool,
+        attempt: SendAttempt,
     ) -> Result<Option<CredentialHeader>, RequestError> {
         let site_credential = match self.upstream.application() {
             Some(application) => {
@@ -623,14 +674,21 @@ impl HttpSessionProxy {
         };
 
         Ok(match site_credential {
-            Some(RequestCredential::Header(name, value)) => Some((name, Some(value))),
+            Some(RequestCredential::Header(name, value)) => {
+                Some(CredentialHeader::Value(name, value))
+            }
             Some(RequestCredential::Ntlm(account)) => {
+                let was_refused = attempt == SendAttempt::AfterRefusal;
                 let login = Box::pin(ntlm::log_in(connection, head, &account, was_refused));
                 let value = timeout(self.time_limit, login)
                     .await
                     .unwrap_or(Err(ntlm::NtlmLoginError::Timeout))
                     .map_err(|error| RequestError::Upstream(error.to_string()))?;
-                Some((header::AUTHORIZATION, value))
+
+                match value {
+                    Some(value) => Some(CredentialHeader::Value(header::AUTHORIZATION, value)),
+                    None => Some(CredentialHeader::NtlmNotRequested),
+                }
             }
             None => None,
         })
@@ -643,11 +701,11 @@ impl HttpSessionProxy {
         body: Body,
         credential: Option<CredentialHeader>,
     ) -> Result<Response<Incoming>, RequestError> {
-        if let Some((name, value)) = &credential {
-            remove_header_all_spellings(&mut head.headers, name);
-            if let Some(value) = value {
-                head.headers.insert(name, value.clone());
-            }
+        if let Some(credential) = &credential {
+            remove_header_all_spellings(&mut head.headers, credential.name());
+        }
+        if let Some(CredentialHeader::Value(name, value)) = &credential {
+            head.headers.insert(name, value.clone());
         }
 
         if self.state.lock().must_close && !self.is_http2 {
@@ -659,11 +717,11 @@ impl HttpSessionProxy {
         let sent = connection.send(Request::from_parts(head, body)).await;
         let mut response = sent.map_err(|error| RequestError::Upstream(describe_error(&error)))?;
 
-        if let Some((name, _)) = &credential {
+        if let Some(credential) = &credential {
             // Some servers copy request headers into the response. This goes by name, because
             // matching the value would let the gateway confirm a guess that it had the server
             // reflect.
-            remove_header_all_spellings(response.headers_mut(), name);
+            remove_header_all_spellings(response.headers_mut(), credential.name());
         }
 
         Ok(response)

@@ -45,8 +45,8 @@ pub struct LoginContext {
     /// login to another target.
     current: LoginTarget,
     caller: LoginCaller,
-    /// The database that the caller has named. It is empty for the resource's default.
-    database: Vec<u8>,
+    /// The database that the caller has named, unless it is the resource's default.
+    database: Option<Vec<u8>>,
     dial_timeout: Duration,
     /// The attempt with the password, from when the backend requests it until its result is known.
     attempt: Option<LoginAttempt<SiteCredential>>,
@@ -77,7 +77,7 @@ impl LoginContext {
             configured: resource.clone(),
             current: resource.clone(),
             caller,
-            database: Vec::new(),
+            database: None,
             dial_timeout,
             attempt: None,
             password: None,
@@ -165,7 +165,8 @@ impl LoginContext {
         let LoginTarget { target, login, .. } = &self.configured;
         let default_database = login.database.as_ref().map(|name| name.as_str());
         let settings = format!("{target} {:?} {default_database:?} ", login.tls);
-        Route::named([settings.as_bytes(), &self.database].concat())
+        let database = self.database.as_deref().unwrap_or_default();
+        Route::named([settings.as_bytes(), database].concat())
     }
 
     /// Returns what a login that has ended in `error` means to a server that counts handshakes.
@@ -181,11 +182,16 @@ impl LoginContext {
 
         match classify_handshake_error(error)? {
             // A caller can break its own handshake, which must not suspend the others.
-            FailureKind::Abandoned if !self.caller.name.is_empty() => None,
+            FailureKind::Abandoned if !self.is_health_check() => None,
             // The password was not sent, so only the host can be blamed.
             FailureKind::NotAllowed if self.server_locks_accounts() => None,
             kind => Some(Outcome::Failed(kind, error.to_string())),
         }
+    }
+
+    /// A session's login always has a caller's name.
+    fn is_health_check(&self) -> bool {
+        self.caller.name.is_empty()
     }
 
     fn server_locks_accounts(&self) -> bool {
@@ -203,8 +209,22 @@ impl LoginContext {
             return Ok(Ok(outcome));
         }
 
+        self.record_attempts(&result);
+
+        match result {
+            Ok(outcome) => Ok(Ok(outcome)),
+            Err(LoginError::Server(error)) if error.cause == ErrorCause::Password => {
+                Err(self.login_rejected_failure(error))
+            }
+            Err(LoginError::Server(error)) => Ok(Err(error)),
+            Err(error) => Err(self.site_failure(error)),
+        }
+    }
+
+    /// Ends the attempts of this login, which lets the next one proceed.
+    fn record_attempts(&mut self, result: &Result<LoginOutcome, LoginError>) {
         if let Some(handshake) = self.handshake.take() {
-            let outcome = match &result {
+            let outcome = match result {
                 Ok(_) => Some(Outcome::Accepted),
                 Err(error) => self.classify_handshake(error),
             };
@@ -214,24 +234,18 @@ impl LoginContext {
         }
 
         if let Some(attempt) = self.attempt.take() {
-            match &result {
+            match result {
                 Ok(_) | Err(LoginError::NotWritable) => attempt.record(Outcome::Accepted),
                 Err(LoginError::Server(error)) => attempt.record(self.classify_answer(error)),
                 Err(_) => {}
             }
         }
+    }
 
-        let error = match result {
-            Ok(outcome) => return Ok(Ok(outcome)),
-            Err(error) => error,
-        };
-
+    /// Converts an error other than the server's answer to the login.
+    fn site_failure(&self, error: LoginError) -> LoginFailure {
         let target = self.current.target.to_string();
-        Err(match error {
-            LoginError::Server(error) if error.cause == ErrorCause::Password => {
-                self.login_rejected_failure(error)
-            }
-            LoginError::Server(error) => return Ok(Err(error)),
+        match error {
             LoginError::NotAllowed(refusal) => refusal.into(),
             LoginError::NotWritable => LoginFailure::Check {
                 target: self.current.target.clone(),
@@ -247,7 +261,7 @@ impl LoginContext {
                 },
             },
             source => LoginFailure::Login { target, source },
-        })
+        }
     }
 
     /// Returns the failure for a server that has rejected the site's account.
@@ -367,7 +381,7 @@ impl BackendContext for LoginContext {
             .as_ref()
             .map_or("", |database| database.as_str());
         if database != default.as_bytes() {
-            self.database = database.to_vec();
+            self.database = Some(database.to_vec());
         }
     }
 

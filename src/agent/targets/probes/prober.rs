@@ -16,7 +16,7 @@ use warren_core::{
     group::state::HealthState,
     id::Name,
     net::destination::Target,
-    status::{target_health::CheckResult, target_usage::FailedCheckMeaning},
+    status::target_usage::FailedCheckMeaning,
 };
 
 use super::{CompletedProbe, scheduler::HealthResults};
@@ -79,10 +79,7 @@ impl Prober {
             let _ = self.passed_tests.try_send(CompletedProbe {
                 name: name.clone(),
                 kind,
-                evidence: CheckResult::Pass,
-                detail: String::new(),
-                cause: None,
-                retry_delay: None,
+                failure: None,
             });
         }
         Ok(failures)

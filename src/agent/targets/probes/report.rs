@@ -76,8 +76,17 @@ impl HealthReport {
         Some((failure.cause, &failure.message))
     }
 
-    /// Returns the resources that pass their health checks, or else those that fail them.
-    pub fn resources_with(&self, is_passing: bool) -> BTreeSet<Name> {
+    /// Returns the resources that pass their health checks.
+    pub fn passing_resources(&self) -> BTreeSet<Name> {
+        self.resources_with(true)
+    }
+
+    /// Returns the resources that are not among the [passing ones](Self::passing_resources).
+    pub fn failing_resources(&self) -> BTreeSet<Name> {
+        self.resources_with(false)
+    }
+
+    fn resources_with(&self, is_passing: bool) -> BTreeSet<Name> {
         self.health
             .iter()
             .filter(|(_, record)| {

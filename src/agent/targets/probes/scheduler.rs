@@ -49,6 +49,45 @@ pub struct ProbeProgress {
     pub(crate) recovering: BTreeSet<Name>,
 }
 
+/// What one probe has found.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ProbeResult<'a> {
+    pub(super) evidence: CheckResult,
+    pub(super) detail: &'a str,
+}
+
+impl ProbeResult<'static> {
+    pub(super) const PASS: Self = Self {
+        evidence: CheckResult::Pass,
+        detail: "",
+    };
+}
+
+/// When a resource is probed next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Schedule {
+    Due(Instant),
+    /// The result of the running probe schedules the next one.
+    Running,
+    Off,
+}
+
+impl Schedule {
+    const fn due(self) -> Option<Instant> {
+        match self {
+            Self::Due(at) => Some(at),
+            Self::Running | Self::Off => None,
+        }
+    }
+
+    /// Brings a scheduled probe forward to `deadline`, unless it is due earlier.
+    fn advance_to(&mut self, deadline: Instant) {
+        if let Self::Due(at) = self {
+            *at = deadline.min(*at);
+        }
+    }
+}
+
 /// The health state and probe schedule of all resources.
 #[derive(Debug, Default)]
 pub(super) struct ProbeScheduler {
@@ -73,8 +112,7 @@ struct ResourceProbeState {
     secret_updated_ms: Option<u64>,
     probe: HealthCheckMode,
     tracker: HealthTracker,
-    /// When the next probe is due. `None` while a probe is running, or if probes are disabled.
-    due: Option<Instant>,
+    schedule: Schedule,
     /// How long the latest probe waited for a free slot.
     queue_delay: Duration,
     /// Whether the resource's health has been determined at least once. Until then, there is
@@ -157,7 +195,7 @@ impl ProbeScheduler {
                 probe: HealthCheckMode::AgentDefault,
                 // A restarted agent resumes from the health that it last reported.
                 tracker: HealthTracker::from_status(view.state.resource_status(view.me, name)),
-                due: Some(now),
+                schedule: Schedule::Due(now),
                 queue_delay: Duration::ZERO,
                 is_evaluated: false,
                 expires_at: Some(now + self.timeouts.min_result_ttl),
@@ -179,14 +217,14 @@ impl ProbeScheduler {
         }
 
         if probe == HealthCheckMode::Off {
-            state.due = None;
+            state.schedule = Schedule::Off;
             state.expires_at = None;
             // The results of earlier probes no longer count.
             self.results
                 .send_modify(|results| state.set_health(name, HealthState::Up, "", results));
             self.reset_resources.push(name.clone());
         } else {
-            state.due = Some(now);
+            state.schedule = Schedule::Due(now);
             state.expires_at = Some(now + self.timeouts.min_result_ttl);
         }
     }
@@ -220,22 +258,19 @@ impl ProbeScheduler {
     /// Makes every scheduled probe due now, for use after the destination rules have changed. A
     /// probe that is already waiting keeps its turn.
     pub(super) fn make_all_due(&mut self, now: Instant) {
-        self.resources
-            .values_mut()
-            .filter_map(|state| state.due.as_mut())
-            .for_each(|due| *due = now.min(*due));
+        for state in self.resources.values_mut() {
+            state.schedule.advance_to(now);
+        }
     }
 
     /// Makes the probes of unhealthy resources with this target due now, for use after its last
     /// session has freed a slot.
     pub(super) fn recheck_if_unhealthy(&mut self, target: &Target, now: Instant) {
-        let unhealthy = self.resources.values_mut().filter(|state| {
-            state.tracker.status() != HealthState::Up
-                && (state.kind.target() == Some(target) || state.fallback_targets.contains(target))
-        });
-        unhealthy
-            .filter_map(|state| state.due.as_mut())
-            .for_each(|due| *due = now.min(*due));
+        for state in self.resources.values_mut() {
+            if state.tracker.status() != HealthState::Up && state.has_target(target) {
+                state.schedule.advance_to(now);
+            }
+        }
     }
 
     /// Returns the resource whose probe has been due for longest, and marks its probe as running.
@@ -244,28 +279,31 @@ impl ProbeScheduler {
         let (due, name) = self.next_probe().filter(|(due, _)| *due <= now)?;
         let name = name.clone();
         let state = self.resources.get_mut(&name)?;
-        state.due = None;
+        state.schedule = Schedule::Running;
         state.queue_delay = now - due;
         Some((name, state.kind.clone()))
     }
 
     /// Returns the earliest probe that [`MAX_DOWN_PROBES`] does not hold back, and when it is due.
     fn next_probe(&self) -> Option<(Instant, &Name)> {
-        let running = self.resources.values().filter(|state| state.due.is_none());
+        let running = self
+            .resources
+            .values()
+            .filter(|state| state.schedule == Schedule::Running);
         let may_probe_down = running.filter(|state| state.is_down()).count() < MAX_DOWN_PROBES;
 
         self.resources
             .iter()
             .filter(|(_, state)| may_probe_down || !state.is_down())
-            .filter_map(|(name, state)| Some((state.due?, name)))
+            .filter_map(|(name, state)| Some((state.schedule.due()?, name)))
             .min()
     }
 
-    /// Returns whether a resource with probes is waiting for the result of one.
+    /// Returns whether a resource has no probe scheduled, because one is running or they are off.
     pub(super) fn is_probe_running(&self, name: &Name) -> bool {
         self.resources
             .get(name)
-            .is_some_and(|state| state.due.is_none())
+            .is_some_and(|state| state.schedule.due().is_none())
     }
 
     /// Returns the earliest time at which a probe is due or a result expires.
@@ -285,9 +323,7 @@ impl ProbeScheduler {
         now: Instant,
     ) -> Option<HealthState> {
         let state = self.resources.get_mut(&outcome.resource)?;
-        let is_current = state.kind.target() == Some(&outcome.target)
-            || state.fallback_targets.contains(&outcome.target);
-        if !is_current || state.probe != HealthCheckMode::Off {
+        if !state.has_target(&outcome.target) || state.probe != HealthCheckMode::Off {
             return None;
         }
 
@@ -337,20 +373,16 @@ impl ProbeScheduler {
 
     /// Records a probe's result, and schedules the next probe after `interval` ± 20%. Returns the
     /// new health if it changed. A result for the resource's previous config is ignored.
-    #[expect(
-        clippy::too_many_arguments,
-        reason = "a parameter struct would have only one use"
-    )]
     pub(super) fn record_probe(
         &mut self,
         name: &Name,
         kind: &ResourceKind,
-        evidence: CheckResult,
-        detail: &str,
+        result: ProbeResult<'_>,
         interval: Duration,
         now: Instant,
         random: u64,
     ) -> Option<HealthState> {
+        let ProbeResult { evidence, detail } = result;
         let published = self.health_of(name);
         let state = self
             .resources
@@ -372,7 +404,7 @@ impl ProbeScheduler {
         } else {
             interval
         };
-        state.due = Some(now + jittered(interval, random));
+        state.schedule = Schedule::Due(now + jittered(interval, random));
 
         // A target may go on failing for a different reason.
         let is_new_error = evidence != CheckResult::Pass
@@ -400,10 +432,8 @@ impl ProbeScheduler {
 
     /// Brings the resource's next probe forward to `deadline`, unless it is due earlier.
     pub(super) fn make_due_by(&mut self, name: &Name, deadline: Instant) {
-        if let Some(state) = self.resources.get_mut(name)
-            && let Some(due) = &mut state.due
-        {
-            *due = deadline.min(*due);
+        if let Some(state) = self.resources.get_mut(name) {
+            state.schedule.advance_to(deadline);
         }
     }
 
@@ -423,6 +453,10 @@ impl ProbeScheduler {
 impl ResourceProbeState {
     fn is_down(&self) -> bool {
         self.tracker.status() == HealthState::Down
+    }
+
+    fn has_target(&self, target: &Target) -> bool {
+        self.kind.target() == Some(target) || self.fallback_targets.contains(target)
     }
 
     /// Sets the health directly, without a probe.
@@ -571,8 +605,10 @@ mod tests {
         scheduler.record_probe(
             &name,
             &kind,
-            evidence,
-            "refused",
+            ProbeResult {
+                evidence,
+                detail: "refused",
+            },
             INTERVAL,
             now,
             u64::MAX / 2,
@@ -652,8 +688,10 @@ mod tests {
         let stale = scheduler.record_probe(
             &name,
             &old,
-            CheckResult::PermanentFail,
-            "",
+            ProbeResult {
+                evidence: CheckResult::PermanentFail,
+                detail: "",
+            },
             INTERVAL,
             now,
             0,
@@ -902,7 +940,11 @@ mod tests {
         for second in 0..2 * SETTLED_S {
             let now = start + Duration::from_secs(second);
             for (_, name, kind, result) in running.extract_if(.., |(end, ..)| *end <= now) {
-                scheduler.record_probe(&name, &kind, result, "", INTERVAL, now, 0);
+                let result = ProbeResult {
+                    evidence: result,
+                    detail: "",
+                };
+                scheduler.record_probe(&name, &kind, result, INTERVAL, now, 0);
             }
             scheduler.expire_results(now);
             while running.len() < super::super::MAX_CONCURRENT_PROBES

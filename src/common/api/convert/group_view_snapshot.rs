@@ -174,33 +174,11 @@ pub fn snapshot_from_proto(snapshot: &v1::GroupSnapshot) -> Result<Snapshot, Con
     let mut member_health = BTreeMap::new();
     for member in &snapshot.members {
         let id: AgentId = member.id.parse()?;
-        let info = MemberInfo {
-            name: to_printable(&member.name),
-            peer_address: to_printable(&member.peer_address),
-            role: role_from_proto(member.role)?,
-            version: to_printable(&member.version),
-            attributes: attributes_from_proto(member),
-            declared_at: member.declared_at,
-        };
-        members.insert(id, Box::new(info));
+        members.insert(id, Box::new(member_info_from_proto(member)?));
         member_health.insert(id, truncated_health_from_proto(member.health.as_ref())?);
     }
 
-    let (own, others): (Vec<_>, Vec<_>) = snapshot
-        .health
-        .iter()
-        .partition(|entry| entry.agent_id == snapshot.member);
-    let mut resource_health = BTreeMap::new();
-    for entry in own.into_iter().chain(others).take(MAX_HEALTH_ENTRIES) {
-        let member = entry.agent_id.parse()?;
-        let resource = entry.resource.parse()?;
-        if members.contains_key(&member) {
-            resource_health.insert(
-                (member, resource),
-                truncated_health_from_proto(entry.health.as_ref())?,
-            );
-        }
-    }
+    let resource_health = resource_health_from_proto(snapshot, &members)?;
 
     let mut self_report = snapshot.self_.clone().unwrap_or_default();
     bound_self_report(&mut self_report);
@@ -241,6 +219,41 @@ pub fn snapshot_from_proto(snapshot: &v1::GroupSnapshot) -> Result<Snapshot, Con
         exited_peers: parse_agent_ids(reachability.map_or(&[][..], |peers| &peers.exited_peers))?,
         lost_peers: parse_agent_ids(reachability.map_or(&[][..], |peers| &peers.lost_peers))?,
     })
+}
+
+fn member_info_from_proto(member: &v1::Member) -> Result<MemberInfo, ConvertError> {
+    Ok(MemberInfo {
+        name: to_printable(&member.name),
+        peer_address: to_printable(&member.peer_address),
+        role: role_from_proto(member.role)?,
+        version: to_printable(&member.version),
+        attributes: attributes_from_proto(member),
+        declared_at: member.declared_at,
+    })
+}
+
+/// Decodes the health entries of `members`. The sender's own come first, so that the limit drops
+/// those of others.
+fn resource_health_from_proto(
+    snapshot: &v1::GroupSnapshot,
+    members: &Members,
+) -> Result<BTreeMap<(AgentId, Name), HealthRecord>, ConvertError> {
+    let (own, others): (Vec<_>, Vec<_>) = snapshot
+        .health
+        .iter()
+        .partition(|entry| entry.agent_id == snapshot.member);
+
+    let mut resource_health = BTreeMap::new();
+    for entry in own.into_iter().chain(others).take(MAX_HEALTH_ENTRIES) {
+        let member: AgentId = entry.agent_id.parse()?;
+        let resource = entry.resource.parse()?;
+        if members.contains_key(&member) {
+            let health = truncated_health_from_proto(entry.health.as_ref())?;
+            resource_health.insert((member, resource), health);
+        }
+    }
+
+    Ok(resource_health)
 }
 
 /// Checks the number of members, and the size of what the gateway stores about them.
@@ -291,8 +304,16 @@ fn parse_agent_ids<C: FromIterator<AgentId>>(ids: &[String]) -> Result<C, Conver
         .collect()
 }
 
-/// Drops the conditions and targets that are unknown or exceed the limits.
+/// Drops the parts of a report that are invalid, unknown or beyond the limits.
 fn bound_self_report(report: &mut v1::SelfReport) {
+    bound_conditions(report);
+    bound_settings(report);
+    bound_update(report);
+    bound_connections(report);
+    bound_targets(report);
+}
+
+fn bound_conditions(report: &mut v1::SelfReport) {
     let recovering = &mut report.recovering_resources;
     recovering.truncate(MAX_RESOURCES);
     recovering.sort_unstable();
@@ -310,7 +331,9 @@ fn bound_self_report(report: &mut v1::SelfReport) {
         .drain()
         .take(MAX_RESOURCES)
         .collect();
+}
 
+fn bound_settings(report: &mut v1::SelfReport) {
     let bandwidth = report
         .bandwidth
         .take()
@@ -320,22 +343,30 @@ fn bound_self_report(report: &mut v1::SelfReport) {
     if !is_word(&report.platform) {
         report.platform = String::new();
     }
+    if report.site_key.len() > MAX_FIELD_LEN {
+        report.site_key = String::new();
+    }
+}
+
+fn bound_update(report: &mut v1::SelfReport) {
     report.update.take_if(|update| !is_word(&update.version));
     if let Some(update) = &mut report.update {
         truncate_message(&mut update.disabled_reason);
         truncate_message(&mut update.reason);
     }
+}
 
-    if report.site_key.len() > MAX_FIELD_LEN {
-        report.site_key = String::new();
-    }
-
+fn bound_connections(report: &mut v1::SelfReport) {
     bound_list(&mut report.gateway_urls, MAX_GATEWAY_URLS, |url| {
         is_word(url)
     });
     bound_list(&mut report.relayed_peers, MAX_MEMBERS, |peer| {
         peer.parse::<AgentId>().is_ok()
     });
+    super::tcp_stats::bound_tcp_stats(&mut report.tcp_stats);
+}
+
+fn bound_targets(report: &mut v1::SelfReport) {
     bound_list(&mut report.busy_targets, MAX_RESOURCES, |busy| {
         busy.target.len() <= MAX_FIELD_LEN && is_name(&busy.resource)
     });
@@ -356,7 +387,6 @@ fn bound_self_report(report: &mut v1::SelfReport) {
                 .iter()
                 .all(|address| address.parse::<std::net::IpAddr>().is_ok())
     });
-    super::tcp_stats::bound_tcp_stats(&mut report.tcp_stats);
 }
 
 fn is_name(text: &str) -> bool {

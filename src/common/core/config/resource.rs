@@ -252,6 +252,8 @@ impl Resource {
     pub(crate) fn required_level(&self) -> FeatureLevel {
         let has_options =
             !self.probe.is_default() || !self.when_down.is_refuse() || self.proxy_protocol;
+
+        // The first arm that matches wins, so a new level goes at the top.
         match &self.kind {
             ResourceKind::Http(_, http) if !http.allowed_origins.is_empty() => {
                 FeatureLevel::ALLOWED_ORIGINS
@@ -498,18 +500,35 @@ impl fmt::Display for Resource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Unlike `Value`, JSON text keeps the order of the fields.
         let json = serde_json::to_string(self).map_err(|_| fmt::Error)?;
-        let mut rest = json.as_str();
-        while let Some((structure, string)) = rest.find('"').map(|at| rest.split_at(at)) {
-            f.write_str(&structure.replace(':', ": ").replace(',', ", "))?;
-            let mut strings = serde_json::Deserializer::from_str(string).into_iter::<String>();
-            let text = strings.next().and_then(Result::ok).ok_or(fmt::Error)?;
-            let quoted;
-            (quoted, rest) = string.split_at(strings.byte_offset());
-            let is_plain = text
-                .bytes()
-                .all(|byte| byte.is_ascii_alphanumeric() || b"-_.:/".contains(&byte));
-            f.write_str(if is_plain { &text } else { quoted })?;
-        }
-        f.write_str(&rest.replace(':', ": "))
+        write_flow_mapping(f, &json)
     }
+}
+
+/// Writes compact `json` in the style of a YAML flow mapping, with spaces after separators and
+/// without quotes around plain strings.
+fn write_flow_mapping(f: &mut fmt::Formatter<'_>, json: &str) -> fmt::Result {
+    let mut rest = json;
+    while let Some(start) = rest.find('"') {
+        let (structure, from_string) = rest.split_at(start);
+        f.write_str(&structure.replace(':', ": ").replace(',', ", "))?;
+
+        // The parser finds the end of the string, which may contain escaped quotes.
+        let mut strings = serde_json::Deserializer::from_str(from_string).into_iter::<String>();
+        let text = strings.next().and_then(Result::ok).ok_or(fmt::Error)?;
+        let (quoted, after) = from_string.split_at(strings.byte_offset());
+
+        f.write_str(if is_plain_scalar(&text) {
+            &text
+        } else {
+            quoted
+        })?;
+        rest = after;
+    }
+
+    f.write_str(&rest.replace(':', ": "))
+}
+
+fn is_plain_scalar(text: &str) -> bool {
+    text.bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-_.:/".contains(&byte))
 }

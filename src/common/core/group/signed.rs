@@ -52,8 +52,8 @@ pub struct MalformedStatement(&'static str);
 
 impl<T: Statement> Signed<T> {
     pub fn new(statement: T, key: &(impl SigningKey + ?Sized)) -> Self {
-        // Serialization fails only for map keys that are not strings.
-        let json = serde_json::to_string(&statement).unwrap_or_default();
+        let json = serde_json::to_string(&statement)
+            .expect("statements have no map keys that JSON cannot represent");
         let signature = key.sign(signing_input::<T>(&json).as_bytes());
         Self(Arc::new(SignedParts {
             statement,

@@ -16,7 +16,7 @@
 //! one.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, btree_map},
     sync::Arc,
 };
 
@@ -125,6 +125,20 @@ pub struct Conflict {
     pub discarded: Setting,
 }
 
+/// Whether the other config in a merge is known to be genuine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Trust {
+    Trusted,
+    MayBeForged,
+}
+
+/// Whether new entries are decided, or wait for an operator's choice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Resolution {
+    Decided,
+    InConflict,
+}
+
 impl SignedConfig {
     pub const fn head(&self) -> Option<&Signed<ConfigHead>> {
         self.head.as_ref()
@@ -149,6 +163,10 @@ impl SignedConfig {
     /// Returns the latest revision of any pruned tombstone, or 0.
     pub fn pruned_revision(&self) -> Revision {
         self.head.as_ref().map_or(0, |head| head.lineage.horizon)
+    }
+
+    fn has_pruned(&self) -> bool {
+        self.pruned_revision() > 0
     }
 
     /// Returns whether an operator has yet to choose the value of `key`.
@@ -178,13 +196,9 @@ impl SignedConfig {
     }
 
     pub fn resource(&self, name: &Name) -> Option<&ResourceSetting> {
-        Some(
-            self.entries
-                .get(&SettingKey::Resource(name.clone()))?
-                .setting
-                .as_resource()?
-                .1,
-        )
+        let entry = self.entry(&SettingKey::Resource(name.clone()))?;
+        let (_, resource) = entry.setting.as_resource()?;
+        Some(resource)
     }
 
     pub fn resource_type(&self, name: &Name) -> Option<ResourceType> {
@@ -235,8 +249,9 @@ impl SignedConfig {
     /// Returns the part of the config that operators edit as a document.
     pub fn to_document(&self) -> GroupDocument {
         let mut document = GroupDocument::default();
-        self.entries()
-            .for_each(|entry| entry.setting.apply_to(&mut document));
+        for entry in self.entries() {
+            entry.setting.apply_to(&mut document);
+        }
         document
     }
 
@@ -256,8 +271,11 @@ impl SignedConfig {
     /// Returns the entries of `older` that this config has deleted, and whose tombstones it has
     /// pruned.
     pub fn pruned_from<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = &'a Arc<Entry>> {
-        let has_pruned = self.pruned_revision() > 0;
-        let candidates = older.entries.iter().take_while(move |_| has_pruned);
+        let candidates = if self.has_pruned() {
+            older.entries.iter()
+        } else {
+            btree_map::Iter::default()
+        };
         candidates
             .filter(|(key, _)| self.entry(key).is_none())
             .map(|(_, entry)| entry)
@@ -364,28 +382,28 @@ impl SignedConfig {
         settings.retain(|setting| {
             let key = setting.key();
             let is_chosen = is_alone || key == SettingKey::Bandwidth;
-            *setting != self.setting(&key) || is_chosen && self.is_in_conflict(&key)
+            *setting != self.setting(&key) || (is_chosen && self.is_in_conflict(&key))
         });
-        self.revise(settings, false, input)
+        self.revise(settings, Resolution::Decided, input)
     }
 
     /// Returns the next revision, in which the kept values are in conflict, or `None` if there are
     /// none.
     pub fn with_conflicts(&self, conflicts: &[Conflict], input: RevisionInput<'_>) -> Option<Self> {
         let kept = conflicts.iter().map(|conflict| conflict.kept.clone());
-        self.revise(kept.collect(), true, input)
+        self.revise(kept.collect(), Resolution::InConflict, input)
     }
 
     /// Returns a config that includes both, at a revision above both. Each entry comes from the
     /// side that knew the other's. If neither did and the values differ, the entry is in conflict.
     pub fn merge(&self, other: &Self, input: RevisionInput<'_>) -> (Self, Vec<Conflict>) {
-        self.merge_with(other, input, true)
+        self.merge_with(other, input, Trust::Trusted)
     }
 
     /// Like [`Self::merge`], with a config that may be forged. Each of its changes is a conflict,
     /// and none of its resources is kept, because agents check even a closed one.
     pub fn merge_untrusted(&self, other: &Self, input: RevisionInput<'_>) -> (Self, Vec<Conflict>) {
-        self.merge_with(other, input, false)
+        self.merge_with(other, input, Trust::MayBeForged)
     }
 
     /// Returns whether the head is within the bounds that leave room for a merge. A forged one
@@ -411,7 +429,7 @@ impl SignedConfig {
         &self,
         other: &Self,
         input: RevisionInput<'_>,
-        is_trusted: bool,
+        trust: Trust,
     ) -> (Self, Vec<Conflict>) {
         let version = input.version_after(self.revision().max(other.revision()));
         let keys: BTreeSet<_> = self.entries.keys().chain(other.entries.keys()).collect();
@@ -424,28 +442,13 @@ impl SignedConfig {
             } else if self.knows_entry_of(other, key) {
                 self.entry(key)
                     .map(|entry| Arc::new(entry.merged_at(version.revision)))
-            } else if is_trusted && other.knows_entry_of(self, key) {
+            } else if trust == Trust::Trusted && other.knows_entry_of(self, key) {
                 other
                     .entry(key)
                     .map(|entry| Arc::new(entry.merged_at(version.revision)))
             } else {
-                let ours = self.setting(key);
-                let theirs = other.setting(key);
-                let is_in_conflict =
-                    ours != theirs || self.is_in_conflict(key) || other.is_in_conflict(key);
-
-                let (kept, is_in_conflict) = match &ours {
-                    Setting::Resource(_, own) if !is_trusted => {
-                        (ours.clone(), is_in_conflict && own.is_some())
-                    }
-                    _ => (ours.safest_with(&theirs), is_in_conflict),
-                };
-
-                for discarded in [ours, theirs].into_iter().filter(|side| *side != kept) {
-                    let kept = kept.clone();
-                    conflicts.push(Conflict { kept, discarded });
-                }
-                Some(Arc::new(Entry::new(kept, version, is_in_conflict, None)))
+                let entry = self.merge_concurrent(other, key, trust, version, &mut conflicts);
+                Some(Arc::new(entry))
             };
             entries.extend(merged.map(|entry| (key.clone(), entry)));
         }
@@ -461,13 +464,46 @@ impl SignedConfig {
         (Self::sign(entries, version, lineage, input), conflicts)
     }
 
+    /// Returns the entry for `key` where neither side's change takes precedence, and adds each value
+    /// that it discards to `conflicts`.
+    fn merge_concurrent(
+        &self,
+        other: &Self,
+        key: &SettingKey,
+        trust: Trust,
+        version: ConfigVersion,
+        conflicts: &mut Vec<Conflict>,
+    ) -> Entry {
+        let ours = self.setting(key);
+        let theirs = other.setting(key);
+        let is_disputed = ours != theirs || self.is_in_conflict(key) || other.is_in_conflict(key);
+
+        let (kept, is_in_conflict) = match &ours {
+            Setting::Resource(_, own) if trust == Trust::MayBeForged => {
+                (ours.clone(), is_disputed && own.is_some())
+            }
+            _ => (ours.safest_with(&theirs), is_disputed),
+        };
+
+        for discarded in [ours, theirs] {
+            if discarded != kept {
+                conflicts.push(Conflict {
+                    kept: kept.clone(),
+                    discarded,
+                });
+            }
+        }
+
+        Entry::new(kept, version, is_in_conflict, None)
+    }
+
     /// Returns whether this config was made with knowledge of the last change to `key` in `other`.
     fn knows_entry_of(&self, other: &Self, key: &SettingKey) -> bool {
         let can_be_deleted = matches!(key, SettingKey::Resource(_) | SettingKey::Secret(_));
         match other.entry(key) {
             Some(entry) => self.follows(entry.origin) || self.entry(key) == Some(entry),
             // Its tombstone may have been pruned.
-            None if can_be_deleted && other.pruned_revision() > 0 => self.includes(other),
+            None if can_be_deleted && other.has_pruned() => self.includes(other),
             None => true,
         }
     }
@@ -475,7 +511,7 @@ impl SignedConfig {
     fn revise(
         &self,
         settings: Vec<Setting>,
-        is_in_conflict: bool,
+        resolution: Resolution,
         input: RevisionInput<'_>,
     ) -> Option<Self> {
         if settings.is_empty() {
@@ -483,6 +519,7 @@ impl SignedConfig {
         }
 
         let version = input.version_after(self.revision());
+        let is_in_conflict = resolution == Resolution::InConflict;
         let mut entries = self.entries.clone();
         for setting in settings {
             let key = setting.key();
@@ -540,9 +577,9 @@ impl RevisionInput<'_> {
 
 fn digest(entries: &BTreeMap<SettingKey, Arc<Entry>>) -> String {
     let mut hasher = Sha256::new();
-    entries
-        .values()
-        .for_each(|entry| hasher.update(entry.digest()));
+    for entry in entries.values() {
+        hasher.update(entry.digest());
+    }
     hex::encode(hasher.finalize())
 }
 

@@ -37,12 +37,46 @@ pub struct EntryId(u64);
 pub struct Admission<T> {
     capacity: usize,
     next_id: u64,
-    entries: BTreeMap<EntryId, ([IpNet; LEVELS], T)>,
+    entries: BTreeMap<EntryId, Entry<T>>,
     by_network: BTreeMap<IpNet, BTreeSet<EntryId>>,
-    /// The eviction order of the networks that have entries, as (parent network, entry count,
-    /// oldest entry). Within a parent, the network with the most entries sorts first, and the
-    /// oldest entry breaks ties.
-    ranking: BTreeSet<(Option<IpNet>, Reverse<usize>, EntryId)>,
+    /// The eviction order of the networks that have entries.
+    ranking: BTreeSet<Rank>,
+}
+
+#[derive(Debug)]
+struct Entry<T> {
+    /// The networks that contain the source, widest first.
+    networks: [IpNet; LEVELS],
+    value: T,
+}
+
+/// A network's place in the eviction order. Within a parent, the network with the most entries
+/// sorts first, and the oldest entry breaks ties.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    parent: Option<IpNet>,
+    count: Reverse<usize>,
+    oldest: EntryId,
+}
+
+impl Rank {
+    /// Returns the rank of the network with the entries `ids`, or `None` if it has none.
+    fn of(parent: Option<IpNet>, ids: &BTreeSet<EntryId>) -> Option<Self> {
+        Some(Self {
+            parent,
+            count: Reverse(ids.len()),
+            oldest: *ids.first()?,
+        })
+    }
+
+    /// Returns a lower bound for the ranks of all networks under `parent`.
+    const fn first_under(parent: Option<IpNet>) -> Self {
+        Self {
+            parent,
+            count: Reverse(usize::MAX),
+            oldest: EntryId(0),
+        }
+    }
 }
 
 impl<T> Admission<T> {
@@ -75,17 +109,18 @@ impl<T> Admission<T> {
             None
         };
         let evicted = victim.and_then(|victim| self.remove(victim));
+
         let id = EntryId(self.next_id);
         let networks = enclosing_networks(source);
         self.next_id += 1;
-        self.entries.insert(id, (networks, value));
+        self.entries.insert(id, Entry { networks, value });
         self.update_ranking(networks, |ids| ids.insert(id));
         (id, evicted)
     }
 
     /// Removes an entry. Returns `None` if it was already removed or evicted.
     pub fn remove(&mut self, id: EntryId) -> Option<T> {
-        let (networks, value) = self.entries.remove(&id)?;
+        let Entry { networks, value } = self.entries.remove(&id)?;
         self.update_ranking(networks, |ids| ids.remove(&id));
         Some(value)
     }
@@ -94,12 +129,13 @@ impl<T> Admission<T> {
         let mut parent = None;
         let mut victim = None;
         for level in 0..LEVELS {
-            let (_, _, oldest) = self
+            let oldest = self
                 .ranking
-                .range((parent, Reverse(usize::MAX), EntryId(0))..)
-                .next()?;
-            parent = Some(self.entries.get(oldest)?.0[level]);
-            victim = Some(*oldest);
+                .range(Rank::first_under(parent)..)
+                .next()?
+                .oldest;
+            parent = Some(self.entries.get(&oldest)?.networks[level]);
+            victim = Some(oldest);
         }
         victim
     }
@@ -112,12 +148,13 @@ impl<T> Admission<T> {
         let mut parent = None;
         for network in networks {
             let ids = self.by_network.entry(network).or_default();
-            if let Some(oldest) = ids.first() {
-                self.ranking.remove(&(parent, Reverse(ids.len()), *oldest));
+            if let Some(rank) = Rank::of(parent, ids) {
+                self.ranking.remove(&rank);
             }
+
             change(ids);
-            if let Some(oldest) = ids.first() {
-                self.ranking.insert((parent, Reverse(ids.len()), *oldest));
+            if let Some(rank) = Rank::of(parent, ids) {
+                self.ranking.insert(rank);
             } else {
                 self.by_network.remove(&network);
             }

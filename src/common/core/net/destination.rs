@@ -16,10 +16,12 @@ mod denied_name_cache;
 mod embedded_ipv4;
 mod listener_match;
 mod metadata_endpoints;
+mod port_range;
 mod public_egress;
 
 pub use denied_name_cache::{DeniedNameCache, MAX_DENIED_NAMES, ResolvedNames};
 pub use listener_match::reaches_listener;
+use port_range::PortRange;
 pub use public_egress::PublicEgress;
 
 /// Maximum number of addresses that an agent uses for one host name.
@@ -179,8 +181,7 @@ impl fmt::Debug for Target {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DestinationPattern {
     host: HostPattern,
-    /// Lowest and highest port, both included.
-    ports: (u16, u16),
+    ports: PortRange,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -200,6 +201,7 @@ impl DestinationPattern {
         if !self.covers_port(port) {
             return false;
         }
+
         let literal = host.parse::<IpAddr>().ok();
         let host = without_final_dot(host);
         match &self.host {
@@ -216,7 +218,7 @@ impl DestinationPattern {
 
     /// Whether the pattern names a port or a port range, rather than matching every port.
     pub fn restricts_port(&self) -> bool {
-        self.ports != ALL_PORTS
+        self.ports != PortRange::ALL
     }
 
     /// Returns whether this entry of an allow list would lift the block of a metadata address.
@@ -267,7 +269,7 @@ impl DestinationPattern {
     }
 
     fn covers_port(&self, port: u16) -> bool {
-        (self.ports.0..=self.ports.1).contains(&port)
+        self.ports.contains(port)
     }
 }
 
@@ -308,15 +310,11 @@ impl fmt::Display for DestinationPattern {
             HostPattern::Name(name) => name.clone(),
             HostPattern::Subdomains(suffix) => format!("*.{suffix}"),
         };
-        let host = if host.contains(':') && self.ports != ALL_PORTS {
-            format!("[{host}]")
+
+        if self.restricts_port() {
+            write!(f, "{}:{}", bracket_ipv6(&host), self.ports)
         } else {
-            host
-        };
-        match self.ports {
-            ALL_PORTS => f.write_str(&host),
-            (low, high) if low == high => write!(f, "{host}:{low}"),
-            (low, high) => write!(f, "{host}:{low}-{high}"),
+            f.write_str(&host)
         }
     }
 }
@@ -393,7 +391,7 @@ impl EgressRules {
         {
             let pattern = DestinationPattern {
                 host: HostPattern::Net(net),
-                ports: ALL_PORTS,
+                ports: PortRange::ALL,
             };
             return Err(EgressDenial::MetadataEndpoint(pattern));
         }
@@ -443,11 +441,12 @@ impl EgressRules {
                 deny: Vec::new(),
             };
         }
+
         let mut rules = self.clone();
         if !rules.allow.is_empty() {
             rules.allow.push(DestinationPattern {
                 host: HostPattern::Any,
-                ports: (port, port),
+                ports: PortRange::single(port),
             });
         }
         rules
@@ -531,8 +530,6 @@ pub fn without_final_dot(host: &str) -> &str {
     host.strip_suffix('.').unwrap_or(host)
 }
 
-const ALL_PORTS: (u16, u16) = (1, u16::MAX);
-
 fn is_subdomain(host: &str, suffix: &str) -> bool {
     let host = host.to_ascii_lowercase();
     host.strip_suffix(suffix)
@@ -565,27 +562,19 @@ fn matches_any_by_name(patterns: &[DestinationPattern], target: &Target) -> bool
 
 /// Splits `host`, `host:port`, `host:low-high`, `[v6]:port`; a bare IPv6 address or net has no
 /// ports.
-fn split_ports(text: &str) -> Option<(&str, (u16, u16))> {
+fn split_ports(text: &str) -> Option<(&str, PortRange)> {
     if let Some(rest) = text.strip_prefix('[') {
         let (host, tail) = rest.split_once(']')?;
         return match tail {
-            "" => Some((host, ALL_PORTS)),
-            _ => Some((host, parse_ports(tail.strip_prefix(':')?)?)),
+            "" => Some((host, PortRange::ALL)),
+            _ => Some((host, PortRange::parse(tail.strip_prefix(':')?)?)),
         };
     }
-    match text.matches(':').count() {
-        1 => text
-            .split_once(':')
-            .and_then(|(host, ports)| Some((host, parse_ports(ports)?))),
-        _ => Some((text, ALL_PORTS)),
-    }
-}
 
-fn parse_ports(text: &str) -> Option<(u16, u16)> {
-    let (low, high) = text.split_once('-').unwrap_or((text, text));
-    let low = low.parse().ok()?;
-    let high = high.parse().ok()?;
-    (low > 0 && low <= high).then_some((low, high))
+    match text.split_once(':') {
+        Some((host, ports)) if !ports.contains(':') => Some((host, PortRange::parse(ports)?)),
+        _ => Some((text, PortRange::ALL)),
+    }
 }
 
 crate::text_value!(Target, DestinationPattern);

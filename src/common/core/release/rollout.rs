@@ -123,15 +123,10 @@ impl Rollout {
 
         match groups {
             Some(groups) => {
-                let is_shared = self
-                    .groups
-                    .iter()
-                    .filter(|(id, _)| !groups.contains(id))
-                    .map(|(_, own)| own)
-                    .chain([&self.default])
-                    .flatten()
-                    .any(|used| Some(used) == version);
-                if is_resumed && is_shared {
+                if is_resumed
+                    && let Some(version) = version
+                    && self.is_set_outside(groups, version)
+                {
                     return false;
                 }
 
@@ -144,20 +139,41 @@ impl Rollout {
             }
         }
 
-        self.progress.retain(|known, _| {
-            let mut in_use = self.groups.values().chain([&self.default]).flatten();
-            in_use.any(|used| used == known) && !(is_resumed && version == Some(known))
-        });
+        let in_use: BTreeSet<_> = self
+            .groups
+            .values()
+            .chain([&self.default])
+            .flatten()
+            .collect();
+        self.progress.retain(|known, _| in_use.contains(known));
+        if is_resumed && let Some(version) = version {
+            self.progress.remove(version);
+        }
+
+        self.forget_failures(groups);
+        if let Some(version) = version {
+            self.progress.entry(version.clone()).or_default();
+        }
+        true
+    }
+
+    /// Returns whether `version` is the default, or is set for a group other than `groups`.
+    fn is_set_outside(&self, groups: &[GroupId], version: &Version) -> bool {
+        self.default.as_ref() == Some(version)
+            || self
+                .groups
+                .iter()
+                .any(|(id, own)| !groups.contains(id) && own.as_ref() == Some(version))
+    }
+
+    /// Forgets the ended attempts of `groups`, or of all groups, and those whose version has no
+    /// progress.
+    fn forget_failures(&mut self, groups: Option<&[GroupId]>) {
         self.attempts.retain(|group, attempt| {
             let is_set = groups.is_none_or(|groups| groups.contains(group));
             let is_remembered = !is_set && self.progress.contains_key(&attempt.version);
             attempt.state == UpdateState::InProgress || is_remembered
         });
-
-        if let Some(version) = version {
-            self.progress.entry(version.clone()).or_default();
-        }
-        true
     }
 
     /// Returns whether the group should get `version`, which is neither held nor stopped.
@@ -241,37 +257,53 @@ impl Rollout {
         attempt.reason = truncate(reason, MAX_REASON_BYTES).replace(char::is_control, " ");
         let ended = attempt.clone();
 
-        let tenants = self
-            .attempts
-            .iter()
-            .filter(|(_, attempt)| attempt.state == state && attempt.version == ended.version)
-            .map(|(group, attempt)| attempt.tenant(*group))
-            .collect::<BTreeSet<_>>()
-            .len();
-
         let is_wanted = self.is_wanted(group, &ended.version);
-        let mut unused = Progress::default();
-        let progress = self.progress.get_mut(&ended.version).unwrap_or(&mut unused);
-        let successes = progress.succeeded.len();
-        match state {
-            UpdateState::Installed if successes < MAX_SUCCESSES => {
-                progress.succeeded.insert(ended.tenant(group));
+        let tenants = self.count_tenants(state, &ended.version);
+        if let Some(progress) = self.progress.get_mut(&ended.version) {
+            if state == UpdateState::Installed {
+                progress.record_success(ended.tenant(group));
+            } else if is_wanted {
+                // A hold takes away the group's say about the others.
+                progress.record_failure(&ended, tenants);
             }
-            // A hold takes away the group's say about the others.
-            _ if !is_wanted => {}
-            UpdateState::RolledBack if successes < tenants * SUCCESSES_PER_ROLLBACK => {
-                progress.stopped = Some(format!("agent {}: {}", ended.agent, ended.reason));
-            }
-            UpdateState::Refused if tenants >= MAX_REFUSALS.max(successes) => {
-                progress.stopped = Some(format!("{tenants} customers have refused it"));
-            }
-            _ => {}
         }
 
         if state == UpdateState::Installed || (state == UpdateState::Interrupted && !is_wanted) {
             self.attempts.remove(&group);
         }
         true
+    }
+
+    /// Counts the customers that have an attempt at `version` in `state`.
+    fn count_tenants(&self, state: UpdateState, version: &Version) -> usize {
+        self.attempts
+            .iter()
+            .filter(|(_, attempt)| attempt.state == state && attempt.version == *version)
+            .map(|(group, attempt)| attempt.tenant(*group))
+            .collect::<BTreeSet<_>>()
+            .len()
+    }
+}
+
+impl Progress {
+    fn record_success(&mut self, tenant: Tenant) {
+        if self.succeeded.len() < MAX_SUCCESSES {
+            self.succeeded.insert(tenant);
+        }
+    }
+
+    /// Stops the version if too many customers, `tenants`, have had the same outcome as `ended`.
+    fn record_failure(&mut self, ended: &Attempt, tenants: usize) {
+        let successes = self.succeeded.len();
+        match ended.state {
+            UpdateState::RolledBack if successes < tenants * SUCCESSES_PER_ROLLBACK => {
+                self.stopped = Some(format!("agent {}: {}", ended.agent, ended.reason));
+            }
+            UpdateState::Refused if tenants >= MAX_REFUSALS.max(successes) => {
+                self.stopped = Some(format!("{tenants} customers have refused it"));
+            }
+            _ => {}
+        }
     }
 }
 

@@ -8,7 +8,6 @@ use std::{
     cell::{Cell, RefCell},
     collections::HashSet,
     fmt,
-    time::Duration,
 };
 
 use serde_json::{Map, Value};
@@ -19,12 +18,15 @@ mod line_index;
 mod overrides;
 mod section;
 mod suggest;
+mod units;
 mod yaml;
 
 pub use deserializer::keys_of;
 use line_index::{LineIndex, with_ancestors};
 pub use overrides::KeyOverrides;
 pub use section::SectionReader;
+pub(crate) use units::SIZE_UNITS;
+pub use units::{format_duration, format_size, parse_duration};
 
 use crate::message_formatting::{hide_credentials, truncate};
 
@@ -51,6 +53,15 @@ pub enum ProblemLocation {
     Line { file: String, line: usize },
     /// A flag or environment variable that overrides the file.
     Override,
+}
+
+impl ProblemLocation {
+    fn file_and_line(&self) -> Option<(&str, usize)> {
+        match self {
+            Self::Line { file, line } => Some((file, *line)),
+            Self::Unknown | Self::Override => None,
+        }
+    }
 }
 
 /// All errors in one configuration.
@@ -113,11 +124,12 @@ impl ConfigError {
             };
         }
 
-        self.problems
-            .sort_by_key(|problem| match &problem.location {
-                ProblemLocation::Line { file, line } => (false, file.clone(), *line),
-                ProblemLocation::Unknown | ProblemLocation::Override => (true, String::new(), 0),
-            });
+        // Errors without a line come last, in their original order.
+        self.problems.sort_by(|left, right| {
+            let left = left.location.file_and_line();
+            let right = right.location.file_and_line();
+            (left.is_none(), left).cmp(&(right.is_none(), right))
+        });
         self
     }
 
@@ -288,69 +300,21 @@ pub fn parse_yaml(origin: &str, text: &str) -> Result<Value, ConfigError> {
             .render_with_formatter(&serde_saphyr::UserMessageFormatter);
         let message = truncate(&message, MAX_MESSAGE_BYTES);
 
-        // YAML reads a leading `*` as an alias, which few people who write a wildcard expect.
-        let line = error.location().map_or(0, |at| at.line() as usize);
-        let line = text.lines().nth(line.saturating_sub(1)).unwrap_or_default();
-        let mut words = line.split([' ', '\t', '[', ']', ',']);
-        let advice = match words
-            .any(|word| word == "*" || word.starts_with("*.") || word.starts_with("*:"))
-        {
-            true => "; put a value that starts with * in quotes, as in '*'",
-            false => "",
+        let line_number = error.location().map_or(1, |at| at.line() as usize);
+        let line = text.lines().nth(line_number.saturating_sub(1));
+        let advice = if line.is_some_and(has_unquoted_wildcard) {
+            "; put a value that starts with * in quotes, as in '*'"
+        } else {
+            ""
         };
         ConfigError::for_document(origin, format_args!("invalid YAML: {message}{advice}"))
     })
 }
 
-/// Reads `500ms`, `30s`, `5m`, `1h`, `7d`; `None` for anything else.
-pub fn parse_duration(text: &str) -> Option<Duration> {
-    let split = text.find(|c: char| !c.is_ascii_digit())?;
-    let (digits, unit) = text.split_at(split);
-    let count: u64 = digits.parse().ok()?;
-    let seconds = match unit {
-        "ms" => return Some(Duration::from_millis(count)),
-        "s" => 1,
-        "m" => 60,
-        "h" => 3_600,
-        "d" => 86_400,
-        _ => return None,
-    };
-    count.checked_mul(seconds).map(Duration::from_secs)
-}
-
-/// Formats a duration in the largest unit that is exact, in the form that [`parse_duration`] reads.
-pub fn format_duration(duration: Duration) -> String {
-    let ms = duration.as_millis();
-    let units = [
-        (86_400_000, "d"),
-        (3_600_000, "h"),
-        (60_000, "m"),
-        (1_000, "s"),
-    ];
-    match units.into_iter().find(|(size, _)| ms.is_multiple_of(*size)) {
-        Some(_) if ms == 0 => "0s".to_owned(),
-        Some((size, unit)) => format!("{}{unit}", ms / size),
-        None => format!("{ms}ms"),
-    }
-}
-
-/// Size units, largest first.
-pub(crate) const SIZE_UNITS: [(&str, u64); 5] = [
-    ("TiB", 1 << 40),
-    ("GiB", 1 << 30),
-    ("MiB", 1 << 20),
-    ("KiB", 1 << 10),
-    ("B", 1),
-];
-
-/// Formats a size in the largest unit that is exact, in the form that
-/// [`crate::settings::config_schema::ByteSize`] reads.
-pub fn format_size(size: u64) -> String {
-    let (unit, bytes) = SIZE_UNITS
-        .into_iter()
-        .find(|(_, bytes)| size >= *bytes && size.is_multiple_of(*bytes))
-        .unwrap_or(("B", 1));
-    format!("{}{unit}", size / bytes)
+/// YAML reads a leading `*` as an alias, which few people who write a wildcard expect.
+fn has_unquoted_wildcard(line: &str) -> bool {
+    line.split([' ', '\t', '[', ']', ','])
+        .any(|word| word == "*" || word.starts_with("*.") || word.starts_with("*:"))
 }
 
 /// Returns the text of a string, a number or a boolean.

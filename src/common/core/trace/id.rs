@@ -4,7 +4,7 @@ use std::{fmt, num::NonZeroU64, str::FromStr};
 
 use thiserror::Error;
 
-use crate::random::splitmix64;
+use crate::random::{SPLITMIX64_INCREMENT, splitmix64};
 
 /// Identifies one session across processes: 16 random bytes. All zeros means no trace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -100,7 +100,7 @@ impl SpanId {
         let (high, low_half) = trace.halves();
         let all = [role as u64, high, low_half].into_iter().chain(words);
         let mixed = all.fold(0, |sum: u64, word| {
-            splitmix64(sum.wrapping_add(0x9e37_79b9_7f4a_7c15) ^ word)
+            splitmix64(sum.wrapping_add(SPLITMIX64_INCREMENT) ^ word)
         });
         Self::from_u64(mixed)
     }

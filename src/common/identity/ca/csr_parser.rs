@@ -8,8 +8,11 @@ use super::{CaError, serial_sequence};
 
 /// Maximum size of a CSR, in bytes.
 pub const MAX_CSR_BYTES: usize = 16 * 1024;
+/// The size of an uncompressed P-256 point, in bytes.
+const P256_PUBLIC_KEY_BYTES: usize = 65;
 
-/// A CSR with a verified signature. Only its public key is retained; requested names are discarded.
+/// A request for an agent's certificate: the public key of a CSR with a verified signature, and what
+/// the gateway adds to it. The names in the CSR are discarded.
 #[derive(Debug, Clone)]
 pub struct AgentCsr {
     pub(super) public_key: PublicKey,
@@ -35,10 +38,11 @@ impl AgentCsr {
         let request = CertificateSigningRequestParams::from_der(&der)
             .map_err(|source| CaError::InvalidRequest { source })?;
 
-        // rcgen infers the key type from the signature alone. An uncompressed P-256 point has 65
-        // bytes.
+        // rcgen infers the key type from the signature alone.
         let key = request.public_key;
-        if key.algorithm() != &PKCS_ECDSA_P256_SHA256 || key.der_bytes().len() != 65 {
+        if key.algorithm() != &PKCS_ECDSA_P256_SHA256
+            || key.der_bytes().len() != P256_PUBLIC_KEY_BYTES
+        {
             return Err(CaError::UnsupportedKeyType);
         }
 

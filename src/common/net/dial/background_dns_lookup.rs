@@ -31,9 +31,38 @@ use crate::{
 /// All resolvers of a process share their answers, so that a hot restart passes on every one.
 static ANSWERS: LazyLock<Arc<Mutex<LastGoodAnswers>>> = LazyLock::new(Arc::default);
 
-/// A cloneable form of `io::Result<Vec<IpAddr>>`.
-type LookupResult = Result<Vec<IpAddr>, (io::ErrorKind, String)>;
+type LookupResult = Result<Vec<IpAddr>, LookupError>;
 type LookupFn = dyn Fn(String) -> BoxFuture<'static, io::Result<Vec<IpAddr>>> + Send + Sync;
+
+/// A cloneable form of [`io::Error`], for all callers that have joined a lookup.
+#[derive(Debug, Clone)]
+struct LookupError {
+    kind: io::ErrorKind,
+    message: String,
+}
+
+impl LookupError {
+    /// Returns whether the error is `EAI_AGAIN` of glibc, musl or Windows, as opposed to "no such
+    /// name". The standard library passes on only its text.
+    fn is_temporary(&self) -> bool {
+        const SUFFIXES: [&str; 3] = [
+            "Temporary failure in name resolution",
+            "Try again",
+            "(os error 11002)",
+        ];
+
+        SUFFIXES.iter().any(|suffix| self.message.ends_with(suffix))
+    }
+}
+
+impl From<io::Error> for LookupError {
+    fn from(error: io::Error) -> Self {
+        Self {
+            kind: error.kind(),
+            message: error.to_string(),
+        }
+    }
+}
 
 /// Resolves host names. Concurrency is limited because each lookup blocks a thread. Cheap to clone.
 #[derive(Clone)]
@@ -119,15 +148,12 @@ impl Resolver {
             return Ok(addresses);
         }
 
-        let result = lookup
-            .result
-            .wait_for(Option::is_some)
-            .await
-            .map_err(|_| io::Error::other("the DNS lookup was canceled"))?
-            .clone();
-        result
-            .unwrap_or_else(no_addresses_error)
-            .map_err(|(kind, message)| io::Error::new(kind, message))
+        let finished = lookup.result.wait_for(Option::is_some).await;
+        match finished.ok().and_then(|result| result.clone()) {
+            Some(Ok(addresses)) => Ok(addresses),
+            Some(Err(error)) => Err(io::Error::new(error.kind, error.message)),
+            None => Err(io::Error::other("the DNS lookup was canceled")),
+        }
     }
 
     fn last_good(&self, host: &str) -> Option<Vec<IpAddr>> {
@@ -177,12 +203,15 @@ impl Resolver {
         drop(permit);
         self.permit_released.notify_waiters();
 
-        let addresses = result.map_err(|error| (error.kind(), error.to_string()))?;
+        let addresses = result?;
         if addresses.is_empty() {
-            no_addresses_error()
-        } else {
-            Ok(addresses)
+            return Err(LookupError {
+                kind: io::ErrorKind::NotFound,
+                message: "no addresses found".to_owned(),
+            });
         }
+
+        Ok(addresses)
     }
 
     async fn acquire_permit(&self, host: &str) -> Permit<String> {
@@ -199,18 +228,19 @@ impl Resolver {
 
     /// Returns the result for the callers.
     fn record_result(&self, host: &str, result: LookupResult) -> LookupResult {
-        if let Err((_, error)) = &result
-            && is_temporary(error)
-            && let Some(addresses) = self.last_good(host)
-        {
-            self.mark_failing(host, error);
-            return Ok(addresses);
-        }
-
         match &result {
             Ok(addresses) => self.answers.lock().insert(host, addresses, Instant::now()),
-            // A deleted name must not come back during a later outage.
-            Err(_) => self.answers.lock().remove(host),
+            Err(error) => {
+                if error.is_temporary()
+                    && let Some(addresses) = self.last_good(host)
+                {
+                    self.mark_failing(host, &error.message);
+                    return Ok(addresses);
+                }
+
+                // A deleted name must not come back during a later outage.
+                self.answers.lock().remove(host);
+            }
         }
 
         let was_failing = self.failing.lock().remove(host).is_some();
@@ -279,22 +309,6 @@ pub async fn system_lookup(host: String) -> io::Result<Vec<IpAddr>> {
     let lookup = tokio::task::spawn_blocking(move || (host.as_str(), 0).to_socket_addrs());
     let found = lookup.await.map_err(io::Error::other)??;
     Ok(found.map(|address| address.ip()).collect())
-}
-
-/// Returns whether the error is `EAI_AGAIN` of glibc, musl or Windows, as opposed to "no such name".
-/// The standard library passes on only its text.
-fn is_temporary(error: &str) -> bool {
-    [
-        "Temporary failure in name resolution",
-        "Try again",
-        "(os error 11002)",
-    ]
-    .iter()
-    .any(|text| error.ends_with(text))
-}
-
-fn no_addresses_error() -> LookupResult {
-    Err((io::ErrorKind::NotFound, "no addresses found".to_owned()))
 }
 
 impl fmt::Debug for Resolver {

@@ -42,7 +42,7 @@ struct SharedAccount {
     /// Makes this process's other attempts wait, so that a burst of them fails only once.
     turn: Arc<AsyncMutex<()>>,
     /// When the latest exchange of reports began. Locked during one, so that waiters share the next.
-    exchanged_at: AsyncMutex<Moment>,
+    exchanged_at: AsyncMutex<Option<Moment>>,
     /// Notified when a claim may have ended.
     changed: Notify,
 }
@@ -63,7 +63,7 @@ pub struct LoginAttempt<C> {
     counts_failure: bool,
     claim: Option<HeldClaim>,
     /// Held to make this process's other attempts wait.
-    turn: Option<OwnedMutexGuard<()>>,
+    _turn: Option<OwnedMutexGuard<()>>,
 }
 
 /// This agent's claim to the group's next attempt. Dropping it tells the others what came of it.
@@ -182,10 +182,7 @@ impl Account {
             Decision::Send | Decision::Trial(_) => {}
         }
 
-        let mut attempt = self.begin_at_once(login, observed, pacing);
-        attempt.claim = claim;
-        attempt.turn = turn;
-        Ok(attempt)
+        Ok(self.start(login, observed, pacing, claim, turn))
     }
 
     /// Starts an attempt without regard to a pause, because a check has just confirmed the
@@ -195,6 +192,17 @@ impl Account {
         login: Login,
         observed: &C,
         pacing: Pacing,
+    ) -> LoginAttempt<C> {
+        self.start(login, observed, pacing, None, None)
+    }
+
+    fn start<C: Credential + Clone>(
+        &self,
+        login: Login,
+        observed: &C,
+        pacing: Pacing,
+        claim: Option<HeldClaim>,
+        turn: Option<OwnedMutexGuard<()>>,
     ) -> LoginAttempt<C> {
         let can_repeat = pacing != Pacing::Unrepeatable;
         let attempt = self.0.state.lock().start(
@@ -210,8 +218,8 @@ impl Account {
             attempt,
             has_fallen_back: false,
             counts_failure: true,
-            claim: None,
-            turn: None,
+            claim,
+            _turn: turn,
         }
     }
 
@@ -268,9 +276,10 @@ impl Account {
 
         let time_limit = self.turn_time_limit(login)?;
         let turn = timeout_at(Instant::now() + time_limit, lock.lock_owned()).await;
+
         // The attempt ahead may have succeeded, and then those behind it need not wait.
-        self.turn_time_limit(login)?;
-        turn.ok()
+        let needs_turn = self.turn_time_limit(login).is_some();
+        if needs_turn { turn.ok() } else { None }
     }
 
     /// Returns how long an attempt waits for its turn, or `None` if it needs none.
@@ -341,7 +350,7 @@ impl Account {
 
         let wanted_at = now();
         let mut exchanged_at = self.0.exchanged_at.lock().await;
-        if *exchanged_at > wanted_at {
+        if exchanged_at.is_some_and(|at| at > wanted_at) {
             return;
         }
 
@@ -349,7 +358,7 @@ impl Account {
         let report = self.0.state.lock().report(started_at);
         let (reports, max_delay) = ledger::exchange(self.0.key, report).await;
         self.merge(reports, max_delay);
-        *exchanged_at = started_at;
+        *exchanged_at = Some(started_at);
     }
 
     fn announce(&self) {
@@ -405,7 +414,7 @@ impl Account {
             state: Mutex::default(),
             usage: Mutex::default(),
             turn: Arc::default(),
-            exchanged_at: AsyncMutex::new(Moment::EARLIEST),
+            exchanged_at: AsyncMutex::new(None),
             changed: Notify::new(),
         }))
     }
@@ -489,9 +498,8 @@ impl<C: Credential + Clone> LoginAttempt<C> {
     }
 
     pub fn record(&self, outcome: Outcome) {
-        let is_failure = matches!(outcome, Outcome::Failed(..));
-        if is_failure && !self.counts_failure {
-            return;
+        if matches!(outcome, Outcome::Failed(..)) {
+            return self.record_failure(outcome);
         }
         if outcome == Outcome::Accepted && self.attempt.is_previous {
             self.report_use_of_previous();
@@ -499,21 +507,30 @@ impl<C: Credential + Clone> LoginAttempt<C> {
 
         let mut state = self.account.0.state.lock();
         state.record(&self.attempt, outcome, now(), rand::random());
-        if is_failure {
-            state.count_slow_requests(now());
-        }
         drop(state);
+
         // Routine successes change nothing that a restart needs.
-        if is_failure || self.is_trial() {
+        if self.is_trial() {
             ledger::CHANGED.notify_one();
         }
+    }
 
-        if is_failure {
-            self.report_failure();
-            // A claim announces the failure when it ends, after any attempt with the other value.
-            if self.claim.is_none() {
-                self.account.announce();
-            }
+    fn record_failure(&self, failure: Outcome) {
+        if !self.counts_failure {
+            return;
+        }
+
+        let mut state = self.account.0.state.lock();
+        state.record(&self.attempt, failure, now(), rand::random());
+        state.count_slow_requests(now());
+        drop(state);
+
+        ledger::CHANGED.notify_one();
+        self.report_failure();
+
+        // A claim announces the failure when it ends, after any attempt with the other value.
+        if self.claim.is_none() {
+            self.account.announce();
         }
     }
 

@@ -134,28 +134,46 @@ fn contents(der: &[u8]) -> Option<&[u8]> {
     Any::from_der(der).ok().map(|(_, value)| value.data)
 }
 
-/// Whether `signature` over `message` is valid for the public key in the DER certificate `leaf`.
-/// RSA keys need 2048 bits unless `allows_short_rsa` is set.
+/// The RSA keys that may sign a handshake.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RsaKeySize {
+    /// At least 2048 bits.
+    Standard,
+    /// At least 1024 bits.
+    AllowShort,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct SignedMessage<'a> {
+    pub(super) scheme: SignatureScheme,
+    pub(super) message: &'a [u8],
+    pub(super) signature: &'a [u8],
+}
+
+/// Whether `signed` is valid for the public key in the DER certificate `leaf`.
 pub(super) fn is_signature_valid(
     leaf: &[u8],
-    scheme: SignatureScheme,
-    signature: &[u8],
-    message: &[u8],
+    signed: SignedMessage<'_>,
     algorithms: &WebPkiSupportedAlgorithms,
-    allows_short_rsa: bool,
+    key_size: RsaKeySize,
 ) -> bool {
+    let SignedMessage {
+        scheme,
+        message,
+        signature,
+    } = signed;
     let Ok((_, leaf)) = X509Certificate::from_der(leaf) else {
         return false;
     };
     let key = &*leaf.public_key().subject_public_key.data;
 
     let legacy_rsa = match scheme {
-        _ if !allows_short_rsa => None,
         SignatureScheme::RSA_PKCS1_SHA256 => Some(&RSA_PKCS1_1024_8192_SHA256_FOR_LEGACY_USE_ONLY),
         SignatureScheme::RSA_PKCS1_SHA512 => Some(&RSA_PKCS1_1024_8192_SHA512_FOR_LEGACY_USE_ONLY),
         _ => None,
     };
-    if let Some(legacy_rsa) = legacy_rsa
+    if key_size == RsaKeySize::AllowShort
+        && let Some(legacy_rsa) = legacy_rsa
         && UnparsedPublicKey::new(legacy_rsa, key)
             .verify(message, signature)
             .is_ok()
@@ -202,15 +220,23 @@ wKZ/sRDf6xZMukskDfQLsfSXxuU542wFzghshvFs\n\
         let message = parsed.tbs_certificate.as_ref();
         let signature = &*parsed.signature_value.data;
         let is_valid = |scheme, message| {
-            is_signature_valid(&leaf, scheme, signature, message, &algorithms, true)
+            let signed = SignedMessage {
+                scheme,
+                message,
+                signature,
+            };
+            is_signature_valid(&leaf, signed, &algorithms, RsaKeySize::AllowShort)
+        };
+        let signed = SignedMessage {
+            scheme: SignatureScheme::RSA_PKCS1_SHA256,
+            message,
+            signature,
         };
         assert!(!is_signature_valid(
             &leaf,
-            SignatureScheme::RSA_PKCS1_SHA256,
-            signature,
-            message,
+            signed,
             &algorithms,
-            false
+            RsaKeySize::Standard
         ));
         assert!(is_valid(SignatureScheme::RSA_PKCS1_SHA256, message));
         assert!(!is_valid(SignatureScheme::RSA_PKCS1_SHA512, message));

@@ -19,7 +19,10 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::{
     error::{TargetTlsError, TlsFailure, sanitize},
-    legacy_cert::{check_properties, has_anchor_key, is_legacy_issued_by, is_signature_valid},
+    legacy_cert::{
+        RsaKeySize, SignedMessage, check_properties, has_anchor_key, is_legacy_issued_by,
+        is_signature_valid,
+    },
     system_roots::system_roots,
 };
 
@@ -64,7 +67,7 @@ pub(super) fn verifier(
     };
     Ok(Arc::new(PinVerifier {
         pin,
-        allows_short_rsa: true,
+        signatures: SignatureVerifier(RsaKeySize::AllowShort),
     }))
 }
 
@@ -123,7 +126,7 @@ struct CaVerifier {
     strict: Arc<dyn ServerCertVerifier>,
     roots: Arc<RootCertStore>,
     origin: RootsOrigin,
-    signatures: PinVerifier,
+    signatures: SignatureVerifier,
 }
 
 impl CaVerifier {
@@ -136,11 +139,42 @@ impl CaVerifier {
             strict,
             roots,
             origin,
-            signatures: PinVerifier {
-                pin: None,
-                allows_short_rsa: false,
-            },
+            signatures: SignatureVerifier(RsaKeySize::Standard),
         })
+    }
+
+    /// Whether `leaf` is itself trusted, or is a legacy certificate from a configured CA.
+    fn is_trusted_legacy(&self, leaf: &X509Certificate<'_>) -> bool {
+        let algorithms = &PROVIDER.signature_verification_algorithms;
+        let may_issue_legacy = self.origin == RootsOrigin::Configured;
+        self.roots.roots.iter().any(|anchor| {
+            has_anchor_key(leaf, anchor)
+                || (may_issue_legacy && is_legacy_issued_by(leaf, anchor, algorithms))
+        })
+    }
+
+    /// Replaces rustls's `error` for an untrusted `leaf` with a more specific one, if there is one.
+    fn describe_rejection(&self, leaf: &X509Certificate<'_>, error: Error) -> Error {
+        let failure = TlsFailure::from_rustls(&error);
+        let is_self_signed = leaf.issuer().as_raw() == leaf.subject().as_raw();
+        let is_legacy = matches!(failure, TlsFailure::CaCertificate | TlsFailure::Version1);
+
+        if self.origin == RootsOrigin::Gateway {
+            if is_self_signed && is_legacy {
+                return CertificateError::UnknownIssuer.into();
+            }
+            return error;
+        }
+
+        let issuer = sanitize(&leaf.issuer().to_string());
+        let is_issuer_unknown = matches!(failure, TlsFailure::UnknownIssuer);
+        if is_self_signed && (is_issuer_unknown || is_legacy) {
+            TlsFailure::SelfSigned(issuer).into_rustls()
+        } else if is_issuer_unknown {
+            TlsFailure::UntrustedIssuer(issuer).into_rustls()
+        } else {
+            error
+        }
     }
 }
 
@@ -171,34 +205,12 @@ impl ServerCertVerifier for CaVerifier {
             return Err(error);
         };
 
-        let algorithms = &PROVIDER.signature_verification_algorithms;
-        let is_trusted = self.roots.roots.iter().any(|anchor| {
-            has_anchor_key(&leaf, anchor)
-                || self.origin == RootsOrigin::Configured
-                    && is_legacy_issued_by(&leaf, anchor, algorithms)
-        });
-        if is_trusted {
-            return check_properties(der, &leaf, name, now)
-                .map(|()| ServerCertVerified::assertion());
+        if !self.is_trusted_legacy(&leaf) {
+            return Err(self.describe_rejection(&leaf, error));
         }
 
-        let is_self_signed = leaf.issuer().as_raw() == leaf.subject().as_raw();
-        let issuer = sanitize(&leaf.issuer().to_string());
-        Err(match (TlsFailure::from_rustls(&error), self.origin) {
-            (TlsFailure::CaCertificate | TlsFailure::Version1, RootsOrigin::Gateway)
-                if is_self_signed =>
-            {
-                CertificateError::UnknownIssuer.into()
-            }
-            (_, RootsOrigin::Gateway) => error,
-            (TlsFailure::UnknownIssuer | TlsFailure::CaCertificate | TlsFailure::Version1, _)
-                if is_self_signed =>
-            {
-                TlsFailure::SelfSigned(issuer).into_rustls()
-            }
-            (TlsFailure::UnknownIssuer, _) => TlsFailure::UntrustedIssuer(issuer).into_rustls(),
-            _ => error,
-        })
+        check_properties(der, &leaf, name, now)?;
+        Ok(ServerCertVerified::assertion())
     }
 
     warren_core::forward_signature_checks!(|this| this.signatures);
@@ -208,39 +220,7 @@ impl ServerCertVerifier for CaVerifier {
 #[derive(Debug)]
 struct PinVerifier {
     pin: Option<[u8; 32]>,
-    allows_short_rsa: bool,
-}
-
-impl PinVerifier {
-    /// Retries the signature check with the bare public key if rustls rejected the certificate.
-    fn fall_back_to_legacy(
-        &self,
-        result: Result<HandshakeSignatureValid, Error>,
-        message: &[u8],
-        leaf: &[u8],
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &PROVIDER.signature_verification_algorithms;
-        match result {
-            Err(Error::InvalidCertificate(_))
-                if is_signature_valid(
-                    leaf,
-                    signed.scheme,
-                    signed.signature(),
-                    message,
-                    algorithms,
-                    self.allows_short_rsa,
-                ) =>
-            {
-                Ok(HandshakeSignatureValid::assertion())
-            }
-            Err(Error::InvalidCertificate(_)) => {
-                let text = "the server's handshake signature is invalid, or its key is too short or unsupported";
-                Err(TlsFailure::Other(text.to_owned()).into_rustls())
-            }
-            result => result,
-        }
-    }
+    signatures: SignatureVerifier,
 }
 
 impl ServerCertVerifier for PinVerifier {
@@ -260,6 +240,14 @@ impl ServerCertVerifier for PinVerifier {
         }
     }
 
+    warren_core::forward_signature_checks!(|this| this.signatures);
+}
+
+/// Verifies handshake signatures, including those made with legacy certificates.
+#[derive(Debug)]
+struct SignatureVerifier(RsaKeySize);
+
+impl SignatureVerifier {
     fn verify_tls12_signature(
         &self,
         message: &[u8],
@@ -286,5 +274,32 @@ impl ServerCertVerifier for PinVerifier {
         PROVIDER
             .signature_verification_algorithms
             .supported_schemes()
+    }
+
+    /// Retries the signature check with the bare public key if rustls rejected the certificate.
+    fn fall_back_to_legacy(
+        &self,
+        result: Result<HandshakeSignatureValid, Error>,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        if !matches!(result, Err(Error::InvalidCertificate(_))) {
+            return result;
+        }
+
+        let algorithms = &PROVIDER.signature_verification_algorithms;
+        let signed = SignedMessage {
+            scheme: signed.scheme,
+            message,
+            signature: signed.signature(),
+        };
+        if is_signature_valid(leaf, signed, algorithms, self.0) {
+            return Ok(HandshakeSignatureValid::assertion());
+        }
+
+        let text =
+            "the server's handshake signature is invalid, or its key is too short or unsupported";
+        Err(TlsFailure::Other(text.to_owned()).into_rustls())
     }
 }

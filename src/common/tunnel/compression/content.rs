@@ -47,6 +47,28 @@ struct Exchanges {
     bodiless: u64,
 }
 
+impl Exchanges {
+    fn push_request(&mut self, method: Option<&str>) {
+        // The response to these has no body, whatever its fields say.
+        let is_bodiless = matches!(method, Some("HEAD" | "CONNECT"));
+        self.bodiless |= u64::from(is_bodiless).unbounded_shl(self.unanswered);
+        self.unanswered = self.unanswered.saturating_add(1);
+    }
+
+    /// Removes the oldest request, and returns whether its response has no body.
+    fn pop_request(&mut self) -> bool {
+        let is_bodiless = self.bodiless & 1 == 1;
+        self.bodiless >>= 1;
+        self.unanswered = self.unanswered.saturating_sub(1);
+        is_bodiless
+    }
+
+    /// Whether there are more unanswered requests than bits.
+    const fn has_overflowed(&self) -> bool {
+        self.unanswered > u64::BITS
+    }
+}
+
 #[derive(Debug, Default)]
 struct StreamScanner {
     part: Part,
@@ -81,8 +103,19 @@ enum Content {
     OtherFrame,
 }
 
-/// A complete part's length, and the part after it. `None` if more bytes are needed.
-type Parsed = Option<(usize, Part)>;
+/// A part that is complete.
+#[derive(Debug, Clone, Copy)]
+struct ParsedPart {
+    len: usize,
+    next: Part,
+}
+
+/// `None` if more bytes are needed.
+type Parsed = Option<ParsedPart>;
+
+/// The bytes are malformed, or exceed a limit.
+#[derive(Debug)]
+struct Unparsable;
 
 impl ContentScanner {
     /// Consumes the first run of `data`, which must not be empty.
@@ -131,20 +164,13 @@ impl StreamScanner {
         self.pieces += 1;
         self.buffer.extend_from_slice(&data[..step]);
 
-        let parsed = match self.part {
-            _ if self.pieces > MAX_PIECES => self.give_up(),
-            Part::Start => parse_start(&self.buffer, exchanges),
-            Part::Head => parse_head(&self.buffer, exchanges).unwrap_or(self.give_up()),
-            Part::ChunkSize => parse_chunk_size(&self.buffer).unwrap_or(self.give_up()),
-            Part::Trailers => parse_trailers(&self.buffer).unwrap_or(self.give_up()),
-            _ => parse_frame_header(&self.buffer),
-        };
-        let parsed = match parsed {
-            None if self.buffer.len() == MAX_HEAD_LEN => self.give_up(),
-            parsed => parsed,
-        };
-        let Some((len, next)) = parsed else {
-            return step;
+        let ParsedPart { len, next } = match self.parse_buffer(exchanges) {
+            Ok(Some(parsed)) => parsed,
+            Ok(None) if self.buffer.len() < MAX_HEAD_LEN => return step,
+            Ok(None) | Err(Unparsable) => ParsedPart {
+                len: self.buffer.len(),
+                next: Part::Unparsable,
+            },
         };
 
         *self = Self {
@@ -154,8 +180,20 @@ impl StreamScanner {
         len - before
     }
 
-    fn give_up(&self) -> Parsed {
-        Some((self.buffer.len(), Part::Unparsable))
+    fn parse_buffer(&self, exchanges: &mut Exchanges) -> Result<Parsed, Unparsable> {
+        if self.pieces > MAX_PIECES {
+            return Err(Unparsable);
+        }
+
+        match self.part {
+            Part::Start => Ok(parse_start(&self.buffer, exchanges)),
+            Part::Head => parse_head(&self.buffer, exchanges).map_err(|_| Unparsable),
+            Part::ChunkSize => parse_chunk_size(&self.buffer).map_err(|_| Unparsable),
+            Part::Trailers => parse_trailers(&self.buffer).map_err(|_| Unparsable),
+            Part::FrameHeader => Ok(parse_frame_header(&self.buffer)),
+            // These are never buffered.
+            Part::Sized(..) | Part::Opaque | Part::Unparsable => Err(Unparsable),
+        }
     }
 }
 
@@ -185,55 +223,68 @@ fn parse_start(bytes: &[u8], exchanges: &mut Exchanges) -> Parsed {
     let header = bytes.first_chunk::<FRAME_HEADER_LEN>()?;
     if bytes.starts_with(HTTP2_PREFACE_START) {
         let rest = HTTP2_PREFACE_LEN - FRAME_HEADER_LEN as u64;
-        return Some((FRAME_HEADER_LEN, Part::sized(Content::OtherFrame, rest)));
+        return Some(ParsedPart {
+            len: FRAME_HEADER_LEN,
+            next: Part::sized(Content::OtherFrame, rest),
+        });
     }
     if matches!(header, [0, _, _, SETTINGS_FRAME, 0, 0, 0, 0, 0]) {
         return parse_frame_header(bytes);
     }
+
     parse_head(bytes, exchanges).unwrap_or_else(|_| {
-        let next = match mentions_http(bytes) {
-            true => Part::Unparsable,
-            false => Part::sized(Content::Login, LOGIN_LEN),
+        let next = if mentions_http(bytes) {
+            Part::Unparsable
+        } else {
+            Part::sized(Content::Login, LOGIN_LEN)
         };
-        Some((bytes.len(), next))
+        Some(ParsedPart {
+            len: bytes.len(),
+            next,
+        })
     })
 }
 
 /// Finds HTTP that is malformed, or that follows something else, such as a PROXY protocol header.
 fn mentions_http(bytes: &[u8]) -> bool {
-    bytes.windows(7).any(|word| word == b"HTTP/1.")
+    const VERSION: &[u8] = b"HTTP/1.";
+    bytes.windows(VERSION.len()).any(|word| word == VERSION)
 }
 
 /// Parses the head of a request or of a response (RFC 9112, sections 2.1 and 6.3).
 fn parse_head(bytes: &[u8], exchanges: &mut Exchanges) -> Result<Parsed, httparse::Error> {
-    let mut fields = [EMPTY_HEADER; MAX_FIELDS];
-    if !bytes.starts_with(b"HTTP/") {
-        let mut request = httparse::Request::new(&mut fields);
-        let Status::Complete(len) = request.parse(bytes)? else {
-            return Ok(None);
-        };
-
-        // The response to these has no body, whatever its fields say. Each unanswered request has one bit.
-        let is_bodiless = u64::from(matches!(request.method, Some("HEAD" | "CONNECT")));
-        exchanges.bodiless |= is_bodiless.unbounded_shl(exchanges.unanswered);
-        exchanges.unanswered = exchanges.unanswered.saturating_add(1);
-        let body = find_body(request.headers).unwrap_or(Part::Head);
-        return Ok(Some((len, body)));
+    if bytes.starts_with(b"HTTP/") {
+        parse_response_head(bytes, exchanges)
+    } else {
+        parse_request_head(bytes, exchanges)
     }
+}
 
+fn parse_request_head(bytes: &[u8], exchanges: &mut Exchanges) -> Result<Parsed, httparse::Error> {
+    let mut fields = [EMPTY_HEADER; MAX_FIELDS];
+    let mut request = httparse::Request::new(&mut fields);
+    let Status::Complete(len) = request.parse(bytes)? else {
+        return Ok(None);
+    };
+
+    exchanges.push_request(request.method);
+    let next = find_body(request.headers).unwrap_or(Part::Head);
+    Ok(Some(ParsedPart { len, next }))
+}
+
+fn parse_response_head(bytes: &[u8], exchanges: &mut Exchanges) -> Result<Parsed, httparse::Error> {
+    let mut fields = [EMPTY_HEADER; MAX_FIELDS];
     let mut response = httparse::Response::new(&mut fields);
     let Status::Complete(len) = response.parse(bytes)? else {
         return Ok(None);
     };
 
     let next = match response.code {
-        _ if exchanges.unanswered > u64::BITS => Part::Unparsable,
+        _ if exchanges.has_overflowed() => Part::Unparsable,
         Some(101) => Part::Unparsable,
         Some(100..200) => Part::Head,
         code => {
-            let is_bodiless = exchanges.bodiless & 1 == 1;
-            exchanges.bodiless >>= 1;
-            exchanges.unanswered = exchanges.unanswered.saturating_sub(1);
+            let is_bodiless = exchanges.pop_request();
             if is_bodiless || matches!(code, Some(204 | 304)) {
                 Part::Head
             } else {
@@ -241,7 +292,7 @@ fn parse_head(bytes: &[u8], exchanges: &mut Exchanges) -> Result<Parsed, httpars
             }
         }
     };
-    Ok(Some((len, next)))
+    Ok(Some(ParsedPart { len, next }))
 }
 
 /// Returns the first part of the body that `fields` announce, if any.
@@ -269,11 +320,15 @@ fn find_field<'a>(fields: &[Header<'a>], name: &str) -> Option<&'a [u8]> {
 fn parse_chunk_size(bytes: &[u8]) -> Result<Parsed, httparse::InvalidChunkSize> {
     Ok(match httparse::parse_chunk_size(bytes)? {
         Status::Partial => None,
-        Status::Complete((len, 0)) => Some((len, Part::Trailers)),
+        Status::Complete((len, 0)) => Some(ParsedPart {
+            len,
+            next: Part::Trailers,
+        }),
         // A line break follows the data.
-        Status::Complete((len, size)) => {
-            Some((len, Part::sized(Content::Chunk, size.saturating_add(2))))
-        }
+        Status::Complete((len, size)) => Some(ParsedPart {
+            len,
+            next: Part::sized(Content::Chunk, size.saturating_add(2)),
+        }),
     })
 }
 
@@ -281,7 +336,10 @@ fn parse_trailers(bytes: &[u8]) -> Result<Parsed, httparse::Error> {
     let mut fields = [EMPTY_HEADER; MAX_FIELDS];
     Ok(match httparse::parse_headers(bytes, &mut fields)? {
         Status::Partial => None,
-        Status::Complete((len, _)) => Some((len, Part::Head)),
+        Status::Complete((len, _)) => Some(ParsedPart {
+            len,
+            next: Part::Head,
+        }),
     })
 }
 
@@ -292,5 +350,8 @@ fn parse_frame_header(bytes: &[u8]) -> Parsed {
         DATA_FRAME => Content::DataFrame,
         _ => Content::OtherFrame,
     };
-    Some((FRAME_HEADER_LEN, Part::sized(content, len.into())))
+    Some(ParsedPart {
+        len: FRAME_HEADER_LEN,
+        next: Part::sized(content, len.into()),
+    })
 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     time::{Instant, sleep},
@@ -49,12 +49,32 @@ struct BundlesInner {
     /// The bundles of each peer, by peer ID. There is one bundle for each run of the peer's
     /// process, newest last.
     peers: Mutex<HashMap<u64, Vec<PeerBundle>>>,
-    /// The gateway IDs and generations for which [`crate::replica::resume_sessions`] is dialing or
-    /// running a tunnel.
-    resuming: Mutex<HashSet<(u64, u32)>>,
+    /// The processes for which [`crate::replica::resume_sessions`] is dialing or running a tunnel.
+    resuming: Mutex<HashSet<GatewayProcess>>,
     has_handed_over: AtomicBool,
-    /// The deadline and the reason of this process's drain, once it has begun.
-    drain: Mutex<Option<(Instant, &'static str)>>,
+    /// This process's drain, once it has begun.
+    drain: Mutex<Option<ProcessDrain>>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct ProcessDrain {
+    deadline: Instant,
+    detail: &'static str,
+}
+
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct GatewayProcess {
+    gateway_id: u64,
+    generation: u32,
+}
+
+impl GatewayProcess {
+    const fn sender_of(hello: &Hello) -> Self {
+        Self {
+            gateway_id: hello.gateway_id,
+            generation: hello.generation,
+        }
+    }
 }
 
 /// A peer process and its bundle.
@@ -144,7 +164,7 @@ impl Bundles {
             shared.update_bundle(Bundle::announce_handover);
         }
         let drain = *self.inner.drain.lock();
-        if let Some((deadline, detail)) = drain {
+        if let Some(ProcessDrain { deadline, detail }) = drain {
             handle.start_drain(deadline.saturating_duration_since(Instant::now()), detail);
         }
         (handle, driver)
@@ -169,7 +189,7 @@ impl Bundles {
     /// Returns how many had to be reset.
     pub async fn drain(&self, time_limit: Duration, detail: &'static str) -> usize {
         let deadline = Instant::now() + time_limit;
-        *self.inner.drain.lock() = Some((deadline, detail));
+        *self.inner.drain.lock() = Some(ProcessDrain { deadline, detail });
 
         let mut tunnels = self.tunnels();
         for tunnel in &tunnels {
@@ -194,12 +214,10 @@ impl Bundles {
             }
         }
 
-        let bundles = self.all_bundles();
+        for shared in self.all_bundles() {
+            reset_count += shared.reset_parked(ResetReason::Draining, DRAIN_TIMEOUT_DETAIL);
+        }
         reset_count
-            + bundles
-                .iter()
-                .map(|bundle| bundle.reset_parked())
-                .sum::<usize>()
     }
 
     /// Starts closing all tunnels because this process is shutting down, and returns them.
@@ -233,9 +251,7 @@ impl Bundles {
     pub fn reset_parked_for_peer(&self, peer_id: u64, detail: &str) -> usize {
         let mut reset_count = 0;
         for shared in self.bundles_of(peer_id) {
-            reset_count += shared.update_bundle(|bundle| {
-                bundle.reset_parked(ResetReason::TunnelLost, detail, now())
-            });
+            reset_count += shared.reset_parked(ResetReason::TunnelLost, detail);
         }
         reset_count
     }
@@ -243,9 +259,7 @@ impl Bundles {
     /// Like [`Self::reset_parked_for_peer`], for only the gateway process that sent `gateway`.
     pub(crate) fn reset_parked_for_process(&self, gateway: &Hello, detail: &str) {
         if let Some(shared) = self.find(gateway.gateway_id, gateway.process()) {
-            shared.update_bundle(|bundle| {
-                bundle.reset_parked(ResetReason::TunnelLost, detail, now())
-            });
+            shared.reset_parked(ResetReason::TunnelLost, detail);
         }
     }
 
@@ -290,8 +304,20 @@ impl Bundles {
         })
     }
 
-    pub(crate) fn resuming(&self) -> MutexGuard<'_, HashSet<(u64, u32)>> {
-        self.inner.resuming.lock()
+    /// Claims the resumption of sessions at the process that sent `gateway`. Returns `false` if
+    /// another task has it.
+    pub(crate) fn try_begin_resuming(&self, gateway: &Hello) -> bool {
+        self.inner
+            .resuming
+            .lock()
+            .insert(GatewayProcess::sender_of(gateway))
+    }
+
+    pub(crate) fn end_resuming(&self, gateway: &Hello) {
+        self.inner
+            .resuming
+            .lock()
+            .remove(&GatewayProcess::sender_of(gateway));
     }
 
     fn bundles_of(&self, peer_id: u64) -> Vec<Arc<SharedBundle>> {
@@ -380,10 +406,8 @@ impl SharedBundle {
         self.update_bundle(|bundle| bundle.handle_peer_restart(now()));
     }
 
-    fn reset_parked(&self) -> usize {
-        self.update_bundle(|bundle| {
-            bundle.reset_parked(ResetReason::Draining, DRAIN_TIMEOUT_DETAIL, now())
-        })
+    fn reset_parked(&self, reason: ResetReason, detail: &str) -> usize {
+        self.update_bundle(|bundle| bundle.reset_parked(reason, detail, now()))
     }
 
     /// Modifies the bundle and wakes the affected tasks.

@@ -24,7 +24,7 @@ use super::{
 use crate::{
     frame::{CloseReason, Frame},
     machine::{PACKET_PAYLOAD_SIZE, ProtocolError, Tunnel, TunnelRole},
-    metrics::{self, TrafficCounters},
+    metrics::{self, Direction, TrafficCounters},
 };
 
 /// Bytes read, and bytes written, before the driver yields to other tasks.
@@ -65,7 +65,7 @@ struct DirectionMeter {
 }
 
 impl DirectionMeter {
-    fn new(direction: &'static str) -> Self {
+    fn new(direction: Direction) -> Self {
         Self {
             counters: TrafficCounters::for_direction(direction),
             bytes: 0,
@@ -88,8 +88,8 @@ impl DirectionMeter {
 /// their data goes out in one write rather than one each.
 #[derive(Debug, Default)]
 struct WriteCoalescer {
-    /// Moving average of the number of frames per batch, multiplied by 16. A batch of large frames
-    /// resets it to 0.
+    /// Moving average of the number of frames per batch, multiplied by [`Self::SCALE`]. A batch of
+    /// large frames resets it to 0.
     average_frames: u64,
     /// The driver has already yielded for this batch.
     yielded: bool,
@@ -98,13 +98,20 @@ struct WriteCoalescer {
 impl WriteCoalescer {
     /// Frames below this average size, in bytes, are worth coalescing.
     const SMALL_FRAME_SIZE: usize = 4 * 1024;
-    /// The average number of frames per batch at which coalescing starts: 1.5, multiplied by 16.
-    const YIELD_THRESHOLD: u64 = 24;
+    /// The fixed-point scale of the average.
+    const SCALE: u64 = 16;
+    /// The latest batch makes up `1 / SMOOTHING` of the average.
+    const SMOOTHING: u64 = 4;
+    /// A batch counts as at most this many frames.
+    const MAX_FRAMES: u64 = 64;
+    /// Coalescing starts at an average of 1.5 frames per batch.
+    const YIELD_THRESHOLD: u64 = Self::SCALE * 3 / 2;
 
     fn record_batch(&mut self, frames: u64, bytes: usize) {
         let small = bytes < Self::SMALL_FRAME_SIZE * frames.max(1) as usize;
         self.average_frames = if small {
-            (self.average_frames * 3 + frames.min(64) * 16) / 4
+            let sample = frames.min(Self::MAX_FRAMES) * Self::SCALE;
+            (self.average_frames * (Self::SMOOTHING - 1) + sample) / Self::SMOOTHING
         } else {
             0
         };
@@ -174,8 +181,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             deferred: DeferredActions::default(),
             phase: DriverPhase::Starting,
             peer_closed: false,
-            inbound: DirectionMeter::new("in"),
-            outbound: DirectionMeter::new("out"),
+            inbound: DirectionMeter::new(Direction::In),
+            outbound: DirectionMeter::new(Direction::Out),
             coalescer: WriteCoalescer::default(),
             now: now(),
         }
@@ -222,8 +229,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         let now = self.now;
         let role = self.role;
         let key = self.signals.key;
-        let mut violation = None;
-        let count = self.with_state(|state, frames| {
+        let (count, violation) = self.with_state(|state, frames| {
+            let mut violation = None;
             for frame in frames.drain(..) {
                 trace!(
                     role = role.into_str(),
@@ -238,7 +245,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             }
 
             match read_result {
-                Ok(ReadOutcome::Bytes(count)) => return count,
+                Ok(ReadOutcome::Bytes(count)) => return (count, violation),
                 Ok(ReadOutcome::Eof) => {
                     state.bundle.with_tunnel(key, now, |tunnel| {
                         tunnel.handle_connection_lost("the peer closed the connection")
@@ -255,7 +262,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
                     }
                 }
             }
-            0
+            (0, violation)
         });
 
         self.inbound.add_bytes(count);
@@ -336,7 +343,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             return false;
         }
 
-        let (_, frames_before) = tunnel.frame_counts();
+        let frames_before = tunnel.frames_sent();
         let mut bytes = 0;
         let filled = self.wire.fill_batch(|batch| {
             bytes = state
@@ -344,13 +351,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
                 .poll_transmit(key, self.now, MAX_BATCH_SIZE, batch);
             bytes
         });
-        if filled {
-            let (_, frames_after) = state
-                .bundle
-                .tunnel(key)
-                .map_or((0, 0), Tunnel::frame_counts);
+        if filled && let Some(tunnel) = state.bundle.tunnel(key) {
             self.coalescer
-                .record_batch(frames_after - frames_before, bytes);
+                .record_batch(tunnel.frames_sent() - frames_before, bytes);
         }
 
         self.phase.begin_close_if_ended(state.bundle.tunnel(key));
@@ -427,14 +430,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         let mut state = self.shared.state.lock();
         let key = self.signals.key;
         let next = state.record_driver_state(key, self.inbound.bytes, self.outbound.bytes);
-        let (frames_in, frames_out) = state
-            .bundle
-            .tunnel(key)
-            .map_or((0, 0), Tunnel::frame_counts);
+        let tunnel = state.bundle.tunnel(key);
+        let frames = tunnel.map(|tunnel| (tunnel.frames_received(), tunnel.frames_sent()));
         drop(state);
 
-        self.inbound.set_frames(frames_in);
-        self.outbound.set_frames(frames_out);
+        if let Some((received, sent)) = frames {
+            self.inbound.set_frames(received);
+            self.outbound.set_frames(sent);
+        }
 
         let deadline = match self.phase {
             DriverPhase::Closing { deadline } | DriverPhase::Lingering { deadline } => {

@@ -207,12 +207,7 @@ impl TunnelHandle {
         self.shared.with_session(session, |state| {
             state.bundle.reset(session, reason, detail);
             if let Some(slot) = state.slots.get_mut(&session) {
-                let error = SessionError {
-                    reason,
-                    detail: detail.to_owned(),
-                    by_peer: false,
-                };
-                slot.fail(error, &mut wakers);
+                slot.fail(SessionError::local(reason, detail), &mut wakers);
             }
         });
         wakers.into_iter().for_each(std::task::Waker::wake);
@@ -250,31 +245,34 @@ impl TunnelHandle {
         true
     }
 
-    /// Asks the peer to open no new sessions, waits up to `deadline` for existing ones, and resets
+    /// Asks the peer to open no new sessions, waits up to `time_limit` for existing ones, and resets
     /// the rest. Returns the number that were reset. The tunnel stays open until [`Self::close`].
-    pub async fn drain(&self, deadline: Duration, detail: &str) -> usize {
-        self.start_drain(deadline, detail);
+    pub async fn drain(&self, time_limit: Duration, detail: &str) -> usize {
+        self.start_drain(time_limit, detail);
         self.drained().await
     }
 
     /// Drains only this tunnel, so that the peer opens another. Unlike [`Self::drain`], this retires no
-    /// session and has no effect on later tunnels of the bundle. Sessions are reset after `deadline`.
-    pub fn request_replacement(&self, deadline: Duration, detail: &str) {
+    /// session and has no effect on later tunnels of the bundle. Sessions are reset after `time_limit`.
+    pub fn request_replacement(&self, time_limit: Duration, detail: &str) {
+        self.update_tunnel(|tunnel| tunnel.drain(time_limit, detail, now()));
+    }
+
+    pub(super) fn start_drain(&self, time_limit: Duration, detail: &str) {
         let key = self.signals.key;
         self.shared.with_tunnel(key, |state| {
+            state.record_drain(now() + time_limit, detail);
             state
                 .bundle
-                .with_tunnel(key, now(), |tunnel| tunnel.drain(deadline, detail, now()));
+                .with_tunnel(key, now(), |tunnel| tunnel.drain(time_limit, detail, now()));
         });
     }
 
-    pub(super) fn start_drain(&self, deadline: Duration, detail: &str) {
+    /// Runs `update` on the tunnel's state machine, unless the bundle has dropped it.
+    fn update_tunnel(&self, update: impl FnOnce(&mut Tunnel)) {
         let key = self.signals.key;
         self.shared.with_tunnel(key, |state| {
-            state.record_drain(now() + deadline, detail);
-            state
-                .bundle
-                .with_tunnel(key, now(), |tunnel| tunnel.drain(deadline, detail, now()));
+            state.bundle.with_tunnel(key, now(), update);
         });
     }
 
@@ -288,34 +286,21 @@ impl TunnelHandle {
     /// Starts closing the tunnel and sends the reason to the peer. Use [`closed`](Self::closed) to
     /// wait for completion.
     pub fn close(&self, reason: CloseReason, detail: &str) {
-        let key = self.signals.key;
-        self.shared.with_tunnel(key, |state| {
-            state
-                .bundle
-                .with_tunnel(key, now(), |tunnel| tunnel.close(reason, detail));
-        });
+        self.update_tunnel(|tunnel| tunnel.close(reason, detail));
     }
 
     /// Asks the peer to dial another tunnel for new sessions. See [`Tunnel::announce_handover`].
     pub fn announce_handover(&self) {
-        let key = self.signals.key;
-        self.shared.with_tunnel(key, |state| {
-            state
-                .bundle
-                .with_tunnel(key, now(), Tunnel::announce_handover)
-        });
+        self.update_tunnel(Tunnel::announce_handover);
     }
 
     /// Closes the tunnel unless it carries a resource session. Only the side that opens sessions
     /// can do this without losing one that is in flight.
     pub fn close_if_idle(&self) {
-        let key = self.signals.key;
-        self.shared.with_tunnel(key, |state| {
-            state.bundle.with_tunnel(key, now(), |tunnel| {
-                if !tunnel.has_resource_session() {
-                    tunnel.close(CloseReason::Recycled, "the tunnel is no longer needed");
-                }
-            });
+        self.update_tunnel(|tunnel| {
+            if !tunnel.has_resource_session() {
+                tunnel.close(CloseReason::Recycled, "the tunnel is no longer needed");
+            }
         });
     }
 

@@ -25,6 +25,7 @@ use tokio::{
 use super::{
     FirstRead, RetirementHandle, SessionMeter, SessionSink,
     bundle_state::{BundleState, SharedBundle, now, register_waker},
+    session_slot::SessionSlot,
 };
 use crate::{
     frame::ResetReason,
@@ -56,6 +57,15 @@ pub struct SessionError {
 }
 
 impl SessionError {
+    /// Creates the error for a reset by this side.
+    pub(super) fn local(reason: ResetReason, detail: &str) -> Self {
+        Self {
+            reason,
+            detail: detail.to_owned(),
+            by_peer: false,
+        }
+    }
+
     /// Returns the session error that `error` wraps, if any.
     pub fn from_io_error(error: &io::Error) -> Option<&Self> {
         error.get_ref().and_then(|inner| inner.downcast_ref())
@@ -116,6 +126,10 @@ impl SessionStream {
         let recv = ShapedFlow::new([inner.recv, outer.recv]);
         self.flows = Some(Box::new(SessionFlows { send, recv }));
         self
+    }
+
+    fn slot_mut<'a>(&self, state: &'a mut BundleState) -> &'a mut SessionSlot {
+        state.slots.entry(self.session).or_default()
     }
 
     /// Waits until the task's budget and the bandwidth limits allow a read, and returns its size,
@@ -238,7 +252,7 @@ impl SessionStream {
     /// of the driver's time, so a compressed session ignores it.
     pub(crate) fn set_sink(&self, sink: Option<Weak<dyn SessionSink>>) {
         let mut state = self.shared.state.lock();
-        let slot = state.slots.entry(self.session).or_default();
+        let slot = self.slot_mut(&mut state);
         slot.sink = if self.compressed.is_some() {
             None
         } else {
@@ -256,13 +270,7 @@ impl SessionStream {
     /// of that has happened.
     pub fn watch_first_read(&self) -> oneshot::Receiver<FirstRead> {
         let (sender, receiver) = oneshot::channel();
-        self.shared
-            .state
-            .lock()
-            .slots
-            .entry(self.session)
-            .or_default()
-            .first_read = Some(sender);
+        self.slot_mut(&mut self.shared.state.lock()).first_read = Some(sender);
         receiver
     }
 
@@ -283,6 +291,7 @@ impl SessionStream {
                     return Poll::Ready(Ok(FirstRead::Data(bytes)));
                 }
 
+                // A read of no bytes consumes nothing, but reports an EOF or a reset.
                 match state.bundle.recv(self.session, 0, now()) {
                     RecvOutcome::Finished => Poll::Ready(Ok(FirstRead::Eof)),
                     RecvOutcome::Gone => Poll::Ready(Err(state.session_error(self.session))),
@@ -333,37 +342,36 @@ impl SessionStream {
             let max = ready!(self.poll_recv_turn(state, cx, max));
             let mut count = 0;
             let now = now();
-            let last = loop {
+            loop {
                 match state.bundle.recv(self.session, max - count, now) {
                     RecvOutcome::Bytes(bytes) => {
                         self.report_first_read(state, || FirstRead::Data(bytes.clone()));
                         count += bytes.len();
                         out.push_back(bytes);
                         if count == max {
-                            break None;
+                            break;
                         }
                     }
-                    other => break Some(other),
-                }
-            };
-
-            // An EOF or error that follows data is reported by the next call.
-            if count > 0 {
-                self.meter.received.fetch_add(count as u64, Relaxed);
-                self.consume_recv_allowance(count);
-                return Poll::Ready(Ok(true));
-            }
-
-            match last {
-                Some(RecvOutcome::Finished) => {
-                    self.report_first_read(state, || FirstRead::Eof);
-                    Poll::Ready(Ok(false))
-                }
-                Some(RecvOutcome::Gone) => Poll::Ready(Err(state.session_error(self.session))),
-                Some(RecvOutcome::WouldBlock | RecvOutcome::Bytes(_)) | None => {
-                    state.register_reader(self.session, cx)
+                    RecvOutcome::WouldBlock => break,
+                    // An EOF or error that follows data is reported by the next call.
+                    RecvOutcome::Finished | RecvOutcome::Gone if count > 0 => break,
+                    RecvOutcome::Finished => {
+                        self.report_first_read(state, || FirstRead::Eof);
+                        return Poll::Ready(Ok(false));
+                    }
+                    RecvOutcome::Gone => {
+                        return Poll::Ready(Err(state.session_error(self.session)));
+                    }
                 }
             }
+
+            if count == 0 {
+                return state.register_reader(self.session, cx);
+            }
+
+            self.meter.received.fetch_add(count as u64, Relaxed);
+            self.consume_recv_allowance(count);
+            Poll::Ready(Ok(true))
         })
     }
 
@@ -417,25 +425,21 @@ impl SessionStream {
             return Poll::Ready(Ok(0));
         }
 
-        if let Some(compressed) = &self.compressed {
-            let count = ready!(
-                self.poll_send_compressed(cx, compressed, bytes.len(), |count| bytes
-                    .slice(..count))
-            )?;
-            bytes.advance(count);
-            return Poll::Ready(Ok(count));
-        }
-        if let Some(flow) = self.limited_send_flow() {
-            let count =
-                ready!(self.poll_send_shaped(cx, flow, bytes.len(), |count| bytes.slice(..count)))?;
-            bytes.advance(count);
-            return Poll::Ready(Ok(count));
-        }
+        let len = bytes.len();
+        let count = if let Some(compressed) = &self.compressed {
+            ready!(self.poll_send_compressed(cx, compressed, len, |count| bytes.slice(..count)))?
+        } else if let Some(flow) = self.limited_send_flow() {
+            ready!(self.poll_send_shaped(cx, flow, len, |count| bytes.slice(..count)))?
+        } else {
+            // This advances `bytes` itself.
+            return self.shared.with_session(self.session, |state| {
+                let sent = state.bundle.send(self.session, bytes);
+                self.handle_send_result(state, cx, sent)
+            });
+        };
 
-        self.shared.with_session(self.session, |state| {
-            let sent = state.bundle.send(self.session, bytes);
-            self.handle_send_result(state, cx, sent)
-        })
+        bytes.advance(count);
+        Poll::Ready(Ok(count))
     }
 
     /// Waits until all queued bytes are sent or the session is reset. No other task may write to
@@ -443,10 +447,10 @@ impl SessionStream {
     pub(crate) async fn wait_until_backlog_sent(&self) {
         poll_fn(|cx| {
             let mut state = self.shared.state.lock();
-            if !state.bundle.has_backlog(self.session) {
+            if !state.bundle.watch_backlog(self.session) {
                 return Poll::Ready(());
             }
-            register_waker(&mut state.slots.entry(self.session).or_default().writer, cx);
+            register_waker(&mut self.slot_mut(&mut state).writer, cx);
             Poll::Pending
         })
         .await;
@@ -468,17 +472,8 @@ impl SessionStream {
     pub fn reset(&self, reason: ResetReason, detail: &str) {
         self.shared.with_session(self.session, |state| {
             state.bundle.reset(self.session, reason, detail);
-            let error = SessionError {
-                reason,
-                detail: detail.to_owned(),
-                by_peer: false,
-            };
-            state
-                .slots
-                .entry(self.session)
-                .or_default()
-                .error
-                .get_or_insert(error);
+            let error = SessionError::local(reason, detail);
+            self.slot_mut(state).error.get_or_insert(error);
         });
     }
 
@@ -588,8 +583,7 @@ impl SessionStream {
     ) -> Poll<io::Result<usize>> {
         match sent {
             Ok(0) => {
-                let slot = state.slots.entry(self.session).or_default();
-                register_waker(&mut slot.writer, cx);
+                register_waker(&mut self.slot_mut(state).writer, cx);
                 Poll::Pending
             }
             Ok(count) => {
@@ -634,7 +628,9 @@ impl SessionResetter {
     /// Resets the session if, after `limit` plus the path's slack, the peer has not read all of its data
     /// and has stopped responding.
     pub async fn reset_if_stalled(&self, limit: Duration, detail: &str) {
+        // With a progress that never changes, this waits only once.
         self.shared.wait_until_stalled(limit, || 0).await;
+
         let is_stalled = self.shared.state.lock().bundle.is_stalled(self.session);
         if is_stalled {
             self.reset(ResetReason::TunnelLost, detail);
@@ -647,14 +643,7 @@ impl SessionResetter {
         let mut wakers = Vec::new();
         self.shared.with_session(self.session, |state| {
             if let Some(slot) = state.slots.get_mut(&self.session) {
-                slot.fail(
-                    SessionError {
-                        reason,
-                        detail: detail.to_owned(),
-                        by_peer: false,
-                    },
-                    &mut wakers,
-                );
+                slot.fail(SessionError::local(reason, detail), &mut wakers);
                 state.bundle.reset(self.session, reason, detail);
             }
         });

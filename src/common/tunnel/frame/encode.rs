@@ -1,5 +1,7 @@
 //! Encodes frames, as specified in this crate's `README.md`.
 
+use std::ops::Range;
+
 use bytes::{BufMut, BytesMut};
 
 use super::{
@@ -8,11 +10,16 @@ use super::{
     extension_type_codes,
 };
 
+/// Where the header has the length of the payload.
+const LENGTH_FIELD: Range<usize> = 4..8;
+/// The size of the offset with which a data frame's payload starts.
+const DATA_OFFSET_LEN: u32 = 8;
+
 /// Appends one frame to `out`. Overlong text is truncated at a character boundary, so encoding
 /// cannot fail.
 pub fn encode(frame: &Frame, out: &mut BytesMut) {
     let start = out.len();
-    put_header(out, frame.frame_type(), frame.session(), 0);
+    put_header(out, frame.frame_type() as u8, frame.session(), 0);
 
     match frame {
         Frame::Hello(hello) => {
@@ -100,22 +107,25 @@ pub fn encode(frame: &Frame, out: &mut BytesMut) {
 
     // The length is known only now, and replaces the 0 in the header.
     let length = (out.len() - start - HEADER_LEN) as u32;
-    out[start + 4..start + 8].copy_from_slice(&length.to_be_bytes());
+    out[start..][LENGTH_FIELD].copy_from_slice(&length.to_be_bytes());
 }
 
 /// Appends the header and offset of a data frame. The caller sends its `len` bytes separately, to
 /// avoid a copy.
 pub fn encode_data_header(session: u64, offset: u64, len: usize, out: &mut BytesMut) {
-    put_header(out, FrameType::Data, session, len as u32 + 8);
+    put_header(
+        out,
+        FrameType::Data as u8,
+        session,
+        DATA_OFFSET_LEN + len as u32,
+    );
     out.put_u64(offset);
 }
 
 /// Appends a frame with a payload of `len` zeros, which every version skips.
 pub(crate) fn encode_padding(len: usize, out: &mut BytesMut) {
-    out.put_u8(SKIPPABLE);
-    out.put_bytes(0, 3);
-    out.put_u32(len as u32);
-    out.put_bytes(0, 8 + len);
+    put_header(out, SKIPPABLE, 0, len as u32);
+    out.put_bytes(0, len);
 }
 
 /// Truncates `text` to at most `max` bytes, at a character boundary.
@@ -123,8 +133,8 @@ pub(crate) fn truncate_utf8(text: &str, max: usize) -> &str {
     &text[..text.floor_char_boundary(max)]
 }
 
-fn put_header(out: &mut BytesMut, kind: FrameType, session: u64, length: u32) {
-    out.put_u8(kind as u8);
+fn put_header(out: &mut BytesMut, type_code: u8, session: u64, length: u32) {
+    out.put_u8(type_code);
     out.put_u8(0);
     out.put_u16(0);
     out.put_u32(length);

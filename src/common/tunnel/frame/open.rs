@@ -7,6 +7,7 @@ use super::SessionKind;
 /// The deadline for an open that the peer passes on to an agent. Only the peer knows how slow that
 /// path is, and it normally answers much sooner.
 pub const RELAYED_OPEN_TIMEOUT: Duration = Duration::from_secs(60);
+const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
 
 /// A request to open a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,7 +65,7 @@ impl OpenRequest {
         Self {
             kind,
             name,
-            deadline: Duration::from_secs(5),
+            deadline: DEFAULT_DEADLINE,
             min_revision: 0,
             trace: [0; 16],
             span: [0; 8],

@@ -373,12 +373,11 @@ impl Bundle {
         let is_window_full = self
             .buffers_mut(id)
             .is_some_and(|one| one.send.queued_len() > one.send.sendable_len());
-        // `has_backlog` also asks for a `Writable` event.
-        Ok(if is_window_full && self.has_backlog(id) {
-            0
-        } else {
-            capacity
-        })
+
+        if is_window_full && self.watch_backlog(id) {
+            return Ok(0);
+        }
+        Ok(capacity)
     }
 
     /// Returns the buffers of a session, whether it is on a tunnel or waiting for one.
@@ -436,12 +435,15 @@ impl Bundle {
                 (tunnel.session_mut(id), is_stalled)
             }
             SessionLocation::Parked(entry) => (Some(entry), true),
-            SessionLocation::Unknown => (None, false),
+            SessionLocation::Unknown => return true,
         };
-        entry.is_none_or(|entry| {
-            entry.resume_timeout = Some(timeout);
-            !(entry.forbids_delay() && (is_stalled || entry.is_open_delayed))
-        })
+        let Some(entry) = entry else {
+            return true;
+        };
+
+        entry.resume_timeout = Some(timeout);
+        let is_delayed = is_stalled || entry.is_open_delayed;
+        !is_delayed || !entry.forbids_delay()
     }
 
     /// Agent: see [`Tunnel::accept`].
@@ -472,26 +474,19 @@ impl Bundle {
     ///
     /// Fails if the session is gone or closed for writing.
     pub fn send_capacity(&mut self, id: u64) -> Result<usize, SessionSendError> {
-        if let Some(tunnel) = self
-            .session_tunnels
-            .get(&id)
-            .and_then(|key| self.tunnels.get_mut(key))
-        {
+        if let SessionLocation::Attached(tunnel) = self.locate_session(id) {
             return tunnel.send_capacity(id);
         }
-        let config = &self.config;
-        self.parked
-            .get_mut(id)
-            .map_or(Err(SessionSendError::Gone), |entry| {
-                entry.send_capacity(config)
-            })
+
+        let entry = self.parked.get_mut(id).ok_or(SessionSendError::Gone)?;
+        entry.send_capacity(&self.config)
     }
 
-    /// Whether queued bytes are waiting to be sent. If so,
-    /// [`TunnelEvent::Writable`] follows, possibly before the queue
-    /// is empty. Returns `false` for an unknown session.
-    pub fn has_backlog(&mut self, id: u64) -> bool {
-        self.entry_mut(id).is_some_and(SessionEntry::has_backlog)
+    /// Returns whether queued bytes are waiting to be sent. If so, requests a
+    /// [`TunnelEvent::Writable`], which may come before the queue is empty. Returns `false` for an
+    /// unknown session.
+    pub fn watch_backlog(&mut self, id: u64) -> bool {
+        self.entry_mut(id).is_some_and(SessionEntry::watch_backlog)
     }
 
     /// See [`Tunnel::send`].
@@ -500,21 +495,14 @@ impl Bundle {
     ///
     /// Fails if the session is gone or closed for writing.
     pub fn send(&mut self, id: u64, bytes: &mut Bytes) -> Result<usize, SessionSendError> {
-        if let Some(tunnel) = self
-            .session_tunnels
-            .get(&id)
-            .and_then(|key| self.tunnels.get_mut(key))
-        {
+        if let SessionLocation::Attached(tunnel) = self.locate_session(id) {
             let sent = tunnel.send(id, bytes);
             self.distribute_segments(None);
             return sent;
         }
-        let config = &self.config;
-        self.parked
-            .get_mut(id)
-            .map_or(Err(SessionSendError::Gone), |entry| {
-                entry.send(bytes, config)
-            })
+
+        let entry = self.parked.get_mut(id).ok_or(SessionSendError::Gone)?;
+        entry.send(bytes, &self.config)
     }
 
     /// Like [`Self::send`], but queues all of `bytes`, even beyond the queue's limit.
@@ -524,7 +512,7 @@ impl Bundle {
             && let Some(buffers) = self.buffers_mut(id)
         {
             buffers.push(&mut bytes, usize::MAX);
-            // Schedules the rest.
+            // `bytes` is empty now, so this only schedules what was just queued.
             self.send(id, &mut bytes)?;
         }
         Ok(())

@@ -40,6 +40,10 @@ const MAX_THIN_HORIZON: Duration = Duration::from_secs(3);
 /// A ping follows each such fraction of the limit, so that room frees up before the sender runs
 /// dry.
 const PINGS_PER_LIMIT: u64 = 4;
+/// Each pong without a queue lowers a wide path's limit by at most the limit divided by this.
+const FADE_DIVISOR: u64 = 8;
+/// Each pong adds the delivered bytes divided by this to a thin path's limit, up to one packet.
+const INCREASE_DIVISOR: u64 = 8;
 
 #[derive(Debug)]
 pub(super) struct InFlightLimit {
@@ -54,7 +58,7 @@ pub(super) struct InFlightLimit {
     unconfirmed_since: Option<Instant>,
     is_wide: bool,
     /// A thin path's RTT without this tunnel's own queue.
-    base_rtt: Duration,
+    base_rtt: Option<Duration>,
 }
 
 #[derive(Debug)]
@@ -67,6 +71,25 @@ struct SentPing {
     send_time: Duration,
 }
 
+/// The bytes that a pong has confirmed, and the time that the path took for them.
+#[derive(Debug, Clone, Copy)]
+struct Delivery {
+    bytes: u64,
+    interval: Duration,
+}
+
+impl Delivery {
+    /// The bytes that the path delivers in `horizon` at this rate.
+    fn bytes_in(self, horizon: Duration) -> u64 {
+        (self.bytes as f64 * horizon.div_duration_f64(self.interval)) as u64
+    }
+
+    /// The highest limit that this delivery justifies on a thin path.
+    fn proven_limit(self) -> u64 {
+        self.bytes * MAX_THIN_GROWTH
+    }
+}
+
 impl Default for InFlightLimit {
     fn default() -> Self {
         Self {
@@ -77,7 +100,7 @@ impl Default for InFlightLimit {
             pings: VecDeque::new(),
             unconfirmed_since: None,
             is_wide: false,
-            base_rtt: Duration::MAX,
+            base_rtt: None,
         }
     }
 }
@@ -138,41 +161,62 @@ impl InFlightLimit {
     /// Confirms the data ahead of ping `nonce`, which took `rtt`, and adapts the limit to its
     /// delivery rate.
     pub(super) fn handle_pong(&mut self, nonce: u64, rtt: Duration, min_rtt: Duration) {
-        let mut delivered = 0;
-        let mut interval = rtt.max(MIN_WAN_RTT);
+        let delivery = self.confirm_pings(nonce, rtt);
+        let horizon = (min_rtt * 2 + MAX_QUEUE_DELAY).min(MAX_HORIZON);
+        self.is_wide |= delivery.bytes_in(horizon).min(delivery.proven_limit()) >= WIDE_LIMIT;
+
+        if self.is_wide {
+            self.adapt_to_wide_path(delivery, rtt, horizon);
+        } else {
+            self.adapt_to_thin_path(delivery, rtt);
+        }
+    }
+
+    /// Confirms all pings up to `nonce`.
+    fn confirm_pings(&mut self, nonce: u64, rtt: Duration) -> Delivery {
+        let mut delivery = Delivery {
+            bytes: 0,
+            interval: rtt.max(MIN_WAN_RTT),
+        };
         while let Some(ping) = self.pings.pop_front_if(|ping| ping.nonce <= nonce) {
             self.confirmed = ping.sent;
             self.unconfirmed_since = (!self.is_empty()).then_some(ping.sent_at);
-            delivered = ping.in_flight;
+            delivery.bytes = ping.in_flight;
+
             // A trickle that one ping confirms must not pass for a burst.
             if !self.is_wide {
-                interval = interval.max(ping.send_time);
+                delivery.interval = delivery.interval.max(ping.send_time);
             }
         }
+        delivery
+    }
 
-        let proven = delivered * MAX_THIN_GROWTH;
-        let horizon = (min_rtt * 2 + MAX_QUEUE_DELAY).min(MAX_HORIZON);
-        self.is_wide |= scale(delivered, interval, horizon).min(proven) >= WIDE_LIMIT;
-        if self.is_wide {
-            // Without a queue, the sender may just have had little to send, so the old limit only
-            // fades.
-            let remembered = if rtt <= horizon {
-                (self.limit - self.limit / 8).max(self.limit.min(IDLE_LIMIT))
-            } else {
-                0
-            };
-            self.limit = scale(delivered, interval, horizon)
-                .max(remembered)
-                .max(MIN_WIDE_LIMIT);
-            return;
-        }
+    fn adapt_to_wide_path(&mut self, delivery: Delivery, rtt: Duration, horizon: Duration) {
+        // Without a queue, the sender may just have had little to send, so the old limit only
+        // fades.
+        let remembered = if rtt <= horizon {
+            (self.limit - self.limit / FADE_DIVISOR).max(self.limit.min(IDLE_LIMIT))
+        } else {
+            0
+        };
 
-        // A queue that remains at the lowest limit belongs to other traffic, which must not starve this.
-        if rtt < self.base_rtt || self.limit == PACKET_LEN && delivered <= 2 * PACKET_LEN {
-            self.base_rtt = rtt;
-        }
+        self.limit = delivery
+            .bytes_in(horizon)
+            .max(remembered)
+            .max(MIN_WIDE_LIMIT);
+    }
 
-        let horizon = (self.base_rtt + MAX_QUEUE_DELAY).min(MAX_THIN_HORIZON);
+    fn adapt_to_thin_path(&mut self, delivery: Delivery, rtt: Duration) {
+        // A queue that remains at the lowest limit belongs to other traffic, which must not starve
+        // this tunnel.
+        let is_at_lowest_limit = self.limit == PACKET_LEN && delivery.bytes <= 2 * PACKET_LEN;
+        let base_rtt = match self.base_rtt {
+            Some(base_rtt) if !is_at_lowest_limit => base_rtt.min(rtt),
+            _ => rtt,
+        };
+        self.base_rtt = Some(base_rtt);
+
+        let horizon = (base_rtt + MAX_QUEUE_DELAY).min(MAX_THIN_HORIZON);
         let remembered = if rtt <= horizon {
             self.limit
         } else {
@@ -180,17 +224,12 @@ impl InFlightLimit {
         };
 
         // With a constant added, tunnels and directions converge to equal shares.
-        let increase = (delivered / 8).min(PACKET_LEN);
-        self.limit = (scale(delivered, interval, horizon) + increase)
-            .min(proven)
+        let increase = (delivery.bytes / INCREASE_DIVISOR).min(PACKET_LEN);
+        self.limit = (delivery.bytes_in(horizon) + increase)
+            .min(delivery.proven_limit())
             .max(remembered)
             .max(PACKET_LEN);
     }
-}
-
-/// Returns the bytes that a path delivers in `horizon`, if it has `delivered` some in `interval`.
-fn scale(delivered: u64, interval: Duration, horizon: Duration) -> u64 {
-    (delivered as f64 * horizon.div_duration_f64(interval)) as u64
 }
 
 #[cfg(test)]

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use warren_core::message_formatting::{display_duration, error_chain};
 
 use super::{
-    BundleEvent, CreditDue, Lane, Liveness, ProtocolError, SessionEntry, SessionPhase, Tunnel,
-    TunnelEvent, TunnelPhase, TunnelRole,
+    BundleEvent, CreditDue, Ending, Lane, Liveness, Origin, PrematureResets, ProtocolError,
+    SessionEntry, SessionPhase, Tunnel, TunnelEvent, TunnelPhase, TunnelRole,
 };
 use crate::{
     frame::{
@@ -43,7 +43,11 @@ impl Tunnel {
     /// Closes the tunnel because of a protocol violation, such as a frame that could not be
     /// decoded.
     pub fn close_with_protocol_error(&mut self, error: &ProtocolError) {
-        self.terminate(CloseReason::ProtocolError, &error_chain(error), false, true);
+        self.terminate(
+            CloseReason::ProtocolError,
+            &error_chain(error),
+            Ending::Local,
+        );
     }
 
     fn dispatch_frame(&mut self, frame: Frame, now: Instant) -> Result<(), ProtocolError> {
@@ -117,7 +121,7 @@ impl Tunnel {
             } => self.receive_drain(deadline_ms, detail),
             Frame::Handover => self.events.push_back(TunnelEvent::PeerHandedOver),
             Frame::Close { reason, detail } => {
-                self.terminate(reason, &reason.explain(detail), true, false)
+                self.terminate(reason, &reason.explain(detail), Ending::ByPeer)
             }
             Frame::Resume { session, point } => self.receive_resume(session, point)?,
             Frame::ResumeAck {
@@ -148,6 +152,15 @@ impl Tunnel {
         Ok(())
     }
 
+    /// Fails if this side does not have the `role` that receives `frame`.
+    fn require_role(&self, role: TunnelRole, frame: &'static str) -> Result<(), ProtocolError> {
+        if self.role == role {
+            Ok(())
+        } else {
+            Err(ProtocolError::Direction(frame))
+        }
+    }
+
     fn receive_hello(&mut self, hello: Hello, now: Instant) -> Result<(), ProtocolError> {
         if self.peer.is_some() {
             return Err(ProtocolError::SecondHello);
@@ -159,7 +172,7 @@ impl Tunnel {
                 TunnelRole::Agent => (&hello, &self.hello),
             };
             let detail = Hello::version_mismatch_message(gateway, agent);
-            self.terminate(CloseReason::VersionMismatch, &detail, false, true);
+            self.terminate(CloseReason::VersionMismatch, &detail, Ending::Local);
             return Ok(());
         }
 
@@ -183,9 +196,7 @@ impl Tunnel {
     }
 
     fn receive_open(&mut self, session: u64, request: OpenRequest) -> Result<(), ProtocolError> {
-        if self.role != TunnelRole::Agent {
-            return Err(ProtocolError::Direction("open"));
-        }
+        self.require_role(TunnelRole::Agent, "open")?;
         if session <= self.last_opened {
             return Err(ProtocolError::SessionReused { session });
         }
@@ -215,9 +226,7 @@ impl Tunnel {
         window: u32,
         detail: String,
     ) -> Result<(), ProtocolError> {
-        if self.role != TunnelRole::Gateway {
-            return Err(ProtocolError::Direction("open_ack"));
-        }
+        self.require_role(TunnelRole::Gateway, "open_ack")?;
         let Some(entry) = self.sessions.get_mut(&session) else {
             return self.check_was_opened(session, "open_ack");
         };
@@ -386,18 +395,20 @@ impl Tunnel {
     /// attempt.
     fn count_premature_reset(&mut self, now: Instant) -> Result<(), ProtocolError> {
         let window = self.config.premature_resets_window;
-        let (since, count) = &mut self.premature_resets;
+        let PrematureResets { since, count } = &mut self.premature_resets;
         if now.saturating_duration_since(*since) >= window {
             *since = now;
             *count = 0;
         }
         *count += 1;
-        match *count {
-            count if count > self.config.max_premature_resets => {
-                Err(ProtocolError::ResetFlood { count, window })
-            }
-            _ => Ok(()),
+
+        if *count > self.config.max_premature_resets {
+            return Err(ProtocolError::ResetFlood {
+                count: *count,
+                window,
+            });
         }
+        Ok(())
     }
 
     /// Looks up the session for a data, credit or fin frame. Returns `None` if it has ended, and
@@ -469,11 +480,10 @@ impl Tunnel {
     /// Passes data from bulk connections to the reader. Until the session is open, the data stays
     /// buffered, because it may have overtaken the `OpenAck` or `ResumeAck`.
     fn reassemble(&mut self, id: u64) {
-        let entry = self
-            .sessions
-            .get_mut(&id)
-            .filter(|entry| entry.phase == SessionPhase::Open);
-        if entry.is_some_and(|entry| entry.session.recv.reassemble()) {
+        if let Some(entry) = self.sessions.get_mut(&id)
+            && entry.phase == SessionPhase::Open
+            && entry.session.recv.reassemble()
+        {
             self.wake_reader(id);
         }
     }
@@ -507,7 +517,12 @@ impl Tunnel {
                 session: id,
                 source,
             });
-            self.emit_reset(id, ResetReason::Internal, "invalid resume offset", true);
+            self.emit_reset(
+                id,
+                ResetReason::Internal,
+                "invalid resume offset",
+                Origin::Peer,
+            );
             return;
         }
 
@@ -553,9 +568,7 @@ impl Tunnel {
     }
 
     fn receive_resume(&mut self, session: u64, point: ResumePoint) -> Result<(), ProtocolError> {
-        if self.role != TunnelRole::Agent {
-            return Err(ProtocolError::Direction("resume"));
-        }
+        self.require_role(TunnelRole::Agent, "resume")?;
         if self.sessions.contains_key(&session) {
             return Err(ProtocolError::ResumedInPlace { session });
         }
@@ -569,9 +582,7 @@ impl Tunnel {
     }
 
     fn receive_resume_done(&mut self, connection_seq: u64) -> Result<(), ProtocolError> {
-        if self.role != TunnelRole::Agent {
-            return Err(ProtocolError::Direction("resume_done"));
-        }
+        self.require_role(TunnelRole::Agent, "resume_done")?;
         self.bundle_events
             .push(BundleEvent::ResumeDone { connection_seq });
         Ok(())
@@ -584,15 +595,14 @@ impl Tunnel {
         point: ResumePoint,
         now: Instant,
     ) -> Result<(), ProtocolError> {
-        if self.role != TunnelRole::Gateway {
-            return Err(ProtocolError::Direction("resume_ack"));
-        }
+        self.require_role(TunnelRole::Gateway, "resume_ack")?;
         let Some(entry) = self.sessions.get_mut(&session) else {
             return self.check_was_opened(session, "resume_ack");
         };
         let SessionPhase::Resuming { opening } = entry.phase else {
             return Err(ProtocolError::DuplicateAck { session });
         };
+        let released = entry.released;
 
         match (result, opening) {
             (ResumeResult::Ok | ResumeResult::Pending, _) => {
@@ -600,34 +610,10 @@ impl Tunnel {
                     .session
                     .resume(&point)
                     .map_err(|source| ProtocolError::Session { session, source })?;
-                let next = match (result, opening) {
-                    (ResumeResult::Pending, Some(deadline)) => SessionPhase::Opening { deadline },
-                    (ResumeResult::Pending, None) => {
-                        return Err(ProtocolError::NotAccepted {
-                            frame: "resume_ack",
-                            session,
-                        });
-                    }
-                    _ => SessionPhase::Open,
-                };
-
-                self.set_phase(session, next);
-
-                // The open was accepted, but its acknowledgment was lost with the old tunnel.
-                if next == SessionPhase::Open && opening.is_some() {
-                    self.events.push_back(TunnelEvent::Opened {
-                        session,
-                        result: OpenResult::Ok,
-                        detail: String::new(),
-                    });
-                }
-
-                self.events.push_back(TunnelEvent::Resumed { session });
-                self.continue_after_resume(session, now);
+                self.complete_resume(session, result, opening, now)?;
             }
             // Each side has received all of the other's data.
             (ResumeResult::Finished, None) if entry.session.recv.has_received_fin() => {
-                let released = entry.released;
                 self.set_phase(session, SessionPhase::TunnelEnded);
                 if released {
                     self.remove_session(session);
@@ -635,7 +621,6 @@ impl Tunnel {
             }
             // Reported as a rejection, so that another agent can be tried.
             (ResumeResult::NotReceived, Some(_)) => {
-                let released = entry.released;
                 self.remove_session(session);
                 if !released {
                     let detail = "the session request was lost when the tunnel closed".to_owned();
@@ -647,18 +632,50 @@ impl Tunnel {
                 }
             }
             (ResumeResult::Finished | ResumeResult::Unknown | ResumeResult::NotReceived, _) => {
-                let released = entry.released;
                 self.remove_session(session);
                 if !released {
                     self.emit_reset(
                         session,
                         ResetReason::Unknown,
                         "the agent no longer has this session",
-                        true,
+                        Origin::Peer,
                     );
                 }
             }
         }
+        Ok(())
+    }
+
+    /// Gateway: continues a session that the agent still has. `opening` is the deadline of its
+    /// open, if that is unanswered.
+    fn complete_resume(
+        &mut self,
+        session: u64,
+        result: ResumeResult,
+        opening: Option<Instant>,
+        now: Instant,
+    ) -> Result<(), ProtocolError> {
+        if result == ResumeResult::Pending {
+            let deadline = opening.ok_or(ProtocolError::NotAccepted {
+                frame: "resume_ack",
+                session,
+            })?;
+            self.set_phase(session, SessionPhase::Opening { deadline });
+        } else {
+            self.set_phase(session, SessionPhase::Open);
+
+            // The open was accepted, but its acknowledgment was lost with the old tunnel.
+            if opening.is_some() {
+                self.events.push_back(TunnelEvent::Opened {
+                    session,
+                    result: OpenResult::Ok,
+                    detail: String::new(),
+                });
+            }
+        }
+
+        self.events.push_back(TunnelEvent::Resumed { session });
+        self.continue_after_resume(session, now);
         Ok(())
     }
 }
@@ -667,23 +684,25 @@ impl Tunnel {
 impl Tunnel {
     /// When [`handle_timeout`](Self::handle_timeout) must be called next.
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let times = match self.phase {
-            TunnelPhase::Handshaking => [Some(self.hello_deadline), None, None, None, None, None],
-            TunnelPhase::Ready => [
-                self.keepalive.poll_timeout(),
-                self.open_deadlines
-                    .first()
-                    .map(|(at, _)| *at + self.slack()),
-                self.credit_deadline,
-                self.drain
-                    .as_ref()
-                    .filter(|drain| !drain.done)
-                    .map(|drain| drain.deadline),
-                self.bulk_senders.next_update,
-                self.bulk_link.as_ref().and_then(|link| link.poll_timeout()),
-            ],
-            TunnelPhase::Closing | TunnelPhase::Closed => [None; 6],
-        };
+        match self.phase {
+            TunnelPhase::Handshaking => return Some(self.hello_deadline),
+            TunnelPhase::Closing | TunnelPhase::Closed => return None,
+            TunnelPhase::Ready => {}
+        }
+
+        let times = [
+            self.keepalive.poll_timeout(),
+            self.open_deadlines
+                .first()
+                .map(|(at, _)| *at + self.slack()),
+            self.credit_deadline,
+            self.drain
+                .as_ref()
+                .filter(|drain| !drain.done)
+                .map(|drain| drain.deadline),
+            self.bulk_senders.next_update,
+            self.bulk_link.as_ref().and_then(|link| link.poll_timeout()),
+        ];
         times.into_iter().flatten().min()
     }
 
@@ -695,7 +714,7 @@ impl Tunnel {
                     "handshake timed out after {}",
                     display_duration(self.config.hello_timeout)
                 );
-                self.terminate(CloseReason::ConnectionLost, &detail, false, true);
+                self.terminate(CloseReason::ConnectionLost, &detail, Ending::Local);
             }
             TunnelPhase::Ready => {
                 self.check_liveness(now);
@@ -721,7 +740,7 @@ impl Tunnel {
                     "no data received for {}",
                     display_duration(self.config.dead_timeout + self.slack())
                 );
-                self.terminate(CloseReason::ConnectionLost, &detail, false, true);
+                self.terminate(CloseReason::ConnectionLost, &detail, Ending::Local);
             }
             Some(Liveness::Alive) | None => {}
         }

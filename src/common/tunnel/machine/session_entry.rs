@@ -33,9 +33,7 @@ pub(super) struct SessionEntry {
     pub(super) writer_blocked: bool,
     pub(super) credit_scheduled: CreditDue,
     pub(super) lane: Lane,
-    /// The number of the last write batch that included this session, and how many frames the
-    /// session had in it.
-    pub(super) batch: (u64, u8),
+    pub(super) batch: BatchShare,
     /// Replaces [`Config::resume_timeout`] for this session.
     pub(super) resume_timeout: Option<Duration>,
     /// Set on the agent if the open frame arrived right after a silence, so it may have been sent
@@ -88,6 +86,29 @@ impl SessionPhase {
     }
 }
 
+/// A session's part in the last write batch that included it.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct BatchShare {
+    batch: u64,
+    frames: u8,
+}
+
+impl BatchShare {
+    /// Counts one more frame in `batch`. Returns `false` if the session already has `limit` in it.
+    pub(super) fn try_add_frame(&mut self, batch: u64, limit: u8) -> bool {
+        let frames = if self.batch == batch { self.frames } else { 0 };
+        if frames >= limit {
+            return false;
+        }
+
+        *self = Self {
+            batch,
+            frames: frames + 1,
+        };
+        true
+    }
+}
+
 impl SessionEntry {
     pub(super) fn new(session: SessionBuffers, kind: SessionKind, phase: SessionPhase) -> Self {
         Self {
@@ -100,7 +121,7 @@ impl SessionEntry {
             writer_blocked: false,
             credit_scheduled: CreditDue::No,
             lane: Lane::None,
-            batch: (0, 0),
+            batch: BatchShare::default(),
             resume_timeout: None,
             is_open_delayed: false,
         }
@@ -122,7 +143,7 @@ impl SessionEntry {
         };
         self.credit_scheduled = CreditDue::No;
         self.lane = Lane::None;
-        self.batch = (0, 0);
+        self.batch = BatchShare::default();
     }
 
     /// Whether the local application has closed its direction and read to EOF. The peer may not
@@ -157,24 +178,29 @@ impl SessionEntry {
     /// The bytes that count against `send_queue_limit`. While the budget is exhausted, this
     /// includes sent bytes that the peer has not read.
     pub(super) fn send_queue_len(&self) -> usize {
-        match self.session.budget().is_exhausted() {
-            true => usize::try_from(self.session.unacknowledged()).unwrap_or(usize::MAX),
-            false => self.session.send.queued_len(),
+        if self.session.budget().is_exhausted() {
+            usize::try_from(self.session.unacknowledged()).unwrap_or(usize::MAX)
+        } else {
+            self.session.send.queued_len()
         }
+    }
+
+    fn free_capacity(&self, config: &Config) -> usize {
+        self.send_queue_limit(config)
+            .saturating_sub(self.send_queue_len())
     }
 
     /// The number of bytes that [`send`](Self::send) would accept now.
     pub(super) fn send_capacity(&mut self, config: &Config) -> Result<usize, SessionSendError> {
         self.check_writable()?;
-        let capacity = self
-            .send_queue_limit(config)
-            .saturating_sub(self.send_queue_len());
+        let capacity = self.free_capacity(config);
         self.writer_blocked = capacity == 0;
         Ok(capacity)
     }
 
-    /// Whether queued bytes are waiting to be sent.
-    pub(super) fn has_backlog(&mut self) -> bool {
+    /// Whether queued bytes are waiting to be sent. If so, the writer counts as blocked, so that it
+    /// gets a [`TunnelEvent::Writable`](super::TunnelEvent::Writable).
+    pub(super) fn watch_backlog(&mut self) -> bool {
         self.writer_blocked = self.check_writable().is_ok() && self.session.send.queued_len() > 0;
         self.writer_blocked
     }
@@ -186,9 +212,7 @@ impl SessionEntry {
         config: &Config,
     ) -> Result<usize, SessionSendError> {
         self.check_writable()?;
-        let capacity = self
-            .send_queue_limit(config)
-            .saturating_sub(self.send_queue_len());
+        let capacity = self.free_capacity(config);
         let count = self
             .session
             .push(bytes, self.session.send.queued_len() + capacity);

@@ -399,14 +399,11 @@ impl Tunnel {
                 continue;
             };
 
-            let (last_batch, count) = entry.batch;
-            let count = if last_batch == batch { count } else { 0 };
-            if count >= FRAMES_PER_SESSION {
+            if !entry.batch.try_add_frame(batch, FRAMES_PER_SESSION) {
                 self.lanes.bulk.push_back(id);
                 skipped += 1;
                 continue;
             }
-            entry.batch = (batch, count + 1);
 
             // A lone session may use the whole batch.
             let quantum = if self.lanes.bulk.is_empty() {

@@ -1,6 +1,9 @@
 //! The receiving direction of a session, with automatic window tuning.
 
-use std::time::{Duration, Instant};
+use std::{
+    num::NonZeroU32,
+    time::{Duration, Instant},
+};
 
 use bytes::{Buf, Bytes};
 
@@ -23,6 +26,20 @@ const MAX_CREDIT_STEP: u32 = 1 << 20;
 /// Minimum number of bytes that a paced reader consumes before a credit frame is sent without
 /// delay.
 const MIN_PACED_STEP: u32 = 1024;
+
+/// The reorder buffer may hold this many fragments, plus one for each `BYTES_PER_FRAGMENT` of the
+/// window.
+const BASE_FRAGMENTS: usize = 64;
+const BYTES_PER_FRAGMENT: usize = 2048;
+
+/// A throughput measurement ends once more than this fraction of the window has been consumed.
+const MEASURED_WINDOW_FRACTION: f64 = 0.75;
+
+/// The factors by which a window may grow. The largest that the budget allows is used.
+const GROWTH_FACTORS: [u32; 4] = [16, 8, 4, 2];
+
+/// A path that could carry this many windows per round trip gets the largest growth factor.
+const FAST_PATH_WINDOWS_PER_RTT: f64 = 4.0;
 
 /// Received bytes that have not been read yet.
 ///
@@ -52,8 +69,7 @@ pub(crate) struct RecvSide {
     /// What has arrived beyond `received`.
     reorder: Option<Box<ReorderBuffer>>,
     /// While a bandwidth limit paces the reader, the consumed bytes after which a credit is due.
-    /// Otherwise 0.
-    paced_step: u32,
+    paced_step: Option<NonZeroU32>,
     /// Bytes that paced credits have granted beyond those consumed, and that the limit has yet to
     /// count.
     paced_growth: u32,
@@ -122,7 +138,7 @@ impl RecvSide {
 
     /// The number of fragments at which their bookkeeping reaches about a tenth of the window.
     pub(super) fn max_fragments(&self) -> usize {
-        64 + (self.limit - self.consumed) as usize / 2048
+        BASE_FRAGMENTS + (self.limit - self.consumed) as usize / BYTES_PER_FRAGMENT
     }
 
     /// Buffers data at any offset within the window, and ignores the bytes that have already
@@ -251,20 +267,18 @@ impl RecvSide {
     }
 
     fn credit_step(&self) -> u32 {
-        (self.window / 4).min(if self.paced_step > 0 {
-            self.paced_step
-        } else {
-            MAX_CREDIT_STEP
-        })
+        let max_step = self.paced_step.map_or(MAX_CREDIT_STEP, NonZeroU32::get);
+        (self.window / 4).min(max_step)
     }
 
     /// Announces a read of at most `allowance` bytes that a bandwidth limit has granted. The next
     /// credit then passes that pace on to the peer. Returns the bytes by which such credits have
     /// enlarged the peer's window since the last call.
     pub(crate) fn pace_next_credit(&mut self, allowance: usize) -> u64 {
-        self.paced_step = u32::try_from(allowance)
+        let step = u32::try_from(allowance)
             .unwrap_or(u32::MAX)
             .clamp(MIN_PACED_STEP, MAX_CREDIT_STEP);
+        self.paced_step = NonZeroU32::new(step);
         std::mem::take(&mut self.paced_growth).into()
     }
 
@@ -282,29 +296,31 @@ impl RecvSide {
         max_window: u32,
         budget: &Budget,
     ) -> (u64, u32) {
-        if std::mem::take(&mut self.paced_step) == 0 {
+        if self.paced_step.take().is_some() {
+            let max_window = max_window.min(self.window.saturating_mul(2));
+            self.tune_window(now, rtt, max_window, budget);
+            self.open_paced_window();
+        } else {
             self.tune_window(now, rtt, max_window, budget);
             self.limit = self.limit.max(self.consumed + u64::from(self.window));
-        } else {
-            // A window that opened all at once would let the peer send a burst.
-            self.tune_window(
-                now,
-                rtt,
-                max_window.min(self.window.saturating_mul(2)),
-                budget,
-            );
-            let read = self.consumed.saturating_sub(self.credited);
-            let step = (self.consumed + u64::from(self.window))
-                .saturating_sub(self.limit)
-                .min(2 * read);
-            self.limit += step;
-            self.paced_growth = self
-                .paced_growth
-                .saturating_add(step.saturating_sub(read) as u32);
         }
 
         self.credited = self.credit_offset();
         (self.credited, (self.limit - self.consumed) as u32)
+    }
+
+    /// Raises the limit by at most twice what was read since the last credit. A window that opened
+    /// all at once would let the peer send a burst.
+    fn open_paced_window(&mut self) {
+        let read = self.consumed.saturating_sub(self.credited);
+        let step = (self.consumed + u64::from(self.window))
+            .saturating_sub(self.limit)
+            .min(2 * read);
+
+        self.limit += step;
+        self.paced_growth = self
+            .paced_growth
+            .saturating_add(step.saturating_sub(read) as u32);
     }
 
     /// Returns the receive state from which the peer resumes sending on a new tunnel. The bytes
@@ -382,7 +398,7 @@ impl RecvSide {
         // The last quarter of a window may get no credit of its own. Waiting for the data that
         // follows it would cost a round trip.
         let fraction = (self.consumed - from) as f64 / f64::from(self.window);
-        if fraction <= 0.75 {
+        if fraction <= MEASURED_WINDOW_FRACTION {
             return;
         }
 
@@ -395,11 +411,9 @@ impl RecvSide {
             return;
         };
 
-        for factor in [16, 8, 4, 2]
-            .into_iter()
-            .skip_while(|factor| *factor > max_growth_factor(elapsed, rtt))
-        {
-            if self.try_grow_window(factor, max_window, budget) {
+        let max_factor = max_growth_factor(elapsed, rtt);
+        for factor in GROWTH_FACTORS {
+            if factor <= max_factor && self.try_grow_window(factor, max_window, budget) {
                 return;
             }
         }
@@ -429,5 +443,9 @@ fn max_growth_factor(elapsed: Duration, rtt: Duration) -> u32 {
         return 2;
     }
     let windows_per_rtt = rtt.as_secs_f64() / elapsed.as_secs_f64().max(1e-6);
-    if windows_per_rtt >= 4.0 { 16 } else { 4 }
+    if windows_per_rtt >= FAST_PATH_WINDOWS_PER_RTT {
+        16
+    } else {
+        4
+    }
 }

@@ -2,7 +2,14 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::{MAX_CONTROL_LEN, MAX_MESSAGE_LEN, Opcode, WebSocketError, WebSocketSide};
+use super::{
+    FIN_BIT, LENGTH_16, LENGTH_64, LENGTH_BITS, MASK_BIT, MAX_CONTROL_LEN, MAX_MESSAGE_LEN,
+    OPCODE_BITS, Opcode, RESERVED_BITS, WebSocketError, WebSocketSide,
+};
+
+/// The size of a header without an extended length or a masking key, in bytes.
+const MIN_HEADER_LEN: usize = 2;
+const MASKING_KEY_LEN: usize = 4;
 
 /// An item decoded from the stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -125,18 +132,19 @@ impl WebSocketDecoder {
 
     /// Parses the next header once it is complete. Continuation frames are reported as binary.
     fn read_header(&mut self) -> Result<Option<PartialFrame>, WebSocketError> {
-        if !self.buffer_up_to(2) {
+        if !self.buffer_up_to(MIN_HEADER_LEN) {
             return Ok(None);
         }
+
         let first = self.partial[0];
         let second = self.partial[1];
-        let fin = first & 0x80 != 0;
-        let masked = second & 0x80 != 0;
+        let fin = first & FIN_BIT != 0;
+        let masked = second & MASK_BIT != 0;
 
-        if first & 0x70 != 0 {
-            return Err(WebSocketError::Reserved(first & 0x70));
+        if first & RESERVED_BITS != 0 {
+            return Err(WebSocketError::Reserved(first & RESERVED_BITS));
         }
-        let code = first & 0x0f;
+        let code = first & OPCODE_BITS;
         let opcode = Opcode::from_repr(code).ok_or(WebSocketError::Opcode(code))?;
         match (self.side, masked) {
             (WebSocketSide::Server, false) => return Err(WebSocketError::NotMasked),
@@ -144,25 +152,27 @@ impl WebSocketDecoder {
             _ => {}
         }
 
-        let length_len = match second & 0x7f {
-            126 => 2,
-            127 => 8,
+        let length_field = second & LENGTH_BITS;
+        let extended_len = match length_field {
+            LENGTH_16 => size_of::<u16>(),
+            LENGTH_64 => size_of::<u64>(),
             _ => 0,
         };
-        if !self.buffer_up_to(2 + length_len + if masked { 4 } else { 0 }) {
+        let key_len = if masked { MASKING_KEY_LEN } else { 0 };
+        if !self.buffer_up_to(MIN_HEADER_LEN + extended_len + key_len) {
             return Ok(None);
         }
 
-        let mut rest = &self.partial[2..];
-        let (remaining, shortest) = match length_len {
-            2 => (u64::from(rest.get_u16()), 126),
-            8 => (rest.get_u64(), 0x1_0000),
-            _ => (u64::from(second & 0x7f), 0),
+        let mut rest = &self.partial[MIN_HEADER_LEN..];
+        let (remaining, shortest) = match length_field {
+            LENGTH_16 => (u64::from(rest.get_u16()), u64::from(LENGTH_16)),
+            LENGTH_64 => (rest.get_u64(), u64::from(u16::MAX) + 1),
+            len => (u64::from(len), 0),
         };
         let key = if masked {
             rest.get_u32().to_be_bytes()
         } else {
-            [0; 4]
+            [0; MASKING_KEY_LEN]
         };
         self.partial.clear();
 

@@ -54,8 +54,8 @@ pub async fn rotate_keys(
 
     let sealed_ring = read_setting(&store, KEY_RING_SETTING).await?;
     let old_key = match new_key.find_own_ciphertext(&sealed_ring) {
-        "" => &load_operator_key(&config.operator_key, true)?,
-        _ => &new_key,
+        None => &load_operator_key(&config.operator_key, true)?,
+        Some(_) => &new_key,
     };
     let old_ring = KeyRing::import(&sealed_ring, old_key)?;
     let new_ring = old_ring.rotate()?;

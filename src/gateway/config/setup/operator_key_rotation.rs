@@ -73,13 +73,19 @@ pub async fn drop_other_operator_keys(config: &GatewayConfig) -> Result<String, 
         |root| {
             CertificateAuthority::import(&root, &key)?;
             Ok(SealedCa {
-                sealed_key: key.find_own_ciphertext(&root.sealed_key).to_owned(),
+                sealed_key: key
+                    .find_own_ciphertext(&root.sealed_key)
+                    .unwrap_or_default()
+                    .to_owned(),
                 ..root
             })
         },
         |key_ring| {
             KeyRing::import(key_ring, &key)?;
-            Ok(key.find_own_ciphertext(key_ring).to_owned())
+            Ok(key
+                .find_own_ciphertext(key_ring)
+                .unwrap_or_default()
+                .to_owned())
         },
     )
     .await?;
@@ -91,8 +97,8 @@ pub async fn drop_other_operator_keys(config: &GatewayConfig) -> Result<String, 
 /// a ciphertext for `new_key`.
 fn append_ciphertext(sealed: &str, new_key: &OperatorKey, added: &str) -> String {
     match new_key.find_own_ciphertext(sealed) {
-        "" => format!("{sealed} {added}"),
-        _ => sealed.to_owned(),
+        None => format!("{sealed} {added}"),
+        Some(_) => sealed.to_owned(),
     }
 }
 

@@ -9,7 +9,7 @@ use warren_core::{
         quota::{Quota, QuotaExceeded},
     },
 };
-use warren_net::keyed_limiter::{KeyedLimiter, Permit};
+use warren_net::keyed_limiter::{KeyedLimiter, LimitReached, Permit};
 
 /// The factor for the fair-share limiter. A value of 4 lets one tenant or source address use at
 /// most four fifths of the session limit.
@@ -54,25 +54,25 @@ impl SessionLimiter {
             Tenant::Group(_) => ("this group", usize::MAX),
         };
 
-        let tenant = self
-            .tenants
-            .try_acquire_up_to(tenant, quota)
-            .map_err(|held| {
-                if held >= quota {
-                    QuotaExceeded {
-                        quota: Quota::Sessions,
-                        limit: quota as u64,
+        let tenant =
+            self.tenants
+                .try_acquire_up_to(tenant, quota)
+                .map_err(|LimitReached { held }| {
+                    if held >= quota {
+                        QuotaExceeded {
+                            quota: Quota::Sessions,
+                            limit: quota as u64,
+                        }
+                        .into()
+                    } else {
+                        self.share_error(holder, held)
                     }
-                    .into()
-                } else {
-                    self.share_error(holder, held)
-                }
-            })?;
+                })?;
 
         let caller = self
             .callers
             .try_acquire(client_source_address(caller))
-            .map_err(|held| self.share_error("this source address", held))?;
+            .map_err(|LimitReached { held }| self.share_error("this source address", held))?;
 
         Ok(SessionPermit {
             _tenant: tenant,

@@ -227,8 +227,8 @@ fn assert_nothing_lost(done: &Acknowledged, loaded: &DatabaseContents, when: &st
         .as_ref()
         .and_then(VerifiedSnapshot::last_index);
     assert!(snapshot >= done.snapshot, "{when}");
-    for (index, (found, _)) in &loaded.log {
-        assert_eq!(&entry(*index), found, "{when}");
+    for (index, found) in &loaded.log {
+        assert_eq!(entry(*index), found.entry, "{when}");
     }
 }
 

@@ -85,7 +85,8 @@ impl StatusSource {
             group = Some(reader.summarize_group(&advice, &mut problems));
         }
 
-        // What a revoked agent last knew about its group no longer matters.
+        // What a revoked agent last knew about its group no longer matters, so only its first problem
+        // is kept.
         if conditions.contains(ConditionKind::Revoked) {
             problems.truncate(1);
         }
@@ -113,6 +114,12 @@ impl StatusSource {
         status.summary = summarize(&status);
         status
     }
+}
+
+/// Why a resource, or one of its targets, is failing.
+struct ResourceFailure {
+    cause: ConditionKind,
+    error: String,
 }
 
 impl StatusReader {
@@ -200,54 +207,83 @@ impl StatusReader {
             return (ResourceHealth::NotChecked, None);
         };
 
-        let report = self.health_report.borrow();
-        let (cause, error) = if state == HealthState::Up {
-            // A resource with fallback targets is up while any of them works.
-            let mut targets = resource.targets();
-            match targets.find_map(|target| report.failure_of(name, target)) {
-                Some((cause, error)) => (cause, error.to_owned()),
-                None if resource.probe == HealthCheckMode::Off => {
-                    return (ResourceHealth::NotChecked, None);
-                }
-                None => return (ResourceHealth::Healthy, None),
+        let failure = match self.find_failure(name, resource, state, error) {
+            Some(failure) => failure,
+            None if resource.probe == HealthCheckMode::Off => {
+                return (ResourceHealth::NotChecked, None);
             }
-        } else {
-            (
-                report.cause_of(name).unwrap_or(ConditionKind::TargetDown),
-                error,
-            )
+            None => return (ResourceHealth::Healthy, None),
         };
-        drop(report);
 
         let (health, severity) = match state {
             HealthState::Down => (ResourceHealth::Down, Severity::Critical),
             HealthState::Up | HealthState::Suspect => (ResourceHealth::Degraded, Severity::Warning),
         };
+        (
+            health,
+            Some(self.describe_failure(name, resource, failure, severity, advice)),
+        )
+    }
 
+    /// Returns why a resource is failing, given the `state` and `error` of its latest check.
+    fn find_failure(
+        &self,
+        name: &Name,
+        resource: &Resource,
+        state: HealthState,
+        error: String,
+    ) -> Option<ResourceFailure> {
+        let report = self.health_report.borrow();
+        if state != HealthState::Up {
+            let cause = report.cause_of(name).unwrap_or(ConditionKind::TargetDown);
+            return Some(ResourceFailure { cause, error });
+        }
+
+        // A resource with fallback targets is up while any of them works.
+        let (cause, error) = resource
+            .targets()
+            .find_map(|target| report.failure_of(name, target))?;
+        Some(ResourceFailure {
+            cause,
+            error: error.to_owned(),
+        })
+    }
+
+    fn describe_failure(
+        &self,
+        name: &Name,
+        resource: &Resource,
+        failure: ResourceFailure,
+        severity: Severity,
+        advice: &SiteAdvice<'_>,
+    ) -> Problem {
         // The error is written for gateways, so it leaves out the reason for a denial.
-        let mut targets = resource.targets();
-        let denial = targets.find_map(|target| Some((target, self.targets.site_denial(target)?)));
-        let (cause, message, fix) = match denial {
-            Some((target, reason)) => {
+        for target in resource.targets() {
+            if let Some(reason) = self.targets.site_denial(target) {
                 let (message, fix) = advice.for_denial(target, &reason);
-                (ConditionKind::EgressDenied, message, fix)
+                return Problem {
+                    code: ConditionKind::EgressDenied.code().to_owned(),
+                    severity,
+                    resource: Some(name.to_string()),
+                    message,
+                    fix,
+                };
             }
-            None if error.is_empty() => (
-                cause,
-                cause.summary().to_owned(),
-                advice.for_resource(cause, resource),
-            ),
-            None => (cause, error, advice.for_resource(cause, resource)),
-        };
+        }
 
-        let problem = Problem {
+        let ResourceFailure { cause, error } = failure;
+        let message = if error.is_empty() {
+            cause.summary().to_owned()
+        } else {
+            error
+        };
+        Problem {
             code: cause.code().to_owned(),
             severity,
             resource: Some(name.to_string()),
             message,
-            fix,
-        };
-        (health, Some(problem))
+            fix: advice.for_resource(cause, resource),
+        }
     }
 }
 

@@ -21,6 +21,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
+use warren_agent::UpdateOutcome;
 use warren_core::{message_formatting::error_chain, release::rollout::UpdateState};
 use warren_gateway::store::clock::now_ms;
 use warren_net::{
@@ -184,7 +185,10 @@ impl Owner {
                     count_hot_restart("failed");
                     error!(error, "hot restart failed, continuing with this process");
                     if let Some(update) = update {
-                        drop(update.failure.send((state, error.clone())));
+                        drop(update.failure.send(UpdateOutcome {
+                            state,
+                            reason: error.clone(),
+                        }));
                     }
 
                     let result = UpgradeResult {

@@ -86,17 +86,20 @@ impl Entry {
     }
 
     fn encode(fields: EntryFields) -> Self {
-        // Serialization fails only for map keys that are not strings.
-        let text = serde_json::to_string(&fields).unwrap_or_default();
+        let text = serde_json::to_string(&fields)
+            .expect("settings have no map keys that JSON cannot represent");
         Self::from_parts(fields, text)
     }
 
     fn from_parts(fields: EntryFields, text: String) -> Self {
+        // In a message, the text is a JSON string in a list, with two quotes and a comma.
+        const FRAMING_BYTES: usize = 3;
+
         let escapes = text.matches(['"', '\\']).count();
         Self {
             fields,
             digest: Sha256::digest(&text).into(),
-            size_bytes: text.len() + escapes + 3,
+            size_bytes: text.len() + escapes + FRAMING_BYTES,
             text,
         }
     }

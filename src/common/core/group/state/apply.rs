@@ -1,6 +1,6 @@
 //! Applies one committed proposal.
 
-use std::sync::Arc;
+use std::{collections::btree_map::Entry, sync::Arc};
 
 use super::{
     AppliedProposal, ConfigChange, GroupCommand, GroupState, HealthChange, HealthRecord,
@@ -29,12 +29,14 @@ impl GroupState {
         if let Some((_, result)) = self.requests.iter().find(|(id, _)| *id == proposal.request) {
             return result.clone();
         }
+
         let previous_revision = self.revision;
         let applied = self.execute(proposal);
         let result = applied.map(|()| AppliedProposal {
             config: self.signed_config.version(),
             previous_revision,
         });
+
         if self.requests.len() == MAX_CACHED_RESULTS {
             self.requests.pop_front();
         }
@@ -45,60 +47,27 @@ impl GroupState {
     fn execute(&mut self, proposal: &Proposal) -> Result<(), ProposalRejection> {
         match &proposal.command {
             GroupCommand::Install { update } => self.install(update)?,
-            GroupCommand::Join { member, .. } if self.departed.contains(member) => {
-                return Err(ProposalRejection::Departed(*member));
-            }
             GroupCommand::Join {
                 member,
                 name,
                 peer_address,
                 version,
             } => {
-                let joined = MemberRecord {
-                    name: name.clone(),
-                    peer_address: peer_address.clone(),
-                    settings: self.signed_config.member_settings(*member),
-                    health: HealthRecord {
-                        since_ms: proposal.at_ms,
-                        ..HealthRecord::default()
-                    },
-                    version: version.clone(),
-                    attributes: AgentAttributes::default(),
-                    declared_at: 0,
-                };
-
-                let existing = self
-                    .members
-                    .entry(*member)
-                    .or_insert_with(|| joined.clone());
-                existing.name = joined.name;
-                existing.peer_address = joined.peer_address;
-                existing.version = joined.version;
-
-                self.clear_unselected_health(*member);
+                self.join(*member, name, peer_address, version, proposal.at_ms)?;
             }
-            GroupCommand::Declare { member, attributes } => {
-                let record = self
-                    .members
-                    .get_mut(member)
-                    .ok_or(ProposalRejection::UnknownMember(*member))?;
-                record.attributes.clone_from(attributes);
-                record.declared_at = self.revision;
-                self.clear_unselected_health(*member);
-            }
-            GroupCommand::Pause { member, .. } | GroupCommand::ClaimFolder { member, .. }
-                if !self.members.contains_key(member) =>
-            {
-                return Err(ProposalRejection::UnknownMember(*member));
-            }
+            GroupCommand::Declare { member, attributes } => self.declare(*member, attributes)?,
             GroupCommand::Pause { member, notice } => {
+                self.require_member(*member)?;
                 self.pause_notices.insert(*member, notice.clone());
             }
             GroupCommand::ClaimFolder {
                 member,
                 folder,
                 identity,
-            } => self.set_folder_claim(*member, folder, *identity),
+            } => {
+                self.require_member(*member)?;
+                self.set_folder_claim(*member, folder, *identity);
+            }
             GroupCommand::Leave { member } => self.remove_permanently(*member),
             GroupCommand::Health { changes } => {
                 for change in changes {
@@ -108,6 +77,69 @@ impl GroupState {
             GroupCommand::Level { level } => self.level = self.level.max(*level),
         }
 
+        Ok(())
+    }
+
+    fn require_member(&self, member: AgentId) -> Result<(), ProposalRejection> {
+        if !self.members.contains_key(&member) {
+            return Err(ProposalRejection::UnknownMember(member));
+        }
+        Ok(())
+    }
+
+    /// Adds a member, or updates the name, address and version of a returning one.
+    fn join(
+        &mut self,
+        member: AgentId,
+        name: &str,
+        peer_address: &str,
+        version: &str,
+        at_ms: u64,
+    ) -> Result<(), ProposalRejection> {
+        if self.departed.contains(&member) {
+            return Err(ProposalRejection::Departed(member));
+        }
+
+        match self.members.entry(member) {
+            Entry::Occupied(entry) => {
+                let record = entry.into_mut();
+                name.clone_into(&mut record.name);
+                peer_address.clone_into(&mut record.peer_address);
+                version.clone_into(&mut record.version);
+            }
+            Entry::Vacant(entry) => {
+                entry.insert(MemberRecord {
+                    name: name.to_owned(),
+                    peer_address: peer_address.to_owned(),
+                    settings: self.signed_config.member_settings(member),
+                    health: HealthRecord {
+                        since_ms: at_ms,
+                        ..HealthRecord::default()
+                    },
+                    version: version.to_owned(),
+                    attributes: AgentAttributes::default(),
+                    declared_at: 0,
+                });
+            }
+        }
+
+        self.clear_unselected_health(member);
+        Ok(())
+    }
+
+    fn declare(
+        &mut self,
+        member: AgentId,
+        attributes: &AgentAttributes,
+    ) -> Result<(), ProposalRejection> {
+        let record = self
+            .members
+            .get_mut(&member)
+            .ok_or(ProposalRejection::UnknownMember(member))?;
+        record.attributes.clone_from(attributes);
+        record.declared_at = self.revision;
+
+        self.clear_unselected_health(member);
         Ok(())
     }
 
@@ -169,9 +201,11 @@ impl GroupState {
         self.resource_health.remove(&id);
         self.pause_notices.remove(&id);
         self.folder_claims.retain(|claim| claim.member != id);
+
         if self.departed.contains(&id) {
             return;
         }
+
         if self.departed.len() == MAX_DEPARTED_AGENTS {
             self.departed.pop_front();
         }
@@ -193,21 +227,22 @@ impl GroupState {
             since_ms: at_ms,
             detail: detail.clone(),
         };
-        let is_selected = resource
-            .as_ref()
-            .is_some_and(|name| self.selects(*id, name));
-        let Some(member) = self.members.get_mut(id) else {
-            return;
-        };
 
-        match resource {
-            None if member.health.status != *status => member.health = health,
-            None => member.health.detail.clone_from(detail),
-            Some(name) if is_selected => {
+        if let Some(name) = resource {
+            if self.members.contains_key(id) && self.selects(*id, name) {
                 let records = self.resource_health.entry(*id).or_default();
                 records.insert(name.clone(), health);
             }
-            Some(_) => {}
+            return;
+        }
+
+        let Some(member) = self.members.get_mut(id) else {
+            return;
+        };
+        if member.health.status == *status {
+            member.health.detail = health.detail;
+        } else {
+            member.health = health;
         }
     }
 }

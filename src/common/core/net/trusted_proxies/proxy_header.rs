@@ -10,13 +10,21 @@ pub const MAX_PARSED_LEN: usize = 107;
 
 const V2_SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 /// Long enough not to match an HTTP method or another protocol's command.
-const SIGNATURES: [&[u8]; 4] = [
-    V2_SIGNATURE,
-    b"PROXY TCP4 ",
-    b"PROXY TCP6 ",
-    b"PROXY UNKNOWN",
-];
+const V1_SIGNATURES: [&[u8]; 3] = [b"PROXY TCP4 ", b"PROXY TCP6 ", b"PROXY UNKNOWN"];
 const V2_FIXED_LEN: usize = 16;
+
+// The protocol version and the command.
+const V2_LOCAL: u8 = 0x20;
+const V2_PROXY: u8 = 0x21;
+
+// The address family and the transport.
+const V2_UNSPECIFIED: u8 = 0x00;
+const V2_TCP_IPV4: u8 = 0x11;
+const V2_UDP_IPV4: u8 = 0x12;
+const V2_TCP_IPV6: u8 = 0x21;
+const V2_UDP_IPV6: u8 = 0x22;
+const V2_UNIX_STREAM: u8 = 0x31;
+const V2_UNIX_DATAGRAM: u8 = 0x32;
 
 /// On whose behalf a proxy has connected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,102 +61,105 @@ impl ParsedHeader {
 
 /// Parses the first bytes of a connection. IPv4-mapped addresses are returned as IPv4.
 pub fn parse(bytes: &[u8]) -> ParsedHeader {
-    let parsed = match SIGNATURES
+    if bytes.starts_with(V2_SIGNATURE) {
+        return parse_v2(bytes);
+    }
+    if V1_SIGNATURES
         .iter()
-        .position(|signature| bytes.starts_with(signature))
+        .any(|signature| bytes.starts_with(signature))
     {
-        Some(0) => parse_v2(bytes),
-        Some(_) => parse_v1(bytes),
-        None if SIGNATURES
+        return parse_v1(bytes);
+    }
+
+    if V2_SIGNATURE.starts_with(bytes)
+        || V1_SIGNATURES
             .iter()
-            .any(|signature| signature.starts_with(bytes)) =>
-        {
-            Some(ParsedHeader::Undecided)
-        }
-        None => Some(ParsedHeader::Absent),
-    };
-    parsed.unwrap_or(ParsedHeader::Invalid)
+            .any(|signature| signature.starts_with(bytes))
+    {
+        ParsedHeader::Undecided
+    } else {
+        ParsedHeader::Absent
+    }
 }
 
-fn parse_v1(bytes: &[u8]) -> Option<ParsedHeader> {
-    let Some(end) = bytes
+fn parse_v1(bytes: &[u8]) -> ParsedHeader {
+    let end = bytes
         .windows(2)
         .take(MAX_PARSED_LEN - 1)
-        .position(|pair| pair == b"\r\n")
-    else {
-        if bytes.len() < MAX_PARSED_LEN {
-            return Some(ParsedHeader::Incomplete);
-        }
-        return None;
+        .position(|pair| pair == b"\r\n");
+    let end = match end {
+        Some(end) => end,
+        None if bytes.len() < MAX_PARSED_LEN => return ParsedHeader::Incomplete,
+        None => return ParsedHeader::Invalid,
     };
 
-    let fields: Vec<&str> = str::from_utf8(&bytes[..end]).ok()?.split(' ').collect();
-    let source = match fields[..] {
-        [_, "UNKNOWN", ..] => ProxySource::Unknown,
+    match parse_v1_source(&bytes[..end]) {
+        Some(source) => ParsedHeader::Complete {
+            len: end + 2,
+            source,
+        },
+        None => ParsedHeader::Invalid,
+    }
+}
+
+fn parse_v1_source(line: &[u8]) -> Option<ProxySource> {
+    let fields: Vec<&str> = str::from_utf8(line).ok()?.split(' ').collect();
+    match fields[..] {
+        [_, "UNKNOWN", ..] => Some(ProxySource::Unknown),
         [_, _, from, to, from_port, to_port]
             if to.parse::<IpAddr>().is_ok() && to_port.parse::<u16>().is_ok() =>
         {
-            client(from.parse().ok()?, from_port.parse().ok()?)
+            Some(client(from.parse().ok()?, from_port.parse().ok()?))
         }
-        _ => return None,
-    };
-
-    Some(ParsedHeader::Complete {
-        len: end + 2,
-        source,
-    })
+        _ => None,
+    }
 }
 
-fn parse_v2(bytes: &[u8]) -> Option<ParsedHeader> {
-    // The protocol version and the command.
-    const V2_LOCAL: u8 = 0x20;
-    const V2_PROXY: u8 = 0x21;
-    // The address family and the transport.
-    const V2_TCP_IPV4: u8 = 0x11;
-    const V2_TCP_IPV6: u8 = 0x21;
-
+fn parse_v2(bytes: &[u8]) -> ParsedHeader {
     let Some(&[command, family, high, low]) = bytes.get(V2_SIGNATURE.len()..V2_FIXED_LEN) else {
-        return Some(ParsedHeader::Incomplete);
+        return ParsedHeader::Incomplete;
     };
     let len = V2_FIXED_LEN + usize::from(u16::from_be_bytes([high, low]));
 
-    let ip_len = match (command, family) {
-        (V2_LOCAL, _) => {
-            return Some(ParsedHeader::Complete {
-                len,
-                source: ProxySource::Local,
-            });
-        }
-        (V2_PROXY, V2_TCP_IPV4) => 4,
-        (V2_PROXY, V2_TCP_IPV6) => 16,
-        // Unspecified, UDP or a Unix socket.
-        (V2_PROXY, 0x00 | 0x12 | 0x22 | 0x31 | 0x32) => {
-            return Some(ParsedHeader::Complete {
-                len,
-                source: ProxySource::Unknown,
-            });
-        }
-        _ => return None,
-    };
+    match (command, family) {
+        (V2_LOCAL, _) => ParsedHeader::Complete {
+            len,
+            source: ProxySource::Local,
+        },
+        (V2_PROXY, V2_TCP_IPV4) => parse_v2_addresses::<4>(bytes, len),
+        (V2_PROXY, V2_TCP_IPV6) => parse_v2_addresses::<16>(bytes, len),
+        (
+            V2_PROXY,
+            V2_UNSPECIFIED | V2_UDP_IPV4 | V2_UDP_IPV6 | V2_UNIX_STREAM | V2_UNIX_DATAGRAM,
+        ) => ParsedHeader::Complete {
+            len,
+            source: ProxySource::Unknown,
+        },
+        _ => ParsedHeader::Invalid,
+    }
+}
 
+/// Parses the address block of a header of `len` bytes, whose IP addresses take `IP_LEN` bytes each.
+fn parse_v2_addresses<const IP_LEN: usize>(bytes: &[u8], len: usize) -> ParsedHeader
+where
+    IpAddr: From<[u8; IP_LEN]>,
+{
     // The source and destination addresses are followed by the two ports.
-    let end = V2_FIXED_LEN + 2 * ip_len + 4;
+    let end = V2_FIXED_LEN + 2 * IP_LEN + 4;
     if len < end {
-        return None;
+        return ParsedHeader::Invalid;
     }
     let Some(block) = bytes.get(V2_FIXED_LEN..end) else {
-        return Some(ParsedHeader::Incomplete);
+        return ParsedHeader::Incomplete;
     };
 
-    let ip = match ip_len {
-        4 => IpAddr::from(*block.first_chunk::<4>()?),
-        _ => IpAddr::from(*block.first_chunk::<16>()?),
-    };
-    let port = u16::from_be_bytes(*block[2 * ip_len..].first_chunk()?);
-    Some(ParsedHeader::Complete {
+    let mut ip = [0; IP_LEN];
+    ip.copy_from_slice(&block[..IP_LEN]);
+    let port = u16::from_be_bytes([block[2 * IP_LEN], block[2 * IP_LEN + 1]]);
+    ParsedHeader::Complete {
         len,
-        source: client(ip, port),
-    })
+        source: client(IpAddr::from(ip), port),
+    }
 }
 
 fn client(ip: IpAddr, port: u16) -> ProxySource {
@@ -160,6 +171,13 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    const SIGNATURES: [&[u8]; 4] = [
+        V2_SIGNATURE,
+        V1_SIGNATURES[0],
+        V1_SIGNATURES[1],
+        V1_SIGNATURES[2],
+    ];
 
     fn v2(rest: &[u8]) -> Vec<u8> {
         [V2_SIGNATURE, rest].concat()

@@ -21,9 +21,29 @@ enum Container {
     },
 }
 
+impl Container {
+    /// Returns the path of the next node in this container. `key` is the node's text, which counts
+    /// only if the node is a mapping's key.
+    fn next_path(&mut self, key: &str) -> String {
+        match self {
+            Self::Mapping { path, value_path } => match value_path.take() {
+                Some(path) => path,
+                None => value_path.insert(super::join_path(path, key)).clone(),
+            },
+            Self::Sequence { path, next_index } => {
+                let item = format!("{path}[{next_index}]");
+                *next_index += 1;
+                item
+            }
+        }
+    }
+}
+
 /// Maximum length of an indexed path, so that one huge key with many children cannot exhaust
 /// memory.
 const MAX_PATH_LEN: usize = 512;
+/// Stands in for a longer path, as the parent of that node's children.
+const ELIDED_PATH: &str = "...";
 
 impl LineIndex {
     /// Finds `paths` in `text`, up to its first syntax error.
@@ -46,18 +66,11 @@ impl LineIndex {
 
             let mut path = match stack.last_mut() {
                 None => String::new(),
-                Some(Container::Mapping { path, value_path }) => match value_path.take() {
-                    Some(path) => path,
-                    None => value_path.insert(super::join_path(path, scalar)).clone(),
-                },
-                Some(Container::Sequence { path, next_index }) => {
-                    *next_index += 1;
-                    format!("{path}[{}]", *next_index - 1)
-                }
+                Some(parent) => parent.next_path(scalar),
             };
 
             if path.len() > MAX_PATH_LEN {
-                path = "...".to_owned();
+                path = ELIDED_PATH.to_owned();
             } else if !path.is_empty() && paths.contains(path.as_str()) {
                 // A key comes before its value, so the key's line wins.
                 lines.entry(path.clone()).or_insert(span.start.line());

@@ -18,7 +18,7 @@ use crate::{
     compression::{BlockCodec, BlockError, ExpansionLimit, MAX_BLOCK_LEN},
     frame::{OpenRequest, ResetReason},
     machine::TunnelRole,
-    metrics,
+    metrics::{self, Direction},
 };
 
 mod throttles;
@@ -140,7 +140,7 @@ impl SessionStream {
         if flow.is_some() {
             compressed.pacer.spend(blocks.len());
         }
-        self.record_blocks("out", len, blocks.len());
+        self.record_blocks(Direction::Out, len, blocks.len());
 
         self.shared.with_session(self.session, |state| {
             if flow.is_none() {
@@ -233,7 +233,7 @@ impl SessionStream {
                 Ok(data) => compressed.unread = data,
                 Err(error) => compressed.failure = Some(error),
             }
-            self.record_blocks("in", compressed.unread.len(), wire_len);
+            self.record_blocks(Direction::In, compressed.unread.len(), wire_len);
             compressed
                 .expansion
                 .charge(compressed.unread.len(), wire_len);
@@ -257,7 +257,7 @@ impl SessionStream {
         error
     }
 
-    fn record_blocks(&self, direction: &'static str, data_len: usize, wire_len: usize) {
+    fn record_blocks(&self, direction: Direction, data_len: usize, wire_len: usize) {
         self.meter.compressed.fetch_add(wire_len as u64, Relaxed);
         metrics::record_compression(direction, data_len, wire_len);
     }

@@ -25,7 +25,7 @@ use super::{
     Bundle, TunnelKey,
     bulk_demand::{BulkLoad, PeerDemand},
     delivery_window::DeliveryWindow,
-    queue_limit::QueueLimit,
+    queue_limit::{QueueLimit, UpdateOutcome},
 };
 use crate::{
     frame::{CloseReason, Frame, MAX_DATA_LEN},
@@ -70,9 +70,8 @@ pub(super) struct BulkPool {
     /// The tunnels' smoothed RTT, which includes the path's queue but not that of a bulk
     /// connection's socket.
     rtt: Duration,
-    /// The start of a measurement and the bytes delivered since, while there are senders and
-    /// connections.
-    delivered: Option<(Instant, u64)>,
+    /// Set while there are senders and connections.
+    measurement: Option<Measurement>,
     bytes_per_rtt: Option<u64>,
     /// Set while this side sends on bulk connections with BBR.
     queue_limit: Option<QueueLimit>,
@@ -81,6 +80,22 @@ pub(super) struct BulkPool {
     last_source: TunnelKey,
     /// The latest time that the bundle was given. Writes to a session come without one.
     now: Instant,
+}
+
+/// A measurement of the delivery rate that is in progress.
+#[derive(Debug, Clone, Copy)]
+struct Measurement {
+    started_at: Instant,
+    delivered_bytes: u64,
+}
+
+/// The session that supplies the next segment.
+#[derive(Debug)]
+struct NextSender {
+    source: TunnelKey,
+    session: u64,
+    /// The session is also sending on its tunnel, rather than waiting for a bulk connection.
+    is_shared: bool,
 }
 
 impl BulkPool {
@@ -93,7 +108,7 @@ impl BulkPool {
             last_wanted: now,
             wait_deadline: None,
             rtt: Duration::ZERO,
-            delivered: None,
+            measurement: None,
             bytes_per_rtt: None,
             queue_limit: None,
             last_review: now,
@@ -137,6 +152,56 @@ impl BulkPool {
             .values()
             .map(DeliveryWindow::bytes_in_flight)
             .sum()
+    }
+
+    fn record_delivered(&mut self, bytes: u64) {
+        if let Some(measurement) = &mut self.measurement {
+            measurement.delivered_bytes += bytes;
+        }
+        if let Some(limit) = &mut self.queue_limit {
+            limit.record_delivered(bytes);
+        }
+    }
+
+    /// Updates `bytes_per_rtt` and starts a new measurement, unless the current one is still too
+    /// short.
+    fn review_measurement(&mut self, now: Instant) {
+        if let Some(measurement) = self.measurement {
+            let rtts = (now - measurement.started_at).div_duration_f64(self.rtt);
+            let is_complete = rtts >= MEASUREMENT_RTTS;
+            if !is_complete {
+                return;
+            }
+            self.bytes_per_rtt = Some((measurement.delivered_bytes as f64 / rtts) as u64);
+        } else {
+            self.bytes_per_rtt = None;
+        }
+
+        self.measurement = Some(Measurement {
+            started_at: now,
+            delivered_bytes: 0,
+        });
+    }
+
+    /// Senders that wait for a bulk connection come first, and the tunnels take turns.
+    fn next_sender<'a>(
+        &self,
+        tunnels: impl Iterator<Item = (&'a TunnelKey, &'a Tunnel)>,
+        may_share: bool,
+    ) -> Option<NextSender> {
+        tunnels
+            .filter(|(_, tunnel)| tunnel.carries_sessions())
+            .filter_map(|(source, tunnel)| {
+                Some(NextSender {
+                    source: *source,
+                    session: tunnel.next_bulk_sender(may_share)?,
+                    is_shared: tunnel.bulk_senders.waiting.is_empty(),
+                })
+            })
+            .min_by_key(|sender| {
+                let has_had_turn = sender.source <= self.last_source;
+                (sender.is_shared, has_had_turn, sender.source)
+            })
     }
 }
 
@@ -201,14 +266,9 @@ impl Bundle {
                 window.last_used = now;
                 self.receive_bulk_data(session, offset, bytes)
             }
-            Frame::BulkAck { received } => {
-                window.handle_ack(received, pool.rtt, now).map(|count| {
-                    pool.delivered = pool.delivered.map(|(since, total)| (since, total + count));
-                    if let Some(limit) = &mut pool.queue_limit {
-                        limit.record_delivered(count);
-                    }
-                })
-            }
+            Frame::BulkAck { received } => window
+                .handle_ack(received, pool.rtt, now)
+                .map(|count| pool.record_delivered(count)),
             _ => Ok(()),
         };
 
@@ -270,11 +330,11 @@ impl Bundle {
         let Some((limit, tunnel)) = limit.zip(self.tunnels.get_mut(&key)) else {
             return;
         };
-        if tunnel
-            .bulk_senders
-            .base_rtt()
-            .is_some_and(|rtt| !limit.update(delay, rtt, now))
-        {
+        let Some(base_rtt) = tunnel.bulk_senders.base_rtt() else {
+            return;
+        };
+
+        if limit.update(delay, base_rtt, now) == UpdateOutcome::GaveUp {
             tunnel.bulk_senders.queue_delay.reset();
         }
     }
@@ -305,19 +365,7 @@ impl Bundle {
             return false;
         };
 
-        // Senders that wait for a bulk connection come first, and the tunnels take turns.
-        let carriers = self
-            .tunnels
-            .iter()
-            .filter(|(_, tunnel)| tunnel.carries_sessions());
-        let senders = carriers.filter_map(|(source, tunnel)| {
-            let is_shared = tunnel.bulk_senders.waiting.is_empty();
-            Some((*source, tunnel.next_bulk_sender(may_share)?, is_shared))
-        });
-        let next = senders.min_by_key(|(source, _, is_shared)| {
-            (*is_shared, *source <= pool.last_source, *source)
-        });
-        let Some((source, session, is_shared)) = next else {
+        let Some(sender) = pool.next_sender(self.tunnels.iter(), may_share) else {
             return false;
         };
 
@@ -327,17 +375,18 @@ impl Bundle {
         let link = connection.bulk_link.as_ref();
         let max_frame = connection.peer().map_or(0, |peer| peer.max_frame as usize);
         let len = pool
-            .room(key, is_extra || is_shared)
+            .room(key, is_extra || sender.is_shared)
             .min(max_frame)
             .min(MAX_DATA_LEN);
         if len == 0 || link.is_none_or(|link| link.queued_len() >= MAX_QUEUED_LEN) {
             return false;
         }
 
-        pool.last_source = source;
-        mark_modified(&mut self.modified, source);
-        let tunnel = self.tunnels.get_mut(&source);
-        let Some(segment) = tunnel.and_then(|tunnel| tunnel.take_segment(session, len)) else {
+        pool.last_source = sender.source;
+        mark_modified(&mut self.modified, sender.source);
+        let tunnel = self.tunnels.get_mut(&sender.source);
+        let Some(segment) = tunnel.and_then(|tunnel| tunnel.take_segment(sender.session, len))
+        else {
             return true;
         };
 
@@ -450,15 +499,11 @@ impl Bundle {
                 .any(|tunnel| tunnel.bulk_senders.count() > 0);
         pool.last_review = now;
 
-        let measured = match pool.delivered {
-            Some((since, bytes)) if is_busy => {
-                Some(((now - since).div_duration_f64(pool.rtt), bytes))
-            }
-            _ => None,
-        };
-        if measured.is_none_or(|(rtts, _)| rtts >= MEASUREMENT_RTTS) {
-            pool.bytes_per_rtt = measured.map(|(rtts, bytes)| (bytes as f64 / rtts) as u64);
-            pool.delivered = is_busy.then_some((now, 0));
+        if is_busy {
+            pool.review_measurement(now);
+        } else {
+            pool.bytes_per_rtt = None;
+            pool.measurement = None;
         }
     }
 

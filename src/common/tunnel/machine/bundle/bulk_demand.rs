@@ -10,6 +10,12 @@ const MIN_BYTES_PER_RTT: u64 = 4 * 1024;
 /// One connection has at most its socket's send buffer in flight. Linux's default of 4 MiB holds
 /// somewhat more data than this many bytes.
 const MAX_BYTES_PER_RTT: u64 = 2 << 20;
+/// With loss-based congestion control, there is always this spare connection, and one more for
+/// each `SENDERS_PER_SPARE` senders.
+const MIN_SPARE_CONNECTIONS: usize = 1;
+const SENDERS_PER_SPARE: usize = 8;
+/// The number of connections that are worth having however little the path delivers.
+const MIN_USEFUL_CONNECTIONS: u64 = 2;
 
 /// What this side is sending.
 #[derive(Debug, Clone, Copy)]
@@ -35,29 +41,41 @@ impl BulkLoad {
             return usize::try_from(full + 1).unwrap_or(usize::MAX);
         }
 
-        let useful = self
-            .bytes_per_rtt
-            .map_or(u64::MAX, |bytes| 2 + bytes / MIN_BYTES_PER_RTT);
-        (self.senders + 1 + self.senders / 8).min(usize::try_from(useful).unwrap_or(usize::MAX))
+        let wanted = self.senders + MIN_SPARE_CONNECTIONS + self.senders / SENDERS_PER_SPARE;
+        let Some(bytes_per_rtt) = self.bytes_per_rtt else {
+            return wanted;
+        };
+
+        let useful = MIN_USEFUL_CONNECTIONS + bytes_per_rtt / MIN_BYTES_PER_RTT;
+        wanted.min(usize::try_from(useful).unwrap_or(usize::MAX))
     }
 }
 
 /// The peer's highest recent demand. Its announcements use several connections, so they may be out
 /// of order.
 #[derive(Debug, Default)]
-pub(super) struct PeerDemand(Option<(usize, Instant)>);
+pub(super) struct PeerDemand(Option<Announcement>);
+
+#[derive(Debug, Clone, Copy)]
+struct Announcement {
+    connections: usize,
+    expires_at: Instant,
+}
 
 impl PeerDemand {
     pub(super) fn record(&mut self, connections: usize, now: Instant) {
         if connections >= self.connections(now) {
-            self.0 = Some((connections, now + PEER_DEMAND_TIMEOUT));
+            self.0 = Some(Announcement {
+                connections,
+                expires_at: now + PEER_DEMAND_TIMEOUT,
+            });
         }
     }
 
     pub(super) fn connections(&self, now: Instant) -> usize {
         self.0
-            .filter(|(_, expires)| now < *expires)
-            .map_or(0, |(connections, _)| connections)
+            .filter(|announcement| now < announcement.expires_at)
+            .map_or(0, |announcement| announcement.connections)
     }
 }
 

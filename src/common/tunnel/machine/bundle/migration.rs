@@ -5,12 +5,15 @@ use std::time::{Duration, Instant};
 use super::{ABANDONED_BY_PEER, Bundle, TunnelKey, parked::ParkedSession};
 use crate::{
     frame::{CloseReason, OpenResult, ResetReason, ResumePoint, ResumeResult},
-    machine::{BundleEvent, Liveness, TunnelEvent, TunnelRole},
+    machine::{BundleEvent, Liveness, SessionEntry, TunnelEvent, TunnelRole},
 };
 
 /// Sessions preferably migrate to a tunnel that received a frame within this time, since a silent
 /// tunnel may be failing too.
 const RECENT_ACTIVITY: Duration = Duration::from_millis(2_500);
+/// How long a session that forbids delay may stay parked. It is only parked if its tunnel was
+/// replaced on purpose, so it can move without a stall.
+const NO_DELAY_RESUME_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// How much longer than the gateway the agent waits for a session to resume, so that the gateway
 /// always times out first.
 const AGENT_GRACE: Duration = Duration::from_secs(5);
@@ -66,17 +69,7 @@ impl Bundle {
             let must_reset = entry.forbids_delay() && reason == CloseReason::ConnectionLost;
             let can_move_now = next_tunnel.is_some() && !must_reset;
 
-            let timeout = entry.resume_timeout.unwrap_or(self.config.resume_timeout);
-            let wait = match self.role {
-                // The tunnel was replaced on purpose, so the session can move without a stall.
-                _ if entry.forbids_delay() => RECENT_ACTIVITY,
-                TunnelRole::Gateway => timeout,
-                TunnelRole::Agent => timeout + AGENT_GRACE,
-            };
-            let deadline = entry
-                .phase
-                .open_deadline()
-                .map_or(now + wait, |deadline| deadline.min(now + wait));
+            let deadline = self.resume_deadline(&entry, now);
             let parked = ParkedSession {
                 entry,
                 connection_seq,
@@ -94,25 +87,38 @@ impl Bundle {
                             .to_owned(),
                     });
                 }
-                continue;
-            }
-            if !can_move_now && parked.is_pending_open_without_data() {
+            } else if !can_move_now && parked.is_pending_open_without_data() {
                 let detail = "tunnel lost while the session was opening";
                 self.drop_parked_session(id, parked, ResetReason::TunnelLost, detail, now);
-                continue;
-            }
-            if must_reset {
+            } else if must_reset {
                 let detail = "the tunnel broke, and the resume timeout is 0s";
                 self.drop_parked_session(id, parked, ResetReason::TunnelLost, detail, now);
-                continue;
+            } else {
+                self.parked.insert(id, parked);
             }
-
-            self.parked.insert(id, parked);
         }
 
         if let Some(next_tunnel) = next_tunnel {
             self.migrate_to(next_tunnel);
         }
+    }
+
+    /// When a session that is parked at `now` stops waiting for another tunnel.
+    fn resume_deadline(&self, entry: &SessionEntry, now: Instant) -> Instant {
+        let timeout = entry.resume_timeout.unwrap_or(self.config.resume_timeout);
+        let wait = if entry.forbids_delay() {
+            NO_DELAY_RESUME_TIMEOUT
+        } else {
+            match self.role {
+                TunnelRole::Gateway => timeout,
+                TunnelRole::Agent => timeout + AGENT_GRACE,
+            }
+        };
+
+        entry
+            .phase
+            .open_deadline()
+            .map_or(now + wait, |deadline| deadline.min(now + wait))
     }
 
     /// Selects the tunnel to migrate sessions to, if any is alive.

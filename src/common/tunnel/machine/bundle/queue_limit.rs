@@ -26,11 +26,35 @@ const FLOOR_FRACTION: f64 = 0.75;
 const MIN_FLOOR: f64 = 32.0 * 1024.0;
 /// Bytes added per sample below the target, so that senders converge to equal shares.
 const ADDITIVE_INCREASE: f64 = 4096.0;
+/// The fraction of the peak that remains after each sample.
+const PEAK_DECAY: f64 = 15.0 / 16.0;
+/// The target delay is the base RTT divided by this.
+const TARGET_DIVISOR: u32 = 3;
+/// The queue counts as empty below the target divided by this.
+const EMPTY_QUEUE_DIVISOR: u32 = 4;
+/// The range of fractions by which one sample above the target lowers the limit.
+const MIN_DECREASE: f64 = 0.03;
+const MAX_DECREASE: f64 = 0.25;
+/// The limit stops growing at this multiple of the peak.
+const MAX_HEADROOM: f64 = 1.25;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum UpdateOutcome {
+    Steering,
+    /// The delay has not responded to the limit.
+    GaveUp,
+}
+
+/// A limit that is in force and the lowest that it may go, in bytes.
+#[derive(Debug, Clone, Copy)]
+struct Applied {
+    limit: f64,
+    floor: f64,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct QueueLimit {
-    /// The limit and its floor, in bytes.
-    applied: Option<(f64, f64)>,
+    applied: Option<Applied>,
     /// The most bytes in flight recently.
     peak: f64,
     /// The number of consecutive samples with a high delay.
@@ -43,7 +67,8 @@ pub(super) struct QueueLimit {
 impl QueueLimit {
     /// The most bytes that may be in flight.
     pub(super) fn bytes(&self) -> u64 {
-        self.applied.map_or(u64::MAX, |(limit, _)| limit as u64)
+        self.applied
+            .map_or(u64::MAX, |applied| applied.limit as u64)
     }
 
     pub(super) fn record_in_flight(&mut self, bytes: u64) {
@@ -54,13 +79,17 @@ impl QueueLimit {
         self.delivered = self.delivered.map(|(since, total)| (since, total + bytes));
     }
 
-    /// Applies a sample of the queueing delay. There should be one per round trip. Returns `false`
-    /// if the delay has not responded to the limit.
-    pub(super) fn update(&mut self, delay: Duration, base_rtt: Duration, now: Instant) -> bool {
+    /// Applies a sample of the queueing delay. There should be one per round trip.
+    pub(super) fn update(
+        &mut self,
+        delay: Duration,
+        base_rtt: Duration,
+        now: Instant,
+    ) -> UpdateOutcome {
         let peak = self.peak;
-        self.peak *= 15.0 / 16.0;
+        self.peak *= PEAK_DECAY;
 
-        let target = (base_rtt / 3).max(MIN_TARGET);
+        let target = (base_rtt / TARGET_DIVISOR).max(MIN_TARGET);
         let threshold = if self.applied.is_some() {
             target
         } else {
@@ -69,36 +98,36 @@ impl QueueLimit {
         let is_high = delay > threshold && self.paused_until.is_none_or(|until| until <= now);
         self.high_samples = if is_high { self.high_samples + 1 } else { 0 };
 
-        let Some((limit, floor)) = self.applied else {
+        let Some(Applied { limit, floor }) = self.applied else {
             self.apply_if_queue_stands(peak, base_rtt, now);
-            return true;
+            return UpdateOutcome::Steering;
         };
         if self.high_samples >= SAMPLES_TO_GIVE_UP {
             *self = Self {
                 paused_until: Some(now + PAUSE),
                 ..Self::default()
             };
-            return false;
+            return UpdateOutcome::GaveUp;
         }
 
         // Half of the change that would reach the target, because its effect shows a round trip
         // late.
         let change = ((base_rtt + target).div_duration_f64(base_rtt + delay) - 1.0) / 2.0;
-        self.applied = if is_high {
-            Some((
-                (limit.min(peak) * (1.0 + change.clamp(-0.25, -0.03))).max(floor),
-                floor,
-            ))
-        } else if limit <= floor && delay < target / 4 {
+        let new_limit = if is_high {
+            let factor = 1.0 + change.clamp(-MAX_DECREASE, -MIN_DECREASE);
+            Some((limit.min(peak) * factor).max(floor))
+        } else if limit <= floor && delay < target / EMPTY_QUEUE_DIVISOR {
             // The queue is empty, so what pushed the limit down was jitter, or traffic that has
             // ended.
             None
-        } else if limit < peak * 1.25 {
-            Some((limit * (1.0 + change) + ADDITIVE_INCREASE, floor))
+        } else if limit < peak * MAX_HEADROOM {
+            Some(limit * (1.0 + change) + ADDITIVE_INCREASE)
         } else {
-            self.applied
+            Some(limit)
         };
-        true
+
+        self.applied = new_limit.map(|limit| Applied { limit, floor });
+        UpdateOutcome::Steering
     }
 
     fn apply_if_queue_stands(&mut self, peak: f64, base_rtt: Duration, now: Instant) {
@@ -106,7 +135,10 @@ impl QueueLimit {
             Some((since, bytes)) if self.high_samples >= SAMPLES_TO_APPLY && since < now => {
                 let per_rtt = bytes as f64 * base_rtt.div_duration_f64(now - since);
                 let floor = (per_rtt * FLOOR_FRACTION).max(MIN_FLOOR);
-                self.applied = Some((peak.max(floor), floor));
+                self.applied = Some(Applied {
+                    limit: peak.max(floor),
+                    floor,
+                });
                 self.high_samples = 0;
             }
             _ if self.high_samples <= 1 => self.delivered = Some((now, 0)),

@@ -88,15 +88,15 @@ fn blocked_writer_is_woken_when_queue_drains() {
 
 #[test]
 fn writer_is_woken_when_backlog_is_sent() {
-    let has_backlog =
-        |pair: &mut MachinePair| pair.gateway.tunnel.session_mut(1).unwrap().has_backlog();
+    let watch_backlog =
+        |pair: &mut MachinePair| pair.gateway.tunnel.session_mut(1).unwrap().watch_backlog();
     let mut pair = MachinePair::new();
     pair.open(1);
-    assert!(!has_backlog(&mut pair));
+    assert!(!watch_backlog(&mut pair));
     pair.gateway.send(1, vec![0; 252 << 10]);
     pair.run_until_idle();
     pair.gateway.send(1, vec![0; 1000]);
-    assert!(has_backlog(&mut pair), "the window is used up");
+    assert!(watch_backlog(&mut pair), "the window is used up");
     pair.run_until_idle();
     assert_eq!(pair.gateway.take_events(), []);
     pair.agent.read(1, pair.now);
@@ -105,7 +105,7 @@ fn writer_is_woken_when_backlog_is_sent() {
         pair.gateway.take_events(),
         [TunnelEvent::Writable { session: 1 }]
     );
-    assert!(!has_backlog(&mut pair));
+    assert!(!watch_backlog(&mut pair));
 }
 
 #[test]

@@ -150,12 +150,13 @@ impl BundleSources<'_> {
         };
 
         let response = query_agent(self.data_dir()?, metrics, path).await;
-        let (status, body) = response.context("no response from the agent")?;
+        let response = response.context("no response from the agent")?;
+        let status = response.status.as_u16();
         ensure!(
             status == 200 || path == "/readyz",
             "the agent responded with status {status}"
         );
-        Ok(body)
+        Ok(response.body)
     }
 
     async fn read_data_dir(
