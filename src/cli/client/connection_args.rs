@@ -45,15 +45,29 @@ pub struct ConnectionConfig {
     pub host: String,
     pub port: u16,
     pub token: String,
-    /// The token or `@FILE` as the user wrote it.
-    token_source: String,
-    /// The saved context that the token comes from, if any.
-    token_context: Option<String>,
+    token_source: TokenSource,
     pub ca: Option<PathBuf>,
     /// Whether the scheme is `wss`, which carries TLS inside a WebSocket.
     pub(crate) is_websocket: bool,
     /// Whether to ignore the proxy variables in the environment.
     pub is_direct: bool,
+}
+
+/// Where the token can be read again.
+#[derive(Debug, Clone)]
+enum TokenSource {
+    /// The token or `@FILE`, as the user wrote it.
+    Given(String),
+    /// The name of a saved context.
+    Context(String),
+}
+
+/// The connection settings that one source provides.
+#[derive(Debug)]
+struct Settings {
+    api: Option<String>,
+    token: Option<String>,
+    ca: Option<PathBuf>,
 }
 
 impl ConnectionArgs {
@@ -63,18 +77,18 @@ impl ConnectionArgs {
 
     /// Returns the gateway's URL, if one is configured.
     pub fn url(&self) -> anyhow::Result<Option<String>> {
-        let context = self.resolve(|name| env::var(name).ok(), ContextFile::load_default)?;
-        Ok(Some(context.api).filter(|api| !api.is_empty()))
+        let settings = self.resolve(|name| env::var(name).ok(), ContextFile::load_default)?;
+        Ok(settings.api)
     }
 
     pub fn connection_config(&self) -> anyhow::Result<ConnectionConfig> {
-        let SavedContext { api, token, ca } =
+        let Settings { api, token, ca } =
             self.resolve(|name| env::var(name).ok(), ContextFile::load_default)?;
-        if api.is_empty() {
+        let Some(api) = api else {
             let message =
                 "no gateway configured; run `warren login`, pass --api URL, or set WARREN_API";
             return Err(CliError::usage(message).into());
-        }
+        };
         let token = token.ok_or_else(|| {
             CliError::usage(format!(
                 "no token configured for {api}; run `warren login`, pass --token, or set WARREN_TOKEN (the initial admin token is in admin.token in the gateway's data directory)"
@@ -82,13 +96,19 @@ impl ConnectionArgs {
         })?;
 
         let mut config = ConnectionConfig::new(&api, &token, ca)?;
-        if self.token.as_ref() != Some(&token) {
-            config.token_context = self
-                .context
-                .clone()
-                .or_else(|| ContextFile::load_default().ok()?.current);
+        if self.token.as_ref() != Some(&token)
+            && let Some(name) = self.context_name()
+        {
+            config.token_source = TokenSource::Context(name);
         }
         Ok(config)
+    }
+
+    /// Returns the name of the context that was asked for, or else of the current one.
+    fn context_name(&self) -> Option<String> {
+        self.context
+            .clone()
+            .or_else(|| ContextFile::load_default().ok()?.current)
     }
 
     /// Merges the settings from all sources in order of precedence.
@@ -96,12 +116,8 @@ impl ConnectionArgs {
         &self,
         environment: impl Fn(&str) -> Option<String>,
         load: impl FnOnce() -> anyhow::Result<ContextFile>,
-    ) -> anyhow::Result<SavedContext> {
-        let explicit = SavedContext {
-            api: self.api.clone().unwrap_or_default(),
-            token: self.token.clone(),
-            ca: self.ca.clone(),
-        };
+    ) -> anyhow::Result<Settings> {
+        let explicit = Settings::new(self.api.clone(), self.token.clone(), self.ca.clone());
 
         // Read the context file only if necessary, so that a corrupt file does not break other
         // commands.
@@ -118,7 +134,7 @@ impl ConnectionArgs {
             return Ok(if is_other_gateway {
                 explicit
             } else {
-                explicit.with_fallback(stored)
+                explicit.or(stored.into())
             });
         }
 
@@ -132,28 +148,34 @@ impl ConnectionArgs {
         ]
         .map(|(name, value)| value.filter(|value| environment(name).as_ref() != Some(value)));
 
-        let from_flags = SavedContext {
-            api: api.unwrap_or_default(),
-            token,
-            ca: ca.map(PathBuf::from),
-        };
-        Ok(from_flags.with_fallback(stored).with_fallback(explicit))
+        let from_flags = Settings::new(api, token, ca.map(PathBuf::from));
+        Ok(from_flags.or(stored.into()).or(explicit))
     }
 }
 
-impl SavedContext {
-    /// Fills in missing values from `other`.
-    fn with_fallback(self, other: Self) -> Self {
-        let api = if self.api.is_empty() {
-            other.api
-        } else {
-            self.api
-        };
+impl Settings {
+    /// An empty `api` counts as missing.
+    fn new(api: Option<String>, token: Option<String>, ca: Option<PathBuf>) -> Self {
         Self {
-            api,
+            api: api.filter(|api| !api.is_empty()),
+            token,
+            ca,
+        }
+    }
+
+    /// Fills in missing values from `other`.
+    fn or(self, other: Self) -> Self {
+        Self {
+            api: self.api.or(other.api),
             token: self.token.or(other.token),
             ca: self.ca.or(other.ca),
         }
+    }
+}
+
+impl From<SavedContext> for Settings {
+    fn from(saved: SavedContext) -> Self {
+        Self::new(Some(saved.api), saved.token, saved.ca)
     }
 }
 
@@ -171,8 +193,7 @@ impl ConnectionConfig {
             host: url.target.host().to_owned(),
             port: url.target.port(),
             token: resolve_token(token)?,
-            token_source: token.to_owned(),
-            token_context: None,
+            token_source: TokenSource::Given(token.to_owned()),
             is_websocket: url.scheme == "wss",
             is_direct: false,
             ca,
@@ -181,15 +202,20 @@ impl ConnectionConfig {
 
     /// Returns whether the token comes from a file or a saved context, where it can be replaced.
     pub fn is_token_replaceable(&self) -> bool {
-        self.token_context.is_some() || is_regular_token_file(&self.token_source)
+        match &self.token_source {
+            TokenSource::Given(source) => is_regular_token_file(source),
+            TokenSource::Context(_) => true,
+        }
     }
 
     /// Reads the token again. Returns `None` if it cannot be replaced, or if its file is empty or
     /// unreadable, as it is while a shell redirects to it.
     pub fn reread_token(&self) -> Option<String> {
-        let Some(name) = &self.token_context else {
-            return reread_token_file(&self.token_source);
+        let name = match &self.token_source {
+            TokenSource::Given(source) => return reread_token_file(source),
+            TokenSource::Context(name) => name,
         };
+
         let saved = ContextFile::load_default().ok()?.contexts.remove(name)?;
         // Never send a saved token to a gateway other than the one it was saved for.
         if saved.api != self.api {
@@ -219,9 +245,11 @@ fn is_regular_token_file(source: &str) -> bool {
 }
 
 fn reread_token_file(source: &str) -> Option<String> {
-    is_regular_token_file(source)
-        .then(|| resolve_token(source).ok())
-        .flatten()
+    if !is_regular_token_file(source) {
+        return None;
+    }
+
+    resolve_token(source).ok()
 }
 
 /// Returns the token in `text`, or reads it from the file if `text` is `@FILE`.
@@ -304,7 +332,7 @@ mod tests {
             _ => None,
         };
         let context = explicit.resolve(environment, || Ok(contexts)).unwrap();
-        (context.api, context.token)
+        (context.api.unwrap(), context.token)
     }
 
     fn args(api: Option<&str>, token: Option<&str>, context: Option<&str>) -> ConnectionArgs {

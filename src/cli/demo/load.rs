@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     sample_clients::{self, EchoSession},
-    session_stats::SessionStats,
+    session_stats::{FailedAt, SessionStats},
 };
 
 /// Number of concurrent clients, which bounds the load on the machine.
@@ -84,7 +84,7 @@ impl LoadClient {
                     true
                 }
                 Err(failure) => {
-                    self.stats.record_failure(started, failure, false);
+                    self.stats.record_failure(started, failure, FailedAt::Open);
                     false
                 }
             };
@@ -96,7 +96,8 @@ impl LoadClient {
         for _ in 1..ROUND_TRIPS {
             sleep(MESSAGE_INTERVAL).await;
             if let Err(failure) = session.echo_once().await {
-                self.stats.record_failure(started, failure, true);
+                self.stats
+                    .record_failure(started, failure, FailedAt::Transfer);
                 return false;
             }
         }
@@ -112,7 +113,7 @@ impl LoadClient {
                 Some(session)
             }
             Err(failure) => {
-                self.stats.record_failure(started, failure, false);
+                self.stats.record_failure(started, failure, FailedAt::Open);
                 None
             }
         }
@@ -131,7 +132,8 @@ impl LoadClient {
                         break failure;
                     }
                 };
-                self.stats.record_failure(started, last_failure, true);
+                self.stats
+                    .record_failure(started, last_failure, FailedAt::Transfer);
             }
 
             sleep(FAILURE_BACKOFF).await;

@@ -7,6 +7,7 @@ use serde::Serialize;
 use warren_api::{time, v1};
 use warren_gateway::store::clock::now_ms;
 use warren_terminal::timestamp::ceil_millis;
+use warren_tunnel::OpenResult;
 
 use super::sample_clients::SessionFailure;
 
@@ -29,18 +30,35 @@ struct FailedSession {
     /// gateway's records.
     started_ms: u64,
     cause: SessionFailure,
-    /// Whether the session failed after it had opened.
-    was_open: bool,
+    failed_at: FailedAt,
+}
+
+/// The stage in which a session failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FailedAt {
+    Open,
+    Transfer,
 }
 
 #[derive(Debug)]
 struct GatewayRecord {
     caller: String,
-    /// The ID of the agent that served the session, or empty if none did.
-    agent: String,
     /// The ID of the agent that the gateway tried last.
-    last_tried: String,
+    last_tried: Option<String>,
+    /// Whether that attempt succeeded.
+    was_served: bool,
     opened_ms: u64,
+}
+
+impl GatewayRecord {
+    /// Returns the ID of the agent that served the session.
+    fn served_by(&self) -> Option<&str> {
+        if self.was_served {
+            self.last_tried.as_deref()
+        } else {
+            None
+        }
+    }
 }
 
 /// Records that an agent was killed, which explains the failures of its sessions.
@@ -75,18 +93,22 @@ impl SessionStats {
             + inner
                 .failures
                 .iter()
-                .filter(|failure| !failure.was_open)
+                .filter(|failure| failure.failed_at == FailedAt::Open)
                 .count() as u64
     }
 
-    /// Records a session that failed to open or, if `was_open`, was interrupted.
-    pub(super) fn record_failure(&self, started: Instant, cause: SessionFailure, was_open: bool) {
+    pub(super) fn record_failure(
+        &self,
+        started: Instant,
+        cause: SessionFailure,
+        failed_at: FailedAt,
+    ) {
         let started_ms = now_ms().saturating_sub(ceil_millis(started.elapsed()));
         self.0.lock().failures.push(FailedSession {
             started,
             started_ms,
             cause,
-            was_open,
+            failed_at,
         });
     }
 
@@ -94,50 +116,24 @@ impl SessionStats {
     pub(super) fn add_gateway_records(&self, sessions: Vec<v1::Session>) {
         let mut inner = self.0.lock();
         for session in sessions {
-            let v1::Session {
-                id,
-                caller_address: caller,
-                agent_id: last_tried,
-                start_time,
-                attempts,
-                ..
-            } = session;
-            let opened_ms = time::to_millis(start_time);
-
-            // The record names the last agent tried, which served the session only if that attempt
-            // succeeded.
-            let was_served = attempts
-                .last()
-                .is_some_and(|attempt| attempt.result == "ok");
-            let agent = if was_served {
-                last_tried.clone()
-            } else {
-                String::new()
+            let last_attempt = session.attempts.last();
+            let record = GatewayRecord {
+                caller: session.caller_address,
+                last_tried: Some(session.agent_id).filter(|id| !id.is_empty()),
+                was_served: last_attempt
+                    .is_some_and(|attempt| attempt.result == OpenResult::Ok.as_str()),
+                opened_ms: time::to_millis(session.start_time),
             };
-
-            inner.records.insert(
-                id,
-                GatewayRecord {
-                    caller,
-                    agent,
-                    last_tried,
-                    opened_ms,
-                },
-            );
+            inner.records.insert(session.id, record);
         }
     }
 
     /// Returns how many sessions each agent has served, by agent ID.
     pub(super) fn sessions_per_agent(&self) -> BTreeMap<String, u64> {
+        let inner = self.0.lock();
         let mut spread = BTreeMap::new();
-        for record in self
-            .0
-            .lock()
-            .records
-            .values()
-            .filter(|record| !record.agent.is_empty())
-        {
-            *spread.entry(record.agent.clone()).or_default() += 1;
+        for agent in inner.records.values().filter_map(GatewayRecord::served_by) {
+            *spread.entry(agent.to_owned()).or_default() += 1;
         }
         spread
     }
@@ -149,7 +145,7 @@ impl SessionStats {
         let later = inner
             .records
             .values()
-            .filter(|record| record.agent == agent && record.opened_ms >= since_ms);
+            .filter(|record| record.served_by() == Some(agent) && record.opened_ms >= since_ms);
         later.map(|record| record.opened_ms).min()
     }
 
@@ -197,19 +193,17 @@ impl SessionStatsInner {
         failure.started <= kill.exited_at
             && self
                 .find_record(failure)
-                .is_some_and(|record| record.last_tried == kill.agent)
+                .is_some_and(|record| record.last_tried.as_ref() == Some(&kill.agent))
     }
 
     fn describe(&self, failure: &FailedSession, agent_name: impl Fn(&str) -> String) -> String {
-        let event = if failure.was_open {
-            "was interrupted"
-        } else {
-            "failed to open"
+        let event = match failure.failed_at {
+            FailedAt::Open => "failed to open",
+            FailedAt::Transfer => "was interrupted",
         };
         let agent = self
             .find_record(failure)
-            .map(|record| record.last_tried.as_str())
-            .filter(|id| !id.is_empty());
+            .and_then(|record| record.last_tried.as_deref());
         let via = agent
             .map(|id| format!(" via {}", agent_name(id)))
             .unwrap_or_default();
@@ -267,10 +261,10 @@ mod tests {
             exited_at: started + Duration::from_millis(5),
         };
         let later = started + Duration::from_millis(6);
-        stats.record_failure(started, failed(10), true);
-        stats.record_failure(started, failed(11), true);
-        stats.record_failure(later, failed(12), false);
-        stats.record_failure(started, failed(99), false);
+        stats.record_failure(started, failed(10), FailedAt::Transfer);
+        stats.record_failure(started, failed(11), FailedAt::Transfer);
+        stats.record_failure(later, failed(12), FailedAt::Open);
+        stats.record_failure(started, failed(99), FailedAt::Open);
         stats.record_open();
         let totals = stats.totals(Some(&kill), str::to_uppercase);
         assert_eq!(
@@ -296,7 +290,7 @@ mod tests {
         let mut last_tried = session(1, 10, "a", 5);
         last_tried.attempts = vec![attempt("b", "refused"), attempt("a", "tunnel_lost")];
         stats.add_gateway_records(vec![last_tried]);
-        stats.record_failure(started, failed(10), false);
+        stats.record_failure(started, failed(10), FailedAt::Open);
         let kill = AgentKill {
             agent: "a".into(),
             exited_at: started,

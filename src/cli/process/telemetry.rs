@@ -55,40 +55,46 @@ pub(crate) struct Telemetry {
     log_writer: Option<Arc<log_writer::LogWriter>>,
 }
 
+/// The settings for [`Telemetry::start`].
+pub(crate) struct TelemetryOptions<'a> {
+    pub(crate) log_filter: &'a str,
+    pub(crate) log_format: LogFormat,
+    /// Log lines are also written here.
+    pub(crate) log_buffer: Option<LogBuffer>,
+    pub(crate) limits_log_rate: bool,
+    pub(crate) has_metrics: bool,
+    /// The directory that the disk metrics describe.
+    pub(crate) data_dir: &'a Path,
+}
+
 impl Telemetry {
-    /// Initializes logging, and metrics if `has_metrics` is set. Disk metrics describe `data_dir`. Log
-    /// lines are also written to `buffer`. Fails if `filter` is invalid or if called twice.
-    pub(crate) fn start(
-        filter: &str,
-        format: LogFormat,
-        has_metrics: bool,
-        data_dir: &Path,
-        buffer: Option<LogBuffer>,
-    ) -> Result<Self, CliError> {
-        let base = parse_filter(filter)?;
-        let (buffer, buffer_filter) = buffer
-            .map(|buffer| log_buffer_layer::build_layer(buffer, filter))
+    /// Initializes logging and metrics. Fails if the log filter is invalid or if called twice.
+    pub(crate) fn start(options: TelemetryOptions<'_>) -> Result<Self, CliError> {
+        let (output_filter, handle) = reload::Layer::new(parse_filter(options.log_filter)?);
+        let (buffer_layer, buffer_filter) = options
+            .log_buffer
+            .map(|buffer| log_buffer_layer::build_layer(buffer, options.log_filter))
             .unzip();
 
-        let (filter, handle) = reload::Layer::new(base);
         let lines = log_writer::LogWriter::start(output());
-        let layer = fmt::layer()
+        let writer = fmt::layer()
             .with_writer(lines.writer.clone())
             .log_internal_errors(false);
-        let layer = match format {
-            LogFormat::Text => layer.with_ansi(supports_color(&io::stderr())).boxed(),
-            LogFormat::Json => layer.json().flatten_event(true).boxed(),
+        let formatter = match options.log_format {
+            LogFormat::Text => writer.with_ansi(supports_color(&io::stderr())).boxed(),
+            LogFormat::Json => writer.json().flatten_event(true).boxed(),
         };
-
-        // Only an agent has a buffer.
-        let layer = match buffer_filter {
-            Some(_) => layer.with_filter(filter.and(LogRateLimit::new())).boxed(),
-            None => layer.with_filter(filter).boxed(),
+        let output_layer = if options.limits_log_rate {
+            formatter
+                .with_filter(output_filter.and(LogRateLimit::new()))
+                .boxed()
+        } else {
+            formatter.with_filter(output_filter).boxed()
         };
 
         tracing_subscriber::registry()
-            .with(layer)
-            .with(buffer)
+            .with(output_layer)
+            .with(buffer_layer)
             .try_init()
             .or_usage("logging is already initialized")?;
 
@@ -96,21 +102,19 @@ impl Telemetry {
             tracing::warn!("WARREN_TEST_SHORT_TIMERS is set, which is only for Warren's own tests");
         }
 
-        let prometheus = if has_metrics {
+        let prometheus = if options.has_metrics {
             Some(install_recorder()?)
         } else {
             None
         };
-        let data_dir = data_dir.to_owned();
-        let log_writer = Some(Arc::new(lines));
         Ok(Self {
             filter: handle,
             buffer_filter,
             prometheus,
             groups: Arc::default(),
             rendering: Arc::default(),
-            data_dir,
-            log_writer,
+            data_dir: options.data_dir.to_owned(),
+            log_writer: Some(Arc::new(lines)),
         })
     }
 

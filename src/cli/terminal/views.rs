@@ -24,7 +24,7 @@ mod tests;
 mod updates;
 
 pub use access::{describe_max_uses, describe_port, describe_user};
-pub use condition::{describe_condition, is_agent_online};
+pub use condition::{AdviceSubject, describe_condition, is_agent_online};
 pub use config::{ConfigDiffView, ConfigDocumentView};
 pub use group::{describe_state, qualified_group_name};
 pub use group_recovery::explain_recovery;

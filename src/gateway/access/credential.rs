@@ -12,18 +12,21 @@ use warren_store::{CallerRecord, ResourceGrant, Scope};
 
 use super::Denial;
 
+/// The token hash of a principal that has no token. No token is known to have this hash.
+const NO_TOKEN_HASH: [u8; 32] = [0; 32];
+
 /// A caller or user with a valid token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Principal {
     /// The name that appears in session records.
     pub name: Arc<str>,
-    /// `None` for a user.
+    /// `None` for a user, and for the result of [`Self::for_resource`].
     pub caller: Option<CallerId>,
     /// The tenant that owns the token. `None` for global scope.
     pub tenant: Option<Tenant>,
     pub token_hash: [u8; 32],
     pub permissions: CallerPermissions,
-    /// Where the token may be used from.
+    /// Where the token may be used from. Only a caller with a dedicated port has such a limit.
     pub networks: SourceAcl,
     pub expires_s: Option<u64>,
 }
@@ -51,16 +54,12 @@ pub struct Credential(watch::Sender<CallerState>);
 impl Principal {
     /// Returns a caller without a token of its own that may use one resource.
     pub fn for_resource(name: Arc<str>, key: &ResourceKey) -> Self {
-        let grant = ResourceGrant {
-            group: key.group,
-            resource: Some(key.resource.clone()),
-        };
         Self {
             name,
             caller: None,
             tenant: None,
-            token_hash: [0; 32],
-            permissions: CallerPermissions::Explicit([grant].into()),
+            token_hash: NO_TOKEN_HASH,
+            permissions: CallerPermissions::for_resource(key),
             networks: SourceAcl::Open,
             expires_s: None,
         }
@@ -82,6 +81,15 @@ impl From<&CallerRecord> for Principal {
 }
 
 impl CallerPermissions {
+    /// Returns the permissions for exactly one resource.
+    pub fn for_resource(key: &ResourceKey) -> Self {
+        let grant = ResourceGrant {
+            group: key.group,
+            resource: Some(key.resource.clone()),
+        };
+        Self::Explicit([grant].into())
+    }
+
     /// Returns whether these permissions allow a resource whose group belongs to `customer`.
     pub fn allows(&self, key: &ResourceKey, customer: Option<CustomerId>) -> bool {
         match self {

@@ -1,7 +1,9 @@
 //! Why a caller may not use a resource.
 
 use thiserror::Error;
-use warren_records::SessionFailure;
+use warren_records::{
+    REASON_INVALID_TOKEN, REASON_LOCKED, REASON_NOT_ALLOWED, REASON_TOKEN_EXPIRED, SessionFailure,
+};
 
 /// Why a caller may not use a resource. Both the caller and the resource's customer see these
 /// messages.
@@ -41,10 +43,10 @@ impl Denial {
             | Self::TokenRequired
             | Self::PortClosed
             | Self::TypeChanged => SessionFailure::CallerDenied,
-            Self::TokenExpired => SessionFailure::Rejected("token_expired"),
-            Self::TokenRevoked => SessionFailure::Rejected("invalid_token"),
-            Self::NotGranted => SessionFailure::Rejected("resource_not_allowed"),
-            Self::Locked(_) => SessionFailure::Rejected("locked"),
+            Self::TokenExpired => SessionFailure::Rejected(REASON_TOKEN_EXPIRED),
+            Self::TokenRevoked => SessionFailure::Rejected(REASON_INVALID_TOKEN),
+            Self::NotGranted => SessionFailure::Rejected(REASON_NOT_ALLOWED),
+            Self::Locked(_) => SessionFailure::Rejected(REASON_LOCKED),
             Self::ResourceDeleted => SessionFailure::UnknownResource,
             Self::Isolated => SessionFailure::Stopping,
         }

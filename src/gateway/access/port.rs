@@ -10,7 +10,7 @@ use warren_core::config::Protocol;
 use warren_fleet::resource_key::ResourceKey;
 use warren_store::CallerRecord;
 
-use super::{Credential, EntryPoint, Principal};
+use super::{CallerPermissions, Credential, EntryPoint, Principal};
 
 /// A resource's own port, or a dedicated one.
 #[derive(Debug, Clone)]
@@ -31,9 +31,35 @@ pub struct PortLease {
     /// The resource's protocol when the store last had this lease. A change of type releases the
     /// port.
     pub protocol: Mutex<Option<Protocol>>,
-    /// In Unix seconds. An update of the caller can change it.
-    expires_s: AtomicU64,
+    /// An update of the caller can change it.
+    expiry: Expiry,
     was_expired: AtomicBool,
+}
+
+/// An optional time in Unix seconds, which sessions can check without a lock.
+#[derive(Debug)]
+struct Expiry(AtomicU64);
+
+impl Expiry {
+    const NEVER: u64 = u64::MAX;
+
+    fn new(at_s: Option<u64>) -> Self {
+        Self(AtomicU64::new(at_s.unwrap_or(Self::NEVER)))
+    }
+
+    fn set(&self, at_s: Option<u64>) {
+        self.0.store(at_s.unwrap_or(Self::NEVER), Relaxed);
+    }
+
+    fn has_passed(&self, now_s: u64) -> bool {
+        now_s >= self.0.load(Relaxed)
+    }
+}
+
+impl Clone for Expiry {
+    fn clone(&self) -> Self {
+        Self(AtomicU64::new(self.0.load(Relaxed)))
+    }
 }
 
 impl Port {
@@ -45,15 +71,14 @@ impl Port {
 
 impl PortLease {
     pub fn new(key: ResourceKey, caller: &CallerRecord) -> Self {
-        let permissions = Principal::for_resource(Arc::default(), &key).permissions;
         Self {
             credential: Credential::new(Principal {
-                permissions,
+                permissions: CallerPermissions::for_resource(&key),
                 ..caller.into()
             }),
             key,
             protocol: Mutex::default(),
-            expires_s: AtomicU64::new(caller.expires_s.unwrap_or(u64::MAX)),
+            expiry: Expiry::new(caller.expires_s),
             was_expired: AtomicBool::new(false),
         }
     }
@@ -64,7 +89,7 @@ impl PortLease {
             key: self.key.clone(),
             credential: Credential::new(self.credential.principal()),
             protocol: Mutex::default(),
-            expires_s: AtomicU64::new(self.expires_s.load(Relaxed)),
+            expiry: self.expiry.clone(),
             was_expired: AtomicBool::new(false),
         }
     }
@@ -74,17 +99,17 @@ impl PortLease {
     }
 
     pub fn set_expiry(&self, expires_s: Option<u64>) {
-        self.expires_s.store(expires_s.unwrap_or(u64::MAX), Relaxed);
+        self.expiry.set(expires_s);
     }
 
     pub fn is_valid(&self, now_s: u64) -> bool {
-        now_s < self.expires_s.load(Relaxed) && !self.credential.has_ended()
+        !self.expiry.has_passed(now_s) && !self.credential.has_ended()
     }
 
     /// Returns a replacement if the lease was expired at the previous call but is not at `now_s`,
     /// as after a wrong clock has been corrected.
     pub fn replace_if_unexpired(&self, now_s: u64) -> Option<Self> {
-        let is_expired = now_s >= self.expires_s.load(Relaxed);
+        let is_expired = self.expiry.has_passed(now_s);
         let was_expired = self.was_expired.swap(is_expired, Relaxed);
         (was_expired && !is_expired).then(|| self.detached_copy())
     }

@@ -5,20 +5,16 @@ use std::sync::{Arc, OnceLock};
 use tonic::{Request, Status};
 use warren_alerting::{Receivers, sender::WebhookSender};
 use warren_control::runtime::Control;
-use warren_core::{
-    group::signed_config::{Setting, SignedConfig},
-    id::GatewayId,
-    limits::quota::{Quota, QuotaExceeded},
-};
+use warren_core::id::GatewayId;
 use warren_fleet::{client::info::ClientInfo, peering::PeerGateways, registry::Registry};
 use warren_gateway_config::{config::GatewayConfig, setup::Ca};
 use warren_identity::KeyRing;
 use warren_ports::Ingress;
-use warren_problem::{Problem, missing_address_error};
+use warren_problem::missing_address_error;
 use warren_store::{UserRecord, audit_writer::AuditRecorder};
 
 use crate::{
-    audit::user_entry,
+    audit::{OUTCOME_OK, user_entry},
     auth::Actor,
     context::AdminContext,
     dry_run,
@@ -37,6 +33,7 @@ pub(crate) mod group_summary;
 mod lookup;
 pub(crate) mod owner_warning;
 pub(crate) mod pagination;
+mod quotas;
 pub(crate) mod resource_metadata;
 pub(crate) mod revoke_issued_credentials;
 pub(crate) mod scoped_store;
@@ -168,7 +165,7 @@ impl ScopedApi {
     /// Returns the API for one action of the request, which has its own audit entry and quota
     /// checks. Run the action with `ApiState::run_audited`.
     pub(crate) fn for_action(&self, action: &str, subject: &str) -> Self {
-        let audit = AuditRecorder::new(user_entry(&self.user, action, subject, "ok"));
+        let audit = AuditRecorder::new(user_entry(&self.user, action, subject, OUTCOME_OK));
         let store = self.store.map(|store| match self.user.scope.tenant() {
             Some(tenant) => store.recorded_by(&audit).charged_to(tenant),
             None => store.recorded_by(&audit),
@@ -189,81 +186,4 @@ impl ScopedApi {
             keyed.stage_response(message, kind);
         }
     }
-}
-
-/// Checks the quotas on what a tenant keeps in the store.
-///
-/// They limit the tenant's own users.
-impl ScopedApi {
-    /// Fails if adding `amount` would take the user's tenant beyond `quota`. Concurrent requests can
-    /// each pass this check, so the store repeats it in the request's transactions.
-    pub(crate) async fn check_quota(&self, quota: Quota, amount: u64) -> Result<(), Problem> {
-        let scope = self.store.scope();
-        let Some(tenant) = scope.tenant() else {
-            return Ok(());
-        };
-        if amount == 0 {
-            return Ok(());
-        }
-
-        let limit = self.context.registry.quotas().limit(tenant, quota);
-        let usage = self.store.checked_for_scope(scope)?.usage();
-        usage.enforce(quota, limit);
-        let used = usage.measure(tenant, quota).await?;
-        if used + amount > limit {
-            Err(QuotaExceeded { quota, limit }.into())
-        } else {
-            Ok(())
-        }
-    }
-
-    /// Makes the request's later transactions fail if they take the user's tenant beyond `quota`.
-    /// This is for a change to an existing record, which may start to count.
-    pub(crate) fn enforce_quota(&self, quota: Quota) -> Result<(), Problem> {
-        let scope = self.store.scope();
-        if let Some(tenant) = scope.tenant() {
-            let limit = self.context.registry.quotas().limit(tenant, quota);
-            let usage = self.store.checked_for_scope(scope)?.usage();
-            usage.enforce(quota, limit);
-        }
-        Ok(())
-    }
-
-    /// Fails if `settings` make the config larger, and the user's tenant has no room for that.
-    pub(crate) async fn check_config_quota(
-        &self,
-        base: &SignedConfig,
-        settings: &[Setting],
-    ) -> Result<(), Problem> {
-        if self.store.scope().tenant().is_none() {
-            return Ok(());
-        }
-
-        let mut added = 0_u64;
-        let mut deleted = 0;
-        for setting in settings {
-            match setting {
-                Setting::Resource(name, Some(_)) if base.resource(name).is_none() => added += 1,
-                Setting::Resource(name, None) if base.resource(name).is_some() => deleted += 1,
-                _ => {}
-            }
-        }
-        self.check_quota(Quota::Resources, added.saturating_sub(deleted))
-            .await?;
-
-        let new: u64 = settings.iter().map(encoded_size).sum();
-        let old: u64 = settings
-            .iter()
-            .map(|setting| encoded_size(&base.setting(&setting.key())))
-            .sum();
-
-        // The history has a copy of each change.
-        self.check_quota(Quota::ConfigBytes, 2 * new.saturating_sub(old))
-            .await
-    }
-}
-
-/// Returns the size of `setting` as JSON, in bytes.
-fn encoded_size(setting: &Setting) -> u64 {
-    serde_json::to_vec(setting).map_or(0, |text| text.len() as u64)
 }

@@ -4,11 +4,12 @@ use std::net::SocketAddr;
 
 use futures_util::future::BoxFuture;
 use warren_core::message_formatting::truncate;
-use warren_problem::{IDEMPOTENCY_KEY_IN_USE, Problem};
+use warren_problem::{IDEMPOTENCY_KEY_IN_USE, Problem, STORE_READ_ONLY};
 use warren_store::{
     AuditRecord, Store, UserRecord,
     audit_writer::{
-        self, ANONYMOUS_ACTOR, AuditDropReason, MAX_FIELD_BYTES, count_dropped_entries,
+        self, ANONYMOUS_ACTOR, AuditDropReason, AuditRecorder, MAX_FIELD_BYTES,
+        count_dropped_entries,
     },
 };
 
@@ -16,6 +17,9 @@ use crate::{api::ScopedApi, api_state::ApiState};
 
 /// The change line that marks a request whose outcome is unknown.
 const MAYBE_APPLIED_LINE: &str = "? may have been applied";
+/// The outcome of an action that has succeeded.
+pub(crate) const OUTCOME_OK: &str = AuditRecord::OUTCOME_OK;
+pub(crate) const SIGN_IN_ACTION: &str = "users.sign-in";
 
 pub(crate) fn user_entry(
     user: &UserRecord,
@@ -30,6 +34,13 @@ pub(crate) fn user_entry(
         group,
         ..audit_writer::new_entry(&user.label(), action, subject, outcome)
     }
+}
+
+/// Returns whether an action that failed with `problem` may have committed a change before.
+fn may_have_committed(recorder: &AuditRecorder, problem: &Problem) -> bool {
+    // A read-only database has certainly not committed anything.
+    let is_in_doubt = recorder.has_attempted_commit() && problem.reason != STORE_READ_ONLY;
+    recorder.has_commit() || is_in_doubt
 }
 
 impl ApiState {
@@ -47,26 +58,27 @@ impl ApiState {
         let recorder = &api.audit;
         let from = api.store.client_address();
 
-        let mut result = change.await;
-        if let Err(problem) = &mut result {
-            // A read-only database has certainly not committed anything.
-            let is_in_doubt =
-                recorder.has_attempted_commit() && problem.reason != "store_read_only";
-            if recorder.has_commit() || is_in_doubt {
-                *problem = problem.clone().after_possible_change();
+        let result = match change.await {
+            Err(problem) if may_have_committed(recorder, &problem) => {
+                Err(problem.after_possible_change())
             }
+            result => result,
+        };
 
+        match &result {
+            Ok(()) => {}
             // The attempt that has the key has its entry too.
-            if problem.reason == IDEMPOTENCY_KEY_IN_USE && !recorder.has_commit() {
+            Err(problem) if problem.reason == IDEMPOTENCY_KEY_IN_USE && !recorder.has_commit() => {
                 return result;
             }
-
-            if !problem.maybe_applied {
+            Err(problem) if problem.maybe_applied => {
+                recorder.record_line(MAYBE_APPLIED_LINE.to_owned());
+            }
+            Err(problem) => {
                 self.audit_failure(from, user, action, subject, &problem.message)
                     .await;
                 return result;
             }
-            recorder.record_line(MAYBE_APPLIED_LINE.to_owned());
         }
 
         self.charge_audit_bytes(user, recorder.committed_bytes());
@@ -84,7 +96,7 @@ impl ApiState {
     /// Returns the handle with which to start a session, which commits together with the entry of
     /// `user`'s sign-in.
     pub(super) fn sign_in_store(&self, from: SocketAddr, user: &UserRecord) -> Store {
-        let entry = user_entry(user, "users.sign-in", user.role.into_str(), "ok");
+        let entry = user_entry(user, SIGN_IN_ACTION, user.role.into_str(), OUTCOME_OK);
         self.charge_audit_bytes(user, entry.size_bytes());
         self.context.store.for_client(from).audited(entry)
     }
@@ -106,8 +118,10 @@ impl ApiState {
         error: &str,
     ) {
         if from.is_some_and(|from| !self.should_audit_failure(user.id, from.ip())) {
-            return count_dropped_entries(AuditDropReason::RateLimited, 1);
+            count_dropped_entries(AuditDropReason::RateLimited, 1);
+            return;
         }
+
         let mut entry = user_entry(user, action, subject, error);
         entry.source = user.id.to_string();
         self.append_entry(from, entry).await;
@@ -126,7 +140,7 @@ impl ApiState {
         // One source for all of them, so that a full audit log evicts these entries first.
         let entry = AuditRecord {
             source: ANONYMOUS_ACTOR.to_owned(),
-            ..audit_writer::new_entry(ANONYMOUS_ACTOR, "users.sign-in", method, &outcome)
+            ..audit_writer::new_entry(ANONYMOUS_ACTOR, SIGN_IN_ACTION, method, &outcome)
         };
         self.append_entry(Some(from), entry).await;
     }

@@ -10,7 +10,7 @@ use std::{
 
 use axum::{
     extract::{Request, State},
-    http::{Uri, request::Parts},
+    http::{HeaderMap, Uri, request::Parts},
     middleware::Next,
     response::Response,
 };
@@ -103,11 +103,7 @@ async fn authorize_and_serve(
         return serve_anonymous(&state, client.address.ip(), request, next).await;
     }
 
-    let header = request
-        .headers()
-        .get(AUTHORIZATION)
-        .and_then(|value| value.to_str().ok());
-    let bearer = parse_bearer_token(header).map(str::to_owned);
+    let bearer = bearer_token(request.headers()).map(str::to_owned);
     let authorized = match request.extensions_mut().remove() {
         // A request with an idempotency key has been authorized for this method already.
         Some(Actor(user)) => Ok(user),
@@ -197,7 +193,10 @@ async fn check_revocation_quota(
     };
     // Some changes work without the store. Those that revoke will report its error.
     let store = state.context.store.charged_to(tenant);
-    let used = store.usage().measure(tenant, quota).await.unwrap_or(0);
+    let Ok(used) = store.usage().measure(tenant, quota).await else {
+        return Ok(());
+    };
+
     if used < allowed {
         Ok(())
     } else {
@@ -235,11 +234,7 @@ pub(super) async fn authorize_request(
         .extensions
         .get::<ClientInfo>()
         .ok_or_else(missing_address_error)?;
-    let token = parse_bearer_token(
-        head.headers
-            .get(AUTHORIZATION)
-            .and_then(|value| value.to_str().ok()),
-    );
+    let token = bearer_token(&head.headers);
 
     let user = with_timeout(
         state.context.timeouts.unauthenticated,
@@ -269,10 +264,10 @@ async fn authorize(
         return Err(Problem::new(Code::Unimplemented, "unknown_method", message));
     };
 
-    let mut denial = spec.denial_reason(&user);
-    if denial.is_none() && !spec.is_allowed_while_locked() {
-        denial = find_lock_denial(state, &user.scope);
-    }
+    let denial = match spec.denial_reason(&user) {
+        None if !spec.is_allowed_while_locked() => find_lock_denial(state, &user.scope),
+        denial => denial,
+    };
     let Some(denial) = denial else {
         return Ok(user);
     };
@@ -371,6 +366,11 @@ fn find_lock_denial(state: &ApiState, scope: &Scope) -> Option<String> {
         let kind = lock.target.kind();
         format!("permission denied: this {kind} is locked, so you can only read and remove access")
     })
+}
+
+/// Returns the token in the `Authorization` header.
+fn bearer_token(headers: &HeaderMap) -> Option<&str> {
+    parse_bearer_token(headers.get(AUTHORIZATION)?.to_str().ok())
 }
 
 /// Extracts the token from an `Authorization: Bearer` header value (RFC 6750, section 2.1).

@@ -21,7 +21,7 @@ use prost::Message;
 use tracing::{debug, info};
 use warren_api::v1::{GetAgentRequest, GetGroupStatusRequest};
 use warren_core::id::{AgentId, GatewayId, GroupId};
-use warren_fleet::peering::PeerGateway;
+use warren_fleet::peering::{PeerGateway, PeerGateways};
 use warren_problem::{NO_AGENT_AVAILABLE, Problem};
 
 use crate::{
@@ -29,14 +29,21 @@ use crate::{
     api_state::ApiState,
     auth::{self, Actor},
     framing::{FRAME_HEADER_BYTES, MAX_REQUEST_BYTES, unreadable_body_error},
-    method_table::{self, RoutingTarget},
+    method_table::{self, MethodSpec, RoutingTarget},
     peer_request::{FORWARDED_HEADER, ForwardError, reason_code, send_to_peer},
 };
+
+/// The group that a request is about, and its agent if it names one.
+#[derive(Clone, Copy)]
+struct ResolvedTarget {
+    group: GroupId,
+    agent: Option<AgentId>,
+}
 
 /// Middleware that passes a request to the local services or forwards it to a peer gateway.
 pub(crate) async fn forward_middleware(
     State(state): State<ApiState>,
-    mut request: Request,
+    request: Request,
     next: Next,
 ) -> Response {
     let peers = state.context.peers.clone();
@@ -46,20 +53,7 @@ pub(crate) async fn forward_middleware(
         return next.run(request).await;
     };
 
-    let includes_peers =
-        (spec.fans_out && !is_forwarded || spec.counts_sessions) && !peers.is_standalone();
-    let includes_predecessors =
-        (spec.concerns_sessions || spec.counts_sessions) && !peers.predecessors().is_empty();
-    if includes_peers || includes_predecessors {
-        let (mut head, body) = request.into_parts();
-        let fanout = FanoutContext {
-            head: head.clone(),
-            includes_peers,
-            includes_predecessors,
-        };
-        head.extensions.insert(fanout);
-        request = Request::from_parts(head, body);
-    }
+    let request = attach_fanout(request, spec, &peers);
 
     let Some(target) = spec.target else {
         return next.run(request).await;
@@ -75,16 +69,16 @@ pub(crate) async fn forward_middleware(
 
     // If the target does not exist, the local service reports that.
     let actor = head.extensions.get::<Actor>().cloned();
-    let Some((group, agent)) = resolve_target(&state, actor, target, &body).await else {
+    let Some(resolved) = resolve_target(&state, actor, target, &body).await else {
         return serve_locally(next, head, body).await;
     };
 
     let registry = &state.context.registry;
-    let is_local = match agent {
+    let is_local = match resolved.agent {
         Some(agent) if target == RoutingTarget::ConnectedAgent => {
-            registry.is_agent_connected(group, agent)
+            registry.is_agent_connected(resolved.group, agent)
         }
-        _ => registry.can_serve_locally(group),
+        _ => registry.can_serve_locally(resolved.group),
     };
     if is_local {
         return serve_locally(next, head, body).await;
@@ -95,15 +89,54 @@ pub(crate) async fn forward_middleware(
         return auth::error_response(no_agent_error());
     }
 
+    match forward_to_peers(&state, spec, resolved, &head, &body).await {
+        Some(response) => response,
+        None => serve_locally(next, head, body).await,
+    }
+}
+
+/// Adds a [`FanoutContext`] if the service also has to query peer gateways or older processes.
+fn attach_fanout(request: Request, spec: &MethodSpec, peers: &PeerGateways) -> Request {
+    let is_forwarded = request.headers().contains_key(FORWARDED_HEADER);
+    let needs_peers = (spec.fans_out && !is_forwarded) || spec.counts_sessions;
+    let includes_peers = needs_peers && !peers.is_standalone();
+    let includes_predecessors =
+        (spec.concerns_sessions || spec.counts_sessions) && !peers.predecessors().is_empty();
+    if !includes_peers && !includes_predecessors {
+        return request;
+    }
+
+    let (mut head, body) = request.into_parts();
+    let fanout = FanoutContext {
+        head: head.clone(),
+        includes_peers,
+        includes_predecessors,
+    };
+    head.extensions.insert(fanout);
+    Request::from_parts(head, body)
+}
+
+/// Sends a request to each peer gateway in turn. Returns `None` if none of them has handled it.
+async fn forward_to_peers(
+    state: &ApiState,
+    spec: &MethodSpec,
+    ResolvedTarget { group, agent }: ResolvedTarget,
+    head: &Parts,
+    body: &Bytes,
+) -> Option<Response> {
+    let context = &state.context;
+    let peers = context
+        .registry
+        .rank_peers(context.peers.available(), group, agent);
     for PeerGateway {
         gateway, tunnel, ..
-    } in registry.rank_peers(peers.available(), group, agent)
+    } in peers
     {
-        match send_to_peer(&tunnel, &head, body.clone()).await {
+        match send_to_peer(&tunnel, head, body.clone()).await {
             Ok(response) if reason_code(&response) == Some(NO_AGENT_AVAILABLE) => {}
             Ok(response) => {
                 debug!(%group, %gateway, method = spec.method, "request forwarded to peer gateway");
-                return response;
+                return Some(response);
             }
             Err(ForwardError::NotSent(cause)) => {
                 debug!(%group, %gateway, error = cause, "failed to reach peer gateway")
@@ -113,13 +146,13 @@ pub(crate) async fn forward_middleware(
 
                 // The peer may have applied the change, so it must not be sent again.
                 if spec.is_mutating {
-                    return auth::error_response(lost_response_error(gateway, &cause));
+                    return Some(auth::error_response(lost_response_error(gateway, &cause)));
                 }
             }
         }
     }
 
-    serve_locally(next, head, body).await
+    None
 }
 
 /// Passes a request whose body has been read to the local services.
@@ -128,12 +161,15 @@ async fn serve_locally(next: Next, head: Parts, body: Bytes) -> Response {
 }
 
 /// Resolves the group that a request names, and its agent if it names one, within the user's scope.
+///
+/// Requests of every type are decoded as one of two, so each method that has a [`RoutingTarget`]
+/// must name its group or agent in field 1.
 async fn resolve_target(
     state: &ApiState,
     actor: Option<Actor>,
     target: RoutingTarget,
     body: &[u8],
-) -> Option<(GroupId, Option<AgentId>)> {
+) -> Option<ResolvedTarget> {
     let api = ScopedApi::new(&state.context, &actor?.0);
     let message = body.get(FRAME_HEADER_BYTES..)?;
 
@@ -145,12 +181,18 @@ async fn resolve_target(
                 return None;
             }
             let group = api.find_group(&name).await.ok()?;
-            Some((group.id, None))
+            Some(ResolvedTarget {
+                group: group.id,
+                agent: None,
+            })
         }
         RoutingTarget::Agent | RoutingTarget::ConnectedAgent => {
             let name = GetAgentRequest::decode(message).ok()?.agent;
             let agent = api.find_agent(&name).await.ok()?;
-            Some((agent.group, Some(agent.id)))
+            Some(ResolvedTarget {
+                group: agent.group,
+                agent: Some(agent.id),
+            })
         }
     }
 }

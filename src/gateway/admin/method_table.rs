@@ -30,6 +30,21 @@ pub(crate) struct MethodSpec {
     /// Whether a request can be a dry run. That takes a method which has no effect before its first
     /// commit, and which has made all its checks by then.
     pub(crate) has_dry_run: bool,
+    kind: MethodKind,
+}
+
+/// The methods to which special rules apply.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum MethodKind {
+    Ordinary,
+    /// Replaces a credential with a new one.
+    Rotation,
+    /// Connects to a site, a webhook or a receiver.
+    Test,
+    /// Suspends access.
+    Lock,
+    /// Creates or releases a lease.
+    Lease,
 }
 
 /// The kind of object that a request names, which determines the gateway that handles it. The
@@ -105,11 +120,14 @@ pub(crate) static METHODS: [MethodSpec; 84] = [
         .routed_by(RoutingTarget::Group)
         .removing_access(),
     operator_method("Resources/Test")
+        .of_kind(MethodKind::Test)
         .routed_by(RoutingTarget::Group)
         .read_only(),
     admin_method("Tokens/Create").with_dry_run(),
     viewer_method("Tokens/List"),
-    admin_method("Tokens/Rotate").removing_access(),
+    admin_method("Tokens/Rotate")
+        .of_kind(MethodKind::Rotation)
+        .removing_access(),
     admin_method("Tokens/Revoke")
         .with_dry_run()
         .removing_access(),
@@ -153,15 +171,21 @@ pub(crate) static METHODS: [MethodSpec; 84] = [
     viewer_method("Users/SignOut"),
     operator_method("Callers/Create").with_dry_run(),
     operator_method("Callers/Update").with_dry_run(),
-    operator_method("Callers/Rotate").removing_access(),
+    operator_method("Callers/Rotate")
+        .of_kind(MethodKind::Rotation)
+        .removing_access(),
     viewer_method("Callers/List"),
     viewer_method("Callers/Get"),
     operator_method("Callers/Delete")
         .with_dry_run()
         .removing_access(),
-    operator_method("Leases/Create"),
-    operator_method("Leases/Release").removing_access(),
-    operator_method("Locks/Create").removing_access(),
+    operator_method("Leases/Create").of_kind(MethodKind::Lease),
+    operator_method("Leases/Release")
+        .of_kind(MethodKind::Lease)
+        .removing_access(),
+    operator_method("Locks/Create")
+        .of_kind(MethodKind::Lock)
+        .removing_access(),
     viewer_method("Locks/List"),
     operator_method("Locks/Delete"),
     operator_method("Secrets/Set").routed_by(RoutingTarget::Group),
@@ -172,7 +196,9 @@ pub(crate) static METHODS: [MethodSpec; 84] = [
     viewer_method("Updates/GetStatus").with_min_scope(ScopeLevel::All),
     admin_method("Updates/SetVersion").with_min_scope(ScopeLevel::All),
     viewer_method("Notifications/List").with_min_scope(ScopeLevel::All),
-    admin_method("Notifications/Test").with_min_scope(ScopeLevel::All),
+    admin_method("Notifications/Test")
+        .of_kind(MethodKind::Test)
+        .with_min_scope(ScopeLevel::All),
     admin_method("Webhooks/Create")
         .with_dry_run()
         .with_min_scope(ScopeLevel::Customer),
@@ -190,8 +216,12 @@ pub(crate) static METHODS: [MethodSpec; 84] = [
         .with_dry_run()
         .with_min_scope(ScopeLevel::Customer)
         .removing_access(),
-    admin_method("Webhooks/Rotate").with_min_scope(ScopeLevel::Customer),
-    admin_method("Webhooks/Test").with_min_scope(ScopeLevel::Customer),
+    admin_method("Webhooks/Rotate")
+        .of_kind(MethodKind::Rotation)
+        .with_min_scope(ScopeLevel::Customer),
+    admin_method("Webhooks/Test")
+        .of_kind(MethodKind::Test)
+        .with_min_scope(ScopeLevel::Customer),
     admin_method("Webhooks/ListDeliveries")
         .with_min_scope(ScopeLevel::Customer)
         .read_only(),
@@ -216,6 +246,7 @@ const fn viewer_method(method: &'static str) -> MethodSpec {
         is_mutating: false,
         removes_access: false,
         has_dry_run: false,
+        kind: MethodKind::Ordinary,
     }
 }
 
@@ -236,6 +267,10 @@ const fn admin_method(method: &'static str) -> MethodSpec {
 }
 
 impl MethodSpec {
+    const fn of_kind(self, kind: MethodKind) -> Self {
+        Self { kind, ..self }
+    }
+
     const fn with_min_scope(self, min_scope: ScopeLevel) -> Self {
         Self { min_scope, ..self }
     }
@@ -331,23 +366,23 @@ impl MethodSpec {
     /// Whether the method only reads or removes access. A rotation also issues a credential, and a
     /// test connects to the site.
     pub(crate) fn is_allowed_while_locked(&self) -> bool {
-        let gives_access = self.method.ends_with("/Rotate") || self.method.ends_with("/Test");
+        let gives_access = matches!(self.kind, MethodKind::Rotation | MethodKind::Test);
         (!self.is_mutating || self.removes_access) && !gives_access
     }
 
     /// Whether the method only removes what exists. Unlike a rotation or a lock, that cannot be
     /// repeated without end.
     pub(crate) fn only_removes(&self) -> bool {
-        self.removes_access && !self.method.ends_with("/Rotate") && self.method != "Locks/Create"
+        self.removes_access && !matches!(self.kind, MethodKind::Rotation | MethodKind::Lock)
     }
 
     /// Whether the method's effect is not a change to the store, and so has no transaction.
     pub(crate) fn acts_outside_store(&self) -> bool {
-        self.concerns_sessions || self.method.ends_with("/Test")
+        self.concerns_sessions || self.kind == MethodKind::Test
     }
 
     pub(crate) fn concerns_leases(&self) -> bool {
-        self.method.starts_with("Leases/")
+        self.kind == MethodKind::Lease
     }
 
     /// Returns the method's name in the audit log, such as `agents.set-weight`.

@@ -37,7 +37,7 @@ use tower::ServiceExt;
 use warren_api::{WARNING_HEADER, json::Json};
 use warren_core::settings::duplicate_keys;
 use warren_problem::{
-    Problem,
+    Problem, REVISION_CONFLICT,
     http::{METHOD_NOT_ALLOWED, from_status},
 };
 
@@ -304,7 +304,7 @@ fn insert_expected_revision(
         && previous != revision
     {
         let message = "`If-Match` and `expected_revision` specify different revisions";
-        return Err(Problem::new(Code::Aborted, "revision_conflict", message));
+        return Err(Problem::new(Code::Aborted, REVISION_CONFLICT, message));
     }
     Ok(())
 }

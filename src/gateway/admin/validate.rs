@@ -58,15 +58,16 @@ pub(crate) fn duration_seconds(
     }
 }
 
-/// Returns a timestamp in Unix milliseconds, or 0 if the field is unset.
+/// Returns a timestamp in Unix milliseconds, or `None` if the field is unset.
 pub(crate) fn timestamp_millis(
     field: &str,
     value: Option<time::Timestamp>,
-) -> Result<u64, Problem> {
-    let is_valid = value.is_none_or(|value| {
-        u64::try_from(value.seconds).is_ok_and(|seconds| seconds <= time::MAX_MILLIS / 1_000)
-            && (0..1_000_000_000).contains(&value.nanos)
-    });
+) -> Result<Option<u64>, Problem> {
+    let Some(value) = value else { return Ok(None) };
+
+    let is_valid = u64::try_from(value.seconds)
+        .is_ok_and(|seconds| seconds <= time::MAX_MILLIS / 1_000)
+        && (0..1_000_000_000).contains(&value.nanos);
     if !is_valid {
         return Err(Problem::invalid_field(
             field,
@@ -74,7 +75,7 @@ pub(crate) fn timestamp_millis(
         ));
     }
 
-    Ok(time::to_millis(value))
+    Ok(Some(time::to_millis(Some(value))))
 }
 
 /// Maximum length of a text filter, in characters.
@@ -132,7 +133,9 @@ mod tests {
     #[test]
     fn timestamps_must_be_within_range() {
         let check = |seconds, nanos| {
-            timestamp_millis("since_time", Some(time::Timestamp { seconds, nanos })).ok()
+            timestamp_millis("since_time", Some(time::Timestamp { seconds, nanos }))
+                .ok()
+                .map(Option::unwrap)
         };
         assert_eq!(check(1, 500_000_000), Some(1_500));
         assert_eq!(

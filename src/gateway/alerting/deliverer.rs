@@ -196,8 +196,8 @@ fn decide_outcome(
             status,
             retry_after,
             ..
-        }) => (*status, *retry_after),
-        Err(_) => (0, None),
+        }) => (Some(*status), *retry_after),
+        Err(_) => (None, None),
     };
     let error = match (result, &destination) {
         (Ok(accepted), _) => accepted.warning.clone(),
@@ -209,10 +209,7 @@ fn decide_outcome(
         _ => &delivery.remaining,
     };
 
-    // Equal jitter: wait at least half of the backoff, so that retries are never immediate.
-    let half_ms = millis(BACKOFF.ceiling(delivery.attempts)) / 2;
-    let delay_ms = millis(retry_after.unwrap_or_default().min(BACKOFF.cap))
-        .max(half_ms + random % (half_ms + 1));
+    let delay_ms = retry_delay_ms(delivery.attempts, retry_after, random);
 
     AttemptRecord {
         destination,
@@ -220,33 +217,54 @@ fn decide_outcome(
         state,
         ended_ms: now_ms,
         next_attempt_ms: (state == DeliveryState::Pending).then_some(now_ms + delay_ms),
-        status: status.into(),
+        status,
         error,
         remaining: remaining.clone(),
     }
 }
 
+/// Returns the backoff after `attempts` earlier ones, or the `retry_after` that the destination has
+/// asked for if that is longer.
+fn retry_delay_ms(attempts: u32, retry_after: Option<Duration>, random: u64) -> u64 {
+    // Equal jitter: wait at least half of the backoff, so that retries are never immediate.
+    let half_ms = millis(BACKOFF.ceiling(attempts)) / 2;
+    let backoff_ms = half_ms + random % (half_ms + 1);
+
+    match retry_after {
+        Some(requested) => backoff_ms.max(millis(requested.min(BACKOFF.cap))),
+        None => backoff_ms,
+    }
+}
+
 fn report_attempt(attempt: &AttemptRecord, error: Option<&DeliveryError>) {
+    match &attempt.destination {
+        Destination::Receiver(receiver) => report_notification(receiver, attempt),
+        Destination::Webhook(_) => report_webhook_attempt(attempt, error),
+    }
+}
+
+fn report_notification(receiver: &Name, attempt: &AttemptRecord) {
+    let result = match attempt.state {
+        DeliveryState::Delivered => "sent",
+        DeliveryState::Pending => "failed",
+        DeliveryState::Failed => "dropped",
+    };
+    metrics::count_notification(receiver, result);
+
+    // An email that was delivered has an error too if some recipients were rejected.
+    match attempt.error.as_str() {
+        "" => debug!(%receiver, "notification sent"),
+        error => warn!(%receiver, result, error, "notification did not reach all recipients"),
+    }
+}
+
+fn report_webhook_attempt(attempt: &AttemptRecord, error: Option<&DeliveryError>) {
     let AttemptRecord {
         destination,
         event,
         state,
         ..
     } = attempt;
-
-    if let Destination::Receiver(receiver) = destination {
-        let result = match state {
-            DeliveryState::Delivered => "sent",
-            DeliveryState::Pending => "failed",
-            DeliveryState::Failed => "dropped",
-        };
-        metrics::count_notification(receiver, result);
-        match attempt.error.as_str() {
-            "" => debug!(%receiver, "notification sent"),
-            error => warn!(%receiver, result, error, "notification did not reach all recipients"),
-        }
-        return;
-    }
 
     metrics::count_webhook_attempts(error.map_or("delivered", DeliveryError::metric_label), 1);
     let error = error.map(|error| error as &dyn Error);
@@ -321,16 +339,19 @@ mod tests {
         };
         assert_eq!(
             decide(TIMED_OUT, 50_000),
-            (DeliveryState::Pending, Some(54_000), 0)
+            (DeliveryState::Pending, Some(54_000), None)
         );
-        assert_eq!(decide(TIMED_OUT, 100_000), (DeliveryState::Failed, None, 0));
+        assert_eq!(
+            decide(TIMED_OUT, 100_000),
+            (DeliveryState::Failed, None, None)
+        );
         let accepted = Accepted {
-            status: 204,
+            status: Some(204),
             ..Accepted::default()
         };
         assert_eq!(
             decide(Ok(accepted), 100_000),
-            (DeliveryState::Delivered, None, 204)
+            (DeliveryState::Delivered, None, Some(204))
         );
         let busy = DeliveryError::Status {
             origin: String::new(),
@@ -339,11 +360,11 @@ mod tests {
         };
         assert_eq!(
             decide(Err(busy), 0),
-            (DeliveryState::Pending, Some(900_000), 429)
+            (DeliveryState::Pending, Some(900_000), Some(429))
         );
         assert_eq!(
             decide(Err(DeliveryError::Rejected(String::new())), 0),
-            (DeliveryState::Failed, None, 0)
+            (DeliveryState::Failed, None, None)
         );
     }
 

@@ -173,7 +173,7 @@ async fn submit_email(
         Err(DeliveryError::Rejected(reason))
     } else {
         Ok(Accepted {
-            status: 0,
+            status: None,
             warning: reason,
         })
     })

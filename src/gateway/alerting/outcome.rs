@@ -14,8 +14,8 @@ pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(8);
 /// A successful attempt.
 #[derive(Debug, Default)]
 pub(crate) struct Accepted {
-    /// The 2xx status, or 0 for an email.
-    pub status: u16,
+    /// The 2xx status, or `None` for an email.
+    pub status: Option<u16>,
     /// Describes the email recipients that were rejected permanently. Empty if there are none.
     pub warning: String,
 }

@@ -58,6 +58,29 @@ struct VersionedTracker {
     version: u64,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SaveOutcome {
+    Saved,
+    /// The store has a different state, or the lease was lost. The recorder must be loaded again.
+    Superseded,
+}
+
+impl VersionedTracker {
+    /// Returns the change that saves the tracker's state with `events`, and advances the version.
+    fn next_change(&mut self, group: Option<GroupId>, events: Vec<NewEvent>) -> LifecycleChange {
+        let state = serde_json::to_string(&self.tracker.reported)
+            .expect("the reported state serializes to JSON");
+        let change = LifecycleChange {
+            group,
+            version: self.version,
+            state: Some(state),
+            events,
+        };
+        self.version += 1;
+        change
+    }
+}
+
 /// Records events until it is dropped. Notifies `recorded` after each transaction.
 pub(crate) async fn run(
     context: &EventContext,
@@ -74,7 +97,7 @@ pub(crate) async fn run(
                 Some(current) => current,
                 None => Recorder::load(context, progress).await?,
             };
-            if current.record(observer, &rounds, recorded).await? {
+            if current.record(observer, &rounds, recorded).await? == SaveOutcome::Saved {
                 progress.complete_round(current.backlog.waiting_since());
                 recorder = Some(current);
             }
@@ -127,25 +150,24 @@ impl<'a> Recorder<'a> {
         })
     }
 
-    /// Observes the groups, and records their events until the next of `rounds` is due. Returns
-    /// `false` if the store has a different state, or the lease was lost.
+    /// Observes the groups, and records their events until the next of `rounds` is due.
     async fn record(
         &mut self,
         observer: &Observer,
         rounds: &watch::Receiver<()>,
         recorded: &Notify,
-    ) -> Result<bool> {
+    ) -> Result<SaveOutcome> {
         self.advance_clock(observer.gateway_start_times());
         if let Some(change) = self.update_gateways(observer)
-            && !self.save(&[change], recorded).await?
+            && self.save(&[change], recorded).await? == SaveOutcome::Superseded
         {
-            return Ok(false);
+            return Ok(SaveOutcome::Superseded);
         }
 
         self.follow_store().await?;
         self.observe_groups(observer).await;
         if self.backlog.waiting_since().is_none() {
-            return Ok(true);
+            return Ok(SaveOutcome::Saved);
         }
 
         // The events get their names and labels from the view.
@@ -155,13 +177,13 @@ impl<'a> Recorder<'a> {
             for (id, transitions) in self.backlog.take_batch() {
                 changes.push(self.build_change(id, &transitions).await?);
             }
-            if !self.save(&changes, recorded).await? {
-                return Ok(false);
+            if self.save(&changes, recorded).await? == SaveOutcome::Superseded {
+                return Ok(SaveOutcome::Superseded);
             }
 
             // A backlog must not keep other customers' outages from being noticed.
             if self.backlog.waiting_since().is_none() || matches!(rounds.has_changed(), Ok(true)) {
-                return Ok(true);
+                return Ok(SaveOutcome::Saved);
             }
         }
     }
@@ -185,8 +207,12 @@ impl<'a> Recorder<'a> {
         in_store.finish();
 
         for (id, current) in metadata {
-            let group = self.groups.get_mut(&id);
-            if group.is_some_and(|group| remember_metadata(&mut group.tracker.reported, &current)) {
+            let Some(group) = self.groups.get_mut(&id) else {
+                continue;
+            };
+
+            let has_changed = remember_metadata(&mut group.tracker.reported, &current);
+            if has_changed {
                 self.queue(id, Vec::new());
             }
         }
@@ -238,14 +264,14 @@ impl<'a> Recorder<'a> {
             .push(tenant, group, transitions, Instant::now());
     }
 
-    async fn save(&self, changes: &[LifecycleChange], recorded: &Notify) -> Result<bool> {
+    async fn save(&self, changes: &[LifecycleChange], recorded: &Notify) -> Result<SaveOutcome> {
         let context = self.context;
         let events = context.store.lifecycle_events();
         self.progress.begin_save();
         let saving = events.record(context.gateway, context.sender.source(), changes, now_ms());
         if !saving.await? {
             debug!("lifecycle state changed in the store, reloading");
-            return Ok(false);
+            return Ok(SaveOutcome::Superseded);
         }
         self.progress.complete_save();
 
@@ -254,11 +280,11 @@ impl<'a> Recorder<'a> {
             metrics::count_lifecycle_event(kind, 1);
         }
         recorded.notify_one();
-        Ok(true)
+        Ok(SaveOutcome::Saved)
     }
 
     fn update_gateways(&mut self, observer: &Observer) -> Option<LifecycleChange> {
-        let VersionedTracker { tracker, version } = &mut self.gateway_conditions;
+        let tracker = &mut self.gateway_conditions.tracker;
         let observed = observer.gateway_conditions();
         let delay = Timing::current().condition_delay;
         let transitions = tracker.update_gateways(&observed, delay, self.clock.now_ms);
@@ -277,13 +303,7 @@ impl<'a> Recorder<'a> {
                 )
             })
             .collect();
-        *version += 1;
-        Some(LifecycleChange {
-            group: None,
-            version: *version - 1,
-            state: Some(serde_json::to_string(&tracker.reported).unwrap_or_default()),
-            events,
-        })
+        Some(self.gateway_conditions.next_change(None, events))
     }
 
     fn advance_clock(&mut self, gateways: BTreeMap<GatewayId, u64>) {
@@ -322,8 +342,8 @@ impl<'a> Recorder<'a> {
             .read(|records| records.resource_metadata(&group));
         let resources = resources.remove(&id).unwrap_or_default();
 
-        let VersionedTracker { tracker, version } = self.groups.entry(id).or_default();
-        let reported = &mut tracker.reported;
+        let versioned = self.groups.entry(id).or_default();
+        let reported = &mut versioned.tracker.reported;
         let events = transitions
             .iter()
             .map(|change| build_event(self.context, change, &subjects, &resources, reported))
@@ -334,14 +354,7 @@ impl<'a> Recorder<'a> {
             .resource_metadata
             .retain(|name, _| reported.resources.contains_key(name));
 
-        let mut change = LifecycleChange {
-            group: Some(id),
-            version: *version,
-            state: Some(serde_json::to_string(reported).unwrap_or_default()),
-            events,
-        };
-        *version += 1;
-
+        let mut change = versioned.next_change(Some(id), events);
         if self.finished.contains(&id) {
             self.groups.remove(&id);
             change.state = None;
@@ -424,10 +437,11 @@ fn route_event(
     NewEvent {
         kind: change.kind,
         subject,
-        data: serde_json::to_string(data).unwrap_or_default(),
-        receivers: match change.notifies_operators() {
-            true => context.receivers.subscribed_to(data),
-            false => Vec::new(),
+        data: data.to_json(),
+        receivers: if change.notifies_operators() {
+            context.receivers.subscribed_to(data)
+        } else {
+            Vec::new()
         },
     }
 }

@@ -19,7 +19,7 @@ pub(crate) struct TextMessage {
 
 impl TextMessage {
     pub(crate) fn new(event: &EventRecord) -> Self {
-        let data: EventData = serde_json::from_str(&event.data).unwrap_or_default();
+        let data = EventData::of(event);
         let subject = match data.severity {
             _ if event.kind == TEST => "Test notification".to_owned(),
             Severity::Critical => format!("Critical: {}", summarize(&data)),

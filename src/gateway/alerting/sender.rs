@@ -93,7 +93,7 @@ impl WebhookSender {
         if url.as_str().len() > MAX_URL_BYTES || url.as_str().parse::<WebhookUrl>().is_err() {
             return Err(WebhookUrlError::Invalid);
         }
-        let egress = &self.config.egress;
+        let egress = self.config.egress();
         let uses_tls = url.scheme() == "https";
         match host_of(&url).parse::<IpAddr>() {
             Ok(address) if !egress.permits(address, true) => Err(WebhookUrlError::Forbidden),
@@ -117,9 +117,10 @@ impl WebhookSender {
     ///
     /// Fails if the stored URL is corrupt or belongs to another webhook.
     pub fn decrypt_url(&self, webhook: &WebhookRecord) -> Result<String, SealError> {
-        let url = self
-            .key
-            .open(&WebhookRecord::url_purpose(webhook.id), &webhook.url)?;
+        let url = self.key.open(
+            &WebhookRecord::url_purpose(webhook.id),
+            &webhook.encrypted_url,
+        )?;
         Ok(String::from_utf8_lossy(&url).into_owned())
     }
 
@@ -142,7 +143,7 @@ impl WebhookSender {
     /// Returns whether `secret` is a webhook's current signing secret.
     pub fn has_secret(&self, webhook: &WebhookRecord, secret: &str) -> bool {
         let purpose = WebhookRecord::secret_purpose(webhook.id);
-        let current = self.key.open(&purpose, &webhook.secret);
+        let current = self.key.open(&purpose, &webhook.encrypted_secret);
         current.is_ok_and(|current| current[..] == *secret.as_bytes())
     }
 
@@ -238,7 +239,7 @@ impl WebhookSender {
             })?;
 
         // A connection to the gateway's own public address would bypass its firewall.
-        let egress = &self.config.egress;
+        let egress = self.config.egress();
         let uses_tls = url.scheme() == "https";
         let (permitted, forbidden): (Vec<_>, Vec<_>) =
             resolved.map(|address| address.ip()).partition(|address| {
@@ -259,9 +260,11 @@ impl WebhookSender {
         webhook: &WebhookRecord,
         now_s: u64,
     ) -> Result<Vec<WebhookSigner>, DeliveryError> {
-        let mut signers = vec![self.decrypt_signer(webhook.id, &webhook.secret)?];
-        if now_s < webhook.previous_expires_s {
-            signers.push(self.decrypt_signer(webhook.id, &webhook.previous_secret)?);
+        let mut signers = vec![self.decrypt_signer(webhook.id, &webhook.encrypted_secret)?];
+        if let Some(previous) = &webhook.previous_secret
+            && now_s < previous.expires_s
+        {
+            signers.push(self.decrypt_signer(webhook.id, &previous.encrypted)?);
         }
         Ok(signers)
     }

@@ -92,7 +92,7 @@ pub(crate) fn check_status(
     let status = response.status();
     if status.is_success() {
         return Ok(Accepted {
-            status: status.as_u16(),
+            status: Some(status.as_u16()),
             ..Accepted::default()
         });
     }

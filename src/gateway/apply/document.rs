@@ -55,6 +55,12 @@ pub struct ScopedName {
     pub name: Name,
 }
 
+/// A value, and the path in the document at which errors about it are reported.
+pub struct Located<T> {
+    pub path: String,
+    pub value: T,
+}
+
 /// The valid parts of a document. Each has the `path` at which further errors are reported.
 #[derive(Default)]
 pub struct SetupDocument {
@@ -100,15 +106,14 @@ pub struct DeclaredGroup {
     pub expected_agents: Option<u32>,
     /// Has an entry for each declared resource.
     pub resource_metadata: BTreeMap<Name, DeclaredMetadata>,
-    /// The rules with their paths, or `None` if the key is absent.
-    pub service_accounts: Option<Vec<(String, ServiceAccountRule)>>,
+    /// `None` if the key is absent.
+    pub service_accounts: Option<Vec<Located<ServiceAccountRule>>>,
 }
 
 pub struct DeclaredCaller {
     pub path: String,
     pub name: ScopedName,
-    /// The grants with their paths.
-    pub allow: Vec<(String, String)>,
+    pub allow: Vec<Located<String>>,
     pub token: Option<String>,
     pub expires_s: Option<u64>,
 }
@@ -229,26 +234,10 @@ impl SetupDocument {
         root.reject_null("owner");
         let owner = root.read_key("owner");
         let customers = read_customers(&mut root);
-        let groups = root
-            .entries("groups")
-            .into_iter()
-            .filter_map(|(name, value)| read_group(&name, value, values, problems))
-            .collect();
-        let callers = root
-            .entries("callers")
-            .into_iter()
-            .filter_map(|(name, value)| read_caller(&name, value, values, problems))
-            .collect();
-        let users = root
-            .entries("users")
-            .into_iter()
-            .filter_map(|(name, value)| read_user(&name, value, values, problems))
-            .collect();
-        let webhooks = root
-            .entries("webhooks")
-            .into_iter()
-            .filter_map(|(name, value)| read_webhook(&name, value, values, problems))
-            .collect();
+        let groups = read_all(&mut root, "groups", values, read_group);
+        let callers = read_all(&mut root, "callers", values, read_caller);
+        let users = read_all(&mut root, "users", values, read_user);
+        let webhooks = read_all(&mut root, "webhooks", values, read_webhook);
         root.finish();
 
         Self {
@@ -317,6 +306,31 @@ impl DeclaredMetadata {
     }
 }
 
+/// Reads the valid entries of the mapping at `key`.
+fn read_all<T>(
+    root: &mut SectionReader<'_>,
+    key: &'static str,
+    values: &ExternalValues<'_>,
+    read: fn(&str, Value, &ExternalValues<'_>, &ProblemCollector) -> Option<T>,
+) -> Vec<T> {
+    let problems = root.problems();
+    root.entries(key)
+        .into_iter()
+        .filter_map(|(name, value)| read(&name, value, values, problems))
+        .collect()
+}
+
+/// Parses the name of the object at `path`, or reports why it is invalid.
+fn parse_name<T: FromStr<Err = NameError>>(
+    name: &str,
+    path: &str,
+    problems: &ProblemCollector,
+) -> Option<T> {
+    name.parse()
+        .map_err(|error: NameError| problems.report(path, error))
+        .ok()
+}
+
 /// Reads `customers`, which is a list of names or a mapping from names to metadata.
 fn read_customers(root: &mut SectionReader<'_>) -> Vec<DeclaredCustomer> {
     if !root.get("customers").is_some_and(Value::is_object) {
@@ -348,10 +362,8 @@ fn read_customer(
     let mut fields = SectionReader::at_path(path.clone(), value, problems);
     let metadata = DeclaredMetadata::read(&mut fields);
     fields.finish();
-    let name = name
-        .parse::<Name>()
-        .map_err(|error| problems.report(&path, error))
-        .ok()?;
+
+    let name = parse_name(name, &path, problems)?;
     Some(DeclaredCustomer {
         path,
         name,
@@ -389,10 +401,7 @@ fn read_group(
     })
     .listen;
 
-    let name = name
-        .parse::<ScopedName>()
-        .map_err(|error| problems.report(&path, error))
-        .ok()?;
+    let name = parse_name(name, &path, problems)?;
     Some(DeclaredGroup {
         path,
         name,
@@ -424,12 +433,12 @@ fn extract_config(group: &Value) -> ConfigTree {
     config
 }
 
-/// Reads the rules of the group at `path`, and returns each with its own path.
+/// Reads the rules of the group at `path`.
 fn read_service_accounts(
     fields: &mut SectionReader<'_>,
     path: &str,
     values: &ExternalValues<'_>,
-) -> Option<Vec<(String, ServiceAccountRule)>> {
+) -> Option<Vec<Located<ServiceAccountRule>>> {
     // Deleting the last entry of a YAML list leaves a null.
     let has_key = fields.get("service_accounts").is_some();
     let entries = match fields.value("service_accounts") {
@@ -450,7 +459,7 @@ fn read_service_accounts(
         let path = format!("{path}.service_accounts[{index}]");
         let entry = SectionReader::at_path(path.clone(), entry, fields.problems());
         if let Some(rule) = read_service_account(entry, values) {
-            rules.push((path, rule));
+            rules.push(Located { path, value: rule });
         }
     }
     Some(rules)
@@ -542,10 +551,7 @@ fn read_caller(
     }
     let expires_s = expires_at.and_then(|text| parse_expiry(&fields, &text));
 
-    let name = name
-        .parse::<ScopedName>()
-        .map_err(|error| problems.report(&path, error))
-        .ok()?;
+    let name: ScopedName = parse_name(name, &path, problems)?;
     if name.name.as_str().starts_with(SCRAM_USER_PREFIX) {
         problems.report(
             &path,
@@ -556,7 +562,10 @@ fn read_caller(
     let allow = allow
         .into_iter()
         .enumerate()
-        .map(|(index, grant)| (format!("{path}.allow[{index}]"), grant))
+        .map(|(index, grant)| Located {
+            path: format!("{path}.allow[{index}]"),
+            value: grant,
+        })
         .collect();
     Some(DeclaredCaller {
         path,
@@ -587,10 +596,10 @@ fn read_user(
     let expires_s = user
         .expires_at
         .and_then(|text| parse_expiry(&fields, &text));
-    let name = name.parse().map_err(|error| fields.report_section(error));
+    let name = parse_name(name, &path, problems)?;
 
     Some(DeclaredUser {
-        name: name.ok()?,
+        name,
         role: user.role,
         group: user.group,
         token: token?,
@@ -631,10 +640,10 @@ fn read_webhook(
         parse_event_types(webhook.event_types).map_err(|problem| report_problem(&fields, problem));
     let description =
         parse_description(webhook.description).map_err(|problem| report_problem(&fields, problem));
-    let name = name.parse().map_err(|error| fields.report_section(error));
+    let name = parse_name(name, &path, problems)?;
 
     Some(DeclaredWebhook {
-        name: name.ok()?,
+        name,
         url: url?,
         secret: secret?,
         event_types: event_types.ok()?,

@@ -10,13 +10,20 @@ use warren_store::{OwnedKey, SetupOwner};
 
 use crate::conflicts::Conflicts;
 
+/// What the user who applies a document may take from other files.
+#[derive(Clone, Copy)]
+pub(crate) struct Authority {
+    /// Whether the user has global scope.
+    pub(crate) is_global: bool,
+    /// Whether the user has asked to take objects over.
+    pub(crate) take_over: bool,
+}
+
 pub(crate) struct Ownership<'a> {
     /// Without one, the document records nothing and removes nothing.
     owner: Option<&'a SetupOwner>,
     records: &'a BTreeMap<OwnedKey, SetupOwner>,
-    /// Whether the user who applies the document has global scope.
-    is_global: bool,
-    take_over: bool,
+    authority: Authority,
     conflicts: &'a Conflicts,
     declared: BTreeSet<OwnedKey>,
 }
@@ -25,15 +32,13 @@ impl<'a> Ownership<'a> {
     pub(crate) const fn new(
         owner: Option<&'a SetupOwner>,
         records: &'a BTreeMap<OwnedKey, SetupOwner>,
-        is_global: bool,
-        take_over: bool,
+        authority: Authority,
         conflicts: &'a Conflicts,
     ) -> Self {
         Self {
             owner,
             records,
-            is_global,
-            take_over,
+            authority,
             conflicts,
             declared: BTreeSet::new(),
         }
@@ -69,7 +74,7 @@ impl<'a> Ownership<'a> {
 
     /// Whether `key` is removed if the document does not declare it.
     pub(crate) fn removes(&self, key: &OwnedKey, prune: bool) -> bool {
-        self.owns(key) || prune && !self.records.contains_key(key)
+        self.owns(key) || (prune && !self.records.contains_key(key))
     }
 
     /// Makes the file the owner of `key`. Reports a conflict at `path` if it has another one.
@@ -98,7 +103,8 @@ impl<'a> Ownership<'a> {
     /// Declares a customer or group, which the file owns only if it has created it.
     pub(crate) fn declare_container(&mut self, key: OwnedKey, is_new: bool) {
         let other = self.records.get(&key);
-        let is_taken = self.take_over && other.is_some_and(|other| self.may_take_from(other));
+        let is_taken =
+            self.authority.take_over && other.is_some_and(|other| self.may_take_from(other));
         if is_new || is_taken || self.owns(&key) {
             self.declared.insert(key);
         }
@@ -152,14 +158,14 @@ impl<'a> Ownership<'a> {
     /// A customer's file always yields to the operator's. It could otherwise keep that file from
     /// changing anything of that customer.
     const fn may_take_from(&self, other: &SetupOwner) -> bool {
-        match (self.is_global, other.customer.is_none()) {
+        match (self.authority.is_global, other.customer.is_none()) {
             (true, false) => true,
             (false, true) => false,
-            _ => self.take_over,
+            _ => self.authority.take_over,
         }
     }
 
     const fn is_outranked_by(&self, other: &SetupOwner) -> bool {
-        !self.is_global && other.customer.is_none()
+        !self.authority.is_global && other.customer.is_none()
     }
 }

@@ -14,8 +14,28 @@ use warren_core::{
 };
 
 const RESOURCES: &str = "resources";
-/// The keys of a group's config, other than its resources.
-pub const SETTINGS: [&str; 2] = ["destinations", "bandwidth"];
+
+/// A key of a group's config, other than its resources.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum GroupSetting {
+    Destinations,
+    Bandwidth,
+}
+
+impl GroupSetting {
+    pub const ALL: [Self; 2] = [Self::Destinations, Self::Bandwidth];
+
+    pub const fn key(self) -> &'static str {
+        match self {
+            Self::Destinations => "destinations",
+            Self::Bandwidth => "bandwidth",
+        }
+    }
+
+    pub fn is_set_in(self, tree: &ConfigTree) -> bool {
+        tree.get(self.key()).is_some_and(|value| !value.is_null())
+    }
+}
 
 /// A group's config document, parsed as YAML but not validated.
 pub type ConfigTree = Map<String, Value>;
@@ -26,8 +46,7 @@ pub type ConfigTree = Map<String, Value>;
 pub struct ConfigPatch {
     pub config: ConfigTree,
     pub removed_resources: Vec<Name>,
-    /// Some of [`SETTINGS`].
-    pub removed_settings: Vec<&'static str>,
+    pub removed_settings: Vec<GroupSetting>,
 }
 
 impl ConfigPatch {
@@ -37,7 +56,13 @@ impl ConfigPatch {
         for name in &self.removed_resources {
             resources.remove(name.as_str());
         }
-        current.retain(|key, _| !self.removed_settings.contains(&key.as_str()));
+        current.retain(|key, _| {
+            !self
+                .removed_settings
+                .iter()
+                .any(|setting| setting.key() == key.as_str())
+        });
+
         resources.extend(resources_of(&self.config).cloned().unwrap_or_default());
         current.extend(
             self.config
@@ -73,23 +98,23 @@ impl ConfigPatch {
             settings.push(Setting::resource(name, resource, listen));
         }
 
-        if self.affects_setting("destinations") {
-            settings.push(Setting::Destinations(declared.destinations));
-        }
-        if self.affects_setting("bandwidth") {
-            settings.push(Setting::Bandwidth(declared.bandwidth));
+        for setting in GroupSetting::ALL {
+            if !self.affects_setting(setting) {
+                continue;
+            }
+
+            settings.push(match setting {
+                GroupSetting::Destinations => Setting::Destinations(declared.destinations.clone()),
+                GroupSetting::Bandwidth => Setting::Bandwidth(declared.bandwidth),
+            });
         }
         settings
     }
 
-    /// Whether the patch declares or removes the setting `key`.
-    fn affects_setting(&self, key: &str) -> bool {
-        self.removed_settings.contains(&key) || has_setting(&self.config, key)
+    /// Whether the patch declares or removes `setting`.
+    fn affects_setting(&self, setting: GroupSetting) -> bool {
+        self.removed_settings.contains(&setting) || setting.is_set_in(&self.config)
     }
-}
-
-pub fn has_setting(tree: &ConfigTree, key: &str) -> bool {
-    tree.get(key).is_some_and(|value| !value.is_null())
 }
 
 pub fn resources_of(tree: &ConfigTree) -> Option<&Map<String, Value>> {
@@ -97,10 +122,9 @@ pub fn resources_of(tree: &ConfigTree) -> Option<&Map<String, Value>> {
 }
 
 pub fn tree_of(config: &SignedConfig) -> ConfigTree {
-    match serde_json::to_value(config.to_document().config) {
-        Ok(Value::Object(tree)) => tree,
-        _ => ConfigTree::new(),
-    }
+    serde_json::to_value(config.to_document().config)
+        .and_then(serde_json::from_value)
+        .expect("a group's config serializes to a JSON object")
 }
 
 /// Returns the valid parts of `tree`.
@@ -125,7 +149,7 @@ mod tests {
                 .unwrap()
                 .clone(),
             removed_resources: Vec::from_iter(is_removing.then(|| "own".parse().unwrap())),
-            removed_settings: Vec::from_iter(is_removing.then_some("bandwidth")),
+            removed_settings: Vec::from_iter(is_removing.then_some(GroupSetting::Bandwidth)),
         };
         let commit = |base: &SignedConfig, patch: &ConfigPatch| {
             testing::edited(

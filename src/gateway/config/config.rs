@@ -210,10 +210,7 @@ pub struct GatewayConfig {
     pub install: InstallConfig,
     pub apply: ApplyConfig,
     pub kubernetes: GatewayKubernetesConfig,
-    #[serde(skip)]
-    pub quotas: Quotas,
-    #[serde(skip)]
-    pub caller_certificate: Option<CertificateFiles>,
+    /// The receivers that `notify_sections` describe.
     #[serde(skip)]
     pub notify: Vec<notify::ReceiverConfig>,
 }
@@ -225,29 +222,25 @@ pub struct WebhooksConfig {
     /// Non-public networks that
     /// [lifecycle webhooks](../guides/webhooks.md#restrict-where-webhooks-connect) may connect
     /// to, also without TLS. This applies to every customer's webhooks.
-    allowed_networks: Vec<IpNetwork>,
+    pub allowed_networks: Vec<IpNetwork>,
     /// Networks that lifecycle webhooks may never connect to, such as your own public
     /// addresses.
-    denied_networks: Vec<IpNetwork>,
+    pub denied_networks: Vec<IpNetwork>,
     /// CA certificate file for verifying lifecycle webhooks. Default: System trust store.
     #[schemars(extend("format" = "path"))]
     pub ca: Option<PathBuf>,
     /// Send lifecycle webhooks through `HTTPS_PROXY`. The proxy must then block internal
     /// addresses itself.
     pub use_proxy: bool,
-    #[serde(skip)]
-    pub egress: PublicEgress,
 }
 
 impl WebhooksConfig {
-    fn validate(&mut self, section: &SectionReader<'_>) {
-        section.check("ca", check_ca_file);
-        self.egress
-            .allowed_networks
-            .clone_from(&self.allowed_networks);
-        self.egress
-            .denied_networks
-            .clone_from(&self.denied_networks);
+    /// Returns the rules for the addresses that webhooks may connect to.
+    pub fn egress(&self) -> PublicEgress {
+        PublicEgress {
+            allowed_networks: self.allowed_networks.clone(),
+            denied_networks: self.denied_networks.clone(),
+        }
     }
 }
 
@@ -441,7 +434,7 @@ fn omit_secret<S: Serializer>(_: &str, serializer: S) -> Result<S::Ok, S::Error>
 impl fmt::Debug for OperatorKeySource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Inline(_) => f.write_str("Text(…)"),
+            Self::Inline(_) => f.write_str("Inline(…)"),
             Self::File(path) => f.debug_tuple("File").field(path).finish(),
         }
     }
@@ -504,6 +497,24 @@ impl GatewayConfig {
         configured.unwrap_or_else(|| self.data_dir.join("releases"))
     }
 
+    /// Returns the quotas of the customers that do not have their own.
+    pub fn quotas(&self) -> Quotas {
+        let limits = self.quota_limits.iter();
+        Quotas(
+            limits
+                .filter_map(|(quota, limit)| Some((*quota, (*limit)?)))
+                .collect(),
+        )
+    }
+
+    /// Returns the files of the externally issued certificate for callers, if there is one.
+    pub fn caller_certificate(&self) -> Option<CertificateFiles> {
+        Some(CertificateFiles {
+            certificate: self.caller_cert.clone()?,
+            key: self.caller_key.clone()?,
+        })
+    }
+
     /// Loads the config file, if any, and applies `overrides` on top of it.
     ///
     /// # Errors
@@ -541,7 +552,13 @@ impl GatewayConfig {
     ) -> Result<Self, ConfigError> {
         overrides.keys.read_file(origin, text, |root| {
             let mut config = root.read::<Self>()?;
-            config.validate(root);
+            config.resolve_defaults(root);
+
+            config.validate_keys(root);
+            config.notify = notify::collect_receivers(root, &config.notify_sections);
+            config.validate_sections(root);
+
+            notify::redact_unsigned_urls(&mut config.notify_sections);
             config.apply_environment(root, overrides);
             Some(config)
         })
@@ -558,19 +575,24 @@ impl GatewayConfig {
         config_schema::to_yaml(&keys)
     }
 
-    /// Fills in the settings that depend on other keys, and checks their combinations.
-    fn validate(&mut self, root: &SectionReader<'_>) {
+    /// Fills in the settings that depend on other keys.
+    fn resolve_defaults(&mut self, root: &SectionReader<'_>) {
         if !root.has("store") {
             self.store = default_store(&self.data_dir);
         }
         if !root.has("operator_key_file") {
             self.operator_key = default_operator_key(&self.data_dir);
         }
+        if self.caller_key.is_none() {
+            self.caller_key.clone_from(&self.caller_cert);
+        }
 
-        if let Some(certificate) = self.caller_cert.clone() {
-            let key = self.caller_key.get_or_insert(certificate.clone()).clone();
-            self.caller_certificate = Some(CertificateFiles { certificate, key });
-        } else if self.caller_key.is_some() {
+        notify::resolve_tls_modes(&mut self.notify_sections);
+    }
+
+    /// Checks the top-level keys.
+    fn validate_keys(&self, root: &SectionReader<'_>) {
+        if self.caller_cert.is_none() && self.caller_key.is_some() {
             root.report("caller_key", "requires caller_cert");
         }
 
@@ -597,15 +619,14 @@ impl GatewayConfig {
                     format!("expected an integer from 1 to {MAX_LIMIT}"),
                 );
             }
-            if let Some(limit) = limit {
-                self.quotas.0.insert(quota, limit);
-            }
         }
+    }
 
-        self.notify = notify::collect_receivers(root, &mut self.notify_sections);
+    /// Checks the sections, and the combinations of settings.
+    fn validate_sections(&self, root: &SectionReader<'_>) {
         root.reject_null("max_caller_lifetime");
         self.ingress.validate(&root.section("ingress"));
-        self.webhooks.validate(&root.section("webhooks"));
+        root.section("webhooks").check("ca", check_ca_file);
         acme::validate(&root.section("acme"));
         install::validate(&root.section("install"));
         if let Some(oidc) = &self.oidc {
@@ -693,8 +714,31 @@ fn default_operator_key(data_dir: &Path) -> OperatorKeySource {
 
 /// Checks that a label's key can also be the name of a Prometheus label.
 fn check_metrics_label(key: &str) -> Result<(), &'static str> {
-    const RESERVED: &str = "agent alertname alerts alertstate class condition container customer endpoint group \
-        instance job namespace node outcome pod reason resource service severity site state target";
+    const RESERVED: &[&str] = &[
+        "agent",
+        "alertname",
+        "alerts",
+        "alertstate",
+        "class",
+        "condition",
+        "container",
+        "customer",
+        "endpoint",
+        "group",
+        "instance",
+        "job",
+        "namespace",
+        "node",
+        "outcome",
+        "pod",
+        "reason",
+        "resource",
+        "service",
+        "severity",
+        "site",
+        "state",
+        "target",
+    ];
 
     let is_name = key.starts_with(|first: char| first.is_ascii_alphabetic())
         && key
@@ -703,7 +747,7 @@ fn check_metrics_label(key: &str) -> Result<(), &'static str> {
     if !is_name {
         return Err("must start with a letter, and have only letters, digits and underscores");
     }
-    if RESERVED.split(' ').any(|reserved| reserved == key) {
+    if RESERVED.contains(&key) {
         return Err("is used by Warren's metrics or by Prometheus; choose another label");
     }
     Ok(())

@@ -7,7 +7,6 @@
 
 use std::{
     fs, io,
-    net::SocketAddr,
     path::{Path, PathBuf},
     sync::Arc,
     time::SystemTime,
@@ -16,15 +15,14 @@ use std::{
 use rand::RngExt;
 use thiserror::Error;
 use tracing::warn;
-use warren_core::{id::GatewayId, net::destination::without_final_dot};
+use warren_core::id::GatewayId;
 use warren_identity::{
-    CaError, KeyRing, OperatorKey, SealError, SwappableKey, TlsError, TokenError,
-    ca::GATEWAY_LIFETIME, owner_only_file, peer_identity::issuer_name, permissions,
+    CaError, KeyRing, OperatorKey, SealError, TlsError, TokenError, owner_only_file, permissions,
 };
 use warren_net::kubernetes::KubernetesError;
-use warren_store::{Store, StoreError, relocate::has_moved};
+use warren_store::{AuditRecord, Store, StoreError, audit_writer, relocate::has_moved};
 
-use crate::config::{Alias, GatewayConfig, OperatorKeySource, PublicUrl};
+use crate::config::{GatewayConfig, OperatorKeySource};
 
 mod admin_user;
 mod ca;
@@ -33,6 +31,7 @@ mod caller_facing_certificate;
 mod deployment;
 mod key_ring_rotation;
 mod operator_key_rotation;
+mod server_certificate;
 mod store_move;
 
 pub use admin_user::reset_admin_token;
@@ -49,6 +48,7 @@ use deployment::KnownDeployment;
 pub use deployment::{DEPLOYMENT_ID_KEY, check_store, deployment_id};
 pub use key_ring_rotation::{RotatedKeys, rotate_keys};
 pub use operator_key_rotation::{add_operator_key, drop_other_operator_keys};
+pub use server_certificate::{ServerCertificate, certificate_aliases};
 pub use store_move::move_store;
 
 const GATEWAY_ID_KEY: &str = "gateway_id";
@@ -195,10 +195,10 @@ impl GatewayState {
             known.require_none()?;
         }
 
-        let operator_key = load_operator_key(
-            &config.operator_key,
-            store.read_setting(CA_SETTING).await?.is_some(),
-        )?;
+        let operator_key = match store.read_setting(CA_SETTING).await? {
+            Some(_) => load_operator_key(&config.operator_key)?,
+            None => load_or_create_operator_key(&config.operator_key)?,
+        };
         let key_ring = load_or_create_key_ring(&store, &operator_key).await?;
         known.confirm(&key_ring, &config.data_dir)?;
         store.pin_deployment(&deployment_id(&key_ring)).await?;
@@ -227,57 +227,16 @@ impl GatewayState {
             token_path,
         })
     }
-
-    /// Issues a TLS server certificate for all of the gateway's names. Called on every start.
-    pub fn issue_server_certificate(
-        &self,
-        public_url: &PublicUrl,
-        aliases: &[Alias],
-        listen: SocketAddr,
-        now: SystemTime,
-    ) -> Result<ServerCertificate, SetupError> {
-        let names = server_names(public_url, aliases, listen);
-        let authority = self.ca.current();
-        let (issued, key) =
-            authority.issue_gateway(self.gateway_id, &names, now, GATEWAY_LIFETIME)?;
-        Ok(ServerCertificate {
-            key: SwappableKey::new(&issued.pem, key.to_rustls())?,
-            ca: self.ca.clone(),
-            gateway: self.gateway_id,
-            names,
-        })
-    }
 }
 
-/// The gateway's TLS server certificate, which can be renewed without a restart.
-#[derive(Debug, Clone)]
-pub struct ServerCertificate {
-    pub key: Arc<SwappableKey>,
-    ca: Ca,
-    gateway: GatewayId,
-    names: Vec<String>,
-}
-
-impl ServerCertificate {
-    /// Renews the certificate if half of its lifetime has passed or the CA has changed, and returns
-    /// whether it did. Existing connections are not affected. Call this at least every few hours.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a new certificate cannot be issued. The current one then stays in use.
-    pub fn renew_if_due(&self, now: SystemTime) -> Result<bool, SetupError> {
-        let validity = self.key.validity().map_err(CaError::from)?;
-        let authority = self.ca.current();
-        let issuer = issuer_name(&self.key.leaf()).map_err(CaError::from)?;
-        let is_fresh = validity.contains(now) && now < validity.renew_at();
-        if is_fresh && issuer == authority.gateway_root().subject_name()? {
-            return Ok(false);
-        }
-        let (issued, key) =
-            authority.issue_gateway(self.gateway, &self.names, now, GATEWAY_LIFETIME)?;
-        self.key.swap(&issued.pem, key.to_rustls())?;
-        Ok(true)
-    }
+/// Returns the audit entry for a command that succeeded on the gateway's host.
+fn local_admin_entry(action: &str, subject: &str) -> AuditRecord {
+    audit_writer::new_entry(
+        "local administrator",
+        action,
+        subject,
+        AuditRecord::OUTCOME_OK,
+    )
 }
 
 async fn read_setting(store: &Store, key: &'static str) -> Result<String, SetupError> {
@@ -334,16 +293,22 @@ fn parse_gateway_id(text: &str) -> Result<GatewayId, SetupError> {
     })
 }
 
+/// Loads the operator key, which must exist.
 #[allow(clippy::disallowed_methods, reason = "blocking API")]
-fn load_operator_key(
-    source: &OperatorKeySource,
-    must_exist: bool,
-) -> Result<OperatorKey, SetupError> {
+fn load_operator_key(source: &OperatorKeySource) -> Result<OperatorKey, SetupError> {
+    if let OperatorKeySource::File(path) = source
+        && !path.exists()
+    {
+        return Err(SetupError::OperatorKeyMissing { path: path.clone() });
+    }
+
+    load_or_create_operator_key(source)
+}
+
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
+fn load_or_create_operator_key(source: &OperatorKeySource) -> Result<OperatorKey, SetupError> {
     match source {
         OperatorKeySource::Inline(text) => OperatorKey::from_text(text),
-        OperatorKeySource::File(path) if must_exist && !path.exists() => {
-            return Err(SetupError::OperatorKeyMissing { path: path.clone() });
-        }
         OperatorKeySource::File(path) => OperatorKey::load_or_create(path),
     }
     .map_err(SetupError::OperatorKey)
@@ -374,45 +339,6 @@ fn write_public_file(path: &Path, text: &str) -> Result<(), SetupError> {
     permissions::make_world_readable(&temp_path)
         .map_err(io_error("set the permissions of", path))?;
     fs::rename(&temp_path, path).map_err(io_error("replace", path))
-}
-
-/// Returns the additional names for the gateway's certificate. Ingress addresses and resource
-/// hostnames are included because database clients verify the certificate against them.
-pub fn certificate_aliases(config: &GatewayConfig) -> Vec<Alias> {
-    let addresses = config
-        .ingress
-        .allowed_addresses
-        .iter()
-        .chain([&config.ingress.host]);
-    let addresses = addresses.filter_map(|address| address.to_string().parse().ok());
-    let wildcard = config
-        .domain
-        .iter()
-        .filter_map(|domain| format!("*.{domain}").parse().ok());
-    config
-        .aliases
-        .iter()
-        .chain(&config.advertised_host)
-        .cloned()
-        .chain(addresses)
-        .chain(wildcard)
-        .collect()
-}
-
-fn server_names(public_url: &PublicUrl, aliases: &[Alias], listen: SocketAddr) -> Vec<String> {
-    let mut names = vec!["localhost".to_owned(), "127.0.0.1".to_owned()];
-    let host = Some(public_url.host().to_owned());
-    let bound = (!listen.ip().is_unspecified()).then(|| listen.ip().to_string());
-    let aliases = aliases.iter().map(|alias| alias.as_str().to_owned());
-    for name in host.into_iter().chain(aliases).chain(bound) {
-        // Names in certificates have no final dot (RFC 5280, section 4.2.1.6).
-        let name = without_final_dot(&name).to_owned();
-        // Nothing can connect to an unspecified address.
-        if !names.contains(&name) && name != "0.0.0.0" && name != "::" {
-            names.push(name);
-        }
-    }
-    names
 }
 
 #[cfg(test)]

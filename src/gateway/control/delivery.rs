@@ -38,25 +38,40 @@ pub(crate) struct AgentLink {
     pub(crate) unknown_since_ms: Option<u64>,
     pub(crate) fetch: Pacer,
     pub(crate) install: Pacer,
-    /// The config of the last install, and whether the group had it afterward.
-    sent: ConfigVersion,
-    was_applied: bool,
-    /// The last install bypassed the group, so it says nothing about the other members.
-    was_catch_up: bool,
+    last_install: LastInstall,
     /// Whether the last update was rejected, so that the next one has every entry.
     pub(crate) needs_all_entries: bool,
 }
 
+/// The install that was last sent to an agent.
+#[derive(Debug, Default)]
+struct LastInstall {
+    version: ConfigVersion,
+    /// Whether the group had the config afterward.
+    was_applied: bool,
+    /// It bypassed the group, so it says nothing about the other members.
+    was_catch_up: bool,
+}
+
 impl Pacer {
+    const fn is_running(&self) -> bool {
+        self.started_ms.is_some()
+    }
+
     pub(crate) const fn is_ready(&self, now_ms: u64) -> bool {
-        self.started_ms.is_none() && now_ms >= self.not_before_ms
+        !self.is_running() && now_ms >= self.not_before_ms
+    }
+
+    /// Starts a request, regardless of the backoff.
+    const fn start(&mut self, now_ms: u64) {
+        self.started_ms = Some(now_ms);
     }
 
     /// Starts a request if one is allowed now.
     pub(crate) const fn try_start(&mut self, now_ms: u64) -> bool {
         let is_ready = self.is_ready(now_ms);
         if is_ready {
-            self.started_ms = Some(now_ms);
+            self.start(now_ms);
         }
         is_ready
     }
@@ -88,22 +103,26 @@ impl AgentLink {
     /// Returns whether `version` may be sent to this agent now. A new config need not wait for the
     /// backoff of an older one.
     pub(crate) fn may_install(&self, version: ConfigVersion, now_ms: u64) -> bool {
-        self.install.is_ready(if version == self.sent {
-            now_ms
+        if version == self.last_install.version {
+            self.install.is_ready(now_ms)
         } else {
-            u64::MAX
-        })
+            !self.install.is_running()
+        }
     }
 
     /// Returns whether a request to this agent may yet deliver `version`, so that no other agent
     /// needs to be asked.
     pub(crate) fn is_installing(&self, version: ConfigVersion, now_ms: u64) -> bool {
+        let last = &self.last_install;
+        if last.was_catch_up {
+            return false;
+        }
+
         match self.install.started_ms {
-            _ if self.was_catch_up => false,
             Some(started_ms) => now_ms < started_ms + RESPONSE_TIMEOUT_MS,
             // The response can arrive before the reports that show the config. Without this wait,
             // the config would be sent again to another member.
-            None => self.was_applied && self.sent == version && !self.install.is_ready(now_ms),
+            None => last.was_applied && last.version == version && !self.install.is_ready(now_ms),
         }
     }
 
@@ -113,14 +132,15 @@ impl AgentLink {
         is_catch_up: bool,
         now_ms: u64,
     ) {
-        self.install.started_ms = Some(now_ms);
-        self.was_catch_up = is_catch_up;
-        self.sent = version;
+        self.install.start(now_ms);
+        self.last_install.was_catch_up = is_catch_up;
+        self.last_install.version = version;
     }
 
-    /// Returns when the last install ended, roughly. Members take turns in this order.
+    /// Returns roughly when the last install of `version` ended, or 0 if there was none. Members take
+    /// turns in this order.
     pub(crate) fn turn(&self, version: ConfigVersion) -> u64 {
-        if self.sent == version {
+        if self.last_install.version == version {
             self.install.not_before_ms
         } else {
             0
@@ -128,11 +148,12 @@ impl AgentLink {
     }
 
     pub(crate) fn finish_install(&mut self, result: &InstallResult, now_ms: u64) {
-        self.was_applied = matches!(result, InstallResult::Applied(_));
+        self.last_install.was_applied = matches!(result, InstallResult::Applied(_));
         // The update was relative to the agent's last report, which may not match what the group
         // holds. A complete update does not depend on that.
         self.needs_all_entries = matches!(result, InstallResult::Rejected(_));
-        if self.was_applied {
+
+        if self.last_install.was_applied {
             self.install.succeed(now_ms + RESPONSE_TIMEOUT_MS)
         } else {
             self.install.fail(now_ms)

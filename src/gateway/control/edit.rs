@@ -119,8 +119,14 @@ impl Edit {
             Phase::Loading | Phase::Verifying(_) => EditStep::Load,
             Phase::Admitting => match self.admit(controller, now) {
                 Ok(()) => EditStep::Prepare(controller.config().clone()),
-                Err(error) if self.has_waited_for(&error, now) => EditStep::Done(Err(error)),
-                Err(_) => EditStep::Wait,
+                Err(error) => {
+                    self.note_obstacle(Some(&error), now);
+                    if self.has_timed_out(now) {
+                        EditStep::Done(Err(error))
+                    } else {
+                        EditStep::Wait
+                    }
+                }
             },
             Phase::Installing(config) => self.check_installed(config.clone(), controller, now),
             Phase::Done(result) => EditStep::Done(result.clone()),
@@ -182,7 +188,9 @@ impl Edit {
         }
 
         // The edit stays in `Phase::Admitting`, where `admit` now waits for the level in `needs`.
-        self.check_level(controller).ok()?;
+        if self.check_level(controller).is_err() {
+            return None;
+        }
 
         self.branch_tip = controller.branch_tip.take();
         Some(ConfigWrite {
@@ -255,25 +263,28 @@ impl Edit {
 
     fn on_committed(&mut self, config: &Arc<SignedConfig>) {
         self.stuck_since_ms = None;
-        self.phase = match self.is_pending {
-            true => Phase::Done(Ok(EditOutcome {
+        self.phase = if self.is_pending {
+            Phase::Done(Ok(EditOutcome {
                 config: config.clone(),
                 is_pending: true,
-            })),
-            false => Phase::Installing(config.clone()),
+            }))
+        } else {
+            Phase::Installing(config.clone())
         };
     }
 
     fn admit(&mut self, controller: &GroupController, now: Now) -> Result<(), EditError> {
         controller.check_saved(self.started_ms, now)?;
+
         let is_new_group = controller.site().membership.set.epoch == 0;
         // An agent that has just connected is about to report its log.
         let is_starting =
             controller.has_local_agents() && now.ms < self.started_ms + SHORT_TIMEOUT_MS;
-        self.is_pending = self.mode != EditMode::Direct || is_new_group && !is_starting;
+        self.is_pending = self.mode != EditMode::Direct || (is_new_group && !is_starting);
         if !self.is_pending {
             controller.check_quorum()?;
         }
+
         // This applies to a deferred edit too. It would be decided on a config that may lack
         // changes that the group has.
         if controller.awaits_report() {
@@ -315,8 +326,8 @@ impl Edit {
         }
 
         let quorum = controller.check_quorum();
-        // With quorum, the install is on its way, so it gets the full timeout, like an election.
-        if !self.has_waited_for(quorum.as_ref().err().unwrap_or(&EditError::NoLeader), now) {
+        self.note_obstacle(quorum.as_ref().err(), now);
+        if !self.has_timed_out(now) {
             return EditStep::Wait;
         }
 
@@ -328,9 +339,16 @@ impl Edit {
         EditStep::Done(Err(unconfirmed(&config, &cause)))
     }
 
-    fn has_waited_for(&mut self, obstacle: &EditError, now: Now) -> bool {
-        let is_passing = matches!(obstacle, EditError::NoLeader | EditError::Restoring);
-        self.stuck_since_ms = (!is_passing).then(|| self.stuck_since_ms.unwrap_or(now.ms));
+    /// Starts or stops the short timeout. With no obstacle, or one that is about to pass, the edit
+    /// gets the full timeout.
+    fn note_obstacle(&mut self, obstacle: Option<&EditError>, now: Now) {
+        self.stuck_since_ms = match obstacle {
+            None | Some(EditError::NoLeader | EditError::Restoring) => None,
+            Some(_) => Some(self.stuck_since_ms.unwrap_or(now.ms)),
+        };
+    }
+
+    fn has_timed_out(&self, now: Now) -> bool {
         now.ms >= self.started_ms + TIMEOUT_MS
             || self
                 .stuck_since_ms

@@ -21,6 +21,11 @@ use crate::{
 
 /// Maximum number of recoveries that a member may be ahead of the store by.
 const MAX_UNKNOWN_RECOVERIES: u64 = 16;
+/// The epoch of a group's first grant.
+const FIRST_EPOCH: u64 = 1;
+/// How many times as long a rollback waits if other gateways have contributed reports. Those may
+/// be old, and an old report looks like a log that has gone back.
+const REMOTE_ROLLBACK_DELAY_FACTOR: u64 = 3;
 
 /// What all gateways together know about one group.
 #[derive(Debug, Clone)]
@@ -62,7 +67,7 @@ pub(crate) struct RecoveryTimer {
 #[derive(Debug)]
 struct PendingRecovery {
     reason: GrantReason,
-    /// The group's log position.
+    /// The group's log position, as an epoch and an index.
     position: (u64, u64),
     /// Since when the reason and the position have been the same.
     since_ms: u64,
@@ -77,8 +82,10 @@ impl RecoveryTimer {
         now_ms: u64,
     ) -> Option<(AgentId, GrantReason)> {
         let delay_ms = millis(Timing::current().grant_delay);
+
         // After a stall of this process, the agents and the other gateways only seem to be lost.
-        let was_stalled = now_ms - std::mem::replace(&mut self.last_check_ms, now_ms) > delay_ms;
+        let was_stalled = now_ms - self.last_check_ms > delay_ms;
+        self.last_check_ms = now_ms;
         let running = self.running.take();
 
         // Unless every gateway has answered, a voter that seems lost may be connected to another
@@ -104,19 +111,13 @@ impl RecoveryTimer {
             since_ms,
         });
 
-        // After a restart of the gateways, the other voters need time to reconnect.
-        let had_time = evidence.unreachable_voters() == 0
-            || evidence.contacts.get(&seed)?.responding_ms
-                >= Some(millis(Timing::current().grant_reconnect_grace));
-
-        // An old report looks like a log that has gone back.
-        let delays = if reason == GrantReason::Rollback && evidence.has_remote_contacts {
-            3
+        let wait_ms = if reason == GrantReason::Rollback && evidence.has_remote_contacts {
+            REMOTE_ROLLBACK_DELAY_FACTOR * delay_ms
         } else {
-            1
+            delay_ms
         };
 
-        if had_time && now_ms - since_ms >= delays * delay_ms {
+        if evidence.had_time_to_reconnect(seed) && now_ms - since_ms >= wait_ms {
             Some((seed, reason))
         } else {
             None
@@ -181,6 +182,12 @@ impl Evidence {
                 .map(|seed| (seed, GrantReason::Rollback));
         }
 
+        self.quorum_lost_seed(&remaining)
+            .map(|seed| (seed, GrantReason::QuorumLost))
+    }
+
+    /// Returns the seed if the `remaining` voters have lost their quorum, and no admin has to decide.
+    fn quorum_lost_seed(&self, remaining: &BTreeSet<AgentId>) -> Option<AgentId> {
         // A quorum in a later epoch is from a grant that a restored store has lost, or is a lie.
         // An admin decides.
         if self
@@ -199,7 +206,6 @@ impl Evidence {
         // In a group of two, the gateway may give up on the other voter. In a larger one, only an
         // admin may.
         let is_tie = remaining.len() <= 2 && working.len() <= 1 && unreachable <= 1;
-        let seed = self.newest(|agent| working.is_empty() || working.contains(&agent))?;
 
         let lacks_votes = working.len() <= self.site.membership.set.voters.len() / 2
             || working
@@ -210,11 +216,26 @@ impl Evidence {
         // With every voter accounted for, no unseen part of the group can have a quorum, so no
         // admin has to decide.
         let cannot_regain_quorum = unreachable == 0 && lacks_votes;
-        if is_tie || cannot_regain_quorum {
-            Some((seed, GrantReason::QuorumLost))
-        } else {
-            None
+        if !is_tie && !cannot_regain_quorum {
+            return None;
         }
+
+        self.newest(|agent| working.is_empty() || working.contains(&agent))
+    }
+
+    /// After a restart of the gateways, the other voters need time to reconnect. They have had it
+    /// once `seed` has been responding for long enough.
+    fn had_time_to_reconnect(&self, seed: AgentId) -> bool {
+        if self.unreachable_voters() == 0 {
+            return true;
+        }
+
+        let grace_ms = millis(Timing::current().grant_reconnect_grace);
+        let responding_ms = self
+            .contacts
+            .get(&seed)
+            .and_then(|contact| contact.responding_ms);
+        responding_ms.is_some_and(|ms| ms >= grace_ms)
     }
 
     /// Returns whether `agent` reports a quorum in the current epoch.
@@ -279,17 +300,15 @@ impl Evidence {
         // A member is ahead if the store was restored. A liar must not be able to use up the epochs.
         let limit = known.saturating_add(MAX_UNKNOWN_RECOVERIES * EPOCHS_PER_RECOVERY);
         let reported = reports(&self.contacts).filter(|(agent, _)| self.is_eligible(*agent));
-        match reported
+        let latest = reported
             .map(|(_, report)| report.epoch)
             .filter(|epoch| *epoch <= limit)
-            .fold(known, u64::max)
-        {
-            0 => 1,
-            latest => {
-                (latest / EPOCHS_PER_RECOVERY + 1) * EPOCHS_PER_RECOVERY
-                    + unix_ms % EPOCHS_PER_RECOVERY
-            }
+            .fold(known, u64::max);
+        if latest < FIRST_EPOCH {
+            return FIRST_EPOCH;
         }
+
+        (latest / EPOCHS_PER_RECOVERY + 1) * EPOCHS_PER_RECOVERY + unix_ms % EPOCHS_PER_RECOVERY
     }
 
     const fn epoch(&self) -> u64 {
@@ -330,9 +349,12 @@ impl Evidence {
     fn quorum_reports(&self) -> impl Iterator<Item = &AgentReport> {
         let membership = &self.site.membership;
         let has_voter = self.voters().any(|voter| self.report(voter).is_some());
-        let witnesses = reports(&self.contacts).filter(move |(agent, _)| match has_voter {
-            true => membership.set.voters.contains(agent),
-            false => membership.contains(*agent),
+        let witnesses = reports(&self.contacts).filter(move |(agent, _)| {
+            if has_voter {
+                membership.set.voters.contains(agent)
+            } else {
+                membership.contains(*agent)
+            }
         });
         witnesses
             .map(|(_, report)| report)
@@ -341,14 +363,14 @@ impl Evidence {
 
     fn is_eligible(&self, agent: AgentId) -> bool {
         self.site.membership.contains(agent)
-            || self.is_orphaned() && self.replacements.contains(&agent)
+            || (self.is_orphaned() && self.replacements.contains(&agent))
     }
 
     /// Returns the possible seed with the most up-to-date log (Raft thesis, section 3.6.1).
     fn newest(&self, is_wanted: impl Fn(AgentId) -> bool) -> Option<AgentId> {
         let candidates = reports(&self.contacts).filter(|(agent, report)| {
-            let is_running =
-                !self.contacts[agent].is_stopping && !report.raft.failed && report.raft.log_id != 0;
+            let has_log = report.raft.log_id != 0;
+            let is_running = has_log && !self.contacts[agent].is_stopping && !report.raft.failed;
             is_running && self.is_eligible(*agent) && is_wanted(*agent)
         });
 

@@ -49,6 +49,9 @@ pub use remove_revoked::{RevokedMemberRemover, remove_member};
 pub use restore_revocations::RevocationRepair;
 pub use rollout::{RolloutTask, change_rollout, load_rollout};
 
+/// The change number of a group that has never been written.
+const INITIAL_CHANGE: u64 = 0;
+
 /// The control plane of one gateway. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Control {
@@ -222,7 +225,7 @@ impl Control {
 
         for (group, change) in current {
             let handle = self.group(group);
-            if seen.insert(group, change).unwrap_or(0) != change {
+            if seen.insert(group, change).unwrap_or(INITIAL_CHANGE) != change {
                 self.services.stale.lock().insert(group, change);
                 handle.update(|controller, _| controller.on_store_changed());
             }
@@ -282,45 +285,48 @@ impl Control {
         let mut inquired = self.services.inquiring.lock().clone();
         inquired.extend(peers.iter().flat_map(BTreeMap::keys));
         for group in inquired {
-            let Some(handle) = self.groups.lock().get(&group).cloned() else {
-                continue;
-            };
-
-            let answers: Vec<_> = peers
-                .iter()
-                .filter_map(|peer| peer.get(&handle.id))
-                .collect();
-            let is_inquiry = self.services.inquiring.lock().contains(&group);
-            if !is_inquiry && !answers.iter().any(|answer| answer.is_inquiry) {
-                continue;
+            if let Some(own) = self.exchange_group(group, &peers) {
+                published.insert(group, own);
             }
-
-            let remote = answers
-                .iter()
-                .flat_map(|answer| answer.contacts.clone())
-                .collect();
-            let contacts = handle.update(|controller, now| {
-                controller.on_peer_contacts(remote, answers.len() == peers.len(), now);
-                controller.local_contacts()
-            });
-            published.insert(
-                handle.id,
-                PublishedContacts {
-                    is_inquiry,
-                    contacts,
-                },
-            );
         }
 
         if peers.is_empty() || published.is_empty() {
             return Ok(());
         }
+
+        let message = serde_json::to_vec(&published).expect("contacts serialize to JSON");
         gateways
-            .publish_contacts(
-                self.services.gateway,
-                serde_json::to_vec(&published).unwrap_or_default(),
-            )
+            .publish_contacts(self.services.gateway, message)
             .await
+    }
+
+    /// Gives a group's controller the contacts that `peers` have published. Returns what to publish
+    /// in turn, or `None` if no gateway is inquiring.
+    fn exchange_group(
+        &self,
+        group: GroupId,
+        peers: &[BTreeMap<GroupId, PublishedContacts>],
+    ) -> Option<PublishedContacts> {
+        let handle = self.groups.lock().get(&group).cloned()?;
+
+        let answers: Vec<_> = peers.iter().filter_map(|peer| peer.get(&group)).collect();
+        let is_inquiry = self.services.inquiring.lock().contains(&group);
+        if !is_inquiry && !answers.iter().any(|answer| answer.is_inquiry) {
+            return None;
+        }
+
+        let remote = answers
+            .iter()
+            .flat_map(|answer| answer.contacts.clone())
+            .collect();
+        let contacts = handle.update(|controller, now| {
+            controller.on_peer_contacts(remote, answers.len() == peers.len(), now);
+            controller.local_contacts()
+        });
+        Some(PublishedContacts {
+            is_inquiry,
+            contacts,
+        })
     }
 
     fn handles(&self) -> Vec<Arc<GroupHandle>> {

@@ -26,6 +26,14 @@ use super::{
     revoked_error, swept_error, unix_seconds, unknown_agent_error,
 };
 
+/// The rate limit key of all certificates that cannot be verified.
+const UNVERIFIED_LIMIT_KEY: &str = "";
+
+/// Returns whether the agent's record was recreated, and no certificate has been issued since.
+fn is_being_adopted(agent: &AgentRecord) -> bool {
+    agent.history.is_adopted && agent.serial.is_empty()
+}
+
 fn is_expired_ephemeral(certificate: &UnverifiedCertificate) -> bool {
     unix_seconds(certificate.identity.validity.not_after) < now_s()
         && CertificateAttributes::parse(&certificate.attributes)
@@ -49,7 +57,7 @@ impl EnrollmentService {
         let limit_key = if is_genuine {
             claimed.agent.to_string()
         } else {
-            String::new()
+            UNVERIFIED_LIMIT_KEY.to_owned()
         };
         self.check_rate_limit(limit_key, from)?;
 
@@ -59,35 +67,15 @@ impl EnrollmentService {
             return Err(Problem::permission_denied("key_mismatch", message));
         }
 
-        let agent = match self.store.read_agent(claimed.group, claimed.agent).await? {
-            Some(agent) if is_genuine || agent.history.key_hash == certificate.key_hash => agent,
-            // The record of a swept agent is deleted after its certificate has expired.
-            None if is_genuine && is_expired_ephemeral(&certificate) => {
-                return Err(swept_error(claimed.agent));
-            }
-            None if is_genuine && !self.registry.is_revoked(claimed.agent) => {
-                self.adopt(&certificate, &request, &params.name).await?
-            }
-            _ => return Err(unknown_agent_error(claimed.agent)),
-        };
+        let agent = self
+            .find_or_adopt(&certificate, is_genuine, &request, &params.name)
+            .await?;
         self.require_unrevoked(&agent)?;
 
         let is_within_grace = self.is_within_grace(&agent, claimed, is_genuine);
-        let is_being_adopted = agent.history.is_adopted && agent.serial.is_empty();
+        let is_being_adopted = is_being_adopted(&agent);
         if agent.awaits_approval() {
-            let group = self
-                .store
-                .groups()
-                .get(agent.group)
-                .await?
-                .ok_or_else(|| revoked_error(agent.id))?;
-            if !(is_being_adopted
-                && is_within_grace
-                && self.is_safe_to_admit(&agent, &group).await?)
-            {
-                return Err(awaiting_approval_error(agent.id, &group));
-            }
-            self.store.agents().waive_approval(agent.id).await?;
+            self.admit_without_approval(&agent, is_within_grace).await?;
         }
 
         let is_unrecorded = serial_sequence(&claimed.serial) > serial_sequence(&agent.serial);
@@ -100,9 +88,11 @@ impl EnrollmentService {
             return Err(cloned_error(agent.id));
         }
 
-        if !(is_within_grace || is_being_adopted || agent.history.is_renewal_approved) {
+        let may_renew = is_within_grace || is_being_adopted || agent.history.is_renewal_approved;
+        if !may_renew {
             return Err(self.request_approval(&agent).await?);
         }
+
         if is_unrecorded && !is_genuine {
             let detail = "replaced a certificate from a CA that the store does not know; if the CA was rotated \
                           after the backup, rotate it again";
@@ -117,6 +107,55 @@ impl EnrollmentService {
             request
         };
         Ok((agent, request))
+    }
+
+    /// Returns the record of the agent that `certificate` names. One that the store has forgotten is
+    /// recreated, but only from a genuine certificate.
+    async fn find_or_adopt(
+        &self,
+        certificate: &UnverifiedCertificate,
+        is_genuine: bool,
+        request: &AgentCsr,
+        name: &str,
+    ) -> Result<AgentRecord, Problem> {
+        let claimed = &certificate.identity;
+        match self.store.read_agent(claimed.group, claimed.agent).await? {
+            Some(agent) if is_genuine || agent.history.key_hash == certificate.key_hash => {
+                Ok(agent)
+            }
+            // The record of a swept agent is deleted after its certificate has expired.
+            None if is_genuine && is_expired_ephemeral(certificate) => {
+                Err(swept_error(claimed.agent))
+            }
+            None if is_genuine && !self.registry.is_revoked(claimed.agent) => {
+                self.adopt(certificate, request, name).await
+            }
+            _ => Err(unknown_agent_error(claimed.agent)),
+        }
+    }
+
+    /// Waives the approval that `agent` awaits. Fails unless it is being adopted, and that is safe.
+    async fn admit_without_approval(
+        &self,
+        agent: &AgentRecord,
+        is_within_grace: bool,
+    ) -> Result<(), Problem> {
+        let group = self
+            .store
+            .groups()
+            .get(agent.group)
+            .await?
+            .ok_or_else(|| revoked_error(agent.id))?;
+
+        let may_admit = is_being_adopted(agent)
+            && is_within_grace
+            && self.is_safe_to_admit(agent, &group).await?;
+        if !may_admit {
+            return Err(awaiting_approval_error(agent.id, &group));
+        }
+
+        self.store.agents().waive_approval(agent.id).await?;
+        Ok(())
     }
 
     /// Whether `agent` may still renew the `claimed` certificate without an admin's approval.

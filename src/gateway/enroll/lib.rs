@@ -16,17 +16,13 @@ use std::{
 use parking_lot::Mutex;
 use tonic::{Code, Request, Response};
 use tracing::{debug, info, warn};
-use warren_api::{
-    convert::to_strings,
-    v1::{
-        ConfirmRequest, ConfirmResponse, DiscoverRequest, DiscoverResponse, EnrollRequest,
-        EnrollResponse, GetCaRequest, GetCaResponse, LeaveRequest, LeaveResponse, RenewRequest,
-        RenewResponse,
-        discover_response::Peer,
-        enrollment_server::{Enrollment, EnrollmentServer},
-    },
+use warren_api::v1::{
+    ConfirmRequest, ConfirmResponse, DiscoverRequest, DiscoverResponse, EnrollRequest,
+    EnrollResponse, GetCaRequest, GetCaResponse, LeaveRequest, LeaveResponse, RenewRequest,
+    RenewResponse,
+    enrollment_server::{Enrollment, EnrollmentServer},
 };
-use warren_control::runtime::{Control, FirstJoin};
+use warren_control::runtime::Control;
 use warren_core::{
     group::instance::{AgentInstance, INSTANCE_HEADER},
     id::{AgentId, GroupId, Name},
@@ -39,14 +35,13 @@ use warren_fleet::{
     registry::Registry,
     tunnels::{
         identity_event::IdentityEvent,
-        identity_tracker::{IdentityAccess, IdentityTracker, cloned_identity_message},
+        identity_tracker::{IdentityAccess, IdentityTracker},
     },
 };
 use warren_gateway_config::setup::Ca;
 use warren_identity::{
-    AgentCsr, CaError, CertificateAuthority, IdentityError, IssuedCertificate, KeyRing,
-    PeerIdentity, TokenClaims, TokenError, service_account_token::ServiceAccountToken,
-    verify_site_key_proof,
+    AgentCsr, CertificateAuthority, IssuedCertificate, KeyRing, PeerIdentity, TokenClaims,
+    TokenError, service_account_token::ServiceAccountToken,
 };
 use warren_problem::{Problem, RpcResult, missing_address_error};
 use warren_records::{
@@ -54,7 +49,7 @@ use warren_records::{
     traffic::{FailureSource, RecentFailure},
 };
 use warren_store::{
-    AgentRecord, AuditRecord, EnrollRejection, EnrollmentResult, GroupRecord, NewAgent, Store,
+    AgentRecord, AuditRecord, EnrollmentResult, NewAgent, Store,
     audit_writer::{self, Actor, group_entry},
     clock::{now_ms, now_s},
 };
@@ -62,7 +57,9 @@ use warren_tunnel::CloseReason;
 
 mod certificate_attributes;
 mod context;
+mod discovery;
 pub mod downloads;
+mod errors;
 pub mod install_commands;
 mod late_renewal;
 pub mod service_account_rule;
@@ -71,6 +68,10 @@ mod service_accounts;
 pub use context::EnrollmentContext;
 
 use certificate_attributes::CertificateAttributes;
+use errors::{
+    AWAITING_APPROVAL, awaiting_approval_error, certificate_error, cloned_error, identity_error,
+    rejection_error, revoked_error, swept_error, token_error, unknown_agent_error,
+};
 use service_accounts::ServiceAccountVerifier;
 
 /// After a rejection is audited, identical rejections get no audit entry for this long.
@@ -79,11 +80,8 @@ const AUDIT_DEDUP_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Maximum request size in bytes, which is ample for a token and a CSR.
 pub(crate) const MAX_REQUEST_BYTES: usize = 32 * 1024;
 
-/// The reason code while an agent awaits an admin's approval.
-const AWAITING_APPROVAL: &str = "awaiting_approval";
 const MAX_NAME_BYTES: usize = 253;
 const MAX_VERSION_BYTES: usize = 64;
-const MAX_ADDRESS_BYTES: usize = 270;
 
 /// The actor, method and reason of a rejection.
 type RejectionKey = (Actor, &'static str, String);
@@ -106,6 +104,23 @@ pub struct EnrollmentService {
     audit_dedup: Arc<Mutex<RateLimit<RejectionKey>>>,
     /// Limits requests per source address and credential (the ID of a token or an agent).
     rate_limit: Arc<Mutex<RateLimit<(String, IpAddr)>>>,
+}
+
+/// A registration token with a valid signature.
+///
+/// Expiry alone is not fatal: an agent that enrolled in time may be approved after its token
+/// expires, and only the store has a record of that.
+struct VerifiedToken {
+    claims: TokenClaims,
+    /// The error to report if the token has expired, and the store rejects it.
+    expired: Option<Problem>,
+}
+
+/// An agent that has presented a valid certificate.
+struct AuthenticatedAgent<'c> {
+    agent: AgentRecord,
+    identity: &'c PeerIdentity,
+    access: IdentityAccess,
 }
 
 impl EnrollmentService {
@@ -169,7 +184,7 @@ impl EnrollmentService {
         }
 
         let now = warren_store::clock::now();
-        let (claims, expired) = self.verify_token(&params.token, now)?;
+        let VerifiedToken { claims, expired } = self.verify_token(&params.token, now)?;
         self.check_rate_limit(claims.id.to_string(), from)?;
         let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
         let new_agent = describe_new_agent(&params, &request, claims.group)?;
@@ -303,25 +318,21 @@ impl EnrollmentService {
         ))
     }
 
-    /// Verifies a token's signature and returns its claims. For an expired token, also returns the
-    /// error to report.
-    ///
-    /// Expiry alone is not fatal: an agent that enrolled in time may be approved after its token
-    /// expires, and only the store has a record of that.
-    fn verify_token(
-        &self,
-        text: &str,
-        now: SystemTime,
-    ) -> Result<(TokenClaims, Option<Problem>), Problem> {
+    /// Verifies a token's signature, even if the token has expired.
+    fn verify_token(&self, text: &str, now: SystemTime) -> Result<VerifiedToken, Problem> {
         match self.key_ring.registration_tokens().verify(text, now) {
-            Ok(claims) => Ok((claims, None)),
+            Ok(claims) => Ok(VerifiedToken {
+                claims,
+                expired: None,
+            }),
             Err(TokenError::Expired { at }) => {
                 let claims = self
                     .key_ring
                     .registration_tokens()
                     .verify(text, at - Duration::from_secs(1))
                     .map_err(token_error)?;
-                Ok((claims, Some(token_error(TokenError::Expired { at }))))
+                let expired = Some(token_error(TokenError::Expired { at }));
+                Ok(VerifiedToken { claims, expired })
             }
             Err(error) => Err(token_error(error)),
         }
@@ -334,130 +345,39 @@ impl EnrollmentService {
         instance: Option<AgentInstance>,
     ) -> Result<RenewResponse, Problem> {
         let is_late = !params.certificate.is_empty();
-        let (agent, request) = if is_late {
-            Box::pin(self.authorize_late_renewal(&params, client.address, instance)).await?
-        } else {
-            let (agent, identity, _) = self.authenticate_agent(client, instance).await?;
-            let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
-            (agent, request.with_predecessor(&identity.serial))
-        };
+        let (agent, (issued, bundle)) = if is_late {
+            let (agent, request) =
+                Box::pin(self.authorize_late_renewal(&params, client.address, instance)).await?;
 
-        let (issued, bundle) = if is_late {
             let detail = "renewed an expired or unknown certificate, because the agent has its key";
-            self.tracker
+            let renewed = self
+                .tracker
                 .record(
                     IdentityEvent::RenewedLate,
                     agent.subject(),
                     detail,
                     |store| Box::pin(self.issue_certificate(store, request, &agent)),
                 )
-                .await?
+                .await?;
+            (agent.id, renewed)
         } else {
-            Box::pin(self.issue_certificate(self.store.clone(), request, &agent)).await?
+            let AuthenticatedAgent {
+                agent, identity, ..
+            } = self.authenticate_agent(client, instance).await?;
+            let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
+
+            let request = request.with_predecessor(&identity.serial);
+            let renewed =
+                Box::pin(self.issue_certificate(self.store.clone(), request, &agent)).await?;
+            (agent.id, renewed)
         };
 
-        debug!(agent = %agent.id, serial = issued.serial, "certificate renewed");
+        debug!(%agent, serial = issued.serial, "certificate renewed");
         Ok(RenewResponse {
             not_after_s: unix_seconds(issued.validity.not_after),
             certificate: issued.pem,
             bundle,
         })
-    }
-
-    async fn discover_peers(
-        &self,
-        request: DiscoverRequest,
-        client: &ClientInfo,
-        instance: Option<AgentInstance>,
-    ) -> Result<DiscoverResponse, Problem> {
-        check_peer_address(&request.peer_address)?;
-        let (mut agent, ..) = self.authenticate_agent(client, instance).await?;
-
-        if let Some(key) = verify_site_key_proof(&request.site_key_proof, agent.id)
-            && agent.history.proven_site_key.as_ref() != Some(&key)
-        {
-            self.store
-                .agents()
-                .set_proven_site_key(agent.id, &key)
-                .await?;
-            agent.history.proven_site_key = Some(key);
-        }
-        self.store
-            .agents()
-            .set_peer_address(agent.id, &request.peer_address)
-            .await?;
-        self.update_agent_name(&agent, &request.name).await?;
-
-        let first_join = if request.has_log {
-            FirstJoin::Join(Vec::new())
-        } else {
-            let mut entry = agent_entry(&agent, "groups.bootstrap", "ok");
-            entry.subject = format!("{} {}", agent.group, agent.id);
-            let group = self.control.group(agent.group);
-            group
-                .plan_first_join(&self.store.audited(entry), &agent)
-                .await?
-        };
-
-        let (epoch, log_holders) = match first_join {
-            FirstJoin::Bootstrap(epoch) => (epoch, Vec::new()),
-            FirstJoin::Join(log_holders) => (0, log_holders),
-            FirstJoin::AwaitApproval => {
-                let message = format!(
-                    "an admin must approve agent {} before it can replace the group's revoked agents",
-                    agent.id
-                );
-                return Err(Problem::unavailable(AWAITING_APPROVAL, message));
-            }
-        };
-        let bootstrap = epoch > 0;
-        if bootstrap {
-            info!(agent = %agent.id, group = %agent.group, "selected this agent as the first member of its group");
-        }
-
-        let peers = self.list_peers(&agent).await?;
-
-        Ok(DiscoverResponse {
-            bootstrap,
-            peers,
-            epoch,
-            signers: self
-                .key_ring
-                .public_keys()
-                .iter()
-                .map(|key| key.to_vec().into())
-                .collect(),
-            log_holders: to_strings(&log_holders),
-        })
-    }
-
-    /// Saves the name that `agent` reports, if it reports one.
-    async fn update_agent_name(&self, agent: &AgentRecord, name: &str) -> Result<(), Problem> {
-        if name.is_empty() {
-            return Ok(());
-        }
-
-        let name = parse_agent_name(name)?;
-        if name != agent.name {
-            info!(agent = %agent.id, old_name = %agent.name, %name, "agent renamed");
-            self.store.agents().rename(agent.id, &name).await?;
-        }
-        Ok(())
-    }
-
-    /// Returns the other unrevoked agents of the group whose address is known.
-    async fn list_peers(&self, agent: &AgentRecord) -> Result<Vec<Peer>, Problem> {
-        let agents = self.store.agents().list_in_group(agent.group).await?;
-        let peers = agents
-            .into_iter()
-            .filter(|other| other.id != agent.id && !other.is_revoked())
-            .filter_map(|other| {
-                Some(Peer {
-                    id: other.id.to_string(),
-                    address: other.peer_address?,
-                })
-            });
-        Ok(peers.collect())
     }
 
     /// Revokes the calling agent at its own request. A background task then removes it from its
@@ -467,17 +387,20 @@ impl EnrollmentService {
         client: &ClientInfo,
         instance: Option<AgentInstance>,
     ) -> Result<LeaveResponse, Problem> {
-        let (agent, _, access) = self.authenticate_agent(client, instance).await?;
+        let AuthenticatedAgent { agent, access, .. } =
+            self.authenticate_agent(client, instance).await?;
         // Uninstalling a copy must not revoke the original.
         if access != IdentityAccess::Holder {
             return Err(cloned_error(agent.id));
         }
+
         let entry = agent_entry(&agent, "agents.leave", "ok");
         self.store
             .audited(entry)
             .agents()
             .revoke(agent.id, now_s())
             .await?;
+
         self.registry
             .disconnect_agent(agent.group, agent.id, CloseReason::Revoked);
         info!(agent = %agent.id, group = %agent.group, name = %agent.name, "agent left its group and was revoked");
@@ -491,7 +414,7 @@ impl EnrollmentService {
         &self,
         client: &'c ClientInfo,
         instance: Option<AgentInstance>,
-    ) -> Result<(AgentRecord, &'c PeerIdentity, IdentityAccess), Problem> {
+    ) -> Result<AuthenticatedAgent<'c>, Problem> {
         let identity = client
             .identity
             .as_ref()
@@ -516,7 +439,11 @@ impl EnrollmentService {
         if access == IdentityAccess::Refused {
             return Err(cloned_error(agent.id));
         }
-        Ok((agent, identity, access))
+        Ok(AuthenticatedAgent {
+            agent,
+            identity,
+            access,
+        })
     }
 
     fn require_unrevoked(&self, agent: &AgentRecord) -> Result<(), Problem> {
@@ -524,10 +451,10 @@ impl EnrollmentService {
             return Err(swept_error(agent.id));
         }
         // The registry remembers revocations that a restored store has lost.
-        match agent.is_revoked() || self.registry.is_revoked(agent.id) {
-            true => Err(revoked_error(agent.id)),
-            false => Ok(()),
+        if agent.is_revoked() || self.registry.is_revoked(agent.id) {
+            return Err(revoked_error(agent.id));
         }
+        Ok(())
     }
 
     /// Records a request's result in the metrics and converts it to a response. Denying an agent
@@ -689,9 +616,12 @@ impl Enrollment for EnrollmentService {
         // Authenticating the agent also records which certificate it presented.
         let instance = agent_instance(&request);
         let result = match service.authenticate_agent(&client, instance).await {
-            Ok((_, _, IdentityAccess::Holder)) => Ok(ConfirmResponse {}),
+            Ok(AuthenticatedAgent {
+                access: IdentityAccess::Holder,
+                ..
+            }) => Ok(ConfirmResponse {}),
             // A copy learns from this that it must not leave the group.
-            Ok((agent, ..)) => Err(cloned_error(agent.id)),
+            Ok(AuthenticatedAgent { agent, .. }) => Err(cloned_error(agent.id)),
             Err(problem) => Err(problem),
         };
         service.record_and_respond("confirm", &client, result).await
@@ -751,100 +681,11 @@ fn agent_instance<T>(request: &Request<T>) -> Option<AgentInstance> {
         .ok()
 }
 
-fn cloned_error(agent: AgentId) -> Problem {
-    Problem::permission_denied("identity_cloned", cloned_identity_message(agent))
-}
-
-fn unknown_agent_error(agent: AgentId) -> Problem {
-    let message = format!("agent {agent} is not registered with this gateway");
-    Problem::permission_denied("unknown_agent", message)
-}
-
-fn identity_error(error: IdentityError) -> Problem {
-    Problem::new(Code::Unauthenticated, error.reason(), error.to_string())
-}
-
-fn token_error(error: TokenError) -> Problem {
-    let code = match error {
-        TokenError::Malformed | TokenError::ConflictingScope | TokenError::WrongAudience => {
-            Code::InvalidArgument
-        }
-        _ => Code::PermissionDenied,
-    };
-    Problem::new(code, error.reason(), error.to_string())
-}
-
-fn certificate_error(error: CaError) -> Problem {
-    match error {
-        CaError::RequestTooLarge | CaError::InvalidRequest { .. } | CaError::UnsupportedKeyType => {
-            Problem::new(Code::InvalidArgument, "csr_invalid", error.to_string())
-        }
-        other => {
-            tracing::error!(
-                error = error_chain(&other),
-                "failed to issue agent certificate"
-            );
-            let message =
-                "the gateway failed to issue a certificate; see the gateway log for details";
-            Problem::unavailable("signing_failed", message)
-        }
-    }
-}
-
-fn rejection_error(rejection: EnrollRejection) -> Problem {
-    let reason = match rejection {
-        EnrollRejection::UnknownToken => "token_unknown",
-        EnrollRejection::GroupDeleted => "group_deleted",
-        EnrollRejection::Revoked => "token_revoked",
-        EnrollRejection::Rotated => "token_rotated",
-        EnrollRejection::Expired => "token_expired",
-        EnrollRejection::Exhausted => "token_exhausted",
-        EnrollRejection::AgentRevoked => "revoked",
-        EnrollRejection::AgentCloned(_) => "identity_cloned",
-        EnrollRejection::TooManyPending(_) => "too_many_pending",
-    };
-    Problem::permission_denied(reason, rejection.to_string())
-}
-
-/// The error for an agent that awaits approval. Its code is `Unavailable`, which makes the agent
-/// retry.
-fn awaiting_approval_error(agent: AgentId, group: &GroupRecord) -> Problem {
-    let message = format!(
-        "an admin must approve agent {agent} before it can join group `{}`",
-        group.label()
-    );
-    Problem::unavailable(AWAITING_APPROVAL, message)
-}
-
-fn swept_error(agent: AgentId) -> Problem {
-    let message = format!("ephemeral agent {agent} was removed because it stayed offline");
-    Problem::permission_denied("swept", message)
-}
-
-fn revoked_error(agent: AgentId) -> Problem {
-    Problem::permission_denied("revoked", format!("agent {agent} has been revoked"))
-}
-
 fn parse_agent_name(name: &str) -> Result<Name, Problem> {
     if name.len() > MAX_NAME_BYTES {
         return Err(Problem::invalid("the agent name is too long"));
     }
     Ok(Name::slugify(name)?)
-}
-
-/// Checks that a peer address has the form `HOST:PORT`, since other agents will dial it.
-fn check_peer_address(address: &str) -> Result<(), Problem> {
-    if address.len() <= MAX_ADDRESS_BYTES
-        && address
-            .parse::<warren_core::net::destination::Target>()
-            .is_ok()
-    {
-        return Ok(());
-    }
-    let address = truncate_utf8(address, 80);
-    Err(Problem::invalid(format!(
-        "invalid peer address `{address}`: expected HOST:PORT"
-    )))
 }
 
 fn truncate_utf8(text: &str, max_bytes: usize) -> &str {

@@ -78,14 +78,35 @@ enum FetchKeysError {
 struct RuleIndex {
     stored: BTreeMap<GroupId, String>,
     local: Vec<(GroupId, ServiceAccountRule)>,
-    remote: BTreeMap<RemoteCluster, (Jwks, Vec<(GroupId, ServiceAccountRule)>)>,
+    remote: BTreeMap<RemoteCluster, ClusterRules>,
 }
 
-/// The issuer and keys of the cluster that the gateway runs in.
+/// The keys of a remote cluster, and the rules that name it.
+#[derive(Debug)]
+struct ClusterRules {
+    keys: Jwks,
+    rules: Vec<(GroupId, ServiceAccountRule)>,
+}
+
+/// The cluster that the gateway runs in.
 #[derive(Debug, Default)]
 struct LocalCluster {
-    signer: Option<(String, Jwks)>,
+    signer: Option<Signer>,
     attempted_at: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Signer {
+    issuer: String,
+    keys: Jwks,
+}
+
+/// Whether the gateway's own cluster has signed a token.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum LocalSignature {
+    Valid,
+    Invalid,
+    KeysUnavailable,
 }
 
 #[derive(Debug)]
@@ -118,11 +139,15 @@ impl RuleIndex {
                     continue;
                 };
 
-                let (_, rules) = index.remote.entry(cluster.clone()).or_insert_with(|| {
-                    let keys = parse_cluster_keys(&cluster.keys).unwrap_or_default();
-                    (keys, Vec::new())
-                });
-                rules.push((group, rule));
+                let entry = index
+                    .remote
+                    .entry(cluster.clone())
+                    .or_insert_with(|| ClusterRules {
+                        // A cluster whose keys cannot be parsed has none, so its tokens are rejected.
+                        keys: parse_cluster_keys(&cluster.keys).unwrap_or_default(),
+                        rules: Vec::new(),
+                    });
+                entry.rules.push((group, rule));
             }
         }
 
@@ -131,10 +156,14 @@ impl RuleIndex {
 }
 
 impl LocalCluster {
-    /// Returns whether the cluster signed `token`, or `None` if its keys are not known.
-    fn has_signed(&self, token: &ServiceAccountToken<'_>) -> Option<bool> {
-        let (issuer, keys) = self.signer.as_ref()?;
-        Some(token.is_signed_by(issuer, keys))
+    fn verify(&self, token: &ServiceAccountToken<'_>) -> LocalSignature {
+        match &self.signer {
+            None => LocalSignature::KeysUnavailable,
+            Some(signer) if token.is_signed_by(&signer.issuer, &signer.keys) => {
+                LocalSignature::Valid
+            }
+            Some(_) => LocalSignature::Invalid,
+        }
     }
 }
 
@@ -165,18 +194,18 @@ impl ServiceAccountVerifier {
     ) -> Result<(GroupId, ServiceAccountRule), Problem> {
         let index = self.load_rules().await?;
         let mut trusted: Vec<&(GroupId, ServiceAccountRule)> = Vec::new();
-        for (cluster, (keys, rules)) in &index.remote {
+        for (cluster, ClusterRules { keys, rules }) in &index.remote {
             if token.is_signed_by(&cluster.issuer, keys) {
                 trusted.extend(rules);
             }
         }
 
-        let is_local = if index.local.is_empty() {
-            Some(false)
+        let signature = if index.local.is_empty() {
+            LocalSignature::Invalid
         } else {
-            self.is_signed_locally(token).await
+            self.verify_locally(token).await
         };
-        if is_local == Some(true) {
+        if signature == LocalSignature::Valid {
             trusted.extend(&index.local);
         }
 
@@ -186,7 +215,8 @@ impl ServiceAccountVerifier {
         };
 
         self.audit(token, text, &rejection, from).await;
-        if is_local.is_none() && rejection == PodRejection::UnknownCluster {
+        if signature == LocalSignature::KeysUnavailable && rejection == PodRejection::UnknownCluster
+        {
             let message = "the gateway cannot verify ServiceAccount tokens now; see the gateway log for details";
             return Err(Problem::unavailable("cluster_keys_unavailable", message));
         }
@@ -203,6 +233,7 @@ impl ServiceAccountVerifier {
         if !changes.affects(Table::Groups) {
             return Ok(cached.clone());
         }
+
         let groups = changes.keys(Table::Groups);
         let mut stored = cached.stored.clone();
         groups.remove_from(&mut stored);
@@ -214,22 +245,21 @@ impl ServiceAccountVerifier {
         Ok(cached.clone())
     }
 
-    /// Returns whether the gateway's own cluster signed `token`, or `None` if its keys are
-    /// unavailable.
-    async fn is_signed_locally(&self, token: &ServiceAccountToken<'_>) -> Option<bool> {
+    /// Verifies `token` with the keys of the gateway's own cluster, which it fetches if necessary.
+    async fn verify_locally(&self, token: &ServiceAccountToken<'_>) -> LocalSignature {
         let Some(api) = self.api.clone() else {
-            return Some(false);
+            return LocalSignature::Invalid;
         };
 
         let mut local = self.local.clone().lock_owned().await;
-        let is_signed = local.has_signed(token);
-        let max_age = if is_signed == Some(true) {
+        let signature = local.verify(token);
+        let max_age = if signature == LocalSignature::Valid {
             KEYS_MAX_AGE
         } else {
             KEYS_MIN_AGE
         };
         if local.attempted_at.is_some_and(|at| at.elapsed() < max_age) {
-            return is_signed;
+            return signature;
         }
 
         // In its own task, so that a client cannot keep the keys stale by canceling its requests.
@@ -247,8 +277,10 @@ impl ServiceAccountVerifier {
             local
         });
 
-        let local = refresh.await.ok()?;
-        local.has_signed(token)
+        match refresh.await {
+            Ok(local) => local.verify(token),
+            Err(_) => LocalSignature::KeysUnavailable,
+        }
     }
 
     /// Audits each rejected token once an hour, within rate limits.
@@ -354,13 +386,14 @@ fn select_rule<'r>(
         });
     };
 
+    let (group, _) = accepted;
     token
         .check_lifetime(now)
         .map_err(|cause| PodRejection::Lifetime {
-            group: accepted.0,
+            group: *group,
             cause,
         })?;
-    if accepting.any(|(other, _)| *other != accepted.0) {
+    if accepting.any(|(other, _)| other != group) {
         Err(PodRejection::Ambiguous)
     } else {
         Ok(accepted)
@@ -370,15 +403,19 @@ fn select_rule<'r>(
 /// Fetches the cluster's issuer and keys (OpenID Connect Discovery 1.0, section 4). The keys come
 /// from the API server too, because the advertised `jwks_uri` may be unreachable from inside the
 /// cluster.
-async fn fetch_signer(api: &KubernetesApi) -> Result<(String, Jwks), FetchKeysError> {
+async fn fetch_signer(api: &KubernetesApi) -> Result<Signer, FetchKeysError> {
     #[derive(Deserialize)]
     struct Discovery {
         issuer: String,
     }
+
     let discovery: Discovery =
         serde_json::from_slice(&api.get("/.well-known/openid-configuration").await?)?;
     let keys: Value = serde_json::from_slice(&api.get("/openid/v1/jwks").await?)?;
-    Ok((discovery.issuer, Jwks::from_json(&keys)))
+    Ok(Signer {
+        issuer: discovery.issuer,
+        keys: Jwks::from_json(&keys),
+    })
 }
 
 impl PodRejection {

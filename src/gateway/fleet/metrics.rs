@@ -425,9 +425,19 @@ pub fn count_rejected_request(reason: &str) {
     counter!(REJECTED_TOTAL, "reason" => reason.to_owned()).increment(1);
 }
 
-/// Counts a request for a lease. `result` is `ok`, `refused` or `failed`.
-pub fn count_lease_request(result: &'static str) {
-    counter!(LEASE_REQUESTS_TOTAL, "result" => result).increment(1);
+/// A label of [`LEASE_REQUESTS_TOTAL`].
+#[derive(Debug, Clone, Copy, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
+pub enum LeaseResult {
+    Ok,
+    /// The request is at fault.
+    Refused,
+    /// The gateway or its store is at fault.
+    Failed,
+}
+
+pub fn count_lease_request(result: LeaseResult) {
+    counter!(LEASE_REQUESTS_TOTAL, "result" => result.into_str()).increment(1);
 }
 
 /// Counts a request that a tenant's quota has refused.
@@ -446,9 +456,16 @@ pub fn count_enrollment_request(method: &'static str, result: &str) {
         .increment(1);
 }
 
-/// Counts a step in the life of an epoch grant.
-pub fn count_epoch_grant(event: &'static str, reason: &'static str) {
-    counter!(EPOCH_GRANTS_TOTAL, "event" => event, "reason" => reason).increment(1);
+/// A step in the life of an epoch grant.
+#[derive(Debug, Clone, Copy, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
+pub enum GrantEvent {
+    Issued,
+    Started,
+}
+
+pub fn count_epoch_grant(event: GrantEvent, reason: &'static str) {
+    counter!(EPOCH_GRANTS_TOTAL, "event" => event.into_str(), "reason" => reason).increment(1);
 }
 
 pub(crate) fn count_identity_events(event: &'static str, count: u64) {
@@ -499,8 +516,19 @@ pub(crate) fn count_unconfirmed_change() {
     counter!(UNCONFIRMED_CHANGES_TOTAL).increment(1);
 }
 
-pub fn set_dedicated_ports(state: &'static str, count: usize) {
-    gauge!(DEDICATED_PORTS, "state" => state).set(count as f64);
+/// A label of [`DEDICATED_PORTS`].
+#[derive(Debug, Clone, Copy, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
+pub enum DedicatedPortState {
+    Leased,
+    Quarantined,
+    Free,
+    /// The lease is valid, but this gateway is not listening on its port.
+    Unavailable,
+}
+
+pub fn set_dedicated_ports(state: DedicatedPortState, count: usize) {
+    gauge!(DEDICATED_PORTS, "state" => state.into_str()).set(count as f64);
 }
 
 pub(crate) fn set_connected_peers(count: usize) {
@@ -513,22 +541,46 @@ pub fn set_certificate_expiry(name: &'static str, not_after: SystemTime) {
     gauge!(CERTIFICATE_EXPIRY, "certificate" => name).set(expires.as_secs_f64());
 }
 
-/// Records whether a version of the setup file was applied. `None` removes the series of an older
-/// version.
-pub fn set_setup_file_applied(document: &str, is_applied: Option<bool>) {
+/// Records whether this version of the setup file was applied.
+pub fn set_setup_file_applied(document: &str, is_applied: bool) {
+    setup_file_gauge(document).set(f64::from(u8::from(is_applied)));
+}
+
+/// Removes the series of an older version of the setup file.
+pub fn remove_setup_file_series(document: &str) {
+    setup_file_gauge(document).set(f64::NAN);
+}
+
+fn setup_file_gauge(document: &str) -> metrics::Gauge {
     let sha256 = hash_secret(document)
         .map(|byte| format!("{byte:02x}"))
         .concat();
-    let value = is_applied.map_or(f64::NAN, |is_applied| f64::from(u8::from(is_applied)));
-    gauge!(SETUP_FILE_APPLIED, "sha256" => sha256).set(value);
+    gauge!(SETUP_FILE_APPLIED, "sha256" => sha256)
 }
 
-/// Counts a config that was restored to `target`: `group` or `store`.
-pub fn count_config_restore(target: &'static str) {
-    counter!(CONFIG_RESTORES_TOTAL, "target" => target).increment(1);
+/// What had lost the config changes that were restored.
+#[derive(Debug, Clone, Copy, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
+pub enum RestoreTarget {
+    Group,
+    Store,
 }
 
-/// Counts a failed `operation` on a config: `load`, `save`, `fetch`, `install` or `confirm`.
-pub fn count_config_failure(operation: &'static str) {
-    counter!(CONFIG_FAILURES_TOTAL, "operation" => operation).increment(1);
+pub fn count_config_restore(target: RestoreTarget) {
+    counter!(CONFIG_RESTORES_TOTAL, "target" => target.into_str()).increment(1);
+}
+
+/// A label of [`CONFIG_FAILURES_TOTAL`].
+#[derive(Debug, Clone, Copy, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
+pub enum ConfigOperation {
+    Load,
+    Save,
+    Fetch,
+    Install,
+    Confirm,
+}
+
+pub fn count_config_failure(operation: ConfigOperation) {
+    counter!(CONFIG_FAILURES_TOTAL, "operation" => operation.into_str()).increment(1);
 }

@@ -42,6 +42,9 @@ use crate::{
 const MAX_STREAMS: usize = 32_768;
 /// Maximum number of streams that one agent may open. It needs one for each peer.
 const MAX_STREAMS_PER_AGENT: usize = 128;
+/// The `result` label of a request that was served. See [`RelayRejection::metric_label`] for the
+/// others.
+const RESULT_OK: &str = "ok";
 
 /// The relay for peer traffic. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -98,7 +101,8 @@ impl PeerRelay {
         // Export the series before the first stream, so that dashboards show zero instead of
         // nothing.
         gauge!(RELAY_STREAMS).increment(0.0);
-        counter!(RELAY_REQUESTS_TOTAL, "result" => "ok").increment(0);
+        counter!(RELAY_REQUESTS_TOTAL, "result" => RESULT_OK).increment(0);
+
         let tenant_limiter = KeyedLimiter::fair_share(MAX_STREAMS, 1);
         Self {
             registry,
@@ -204,6 +208,7 @@ impl PeerRelay {
         if self.registry.get_or_create_group(group).is_member(agent) {
             return Ok(true);
         }
+
         let found = self.store.view().find(|records| {
             let record = records.agent(group, agent);
             record.filter(AgentRecord::may_join_by_relay)
@@ -222,7 +227,7 @@ impl PeerRelay {
         };
         match connected {
             Ok((permit, stream)) => {
-                counter!(RELAY_REQUESTS_TOTAL, "result" => "ok").increment(1);
+                counter!(RELAY_REQUESTS_TOTAL, "result" => RESULT_OK).increment(1);
                 debug!(agent = %request.source, peer = %request.peer, "relay stream opened");
                 self.copy_until_idle(source, stream, permit).await;
             }
@@ -248,17 +253,20 @@ impl PeerRelay {
     ) -> Result<(StreamPermit, SessionStream), RelayRejection> {
         request.check(|agent| self.registry.is_revoked(agent))?;
         let permit = self.acquire_permit(&request)?;
+
         let open = OpenRequest {
             deadline: self.timeouts.open,
             ..peer_relay::stream(request.source.to_string())
         };
+
         // The TLS handshake starts without waiting for the peer's response. A failed open resets
         // the stream.
-        let opened = tunnel.handle.open_early(open).await;
-        Ok((
-            permit,
-            opened.map_err(|_| RelayRejection::PeerNotConnected)?.0,
-        ))
+        let (stream, _response) = tunnel
+            .handle
+            .open_early(open)
+            .await
+            .map_err(|_| RelayRejection::PeerNotConnected)?;
+        Ok((permit, stream))
     }
 
     async fn connect_through_gateways(
@@ -303,11 +311,16 @@ impl PeerRelay {
         let meter = peer.meter();
         // Only the peer's data counts, so that one agent cannot keep a stream open by itself.
         let idle = async {
-            let mut before = None;
-            while before.replace(meter.received()) != Some(meter.received()) {
+            let mut received = meter.received();
+            loop {
                 sleep(self.timeouts.idle_check_interval).await;
+                if meter.received() == received {
+                    break;
+                }
+                received = meter.received();
             }
         };
+
         tokio::select! {
             _ = relay(source, peer) => {}
             () = idle => debug!("closed an idle relay stream"),
@@ -315,21 +328,26 @@ impl PeerRelay {
     }
 
     fn acquire_permit(&self, request: &RelayRequest) -> Result<StreamPermit, RelayRejection> {
-        let agent = self
+        let agent_permit = self
             .agent_limiter
-            .try_acquire_up_to(request.source, MAX_STREAMS_PER_AGENT);
+            .try_acquire_up_to(request.source, MAX_STREAMS_PER_AGENT)
+            .map_err(|_| RelayRejection::Limit)?;
+
         let tenant = self.registry.directory().tenant(request.group);
         let limit = self
             .registry
             .quotas()
             .share_of(MAX_STREAMS, tenant, Quota::Tunnels);
-        let (Ok(_agent), Ok(_tenant)) =
-            (agent, self.tenant_limiter.try_acquire_up_to(tenant, limit))
-        else {
-            return Err(RelayRejection::Limit);
-        };
+        let tenant_permit = self
+            .tenant_limiter
+            .try_acquire_up_to(tenant, limit)
+            .map_err(|_| RelayRejection::Limit)?;
+
         gauge!(RELAY_STREAMS).increment(1.0);
-        Ok(StreamPermit { _tenant, _agent })
+        Ok(StreamPermit {
+            _tenant: tenant_permit,
+            _agent: agent_permit,
+        })
     }
 }
 

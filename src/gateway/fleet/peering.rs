@@ -64,8 +64,8 @@ pub struct PeerGateways {
 
 #[derive(Debug, Default)]
 struct PeerGatewaysInner {
-    /// The newest tunnel to each peer, with its sequence number.
-    tunnels: RwLock<BTreeMap<GatewayId, (u64, PeerGateway)>>,
+    /// The newest tunnel to each peer.
+    tunnels: RwLock<BTreeMap<GatewayId, NumberedTunnel>>,
     /// This gateway's own old processes, by generation.
     predecessors: RwLock<BTreeMap<u32, predecessors::Predecessor>>,
     /// The generations of those that have exited.
@@ -100,9 +100,17 @@ struct PeerGatewaysInner {
     fanouts: Mutex<WeakMap<Option<Tenant>, Semaphore>>,
     /// Shared with the store.
     store_state: watch::Sender<StoreState>,
-    /// Whether that has happened since the last decision on the store state.
+    /// Whether a peer, or this process's successor, has shown that it has the store since the last
+    /// decision on the store state.
     has_peer_shown_store: AtomicBool,
     timeouts: PeeringTimeouts,
+}
+
+#[derive(Debug)]
+struct NumberedTunnel {
+    /// Keeps the end of an older tunnel from removing its replacement.
+    number: u64,
+    peer: PeerGateway,
 }
 
 /// Maximum number of concurrent fan-out requests of one tenant. Each may fetch a long list from
@@ -177,7 +185,7 @@ impl PeerGateways {
         let tunnels = self.inner.tunnels.read();
         tunnels
             .values()
-            .map(|(_, peer)| peer)
+            .map(|newest| &newest.peer)
             .filter(|peer| {
                 let status = peer.tunnel.status();
                 let status = status.borrow();
@@ -260,9 +268,10 @@ impl PeerGateways {
         let number = self.inner.next_sequence.fetch_add(1, Relaxed) + 1;
         let peer = PeerGateway::new(gateway, tunnel, self.limits_for(gateway));
         let mut tunnels = self.inner.tunnels.write();
-        tunnels.insert(gateway, (number, peer));
+        tunnels.insert(gateway, NumberedTunnel { number, peer });
         metrics::set_connected_peers(tunnels.len());
         drop(tunnels);
+
         self.inner.throttle.lift_all();
         self.inner.connected.send_modify(|count| *count += 1);
         number
@@ -272,7 +281,7 @@ impl PeerGateways {
         let mut tunnels = self.inner.tunnels.write();
         if tunnels
             .get(&gateway)
-            .is_some_and(|(newest, _)| *newest == number)
+            .is_some_and(|newest| newest.number == number)
         {
             tunnels.remove(&gateway);
         }

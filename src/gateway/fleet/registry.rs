@@ -82,7 +82,9 @@ pub use outcomes::{ResourceCounters, ResourceOutcomes};
 pub use quotas::QuotaTable;
 pub use remote_agents::{PeerGroupReports, RemoteAgent, TargetReport, describe_local_agents};
 pub(crate) use report_budget::{ReportBudget, ReservedBytes};
-pub use routing::{AgentLease, ChosenAgent, ResourceAvailability, RouteRequest, RouteResult};
+pub use routing::{
+    AgentLease, ChosenAgent, InboundShapers, ResourceAvailability, RouteRequest, RouteResult,
+};
 pub use routing_table::{RoutedMember, RoutedResource, RoutingTable};
 pub use state_copies::{AgentObservation, GroupObservation, TunnelObservation};
 pub use tunnel::{AgentTunnel, TunnelAdmissionError};
@@ -476,7 +478,7 @@ impl Registry {
                 group
                     .tunnels()
                     .iter()
-                    .any(|tunnel| tunnel.liveness_and_draining().0 == Liveness::Alive)
+                    .any(|tunnel| tunnel.condition().liveness == Liveness::Alive)
             })
     }
 

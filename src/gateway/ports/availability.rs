@@ -10,6 +10,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     time::Instant,
 };
 
@@ -25,12 +26,25 @@ use warren_fleet::{
     metrics,
     registry::{GroupEntry, ResourceAvailability},
 };
+use warren_records::REASON_PORT_CLOSED;
 use warren_store::clock::now_ms;
 
 use super::{Ingress, ResourceKey};
 
 /// Number of ports checked between yields. One group may have a thousand.
 const PORTS_PER_YIELD: usize = 50;
+/// The caller's address in a record that stands for many callers.
+const NO_CALLER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+
+/// Whether a port accepts connections, and if not, why.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PortState {
+    Open,
+    /// The resource's config lets no caller use the port.
+    Closed,
+    /// No agent can serve the resource.
+    Unavailable,
+}
 
 pub(super) async fn run(ingress: &Ingress) {
     let mut changes = ingress.registry.watch_all();
@@ -146,8 +160,36 @@ impl GroupPortCheck {
         key: &ResourceKey,
         since: Instant,
     ) {
-        let availability = group.resource_availability(&key.resource);
-        let is_unavailable = match availability {
+        let is_unavailable = self.check_unavailable(ingress, group, key, since);
+        let state = port_state(ingress, group, key, is_unavailable);
+        let open = state == PortState::Open;
+        self.refusing += u32::from(!open);
+
+        let changed = ingress.listeners.lock().get(key).is_some_and(|entry| {
+            entry
+                .accepting
+                .send_if_modified(|was| std::mem::replace(was, open) != open)
+        });
+
+        // The kernel refuses these connections, so one record has to stand for all of them.
+        if changed && state == PortState::Unavailable && cfg!(target_os = "linux") {
+            let detail = "no agent can reach the target, so the resource's port started refusing connections; \
+                          those connections are not listed individually";
+            ingress
+                .sessions
+                .record_rejection(Some(key), NO_CALLER, REASON_PORT_CLOSED, detail);
+        }
+    }
+
+    /// Returns whether no agent can serve the resource, and records whether it is waiting for one.
+    fn check_unavailable(
+        &mut self,
+        ingress: &Ingress,
+        group: &GroupEntry,
+        key: &ResourceKey,
+        since: Instant,
+    ) -> bool {
+        match group.resource_availability(&key.resource) {
             ResourceAvailability::Available => false,
             // A peer gateway may have agents that reach the target.
             ResourceAvailability::Down { everywhere } => {
@@ -160,41 +202,39 @@ impl GroupPortCheck {
                 self.is_waiting |= is_standalone && !is_overdue;
                 is_standalone && is_overdue
             }
-        };
-
-        let view = group.view();
-        let resource = view
-            .as_ref()
-            .and_then(|view| view.resources.get(&key.resource));
-        let when_down = resource
-            .map(|known| known.resource.when_down)
-            .unwrap_or_default();
-        let listen = ingress.listeners.lock().get(key).map(|entry| entry.address);
-        let is_closed = resource.is_some_and(|known| {
-            known.resource.is_port_closed()
-                || listen.is_some_and(|listen| known.resource.needs_access_choice(listen.ip()))
-        });
-
-        // These callers get an error in their own protocol instead.
-        let reports_errors = resource.is_some_and(|known| known.resource.protocol().is_some());
-        let open =
-            !is_closed && (!is_unavailable || reports_errors || when_down == WhenDown::Accept);
-        self.refusing += u32::from(!open);
-
-        let changed = ingress.listeners.lock().get(key).is_some_and(|entry| {
-            entry
-                .accepting
-                .send_if_modified(|was| std::mem::replace(was, open) != open)
-        });
-
-        // The kernel refuses these connections, so one record has to stand for all of them.
-        if changed && !open && !is_closed && cfg!(target_os = "linux") {
-            let detail = "no agent can reach the target, so the resource's port started refusing connections; \
-                          those connections are not listed individually";
-            let nobody = ([0; 4], 0).into();
-            ingress
-                .sessions
-                .record_rejection(Some(key), nobody, "port_closed", detail);
         }
+    }
+}
+
+fn port_state(
+    ingress: &Ingress,
+    group: &GroupEntry,
+    key: &ResourceKey,
+    is_unavailable: bool,
+) -> PortState {
+    let view = group.view();
+    let known = view
+        .as_ref()
+        .and_then(|view| view.resources.get(&key.resource));
+    let resource = known.map(|known| &known.resource);
+
+    let listen = ingress.listeners.lock().get(key).map(|entry| entry.address);
+    let is_closed = resource.is_some_and(|resource| {
+        resource.is_port_closed()
+            || listen.is_some_and(|listen| resource.needs_access_choice(listen.ip()))
+    });
+    if is_closed {
+        return PortState::Closed;
+    }
+
+    // These callers get an error in their own protocol instead.
+    let reports_errors = resource.is_some_and(|resource| resource.protocol().is_some());
+    let when_down = resource
+        .map(|resource| resource.when_down)
+        .unwrap_or_default();
+    if is_unavailable && !reports_errors && when_down != WhenDown::Accept {
+        PortState::Unavailable
+    } else {
+        PortState::Open
     }
 }

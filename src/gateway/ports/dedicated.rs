@@ -240,7 +240,7 @@ fn bind_leased_ports(
         let address = SocketAddr::new(ingress.host, port);
         let reserved = ingress.reserved.lock().remove(&address);
         let bound = match reserved {
-            Some((_, listener)) => Ok(listener),
+            Some(reserved) => Ok(reserved.socket),
             None => ingress.bind_port(address),
         };
 
@@ -435,7 +435,7 @@ mod tests {
                 state.leased.is_empty(),
                 "the previous caller does not get the port back either"
             );
-            assert_eq!(state.allocator.counts()[1], ("quarantined", 1));
+            assert_eq!(state.allocator.counts().quarantined, 1);
             assert_eq!(state.unrecorded_loss, Some(5));
         }
     }

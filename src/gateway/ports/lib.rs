@@ -10,8 +10,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 use std::{
-    collections::BTreeMap,
-    io,
+    collections::{BTreeMap, btree_map::Entry},
     net::{IpAddr, SocketAddr},
     path::PathBuf,
     sync::Arc,
@@ -20,7 +19,6 @@ use std::{
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use thiserror::Error;
 use tokio::{
     net::TcpStream,
     sync::watch,
@@ -33,10 +31,7 @@ use warren_core::{
     config::{ListenAddress, Protocol, ResourceType},
     group::signed_config::SignedConfig,
     id::{GroupId, Name, Tenant},
-    limits::{
-        backoff::Backoff,
-        quota::{Quota, QuotaExceeded},
-    },
+    limits::{backoff::Backoff, quota::Quota},
 };
 use warren_fleet::{
     peering::PeerGateways,
@@ -50,14 +45,15 @@ use warren_net::{
     preauth_pool::Pool,
 };
 use warren_records::SessionLog;
-use warren_store::{RestoreDoubt, Store, StoreError, clock::now_s};
+use warren_store::{RestoreDoubt, Store, clock::now_s};
 
-use crate::{reserve_log::ReserveLog, timeouts::PortTimeouts};
+use crate::{port_allocator::PortLimit, reserve_log::ReserveLog, timeouts::PortTimeouts};
 
 pub mod accept;
 mod availability;
 pub mod bind;
 pub mod dedicated;
+mod ingress_error;
 mod lease_error;
 mod port_allocator;
 mod reservation;
@@ -68,104 +64,9 @@ pub mod testing;
 mod tests;
 mod timeouts;
 
+pub use ingress_error::IngressError;
 pub use lease_error::LeaseError;
 pub use reservation::{PortBinder, PortPolicy, PortRules, Reservation};
-
-/// Why a resource could not get a listen address.
-#[derive(Debug, Error)]
-pub enum IngressError {
-    #[error("invalid listen address `{text}`: expected IP:PORT, such as 127.0.0.1:5432")]
-    InvalidAddress { text: String },
-    #[error(
-        "{address} is already in use; choose another address, or use port 0 to pick a free port"
-    )]
-    InUse { address: SocketAddr },
-    #[error(
-        "{address} is already used by resource `{resource}` in this group; choose another address, or use \
-         port 0 to pick a free port"
-    )]
-    UsedByResource { address: SocketAddr, resource: Name },
-    #[error(
-        "port {port} is in the range {range}, which is reserved for dedicated ports; choose another port"
-    )]
-    InDedicatedRange { port: u16, range: PortRange },
-    #[error("{ip} is not a local address on the gateway host")]
-    NotLocal { ip: IpAddr },
-    #[error(
-        "{address} was recently used by another resource and is quarantined until {until}; choose another \
-         address, or ask a global admin to assign this one"
-    )]
-    Quarantined { address: SocketAddr, until: String },
-    #[error(
-        "{address} belonged to a resource whose clients send tokens, so it cannot be used for a TCP resource; choose \
-         another address, or ask a global admin to assign this one"
-    )]
-    CarriedTokens { address: SocketAddr },
-    #[error(
-        "changing the type of resource `{resource}` retires its address {address}, because its clients expect the old \
-         protocol there; choose another port, or use port 0 to pick a free port"
-    )]
-    TypeChanged { address: SocketAddr, resource: Name },
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    #[error(
-        "no free port in the range {low}-{high}; expand `ingress.ports` in the gateway's config file"
-    )]
-    NoFreePort { low: u16, high: u16 },
-    #[error(
-        "port quota reached: this group or its customer already holds {held} ports, including quarantined \
-         ports; either expand `ingress.ports` or ask a global admin to create the resource"
-    )]
-    ShareExceeded { held: usize },
-    #[error(transparent)]
-    QuotaExceeded(#[from] QuotaExceeded),
-    #[error(
-        "the store was restored, so ports come only from a reserve, which has none for this request; use port 0, \
-         or ask a global admin to name a port or to accept the restore"
-    )]
-    StoreRestored,
-    #[error(
-        "port {port} is kept for use after a restore of the store; name a lower one, or use port 0"
-    )]
-    InReserve { port: u16 },
-    #[error("failed to listen on {address}")]
-    Bind {
-        address: SocketAddr,
-        #[source]
-        source: io::Error,
-    },
-}
-
-impl IngressError {
-    /// Describes the error for a resource's status, without the advice for someone who is choosing
-    /// an address.
-    fn describe_for_status(&self) -> String {
-        match self {
-            Self::InUse { address } => format!("{address} is in use by another process"),
-            Self::Bind { address, source } => format!("failed to listen on {address}: {source}"),
-            _ => self.to_string(),
-        }
-    }
-
-    /// Returns a stable code for API clients.
-    pub const fn reason(&self) -> &'static str {
-        match self {
-            Self::InvalidAddress { .. } => "bad_address",
-            Self::InUse { .. }
-            | Self::UsedByResource { .. }
-            | Self::InDedicatedRange { .. }
-            | Self::InReserve { .. } => "address_in_use",
-            Self::Quarantined { .. } | Self::CarriedTokens { .. } | Self::TypeChanged { .. } => {
-                "address_quarantined"
-            }
-            Self::StoreRestored => "store_restored",
-            Self::Store(_) => "store_unavailable",
-            Self::NoFreePort { .. } | Self::ShareExceeded { .. } => "no_port_available",
-            Self::QuotaExceeded(_) => "quota_exceeded",
-            Self::Bind { .. } | Self::NotLocal { .. } => "listen_failed",
-        }
-    }
-}
 
 /// Serves the connections that arrive at the ports.
 pub trait PortHandler: std::fmt::Debug + Send + Sync {
@@ -198,7 +99,7 @@ pub struct Ingress {
     table: ListenerTable,
     listeners: Mutex<BTreeMap<ResourceKey, ResourceListener>>,
     /// The sockets of each [`Reservation`].
-    reserved: Mutex<BTreeMap<SocketAddr, (GroupId, Listener)>>,
+    reserved: Mutex<BTreeMap<SocketAddr, ReservedSocket>>,
     /// The `accepting` senders of stopped listeners, which close when their sockets have.
     closing: Mutex<Vec<watch::Sender<bool>>>,
     /// Why each resource's port could not be bound at the last attempt.
@@ -218,6 +119,13 @@ pub struct Ingress {
     /// Canceled to stop all accept loops.
     stop: CancellationToken,
     timeouts: PortTimeouts,
+}
+
+/// A socket that is bound for a config change of `group`, before that is committed.
+#[derive(Debug)]
+struct ReservedSocket {
+    group: GroupId,
+    socket: Listener,
 }
 
 #[derive(Debug)]
@@ -269,15 +177,14 @@ impl Ingress {
 
     /// Returns the resource's listen address, if it has one.
     pub fn address(&self, group: GroupId, resource: &Name) -> Option<SocketAddr> {
-        Some(
-            self.listeners
-                .lock()
-                .get(&ResourceKey {
-                    group,
-                    resource: resource.clone(),
-                })?
-                .address,
-        )
+        let key = ResourceKey {
+            group,
+            resource: resource.clone(),
+        };
+        self.listeners
+            .lock()
+            .get(&key)
+            .map(|listener| listener.address)
     }
 
     /// Returns what a listen address in a config means on this gateway.
@@ -314,9 +221,9 @@ impl Ingress {
         }
     }
 
-    fn port_quota(&self, tenant: Tenant, quota: Quota) -> port_allocator::PortQuota {
+    fn port_quota(&self, tenant: Tenant, quota: Quota) -> Option<PortLimit> {
         let limit = self.registry.quotas().pool_limit(tenant, quota)?;
-        Some(QuotaExceeded { quota, limit })
+        Some(PortLimit { quota, limit })
     }
 
     fn spawn_accept_loop(
@@ -500,13 +407,8 @@ impl Ingress {
 
     async fn wait_for_closing_sockets(&self) {
         let closing = self.closing.lock().clone();
-        drop(
-            timeout(
-                self.timeouts.close,
-                join_all(closing.iter().map(watch::Sender::closed)),
-            )
-            .await,
-        );
+        let closed = join_all(closing.iter().map(watch::Sender::closed));
+        let _ = timeout(self.timeouts.close, closed).await;
     }
 
     fn bind_port(&self, address: SocketAddr) -> Result<Listener, IngressError> {
@@ -524,7 +426,9 @@ impl Ingress {
         let Err(error) = self.bind_listener(&key) else {
             return;
         };
+
         warn!(resource = %key.resource, %address, error = &error as &dyn std::error::Error, "failed to bind resource listener, retrying");
+
         let mut backoff = Backoff::FAST;
         while self.bind_listener(&key).is_err() {
             sleep(backoff.next_delay(rand::random())).await;
@@ -539,15 +443,8 @@ impl Ingress {
             return Ok(());
         };
 
-        let reserved = self
-            .reserved
-            .lock()
-            .extract_if(listener.address..=listener.address, |_, (group, _)| {
-                *group == key.group
-            })
-            .next();
-        let socket = match reserved {
-            Some((_, (_, socket))) => socket,
+        let socket = match self.take_reserved(listener.address, key.group) {
+            Some(socket) => socket,
             None => self.bind_port(listener.address).inspect_err(|error| {
                 // During a hot restart, the other process may still have the address.
                 let status = self
@@ -564,5 +461,13 @@ impl Ingress {
         drop(listeners);
         self.clone().spawn_accept_loop(key.clone(), socket, stop);
         Ok(())
+    }
+
+    /// Takes the socket at `address`, if `group` has reserved it.
+    fn take_reserved(&self, address: SocketAddr, group: GroupId) -> Option<Listener> {
+        match self.reserved.lock().entry(address) {
+            Entry::Occupied(entry) if entry.get().group == group => Some(entry.remove().socket),
+            _ => None,
+        }
     }
 }

@@ -21,7 +21,11 @@ use std::{
     time::Duration,
 };
 
-use warren_core::{config::ResourceType, id::Tenant, limits::quota::QuotaExceeded};
+use warren_core::{
+    config::ResourceType,
+    id::Tenant,
+    limits::quota::{Quota, QuotaExceeded},
+};
 use warren_gateway_config::config::PortRange;
 use warren_store::{
     PortOwner, clock::format_timestamp, repository::dedicated_ports::MIN_REUSE_DELAY_S,
@@ -55,7 +59,7 @@ fn rotated(mut ports: Vec<u16>, random: u16) -> Vec<u16> {
 /// Which ports of the reserve the store cannot have lost.
 #[derive(Debug)]
 pub(super) struct SafeReserve {
-    /// See [`warren_store::RestoreDoubt::restores`].
+    /// At least 1. See [`warren_store::RestoreDoubt::restores`].
     pub(super) restores: u32,
     /// What this gateway remembers of the reserve, in case one backup was restored twice.
     pub(super) uses: ReserveUses,
@@ -91,14 +95,37 @@ pub(super) enum PortUse {
     Retired { owner: PortOwner, at_s: u64 },
 }
 
-/// A customer's quota on ports, as the error for exceeding it. A group without a customer has none.
-pub(super) type PortQuota = Option<QuotaExceeded>;
+/// A customer's quota on ports.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PortLimit {
+    pub(super) quota: Quota,
+    pub(super) limit: u64,
+}
+
+impl PortLimit {
+    /// Returns the error for exceeding the limit.
+    const fn exceeded(self) -> QuotaExceeded {
+        QuotaExceeded {
+            quota: self.quota,
+            limit: self.limit,
+        }
+    }
+}
+
+/// The number of ports in each state.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct PortCounts {
+    pub(super) leased: usize,
+    pub(super) quarantined: usize,
+    pub(super) free: usize,
+}
 
 /// A request for one dedicated port.
 #[derive(Debug)]
 pub(super) struct LeaseRequest {
     pub(super) owner: PortOwner,
-    pub(super) quota: PortQuota,
+    /// `None` for a group without a customer.
+    pub(super) quota: Option<PortLimit>,
     /// Whether other tenants need some of the free ports to be left.
     pub(super) has_neighbors: bool,
     /// The ports that requests on this gateway are about to claim.
@@ -180,7 +207,12 @@ impl PortAllocator {
 
     /// Returns whether the store is in doubt, and a customer has its share of the reserve after
     /// `pending` more ports.
-    fn has_reserve_share(&self, tenant: Tenant, quota: PortQuota, pending: usize) -> bool {
+    fn has_used_reserve_share(
+        &self,
+        tenant: Tenant,
+        quota: Option<PortLimit>,
+        pending: usize,
+    ) -> bool {
         let (Some(safe), Some(quota)) = (&self.doubt, quota) else {
             return false;
         };
@@ -228,21 +260,24 @@ impl PortAllocator {
         &self,
         owner: &PortOwner,
         address: SocketAddr,
-        quota: PortQuota,
+        quota: Option<PortLimit>,
     ) -> Result<(), IngressError> {
         let mut is_charged = false;
         for (previous, at_s) in self.overlapping(address) {
             if previous == owner {
                 is_charged |= self.is_quarantined(at_s);
+                continue;
+            }
 
-            // Clients of the previous resource send their tokens, which a plain TCP resource would pass on to its
-            // target.
-            } else if previous.tenant == owner.tenant
+            // Clients of the previous resource send their tokens, which a plain TCP resource would
+            // pass on to its target.
+            if previous.tenant == owner.tenant
                 && previous.resource_type != ResourceType::Tcp
                 && owner.resource_type == ResourceType::Tcp
             {
                 return Err(IngressError::CarriedTokens { address });
-            } else if self.is_quarantined(at_s) {
+            }
+            if self.is_quarantined(at_s) {
                 return Err(IngressError::Quarantined {
                     address,
                     until: format_timestamp(at_s + self.quarantine_s),
@@ -259,9 +294,9 @@ impl PortAllocator {
         if let Some(quota) = quota
             && held as u64 >= quota.limit
         {
-            return Err(quota.into());
+            return Err(quota.exceeded().into());
         }
-        if self.has_reserve_share(owner.tenant, quota, 0) {
+        if self.has_used_reserve_share(owner.tenant, quota, 0) {
             return Err(IngressError::StoreRestored);
         }
         if self.exceeds_share(held, 0) {
@@ -304,9 +339,9 @@ impl PortAllocator {
         if let Some(quota) = request.quota
             && (held + request.pending) as u64 >= quota.limit
         {
-            return Err(quota.into());
+            return Err(quota.exceeded().into());
         }
-        if self.has_reserve_share(request.owner.tenant, request.quota, request.pending) {
+        if self.has_used_reserve_share(request.owner.tenant, request.quota, request.pending) {
             return Err(LeaseError::StoreRestored);
         }
 
@@ -359,7 +394,7 @@ impl PortAllocator {
     }
 
     /// Returns whether the store is in doubt, or half of the range or of the quota is used.
-    fn is_scarce(&self, quota: PortQuota, held: usize) -> bool {
+    fn is_scarce(&self, quota: Option<PortLimit>, held: usize) -> bool {
         self.doubt.is_some()
             || self.free_count() * 2 <= self.range.size()
             || quota.is_some_and(|quota| held as u64 * 2 >= quota.limit)
@@ -376,19 +411,18 @@ impl PortAllocator {
         !request.reserved.contains(&port) && !skipped.contains(&port) && !self.may_be_lost(port)
     }
 
-    /// Returns the number of ports in each state, with the state's metric label.
-    pub(super) fn counts(&self) -> [(&'static str, usize); 3] {
+    pub(super) fn counts(&self) -> PortCounts {
         let leased = self
             .uses
             .values()
             .filter(|used| matches!(used, PortUse::Active(_)))
             .count();
         let free = self.free_count();
-        [
-            ("leased", leased),
-            ("quarantined", self.range.size() - free - leased),
-            ("free", free),
-        ]
+        PortCounts {
+            leased,
+            quarantined: self.range.size() - free - leased,
+            free,
+        }
     }
 
     fn count_held(&self, tenant: Tenant) -> usize {
@@ -471,7 +505,6 @@ mod tests {
     use warren_core::{
         config::LoginProtocol,
         id::{CustomerId, GroupId},
-        limits::quota::Quota,
     };
     use warren_store::QUARANTINE_S;
 
@@ -593,7 +626,7 @@ mod tests {
         let mut ports = allocator(2_000, &[], 0);
         ports.doubt = after_restores(1, []);
         let request = LeaseRequest {
-            quota: Some(QuotaExceeded {
+            quota: Some(PortLimit {
                 limit: 100,
                 ..QUOTA
             }),
@@ -705,7 +738,7 @@ mod tests {
         assert_eq!(taken, [80, 16, 4]);
     }
 
-    const QUOTA: QuotaExceeded = QuotaExceeded {
+    const QUOTA: PortLimit = PortLimit {
         quota: Quota::Ports,
         limit: 10,
     };
@@ -828,11 +861,11 @@ mod tests {
         ports.now_s += QUARANTINE_S;
         assert_eq!(
             ports.counts(),
-            [
-                ("leased", leased.len()),
-                ("quarantined", 0),
-                ("free", 40 - leased.len())
-            ]
+            PortCounts {
+                leased: leased.len(),
+                quarantined: 0,
+                free: 40 - leased.len()
+            }
         );
     }
 }

@@ -22,9 +22,12 @@ use warren_store::{
 };
 
 use super::{
-    Ingress, IngressError, ResourceKey, bind,
+    Ingress, IngressError, ReservedSocket, ResourceKey, bind,
     port_allocator::{PortAllocator, PortUse},
 };
+
+/// The port of a request for any free one, and of a resource that has none yet.
+const ANY_PORT: u16 = 0;
 
 /// Which ports a request may have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,15 +88,16 @@ impl PortPolicy {
 
     /// Whether the change succeeds even if the request for `address` does not.
     const fn is_optional(self, address: SocketAddr) -> bool {
-        address.port() == 0 && !self.is_required
+        address.port() == ANY_PORT && !self.is_required
     }
 
     /// Returns the rules for one address. They are lifted only for a port that the author has
     /// chosen or insists on, and nobody has chosen those of an old revision.
     const fn rules_for(self, address: SocketAddr) -> PortRules {
-        match self.is_rollback || self.is_optional(address) {
-            true => PortRules::Tenant,
-            false => self.rules,
+        if self.is_rollback || self.is_optional(address) {
+            PortRules::Tenant
+        } else {
+            self.rules
         }
     }
 }
@@ -111,7 +115,10 @@ impl Reservation {
         address: SocketAddr,
         socket: Listener,
     ) -> Self {
-        ingress.reserved.lock().insert(address, (group, socket));
+        ingress
+            .reserved
+            .lock()
+            .insert(address, ReservedSocket { group, socket });
         Self {
             ingress: ingress.clone(),
             address,
@@ -180,12 +187,7 @@ impl Ingress {
                     Arc::make_mut(new).listen.port = reservation.address.port();
                     reservations.push(reservation);
                 }
-                Err(
-                    error @ (IngressError::NoFreePort { .. }
-                    | IngressError::ShareExceeded { .. }
-                    | IngressError::QuotaExceeded(_)
-                    | IngressError::StoreRestored),
-                ) if is_optional => {
+                Err(error) if is_optional && is_shortage(&error) => {
                     self.report_missing_port(group, name, &error);
                     shortage = Some(error);
                 }
@@ -207,7 +209,7 @@ impl Ingress {
             self.reserved
                 .lock()
                 .iter()
-                .map(|(address, (group, _))| (*address, *group)),
+                .map(|(address, reserved)| (*address, reserved.group)),
         );
 
         // Read these second, so that an address that is retired meanwhile is in one of the lists.
@@ -283,7 +285,13 @@ impl Ingress {
                     released.insert(address);
                 }
                 Some(new) if new.listen == held => {}
-                Some(new) if new.listen == (ListenAddress { port: 0, ..held }) => {
+                Some(new)
+                    if new.listen
+                        == (ListenAddress {
+                            port: ANY_PORT,
+                            ..held
+                        }) =>
+                {
                     Arc::make_mut(new).listen = held
                 }
                 _ => {
@@ -310,6 +318,17 @@ impl Ingress {
     }
 }
 
+/// Returns whether `error` means that there is no port to be had, whatever the resource.
+const fn is_shortage(error: &IngressError) -> bool {
+    matches!(
+        error,
+        IngressError::NoFreePort { .. }
+            | IngressError::ShareExceeded { .. }
+            | IngressError::QuotaExceeded(_)
+            | IngressError::StoreRestored
+    )
+}
+
 /// Returns the resources that need an address other than the one that they hold.
 fn moved_resources<'a>(
     base: &SignedConfig,
@@ -322,9 +341,9 @@ fn moved_resources<'a>(
         _ => None,
     });
     let mut moved: Vec<_> = moved.collect();
-    moved.retain(|(_, new)| new.listen.port != 0 || !new.resource.is_port_closed());
+    moved.retain(|(_, new)| new.listen.port != ANY_PORT || !new.resource.is_port_closed());
     // A request for any free port must not get one that another resource names.
-    moved.sort_by_key(|(_, new)| new.listen.port == 0);
+    moved.sort_by_key(|(_, new)| new.listen.port == ANY_PORT);
     moved
 }
 
@@ -332,7 +351,7 @@ fn held_address(config: &SignedConfig, resource: &Name) -> Option<ListenAddress>
     config
         .resource(resource)
         .map(|known| known.listen)
-        .filter(|listen| listen.port != 0)
+        .filter(|listen| listen.port != ANY_PORT)
 }
 
 impl PortBinder {
@@ -348,14 +367,15 @@ impl PortBinder {
         rules: PortRules,
     ) -> Result<Reservation, IngressError> {
         // An administrator who names a port takes the risk, and can so repair a resource.
-        let is_named = requested.port() != 0;
+        let is_named = requested.port() != ANY_PORT;
         if is_named && rules == PortRules::Tenant {
             self.allocator.check_named(owner, requested)?;
         }
 
-        let socket = match requested.port() {
-            0 => self.bind_free_port(owner, requested.ip(), rules)?,
-            _ => self.bind_exact(owner, requested, rules)?,
+        let socket = if is_named {
+            self.bind_exact(owner, requested, rules)?
+        } else {
+            self.bind_free_port(owner, requested.ip(), rules)?
         };
         let address = bind::local_address(&socket)?;
         self.allocator.set(address, PortUse::Active(owner.tenant));
@@ -416,12 +436,7 @@ impl PortBinder {
             return Ok(socket);
         }
 
-        self.free.entry(host).or_insert_with(|| {
-            self.allocator
-                .candidate_ports(host, rand::random())
-                .into_iter()
-        });
-        while let Some(port) = self.free.get_mut(&host).and_then(Iterator::next) {
+        while let Some(port) = self.next_candidate(host) {
             if self.allocator.may_be_lost(port) {
                 continue;
             }
@@ -442,5 +457,15 @@ impl PortBinder {
         }
         let PortRange { low, high } = self.ingress.range;
         Err(IngressError::NoFreePort { low, high })
+    }
+
+    /// Returns the next port on `host` that has not been tried yet.
+    fn next_candidate(&mut self, host: IpAddr) -> Option<u16> {
+        let untried = self.free.entry(host).or_insert_with(|| {
+            self.allocator
+                .candidate_ports(host, rand::random())
+                .into_iter()
+        });
+        untried.next()
     }
 }

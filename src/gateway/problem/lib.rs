@@ -31,6 +31,12 @@ const MAX_MESSAGE_BYTES: usize = 4_096;
 pub const NO_AGENT_AVAILABLE: &str = "no_agent_available";
 /// Reason code for a request whose idempotency key another attempt has claimed.
 pub const IDEMPOTENCY_KEY_IN_USE: &str = "idempotency_key_in_use";
+/// Reason code for a change that was based on an outdated revision.
+pub const REVISION_CONFLICT: &str = "revision_conflict";
+/// Reason code for a request that exceeds a rate limit.
+pub const RATE_LIMITED: &str = "rate_limited";
+/// Reason code for a change that the store's database rejects because it is read-only.
+pub const STORE_READ_ONLY: &str = "store_read_only";
 /// The reason code of a dry run that has found nothing wrong.
 pub const DRY_RUN: &str = "dry_run";
 /// Reason code for a range of ports that is used up.
@@ -110,6 +116,11 @@ impl Problem {
             reason: reason.into(),
             ..self
         }
+    }
+
+    /// Returns whether this is an error of the store. All of their reason codes start with `store_`.
+    pub fn is_store_failure(&self) -> bool {
+        self.reason.starts_with("store_")
     }
 
     /// Marks an error that occurred when the change, or a part of it, may already have been made.
@@ -209,7 +220,7 @@ impl From<StoreError> for Problem {
                 sampled!(error, error = error_chain(&failed), "store is read-only");
                 let message = "the gateway's database is read-only or its disk is full; free disk space or \
                                make the database writable, then try again (sessions are not affected)";
-                Self::unavailable("store_read_only", message)
+                Self::unavailable(STORE_READ_ONLY, message)
             }
             failed @ StoreError::Unavailable { .. } => {
                 sampled!(error, error = error_chain(&failed), "store unavailable");
@@ -283,9 +294,7 @@ impl From<LeaseError> for Problem {
             LeaseError::Exhausted { .. } => (Code::ResourceExhausted, NO_PORT_AVAILABLE),
             LeaseError::QuotaExceeded(error) => return error.into(),
             LeaseError::ShareExceeded { .. } => (Code::ResourceExhausted, QUOTA_EXCEEDED),
-            LeaseError::Contended | LeaseError::CallerChanged => {
-                (Code::Aborted, "revision_conflict")
-            }
+            LeaseError::Contended | LeaseError::CallerChanged => (Code::Aborted, REVISION_CONFLICT),
             LeaseError::StoreRestored => (Code::Unavailable, "store_restored"),
             LeaseError::Bind(_) => (Code::Unavailable, "listen_failed"),
         };

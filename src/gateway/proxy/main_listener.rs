@@ -23,10 +23,7 @@ use std::{
 use axum::{
     Router,
     body::Body,
-    http::{
-        Method, Request, Response, StatusCode, Version,
-        header::{HOST, ORIGIN},
-    },
+    http::{Method, Request, Response, StatusCode, Version, header::HOST},
     response::IntoResponse,
 };
 use http_body_util::Limited;
@@ -39,40 +36,29 @@ use parking_lot::Mutex;
 use rustls::{ServerConfig, pki_types::CertificateDer, server::ClientHello};
 use tokio::{
     net::TcpStream,
-    sync::Semaphore,
     time::{sleep, timeout},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::Code;
 use tower::ServiceExt;
 use tracing::{debug, trace};
-use warren_core::{config::LoginProtocol, id::Tenant, limits::quota::Quota};
+use warren_core::config::LoginProtocol;
 use warren_fleet::{
     client::{
         address::{HEADER_TIMEOUT, peek_first_byte, read_client_address, request_address},
-        error_response::text_response,
         info::{ClientInfo, REASON_HEADER},
     },
     metrics::count_rejected_request,
-    registry::Registry,
     tunnels::AgentTunnels,
 };
 use warren_identity::{GatewayIdentity, PeerIdentity, tls::failure_reason};
 use warren_net::{
-    descriptors,
-    keyed_limiter::{KeyedLimiter, LimitReached, Permit},
-    listen::is_disconnect,
-    listener::Listener,
-    preauth_pool::Ticket,
-    sampled,
-    tls::TlsStream,
+    descriptors, listen::is_disconnect, listener::Listener, preauth_pool::Ticket, tls::TlsStream,
 };
 use warren_ports::accept;
-use warren_protocols::http::BrowserRefusal;
 use warren_tunnel::{
-    accept_websocket::{self, PendingUpgrade, upgrade},
+    accept_websocket::{self, PendingUpgrade},
     dial::websocket_transport,
-    websocket::WebSocketSide,
 };
 
 use crate::{
@@ -81,7 +67,13 @@ use crate::{
     timeouts::MainPortTimeouts,
 };
 
+mod connection_limits;
 mod tunnel_routing;
+mod websocket;
+
+use connection_limits::{
+    ConnectionPermits, DisconnectReason, enforce_connection_limits, wait_for_eviction,
+};
 
 /// The ALPN protocols of the main port.
 pub const ALPN: &[&str] = &["h2", "http/1.1"];
@@ -321,13 +313,8 @@ impl MainListener {
         })
     }
 
-    async fn serve_http(
-        self: Arc<Self>,
-        stream: TlsStream,
-        client: Arc<MainPortClient>,
-        ticket: Ticket,
-    ) {
-        let is_h2 = stream.alpn_protocol() == Some(b"h2");
+    /// Returns the builder for the HTTP version that `stream` has negotiated.
+    fn http_builder(&self, stream: &TlsStream) -> auto::Builder<TokioExecutor> {
         let mut builder = auto::Builder::new(TokioExecutor::new());
         builder
             .http1()
@@ -341,12 +328,21 @@ impl MainListener {
             .keep_alive_timeout(self.timeouts.request_header)
             .max_header_list_size(MAX_HEADER_BYTES as u32)
             .max_concurrent_streams(MAX_CONCURRENT_STREAMS);
-        let builder = if is_h2 {
+
+        if stream.alpn_protocol() == Some(b"h2") {
             builder.http2_only()
         } else {
             builder.http1_only()
-        };
+        }
+    }
 
+    async fn serve_http(
+        self: Arc<Self>,
+        stream: TlsStream,
+        client: Arc<MainPortClient>,
+        ticket: Ticket,
+    ) {
+        let builder = self.http_builder(&stream);
         let server = self.clone();
         let service_client = client.clone();
         let service = service_fn(move |request| {
@@ -446,10 +442,12 @@ impl MainListener {
             ..client.info.clone()
         };
 
-        let path = request.uri().path();
-        let is_caller = request.method() == Method::CONNECT
-            || (path == accept_websocket::PATH
-                && Callers::has_authorization_header(request.headers()));
+        let route = RequestRoute::of(&request, client);
+        let is_caller = match route {
+            RequestRoute::Connect => true,
+            RequestRoute::Tunnel => Callers::has_authorization_header(request.headers()),
+            _ => false,
+        };
         if is_caller && client.is_in_reserve {
             record_rejection("out_of_descriptors", client);
             let text = "the gateway is out of file descriptors\n";
@@ -461,21 +459,32 @@ impl MainListener {
                 .into_response();
         }
 
-        let kind = match request.method() {
-            &Method::CONNECT => Some(CallerRequestKind::Connect),
-            _ if path == ENDPOINTS_PATH => Some(CallerRequestKind::Endpoints),
-            _ => None,
-        };
-        if let Some(kind) = kind {
-            return self.callers.handle_request(&mut request, &info, kind).await;
+        match route {
+            RequestRoute::Connect => {
+                self.callers
+                    .handle_request(&mut request, &info, CallerRequestKind::Connect)
+                    .await
+            }
+            RequestRoute::Endpoints => {
+                self.callers
+                    .handle_request(&mut request, &info, CallerRequestKind::Endpoints)
+                    .await
+            }
+            RequestRoute::Tunnel => Box::pin(self.route_tunnel(&mut request, client, info)).await,
+            RequestRoute::WebSocketTransport => {
+                self.accept_websocket(&mut request, client, address)
+            }
+            RequestRoute::Api => self.serve_api(request, client, info).await,
         }
-        if request.uri().path() == accept_websocket::PATH {
-            return Box::pin(self.route_tunnel(&mut request, client, info)).await;
-        }
-        if request.uri().path() == websocket_transport::PATH && !client.is_in_websocket {
-            return self.accept_websocket(&mut request, client, address);
-        }
+    }
 
+    /// Serves a request for enrollment, the admin API or the console.
+    async fn serve_api(
+        &self,
+        mut request: Request<Incoming>,
+        client: &MainPortClient,
+        info: ClientInfo,
+    ) -> Response<Body> {
         if let Some(response) = self.reject_misdirected(&request) {
             record_rejection("unknown_path", client);
             return response;
@@ -483,12 +492,8 @@ impl MainListener {
 
         request.extensions_mut().insert(info);
         let request = request.map(|body| Body::new(Limited::new(body, MAX_REQUEST_BYTES)));
-        match timeout(
-            self.timeouts.api_response,
-            self.router.clone().oneshot(request),
-        )
-        .await
-        {
+        let response = self.router.clone().oneshot(request);
+        match timeout(self.timeouts.api_response, response).await {
             Ok(Ok(response)) => {
                 if is_size_rejection(&response) {
                     record_rejection("request_too_large", client);
@@ -497,6 +502,34 @@ impl MainListener {
             }
             Ok(Err(never)) => match never {},
             Err(_) => plain_response(StatusCode::GATEWAY_TIMEOUT, "request timed out\n"),
+        }
+    }
+}
+
+/// What a request to the main port asks for.
+#[derive(Debug, Clone, Copy)]
+enum RequestRoute {
+    /// A caller's session through the HTTP proxy.
+    Connect,
+    /// The list of a caller's resources.
+    Endpoints,
+    Tunnel,
+    /// A TLS connection inside a WebSocket.
+    WebSocketTransport,
+    Api,
+}
+
+impl RequestRoute {
+    fn of(request: &Request<Incoming>, client: &MainPortClient) -> Self {
+        if request.method() == Method::CONNECT {
+            return Self::Connect;
+        }
+
+        match request.uri().path() {
+            ENDPOINTS_PATH => Self::Endpoints,
+            accept_websocket::PATH => Self::Tunnel,
+            websocket_transport::PATH if !client.is_in_websocket => Self::WebSocketTransport,
+            _ => Self::Api,
         }
     }
 }
@@ -547,191 +580,9 @@ fn is_size_rejection(response: &Response<Body>) -> bool {
     status == Some(Code::OutOfRange) && !response.headers().contains_key(REASON_HEADER)
 }
 
-/// Enforces the deadlines and limits of one connection.
-///
-/// Resolves when the gateway must close the connection. Once the client authenticates, exchanges
-/// its ticket for one of `connection_permits`.
-async fn enforce_connection_limits(
-    ticket: &mut Option<Ticket>,
-    connection_permits: &ConnectionPermits,
-    client: &MainPortClient,
-    timeouts: MainPortTimeouts,
-) -> DisconnectReason {
-    let deadline = async {
-        sleep(timeouts.request_header).await;
-        if !client.has_sent_request.load(Relaxed) {
-            return DisconnectReason::NoRequest;
-        }
-        sleep(timeouts.authentication - timeouts.request_header).await;
-        DisconnectReason::AuthenticationTimeout
-    };
-
-    let tenant = tokio::select! {
-        biased;
-        tenant = client.info.auth_state.wait_until_authenticated() => tenant,
-        () = wait_for_eviction(ticket) => return DisconnectReason::Evicted,
-        reason = deadline => return reason,
-    };
-
-    let share = tenant
-        .map(|tenant| connection_permits.try_acquire_share(tenant))
-        .transpose();
-    let Ok(_share) = share else {
-        return DisconnectReason::ConnectionLimit;
-    };
-    let Ok(_permit) = connection_permits.all.try_acquire() else {
-        return DisconnectReason::ConnectionLimit;
-    };
-
-    *ticket = None;
-    std::future::pending().await
-}
-
-async fn wait_for_eviction(ticket: &mut Option<Ticket>) {
-    match ticket {
-        Some(ticket) => ticket.evicted().await,
-        None => std::future::pending().await,
-    }
-}
-
-/// Limits the authenticated connections. One tenant can have at most half of them, and a customer
-/// the share that it has of the sessions.
-#[derive(Debug)]
-struct ConnectionPermits {
-    all: Semaphore,
-    by_tenant: KeyedLimiter<Tenant>,
-    registry: Registry,
-}
-
-impl ConnectionPermits {
-    fn new(limit: usize, registry: Registry) -> Self {
-        Self {
-            all: Semaphore::new(limit),
-            by_tenant: KeyedLimiter::fair_share(limit, 1),
-            registry,
-        }
-    }
-
-    fn try_acquire_share(&self, tenant: Tenant) -> Result<Permit<Tenant>, LimitReached> {
-        let capacity = self.by_tenant.capacity();
-        let limit = self
-            .registry
-            .quotas()
-            .share_of(capacity, tenant, Quota::Sessions);
-        self.by_tenant.try_acquire_up_to(tenant, limit)
-    }
-}
-
-/// Why the gateway closes a connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum DisconnectReason {
-    /// The client sent no request in time.
-    NoRequest,
-    Evicted,
-    /// The client did not authenticate in time.
-    AuthenticationTimeout,
-    /// There are too many authenticated connections.
-    ConnectionLimit,
-}
-
-impl DisconnectReason {
-    fn metric_label(self) -> &'static str {
-        match self {
-            Self::NoRequest => "request_timeout",
-            Self::Evicted | Self::AuthenticationTimeout => "unauthenticated",
-            Self::ConnectionLimit => "connection_limit",
-        }
-    }
-}
-
-/// Accepts a TLS connection inside a WebSocket, from a client behind a load balancer that
-/// terminates TLS.
-///
-/// The outer connection grants nothing. The inner one starts unauthenticated, with the same
-/// deadlines and limits as a new TCP connection from the client's address.
-impl MainListener {
-    /// Answers the upgrade request that `client` has sent on behalf of `from`.
-    fn accept_websocket(
-        &self,
-        request: &mut Request<Incoming>,
-        client: &MainPortClient,
-        from: SocketAddr,
-    ) -> Response<Body> {
-        // A web page could otherwise send any request to a private gateway from its visitor's
-        // address.
-        if request.headers().contains_key(ORIGIN) {
-            let refusal = BrowserRefusal::CrossOrigin;
-            count_rejected_request(refusal.reason());
-            return text_response(
-                refusal.status(),
-                refusal.reason(),
-                "web pages cannot use this endpoint",
-            );
-        }
-
-        if !self.limits.allows_websocket_transport {
-            let text =
-                "the WebSocket transport is disabled; enable `websocket_transport` on the gateway";
-            return refuse_websocket(from, StatusCode::NOT_FOUND, "websocket_disabled", text);
-        }
-
-        match upgrade(request) {
-            Ok((response, pending)) => {
-                *client.accepted_websocket.lock() = Some((pending, from));
-                response
-            }
-            Err(error) => {
-                let text =
-                    format!("{error}; check that the load balancer forwards WebSocket upgrades");
-                refuse_websocket(from, StatusCode::BAD_REQUEST, "invalid_upgrade", &text)
-            }
-        }
-    }
-
-    /// Serves the connection inside an accepted WebSocket.
-    async fn serve_websocket(
-        self: Arc<Self>,
-        pending: PendingUpgrade,
-        from: SocketAddr,
-        is_in_reserve: bool,
-    ) {
-        let mut ticket = self.callers.admit_unauthenticated(from);
-        let handshake = Box::pin(async {
-            let outer = pending
-                .into_stream::<TlsStream>()
-                .await
-                .map_err(|error| io::Error::new(io::ErrorKind::ConnectionAborted, error))?;
-            let transport =
-                websocket_transport::open(outer.stream, &outer.read_buf, WebSocketSide::Server)?;
-            TlsStream::accept(self.tls.clone(), transport).await
-        });
-        let Some(stream) = self.limit_handshake(handshake, from, &mut ticket).await else {
-            return;
-        };
-
-        let client = MainPortClient {
-            is_in_websocket: true,
-            is_in_reserve,
-            ..MainPortClient::new(stream.peer_certificates(), from)
-        };
-        self.serve_http(stream, Arc::new(client), ticket).await;
-    }
-}
-
-/// Counts and logs a refused request for the WebSocket transport, and returns its response.
-fn refuse_websocket(
-    from: SocketAddr,
-    status: StatusCode,
-    reason: &'static str,
-    text: &str,
-) -> Response<Body> {
-    count_rejected_request(reason);
-    sampled!(warn, remote_addr = %from, error = text, "WebSocket transport refused");
-    text_response(status, reason, text)
-}
-
 #[cfg(test)]
 mod tests {
+    use warren_fleet::registry::Registry;
     use warren_net::preauth_pool::Pool;
 
     use super::*;

@@ -102,6 +102,13 @@ pub struct SessionListPosition {
     pub closed_ms: u64,
 }
 
+impl SessionListPosition {
+    /// Returns whether the session at this position had ended when it was listed.
+    pub(crate) const fn is_at_ended_session(self) -> bool {
+        self.closed_ms > 0
+    }
+}
+
 /// Matches a caller by name, by IP address, or by IP address and port.
 #[derive(Debug, Clone)]
 pub struct CallerFilter {

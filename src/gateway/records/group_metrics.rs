@@ -65,6 +65,23 @@ const SUMMARY_LABELS: [&str; 13] = [
 /// escaping, and any other value must have gone through [`escape`].
 type Labels<'a> = [(&'a str, &'a str)];
 
+/// Which labels of a series are written.
+#[derive(Debug, Clone, Copy)]
+enum LabelSet {
+    All,
+    /// Only the [`SUMMARY_LABELS`].
+    Summary,
+}
+
+impl LabelSet {
+    fn includes(self, name: &str) -> bool {
+        match self {
+            Self::All => true,
+            Self::Summary => SUMMARY_LABELS.contains(&name),
+        }
+    }
+}
+
 /// The source of a gateway's group metrics. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct GroupMetrics {
@@ -120,10 +137,10 @@ impl GroupMetrics {
             self.add_group(&mut scrape, group, open.get(&group).copied());
         }
         if let Some(totals) = shared.and_then(|counters| counters.scrape(true, now)) {
-            scrape.add_session_totals("", &totals);
-            scrape.add_open_sessions("", OpenSessions::default());
+            scrape.add_session_totals(None, &totals);
+            scrape.add_open_sessions(None, OpenSessions::default());
             for open in open.into_values() {
-                scrape.add_open_sessions("", open);
+                scrape.add_open_sessions(None, open);
             }
         }
         scrape.into_text()
@@ -145,8 +162,8 @@ impl GroupMetrics {
         if scrape.has_group_labels
             && let Some(totals) = entry.session_counters.scrape(open.is_some(), scrape.now)
         {
-            scrape.add_session_totals(&observed.label, &totals);
-            scrape.add_open_sessions(&observed.label, open.unwrap_or_default());
+            scrape.add_session_totals(Some(&*observed.label), &totals);
+            scrape.add_open_sessions(Some(&*observed.label), open.unwrap_or_default());
             is_idle = false;
         }
 
@@ -196,7 +213,7 @@ impl Routing<'_> {
     /// Returns the labels that identify the group or one of its resources, and the `chosen` ones.
     fn labels<'a>(
         &'a self,
-        resource: &'a str,
+        resource: Option<&'a Name>,
         chosen: &'a ChosenLabels,
     ) -> Vec<(&'a str, &'a str)> {
         let customer = self
@@ -206,7 +223,7 @@ impl Routing<'_> {
         let mut labels = vec![
             ("customer", customer),
             ("group", self.group),
-            ("resource", resource),
+            ("resource", resource.map_or("", Name::as_str)),
         ];
         labels.extend(
             chosen
@@ -273,7 +290,7 @@ impl Scrape<'_> {
         evaluation: &HealthEvaluation,
     ) {
         let group = ("group", routing.group);
-        let mut labels = routing.labels("", &routing.chosen);
+        let mut labels = routing.labels(None, &routing.chosen);
         let is_set_up = !matches!(evaluation.site, StateReason::NoAgentsServingYet { .. });
         if is_set_up && evaluation.site.severity() > Severity::Info {
             labels.push(("site", evaluation.site.state().into_str()));
@@ -308,7 +325,7 @@ impl Scrape<'_> {
             .unwrap_or_default();
 
         let chosen = routing.chosen_for(name);
-        let mut labels = routing.labels(name.as_str(), &chosen);
+        let mut labels = routing.labels(Some(name), &chosen);
         labels.push(("target", &target));
         self.add_state(RESOURCE_STATE, labels, status.reason);
     }
@@ -325,25 +342,24 @@ impl Scrape<'_> {
             ("failed", counters.failed),
             ("abandoned", counters.abandoned),
         ] {
-            let mut labels = routing.labels(name.as_str(), &chosen);
+            let mut labels = routing.labels(Some(name), &chosen);
             labels.push(("outcome", outcome));
-            self.add_sample(RESOURCE_SESSIONS_TOTAL, "", &labels, count as f64);
+            self.add_counter(RESOURCE_SESSIONS_TOTAL, &labels, count as f64);
         }
 
         let group = ("group", routing.group);
         let resource = ("resource", name.as_str());
         for &class in ResponseClass::VARIANTS {
             let labels = [group, resource, ("class", class.into_str())];
-            self.add_sample(
+            self.add_counter(
                 RESOURCE_RESPONSES_TOTAL,
-                "",
                 &labels,
                 counters.responses(class) as f64,
             );
         }
         for (&reason, &count) in &counters.rejected {
             let labels = [group, resource, ("reason", reason)];
-            self.add_sample(RESOURCE_REJECTED_TOTAL, "", &labels, count as f64);
+            self.add_counter(RESOURCE_REJECTED_TOTAL, &labels, count as f64);
         }
     }
 
@@ -372,16 +388,11 @@ impl Scrape<'_> {
             .iter()
             .filter_map(|(id, name)| Some((id, name, evaluation.members.get(id)?)));
         for (id, name, member) in enrolled.take(MAX_AGENT_SERIES) {
-            let role = match &observed.view {
-                Some(view) if view.leader == Some(*id) => Some("leader"),
-                Some(view) => view
-                    .members
-                    .get(id)
-                    .and_then(|member| member.role)
-                    .map(|role| role.into_str()),
-                None => None,
-            };
-            let is_spare = role == Some(MembershipRole::Learner.into_str())
+            let view = observed.view.as_ref();
+            let is_leader = view.is_some_and(|view| view.leader == Some(*id));
+            let role = view.and_then(|view| view.members.get(id)?.role);
+            let is_spare = !is_leader
+                && role == Some(MembershipRole::Learner)
                 && member.status == MemberStatus::Active
                 && member.conditions.severity() <= Some(Severity::Info);
             // At most five agents vote, so an idle group's series do not grow with its size.
@@ -391,44 +402,51 @@ impl Scrape<'_> {
 
             let sessions = evaluation.usage.get(id).map_or(0, |usage| usage.sessions);
             let id = id.to_string();
-            let labels = [
-                ("group", group),
-                ("agent", name.as_str()),
-                ("id", &id),
-                ("status", member.status.into_str()),
-                ("role", role.unwrap_or("none")),
-            ];
-            let agent = &labels[..3];
+            let agent = [("group", group), ("agent", name.as_str()), ("id", &id)];
+            let role = if is_leader {
+                "leader"
+            } else {
+                role.map_or("none", |role| role.into_str())
+            };
+            let status = [("status", member.status.into_str()), ("role", role)];
+            self.add_gauge(
+                AGENT_STATUS,
+                &[agent.as_slice(), status.as_slice()].concat(),
+                1.0,
+            );
 
-            self.add_gauge(AGENT_STATUS, &labels, 1.0);
             for condition in member.conditions.iter() {
                 // Only an agent's peers can say why it is offline.
                 if condition.kind == ConditionKind::NoTunnel && evaluation.online_agents == 0 {
-                    self.add_condition(AGENT_CONDITION, agent, condition.kind, "");
+                    self.add_condition(AGENT_CONDITION, &agent, condition.kind, "");
                 } else {
-                    self.add_condition(AGENT_CONDITION, agent, condition.kind, &condition.detail);
+                    self.add_condition(AGENT_CONDITION, &agent, condition.kind, &condition.detail);
                 }
             }
             if !is_idle {
-                self.add_gauge(AGENT_SESSIONS, agent, sessions.into());
+                self.add_gauge(AGENT_SESSIONS, &agent, sessions.into());
             }
         }
     }
 
-    fn add_open_sessions(&mut self, group: &str, open: OpenSessions) {
-        self.add_gauge(SESSIONS, &[("group", group)], open.local as f64);
-        self.add_gauge(PEER_SESSIONS, &[("group", group)], open.forwarded as f64);
+    /// Adds the open sessions of a `group`, or of all groups together.
+    fn add_open_sessions(&mut self, group: Option<&str>, open: OpenSessions) {
+        let group = ("group", group.unwrap_or_default());
+        self.add_gauge(SESSIONS, &[group], open.local as f64);
+        self.add_gauge(PEER_SESSIONS, &[group], open.forwarded as f64);
     }
 
-    fn add_session_totals(&mut self, group: &str, totals: &SessionTotals) {
-        let group = ("group", group);
+    /// Adds the session counters of a `group`, or of all groups together.
+    fn add_session_totals(&mut self, group: Option<&str>, totals: &SessionTotals) {
+        let group = ("group", group.unwrap_or_default());
+
         // Every result gets a series up front, because `rate()` misses a new one's first increment.
         let mut results = SessionOutcome::terminal_outcome_codes();
         results.extend(totals.ended.keys());
         for result in results {
             let count = totals.ended.get(result).copied().unwrap_or_default();
             let labels = [group, ("result", result)];
-            self.add_sample(SESSIONS_TOTAL, "", &labels, count as f64);
+            self.add_counter(SESSIONS_TOTAL, &labels, count as f64);
         }
 
         for (direction, bytes) in [
@@ -436,7 +454,7 @@ impl Scrape<'_> {
             ("to_caller", totals.bytes_to_caller),
         ] {
             let labels = [group, ("direction", direction)];
-            self.add_sample(SESSION_BYTES_TOTAL, "", &labels, bytes as f64);
+            self.add_counter(SESSION_BYTES_TOTAL, &labels, bytes as f64);
         }
 
         let bounds = BUCKETS_SECONDS.iter().map(f64::to_string);
@@ -481,7 +499,7 @@ impl Scrape<'_> {
         }
 
         let mut key = kind.code().to_owned();
-        write_labels(&mut key, subject, true);
+        write_labels(&mut key, subject, LabelSet::All);
         escape(&self.details.stabilize(key, detail, self.now))
     }
 
@@ -499,29 +517,39 @@ impl Scrape<'_> {
         self.add_gauge(name, &labels, 1.0);
     }
 
-    /// Adds a gauge that is not about a group, and so always keeps its labels.
+    /// Adds a gauge that keeps all of its labels.
     fn add_info(&mut self, name: &'static str, labels: &Labels<'_>, value: f64) {
         let text = self.lines.entry(name).or_default();
         text.push_str(name);
-        write_labels(text, labels, true);
+        write_labels(text, labels, LabelSet::All);
         write_value(text, value);
     }
 
     fn add_gauge(&mut self, name: &'static str, labels: &Labels<'_>, value: f64) {
         if self.has_group_labels {
-            self.add_sample(name, "", labels, value);
+            self.add_info(name, labels, value);
         } else {
             let mut text = String::new();
-            write_labels(&mut text, labels, false);
+            write_labels(&mut text, labels, LabelSet::Summary);
             *self.sums.entry((name, text)).or_default() += value;
         }
     }
 
+    fn add_counter(&mut self, name: &'static str, labels: &Labels<'_>, value: f64) {
+        self.add_sample(name, "", labels, value);
+    }
+
     fn add_sample(&mut self, name: &'static str, suffix: &str, labels: &Labels<'_>, value: f64) {
+        let label_set = if self.has_group_labels {
+            LabelSet::All
+        } else {
+            LabelSet::Summary
+        };
+
         let text = self.lines.entry(name).or_default();
         text.push_str(name);
         text.push_str(suffix);
-        write_labels(text, labels, self.has_group_labels);
+        write_labels(text, labels, label_set);
         write_value(text, value);
     }
 
@@ -567,23 +595,23 @@ const fn condition_labels(kind: ConditionKind, detail: &str) -> [(&str, &str); 3
     ]
 }
 
-fn write_labels(text: &mut String, labels: &Labels<'_>, keeps_all: bool) {
-    let mut separator = '{';
-    for &(name, value) in labels {
-        if value.is_empty() || !keeps_all && !SUMMARY_LABELS.contains(&name) {
-            continue;
-        }
+fn write_labels(text: &mut String, labels: &Labels<'_>, label_set: LabelSet) {
+    let mut written = labels
+        .iter()
+        .filter(|(name, value)| !value.is_empty() && label_set.includes(name))
+        .peekable();
+    if written.peek().is_none() {
+        return;
+    }
 
-        text.push(separator);
-        text.push_str(name);
-        text.push_str("=\"");
-        text.push_str(value);
-        text.push('"');
-        separator = ',';
+    text.push('{');
+    for (index, &(name, value)) in written.enumerate() {
+        if index > 0 {
+            text.push(',');
+        }
+        text.extend([name, "=\"", value, "\""]);
     }
-    if separator == ',' {
-        text.push('}');
-    }
+    text.push('}');
 }
 
 /// Escapes a label's value as the Prometheus text format requires.

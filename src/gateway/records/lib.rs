@@ -8,27 +8,23 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     net::SocketAddr,
     path::Path,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, AtomicU16, Ordering::Relaxed},
     },
-    time::{SystemTime, UNIX_EPOCH},
+    time::SystemTime,
 };
 
 use history::SessionHistory;
-use live_record::ActiveSession;
+use live_record::{ActiveSession, ByteCounts};
 use parking_lot::{Mutex, RwLock};
 use rejected::RejectionLimits;
-use search::BATCH_SIZE;
-use traffic::{
-    CurrentCounts, EdgeKey, FailureSource, RecentFailure, TrafficHistory, TrafficSample,
-};
+use traffic::{TrafficHistory, TrafficSample};
 use warren_core::{
     id::{GatewayId, GroupId},
-    status::SessionEvent,
     trace::SpanId,
 };
 use warren_fleet::{
@@ -49,6 +45,7 @@ mod outcome;
 mod record;
 mod record_updater;
 mod rejected;
+mod sampling;
 mod search;
 mod spans;
 mod text_search;
@@ -60,8 +57,11 @@ pub use filter::{CallerFilter, SessionFilter, SessionListPosition};
 pub use outcome::{SessionFailure, SessionOutcome, UnknownOutcome};
 pub use record::{SessionAttempt, SessionRecord, SessionUsage};
 pub use record_updater::SessionRecorder;
-pub use rejected::NO_GROUP;
-pub use search::{SessionCounts, SessionSearch};
+pub use rejected::{
+    NO_GROUP, REASON_INVALID_TOKEN, REASON_LOCKED, REASON_NOT_ALLOWED, REASON_PORT_CLOSED,
+    REASON_STORE_UNAVAILABLE, REASON_TOKEN_EXPIRED,
+};
+pub use search::{SearchResult, SessionCounts, SessionSearch};
 pub use spans::{ForwardAttempt, SessionTracer};
 pub use text_search::TextSearch;
 
@@ -130,6 +130,19 @@ impl SessionLogState {
     }
 }
 
+/// Where a session comes from.
+enum SessionOrigin<'a> {
+    /// A caller that connected to this gateway.
+    Caller(&'a Arc<SessionMeters>),
+    /// The gateway itself.
+    Internal(&'a Arc<SessionMeters>),
+    /// A peer gateway.
+    Forwarded {
+        label: Arc<str>,
+        parent_span: SpanId,
+    },
+}
+
 impl SessionLog {
     /// `registry` knows which groups belong to one customer, and so share their part of the history.
     pub fn new(spans: SessionTracer, registry: Registry) -> Self {
@@ -166,16 +179,18 @@ impl SessionLog {
     /// it.
     pub fn with_failed_log(self, path: &Path) -> Self {
         let (records, failed_log) = failed_sessions_file::load_and_open(path, SystemTime::now());
+
         let mut log = self.state.lock();
         log.last_id = records
             .iter()
             .map(|record| record.id)
             .max()
             .unwrap_or_default();
-        records
-            .into_iter()
-            .for_each(|record| drop(log.add_ended(Box::new(record))));
+        for record in records {
+            log.add_ended(Box::new(record));
+        }
         drop(log);
+
         Self { failed_log, ..self }
     }
 
@@ -196,7 +211,8 @@ impl SessionLog {
     /// number of open sessions in the groups of `filter.within`, excluding sessions that peer
     /// gateways forwarded.
     pub fn list(&self, filter: &SessionFilter) -> (Vec<SessionRecord>, usize) {
-        self.search(filter).finish()
+        let result = self.search(filter).finish();
+        (result.sessions, result.open_local)
     }
 
     /// Like [`Self::list`], but incremental, so that the caller can yield between steps.
@@ -220,13 +236,12 @@ impl SessionLog {
     }
 
     fn newest_match(&self, filter: &SessionFilter) -> Option<SessionRecord> {
-        self.list(&SessionFilter {
+        let filter = SessionFilter {
             ended: true,
             limit: 1,
             ..filter.clone()
-        })
-        .0
-        .pop()
+        };
+        self.search(&filter).finish().sessions.pop()
     }
 
     /// Returns the number of sessions that are open or being opened.
@@ -278,8 +293,7 @@ impl SessionLog {
         caller: SocketAddr,
         trace: [u8; 16],
     ) -> SessionRecorder {
-        let recorder =
-            self.new_recorder(key, meters.label.clone(), Some(meters), None, caller, trace);
+        let recorder = self.new_recorder(key, SessionOrigin::Caller(meters), caller, trace);
         recorder.publish_as_open();
         recorder
     }
@@ -292,11 +306,7 @@ impl SessionLog {
         meters: &Arc<SessionMeters>,
         caller: SocketAddr,
     ) -> SessionRecorder {
-        let label = meters.label.clone();
-        let mut recorder =
-            self.new_recorder(key, label, Some(meters), None, caller, rand::random());
-        recorder.is_internal = true;
-        recorder
+        self.new_recorder(key, SessionOrigin::Internal(meters), caller, rand::random())
     }
 
     /// Like [`Self::begin`], for a session that a peer gateway forwarded. The record enters the
@@ -312,17 +322,15 @@ impl SessionLog {
         trace: [u8; 16],
         parent_span: SpanId,
     ) -> SessionRecorder {
-        self.new_recorder(key, label, None, Some(parent_span), caller, trace)
+        let origin = SessionOrigin::Forwarded { label, parent_span };
+        self.new_recorder(key, origin, caller, trace)
     }
 
-    /// Creates a recorder whose session is not in the session list yet. `meters` is set for a local
-    /// session, and `parent_span` for a forwarded one.
+    /// Creates a recorder whose session is not in the session list yet.
     fn new_recorder(
         &self,
         key: &ResourceKey,
-        label: Arc<str>,
-        meters: Option<&Arc<SessionMeters>>,
-        parent_span: Option<SpanId>,
+        origin: SessionOrigin<'_>,
         caller: SocketAddr,
         trace: [u8; 16],
     ) -> SessionRecorder {
@@ -332,17 +340,24 @@ impl SessionLog {
             log.last_id
         };
 
+        let is_internal = matches!(origin, SessionOrigin::Internal(_));
+        let (label, meters, parent_span) = match origin {
+            SessionOrigin::Caller(meters) | SessionOrigin::Internal(meters) => {
+                (meters.label.clone(), Some(meters.clone()), None)
+            }
+            SessionOrigin::Forwarded { label, parent_span } => (label, None, Some(parent_span)),
+        };
         let active = ActiveSession {
             record: Box::new(SessionRecord::new(id, key.clone(), caller, trace)),
             group: key.group,
-            meters: meters.cloned(),
+            meters,
             meter: None,
             gate: None,
             label,
             parent_span,
-            bytes_before_reuse: (0, 0),
+            bytes_before_reuse: ByteCounts::default(),
             compressed_bytes_before_reuse: 0,
-            bytes_in_metrics: (0, 0),
+            bytes_in_metrics: ByteCounts::default(),
             is_counted_as_opened: false,
         };
 
@@ -353,7 +368,7 @@ impl SessionLog {
             trace,
             unlisted,
             origin_id: None,
-            is_internal: false,
+            is_internal,
             drop_is_disconnect: false.into(),
             http_status: AtomicU16::new(0),
         }
@@ -376,129 +391,6 @@ impl OpenSessions {
             &mut self.local
         } else {
             &mut self.forwarded
-        }
-    }
-}
-
-/// Feeds the byte metrics and the traffic history from the sessions' counters.
-///
-/// Open sessions are read periodically, and each session once more when it ends, so copying data
-/// does no extra work.
-impl SessionLog {
-    /// Adds what has happened since the last call to the byte metrics and to the traffic history,
-    /// and reports the resources whose open sessions still get data.
-    pub fn sample_traffic(&self, now_s: u64, group_exists: impl Fn(GroupId) -> bool) {
-        let mut from = Some(0);
-        let mut responding = BTreeSet::new();
-        // Work in batches, so that the lock is not held for long.
-        while let Some(first) = from.take() {
-            let log = &mut *self.state.lock();
-            for (id, active) in log.open.range_mut(first..).take(BATCH_SIZE) {
-                let (_, received) = active.bytes_in_metrics;
-                if let Some(edge) = active.count_progress(&mut log.sample) {
-                    edge.sessions += 1;
-                }
-                // The first bytes have been judged already, and may have been a refusal.
-                if received > 0 && active.bytes_in_metrics.1 > received {
-                    responding.insert((active.group, active.record.resource.clone()));
-                }
-                from = Some(id + 1);
-            }
-        }
-
-        let registry = self.state.lock().registry.clone();
-        for (group, resource) in responding {
-            registry.record_session_event(group, &resource, SessionEvent::Continued);
-        }
-
-        let sample = std::mem::take(&mut self.state.lock().sample);
-        sample.add_to_usage(&mut self.unsaved_usage.lock(), now_s);
-        self.traffic.write().record(sample, now_s, |group| {
-            group == NO_GROUP || group_exists(group)
-        });
-    }
-
-    /// Returns the usage that has been sampled since the last call.
-    pub fn take_usage(&self) -> UnsavedUsage {
-        std::mem::take(&mut self.unsaved_usage.lock())
-    }
-
-    /// Returns the traffic history of all groups.
-    pub fn traffic(&self) -> &RwLock<TrafficHistory> {
-        &self.traffic
-    }
-
-    /// Adds a failure that has no session record to the traffic history.
-    pub fn record_failure(&self, group: GroupId, failure: RecentFailure) {
-        self.state.lock().sample.add_failure(group, failure);
-    }
-}
-
-impl ActiveSession {
-    /// Counts the rest of a session whose record has its outcome. `is_listed` says whether the
-    /// record is kept.
-    fn count_ended(&mut self, sample: &mut TrafficSample, is_listed: bool) {
-        let Some(edge) = self.count_progress(sample) else {
-            return;
-        };
-        if self.record.outcome.is_failure() {
-            edge.counts.failed += 1;
-            sample.add_failure(self.group, self.record.to_recent_failure(is_listed));
-        }
-    }
-
-    /// Counts what the session has done since the last call. Returns its edge, or `None` if the
-    /// session belongs in a peer gateway's history.
-    fn count_progress<'a>(
-        &mut self,
-        sample: &'a mut TrafficSample,
-    ) -> Option<&'a mut CurrentCounts> {
-        let (bytes_to_target, bytes_to_caller) = self.update_byte_metrics();
-        if self.is_counted_by_peer() {
-            return None;
-        }
-
-        let is_open = self.meter.is_some();
-        let key = EdgeKey {
-            agent: self.record.member,
-            resource: self.record.resource.clone(),
-        };
-        let edge = sample.edge(self.group, key);
-        let counts = &mut edge.counts;
-        counts.bytes_to_target += bytes_to_target;
-        counts.bytes_to_caller += bytes_to_caller;
-
-        // Until then, the session may still move to another agent.
-        if !self.is_counted_as_opened && (is_open || self.record.closed.is_some()) {
-            self.is_counted_as_opened = true;
-            counts.opened += 1;
-        }
-        Some(edge)
-    }
-}
-
-impl SessionRecord {
-    /// Describes a failed session or a rejected connection. `is_listed` says whether the record is
-    /// kept.
-    fn to_recent_failure(&self, is_listed: bool) -> RecentFailure {
-        let closed = self
-            .closed
-            .unwrap_or(self.opened)
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default();
-        RecentFailure {
-            source: if self.outcome.is_rejection() {
-                FailureSource::Caller
-            } else {
-                FailureSource::Session
-            },
-            resource: (self.group != NO_GROUP).then(|| self.resource.clone()),
-            reason: self.outcome.as_str().to_owned(),
-            message: self.detail.clone(),
-            count: 1,
-            last_ms: closed.as_millis() as u64,
-            session: is_listed.then_some(self.id),
-            actor: self.caller_name.clone().filter(|name| !name.is_empty()),
         }
     }
 }

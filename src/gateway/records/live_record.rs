@@ -19,6 +19,29 @@ use super::{
 /// A client that leaves sooner, such as a port check, has not waited for its session.
 const MIN_CALLER_WAIT: Duration = Duration::from_secs(1);
 
+/// The bytes of a session, by direction.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct ByteCounts {
+    pub(super) to_target: u64,
+    pub(super) to_caller: u64,
+}
+
+impl ByteCounts {
+    pub(super) fn of(meter: &SessionMeter) -> Self {
+        Self {
+            to_target: meter.sent(),
+            to_caller: meter.received(),
+        }
+    }
+
+    const fn saturating_sub(self, other: Self) -> Self {
+        Self {
+            to_target: self.to_target.saturating_sub(other.to_target),
+            to_caller: self.to_caller.saturating_sub(other.to_caller),
+        }
+    }
+}
+
 /// A session that is open or being opened.
 #[derive(Debug)]
 pub(super) struct ActiveSession {
@@ -29,6 +52,7 @@ pub(super) struct ActiveSession {
     pub(super) group: GroupId,
     /// The group's session metrics. `None` for a forwarded session, which the peer gateway counts.
     pub(super) meters: Option<Arc<SessionMeters>>,
+    /// The byte counters of the session's stream. `None` until the session has opened.
     pub(super) meter: Option<Arc<SessionMeter>>,
     /// Set for a session whose transactions this gateway tracks.
     pub(super) gate: Option<IdleGate>,
@@ -36,12 +60,11 @@ pub(super) struct ActiveSession {
     pub(super) label: Arc<str>,
     /// The peer gateway's span, for a forwarded session.
     pub(super) parent_span: Option<SpanId>,
-    /// Bytes sent to the target and to the caller by earlier requests on a reused session. They are
-    /// excluded from this record.
-    pub(super) bytes_before_reuse: (u64, u64),
+    /// The bytes of earlier requests on a reused session. They are excluded from this record.
+    pub(super) bytes_before_reuse: ByteCounts,
     pub(super) compressed_bytes_before_reuse: u64,
-    /// Bytes sent to the target and to the caller that have already been added to the metrics.
-    pub(super) bytes_in_metrics: (u64, u64),
+    /// The bytes that have already been added to the metrics.
+    pub(super) bytes_in_metrics: ByteCounts,
     /// Whether the traffic history has counted the session as new.
     pub(super) is_counted_as_opened: bool,
 }
@@ -52,13 +75,17 @@ impl ActiveSession {
         self.meters.is_some()
     }
 
+    const fn has_opened(&self) -> bool {
+        self.meter.is_some()
+    }
+
     /// Returns whether a peer gateway's record of this session is the one that counts toward
     /// totals.
     ///
     /// A forwarded session has a record on two gateways. Once it is open, only the second knows the
     /// agent. If it never opens, only the first knows the final outcome.
     pub(super) fn is_counted_by_peer(&self) -> bool {
-        if self.meter.is_some() {
+        if self.has_opened() {
             self.record.member.is_none()
         } else {
             !self.is_local()
@@ -89,7 +116,7 @@ impl ActiveSession {
                 (waited >= MIN_CALLER_WAIT).then_some(SessionEvent::Abandoned)
             }
             // The agent has accepted the session, and its login has failed afterward.
-            _ if self.meter.is_some() => Some(SessionEvent::Responded(ResponseClass::Reset, error)),
+            _ if self.has_opened() => Some(SessionEvent::Responded(ResponseClass::Reset, error)),
             _ => Some(SessionEvent::OpenFailed(error)),
         }
     }
@@ -111,10 +138,10 @@ impl ActiveSession {
     }
 
     pub(super) fn current_record(&self) -> SessionRecord {
-        let (bytes_up, bytes_down) = self.bytes_transferred();
+        let bytes = self.bytes_transferred();
         SessionRecord {
-            bytes_up,
-            bytes_down,
+            bytes_up: bytes.to_target,
+            bytes_down: bytes.to_caller,
             compressed_bytes: self.compressed_bytes(),
             activity: self.gate.as_ref().map(IdleGate::activity),
             ..(*self.record).clone()
@@ -129,17 +156,11 @@ impl ActiveSession {
         }
     }
 
-    /// Returns the bytes sent to the target and to the caller so far.
-    pub(super) fn bytes_transferred(&self) -> (u64, u64) {
-        let Some(meter) = &self.meter else {
-            return (0, 0);
-        };
-
-        let (up, down) = self.bytes_before_reuse;
-        (
-            meter.sent().saturating_sub(up),
-            meter.received().saturating_sub(down),
-        )
+    pub(super) fn bytes_transferred(&self) -> ByteCounts {
+        match &self.meter {
+            Some(meter) => ByteCounts::of(meter).saturating_sub(self.bytes_before_reuse),
+            None => ByteCounts::default(),
+        }
     }
 
     pub(super) fn compressed_bytes(&self) -> Option<NonZeroU64> {
@@ -147,15 +168,14 @@ impl ActiveSession {
     }
 
     /// Adds the bytes transferred since the last call to the metrics, and returns them.
-    pub(super) fn update_byte_metrics(&mut self) -> (u64, u64) {
-        let now = self.bytes_transferred();
-        let before = self.bytes_in_metrics;
-        let up = now.0.saturating_sub(before.0);
-        let down = now.1.saturating_sub(before.1);
+    pub(super) fn update_byte_metrics(&mut self) -> ByteCounts {
+        let total = self.bytes_transferred();
+        let added = total.saturating_sub(self.bytes_in_metrics);
         if let Some(meters) = &self.meters {
-            meters.add_bytes(up, down);
+            meters.add_bytes(added.to_target, added.to_caller);
         }
-        self.bytes_in_metrics = now;
-        (up, down)
+
+        self.bytes_in_metrics = total;
+        added
     }
 }

@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 use warren_protocols::http::status_for_open_result;
 use warren_tunnel::{OpenResult, ResetReason};
 
+use crate::{REASON_INVALID_TOKEN, REASON_LOCKED, REASON_NOT_ALLOWED, REASON_TOKEN_EXPIRED};
+
 /// The state of a session, or how it ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "&'static str", try_from = "String")]
@@ -65,8 +67,8 @@ impl SessionFailure {
     /// Returns the status for the caller of an HTTP request, including `CONNECT`.
     pub fn http_status(self) -> StatusCode {
         match self {
-            Self::Rejected("invalid_token" | "token_expired") => StatusCode::UNAUTHORIZED,
-            Self::Rejected("locked" | "resource_not_allowed") | Self::CallerDenied => {
+            Self::Rejected(REASON_INVALID_TOKEN | REASON_TOKEN_EXPIRED) => StatusCode::UNAUTHORIZED,
+            Self::Rejected(REASON_LOCKED | REASON_NOT_ALLOWED) | Self::CallerDenied => {
                 StatusCode::FORBIDDEN
             }
             Self::AgentTimeout => StatusCode::GATEWAY_TIMEOUT,

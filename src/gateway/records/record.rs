@@ -15,8 +15,9 @@ use warren_core::{
 };
 use warren_fleet::{registry::CarriedSession, resource_key::ResourceKey};
 use warren_protocols::activity::Activity;
+use warren_tunnel::OpenResult;
 
-use super::SessionOutcome;
+use super::{SessionFailure, SessionOutcome};
 
 /// The record of one open or ended session.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -146,6 +147,14 @@ pub struct SessionAttempt {
     pub took: Duration,
     /// The session's ID in the agent's tunnels. `None` if the request could not be sent.
     pub number: Option<u64>,
+}
+
+/// Returns the code of the error with which an attempt failed, given its `result`. A caller that
+/// disconnects is not an error.
+pub(super) fn attempt_error(result: ResultCode) -> Option<ResultCode> {
+    let is_ok =
+        result == OpenResult::Ok.as_str() || result == SessionFailure::CallerDisconnected.as_str();
+    if is_ok { None } else { Some(result) }
 }
 
 fn deserialize_result_code<'de, D: Deserializer<'de>>(from: D) -> Result<ResultCode, D::Error> {

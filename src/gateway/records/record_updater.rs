@@ -10,7 +10,7 @@ use std::{
 
 use parking_lot::Mutex;
 use warren_core::{
-    id::{AgentId, GatewayId},
+    id::{AgentId, GatewayId, Name},
     trace::TraceId,
 };
 use warren_net::{log_sampling::failed_session_sampler, sampled};
@@ -18,8 +18,9 @@ use warren_protocols::idle_gate::IdleGate;
 use warren_tunnel::SessionMeter;
 
 use super::{
-    ForwardAttempt, SessionAttempt, SessionFailure, SessionLog, SessionOutcome,
-    failed_sessions_file, live_record::ActiveSession,
+    ForwardAttempt, SessionAttempt, SessionFailure, SessionLog, SessionOutcome, SessionRecord,
+    failed_sessions_file,
+    live_record::{ActiveSession, ByteCounts},
 };
 
 /// A handle for updating a running session's record. Dropping it without calling
@@ -82,26 +83,19 @@ impl SessionRecorder {
     }
 
     pub fn caller_name(&self) -> String {
-        let mut name = None;
-        self.update(|active| name.clone_from(&active.record.caller_name));
-        name.as_deref().unwrap_or_default().to_owned()
+        let name = self.read(|record| record.caller_name.clone());
+        name.flatten().as_deref().unwrap_or_default().to_owned()
     }
 
     /// Returns how messages to the caller refer to the session's agent. Only authenticated callers
     /// get its name.
     pub fn agent_label(&self) -> String {
-        let mut label = "the agent".to_owned();
-        self.update(|active| {
-            let record = &active.record;
-            let is_authenticated = record
-                .caller_name
-                .as_ref()
-                .is_some_and(|name| !name.is_empty());
-            if is_authenticated && record.member.is_some() && !record.member_name.is_empty() {
-                label = format!("agent {}", record.member_name);
-            }
+        let label = self.read(|record| {
+            let has_name = record.member.is_some() && !record.member_name.is_empty();
+            let may_reveal = has_name && authenticated_name(record).is_some();
+            may_reveal.then(|| format!("agent {}", record.member_name))
         });
-        label
+        label.flatten().unwrap_or_else(|| "the agent".to_owned())
     }
 
     /// Records that the session is being tried on this agent.
@@ -139,7 +133,7 @@ impl SessionRecorder {
     pub fn record_reused(&self, attempt: SessionAttempt, meter: Arc<SessionMeter>) {
         self.update_and_emit_attempt_spans(|active| {
             active.push_attempt(attempt);
-            active.bytes_before_reuse = (meter.sent(), meter.received());
+            active.bytes_before_reuse = ByteCounts::of(&meter);
             active.compressed_bytes_before_reuse = meter.compressed();
             active.meter = Some(meter);
         });
@@ -161,6 +155,16 @@ impl SessionRecorder {
                 .spans
                 .emit_forward_span(TraceId(self.trace), self.id, attempt);
         }
+    }
+
+    /// Reads the record, whether or not it is listed yet. Returns `None` once the session has ended.
+    fn read<T>(&self, read: impl FnOnce(&SessionRecord) -> T) -> Option<T> {
+        if let Some(active) = self.unlisted.lock().as_ref() {
+            return Some(read(&active.record));
+        }
+
+        let log = self.log.state.lock();
+        log.open.get(&self.id).map(|active| read(&active.record))
     }
 
     /// Updates the record, whether or not it is listed yet.
@@ -235,11 +239,9 @@ impl SessionRecorder {
             _ => None,
         };
 
-        let failure = outcome.is_failure().then(|| {
-            let record = &active.record;
-            let caller = record.caller_name.clone().filter(|name| !name.is_empty());
-            (record.resource.clone(), caller, record.detail.clone())
-        });
+        let failure = outcome
+            .is_failure()
+            .then(|| FailureSummary::of(&active.record));
         let event = active.failure_event(error.as_deref().unwrap_or_default());
         let event =
             event.map(|event| (log.registry.clone(), active.record.resource.clone(), event));
@@ -258,19 +260,8 @@ impl SessionRecorder {
             registry.record_session_event(active.group, &resource, event);
         }
 
-        if let Some((resource, caller, detail)) = failure {
-            sampled!(
-                in failed_session_sampler(caller.is_some()),
-                info,
-                session = %self.public_id(),
-                group = &*active.label,
-                %resource,
-                caller = caller.as_deref(),
-                trace_id = %TraceId(self.trace),
-                reason = outcome.as_str(),
-                detail,
-                "session failed"
-            );
+        if let Some(failure) = failure {
+            self.log_failure(&active.label, outcome, failure);
         }
 
         if let Some((failed_log, record)) = failed_log {
@@ -293,6 +284,26 @@ impl SessionRecorder {
         drop(oldest);
     }
 
+    fn log_failure(&self, group: &str, outcome: SessionOutcome, failure: FailureSummary) {
+        let FailureSummary {
+            resource,
+            caller,
+            detail,
+        } = failure;
+        sampled!(
+            in failed_session_sampler(caller.is_some()),
+            info,
+            session = %self.public_id(),
+            group,
+            %resource,
+            caller = caller.as_deref(),
+            trace_id = %TraceId(self.trace),
+            reason = outcome.as_str(),
+            detail,
+            "session failed"
+        );
+    }
+
     /// Fills in the fields of the record that are known only once the session has ended.
     fn finish_record(
         &self,
@@ -301,7 +312,9 @@ impl SessionRecorder {
         detail: String,
         closed: SystemTime,
     ) {
-        (active.record.bytes_up, active.record.bytes_down) = active.bytes_transferred();
+        let bytes = active.bytes_transferred();
+        active.record.bytes_up = bytes.to_target;
+        active.record.bytes_down = bytes.to_caller;
         active.record.compressed_bytes = active.compressed_bytes();
 
         let request = &active.record.detail;
@@ -321,14 +334,37 @@ impl SessionRecorder {
     }
 }
 
+/// What is logged about a failed session, once the session log is unlocked.
+struct FailureSummary {
+    resource: Name,
+    caller: Option<Arc<str>>,
+    detail: String,
+}
+
+impl FailureSummary {
+    fn of(record: &SessionRecord) -> Self {
+        Self {
+            resource: record.resource.clone(),
+            caller: authenticated_name(record).cloned(),
+            detail: record.detail.clone(),
+        }
+    }
+}
+
+/// Returns the caller's name, unless the caller is anonymous.
+fn authenticated_name(record: &SessionRecord) -> Option<&Arc<str>> {
+    record.caller_name.as_ref().filter(|name| !name.is_empty())
+}
+
 impl Drop for SessionRecorder {
     fn drop(&mut self) {
-        let (failure, detail) = match self.drop_is_disconnect.load(Relaxed) {
-            true => (
+        let (failure, detail) = if self.drop_is_disconnect.load(Relaxed) {
+            (
                 SessionFailure::CallerDisconnected,
                 "caller disconnected before the session opened",
-            ),
-            false => (SessionFailure::Stopping, "gateway shut down"),
+            )
+        } else {
+            (SessionFailure::Stopping, "gateway shut down")
         };
         self.close(SessionOutcome::NotOpened(failure), detail.to_owned());
     }

@@ -21,6 +21,19 @@ use super::{SessionFailure, SessionLog, SessionOutcome, SessionRecord};
 /// Only users with global scope see such records.
 pub const NO_GROUP: GroupId = GroupId::from_random(u64::MAX);
 
+/// The reason for rejecting a caller of a resource that an operator has locked.
+pub const REASON_LOCKED: &str = "locked";
+/// The reason for rejecting a token that is unknown or revoked.
+pub const REASON_INVALID_TOKEN: &str = "invalid_token";
+/// The reason for rejecting a token that has expired.
+pub const REASON_TOKEN_EXPIRED: &str = "token_expired";
+/// The reason for rejecting a caller that has no grant for the resource.
+pub const REASON_NOT_ALLOWED: &str = "resource_not_allowed";
+/// The reason that is recorded when a resource's port is closed.
+pub const REASON_PORT_CLOSED: &str = "port_closed";
+/// The reason for rejecting a caller that cannot be authenticated without the store.
+pub const REASON_STORE_UNAVAILABLE: &str = "store_unavailable";
+
 /// Limits how many rejections are recorded.
 #[derive(Debug)]
 pub(super) struct RejectionLimits {
@@ -67,8 +80,16 @@ impl RejectionLimits {
 /// or the gateway already says that callers are refused.
 pub(super) fn rejection_event(reason: &'static str) -> Option<SessionEvent<'static>> {
     match reason {
-        "locked" | "port_closed" | "store_unavailable" => None,
+        REASON_LOCKED | REASON_PORT_CLOSED | REASON_STORE_UNAVAILABLE => None,
         _ => Some(SessionEvent::Rejected(reason)),
+    }
+}
+
+/// Returns the placeholder key for a connection that named no known resource.
+fn unknown_resource() -> ResourceKey {
+    ResourceKey {
+        group: NO_GROUP,
+        resource: "unknown".parse().expect("`unknown` is a valid name"),
     }
 }
 
@@ -96,24 +117,13 @@ impl SessionLog {
         reason: &'static str,
         detail: &str,
     ) -> String {
-        let key = match resource_key {
-            Some(key) => key.clone(),
-            None => {
-                let Ok(resource) = "unknown".parse() else {
-                    return String::new();
-                };
-                ResourceKey {
-                    group: NO_GROUP,
-                    resource,
-                }
-            }
-        };
-
+        let key = resource_key.cloned().unwrap_or_else(unknown_resource);
         if let Some(event) = rejection_event(reason) {
             let registry = self.state.lock().registry.clone();
             registry.record_session_event(key.group, &key.resource, event);
         }
 
+        // The record is built before the log is locked, and gets its ID afterward.
         let mut record = Box::new(SessionRecord::new(0, key, from, rand::random()));
         record.closed = Some(record.opened);
         record.outcome = SessionOutcome::NotOpened(SessionFailure::Rejected(reason));

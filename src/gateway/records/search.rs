@@ -3,6 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Bound,
     time::UNIX_EPOCH,
 };
 
@@ -18,6 +19,14 @@ pub(super) const BATCH_SIZE: usize = 50;
 
 /// The number of sessions by the start of their interval, in Unix seconds, and their outcome code.
 pub type SessionCounts = BTreeMap<(u64, &'static str), u32>;
+
+/// The result of a [`SessionSearch`].
+#[derive(Debug)]
+pub struct SearchResult {
+    pub sessions: Vec<SessionRecord>,
+    /// The number of open sessions of local callers in the filter's scope.
+    pub open_local: usize,
+}
 
 /// An incremental search that advances with each [`step`](Self::step). Finds open sessions first,
 /// then ended ones, newest first.
@@ -35,8 +44,10 @@ pub struct SessionSearch<'a> {
 
 #[derive(Debug, Clone, Copy)]
 enum SearchPhase {
-    /// Scanning the open sessions with IDs below this one.
-    Open(u64),
+    /// Scanning the open sessions with IDs below this bound.
+    Open {
+        before: Bound<u64>,
+    },
     /// Looking for the ended session at which the previous page stopped. If that session has been
     /// evicted, the search continues from `by_time`, the position found by its end time.
     Seeking {
@@ -50,7 +61,9 @@ enum SearchPhase {
 
 impl<'a> SessionSearch<'a> {
     pub(super) fn new(log: &'a SessionLog, filter: &'a SessionFilter) -> Self {
-        let is_past_open = filter.after.is_some_and(|page_end| page_end.closed_ms > 0);
+        let is_past_open = filter
+            .after
+            .is_some_and(SessionListPosition::is_at_ended_session);
         let state = log.state.lock();
 
         // Open sessions never match a filter for failed ones.
@@ -61,7 +74,11 @@ impl<'a> SessionSearch<'a> {
                 .keys()
                 .any(|group| filter.matches_group(*group))
         {
-            SearchPhase::Open(filter.after.map_or(u64::MAX, |page_end| page_end.id))
+            let before = match filter.after {
+                Some(page_end) => Bound::Excluded(page_end.id),
+                None => Bound::Unbounded,
+            };
+            SearchPhase::Open { before }
         } else {
             SearchPhase::after_open_sessions(&state, filter)
         };
@@ -80,7 +97,7 @@ impl<'a> SessionSearch<'a> {
     pub fn step(&mut self) -> bool {
         let state = self.log.state.lock();
         self.phase = match self.phase {
-            SearchPhase::Open(before) => self.scan_open(&state, before),
+            SearchPhase::Open { before } => self.scan_open(&state, before),
             SearchPhase::Ended(cursor) => self.scan_ended(&state, cursor),
             SearchPhase::Seeking {
                 page_end,
@@ -89,21 +106,26 @@ impl<'a> SessionSearch<'a> {
             } => SearchPhase::seek_page_end(&state, page_end, cursor, by_time),
             SearchPhase::Done => SearchPhase::Done,
         };
+
         // Otherwise, the next step would take the lock again before a waiting session has woken up.
         MutexGuard::unlock_fair(state);
         !matches!(self.phase, SearchPhase::Done)
     }
 
-    /// Completes the search. Returns the matching sessions, and the number of open sessions of
-    /// local callers.
-    pub fn finish(mut self) -> (Vec<SessionRecord>, usize) {
+    /// Completes the search.
+    pub fn finish(mut self) -> SearchResult {
         while self.step() {}
+
         let log = self.log.state.lock();
         let in_scope = log
             .counts
             .iter()
             .filter(|(group, _)| self.filter.is_in_scope(**group));
-        (self.found, in_scope.map(|(_, open)| open.local).sum())
+        let open_local = in_scope.map(|(_, open)| open.local).sum();
+        SearchResult {
+            sessions: self.found,
+            open_local,
+        }
     }
 
     /// Completes a search whose filter has a `count_interval_s`.
@@ -120,11 +142,13 @@ impl<'a> SessionSearch<'a> {
         copy: impl FnOnce() -> SessionRecord,
     ) {
         let Some(interval_s) = self.filter.count_interval_s else {
-            return self.found.push(copy());
+            self.found.push(copy());
+            return;
         };
         if is_counted_by_peer {
             return;
         }
+
         let opened_s = record
             .opened
             .duration_since(UNIX_EPOCH)
@@ -136,9 +160,10 @@ impl<'a> SessionSearch<'a> {
             .or_default() += 1;
     }
 
-    fn scan_open(&mut self, log: &SessionLogState, before: u64) -> SearchPhase {
+    fn scan_open(&mut self, log: &SessionLogState, before: Bound<u64>) -> SearchPhase {
         let mut next = None;
-        for (id, active) in log.open.range(..before).rev().take(BATCH_SIZE) {
+        let remaining = log.open.range((Bound::Unbounded, before));
+        for (id, active) in remaining.rev().take(BATCH_SIZE) {
             if self.has_enough() {
                 return SearchPhase::Done;
             }
@@ -153,7 +178,9 @@ impl<'a> SessionSearch<'a> {
         }
 
         match next {
-            Some(id) => SearchPhase::Open(id),
+            Some(id) => SearchPhase::Open {
+                before: Bound::Excluded(id),
+            },
             None => SearchPhase::after_open_sessions(log, self.filter),
         }
     }
@@ -222,7 +249,7 @@ impl SearchPhase {
     fn after_open_sessions(log: &SessionLogState, filter: &SessionFilter) -> Self {
         match filter.after {
             _ if !filter.ended => Self::Done,
-            Some(page_end) if page_end.closed_ms > 0 => Self::Seeking {
+            Some(page_end) if page_end.is_at_ended_session() => Self::Seeking {
                 page_end,
                 cursor: log.history.end_cursor(),
                 by_time: log.history.end_cursor(),

@@ -9,9 +9,8 @@ use warren_core::{
     id::GatewayId,
     trace::{AttributeValue, Span, SpanId, SpanSide, TraceId, Tracer},
 };
-use warren_tunnel::OpenResult;
 
-use super::{SessionAttempt, SessionFailure, SessionRecord};
+use super::{SessionAttempt, SessionRecord, record::attempt_error};
 
 /// Emits a gateway's session spans. Cheap to clone, and disabled by default.
 #[derive(Debug, Clone, Default)]
@@ -36,6 +35,7 @@ pub struct ForwardAttempt {
     pub to: GatewayId,
     /// The session's ID in the tunnel to the peer, if the request was sent.
     pub session_id: Option<u64>,
+    /// `ok`, or the code of the failure.
     pub result: &'static str,
     pub start: SystemTime,
     pub took: Duration,
@@ -167,7 +167,10 @@ impl TracedSession {
             ),
             ("warren.result", attempt.result.into()),
         ];
-        let failure = add_error_attribute_if_failed(attempt.result, &mut attributes);
+        let error = attempt_error(attempt.result);
+        if let Some(code) = error {
+            attributes.push(("error.type", code.into()));
+        }
 
         Span {
             trace,
@@ -178,7 +181,7 @@ impl TracedSession {
             start,
             end: start + attempt.took,
             attributes,
-            failure,
+            failure: error.map(str::to_owned),
         }
     }
 
@@ -202,11 +205,16 @@ impl ForwardAttempt {
             // unique.
             None => SpanId::for_unsent_attempt(trace, gateway, record, unix_nanos(self.start)),
         };
+
         let mut attributes: Vec<(&'static str, AttributeValue)> = vec![
             ("warren.gateway.id", self.to.to_string().into()),
             ("warren.result", self.result.into()),
         ];
-        let failure = add_error_attribute_if_failed(self.result, &mut attributes);
+        let error = attempt_error(self.result);
+        if let Some(code) = error {
+            attributes.push(("error.type", code.into()));
+        }
+
         Span {
             trace,
             id,
@@ -217,23 +225,9 @@ impl ForwardAttempt {
             start: self.start,
             end: self.start + self.took,
             attributes,
-            failure,
+            failure: error.map(str::to_owned),
         }
     }
-}
-
-/// If the attempt failed, adds `error.type` to the attributes and returns the error. A caller that
-/// disconnects is not an error.
-fn add_error_attribute_if_failed(
-    result: &'static str,
-    attributes: &mut Vec<(&'static str, AttributeValue)>,
-) -> Option<String> {
-    let is_ok =
-        result == OpenResult::Ok.as_str() || result == SessionFailure::CallerDisconnected.as_str();
-    (!is_ok).then(|| {
-        attributes.push(("error.type", result.into()));
-        result.to_owned()
-    })
 }
 
 fn gateway_number(gateway: Option<GatewayId>) -> u64 {

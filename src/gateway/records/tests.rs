@@ -8,7 +8,7 @@ use warren_core::{
     trace::TraceId,
 };
 
-use super::*;
+use super::{search::BATCH_SIZE, *};
 
 fn begin(log: &SessionLog) -> SessionRecorder {
     log.begin(
@@ -213,7 +213,10 @@ fn search_finds_each_session_once_despite_changes() {
         String::new(),
     );
     let _late = begin(&log);
-    let (found, own) = search.finish();
+    let SearchResult {
+        sessions: found,
+        open_local: own,
+    } = search.finish();
     assert_eq!((found.len(), own), (3 * BATCH_SIZE, 3 * BATCH_SIZE - 1));
     assert!(
         ids.iter()

@@ -165,8 +165,8 @@ impl Timeline {
 #[derive(Debug, Default)]
 pub struct TrafficHistory {
     recorded_since_s: u64,
-    /// The time of the last sample, in Unix seconds. 0 before the first.
-    sampled_at_s: u64,
+    /// The time of the last sample, in Unix seconds.
+    sampled_at_s: Option<u64>,
     groups: BTreeMap<GroupId, Box<GroupHistory>>,
     /// The groups with current rates or recent failures, which every sample has to update.
     active: BTreeSet<GroupId>,
@@ -184,33 +184,27 @@ impl TrafficHistory {
         group_exists: impl Fn(GroupId) -> bool,
     ) {
         let now_s = now_s - now_s % SAMPLE_INTERVAL_S;
-        if self.sampled_at_s == 0 || now_s + MAX_CLOCK_REGRESSION_S < self.sampled_at_s {
-            let since_s = now_s.saturating_sub(SAMPLE_INTERVAL_S);
-            self.recorded_since_s = since_s;
-            self.sampled_at_s = since_s;
-            self.total = TrafficSeries::default();
-            self.groups.values_mut().for_each(|group| group.clear());
-        }
+        let previous_s = match self.sampled_at_s {
+            Some(previous_s) if previous_s <= now_s + MAX_CLOCK_REGRESSION_S => previous_s,
+            _ => {
+                self.restart(now_s.saturating_sub(SAMPLE_INTERVAL_S));
+                self.recorded_since_s
+            }
+        };
+        let sampled_at_s = previous_s.max(now_s);
+        self.sampled_at_s = Some(sampled_at_s);
 
-        let is_sweep_due = now_s / SWEEP_INTERVAL_S > self.sampled_at_s / SWEEP_INTERVAL_S;
         // Nothing is known about the open sessions during a longer gap.
-        let elapsed_s = now_s
-            .saturating_sub(self.sampled_at_s)
-            .min(SAMPLE_INTERVAL_S) as u32;
-        self.sampled_at_s = self.sampled_at_s.max(now_s);
-
+        let elapsed_s = now_s.saturating_sub(previous_s).min(SAMPLE_INTERVAL_S) as u32;
         // A sample describes the time before it was taken.
-        let time_s = self.sampled_at_s.saturating_sub(1);
-        self.active.retain(|id| {
-            self.groups.get_mut(id).is_some_and(|group| {
-                group.expire(time_s);
-                !group.edges.is_empty() || !group.failures().is_empty()
-            })
-        });
+        let time_s = sampled_at_s.saturating_sub(1);
+
+        self.expire_active_groups(time_s);
+        let is_sweep_due = now_s / SWEEP_INTERVAL_S > previous_s / SWEEP_INTERVAL_S;
         if is_sweep_due {
-            self.groups
-                .values_mut()
-                .for_each(|group| group.expire(time_s));
+            for group in self.groups.values_mut() {
+                group.expire(time_s);
+            }
         }
 
         for (id, group_sample) in sample.groups {
@@ -228,10 +222,32 @@ impl TrafficHistory {
         }
     }
 
+    /// Discards all traffic, and records from `since_s` on.
+    fn restart(&mut self, since_s: u64) {
+        self.recorded_since_s = since_s;
+        self.total = TrafficSeries::default();
+        for group in self.groups.values_mut() {
+            group.clear();
+        }
+    }
+
+    /// Drops what has expired in the active groups. Those with no current rates or failures left
+    /// are no longer active.
+    fn expire_active_groups(&mut self, time_s: u64) {
+        self.active.retain(|id| {
+            let Some(group) = self.groups.get_mut(id) else {
+                return false;
+            };
+
+            group.expire(time_s);
+            !group.edges.is_empty() || !group.failures().is_empty()
+        });
+    }
+
     /// Drops the history of a deleted group.
     pub fn remove_group(&mut self, group: GroupId) {
         let removed = self.groups.remove(&group);
-        if removed.is_some_and(|group| group.total.active_at_s > 0) {
+        if removed.is_some_and(|group| group.total.active_at_s.is_some()) {
             self.rebuild_total();
         }
     }
@@ -242,9 +258,10 @@ impl TrafficHistory {
         for range in HistoryRange::ALL {
             let timeline = self.timeline(range);
             let mut steps = vec![TrafficCounts::default(); timeline.steps];
-            self.groups
-                .values()
-                .for_each(|group| group.total.add_to(range, &timeline, &mut steps));
+            for group in self.groups.values() {
+                group.total.add_to(range, &timeline, &mut steps);
+            }
+
             for (index, counts) in steps.into_iter().enumerate() {
                 let time_s = timeline.start_s + index as u64 * timeline.step_s;
                 self.total.rings[range as usize].add(range.resolution(), time_s, counts);
@@ -281,13 +298,14 @@ impl TrafficHistory {
     }
 
     fn timeline_at(&self, Resolution { step_s, steps }: Resolution) -> Timeline {
-        let end_step = self.sampled_at_s.div_ceil(step_s);
+        let end_s = self.sampled_at_s.unwrap_or(0);
+        let end_step = end_s.div_ceil(step_s);
         Timeline {
             start_s: end_step.saturating_sub(steps as u64) * step_s,
             step_s,
             steps,
             recorded_since_s: self.recorded_since_s,
-            end_s: self.sampled_at_s,
+            end_s,
         }
     }
 }
@@ -348,7 +366,7 @@ impl GroupHistory {
     /// Keeps only the last observed state, which is not observed again until it changes.
     fn clear(&mut self) {
         let mut markers = std::mem::take(&mut self.markers);
-        markers.expire(u64::MAX);
+        markers.clear();
         *self = Self {
             markers,
             ..Self::default()
@@ -391,7 +409,7 @@ impl GroupHistory {
                 .iter()
                 .map(|(id, series)| (series.active_at_s, *id))
                 .min()?;
-            if active_at_s + MIN_IDLE_BEFORE_EVICTION_S > time_s {
+            if active_at_s.is_some_and(|at_s| at_s + MIN_IDLE_BEFORE_EVICTION_S > time_s) {
                 return None;
             }
             self.agents.remove(&idlest);
@@ -405,7 +423,8 @@ impl GroupHistory {
 pub struct TrafficSeries {
     /// One ring for each [`HistoryRange`].
     rings: [Ring<TrafficCounts>; 3],
-    active_at_s: u64,
+    /// The time of the last sample that was added, in Unix seconds.
+    active_at_s: Option<u64>,
 }
 
 impl TrafficSeries {
@@ -415,7 +434,7 @@ impl TrafficSeries {
     }
 
     fn add(&mut self, time_s: u64, counts: TrafficCounts) {
-        self.active_at_s = time_s;
+        self.active_at_s = Some(time_s);
         for range in HistoryRange::ALL {
             self.rings[range as usize].add(range.resolution(), time_s, counts);
         }

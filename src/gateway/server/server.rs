@@ -17,34 +17,28 @@ use std::{
 };
 
 use futures_util::{FutureExt, future::BoxFuture};
-use rustls::ServerConfig;
 use thiserror::Error;
 use tokio::{
     sync::{oneshot, watch},
     task::JoinHandle,
-    time::{Instant, sleep, timeout},
+    time::timeout,
 };
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use warren_access::token_auth::Authenticator;
 use warren_admin::{
-    AdminContext, ApiThreads,
+    AdminContext,
     reconcilers::{apply_file, publish_ca},
 };
-use warren_alerting::{Receivers, sender::WebhookSender};
 use warren_control::runtime::{Control, RevocationRepair, RevokedMemberRemover, RolloutTask};
 use warren_core::{
     condition::{ConditionKind, ConditionSet},
     id::GatewayId,
-    limits::quota::Quota,
     trace::Tracer,
 };
 use warren_fleet::{
-    peer_relay::PeerRelay,
-    peer_responder::PeerResponder,
     peering::{PeerConnector, PeerGateways},
-    registry::{QuotaTable, Registry, RegistrySettings},
-    tunnels::{AgentTunnels, TunnelLimits, agent_monitor::AgentMonitor},
+    registry::Registry,
+    tunnels::{AgentTunnels, agent_monitor::AgentMonitor},
 };
 use warren_gateway_config::{
     config::{GatewayConfig, PublicUrl},
@@ -53,23 +47,21 @@ use warren_gateway_config::{
 use warren_identity::{TlsError, tls};
 use warren_net::{
     descriptors,
-    drain::{ReadinessProbes, serve_until_replaceable},
+    drain::ReadinessProbes,
     handover::Generation,
     listener::{Listener, ListenerTable},
-    preauth_pool::Pool,
-    tick,
 };
 use warren_ports::{
-    Ingress, IngressContext, IngressError, bind,
+    Ingress, IngressError, bind,
     dedicated::sync::{follow_view, run_dedicated_ports},
 };
 use warren_proxy::{
-    callers::{Callers, CallersConfig},
-    dispatch::{DispatchLimits, Dispatcher, ShutdownPhases, lingering::has_lingering_sessions},
+    callers::Callers,
+    dispatch::Dispatcher,
     main_listener::{ALPN, ListenerLimits, MainListener},
     peer_listener::PeerListener,
 };
-use warren_records::{AccessLog, SessionLog, SessionTracer, group_metrics::GroupMetrics};
+use warren_records::{SessionLog, group_metrics::GroupMetrics};
 use warren_store::{GatewayRecord, StoreError, StoreMonitor, audit_writer, retention};
 use warren_tunnel::Budget;
 
@@ -77,11 +69,13 @@ mod acme;
 mod advertised_urls;
 mod background;
 mod certificate_expiry;
+mod components;
 mod degraded;
 mod handover;
 mod isolation;
 mod public_certificate;
 mod restore_status;
+mod shutdown;
 #[cfg(test)]
 mod tests;
 mod token_expiry;
@@ -90,17 +84,13 @@ mod usage;
 use crate::timeouts::GatewayTimeouts;
 use acme::AcmeTask;
 use advertised_urls::UrlAdvertisement;
+use components::{GatewayCertificates, new_registry, open_logs, tunnel_config};
 pub use handover::GatewayHandover;
 use public_certificate::PublicCertificate;
+use shutdown::ShutdownTokens;
 
-/// Buffer budget, in bytes, for sessions on agent and peer gateway tunnels.
-const TUNNEL_BUDGET_BYTES: usize = 1 << 30;
-/// Buffer budget, in bytes, for caller tunnels. Separate, because anyone with a token can open one.
-const CALLER_BUDGET_BYTES: usize = TUNNEL_BUDGET_BYTES / 4;
-/// Name of the log of failed sessions in the data directory.
-const FAILED_SESSIONS_FILE: &str = "failed-sessions.jsonl";
-/// Name of the file in the data directory that lists the reserve ports that have been used.
-const RESERVE_LOG_FILE: &str = "reserve-ports.json";
+/// How long a client of the main port may take for its TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a gateway failed to start.
 #[derive(Debug, Error)]
@@ -183,38 +173,6 @@ struct GatewayComponents {
     readiness_probes: ReadinessProbes,
     shutdown: ShutdownTokens,
     timeouts: GatewayTimeouts,
-}
-
-/// One cancellation token for each stage of a shutdown.
-#[derive(Debug, Clone)]
-struct ShutdownTokens {
-    /// Canceled when this process has handed over to its successor.
-    handed_over: CancellationToken,
-    /// Canceled to stop speaking for the gateway, as in heartbeats and events. A child of `drain`.
-    resign: CancellationToken,
-    /// Canceled to stop accepting callers and tunnels.
-    drain: CancellationToken,
-    /// Canceled to reset callers that are still waiting for a session.
-    terminate: CancellationToken,
-    /// Canceled to close the main listener. A child of `stop`.
-    close_main_port: CancellationToken,
-    /// Canceled to close everything else.
-    stop: CancellationToken,
-}
-
-impl ShutdownTokens {
-    fn new() -> Self {
-        let drain = CancellationToken::new();
-        let stop = CancellationToken::new();
-        Self {
-            handed_over: CancellationToken::new(),
-            resign: drain.child_token(),
-            drain,
-            terminate: CancellationToken::new(),
-            close_main_port: stop.child_token(),
-            stop,
-        }
-    }
 }
 
 impl Gateway {
@@ -470,122 +428,7 @@ impl Gateway {
     }
 }
 
-/// The certificates that the gateway presents.
-struct GatewayCertificates {
-    certificate: ServerCertificate,
-    caller_certificate: Option<CallerCertificate>,
-    public_certificate: PublicCertificate,
-    /// TLS configuration for callers that use a login protocol, such as PostgreSQL.
-    login_tls: Arc<ServerConfig>,
-}
-
-impl GatewayCertificates {
-    fn new(
-        config: &GatewayConfig,
-        certificate: ServerCertificate,
-        registry: &Registry,
-    ) -> Result<Self, GatewayStartError> {
-        let caller_certificate = config
-            .caller_certificate
-            .clone()
-            .map(CallerCertificate::open)
-            .transpose()
-            .map_err(SetupError::from)?;
-        let public_certificate = PublicCertificate::new(
-            caller_certificate.as_ref().map(|loaded| loaded.key.clone()),
-            config.caller_facing_names(),
-            registry.clone(),
-        );
-        public_certificate.update_status();
-
-        let login_tls = tls::caller_server_config(certificate.key.clone(), &[])?;
-        let login_tls = public_certificate.add_to(login_tls, &certificate);
-        Ok(Self {
-            certificate,
-            caller_certificate,
-            public_certificate,
-            login_tls,
-        })
-    }
-}
-
 impl GatewayComponents {
-    fn new(
-        config: &Arc<GatewayConfig>,
-        state: GatewayState,
-        certificates: GatewayCertificates,
-        info: &GatewayInfo,
-        registry: Registry,
-        sessions: SessionLog,
-        listeners: ListenerTable,
-    ) -> Result<Self, GatewayStartError> {
-        let api_threads = ApiThreads::start().map_err(GatewayStartError::ApiThreads)?;
-        let GatewayCertificates {
-            certificate,
-            caller_certificate,
-            public_certificate,
-            login_tls,
-        } = certificates;
-        let shutdown = ShutdownTokens::new();
-        let record = gateway_record(config, info);
-
-        let peers = PeerGateways::new(&state.store);
-        if state.store.is_shared() {
-            // Start discovery before the first caller connects, because no agent may be connected
-            // here yet.
-            peers.enable_peering();
-            sessions.qualify_ids(info.id);
-        }
-
-        let builder = ComponentBuilder {
-            config,
-            state: &state,
-            registry: &registry,
-            sessions: &sessions,
-            peers: &peers,
-            shutdown: &shutdown,
-        };
-        let dispatcher = builder.build_dispatcher();
-        let tunnel = tunnel_config(config);
-        let budget = Budget::new(TUNNEL_BUDGET_BYTES);
-        let inbound_peers = builder.build_peer_listener(&dispatcher, tunnel.clone(), &budget);
-
-        // Tunnels between gateways have no bulk connections.
-        let tunnel = warren_tunnel::Config {
-            max_bulk_connections: warren_tunnel::MAX_BULK_CONNECTIONS,
-            ping_epoch: Some(tick::epoch().into_std()),
-            ..tunnel
-        };
-        let callers = builder.build_callers(&dispatcher, tunnel.clone(), login_tls);
-        let ingress = builder.build_ingress(listeners, &callers);
-        let control = builder.build_control(&ingress);
-        let tunnels = builder.build_agent_tunnels(tunnel, &budget);
-        let admin = builder.build_admin(&ingress, &control, &record, api_threads);
-
-        Ok(Self {
-            config: config.clone(),
-            record,
-            state,
-            certificate,
-            caller_certificate,
-            public_certificate,
-            registry,
-            sessions,
-            dispatcher,
-            ingress,
-            control,
-            tunnels,
-            peers,
-            inbound_peers,
-            callers,
-            budget,
-            admin,
-            readiness_probes: ReadinessProbes::default(),
-            shutdown,
-            timeouts: GatewayTimeouts::DEFAULT,
-        })
-    }
-
     /// Has the registry and the ports follow the store's view, and fills the view.
     async fn follow_store(&self) -> Result<StoreMonitor, GatewayStartError> {
         let store = &self.state.store;
@@ -688,38 +531,6 @@ impl GatewayComponents {
         tasks.into_iter().map(tokio::spawn).collect()
     }
 
-    /// Waits until it is time to drain, after a request to stop or after a hot restart. Returns the
-    /// time that is left for the drain.
-    async fn serve_until_drain(
-        &self,
-        handover: &GatewayHandover,
-        owner_tasks: &[JoinHandle<()>],
-        drain: &CancellationToken,
-        stop: &CancellationToken,
-    ) -> Duration {
-        let handed_over = &self.shutdown.handed_over;
-        handed_over
-            .run_until_cancelled(wait_for_either(drain, stop))
-            .await;
-
-        if handed_over.is_cancelled() {
-            owner_tasks.iter().for_each(JoinHandle::abort);
-            tokio::select! {
-                () = handover.linger() => {}
-                () = wait_for_either(drain, stop) => {}
-            }
-            self.shutdown.close_main_port.cancel();
-            return self.config.drain_timeout;
-        }
-
-        let serving = serve_until_replaceable(
-            self.config.drain_timeout,
-            || self.peers.find_successor(),
-            || self.sessions.open_session_count() == 0 && !has_lingering_sessions(&self.dispatcher),
-        );
-        stop.run_until_cancelled(serving).await.unwrap_or_default()
-    }
-
     fn build_peer_connector(&self) -> Result<PeerConnector, TlsError> {
         let key = self.certificate.key.clone();
         let trust = self.state.ca.trust();
@@ -784,7 +595,7 @@ impl GatewayComponents {
 
         let limits = ListenerLimits {
             max_connections: config.limits.connections,
-            handshake_timeout: Duration::from_secs(5),
+            handshake_timeout: HANDSHAKE_TIMEOUT,
             allows_websocket_transport: config.websocket_transport,
         };
         let router = warren_admin::routes(self.admin.clone()).into_axum_router();
@@ -797,333 +608,5 @@ impl GatewayComponents {
             limits,
             stop.clone(),
         ))
-    }
-
-    /// Gives load balancers time to notice that `/readyz` fails, if they can turn to another
-    /// gateway. Returns what is left of `drain_timeout`.
-    async fn wait_for_load_balancers(&self, drain_timeout: Duration) -> Duration {
-        let delay = self
-            .readiness_probes
-            .shutdown_delay(self.config.shutdown_delay, drain_timeout);
-        if delay.is_zero()
-            || self.peers.available().is_empty()
-            || self.shutdown.handed_over.is_cancelled()
-        {
-            return drain_timeout;
-        }
-        info!(delay = %warren_core::message_formatting::display_duration(delay), "waiting for load balancers before closing ports");
-        self.callers.end_keep_alive();
-        sleep(delay).await;
-        drain_timeout - delay
-    }
-
-    /// Waits for sessions to finish until `deadline` or `stop`, then terminates the rest and
-    /// returns their number.
-    async fn drain(&self, deadline: Duration, stop: &CancellationToken) -> usize {
-        let open = self.sessions.open_session_count();
-        if open > 0 && !stop.is_cancelled() {
-            info!(sessions = open, timeout = %warren_core::message_formatting::display_duration(deadline), "draining");
-        }
-
-        let mut terminated = 0;
-        // At the deadline, the tunnels reset their sessions and send the reason to both ends.
-        let finish = async {
-            let until = Instant::now() + deadline;
-            let drain_outbound = async {
-                // Callers accepted before the drain can still be routed to an agent or a peer
-                // gateway.
-                let pending_opens = self.dispatcher.wait_for_pending_opens();
-                drop(timeout(self.timeouts.pending_opens.min(deadline), pending_opens).await);
-                let remaining = until.saturating_duration_since(Instant::now());
-                tokio::join!(self.tunnels.drain(remaining), self.peers.drain(remaining))
-            };
-            // Peer gateways are notified immediately. Sessions that they forwarded here run over
-            // agent tunnels and are counted there.
-            let ((own, forwarded), _, _) = tokio::join!(
-                drain_outbound,
-                self.inbound_peers.drain(deadline),
-                self.callers.drain(deadline)
-            );
-            terminated = own + forwarded;
-            self.dispatcher.wait_for_sessions().await;
-        };
-        tokio::select! {
-            () = finish => {}
-            () = sleep(deadline + self.timeouts.shutdown_step) => {}
-            () = stop.cancelled() => {}
-        }
-
-        let terminated = terminated.max(self.sessions.open_session_count());
-        if terminated > 0 {
-            warn!(
-                sessions = terminated,
-                "drain timed out, terminating remaining sessions"
-            );
-        }
-
-        self.shutdown.terminate.cancel();
-        self.peers.close();
-        tokio::join!(
-            self.tunnels.close(),
-            self.inbound_peers.close(),
-            self.callers.close()
-        );
-        drop(
-            timeout(
-                self.timeouts.shutdown_step,
-                self.dispatcher.wait_for_sessions(),
-            )
-            .await,
-        );
-        terminated
-    }
-}
-
-/// What most of the gateway's components are built from.
-struct ComponentBuilder<'a> {
-    config: &'a Arc<GatewayConfig>,
-    state: &'a GatewayState,
-    registry: &'a Registry,
-    sessions: &'a SessionLog,
-    peers: &'a PeerGateways,
-    shutdown: &'a ShutdownTokens,
-}
-
-impl ComponentBuilder<'_> {
-    fn build_dispatcher(&self) -> Arc<Dispatcher> {
-        let limits = DispatchLimits {
-            agent_wait_timeout: self.config.agent_wait_timeout,
-            max_sessions: self.config.limits.sessions,
-            ..Default::default()
-        };
-        let phases = ShutdownPhases {
-            drain: self.shutdown.drain.clone(),
-            stop: self.shutdown.terminate.clone(),
-        };
-        Dispatcher::new(
-            self.registry.clone(),
-            self.peers.clone(),
-            self.sessions.clone(),
-            limits,
-            phases,
-        )
-    }
-
-    fn build_peer_listener(
-        &self,
-        dispatcher: &Arc<Dispatcher>,
-        tunnel: warren_tunnel::Config,
-        budget: &Budget,
-    ) -> Arc<PeerListener> {
-        PeerListener::new(
-            PeerResponder::new(
-                self.state.store.clone(),
-                self.registry.clone(),
-                self.peers.clone(),
-            ),
-            self.registry.clone(),
-            dispatcher.clone(),
-            self.state.gateway_id,
-            tunnel,
-            budget.clone(),
-            self.shutdown.drain.clone(),
-        )
-    }
-
-    fn build_callers(
-        &self,
-        dispatcher: &Arc<Dispatcher>,
-        tunnel: warren_tunnel::Config,
-        login_tls: Arc<ServerConfig>,
-    ) -> Callers {
-        let config = self.config;
-        let state = self.state;
-        let callers_config = CallersConfig {
-            gateway: state.gateway_id,
-            cookie_key: state.key_ring.cookie_key(),
-            tls: login_tls,
-            tunnel,
-            tunnel_budget: Budget::new(CALLER_BUDGET_BYTES),
-            domain: config.domain.clone(),
-            trust_source_networks: config.trust_source_networks,
-            trusted_proxies: config.trusted_proxies.clone(),
-            public_port: config.public_url.as_ref().map(|url| url.port()),
-            unauthenticated: unauthenticated_pool(config.limits.unauthenticated_connections),
-        };
-        Callers::new(
-            callers_config,
-            Authenticator::new(state.store.clone(), state.key_ring.access_keys()),
-            self.registry.clone(),
-            dispatcher.clone(),
-            self.shutdown.drain.clone(),
-        )
-    }
-
-    fn build_ingress(&self, table: ListenerTable, callers: &Callers) -> Arc<Ingress> {
-        let context = IngressContext {
-            table,
-            store: self.state.store.clone(),
-            registry: self.registry.clone(),
-            sessions: self.sessions.clone(),
-            peers: self.peers.clone(),
-            agent_wait_timeout: self.config.agent_wait_timeout,
-            reserve_log: Some(self.config.data_dir.join(RESERVE_LOG_FILE)),
-            handler: Arc::new(callers.clone()),
-        };
-        Ingress::new(&self.config.ingress, context, self.shutdown.drain.clone())
-    }
-
-    fn build_control(&self, ingress: &Arc<Ingress>) -> Control {
-        Control::new(
-            self.state.store.clone(),
-            self.registry.clone(),
-            ingress.clone(),
-            self.state.key_ring.clone(),
-            self.state.gateway_id,
-            self.shutdown.drain.clone(),
-        )
-    }
-
-    fn build_agent_tunnels(
-        &self,
-        tunnel: warren_tunnel::Config,
-        budget: &Budget,
-    ) -> Arc<AgentTunnels> {
-        let store = &self.state.store;
-        let limits = TunnelLimits {
-            gateway: self.state.gateway_id,
-            tunnel_config: tunnel,
-            echo_interval: self.config.tunnel.echo_interval,
-            max_tunnels: self.config.limits.tunnels,
-            budget: budget.clone(),
-        };
-        let relay = PeerRelay::new(self.registry.clone(), store.clone(), self.peers.clone());
-        AgentTunnels::new(
-            self.registry.clone(),
-            store.clone(),
-            relay,
-            limits,
-            self.shutdown.drain.clone(),
-        )
-    }
-
-    fn build_admin(
-        &self,
-        ingress: &Arc<Ingress>,
-        control: &Control,
-        record: &GatewayRecord,
-        threads: ApiThreads,
-    ) -> AdminContext {
-        let config = self.config;
-        let state = self.state;
-        AdminContext {
-            store: state.store.clone(),
-            registry: self.registry.clone(),
-            ingress: ingress.clone(),
-            control: control.clone(),
-            sessions: self.sessions.clone(),
-            peers: self.peers.clone(),
-            gateway: state.gateway_id,
-            ca: state.ca.clone(),
-            key_ring: state.key_ring.clone(),
-            config: config.clone(),
-            receivers: Receivers::new(config.notify.clone(), &record.url),
-            webhooks: WebhookSender::new(config.webhooks.clone(), &state.key_ring, &record.url),
-            threads,
-            drain: self.shutdown.drain.clone(),
-            timeouts: Default::default(),
-        }
-    }
-}
-
-/// Opens the access log, the audit file and the log of failed sessions.
-fn open_logs(
-    config: &GatewayConfig,
-    state: &GatewayState,
-    registry: &Registry,
-    tracer: Tracer,
-) -> Result<SessionLog, GatewayStartError> {
-    let gateway = state.gateway_id;
-    let access_log = AccessLog::open(&config.access_log, gateway)
-        .map_err(|(path, source)| GatewayStartError::AccessLog { path, source })?;
-    if let Some(path) = &config.audit_log {
-        audit_writer::open_file(&state.store, path, gateway).map_err(|source| {
-            GatewayStartError::AuditLog {
-                path: path.clone(),
-                source,
-            }
-        })?;
-    }
-
-    Ok(
-        SessionLog::new(SessionTracer::new(tracer, gateway), registry.clone())
-            .with_access_log(access_log)
-            .with_failed_log(&config.data_dir.join(FAILED_SESSIONS_FILE)),
-    )
-}
-
-/// Returns this gateway's entry in the store.
-fn gateway_record(config: &GatewayConfig, info: &GatewayInfo) -> GatewayRecord {
-    GatewayRecord {
-        id: info.id,
-        url: info.url.to_string(),
-        address: config
-            .internal_url
-            .as_ref()
-            .unwrap_or(&info.url)
-            .to_string(),
-        version: warren_core::release::version().to_owned(),
-        heartbeat_age_s: 0,
-    }
-}
-
-/// Creates the registry of a gateway that is starting.
-fn new_registry(config: &GatewayConfig, state: &GatewayState, generation: Generation) -> Registry {
-    let pools = [
-        (Quota::Sessions, config.limits.sessions),
-        (Quota::Tunnels, config.limits.tunnels),
-        (Quota::Ports, config.ingress.ports.size()),
-        (Quota::DedicatedPorts, config.ingress.dedicated_ports.size()),
-    ];
-    let registry = Registry::new(RegistrySettings {
-        generation,
-        signing_key: Some(state.key_ring.clone()),
-        certificate_lifetime: config.certificate_lifetime,
-        quotas: QuotaTable::new(config.quotas.clone(), &pools),
-        alert_label_keys: config.metrics_labels.clone(),
-        drops_group_labels: !config.metrics_group_labels,
-    });
-
-    registry
-        .health()
-        .gateway_conditions()
-        .raise(ConditionKind::NotAccepting, "the gateway is starting");
-    registry
-}
-
-async fn wait_for_either(first: &CancellationToken, second: &CancellationToken) {
-    tokio::select! {
-        () = first.cancelled() => {}
-        () = second.cancelled() => {}
-    }
-}
-
-fn unauthenticated_pool(configured: usize) -> Pool {
-    let pool = Pool::for_sockets(configured);
-    if pool.capacity() < configured {
-        let limit = pool.capacity();
-        info!(
-            configured,
-            limit, "reduced limits.unauthenticated_connections to a quarter of the open file limit"
-        );
-    }
-    pool
-}
-
-fn tunnel_config(config: &GatewayConfig) -> warren_tunnel::Config {
-    warren_tunnel::Config {
-        resume_timeout: config.tunnel.resume_timeout,
-        bbr: config.bbr,
-        ..Default::default()
     }
 }

@@ -213,7 +213,7 @@ impl StoreExport {
         std::iter::once(head)
             .chain(rows)
             .chain([end])
-            .map(|line| serde_json::to_string(&line).unwrap_or_default() + "\n")
+            .map(|line| serde_json::to_string(&line).expect("a line serializes to JSON") + "\n")
             .collect()
     }
 
@@ -227,22 +227,8 @@ impl StoreExport {
             .lines()
             .enumerate()
             .map(|(number, line)| (number + 1, line));
-        let head = lines
-            .next()
-            .and_then(|(_, line)| serde_json::from_str(line).ok());
-        match head {
-            Some(ExportLine::Head {
-                format,
-                version: VERSION,
-                ..
-            }) if format == FORMAT => {}
-            Some(ExportLine::Head {
-                format, version, ..
-            }) if format == FORMAT => {
-                return Err(ExportFormatError::Version { found: version });
-            }
-            _ => return Err(ExportFormatError::MissingHeader),
-        }
+        let (_, header) = lines.next().ok_or(ExportFormatError::MissingHeader)?;
+        check_header(header)?;
 
         let mut rows = Vec::new();
         for (line, text) in lines {
@@ -250,14 +236,8 @@ impl StoreExport {
                 .map_err(|error| ExportFormatError::invalid_line(line, error.to_string()))?;
             match parsed {
                 ExportLine::Row { table, row } => {
-                    let Some(table) = TABLES.into_iter().find(|name| *name == table) else {
-                        let reason = format!("unknown table `{table}`");
-                        return Err(ExportFormatError::invalid_line(line, reason));
-                    };
-                    if let Err(column) = insert_statement(table, &row) {
-                        let reason = format!("invalid column `{column}` in table {table}");
-                        return Err(ExportFormatError::invalid_line(line, reason));
-                    }
+                    let table = check_row(&table, &row)
+                        .map_err(|reason| ExportFormatError::invalid_line(line, reason))?;
                     rows.push((table, row));
                 }
                 ExportLine::End { end } if end.rows == rows.len() => {
@@ -277,6 +257,32 @@ impl StoreExport {
         }
 
         Err(ExportFormatError::Truncated)
+    }
+}
+
+fn check_header(line: &str) -> Result<(), ExportFormatError> {
+    let version = match serde_json::from_str(line) {
+        Ok(ExportLine::Head {
+            format, version, ..
+        }) if format == FORMAT => version,
+        _ => return Err(ExportFormatError::MissingHeader),
+    };
+
+    if version != VERSION {
+        return Err(ExportFormatError::Version { found: version });
+    }
+    Ok(())
+}
+
+/// Returns the entry of [`TABLES`] for `table`, or the reason why `row` cannot be imported.
+fn check_row(table: &str, row: &JsonRow) -> Result<&'static str, String> {
+    let Some(table) = TABLES.into_iter().find(|name| *name == table) else {
+        return Err(format!("unknown table `{table}`"));
+    };
+
+    match insert_statement(table, row) {
+        Ok(_) => Ok(table),
+        Err(column) => Err(format!("invalid column `{column}` in table {table}")),
     }
 }
 

@@ -137,10 +137,10 @@ impl RestoreRepository<'_> {
     /// [Reports](Self::report) a restore if the store was copied since the last call.
     pub async fn detect_copy(self) -> Result<()> {
         let mark = self.mark().await;
-        match mark.is_intact(self.db).await? {
-            Some(true) => Ok(()),
-            Some(false) => self.report(RestoreSign::Copied).await,
-            None => mark.write().execute(self.db).await.map(drop),
+        match mark.check(self.db).await? {
+            MarkState::Intact => Ok(()),
+            MarkState::Copied => self.report(RestoreSign::Copied).await,
+            MarkState::Missing => mark.write().execute(self.db).await.map(drop),
         }
     }
 
@@ -153,7 +153,7 @@ impl RestoreRepository<'_> {
         let handled_ms = read_number(&mut tx, HANDLED_KEY).await?;
         let is_new = match sign {
             RestoreSign::Imported => true,
-            RestoreSign::Copied => mark.is_intact(&mut tx).await? == Some(false),
+            RestoreSign::Copied => mark.check(&mut tx).await? == MarkState::Copied,
             RestoreSign::FeedWentBack { seen_ms: lost_ms }
             | RestoreSign::LostConfig {
                 made_ms: lost_ms, ..
@@ -168,10 +168,12 @@ impl RestoreRepository<'_> {
             RestoreSign::LostConfig { started_s, .. } => started_s,
             _ => now_s(),
         };
-        let restored_s = at_s.max(read_number(&mut tx, RESTORED_KEY).await?);
-        let restores = read_number(&mut tx, COUNT_KEY).await? + 1;
+        let doubt = StoredDoubt {
+            restored_s: at_s.max(read_number(&mut tx, RESTORED_KEY).await?),
+            restores: read_number(&mut tx, COUNT_KEY).await? + 1,
+        };
         mark.write().execute(&mut tx).await?;
-        commit_doubt(tx, restores, restored_s).await?;
+        commit_doubt(tx, Some(doubt)).await?;
 
         warn!(
             sign = <&str>::from(sign),
@@ -194,7 +196,7 @@ impl RestoreRepository<'_> {
             .await?;
 
         let tx = self.db.begin(OP, WriteLock::Named("settings")).await?;
-        commit_doubt(tx, 0, 0).await
+        commit_doubt(tx, None).await
     }
 
     /// Records that the doubt has ended by itself at `now_s`, if it has. The next restore then gets
@@ -244,16 +246,35 @@ struct CopyMark {
     new_sql: String,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum MarkState {
+    Missing,
+    Intact,
+    Copied,
+}
+
+/// The fields of a [`RestoreDoubt`] that are settings. Both are 0 while there is no doubt.
+#[derive(Clone, Copy, Default)]
+struct StoredDoubt {
+    restores: u64,
+    restored_s: u64,
+}
+
 impl CopyMark {
-    /// Returns `None` if the store has no mark yet.
-    async fn is_intact<'a>(&self, db: impl Into<SqlExecutor<'a>>) -> Result<Option<bool>> {
+    async fn check<'a>(&self, db: impl Into<SqlExecutor<'a>>) -> Result<MarkState> {
         let select = format!(
             "SELECT value, {} AS mark FROM settings WHERE key = '{MARK_KEY}'",
             self.expected_sql
         );
-        sql(OP, select)
+        let is_intact = sql(OP, select)
             .fetch_optional(db, |row| Ok(row.text("value")? == row.text("mark")?))
-            .await
+            .await?;
+
+        Ok(match is_intact {
+            None => MarkState::Missing,
+            Some(true) => MarkState::Intact,
+            Some(false) => MarkState::Copied,
+        })
     }
 
     fn write(&self) -> Statement {
@@ -266,14 +287,18 @@ impl CopyMark {
     }
 }
 
-/// Returns 0 for a setting that is missing.
+/// Returns 0 for a setting that is missing or not a number.
 async fn read_number(tx: &mut Transaction, key: &str) -> Result<u64> {
     let text = fetch(tx, key).await?;
     Ok(text.and_then(|text| text.parse().ok()).unwrap_or(0))
 }
 
-/// Saves the fields of a [`RestoreDoubt`]. Zero `restores` end it.
-async fn commit_doubt(mut tx: Transaction, restores: u64, restored_s: u64) -> Result<()> {
+/// Saves a doubt, or ends it if `doubt` is `None`.
+async fn commit_doubt(mut tx: Transaction, doubt: Option<StoredDoubt>) -> Result<()> {
+    let StoredDoubt {
+        restores,
+        restored_s,
+    } = doubt.unwrap_or_default();
     for (key, number) in [
         (COUNT_KEY, restores),
         (RESTORED_KEY, restored_s),
@@ -283,7 +308,7 @@ async fn commit_doubt(mut tx: Transaction, restores: u64, restored_s: u64) -> Re
         save.execute(&mut tx).await?;
     }
 
-    let awaits_report = restores > 0;
+    let awaits_report = doubt.is_some();
     let update = "UPDATE group_states SET awaits_report = $1, site_version = site_version + 1, \
         change_id = $2 WHERE site <> '' AND awaits_report <> $1";
     sql(OP, update)
@@ -292,9 +317,9 @@ async fn commit_doubt(mut tx: Transaction, restores: u64, restored_s: u64) -> Re
         .execute(&mut tx)
         .await?;
 
-    let action = match awaits_report {
-        true => "store.restore-detected",
-        false => "store.accept-restore",
+    let action = match doubt {
+        Some(_) => "store.restore-detected",
+        None => "store.accept-restore",
     };
     tx.audit_on_commit(vec![new_entry("gateway", action, "store", "ok")]);
     tx.commit().await

@@ -796,10 +796,13 @@ async fn only_swept_agents_are_purged(fixture: TestStore) {
     let [swept, revoked, _active] = ids[..] else {
         panic!()
     };
-    for (id, is_swept) in [(swept, true), (revoked, false)] {
+    for (id, kind) in [
+        (swept, AutomaticRevocation::Sweep),
+        (revoked, AutomaticRevocation::Permanent),
+    ] {
         store
             .agents()
-            .revoke_automatically(id, is_swept, NOW)
+            .revoke_automatically(id, kind, NOW)
             .await
             .unwrap();
     }
@@ -1297,7 +1300,7 @@ async fn audit_log_is_paginated_and_filtered(fixture: TestStore) {
         (newest(), &[4, 3, 2, 1][..]),
         (
             AuditFilter {
-                since_ms: 3,
+                since_ms: Some(3),
                 ..newest()
             },
             &[4, 3],
@@ -1347,7 +1350,7 @@ async fn audit_log_is_paginated_and_filtered(fixture: TestStore) {
         ),
         (
             AuditFilter {
-                since_ms: 2,
+                since_ms: Some(2),
                 until_ms: Some(4),
                 ..newest()
             },
@@ -1483,7 +1486,7 @@ async fn audit_log_expires_by_age_then_evicts_largest_source(fixture: TestStore)
     let parts = store
         .audit_log()
         .query(&AuditFilter {
-            since_ms: 11,
+            since_ms: Some(11),
             ..AuditFilter::newest(9)
         })
         .await
@@ -1638,21 +1641,21 @@ async fn observations_are_deleted_with_their_gateway(fixture: TestStore) {
     store.gateways().heartbeat(&one).await.unwrap();
     store.gateways().heartbeat(&two).await.unwrap();
     let observations = store.observations();
-    let save = async |epoch, number, changes: &[(&str, &str)]| {
+    let save = async |epoch, number, changes: &[(&str, Option<&str>)]| {
         let version = ObservationVersion { epoch, number };
         observations.save(one.id, version, changes).await.unwrap()
     };
     let read = async |after| {
         let changes = observations.list_changes(one.id, after).await.unwrap();
-        let mut texts: Vec<_> = changes.into_iter().map(|(_, text)| text).collect();
+        let mut texts: Vec<_> = changes.into_iter().map(|(_, text)| text.unwrap()).collect();
         texts.sort();
         texts
     };
-    assert!(save(6, 1, &[("c", "earlier epoch")]).await);
-    assert!(save(7, 1, &[("a", "kept"), ("b", "old")]).await);
-    assert!(save(7, 2, &[("b", "new")]).await);
-    assert!(!save(7, 4, &[("b", "gap")]).await);
-    assert!(!save(6, 3, &[("b", "earlier epoch")]).await);
+    assert!(save(6, 1, &[("c", Some("earlier epoch"))]).await);
+    assert!(save(7, 1, &[("a", Some("kept")), ("b", Some("old"))]).await);
+    assert!(save(7, 2, &[("b", Some("new"))]).await);
+    assert!(!save(7, 4, &[("b", Some("gap"))]).await);
+    assert!(!save(6, 3, &[("b", Some("earlier epoch"))]).await);
     let mut expected = vec![
         ObservationSummary {
             gateway: one.id,

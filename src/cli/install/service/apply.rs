@@ -99,14 +99,14 @@ impl Installer {
             let line = describe::describe_step(step);
             print_stderr(format_args!("[{number}/{count}] {line}"));
 
-            match step {
-                InstallStep::AwaitReady => ready = Some(self.await_ready(wait).await?),
-                InstallStep::VerifyLeftGroup { marker, agent } => {
-                    self.verify_left_group(marker, agent.as_deref()).await?
-                }
-                step => self.apply_step(step).await.with_context(|| {
+            let applied = self.apply_step(step, wait, &mut ready).await;
+            if step.is_check() {
+                // Its error already says what to do.
+                applied?;
+            } else {
+                applied.with_context(|| {
                     format!("step {number} of {count} failed: {line} (fix the problem and rerun the command)")
-                })?,
+                })?;
             }
         }
 
@@ -125,7 +125,13 @@ impl Installer {
         Ok(ready)
     }
 
-    async fn apply_step(&self, step: &InstallStep) -> anyhow::Result<()> {
+    /// Applies one step. [`InstallStep::AwaitReady`] waits for up to `wait`, and sets `ready`.
+    async fn apply_step(
+        &self,
+        step: &InstallStep,
+        wait: Duration,
+        ready: &mut Option<ServiceReadyFile>,
+    ) -> anyhow::Result<()> {
         let machine = &self.machine;
         match step {
             InstallStep::CreateDir { path, mode, owner } => {
@@ -164,21 +170,31 @@ impl Installer {
                 }
                 result => Ok(result?),
             },
-            InstallStep::Run(argv) => match machine.run(argv).await {
-                Err(error) if argv.iter().any(|word| word == "restart") => Err(error.context(
-                    self.append_log_tail("the service failed to start".to_owned())
-                        .await,
-                )),
-                Err(error) if argv.iter().any(|word| word == "reload") => {
-                    let message =
-                        "the service could not switch to the new binary or config".to_owned();
-                    Err(error.context(self.append_log_tail(message).await))
-                }
-                result => result,
-            },
-            InstallStep::AwaitReady | InstallStep::VerifyLeftGroup { .. } => {
-                unreachable!("wait steps are handled by the caller")
+            InstallStep::Run(argv) => machine.run(argv).await,
+            InstallStep::Restart { unit } => {
+                self.control_unit("restart", unit, "the service failed to start")
+                    .await
             }
+            InstallStep::Reload { unit } => {
+                let message = "the service could not switch to the new binary or config";
+                self.control_unit("reload", unit, message).await
+            }
+            InstallStep::AwaitReady => {
+                *ready = Some(self.await_ready(wait).await?);
+                Ok(())
+            }
+            InstallStep::VerifyLeftGroup { marker, agent } => {
+                self.verify_left_group(marker, agent.as_deref()).await
+            }
+        }
+    }
+
+    /// Runs a `systemctl` command. If it fails, the error has `message` and the service's last log
+    /// lines.
+    async fn control_unit(&self, command: &str, unit: &str, message: &str) -> anyhow::Result<()> {
+        match self.machine.run(&["systemctl", command, unit]).await {
+            Ok(()) => Ok(()),
+            Err(error) => Err(error.context(self.append_log_tail(message.to_owned()).await)),
         }
     }
 
@@ -187,7 +203,7 @@ impl Installer {
         let unit = self.paths.unit();
         let path = self.machine.resolve_path(&self.paths.ready_file());
         let deadline = Instant::now() + wait;
-        let mut last_printed = String::new();
+        let mut last_printed = None;
         let mut next_progress = Instant::now() + PROGRESS_INTERVAL;
 
         loop {
@@ -220,10 +236,12 @@ impl Installer {
                     return Err(CliError::refused(message).into());
                 }
 
-                let newest = lines.last().cloned().unwrap_or_default();
-                if !newest.is_empty() && newest != last_printed {
+                if let Some(newest) = lines.last()
+                    && !newest.is_empty()
+                    && last_printed.as_ref() != Some(newest)
+                {
                     print_stderr(format_args!("      {newest}"));
-                    last_printed = newest;
+                    last_printed = Some(newest.clone());
                 }
             }
 
@@ -234,8 +252,8 @@ impl Installer {
     /// Describes a service that has failed with the exit code `status`, which this command passes on.
     async fn exit_error(&self, unit: &str, status: Option<i32>) -> CliError {
         let exit = match status {
-            Some(2) => Exit::Usage,
-            Some(3) => Exit::Refused,
+            Some(code) if code == Exit::Usage as i32 => Exit::Usage,
+            Some(code) if code == Exit::Refused as i32 => Exit::Refused,
             _ => Exit::Failed,
         };
         let advice = match exit {
@@ -257,6 +275,7 @@ impl Installer {
         {
             return Ok(());
         }
+
         let unit = self.paths.unit();
         let message = "the agent could not leave its group and is being restarted";
         let message = self.append_log_tail(message.to_owned()).await;

@@ -64,6 +64,8 @@ pub(super) fn describe_step(step: &InstallStep) -> String {
         InstallStep::RemoveDirAll(path) => format!("remove {} and its contents", path.display()),
         InstallStep::RemoveIfEmpty(path) => format!("remove {} if it is empty", path.display()),
         InstallStep::Run(words) => format!("run {}", words.join(" ")),
+        InstallStep::Restart { unit } => format!("run systemctl restart {unit}"),
+        InstallStep::Reload { unit } => format!("run systemctl reload {unit}"),
         InstallStep::AwaitReady => "wait for the service to become ready".to_owned(),
         InstallStep::VerifyLeftGroup { .. } => {
             "verify that the agent has left its group".to_owned()
@@ -82,21 +84,28 @@ fn describe_owner(owner: FileOwner) -> &'static str {
 /// Redacts the YAML lines that may contain a secret (`proxy` and inline `token`),
 /// including nested lines. Errs on the side of redacting, because a line may hold several settings
 /// or a comment.
-fn redact_secrets(text: &str) -> impl Iterator<Item = &str> {
+fn redact_secrets(text: &str) -> Vec<&str> {
+    let mut visible = Vec::new();
     let mut in_secret = false;
-    text.lines().filter_map(move |line| {
-        let is_key = !line.is_empty() && !line.starts_with([' ', '-', '#']);
-        let secret =
-            mentions_key(line, "proxy") || (mentions_key(line, "token") && !line.contains("@/"));
-        let skipped = secret || (in_secret && !is_key);
-        let first = skipped && (is_key || !in_secret);
-        in_secret = skipped;
-        match (first, skipped) {
-            (true, _) => Some("(redacted)"),
-            (false, true) => None,
-            (false, false) => Some(line),
+    for line in text.lines() {
+        // A secret's value may continue up to the next top-level key.
+        if in_secret && !is_top_level_key(line) {
+            continue;
         }
-    })
+
+        in_secret = may_hold_secret(line);
+        visible.push(if in_secret { "(redacted)" } else { line });
+    }
+    visible
+}
+
+fn is_top_level_key(line: &str) -> bool {
+    !line.is_empty() && !line.starts_with([' ', '-', '#'])
+}
+
+/// A token of the form `@/PATH` only names a file.
+fn may_hold_secret(line: &str) -> bool {
+    mentions_key(line, "proxy") || (mentions_key(line, "token") && !line.contains("@/"))
 }
 
 fn mentions_key(line: &str, key: &str) -> bool {
@@ -119,7 +128,9 @@ mod tests {
             "proxy:\n  no_proxy: [a]\n\n  url: http://u:hush@p",
         ] {
             assert!(
-                !redact_secrets(text).any(|line| line.contains("hush")),
+                !redact_secrets(text)
+                    .iter()
+                    .any(|line| line.contains("hush")),
                 "{text}"
             );
         }
@@ -128,16 +139,13 @@ mod tests {
             "egress: {deny: [10.0.0.0/8]}",
             "name: proxy-1",
         ];
-        assert_eq!(
-            redact_secrets(&visible.join("\n")).collect::<Vec<_>>(),
-            visible
-        );
+        assert_eq!(redact_secrets(&visible.join("\n")), visible);
     }
 
     #[test]
     fn dry_run_output_redacts_secrets() {
         let text = "metrics: none\nproxy:\n  url: http://u:hush@p\n  no_proxy: [a]\ntoken: eyJhush\ngateways:\n- https://g\n";
-        let visible = redact_secrets(text).collect::<Vec<_>>();
+        let visible = redact_secrets(text);
         assert_eq!(
             visible,
             [

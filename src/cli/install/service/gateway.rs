@@ -245,7 +245,7 @@ async fn uninstall(mode: InstallMode, format: OutputFormat) -> anyhow::Result<()
 pub(super) fn merge_settings(
     paths: &InstallPaths,
     overrides: &GatewayOverrides,
-    file: Option<&(String, String)>,
+    file: Option<&settings::ConfigFile>,
     existing: Option<&str>,
 ) -> anyhow::Result<MergedSettings> {
     let secret = [
@@ -400,10 +400,10 @@ mod tests {
     #[test]
     fn errors_name_the_file_and_line_or_the_flag() {
         let flags = GatewayOverrides::default().with(json!({"listen": "x"}));
-        let file = (
-            "new.yaml".to_owned(),
-            "listen: 0.0.0.0:1\ndrain: 1s\n".to_owned(),
-        );
+        let file = settings::ConfigFile {
+            name: "new.yaml".to_owned(),
+            text: "listen: 0.0.0.0:1\ndrain: 1s\n".to_owned(),
+        };
         let error = merge_settings(
             &InstallPaths::gateway(),
             &flags,

@@ -41,6 +41,14 @@ pub(super) enum InstallStep {
     RemoveDirAll(PathBuf),
     RemoveIfEmpty(PathBuf),
     Run(Vec<String>),
+    /// Starts the service, after stopping it if it is running.
+    Restart {
+        unit: String,
+    },
+    /// Switches the running service to the new binary and config with a hot restart.
+    Reload {
+        unit: String,
+    },
     /// Waits until the service is ready.
     AwaitReady,
     /// Checks that the stopped agent has left its group. If not, restarts the agent and aborts the
@@ -49,6 +57,39 @@ pub(super) enum InstallStep {
         marker: PathBuf,
         agent: Option<String>,
     },
+}
+
+impl InstallStep {
+    /// Returns whether the step checks the outcome of earlier steps.
+    pub(super) const fn is_check(&self) -> bool {
+        matches!(self, Self::AwaitReady | Self::VerifyLeftGroup { .. })
+    }
+}
+
+/// The mode and owner of a file that the installer writes.
+#[derive(Debug, Clone, Copy)]
+struct FileAccess {
+    mode: u32,
+    owner: FileOwner,
+}
+
+impl FileAccess {
+    const EXECUTABLE: Self = Self {
+        mode: 0o755,
+        owner: FileOwner::Root,
+    };
+    const PUBLIC: Self = Self {
+        mode: 0o644,
+        owner: FileOwner::Root,
+    };
+    const CONFIG: Self = Self {
+        mode: 0o640,
+        owner: FileOwner::RootForService,
+    };
+    const SECRET: Self = Self {
+        mode: 0o600,
+        owner: FileOwner::Service,
+    };
 }
 
 /// The steps to apply, and a description of each resulting change.
@@ -63,6 +104,11 @@ impl InstallPlan {
     pub(super) fn run(&mut self, argv: &[&str]) {
         let argv = argv.iter().map(ToString::to_string).collect();
         self.steps.push(InstallStep::Run(argv));
+    }
+
+    fn append(&mut self, other: Self) {
+        self.steps.extend(other.steps);
+        self.changes.extend(other.changes);
     }
 
     /// Adds a step that saves a copy of `path`, which a later step replaces or deletes.
@@ -97,7 +143,7 @@ pub(super) fn plan_install(
 ) -> Result<InstallPlan, CliError> {
     check_preconditions(paths, options, host)?;
 
-    let (program, needs_copy) = service_binary(host);
+    let program = service_binary(host);
     let mut plan = InstallPlan::default();
     let reset_host;
     let host = if options.re_enroll && host.dirs.contains(&options.settings.data_dir) {
@@ -109,22 +155,20 @@ pub(super) fn plan_install(
 
     plan_user(paths, host, &mut plan);
 
-    let steps_before_config = plan.steps.len();
-    plan_config_files(paths, options, host, &mut plan);
-    if needs_copy && !host.binary_is_current {
-        let content = FileContent::Copy(host.current_exe.clone());
-        plan_write(host, &mut plan, &program, 0o755, FileOwner::Root, content);
-        plan.changes
-            .push(format!("installed binary {}", program.display()));
-    }
+    let mut files = InstallPlan::default();
+    plan_config_files(paths, options, host, &mut files);
+    plan_binary(host, program, &mut files);
 
-    let before_units = plan.steps.len();
-    plan_units(paths, options, host, &program, &mut plan);
-    let has_unit_changed = plan.steps.len() > before_units || host.needs_daemon_reload;
+    let mut units = InstallPlan::default();
+    plan_units(paths, options, host, program, &mut units);
+
+    let has_unit_changed = !units.steps.is_empty() || host.needs_daemon_reload;
+    let needs_restart = has_unit_changed || !files.steps.is_empty();
+    plan.append(files);
+    plan.append(units);
     if has_unit_changed {
         plan.run(&["systemctl", "daemon-reload"]);
     }
-    let needs_restart = plan.steps.len() > steps_before_config;
 
     plan_enable(paths, host, &mut plan);
 
@@ -135,13 +179,12 @@ pub(super) fn plan_install(
         options.token.as_ref()
     };
     if let Some(token) = token {
-        let path = paths.token();
-        let content = FileContent::Secret(format!("{token}\n"));
+        let FileAccess { mode, owner } = FileAccess::SECRET;
         plan.steps.push(InstallStep::Write {
-            path,
-            mode: 0o600,
-            owner: FileOwner::Service,
-            content,
+            path: paths.token(),
+            mode,
+            owner,
+            content: FileContent::Secret(format!("{token}\n")),
         });
     }
 
@@ -156,6 +199,18 @@ pub(super) fn plan_install(
     }
 
     Ok(plan)
+}
+
+/// Adds the step that copies the running binary to `program`, unless it is already there.
+fn plan_binary(host: &HostState, program: &Path, plan: &mut InstallPlan) {
+    if program == host.current_exe.as_path() || host.binary_is_current {
+        return;
+    }
+
+    let content = FileContent::Copy(host.current_exe.clone());
+    plan_write(host, plan, program, FileAccess::EXECUTABLE, content);
+    plan.changes
+        .push(format!("installed binary {}", program.display()));
 }
 
 fn plan_enable(paths: &InstallPaths, host: &HostState, plan: &mut InstallPlan) {
@@ -178,15 +233,16 @@ fn plan_restart(
 ) {
     // A hot restart keeps the unit's settings and the data directory.
     let is_hot = host.ready && !has_unit_changed && host.dirs.contains(&options.settings.data_dir);
-    let (command, action) = if is_hot {
-        ("reload", "reloaded")
+    let unit = paths.unit();
+    let (step, action) = if is_hot {
+        (InstallStep::Reload { unit }, "reloaded")
     } else if host.active {
-        ("restart", "restarted")
+        (InstallStep::Restart { unit }, "restarted")
     } else {
-        ("restart", "started")
+        (InstallStep::Restart { unit }, "started")
     };
 
-    plan.run(&["systemctl", command, &paths.unit()]);
+    plan.steps.push(step);
     plan.changes.push(format!("{action} {}", paths.unit()));
 }
 
@@ -384,15 +440,15 @@ fn has_user_configured_token(paths: &InstallPaths, settings: &MergedSettings) ->
     token.strip_prefix('@').map(Path::new) != Some(&paths.token())
 }
 
-/// Returns the path of the binary that the service runs, and whether it must be copied there.
-fn service_binary(host: &HostState) -> (PathBuf, bool) {
-    if [PACKAGED_BINARY_PATH, BINARY_PATH]
+/// Returns the path of the binary that the service runs.
+fn service_binary(host: &HostState) -> &Path {
+    let is_installed = [PACKAGED_BINARY_PATH, BINARY_PATH]
         .iter()
-        .any(|path| host.current_exe == Path::new(path))
-    {
-        (host.current_exe.clone(), false)
+        .any(|path| host.current_exe == Path::new(path));
+    if is_installed {
+        &host.current_exe
     } else {
-        (PathBuf::from(BINARY_PATH), true)
+        Path::new(BINARY_PATH)
     }
 }
 
@@ -410,8 +466,7 @@ fn plan_user(paths: &InstallPaths, host: &HostState, plan: &mut InstallPlan) {
             host,
             plan,
             &file,
-            0o644,
-            FileOwner::Root,
+            FileAccess::PUBLIC,
             systemd_unit::render_sysusers(paths),
         );
     if wrote || host.service_ids.is_none() {
@@ -438,7 +493,7 @@ fn plan_config_files(
     if let Some(ca) = &options.settings.ca {
         // The certificate was validated as PEM, so it is text.
         let text = String::from_utf8_lossy(ca).into_owned();
-        if plan_write(host, plan, &paths.ca(), 0o644, FileOwner::Root, text) {
+        if plan_write(host, plan, &paths.ca(), FileAccess::PUBLIC, text) {
             plan.changes
                 .push(format!("wrote CA certificate {}", paths.ca().display()));
         }
@@ -471,14 +526,7 @@ fn plan_secret_files(
     }
     if let Some(key) = &options.settings.site_key {
         let key = FileContent::Secret(key.to_string());
-        if plan_write(
-            host,
-            plan,
-            &paths.site_key(),
-            0o600,
-            FileOwner::Service,
-            key,
-        ) {
+        if plan_write(host, plan, &paths.site_key(), FileAccess::SECRET, key) {
             plan.changes
                 .push(format!("wrote site key {}", paths.site_key().display()));
         }
@@ -489,7 +537,7 @@ fn plan_secret_files(
             plan.back_up(path, host);
         }
         let content = FileContent::Secret(text.to_string());
-        if plan_write(host, plan, path, 0o600, FileOwner::Service, content) {
+        if plan_write(host, plan, path, FileAccess::SECRET, content) {
             plan.changes.push(format!("wrote {}", path.display()));
         }
     }
@@ -511,20 +559,12 @@ fn plan_config_file(
             host,
             plan,
             &paths.config_backup(),
-            0o640,
-            FileOwner::RootForService,
+            FileAccess::CONFIG,
             previous.to_owned(),
         );
     }
 
-    if plan_write(
-        host,
-        plan,
-        &paths.config(),
-        0o640,
-        FileOwner::RootForService,
-        text,
-    ) {
+    if plan_write(host, plan, &paths.config(), FileAccess::CONFIG, text) {
         let message = match options.settings.changes.as_slice() {
             [] => String::new(),
             changes => format!(" ({})", changes.join("; ")),
@@ -571,7 +611,7 @@ fn plan_units(
         plan.steps.push(InstallStep::Remove(unit));
     } else if !uses_packaged_unit(paths, host) {
         let text = systemd_unit::render_unit(paths, program);
-        if plan_write(host, plan, &unit, 0o644, FileOwner::Root, text) {
+        if plan_write(host, plan, &unit, FileAccess::PUBLIC, text) {
             plan.changes.push(format!("wrote unit {}", unit.display()));
         }
     }
@@ -598,8 +638,7 @@ fn plan_units(
         host,
         plan,
         &drop_in,
-        0o644,
-        FileOwner::Root,
+        FileAccess::PUBLIC,
         systemd_unit::render_drop_in(data_dir),
     ) {
         plan.changes.push(format!(
@@ -614,8 +653,7 @@ fn plan_write(
     host: &HostState,
     plan: &mut InstallPlan,
     path: &Path,
-    mode: u32,
-    owner: FileOwner,
+    FileAccess { mode, owner }: FileAccess,
     content: impl Into<FileContent>,
 ) -> bool {
     let content = content.into();

@@ -20,6 +20,21 @@ use super::{
     paths::{InstallPaths, RELOAD_NOTE},
 };
 
+/// A config file's text, and its name for error messages.
+#[derive(Debug)]
+pub(super) struct ConfigFile {
+    pub(super) name: String,
+    pub(super) text: String,
+}
+
+/// Descriptions of the keys that differ between two configurations.
+#[derive(Debug, Default)]
+struct SettingsDiff {
+    changes: Vec<String>,
+    /// The changes that overwrite an existing value.
+    conflicts: Vec<String>,
+}
+
 /// The settings that the service will run with.
 #[derive(Debug)]
 pub(super) struct MergedSettings {
@@ -62,8 +77,8 @@ impl MergedSettings {
         merged: &Map<String, Value>,
         data_dir: PathBuf,
     ) -> anyhow::Result<Self> {
-        let (changes, conflicts) = if old.is_empty() {
-            Default::default()
+        let SettingsDiff { changes, conflicts } = if old.is_empty() {
+            SettingsDiff::default()
         } else {
             diff_settings(old, merged)
         };
@@ -151,18 +166,18 @@ pub(super) fn merge_settings(
     })
 }
 
-/// Returns the name and the text of the `--config` file.
-pub(super) fn read_config(path: &Path) -> anyhow::Result<(String, String)> {
+/// Reads the `--config` file.
+pub(super) fn read_config(path: &Path) -> anyhow::Result<ConfigFile> {
     let name = path.display().to_string();
     let text =
         text_file::read(path).with_context(|| format!("failed to read config file `{name}`"))?;
-    Ok((name, text))
+    Ok(ConfigFile { name, text })
 }
 
 /// Returns the settings in the `--config` file, as an object.
-pub(super) fn parse_incoming(file: Option<&(String, String)>) -> anyhow::Result<Value> {
+pub(super) fn parse_incoming(file: Option<&ConfigFile>) -> anyhow::Result<Value> {
     match file {
-        Some((name, text)) => Ok(parse_mapping(name, text)?.into()),
+        Some(file) => Ok(parse_mapping(&file.name, &file.text)?.into()),
         None => Ok(json!({})),
     }
 }
@@ -175,12 +190,12 @@ pub(super) fn to_yaml(settings: &Map<String, Value>) -> anyhow::Result<String> {
 /// file.
 pub(super) fn locate_errors(
     error: ConfigError,
-    incoming: Option<&(String, String)>,
+    incoming: Option<&ConfigFile>,
     installed_name: &str,
     installed_text: Option<&str>,
     flags: KeyOverrides,
 ) -> ConfigError {
-    let incoming = incoming.map(|(name, text)| (name.as_str(), text.as_str()));
+    let incoming = incoming.map(|file| (file.name.as_str(), file.text.as_str()));
     let files: Vec<_> = incoming
         .into_iter()
         .chain(installed_text.map(|text| (installed_name, text)))
@@ -351,8 +366,7 @@ fn validate(
     }))
 }
 
-/// Returns descriptions of all changed keys, and of the subset that overwrites an existing value.
-fn diff_settings(old: &Map<String, Value>, new: &Map<String, Value>) -> (Vec<String>, Vec<String>) {
+fn diff_settings(old: &Map<String, Value>, new: &Map<String, Value>) -> SettingsDiff {
     let differing = new
         .iter()
         .filter(|(key, value)| *key != "token" && old.get(*key) != Some(*value));
@@ -374,7 +388,7 @@ fn diff_settings(old: &Map<String, Value>, new: &Map<String, Value>) -> (Vec<Str
         changes.push(change);
     }
 
-    (changes, conflicts)
+    SettingsDiff { changes, conflicts }
 }
 
 fn display_setting(key: &str, value: Option<&Value>) -> String {

@@ -120,6 +120,8 @@ fn simulate(plan: &InstallPlan, mut host: HostState) -> HostState {
             | InstallStep::RemoveDirAll(_)
             | InstallStep::RemoveIfEmpty(_)
             | InstallStep::Run(_)
+            | InstallStep::Restart { .. }
+            | InstallStep::Reload { .. }
             | InstallStep::VerifyLeftGroup { .. } => {}
             InstallStep::AwaitReady => {
                 (host.active, host.ready, host.enrolled) = (true, true, true)

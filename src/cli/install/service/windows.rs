@@ -34,9 +34,13 @@ use crate::secret_flags::SecretFlags;
 use existing_agent::AgentIdFile;
 use flags::{AgentInstallArgs, AgentUninstallArgs, ServiceSelector};
 use paths::{BINARY_PATH, InstallPaths, STATE_DIR};
+use settings::MergedSettings;
 use step::{WindowsStep, WindowsStepExecutor};
 
 pub use flags::AgentServiceCommand;
+
+/// The file in the data directory that an agent writes when it has left its group.
+const LEFT_GROUP_MARKER: &str = "left-group";
 
 /// The JSON output of `agent install` and `agent uninstall`.
 #[derive(Debug, Serialize)]
@@ -76,7 +80,7 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
     let token = token.context("failed to read the token")?;
 
     let enrolled = match read_agent_ids(&settings.data_dir)? {
-        Some(ids) if !settings.data_dir.join("left-group").exists() => Some(ids),
+        Some(ids) if !settings.data_dir.join(LEFT_GROUP_MARKER).exists() => Some(ids),
         _ => None,
     };
     existing_agent::check_token_group(token.as_deref(), enrolled.map(|ids| ids.group))?;
@@ -85,43 +89,24 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
     let new_key = settings.site_key.as_deref().map(String::as_str);
     let replaces_key =
         existing_agent::replaces_site_key(new_key, installed_key.as_deref().map(str::as_bytes));
-    if replaces_key && !args.force {
-        return Err(existing_agent::site_key_conflict().into());
+    if !args.force {
+        if replaces_key {
+            return Err(existing_agent::site_key_conflict().into());
+        }
+        check_conflicts(&settings)?;
     }
 
-    if !settings.conflicts.is_empty() && !args.force {
-        let message = format!(
-            "an agent is already installed with different settings ({}); use --force to install anyway",
-            settings.conflicts.join("; ")
-        );
-        return Err(CliError::refused(message).into());
-    }
-
-    let mut steps = vec![
-        WindowsStep::Stop,
-        WindowsStep::CreateDir(STATE_DIR.into()),
-        WindowsStep::CreateDir(settings.data_dir.clone()),
-    ];
-    let current_exe = std::env::current_exe().context("failed to locate the warren binary")?;
-    if current_exe != Path::new(BINARY_PATH) {
-        steps.push(WindowsStep::Copy {
-            from: current_exe,
-            to: BINARY_PATH.into(),
-        });
-    }
-
-    steps.push(WindowsStep::Register);
-    // Registration creates the service account. Restrict the directories before writing any secret.
-    steps.extend([STATE_DIR.into(), settings.data_dir.clone()].map(WindowsStep::RestrictAccess));
+    let mut steps = registration_steps(&settings.data_dir)?;
     steps.extend(settings.ca.map(|ca| WindowsStep::Write(paths.ca(), ca)));
     if replaces_key {
         steps.push(move_to_backup(paths.site_key()));
     }
-    steps.extend(
-        settings
-            .site_key
-            .map(|key| WindowsStep::Write(paths.site_key(), key.as_bytes().to_vec())),
-    );
+    if let Some(key) = settings.site_key {
+        steps.push(WindowsStep::Write(
+            paths.site_key(),
+            key.as_bytes().to_vec(),
+        ));
+    }
     steps.extend(token.map(|text| WindowsStep::Write(paths.token(), text.into_bytes())));
     steps.push(WindowsStep::Write(
         paths.config(),
@@ -165,48 +150,47 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
     )
 }
 
+/// Fails if the installation would overwrite an installed setting.
+fn check_conflicts(settings: &MergedSettings) -> Result<(), CliError> {
+    if settings.conflicts.is_empty() {
+        return Ok(());
+    }
+
+    Err(CliError::refused(format!(
+        "an agent is already installed with different settings ({}); use --force to install anyway",
+        settings.conflicts.join("; ")
+    )))
+}
+
+/// Returns the steps that install the binary, register the service and prepare its directories.
+fn registration_steps(data_dir: &Path) -> anyhow::Result<Vec<WindowsStep>> {
+    let mut steps = vec![
+        WindowsStep::Stop,
+        WindowsStep::CreateDir(STATE_DIR.into()),
+        WindowsStep::CreateDir(data_dir.to_owned()),
+    ];
+
+    let current_exe = std::env::current_exe().context("failed to locate the warren binary")?;
+    if current_exe != Path::new(BINARY_PATH) {
+        steps.push(WindowsStep::Copy {
+            from: current_exe,
+            to: BINARY_PATH.into(),
+        });
+    }
+
+    // Registration creates the service account. Restrict the directories before writing any secret.
+    steps.push(WindowsStep::Register);
+    steps.extend([STATE_DIR.into(), data_dir.to_owned()].map(WindowsStep::RestrictAccess));
+    Ok(steps)
+}
+
 async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Result<()> {
     let paths = resolve_paths(&args.selector)?;
     let settings = read_text(&paths.config())?.unwrap_or_default();
     let data_dir = settings::data_dir(&paths, &settings)?;
     let agent = read_agent_ids(&data_dir)?.map(|ids| ids.agent);
 
-    let mut steps = Vec::new();
-    if args.leave
-        && let Some(id) = agent.clone()
-    {
-        steps.push(WindowsStep::Write(
-            data_dir.join(LEAVE_REQUEST_FILE),
-            Vec::new(),
-        ));
-        steps.push(WindowsStep::Stop);
-        steps.push(WindowsStep::VerifyLeftGroup {
-            marker: data_dir.join("left-group"),
-            id,
-        });
-    }
-
-    steps.extend([
-        WindowsStep::Stop,
-        WindowsStep::Unregister,
-        WindowsStep::Remove(paths.ready_file()),
-    ]);
-
-    if args.purge {
-        anyhow::ensure!(
-            warren_agent::contains_only_agent_files(&data_dir)?,
-            "`{}` contains files that do not belong to an agent",
-            data_dir.display()
-        );
-        let kept = [data_dir, paths.site_key(), paths.config()];
-        steps.extend(
-            kept.into_iter()
-                .filter(|path| path.exists())
-                .map(move_to_backup),
-        );
-        steps.extend(paths.files().map(WindowsStep::Remove));
-    }
-
+    let steps = uninstall_steps(&args, &paths, data_dir, agent.as_deref())?;
     if args.selector.dry_run {
         return print_dry_run(&steps, &paths);
     }
@@ -232,6 +216,50 @@ async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Re
         },
         message,
     )
+}
+
+/// Returns the steps that remove the service. `agent` is the agent's ID, if it is enrolled.
+fn uninstall_steps(
+    args: &AgentUninstallArgs,
+    paths: &InstallPaths,
+    data_dir: PathBuf,
+    agent: Option<&str>,
+) -> anyhow::Result<Vec<WindowsStep>> {
+    let mut steps = Vec::new();
+    if args.leave
+        && let Some(id) = agent
+    {
+        steps.extend([
+            WindowsStep::Write(data_dir.join(LEAVE_REQUEST_FILE), Vec::new()),
+            WindowsStep::Stop,
+            WindowsStep::VerifyLeftGroup {
+                marker: data_dir.join(LEFT_GROUP_MARKER),
+                id: id.to_owned(),
+            },
+        ]);
+    }
+
+    steps.extend([
+        WindowsStep::Stop,
+        WindowsStep::Unregister,
+        WindowsStep::Remove(paths.ready_file()),
+    ]);
+
+    if args.purge {
+        anyhow::ensure!(
+            warren_agent::contains_only_agent_files(&data_dir)?,
+            "`{}` contains files that do not belong to an agent",
+            data_dir.display()
+        );
+        let kept = [data_dir, paths.site_key(), paths.config()];
+        steps.extend(
+            kept.into_iter()
+                .filter(|path| path.exists())
+                .map(move_to_backup),
+        );
+        steps.extend(paths.files().map(WindowsStep::Remove));
+    }
+    Ok(steps)
 }
 
 fn read_agent_ids(data_dir: &Path) -> anyhow::Result<Option<AgentIdFile>> {

@@ -26,11 +26,13 @@ use crate::{
         metrics_server::{MetricsServer, MetricsState},
         process_limits, status_page,
     },
-    telemetry::{Telemetry, otlp},
+    telemetry::{Telemetry, TelemetryOptions, otlp},
 };
 
 /// How long an agent may have no tunnel before its ready file is removed.
 const NOT_READY_DELAY: Duration = Duration::from_secs(5);
+/// The detail of the condition that an agent has until its first tunnel.
+const STARTING: &str = "the agent is starting";
 
 /// The contents of the ready file. Scripts depend on these field names.
 #[derive(Debug, Serialize)]
@@ -124,7 +126,7 @@ async fn serve(
     }
 
     let conditions = ProcessConditions::default();
-    conditions.raise(ConditionKind::NoTunnel, "the agent is starting");
+    conditions.raise(ConditionKind::NoTunnel, STARTING);
     let site = StatusSource::new(&config, conditions.subscribe());
     let metrics_state = MetricsState {
         telemetry: telemetry.clone(),
@@ -133,19 +135,7 @@ async fn serve(
         restart: restart.status(),
     };
 
-    let pages = status_page::router(site.clone());
-    let metrics_server = config
-        .metrics
-        .map(|address| {
-            MetricsServer::start(
-                restart.listeners(),
-                address,
-                metrics_state.clone(),
-                pages,
-                None,
-            )
-        })
-        .transpose()?;
+    let metrics_server = start_metrics(config.metrics, &restart, &metrics_state, &site)?;
     let metrics = metrics_server.as_ref().map(|server| server.address);
     config.metrics_bound = metrics;
     config.update_obstacle = restart.update_obstacle();
@@ -207,11 +197,7 @@ async fn serve(
         info = ready => Some(AgentReadyFile::new(info, metrics)),
     };
     if let Some(info) = info {
-        tracing::info!(agent = %info.id, group = %info.group, peer_addr = %info.peer, "agent ready");
-        match args.ready_file.as_deref() {
-            Some(path) => run_with_ready_file(&mut running, path, &info, state).await?,
-            None => running.await,
-        }
+        announce_and_run(&mut running, &info, args.ready_file.as_deref(), state).await?;
     }
 
     if let Some(exporter) = exporter {
@@ -223,14 +209,31 @@ async fn serve(
 fn start_telemetry(config: &AgentConfig, logs: &LogBuffer) -> anyhow::Result<Telemetry> {
     // The diagnostics socket serves metrics too.
     let has_metrics = config.metrics.is_some() || cfg!(target_os = "linux");
-    let telemetry = Telemetry::start(
-        &config.reloadable.log_filter,
-        config.log.format,
+    let telemetry = Telemetry::start(TelemetryOptions {
+        log_filter: &config.reloadable.log_filter,
+        log_format: config.log.format,
+        log_buffer: Some(logs.clone()),
+        limits_log_rate: true,
         has_metrics,
-        &config.data_dir,
-        Some(logs.clone()),
-    )?;
+        data_dir: &config.data_dir,
+    })?;
     Ok(telemetry)
+}
+
+/// Serves the metrics and the status page, if there is an `address` for them.
+fn start_metrics(
+    address: Option<SocketAddr>,
+    restart: &HotRestart,
+    state: &MetricsState,
+    site: &StatusSource,
+) -> anyhow::Result<Option<MetricsServer>> {
+    let Some(address) = address else {
+        return Ok(None);
+    };
+
+    let pages = status_page::router(site.clone());
+    let server = MetricsServer::start(restart.listeners(), address, state.clone(), pages, None)?;
+    Ok(Some(server))
 }
 
 /// Locks the data directory until the exit. Returns `false` if a drain starts first.
@@ -249,7 +252,7 @@ async fn lock_data_dir(
     };
 
     lock?.hold_until_exit();
-    conditions.raise(ConditionKind::NoTunnel, "the agent is starting");
+    conditions.raise(ConditionKind::NoTunnel, STARTING);
     Ok(true)
 }
 
@@ -267,13 +270,20 @@ fn stop_when_swept(
     }))
 }
 
-/// Drives the `running` agent to its end, and keeps the ready file current meanwhile.
-async fn run_with_ready_file(
+/// Announces that the `running` agent is ready, and drives it to its end. Keeps the ready file at
+/// `path` current meanwhile.
+async fn announce_and_run(
     mut running: impl Future<Output = ()> + Unpin,
-    path: &Path,
     info: &AgentReadyFile,
+    path: Option<&Path>,
     state: watch::Receiver<UplinkStatus>,
 ) -> anyhow::Result<()> {
+    tracing::info!(agent = %info.id, group = %info.group, peer_addr = %info.peer, "agent ready");
+    let Some(path) = path else {
+        running.await;
+        return Ok(());
+    };
+
     let announce = async {
         ready_file::write_when_possible(path, info).await?;
         maintain_ready_file(path, info, state).await;

@@ -36,7 +36,7 @@ use crate::{
         metrics_server::{MetricsServer, MetricsState},
         process_limits,
     },
-    telemetry::{Telemetry, otlp},
+    telemetry::{Telemetry, TelemetryOptions, otlp},
 };
 
 mod import_export;
@@ -105,13 +105,14 @@ async fn serve(
         return Ok(());
     }
 
-    let telemetry = Telemetry::start(
-        &config.log.filter,
-        config.log.format,
-        config.metrics.is_some(),
-        &config.data_dir,
-        None,
-    )?;
+    let telemetry = Telemetry::start(TelemetryOptions {
+        log_filter: &config.log.filter,
+        log_format: config.log.format,
+        log_buffer: None,
+        limits_log_rate: false,
+        has_metrics: config.metrics.is_some(),
+        data_dir: &config.data_dir,
+    })?;
     let signals = ShutdownSignals::listen()?;
     process_limits::raise_open_files();
     process_limits::keep_memory_private();

@@ -3,7 +3,7 @@
 use warren_api::{enum_names::ApiEnum, v1};
 
 use super::{
-    condition::{describe_tunnels, is_agent_online, render_conditions},
+    condition::{AdviceSubject, describe_tunnels, is_agent_online, render_conditions},
     format_labels, render_metadata,
 };
 use crate::{
@@ -56,7 +56,11 @@ impl TableRow for v1::Agent {
         // Revoked agents stay in the list forever, and their status says it all.
         if self.status() != v1::AgentStatus::Revoked {
             let title = format!("agent {} ({})", self.name, self.id);
-            render_conditions(page, &title, &self.conditions, &self.group, &self.id);
+            let subject = AdviceSubject::Agent {
+                group: &self.group,
+                id: &self.id,
+            };
+            render_conditions(page, &title, &self.conditions, subject);
         }
     }
 }
@@ -101,6 +105,10 @@ impl View for v1::Agent {
         page.field("clone detected", long_time(self.clone_detect_time));
 
         let title = format!("agent {}", self.name);
-        render_conditions(page, &title, &self.conditions, &self.group, &self.id);
+        let subject = AdviceSubject::Agent {
+            group: &self.group,
+            id: &self.id,
+        };
+        render_conditions(page, &title, &self.conditions, subject);
     }
 }

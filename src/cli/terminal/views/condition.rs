@@ -5,6 +5,15 @@ use warren_core::condition::ConditionKind;
 
 use crate::output::TextPage;
 
+/// What a condition is about. The command in its advice names this.
+#[derive(Debug, Clone, Copy)]
+pub enum AdviceSubject<'a> {
+    Gateway,
+    Group(&'a str),
+    Agent { group: &'a str, id: &'a str },
+    Resource { group: &'a str, name: &'a str },
+}
+
 /// Returns whether an agent with these tunnels and conditions is connected to any gateway.
 pub fn is_agent_online(tunnels: u32, conditions: &[v1::Condition]) -> bool {
     tunnels > 0 || has_condition(conditions, ConditionKind::ViaPeerGateway)
@@ -24,23 +33,24 @@ pub(super) fn has_condition(conditions: &[v1::Condition], kind: ConditionKind) -
         .any(|condition| condition.code == kind.code())
 }
 
-/// Returns how to fix a condition, including the command if there is one. `subject` is an agent's
-/// ID, a resource's name or empty.
-fn advice(condition: &v1::Condition, group: &str, subject: &str) -> String {
-    match ConditionKind::from_code(&condition.code) {
-        Some(kind) => kind.advice_with_command(group, subject),
-        // A newer gateway may send a condition whose command this client does not know.
-        None => condition.advice.clone(),
+/// Returns how to fix a condition, including the command if there is one.
+fn advice(condition: &v1::Condition, subject: AdviceSubject<'_>) -> String {
+    // A newer gateway may send a condition whose command this client does not know.
+    let Some(kind) = ConditionKind::from_code(&condition.code) else {
+        return condition.advice.clone();
+    };
+
+    match subject {
+        AdviceSubject::Gateway => kind.advice_with_command("", ""),
+        AdviceSubject::Group(group) => kind.advice_with_command(group, ""),
+        AdviceSubject::Agent { group, id } => kind.advice_with_command(group, id),
+        AdviceSubject::Resource { group, name } => kind.advice_with_command(group, name),
     }
 }
 
 /// Returns a condition and its [`advice`] on one line.
-pub fn describe_condition(condition: &v1::Condition, group: &str, subject: &str) -> String {
-    format!(
-        "{}; {}",
-        condition.message,
-        advice(condition, group, subject)
-    )
+pub fn describe_condition(condition: &v1::Condition, subject: AdviceSubject<'_>) -> String {
+    format!("{}; {}", condition.message, advice(condition, subject))
 }
 
 /// Adds each condition and its [`advice`] to the page, after a blank line. `title` says what they
@@ -49,8 +59,7 @@ pub(super) fn render_conditions(
     page: &mut TextPage,
     title: &str,
     conditions: &[v1::Condition],
-    group: &str,
-    subject: &str,
+    subject: AdviceSubject<'_>,
 ) {
     for condition in conditions {
         let severity = condition.severity().json_name();
@@ -60,7 +69,7 @@ pub(super) fn render_conditions(
                 "{severity}: {title}: {} [{}]",
                 condition.message, condition.code
             ),
-            format!("  fix: {}", advice(condition, group, subject)),
+            format!("  fix: {}", advice(condition, subject)),
         ]);
     }
 }
@@ -69,6 +78,11 @@ pub(super) fn render_conditions(
 mod tests {
     use super::*;
 
+    const AGENT: AdviceSubject<'static> = AdviceSubject::Agent {
+        group: "site",
+        id: "agt-1",
+    };
+
     #[test]
     fn advice_includes_the_command_for_the_subject() {
         let condition = |code: &str| v1::Condition {
@@ -76,11 +90,8 @@ mod tests {
             advice: "wait".into(),
             ..Default::default()
         };
-        let known = advice(&condition("replaced"), "site", "agt-1");
+        let known = advice(&condition("replaced"), AGENT);
         assert!(known.contains("`warren agents revoke agt-1`"), "{known}");
-        assert_eq!(
-            advice(&condition("from_the_future"), "site", "agt-1"),
-            "wait"
-        );
+        assert_eq!(advice(&condition("from_the_future"), AGENT), "wait");
     }
 }

@@ -2,7 +2,7 @@
 
 use warren_api::{enum_names::ApiEnum, v1};
 
-use super::condition::render_conditions;
+use super::condition::{AdviceSubject, render_conditions};
 use crate::{
     output::{TableRow, TextPage, cells},
     timestamp::short_time,
@@ -34,6 +34,6 @@ impl TableRow for v1::Gateway {
     }
 
     fn render_notes(&self, page: &mut TextPage) {
-        render_conditions(page, &self.id, &self.conditions, "", "");
+        render_conditions(page, &self.id, &self.conditions, AdviceSubject::Gateway);
     }
 }

@@ -3,7 +3,7 @@
 use warren_api::{enum_names::ApiEnum, v1};
 
 use super::{
-    condition::render_conditions,
+    condition::{AdviceSubject, render_conditions},
     format_labels,
     member::{TUNNEL_COLUMNS, problem_rows, tunnel_rows},
     or, render_metadata,
@@ -105,11 +105,25 @@ fn render_group_conditions(page: &mut TextPage, status: &v1::GroupStatus) {
         .first()
         .map_or(&status.group_id, |resource| &resource.group);
 
-    render_conditions(page, "gateway", &status.gateway_conditions, group, "");
-    render_conditions(page, "group", &status.conditions, group, "");
+    render_conditions(
+        page,
+        "gateway",
+        &status.gateway_conditions,
+        AdviceSubject::Group(group),
+    );
+    render_conditions(
+        page,
+        "group",
+        &status.conditions,
+        AdviceSubject::Group(group),
+    );
     for member in &status.members {
         let title = format!("agent {} ({})", member.name, member.id);
-        render_conditions(page, &title, &member.conditions, group, &member.id);
+        let subject = AdviceSubject::Agent {
+            group,
+            id: &member.id,
+        };
+        render_conditions(page, &title, &member.conditions, subject);
     }
 
     // A resource that shares the group's state would repeat its condition.

@@ -7,7 +7,10 @@ use warren_core::config::{
     spec::{AgentsSpec, AuthSpec, HealthCheckSpec, SecretSpec, TlsSpec},
 };
 
-use super::{condition::render_conditions, format_labels, render_metadata};
+use super::{
+    condition::{AdviceSubject, render_conditions},
+    format_labels, render_metadata,
+};
 use crate::{
     output::{TableRow, TextPage, View, cells},
     timestamp::millis,
@@ -58,7 +61,11 @@ impl TableRow for v1::Resource {
 
     fn render_notes(&self, page: &mut TextPage) {
         let title = format!("resource {}/{}", self.group, self.name);
-        render_conditions(page, &title, &self.conditions, &self.group, &self.name);
+        let subject = AdviceSubject::Resource {
+            group: &self.group,
+            name: &self.name,
+        };
+        render_conditions(page, &title, &self.conditions, subject);
     }
 }
 

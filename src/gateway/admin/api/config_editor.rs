@@ -16,7 +16,7 @@ use warren_core::{
 };
 use warren_gateway_config::config::IngressConfig;
 use warren_ports::{IngressError, PortRules, bind::parse_listen_address};
-use warren_problem::Problem;
+use warren_problem::{Problem, REVISION_CONFLICT};
 use warren_store::{GroupRecord, OwnedKey, Scope, UserRecord, UserRole};
 
 use super::{
@@ -223,7 +223,7 @@ pub(crate) fn check_revision(
     let message = format!(
         "revision conflict: expected revision {expected}, but the current revision is {actual}; reload the config and try again"
     );
-    Err(Problem::new(Code::Aborted, "revision_conflict", message))
+    Err(Problem::new(Code::Aborted, REVISION_CONFLICT, message))
 }
 
 /// Returns the settings that turn `base` into `document`. A resource without an address in the

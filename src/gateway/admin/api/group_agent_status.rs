@@ -108,10 +108,15 @@ pub(crate) async fn refine_no_agent_error(
     if problem.reason != NO_AGENT_AVAILABLE {
         return problem;
     }
-    let agents = api.store.agents_in(group).await;
-    if !agents.is_ok_and(|agents| !agents.iter().any(AgentRecord::is_admitted)) {
+
+    let has_no_agents = match api.store.agents_in(group).await {
+        Ok(agents) => !agents.iter().any(AgentRecord::is_admitted),
+        Err(_) => false,
+    };
+    if !has_no_agents {
         return problem;
     }
+
     let label = group.label();
     let message = format!("group `{label}` has no agents yet; enroll an agent first");
     Problem::failed_precondition(NO_AGENTS, message)
@@ -350,23 +355,14 @@ impl GroupOverview {
             None => self.report(id),
         };
 
-        // Prefer the enrolled name, which lists and commands also use.
-        let name = match (record, replicated) {
-            (Some(record), _) => record.name.to_string(),
-            (None, Some(replicated)) => replicated.name.clone(),
-            (None, None) => String::new(),
-        };
-        let version = match (replicated, record) {
-            (Some(replicated), _) if !replicated.version.is_empty() => replicated.version.clone(),
-            (_, Some(record)) => record.version.clone(),
-            (_, None) => String::new(),
-        };
-        let expires_s = match report {
-            Some(report) if report.self_report.certificate_expires_s > 0 => {
-                Some(report.self_report.certificate_expires_s)
-            }
-            _ => record.map(|record| record.not_after_s),
-        };
+        let name = member_name(
+            record,
+            replicated.map(|replicated| replicated.name.as_str()),
+        );
+        let version = member_version(
+            record,
+            replicated.map(|replicated| replicated.version.as_str()),
+        );
 
         let health = self.agent_health(id);
         let reachability = self
@@ -401,7 +397,8 @@ impl GroupOverview {
             weight: replicated
                 .map_or(DEFAULT_WEIGHT, |replicated| replicated.weight)
                 .into(),
-            certificate_expire_time: expires_s.and_then(time::from_seconds),
+            certificate_expire_time: certificate_expiry_s(record, report)
+                .and_then(time::from_seconds),
             version,
             health: replicated.map(|replicated| convert::health_to_proto(&replicated.health)),
             rtt: self
@@ -453,6 +450,34 @@ impl GroupOverview {
             Some(MembershipRole::Learner) => MemberRole::Learner,
             _ => MemberRole::None,
         }
+    }
+}
+
+/// Prefers the enrolled name, which lists and commands also use, to the `replicated` one.
+fn member_name(record: Option<&AgentRecord>, replicated: Option<&str>) -> String {
+    match record {
+        Some(record) => record.name.to_string(),
+        None => replicated.unwrap_or_default().to_owned(),
+    }
+}
+
+/// Prefers the `replicated` version, if the agent has reported one, to the stored one.
+fn member_version(record: Option<&AgentRecord>, replicated: Option<&str>) -> String {
+    match (replicated, record) {
+        (Some(version), _) if !version.is_empty() => version.to_owned(),
+        (_, Some(record)) => record.version.clone(),
+        (_, None) => String::new(),
+    }
+}
+
+/// Prefers the expiry that the agent reports to the stored one.
+fn certificate_expiry_s(
+    record: Option<&AgentRecord>,
+    report: Option<&convert::Snapshot>,
+) -> Option<u64> {
+    match report.map(|report| report.self_report.certificate_expires_s) {
+        None | Some(0) => record.map(|record| record.not_after_s),
+        reported => reported,
     }
 }
 

@@ -172,7 +172,7 @@ impl ScopedApi {
             .store
             .groups()
             .named(&name)
-            .page("", MAX_CANDIDATES)
+            .page(None, Some(MAX_CANDIDATES))
             .await?;
         if found.entries.len() <= 1 {
             return found
@@ -202,7 +202,7 @@ impl ScopedApi {
         // Normalize the name as enrollment does, so that a host name in upper case matches.
         let name = Name::slugify(text).map_err(|_| Problem::not_found("agent", text))?;
         let namesakes = self.store.agents().named(&name).unrevoked();
-        let mut found = namesakes.page("", MAX_CANDIDATES).await?;
+        let mut found = namesakes.page(None, Some(MAX_CANDIDATES)).await?;
         if found.entries.len() <= 1 {
             return found
                 .entries

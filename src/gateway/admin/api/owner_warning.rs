@@ -31,9 +31,9 @@ pub(crate) async fn warn_if_part_is_owned(
         return Ok(());
     };
 
-    let subject = match key.split_part() {
-        (Some(resource), _) => format!("resource `{label}/{resource}`"),
-        (None, _) => format!("{kind} `{label}`"),
+    let subject = match key.resource_name() {
+        Some(resource) => format!("resource `{label}/{resource}`"),
+        None => format!("{kind} `{label}`"),
     };
     // The warning is sent as a header, which must be ASCII.
     let owner = owner.name.replace(|c: char| !c.is_ascii(), "?");

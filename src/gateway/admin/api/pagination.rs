@@ -5,6 +5,8 @@
 //! name, which reveals a token that was damaged or belongs to another list. It is not a secret: any
 //! key is a valid position.
 
+use std::num::NonZeroU32;
+
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use warren_identity::bearer_secret::hash_secret;
 use warren_problem::Problem;
@@ -21,8 +23,8 @@ pub(crate) struct PageRequest {
     list: &'static str,
     /// The key of the previous page's last entry. Empty for the first page.
     pub(crate) after: String,
-    /// 0 for no limit.
-    size: u32,
+    /// `None` for no limit.
+    size: Option<NonZeroU32>,
 }
 
 /// The fields that list responses share.
@@ -36,22 +38,24 @@ impl PageRequest {
     /// # Errors
     /// Fails if `token` is neither empty nor a token of the same `list`.
     pub(crate) fn parse(list: &'static str, size: u32, token: &str) -> Result<Self, Problem> {
-        let mut request = Self {
-            list,
-            after: String::new(),
-            size,
+        let after = if token.is_empty() {
+            String::new()
+        } else {
+            decode_key(token)
+                .filter(|key| encode_token(list, key) == token)
+                .ok_or_else(validate::invalid_page_token)?
         };
-        if !token.is_empty() {
-            let key = decode_key(token).filter(|key| request.token_after(key) == token);
-            request.after = key.ok_or_else(validate::invalid_page_token)?;
-        }
-        Ok(request)
+
+        Ok(Self {
+            list,
+            after,
+            size: NonZeroU32::new(size),
+        })
     }
 
     /// Returns the token of the page that follows the entry with this key.
     pub(crate) fn token_after(&self, key: &str) -> String {
-        let checksum = hash_secret(&format!("{} {key}", self.list));
-        URL_SAFE_NO_PAD.encode([&checksum[..CHECKSUM_BYTES], key.as_bytes()].concat())
+        encode_token(self.list, key)
     }
 
     /// Reads the page from the store.
@@ -59,11 +63,17 @@ impl PageRequest {
         &self,
         selection: Selection<'_, T>,
     ) -> Result<ListPage<T>, Problem> {
-        let Page { entries, next } = selection.clone().page(&self.after, self.size).await?;
-        let total_size = match self.after.is_empty() && next.is_none() {
-            true => count_u32(&entries),
-            false => selection.count().await?,
+        let size = self.size.map(NonZeroU32::get);
+        let after = (!self.after.is_empty()).then_some(self.after.as_str());
+        let Page { entries, next } = selection.clone().page(after, size).await?;
+
+        let is_only_page = self.after.is_empty() && next.is_none();
+        let total_size = if is_only_page {
+            count_u32(&entries)
+        } else {
+            selection.count().await?
         };
+
         Ok(ListPage {
             entries,
             next_page_token: next.map(|key| self.token_after(&key)).unwrap_or_default(),
@@ -76,13 +86,17 @@ impl PageRequest {
         let total_size = count_u32(&all);
         let keyed = all.into_iter().map(|entry| (key(&entry), entry));
         let mut rest: Vec<_> = keyed.filter(|(key, _)| *key > self.after).collect();
-        rest.sort_unstable_by(|one, other| one.0.cmp(&other.0));
-        let size = self.size as usize;
+        rest.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
+
         let mut next_page_token = String::new();
-        if size > 0 && rest.len() > size {
+        if let Some(size) = self.size.map(|size| size.get() as usize)
+            && rest.len() > size
+        {
             rest.truncate(size);
-            next_page_token = self.token_after(&rest[size - 1].0);
+            let (last_key, _) = &rest[size - 1];
+            next_page_token = self.token_after(last_key);
         }
+
         ListPage {
             entries: rest.into_iter().map(|(_, entry)| entry).collect(),
             next_page_token,
@@ -93,6 +107,11 @@ impl PageRequest {
 
 pub(crate) fn count_u32(all: impl IntoIterator) -> u32 {
     u32::try_from(all.into_iter().count()).unwrap_or(u32::MAX)
+}
+
+fn encode_token(list: &str, key: &str) -> String {
+    let checksum = hash_secret(&format!("{list} {key}"));
+    URL_SAFE_NO_PAD.encode([&checksum[..CHECKSUM_BYTES], key.as_bytes()].concat())
 }
 
 /// Anyone can compute a checksum, so this also rejects the keys that PostgreSQL would fail on.

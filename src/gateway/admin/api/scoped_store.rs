@@ -21,7 +21,7 @@ use warren_core::{
 };
 use warren_fleet::registry::Registry;
 use warren_problem::Problem;
-use warren_records::{SessionCounts, SessionFilter, SessionLog, SessionRecord};
+use warren_records::{SearchResult, SessionCounts, SessionFilter, SessionLog, SessionRecord};
 use warren_store::{
     AgentRecord, AuditFilter, AuditRecord, CallerRecord, CustomerRecord, EventFilter, EventRecord,
     GatewayRecord, GroupRecord, Keys, LockRecord, LockTarget, Records, Result, Scope, Selection,
@@ -180,7 +180,11 @@ impl ScopedStore {
             }
 
             groups.retain(|group| group.name.as_str() == text);
-            <[_; 1]>::try_from(groups).ok().map(|[only]| only)
+            if groups.len() == 1 {
+                groups.pop()
+            } else {
+                None
+            }
         })
     }
 
@@ -393,10 +397,7 @@ impl ScopedStore {
     }
 
     /// Returns this gateway's sessions that match `filter`, and the total number of open ones.
-    pub(crate) async fn sessions(
-        &self,
-        filter: SessionFilter,
-    ) -> Result<(Vec<SessionRecord>, usize)> {
+    pub(crate) async fn sessions(&self, filter: SessionFilter) -> Result<SearchResult> {
         let filter = SessionFilter {
             within: self.visible_group_ids().await?,
             ..filter
@@ -429,7 +430,7 @@ impl ScopedStore {
     }
 
     /// Searches the session log, yielding regularly so that sessions on this thread make progress.
-    async fn search_sessions(&self, filter: &SessionFilter) -> (Vec<SessionRecord>, usize) {
+    async fn search_sessions(&self, filter: &SessionFilter) -> SearchResult {
         let mut search = self.sessions.search(filter);
         while search.step() {
             yield_now().await;
@@ -449,8 +450,8 @@ impl ScopedStore {
             limit: 1,
             ..Default::default()
         };
-        self.session_if_in_scope(self.search_sessions(&filter).await.0.pop())
-            .await
+        let newest = self.search_sessions(&filter).await.sessions.pop();
+        self.session_if_in_scope(newest).await
     }
 
     async fn session_if_in_scope(

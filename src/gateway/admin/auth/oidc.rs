@@ -31,7 +31,11 @@ use warren_identity::bearer_secret;
 use warren_net::sampled;
 use warren_store::{Scope, StoreError, UserToken, audit_writer::new_entry, clock::now_s};
 
-use crate::{api_state::ApiState, console};
+use crate::{
+    api_state::ApiState,
+    audit::{OUTCOME_OK, SIGN_IN_ACTION},
+    console,
+};
 
 mod attempt;
 mod claim_mapping;
@@ -75,6 +79,18 @@ struct CallbackQuery {
     code: String,
     error: String,
     error_description: String,
+}
+
+/// What the console is told about a sign-in.
+#[derive(Clone, Copy)]
+enum SignInResult<'a> {
+    Session {
+        token: &'a str,
+    },
+    Problem {
+        status: StatusCode,
+        message: &'a str,
+    },
 }
 
 /// Returns the URL that starts a sign-in, if SSO is configured.
@@ -158,7 +174,7 @@ async fn handle_callback(
 
     let signed_in = Box::pin(sso.sign_in(&client, attempt, query)).await;
     let response = match signed_in {
-        Ok(token) => render_sign_in_result(StatusCode::OK, "session", &token, &page),
+        Ok(token) => render_sign_in_result(SignInResult::Session { token: &token }, &page),
         // Already audited under the user's name.
         Err(error @ SignInError::NoRole(_)) => sign_in_error_page(&client, &error, &page),
         Err(error) => {
@@ -176,19 +192,34 @@ async fn handle_callback(
 fn sign_in_error_page(client: &ClientInfo, error: &SignInError, page: &str) -> Response {
     let from = client.address;
     let status = error.http_status();
+
     // Unauthenticated clients must not be able to flood the log.
-    match status.is_server_error() {
-        true => sampled!(warn, remote_addr = %from, %error, "SSO sign-in failed"),
-        false => debug!(remote_addr = %from, %error, "SSO sign-in rejected"),
+    if status.is_server_error() {
+        sampled!(warn, remote_addr = %from, %error, "SSO sign-in failed");
+    } else {
+        debug!(remote_addr = %from, %error, "SSO sign-in rejected");
     }
-    render_sign_in_result(status, "problem", &error.public_message(), page)
+
+    let message = error.public_message();
+    render_sign_in_result(
+        SignInResult::Problem {
+            status,
+            message: &message,
+        },
+        page,
+    )
 }
 
 /// Renders the console with the sign-in's result and the page to return to in `meta` elements.
-fn render_sign_in_result(status: StatusCode, name: &str, content: &str, page: &str) -> Response {
+fn render_sign_in_result(result: SignInResult<'_>, page: &str) -> Response {
+    let (status, meta) = match result {
+        SignInResult::Session { token } => (StatusCode::OK, ("session", token)),
+        SignInResult::Problem { status, message } => (status, ("problem", message)),
+    };
+
     (
         status,
-        console::index_page_response(&[(name, content), ("page", page)]),
+        console::index_page_response(&[meta, ("page", page)]),
     )
         .into_response()
 }
@@ -268,7 +299,7 @@ impl SsoService {
             .audit_failure(
                 Some(client.address),
                 &user,
-                "users.sign-in",
+                SIGN_IN_ACTION,
                 "viewer",
                 &error.to_string(),
             )
@@ -282,7 +313,7 @@ impl SsoService {
         identity: &SsoIdentity,
     ) -> Result<(), StoreError> {
         let store = self.api_state.context.store.for_client(client.address);
-        let entry = new_entry("gateway", "users.delete", &identity.name, "ok");
+        let entry = new_entry("gateway", "users.delete", &identity.name, OUTCOME_OK);
         match store
             .audited(entry)
             .users()

@@ -13,61 +13,38 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::time::Instant;
-use warren_api::{
-    enum_names::ApiEnum,
-    v1::{
-        AppliedChange, ApplyRequest, ApplyResponse, ChangeAction, DeleteGroupRequest, DocumentError,
-    },
-};
+use warren_api::v1::{AppliedChange, ApplyRequest, ApplyResponse, DocumentError};
 use warren_apply::{
-    conflicts::{Conflicts, Section},
-    document::SetupDocument,
-    plan::{CurrentState, Operation, Planner, PortClaim, SetupPlan, Step},
+    conflicts::Section,
+    plan::{CurrentState, Operation, PortClaim, SetupPlan, Step},
 };
 use warren_core::{
     config::ListenAddress,
     group::signed_config::{Setting, SignedConfig},
     id::GroupId,
-    limits::quota::Quota,
-    settings::config_reader::{
-        ConfigError, ConfigProblem, ProblemCollector, ProblemLocation, parse_yaml,
-    },
+    settings::config_reader::{ConfigError, ConfigProblem, ProblemLocation},
 };
-use warren_enroll::service_account_rule::ServiceAccountRule;
 use warren_fleet::registry::Registry;
-use warren_identity::bearer_secret;
-use warren_ports::{PortBinder, PortRules, Reservation};
+use warren_ports::{PortRules, Reservation};
 use warren_problem::Problem;
-use warren_store::{
-    CallerRecord, PortOwner, Scope, SetupOwner, Store, StoreError, UserRecord, UserRole,
-    clock::{now_ms, now_s},
-};
+use warren_store::{PortOwner, Scope, StoreError};
 
-use super::{callers::derive_scram_verifier, webhooks::DEFAULT_OVERLAP_S};
 use crate::{
-    api::{
-        ScopedApi,
-        config_editor::{ConfigEditor, check_listen_allowed},
-        revoke_issued_credentials::list_or_revoke_issued_credentials,
-    },
+    api::{ScopedApi, config_editor::ConfigEditor},
     api_state::ApiState,
-    grpc::groups::delete_group,
     method_table,
 };
 
 mod current_state;
 mod file_version;
+mod planning;
 mod skipped;
+mod steps;
 
-use current_state::load_current_state;
 use file_version::record_version;
+use planning::load_and_plan;
 use skipped::Skipped;
-
-/// Maximum length of an owner's name, in bytes.
-const MAX_OWNER_BYTES: usize = 255;
-/// Maximum number of objects and settings that the files of a customer's own users can own. A run
-/// that fails leaves its records behind, so no quota on objects bounds them.
-const MAX_OWNED_PER_CUSTOMER: usize = 20_000;
+use steps::carry_out;
 
 /// A document that has no errors of its own.
 struct Planned {
@@ -78,18 +55,6 @@ struct Planned {
     skipped: Skipped,
     /// Whether the document declares a revoked token that no customer can have revoked.
     has_revoked_global_token: bool,
-}
-
-/// All that planning needs, owned so that it can move to a worker thread.
-struct PlanInput {
-    origin: String,
-    request: ApplyRequest,
-    document: SetupDocument,
-    problems: ProblemCollector,
-    owner: Option<SetupOwner>,
-    current: CurrentState,
-    ports: PortBinder,
-    only: Option<BTreeSet<Section>>,
 }
 
 /// A document that nobody has asked to apply.
@@ -189,17 +154,15 @@ pub(crate) async fn run(
         incomplete.insert(Section::Global);
     }
 
-    let mut error = match skipped.first_failure() {
-        Some(problem) if !is_partial => Some(problem.clone()),
-        _ if !is_partial && incomplete.is_empty() && errors.is_some() => {
-            let paths = plan.revoked_tokens.join(", ");
-            Some(invalid_document(format!(
-                "{origin}: {paths}: {}; the other changes were made, except creating callers without a declared token",
-                StoreError::TokenRevoked
-            )))
-        }
-        _ => errors.as_ref().map(invalid_document),
+    let lacks_only_revoked_tokens = !is_partial && incomplete.is_empty() && errors.is_some();
+    let mut error = if !is_partial && let Some(problem) = skipped.first_failure() {
+        Some(problem.clone())
+    } else if lacks_only_revoked_tokens {
+        Some(revoked_tokens_error(origin, &plan.revoked_tokens))
+    } else {
+        errors.as_ref().map(invalid_document)
     };
+
     // Each step commits by itself.
     if !done.is_empty() {
         error = error.map(Problem::after_possible_change);
@@ -308,189 +271,13 @@ fn invalid_document(error: impl std::fmt::Display) -> Problem {
     Problem::invalid(error).with_field("document")
 }
 
-/// Reads the document and the state that it concerns, and plans it. The CPU-bound steps run on a
-/// worker thread.
-async fn load_and_plan(
-    state: &ApiState,
-    api: &ScopedApi,
-    origin: &str,
-    request: &ApplyRequest,
-    only: Option<&BTreeSet<Section>>,
-) -> Result<Result<Planned, ConfigError>, Problem> {
-    let user = &api.user;
-    let origin = origin.to_owned();
-    let request = request.clone();
-    let (read, origin, request) = state
-        .documents
-        .run(&user.scope, &api.account, move || {
-            (read_document(&origin, &request), origin, request)
-        })
-        .await?;
-    let (document, problems) = match read {
-        Ok(read) => read,
-        Err(error) => return Ok(Err(error)),
-    };
-
-    let owner = identify_owner(user, &document, &request, &problems);
-    let current = load_current_state(api, &document, owner.as_ref()).await?;
-    let ports = state.context.ingress.port_binder().await?;
-    let input = PlanInput {
-        origin,
-        request,
-        document,
-        problems,
-        owner,
-        current,
-        ports,
-        only: only.cloned(),
-    };
-
-    let worker_api = api.clone();
-    let mut planned = state
-        .documents
-        .run(&user.scope, &api.account, move || {
-            build_plan(&worker_api, input)
-        })
-        .await?;
-    if let Ok(planned) = &mut planned {
-        warn_about_issued_credentials(api, &mut planned.plan).await?;
-    }
-    Ok(planned)
-}
-
-/// Plans the document, and determines which of its sections to skip.
-fn build_plan(api: &ScopedApi, input: PlanInput) -> Result<Planned, ConfigError> {
-    let PlanInput {
-        origin,
-        request,
-        document,
-        problems,
-        owner,
-        current,
-        ports,
-        only,
-    } = input;
-    let own_section = match &api.user.scope {
-        Scope::Customer(customer) => Section::Customer(customer.name.clone()),
-        Scope::All | Scope::Group(_) => Section::Global,
-    };
-    let conflicts = Conflicts::new(own_section);
-
-    let planner = Planner {
-        current: &current,
-        user: &api.user,
-        denial_reason: &|method| method_table::find_spec(method)?.denial_reason(&api.user),
-        config: &api.context.config,
-        sender: &api.context.webhooks,
-        owner: owner.as_ref(),
-        take_over: request.take_over,
-        prune: request.prune,
-        now_s: now_s(),
-        problems: &problems,
-        conflicts: &conflicts,
-    };
-    let (plan, held) = plan_document(&planner, ports, &document);
-
-    let declared = document.paths().map(|path| conflicts.section_at(path));
-    let changed = plan
-        .steps
-        .iter()
-        .filter_map(|step| step.operation.section());
-    let sections = declared.chain(changed).collect();
-    let has_revoked_global_token = plan
-        .revoked_tokens
-        .iter()
-        .any(|path| conflicts.section_at(path) == Section::Global);
-
-    let conflicts = conflicts.into_found();
-    // Whoever has to edit the document anyway should learn of all its errors.
-    if !problems.is_empty() {
-        for conflict in conflicts.values().flatten() {
-            problems.report(&conflict.path, &conflict.message);
-        }
-    }
-
-    let planned = Planned {
-        current,
-        plan,
-        held,
-        skipped: Skipped::new(sections, conflicts, only.as_ref()),
-        has_revoked_global_token,
-    };
-    problems
-        .into_result(&origin, planned)
-        .map_err(|error| error.with_line_numbers(&request.document))
-}
-
-/// Adds a warning for each credential that outlives the user who created it.
-async fn warn_about_issued_credentials(
-    api: &ScopedApi,
-    plan: &mut SetupPlan,
-) -> Result<(), Problem> {
-    let changes = plan.steps.iter().flat_map(|step| &step.changes);
-    let deleted: BTreeSet<_> = changes
-        .filter(|change| change.action() == ChangeAction::Delete)
-        .map(|change| (change.kind().json_name(), change.name.as_str()))
-        .collect();
-
-    for step in &plan.steps {
-        let Operation::DeleteUser(user) = &step.operation else {
-            continue;
-        };
-
-        let creator = user.label();
-        let issued = list_or_revoke_issued_credentials(api, user.id, false).await?;
-        for (kind, names) in [
-            ("caller", issued.callers),
-            ("registration token", issued.registration_tokens),
-            ("user", issued.users),
-            ("webhook", issued.webhooks),
-        ] {
-            for name in &names {
-                if !deleted.contains(&(kind.to_owned(), name.as_str())) {
-                    plan.warnings.push(format!(
-                        "{kind} {name} stays valid without user {creator}, who created it"
-                    ));
-                }
-            }
-        }
-    }
-
-    Ok(())
-}
-
-/// Returns the owner that the document names, or else the request.
-fn identify_owner(
-    user: &UserRecord,
-    document: &SetupDocument,
-    request: &ApplyRequest,
-    problems: &ProblemCollector,
-) -> Option<SetupOwner> {
-    // An owner can keep an object from being removed, so taking one is as strong as creating it.
-    if request.take_over && user.role != UserRole::Admin {
-        problems.report(
-            "owner",
-            "permission denied: only an admin can take over objects",
-        );
-    }
-
-    let name = match &document.owner {
-        Some(name) => name.clone(),
-        None if request.owner.is_empty() => return None,
-        None => request.owner.clone(),
-    };
-    if !(1..=MAX_OWNER_BYTES).contains(&name.len()) || name.contains(char::is_control) {
-        let message =
-            format!("must be set to 1 to {MAX_OWNER_BYTES} bytes, without control characters");
-        problems.report("owner", message);
-        return None;
-    }
-
-    let customer = match &user.scope {
-        Scope::Customer(customer) => Some(customer.id),
-        Scope::All | Scope::Group(_) => None,
-    };
-    Some(SetupOwner { customer, name })
+/// Returns the error for a document whose only fault is that the tokens at `paths` were revoked.
+fn revoked_tokens_error(origin: &str, paths: &[String]) -> Problem {
+    invalid_document(format!(
+        "{origin}: {}: {}; the other changes were made, except creating callers without a declared token",
+        paths.join(", "),
+        StoreError::TokenRevoked
+    ))
 }
 
 /// Carries out a step and writes its audit entry.
@@ -700,305 +487,4 @@ pub(super) fn error_to_proto(
         path,
         message,
     }
-}
-
-/// Returns the valid parts of a document, and the errors of the others.
-fn read_document(
-    origin: &str,
-    request: &ApplyRequest,
-) -> Result<(SetupDocument, ProblemCollector), ConfigError> {
-    let tree = parse_yaml(origin, &request.document)?;
-
-    // A truncated file would otherwise delete everything that it owns.
-    let declares_nothing = match tree.as_object() {
-        Some(keys) => keys
-            .iter()
-            .all(|(key, value)| key == "owner" || value.is_null()),
-        None => tree.is_null(),
-    };
-    if declares_nothing {
-        return Err(ConfigError::for_document(
-            origin,
-            "the document is empty; to declare nothing, write `groups: {}`",
-        ));
-    }
-
-    let problems = ProblemCollector::default();
-    let document = SetupDocument::read(tree, &request.values, &problems);
-    Ok((document, problems))
-}
-
-/// Also returns the plan's ports, bound, so that nothing takes them before their step.
-fn plan_document(
-    planner: &Planner<'_>,
-    mut ports: PortBinder,
-    document: &SetupDocument,
-) -> (SetupPlan, BTreeMap<GroupId, Vec<Reservation>>) {
-    let Planner {
-        user,
-        config,
-        conflicts,
-        ..
-    } = *planner;
-    let plan = planner.plan(document);
-
-    let mut held = BTreeMap::<_, Vec<_>>::new();
-    for claim in &plan.ports {
-        if conflicts.is_full_at(&claim.path) {
-            continue;
-        }
-
-        let checked = check_listen_allowed(&config.ingress, user, claim.address).and_then(|()| {
-            if claim.previous_owner.is_none() {
-                let port = ports.reserve(
-                    &claim.owner,
-                    claim.address,
-                    PortRules::for_scope(&user.scope),
-                )?;
-                held.entry(claim.owner.group).or_default().push(port);
-            }
-            Ok(())
-        });
-        if let Err(problem) = checked {
-            conflicts.report(&claim.path, problem.message.trim_start_matches("listen: "));
-        }
-    }
-
-    skip_blocked_claims(&plan, conflicts);
-    (plan, held)
-}
-
-/// Reports each claim to a port of a skipped customer. That customer keeps its ports, which may in
-/// turn skip those who were to get them.
-fn skip_blocked_claims(plan: &SetupPlan, conflicts: &Conflicts) {
-    // Each round skips another customer.
-    for _ in &plan.ports {
-        let blocked = plan.ports.iter().find(|claim| {
-            !is_skipped(plan, conflicts, claim.owner.group)
-                && claim
-                    .previous_owner
-                    .as_ref()
-                    .is_some_and(|(holder, _)| is_skipped(plan, conflicts, *holder))
-        });
-        let Some(claim) = blocked else {
-            break;
-        };
-
-        let message = format!(
-            "{} still belongs to a customer that was skipped",
-            claim.address
-        );
-        conflicts.report(&claim.path, message);
-    }
-}
-
-fn is_skipped(plan: &SetupPlan, conflicts: &Conflicts, group: GroupId) -> bool {
-    conflicts.count_in(&section_of_group(plan, group)) > 0
-}
-
-async fn carry_out(
-    api: &ScopedApi,
-    Step {
-        operation, changes, ..
-    }: &mut Step,
-) -> Result<(), Problem> {
-    let scope = scope_of(api, operation);
-    let store = api.store.checked_for_scope(&scope)?;
-    api.audit.set_scope(&scope);
-    record_diff(api, operation, changes);
-
-    match &*operation {
-        Operation::Claim(owner, keys) => {
-            check_room_to_own(store, owner, keys.len()).await?;
-            store.owners().claim(owner, keys).await?;
-        }
-        Operation::Release(owner, keys) => store.owners().release(owner, keys).await?,
-        Operation::CreateCustomer(customer) => store.customers().create(customer).await?,
-        Operation::CreateGroup(group) => {
-            api.check_quota(Quota::Groups, 1).await?;
-            store.groups().create(group).await?;
-            store.view().refresh().await?;
-        }
-        Operation::UpdateCustomer(customer, update) => {
-            store
-                .customers()
-                .update(customer.id, update, &Default::default())
-                .await?;
-        }
-        Operation::UpdateGroup(group, update) => {
-            store
-                .groups()
-                .update(group.id, update, Some(group.expected_agents))
-                .await?;
-        }
-        Operation::UpdateResourceMetadata(group, updates) => {
-            for (name, update) in updates {
-                api.audit
-                    .amend(|entry| entry.subject = format!("{}/{name}", group.label()));
-                // The plan has checked that the current owner of the external ID is releasing it.
-                store
-                    .resource_metadata()
-                    .update(group.id, name, update, |_| false)
-                    .await?;
-            }
-        }
-        Operation::SetServiceAccounts(group, rules) => {
-            store
-                .groups()
-                .set_service_accounts(group.id, &ServiceAccountRule::encode_all(rules)?)
-                .await?;
-        }
-        Operation::SetConfig {
-            group,
-            patch,
-            listen,
-        } => {
-            let changes = |config: &SignedConfig| {
-                Ok(patch.to_settings(config, listen, api.context.config.ingress.host))
-            };
-            ConfigEditor::new(api, group)
-                .deferred()
-                .run(&changes)
-                .await?;
-        }
-        Operation::CreateCaller(caller, declared) => {
-            api.check_quota(Quota::Callers, 1).await?;
-            let token = declared
-                .clone()
-                .unwrap_or_else(bearer_secret::generate_secret);
-            store
-                .callers()
-                .create(&with_token(api, caller, &token).await?)
-                .await?;
-            if let (None, Some(change)) = (declared, changes.first_mut()) {
-                change.token = token;
-            }
-        }
-        Operation::UpdateCaller(caller, token) => {
-            api.enforce_quota(Quota::Callers)?;
-            // Narrow the grants before a new token can use them.
-            store.callers().update(caller).await?;
-            if let Some(token) = token {
-                store
-                    .callers()
-                    .rotate_token(&with_token(api, caller, token).await?)
-                    .await?;
-            }
-        }
-        Operation::DeleteCaller(caller) => store.callers().delete(caller.id).await?,
-        Operation::DeleteRenamedCaller(caller) => store.callers().delete_for_rename(caller).await?,
-        Operation::DeleteGroup(group) => {
-            delete_group(
-                api,
-                DeleteGroupRequest {
-                    group: group.id.to_string(),
-                    force: false,
-                },
-            )
-            .await?;
-        }
-        Operation::DeleteCustomer(customer) => {
-            store.customers().delete(customer.id, now_s()).await?
-        }
-        Operation::CreateUser(user) => {
-            api.check_quota(Quota::Users, 1).await?;
-            store.users().create(user).await?;
-        }
-        Operation::UpdateUser(user) => store.users().upsert(user).await?,
-        Operation::DeleteUser(user) => store.users().delete(user.id, now_s()).await?,
-        Operation::CreateWebhook(webhook) => store.webhooks().create(webhook).await?,
-        Operation::UpdateWebhook(webhook, change, secret) => {
-            store
-                .webhooks()
-                .update(webhook.id, change, now_ms())
-                .await?;
-            if let Some(secret) = secret {
-                let overlap_ends_s = now_s() + DEFAULT_OVERLAP_S;
-                store
-                    .webhooks()
-                    .rotate_secret(webhook.id, secret, overlap_ends_s)
-                    .await?;
-            }
-        }
-        Operation::DeleteWebhook(webhook) => store.webhooks().delete(webhook.id).await?,
-    }
-
-    Ok(())
-}
-
-/// Returns the scope that the user needs for `operation`.
-fn scope_of(api: &ScopedApi, operation: &Operation) -> Scope {
-    match operation {
-        Operation::CreateCustomer(_)
-        | Operation::UpdateCustomer(..)
-        | Operation::DeleteCustomer(_) => Scope::All,
-        Operation::CreateGroup(group)
-        | Operation::UpdateGroup(group, _)
-        | Operation::UpdateResourceMetadata(group, _)
-        | Operation::SetServiceAccounts(group, _)
-        | Operation::SetConfig { group, .. }
-        | Operation::DeleteGroup(group) => Scope::from(group),
-        Operation::CreateCaller(caller, _)
-        | Operation::UpdateCaller(caller, _)
-        | Operation::DeleteCaller(caller)
-        | Operation::DeleteRenamedCaller(caller) => caller.scope.clone(),
-        Operation::CreateUser(user) | Operation::UpdateUser(user) | Operation::DeleteUser(user) => {
-            user.scope.clone()
-        }
-        Operation::CreateWebhook(webhook)
-        | Operation::UpdateWebhook(webhook, ..)
-        | Operation::DeleteWebhook(webhook) => webhook.scope(),
-        Operation::Claim(..) | Operation::Release(..) => api.user.scope.clone(),
-    }
-}
-
-/// Adds the planned `changes` to the audit entry, unless `operation` records its own.
-fn record_diff(api: &ScopedApi, operation: &Operation, changes: &[AppliedChange]) {
-    let records_own_diff = matches!(
-        operation,
-        Operation::UpdateCustomer(..)
-            | Operation::UpdateGroup(..)
-            | Operation::UpdateResourceMetadata(..)
-            | Operation::SetConfig { .. }
-    );
-    if records_own_diff {
-        return;
-    }
-
-    for change in changes {
-        let kind = change.kind().json_name();
-        for (sign, value) in change.diff.iter().filter_map(|line| line.split_once(' ')) {
-            api.audit
-                .record_line(format!("{sign} {kind} {} {value}", change.name));
-        }
-    }
-}
-
-/// Fails if `added` more objects would take the owner's customer past [`MAX_OWNED_PER_CUSTOMER`].
-async fn check_room_to_own(store: &Store, owner: &SetupOwner, added: usize) -> Result<(), Problem> {
-    let Some(customer) = owner.customer else {
-        return Ok(());
-    };
-
-    let owned = store.owners().count_of_customer(customer).await? as usize;
-    if owned + added > MAX_OWNED_PER_CUSTOMER {
-        let message = format!(
-            "a customer's setup files can own at most {MAX_OWNED_PER_CUSTOMER} objects and settings"
-        );
-        return Err(Problem::invalid_field("document", message));
-    }
-    Ok(())
-}
-
-async fn with_token(
-    api: &ScopedApi,
-    caller: &CallerRecord,
-    token: &str,
-) -> Result<CallerRecord, Problem> {
-    let scram_verifier = Some(derive_scram_verifier(api, token).await?);
-    Ok(CallerRecord {
-        token_hash: bearer_secret::hash_secret(token),
-        scram_verifier,
-        ..caller.clone()
-    })
 }

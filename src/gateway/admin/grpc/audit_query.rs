@@ -86,10 +86,7 @@ async fn parse_filter(api: &ScopedApi, params: ListAuditRequest) -> Result<Audit
     Ok(AuditFilter {
         before,
         since_ms: validate::timestamp_millis("since_time", params.since_time)?,
-        until_ms: match params.until_time {
-            Some(until) => Some(validate::timestamp_millis("until_time", Some(until))?),
-            None => None,
-        },
+        until_ms: validate::timestamp_millis("until_time", params.until_time)?,
         search: validate::text_filter("search", params.search)?,
         group: match params.group.parse() {
             // An ID is not looked up, because the group may have been deleted.

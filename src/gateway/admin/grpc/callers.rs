@@ -40,12 +40,21 @@ use crate::{
 
 pub(super) mod endpoints;
 
-use endpoints::dedicated_host;
-use endpoints::list_endpoints;
+use endpoints::{dedicated_host, list_endpoints};
 
 pub(crate) const MAX_CALLER_LIFETIME: Duration = Duration::from_secs(3_650 * 86_400);
 
 const MAX_NETWORKS: usize = 64;
+
+/// A change of a caller. An existing one comes with its record from before the change.
+#[derive(Debug, Clone, Copy)]
+enum CallerWrite<'a> {
+    Create,
+    /// Saves new grants.
+    Update(&'a CallerRecord),
+    /// Saves a new token.
+    Rotate(&'a CallerRecord),
+}
 
 impl Callers for AdminServices {
     async fn create(&self, request: Request<CreateCallerRequest>) -> RpcResult<CallerToken> {
@@ -206,7 +215,7 @@ pub(super) async fn save_new_caller(
             .record_new_value(format_args!("dedicated ports, sources {sources}"));
     }
 
-    let saved = save_caller(api, None, caller, before_save).await;
+    let saved = save_caller(api, CallerWrite::Create, caller, before_save).await;
     saved.map_err(|mut problem| {
         if problem.code == Code::AlreadyExists {
             problem.message = format!("caller `{}` already exists", caller.label());
@@ -231,7 +240,7 @@ async fn update_caller(api: ScopedApi, params: UpdateCallerRequest) -> Result<Ca
     let mut caller = previous.clone();
 
     let groups = granted_groups(&api, slice::from_ref(&caller)).await?;
-    for grant in caller_to_proto(&api, &caller, &groups, &[]).allow {
+    for grant in format_grants(&caller, &groups) {
         api.audit.record_old_value(format_args!("allow {grant}"));
     }
 
@@ -252,11 +261,11 @@ async fn update_caller(api: ScopedApi, params: UpdateCallerRequest) -> Result<Ca
             .record_new_value(describe_expiry(caller.expires_s));
     }
 
-    for grant in caller_to_proto(&api, &caller, &groups, &[]).allow {
+    for grant in format_grants(&caller, &groups) {
         api.audit.record_new_value(format_args!("allow {grant}"));
     }
 
-    let ports = save_caller(&api, Some(&previous), &caller, &|_| ()).await?;
+    let ports = save_caller(&api, CallerWrite::Update(&previous), &caller, &|_| ()).await?;
     Ok(caller_to_proto(&api, &caller, &groups, &ports_of(&ports)))
 }
 
@@ -288,7 +297,7 @@ async fn rotate_caller(
     api.audit
         .record_new_value(describe_expiry(caller.expires_s));
 
-    let ports = save_caller(&api, Some(&previous), &caller, &|ports| {
+    let ports = save_caller(&api, CallerWrite::Rotate(&previous), &caller, &|ports| {
         let response = build_token_response(&api, &caller, &groups, ports, token.clone());
         api.stage_response(&response, ChangeKind::Administration);
     })
@@ -325,11 +334,11 @@ pub(super) fn prepare_deletion<'a>(
     Ok(store)
 }
 
-/// Creates `caller`, or saves either its new token or its new grants. Returns its dedicated ports.
-/// Calls `before_save` with the new ports before each attempt.
+/// Saves `caller`, and returns its dedicated ports. Calls `before_save` with the new ports before
+/// each attempt.
 async fn save_caller(
     api: &ScopedApi,
-    previous: Option<&CallerRecord>,
+    write: CallerWrite<'_>,
     caller: &CallerRecord,
     before_save: &(dyn Fn(&[DedicatedPort]) + Sync),
 ) -> Result<Vec<PortRecord>, Problem> {
@@ -345,6 +354,10 @@ async fn save_caller(
             return Err(Problem::invalid_field(&format!("allow[{index}]"), message));
         }
 
+        let previous = match write {
+            CallerWrite::Create => None,
+            CallerWrite::Update(previous) | CallerWrite::Rotate(previous) => Some(previous),
+        };
         return Ok(api
             .context
             .ingress
@@ -354,13 +367,15 @@ async fn save_caller(
 
     before_save(&[]);
     let callers = store.callers();
-    match previous {
-        None if caller.is_lease => drop(store.create_lease(caller, None, 0).await?),
-        None => callers.create(caller).await?,
-        Some(previous) if previous.token_hash == caller.token_hash => {
-            callers.update(caller).await?
+    match write {
+        CallerWrite::Create if caller.is_lease => {
+            // Without a port, the quarantine does not matter.
+            let (port, quarantine_s) = (None, 0);
+            store.create_lease(caller, port, quarantine_s).await?;
         }
-        Some(_) => callers.rotate_token(caller).await?,
+        CallerWrite::Create => callers.create(caller).await?,
+        CallerWrite::Update(_) => callers.update(caller).await?,
+        CallerWrite::Rotate(_) => callers.rotate_token(caller).await?,
     }
     Ok(Vec::new())
 }
@@ -569,10 +584,6 @@ fn caller_to_proto(
     groups: &BTreeMap<GroupId, GroupRecord>,
     ports: &[DedicatedPort],
 ) -> Caller {
-    let allow = caller.allow.iter().map(|grant| {
-        let resource = grant.resource.as_ref().map_or("*", Name::as_str);
-        format_resource_path(groups, grant.group, resource)
-    });
     let dedicated_ports = ports.iter().map(|port| v1::DedicatedPort {
         resource: format_resource_path(groups, port.group, port.resource.as_str()),
         host: dedicated_host(api),
@@ -582,7 +593,7 @@ fn caller_to_proto(
     Caller {
         id: caller.id.to_string(),
         name: caller.label(),
-        allow: allow.collect(),
+        allow: format_grants(caller, groups),
         create_time: time::from_seconds(caller.created_s),
         expire_time: caller.expires_s.and_then(time::from_seconds),
         created_by: creator_name(caller.creator.as_ref()),
@@ -595,6 +606,18 @@ fn caller_to_proto(
         dedicated_ports: dedicated_ports.collect(),
         lease: caller.is_lease,
     }
+}
+
+/// Formats the caller's grants as `GROUP/RESOURCE` or `GROUP/*`.
+fn format_grants(caller: &CallerRecord, groups: &BTreeMap<GroupId, GroupRecord>) -> Vec<String> {
+    caller
+        .allow
+        .iter()
+        .map(|grant| {
+            let resource = grant.resource.as_ref().map_or("*", Name::as_str);
+            format_resource_path(groups, grant.group, resource)
+        })
+        .collect()
 }
 
 /// Formats `GROUP/RESOURCE`, with the ID of a group that is not in `groups`.

@@ -267,7 +267,7 @@ async fn apply_document(
         change.kind() == ObjectKind::Resource && change.action() == ChangeAction::Update
     });
     if has_updated_resource {
-        response.outdated_sessions = count_outdated(&api, String::new()).await;
+        response.outdated_sessions = count_outdated(&api, None).await;
     }
     Ok(response)
 }

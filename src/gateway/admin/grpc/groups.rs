@@ -181,8 +181,7 @@ async fn update_group(api: ScopedApi, params: UpdateGroupRequest) -> Result<Grou
         .transpose()?;
     let group = api.find_group(&params.group).await?;
     warn_if_part_is_owned(&api, "group", &group.label(), group.id, |key| {
-        let (resource, _) = key.split_part();
-        resource.is_none()
+        key.resource_name().is_none()
     })
     .await?;
 

@@ -17,7 +17,7 @@ use warren_core::{
     limits::quota::Quota,
     status::SessionEvent,
 };
-use warren_fleet::metrics::count_lease_request;
+use warren_fleet::metrics::{LeaseResult, count_lease_request};
 use warren_problem::{
     IDEMPOTENCY_KEY_IN_USE, NO_PORT_AVAILABLE, Problem, QUOTA_EXCEEDED, RpcResult,
 };
@@ -85,7 +85,7 @@ async fn recognize_retry<T>(api: &ScopedApi, result: Result<T, Problem>) -> Resu
     let (Err(problem), Some(keyed)) = (&result, &api.keyed) else {
         return result;
     };
-    if has_store_failed(problem) {
+    if problem.is_store_failure() {
         return result;
     }
 
@@ -99,40 +99,42 @@ async fn recognize_retry<T>(api: &ScopedApi, result: Result<T, Problem>) -> Resu
     }
 }
 
-fn has_store_failed(problem: &Problem) -> bool {
-    problem.reason.starts_with("store_")
-}
-
 /// Creates a lease, and reports the result for the gateway's status.
 async fn create_and_report(
     api: ScopedApi,
     params: CreateLeaseRequest,
 ) -> Result<WithRows<CallerToken>, Problem> {
+    let result = match prepare_lease(&api, &params).await {
+        Ok(new) => {
+            let grant = new.grant.clone();
+            let saved = save_lease(&api, new, &params.resource).await;
+            recognize_retry(&api, saved)
+                .await
+                .inspect_err(|problem| report_exceeded_quota(&api, &grant, problem))
+        }
+        Err(problem) => recognize_retry(&api, Err(problem)).await,
+    };
+
+    report_result(&api, &params, &result);
+    result
+}
+
+fn report_result<T>(api: &ScopedApi, params: &CreateLeaseRequest, result: &Result<T, Problem>) {
     let has_port = params.dedicated_port;
-    let new = prepare_lease(&api, &params).await;
-    let grant = new.as_ref().ok().map(|new| new.grant.clone());
-    let result = async { save_lease(&api, new?, &params.resource).await }.await;
-    let result = recognize_retry(&api, result).await;
-
-    if let (Some(grant), Err(problem)) = (&grant, &result) {
-        report_exceeded_quota(&api, grant, problem);
-    }
-
     let health = api.context.registry.health();
-    match &result {
+    match result {
         Ok(_) => {
-            count_lease_request("ok");
+            count_lease_request(LeaseResult::Ok);
             health.record_lease_result(has_port, Ok(()));
         }
         Err(problem) if problem.reason == IDEMPOTENCY_KEY_IN_USE => {}
         Err(problem) if is_gateway_at_fault(problem) => {
-            count_lease_request("failed");
+            count_lease_request(LeaseResult::Failed);
             health.record_lease_result(has_port, Err(&problem.message));
         }
         // One customer's mistake or quota must not page for the whole service.
-        Err(_) => count_lease_request("refused"),
+        Err(_) => count_lease_request(LeaseResult::Refused),
     }
-    result
 }
 
 fn is_gateway_at_fault(problem: &Problem) -> bool {

@@ -115,15 +115,20 @@ impl EventPage {
         entries: &mut Vec<T>,
         event: fn(&T) -> &EventRecord,
     ) -> String {
+        let mut count = 0;
         let mut bytes = 0;
-        let fitting = entries.iter().take(self.size as usize).take_while(|entry| {
+        for entry in entries.iter().take(self.size as usize) {
             bytes += event(entry).data.len();
-            bytes <= MAX_PAGE_DATA_BYTES
-        });
-        let count = fitting.count().max(1);
-        if count >= entries.len() {
+            // A page has at least one entry, however large.
+            if count > 0 && bytes > MAX_PAGE_DATA_BYTES {
+                break;
+            }
+            count += 1;
+        }
+        if count == entries.len() {
             return String::new();
         }
+
         entries.truncate(count);
         self.request
             .token_after(&event(&entries[count - 1]).id.to_string())
@@ -131,7 +136,7 @@ impl EventPage {
 }
 
 pub(super) fn event_to_proto(event: EventRecord) -> LifecycleEvent {
-    let data: EventData = serde_json::from_str(&event.data).unwrap_or_default();
+    let data = EventData::of(&event);
     let conditions = data.conditions.into_iter().map(condition_to_proto);
     LifecycleEvent {
         specversion: SPEC_VERSION.to_owned(),

@@ -4,29 +4,19 @@ use std::time::Instant;
 
 use tokio::time::sleep;
 use tonic::{Request, Response};
-use tracing::error;
-use warren_api::{
-    convert::{self, to_strings},
-    v1::{
-        self, Auth, ChangeResponse, DeleteResourceRequest, GetResourceRequest,
-        ListResourcesRequest, ListResourcesResponse, TestResourceRequest, TestResourceResponse,
-        resources_server::Resources,
-    },
+use warren_api::v1::{
+    self, Auth, ChangeResponse, DeleteResourceRequest, GetResourceRequest, ListResourcesRequest,
+    ListResourcesResponse, TestResourceRequest, TestResourceResponse, resources_server::Resources,
 };
-use warren_apply::rules::{ACCESS_ADVICE, Exposure, check_access_choice};
+use warren_apply::rules::{Exposure, check_access_choice};
 use warren_core::{
     config::{ListenAddress, Resource, ResourceSpec},
-    group::{
-        signed_config::{Setting, SettingKey, SignedConfig},
-        state::HealthState,
-    },
+    group::signed_config::{Setting, SettingKey, SignedConfig},
     id::Name,
     message_formatting::redact_address,
     metadata::{Metadata, MetadataUpdate},
-    status::StateReason,
-    status::target_usage::device_warning,
 };
-use warren_fleet::registry::{GroupHealthReport, RoutedResource};
+use warren_fleet::registry::RoutedResource;
 use warren_gateway_config::config::IngressConfig;
 use warren_problem::{Problem, RpcResult};
 use warren_store::GroupRecord;
@@ -38,28 +28,25 @@ use crate::{
         config_editor::{
             ConfigEditor, check_listen_allowed, check_revision, parse_listen, read_config,
         },
-        group_agent_status::{GroupOverview, build_overview, load_overview, routing_table},
-        pagination::count_u32,
+        group_agent_status::{build_overview, load_overview, routing_table},
         resource_metadata::{check_resource_metadata, update_resource_metadata},
     },
-    grpc::{
-        callers::endpoints::{format_address, resource_host_name},
-        sessions::batch::count_left_behind,
-    },
+    grpc::sessions::batch::count_left_behind,
     validate,
 };
 
+mod describe;
 mod list;
 mod probe;
 mod warnings;
 
+pub(crate) use describe::resource_to_proto;
 use list::list_resources;
 use probe::test_resource;
 
 /// Maximum length of a description, in bytes.
 pub(crate) const MAX_DESCRIPTION_BYTES: usize = 1_000;
 const REPLACES_MISUSED: &str = "allowed only in a dry run of a creation";
-const PENDING_WARNING: &str = "the resource takes effect when the group's first agent joins";
 
 impl Resources for AdminServices {
     async fn create(&self, request: Request<v1::Resource>) -> RpcResult<v1::Resource> {
@@ -158,14 +145,7 @@ async fn create_resource(api: ScopedApi, request: v1::Resource) -> Result<v1::Re
         return Err(Problem::resource_exists(name.as_str()));
     }
 
-    // An earlier resource of this name may have left its metadata behind.
-    let stale = api
-        .store
-        .resource_metadata(std::slice::from_ref(&group))
-        .await?
-        .get(group.id, &name)
-        .clone();
-    let update = (stale != metadata).then(|| stale.update_to(&metadata));
+    let update = update_of_stale_metadata(&api, &group, &name, &metadata).await?;
     if let Some(update) = &update {
         // A replaced resource gives up its external ID.
         let holder = replaced.as_ref().unwrap_or(&name);
@@ -189,7 +169,8 @@ async fn create_resource(api: ScopedApi, request: v1::Resource) -> Result<v1::Re
         .requiring_ports(true);
     let outcome = editor.run(&changes).await;
 
-    // An unconfirmed resource is committed, and takes effect later.
+    // A failure can come after the commit: an unconfirmed resource takes effect later, and so
+    // needs its metadata.
     if let Some(update) = update
         && api.audit.has_commit()
     {
@@ -203,6 +184,22 @@ async fn create_resource(api: ScopedApi, request: v1::Resource) -> Result<v1::Re
         config_revision: config.revision(),
         ..described
     })
+}
+
+/// Returns the update that gives a new resource its `metadata`, unless the store already has that.
+/// An earlier resource of this name may have left its own behind.
+async fn update_of_stale_metadata(
+    api: &ScopedApi,
+    group: &GroupRecord,
+    name: &Name,
+    metadata: &Metadata,
+) -> Result<Option<MetadataUpdate>, Problem> {
+    let stored = api
+        .store
+        .resource_metadata(std::slice::from_ref(group))
+        .await?;
+    let stale = stored.get(group.id, name);
+    Ok((stale != metadata).then(|| stale.update_to(metadata)))
 }
 
 fn parse_replaced(api: &ScopedApi, request: &v1::Resource) -> Result<Option<Name>, Problem> {
@@ -393,7 +390,7 @@ fn updated_resource(
 /// port open that the client believes to be protected, and the lists are costly to convert.
 fn reject_status_fields(request: &v1::Resource) -> Result<(), Problem> {
     let fields = [
-        ("auth", request.auth != 0),
+        ("auth", request.auth != i32::from(Auth::Unspecified)),
         ("conditions", !request.conditions.is_empty()),
         ("failing_targets", !request.failing_targets.is_empty()),
         ("problems", !request.problems.is_empty()),
@@ -420,116 +417,4 @@ fn validate_spec(spec: ResourceSpec) -> Result<Resource, Problem> {
         return Err(Problem::invalid_field("description", message));
     }
     Ok(Resource::try_from(spec)?)
-}
-
-/// Describes a resource's settings and health.
-pub(crate) fn resource_to_proto(
-    api: &ScopedApi,
-    overview: &GroupOverview,
-    name: &Name,
-    routed: &RoutedResource,
-    metadata: &Metadata,
-) -> v1::Resource {
-    let resource = &routed.resource;
-    let mut members = Vec::new();
-    let mut healthy = Vec::new();
-    let mut pending = Vec::new();
-    let mut warnings = Vec::new();
-
-    if let Some(view) = overview.snapshot() {
-        members = view.selected_agents(name, resource);
-        for &id in members.iter().filter(|id| overview.accepts_sessions(**id)) {
-            if !overview.has_probed_revision(id, routed.revision) {
-                pending.push(id);
-            } else if view.resource_status(id, name) == HealthState::Up
-                && !overview.is_ejected(id, name)
-            {
-                healthy.push(id);
-            }
-        }
-        warnings.extend(warnings::agent_selection_warnings(
-            view,
-            resource,
-            members.len(),
-            healthy.len(),
-        ));
-    } else {
-        warnings.push(PENDING_WARNING.to_owned());
-    }
-
-    let address = api.context.ingress.local_address(routed.listen);
-    let listen = if address.port() == 0 {
-        None
-    } else {
-        Some(address)
-    };
-    let mut auth = convert::auth(resource);
-    if let Some(listen) = listen
-        && resource.needs_access_choice(listen.ip())
-    {
-        auth = Auth::Token;
-        warnings.push(format!(
-            "the port is closed, because it would have no authentication; {ACCESS_ADVICE}"
-        ));
-    }
-    warnings.extend(device_warning(resource));
-
-    let config = &api.context.config;
-    let own_port = listen.map(|listen| (config.host_for_port(listen.ip()), listen.port()));
-    let host = resource_host_name(api, &overview.group, name, resource).or(own_port);
-
-    let status = overview.health.evaluation.resources.get(name);
-    let reason = resource_reason(&overview.health, name);
-    v1::Resource {
-        state: v1::ServiceState::from(reason.state()).into(),
-        severity: v1::Severity::from(reason.severity()).into(),
-        reason: reason.as_str().to_owned(),
-        message: reason.to_string(),
-        name: name.to_string(),
-        group: overview.group.label(),
-        display_name: Some(metadata.display_name.clone()),
-        external_id: Some(metadata.external_id.clone()),
-        labels: metadata.labels.clone().into_iter().collect(),
-        listen: Some(listen.map(|listen| listen.to_string()).unwrap_or_default()),
-        auth: auth.into(),
-        revision: routed.revision,
-        healthy_agents: count_u32(&healthy),
-        total_agents: count_u32(&members),
-        pending_agents: count_u32(&pending),
-        selected_agent_ids: to_strings(&members),
-        host: host
-            .map(|(host, port)| format_address(&host, port))
-            .unwrap_or_default(),
-        warnings,
-        problems: overview.errors_for_resource(name),
-        failing_targets: status
-            .map(|status| status.failing_targets.clone())
-            .unwrap_or_default(),
-        conditions: overview.resource_conditions(name),
-        config_revision: overview.table.revision,
-        ..settings_to_proto(resource)
-    }
-}
-
-/// Returns why a resource is in its state.
-fn resource_reason(health: &GroupHealthReport, name: &Name) -> StateReason {
-    let evaluation = &health.evaluation;
-    match evaluation.resources.get(name) {
-        Some(status) => status.reason,
-        None if evaluation.group.state().is_intended() => evaluation.group,
-        None => StateReason::NotChecked,
-    }
-}
-
-/// Encodes a resource's settings. Unlike the config document, the API also shows default values.
-fn settings_to_proto(resource: &Resource) -> v1::Resource {
-    let mut spec = ResourceSpec::from(resource).with_callers(&resource.callers);
-    spec.target.get_or_insert_default();
-    spec.description.get_or_insert_default();
-    spec.when_down.get_or_insert_default();
-    spec.compression.get_or_insert_default();
-    spec.proxy_protocol.get_or_insert_default();
-    v1::Resource::from_spec(&spec)
-        .inspect_err(|error| error!(%error, "failed to encode the settings of a resource"))
-        .unwrap_or_default()
 }

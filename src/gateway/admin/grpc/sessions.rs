@@ -14,12 +14,12 @@ use warren_api::v1::{
     TerminateSessionResponse, sessions_server::Sessions,
 };
 use warren_core::{
-    id::{AgentId, GroupId},
+    id::{AgentId, GatewayId, GroupId},
     metadata::MetadataFilter,
     trace::TraceId,
 };
 use warren_problem::{Problem, RpcResult};
-use warren_records::{CallerFilter, SessionFilter, TextSearch};
+use warren_records::{CallerFilter, SearchResult, SessionFilter, SessionRecord, TextSearch};
 
 use super::AdminServices;
 use crate::{
@@ -72,45 +72,19 @@ impl Sessions for AdminServices {
             counts = counts::counts_to_proto(counted.map_err(Problem::from)?);
         }
 
-        let (records, open) = api.store.sessions(filter).await.map_err(Problem::from)?;
-        let groups: Vec<_> = records.iter().map(|record| record.group).collect();
-        let names = group_names(&api, &groups).await?;
-        let mut sessions = Vec::with_capacity(records.len());
-        for mut record in records {
-            if params.omit_attempts {
-                record.attempts.clear();
-            }
-            sessions.push(api.context.session_to_proto(record, &names));
-            if sessions.len() % RECORDS_PER_YIELD == 0 {
-                yield_now().await;
-            }
-        }
-
-        let total_open = u64::try_from(open).unwrap_or(u64::MAX);
+        let SearchResult {
+            sessions: records,
+            open_local,
+        } = api.store.sessions(filter).await.map_err(Problem::from)?;
+        let sessions = records_to_proto(&api, &params, records).await?;
+        let total_open = u64::try_from(open_local).unwrap_or(u64::MAX);
         let mut list = ListSessionsResponse {
             sessions,
             total_open,
             counts,
             ..Default::default()
         };
-
-        if let Some(fanout) = &api.fanout {
-            let failures = api
-                .query_all_peers(
-                    fanout,
-                    &params,
-                    |gateway, mut response: ListSessionsResponse| {
-                        response.sessions = response
-                            .sessions
-                            .into_iter()
-                            .map(|session| api.context.identify_session(session, gateway))
-                            .collect();
-                        merge::merge_peer_sessions(&mut list, response, limit);
-                    },
-                )
-                .await?;
-            list.unreachable = unreachable_gateways(failures);
-        }
+        add_peer_sessions(&api, &params, limit, &mut list).await?;
 
         if list.sessions.len() == limit {
             cursor.advance_past(&list.sessions);
@@ -123,26 +97,15 @@ impl Sessions for AdminServices {
         let api = self.scoped_api(&request)?;
         let params = request.into_inner();
 
-        let own_id = api.context.gateway;
-        let (local, id, at) = match params.id.parse()? {
-            SessionRef::Number { number, gateway } if gateway.is_none_or(|at| at == own_id) => {
-                // If this process does not have the session, one of its predecessors may.
-                (
-                    api.store.session(number).await,
-                    number.to_string(),
-                    Some(own_id),
-                )
-            }
-            SessionRef::Number { number, gateway } => (Ok(None), number.to_string(), gateway),
-            SessionRef::Trace(trace) => (
-                api.store.session_by_trace(trace).await,
-                params.id.clone(),
-                None,
-            ),
+        let reference: SessionRef = params.id.parse()?;
+        let id = match &reference {
+            SessionRef::Number { number, .. } => number.to_string(),
+            SessionRef::Trace(_) => params.id.clone(),
         };
+        let Located { local, at } = locate(&api, reference).await?;
 
         let mut session = None;
-        if let Some(local) = local.map_err(Problem::from)? {
+        if let Some(local) = local {
             let names = group_names(&api, &[local.group]).await?;
             session = Some(api.context.session_to_proto(local, &names));
         }
@@ -181,7 +144,7 @@ impl Sessions for AdminServices {
     ) -> RpcResult<BatchTerminateSessionsResponse> {
         if request.get_ref().dry_run {
             return Ok(Response::new(
-                batch::terminate(&self.scoped_api(&request)?, "", request.get_ref()).await?,
+                batch::terminate(&self.scoped_api(&request)?, request.get_ref()).await?,
             ));
         }
 
@@ -190,18 +153,89 @@ impl Sessions for AdminServices {
     }
 }
 
+/// What this process knows about a session that a request names.
+struct Located {
+    local: Option<SessionRecord>,
+    /// The gateway to ask next, or `None` to ask all.
+    at: Option<GatewayId>,
+}
+
+async fn locate(api: &ScopedApi, reference: SessionRef) -> Result<Located, Problem> {
+    let own_id = api.context.gateway;
+    Ok(match reference {
+        // If this process does not have the session, one of its predecessors may.
+        SessionRef::Number { number, gateway } if gateway.is_none_or(|at| at == own_id) => {
+            Located {
+                local: api.store.session(number).await?,
+                at: Some(own_id),
+            }
+        }
+        SessionRef::Number { gateway, .. } => Located {
+            local: None,
+            at: gateway,
+        },
+        SessionRef::Trace(trace) => Located {
+            local: api.store.session_by_trace(trace).await?,
+            at: None,
+        },
+    })
+}
+
+async fn records_to_proto(
+    api: &ScopedApi,
+    params: &ListSessionsRequest,
+    records: Vec<SessionRecord>,
+) -> Result<Vec<Session>, Problem> {
+    let groups: Vec<_> = records.iter().map(|record| record.group).collect();
+    let names = group_names(api, &groups).await?;
+
+    let mut sessions = Vec::with_capacity(records.len());
+    for mut record in records {
+        if params.omit_attempts {
+            record.attempts.clear();
+        }
+        sessions.push(api.context.session_to_proto(record, &names));
+        if sessions.len() % RECORDS_PER_YIELD == 0 {
+            yield_now().await;
+        }
+    }
+    Ok(sessions)
+}
+
+/// Merges the sessions of the other gateways into `list`, which keeps at most `limit`.
+async fn add_peer_sessions(
+    api: &ScopedApi,
+    params: &ListSessionsRequest,
+    limit: usize,
+    list: &mut ListSessionsResponse,
+) -> Result<(), Problem> {
+    let Some(fanout) = &api.fanout else {
+        return Ok(());
+    };
+
+    let failures = api
+        .query_all_peers(
+            fanout,
+            params,
+            |gateway, mut response: ListSessionsResponse| {
+                response.sessions = response
+                    .sessions
+                    .into_iter()
+                    .map(|session| api.context.identify_session(session, gateway))
+                    .collect();
+                merge::merge_peer_sessions(list, response, limit);
+            },
+        )
+        .await?;
+    list.unreachable = unreachable_gateways(failures);
+    Ok(())
+}
+
 async fn terminate_session(
     api: ScopedApi,
     params: TerminateSessionRequest,
 ) -> Result<TerminateSessionResponse, Problem> {
-    let own_id = api.context.gateway;
-    let (local, at) = match params.id.parse()? {
-        SessionRef::Number { number, gateway } if gateway.is_none_or(|at| at == own_id) => {
-            (api.store.session(number).await?, Some(own_id))
-        }
-        SessionRef::Number { gateway, .. } => (None, gateway),
-        SessionRef::Trace(trace) => (api.store.session_by_trace(trace).await?, None),
-    };
+    let Located { local, at } = locate(&api, params.id.parse()?).await?;
 
     if let Some(local) = &local {
         if local.closed.is_some() {
@@ -245,11 +279,16 @@ async fn terminate_session(
     Ok(TerminateSessionResponse {})
 }
 
+/// Converts a filter's Unix time in milliseconds. The epoch itself means no bound.
+fn time_bound(unix_ms: u64) -> Option<SystemTime> {
+    (unix_ms > 0).then(|| SystemTime::UNIX_EPOCH + Duration::from_millis(unix_ms))
+}
+
 async fn terminate_batch(
     api: ScopedApi,
     params: BatchTerminateSessionsRequest,
 ) -> Result<BatchTerminateSessionsResponse, Problem> {
-    let response = batch::terminate(&api, &api.user.label(), &params).await?;
+    let response = batch::terminate(&api, &params).await?;
     api.audit
         .record_old_value(format_args!("{} sessions", response.count));
     Ok(response)
@@ -304,8 +343,8 @@ async fn build_session_filter(
         caller: (!request.caller.is_empty()).then(|| CallerFilter::new(&request.caller)),
         outdated_in: request.outdated.then(|| api.context.registry.clone()),
         failed: request.failed,
-        since: (since_ms > 0).then(|| SystemTime::UNIX_EPOCH + Duration::from_millis(since_ms)),
-        until: (until_ms > 0).then(|| SystemTime::UNIX_EPOCH + Duration::from_millis(until_ms)),
+        since: since_ms.and_then(time_bound),
+        until: until_ms.and_then(time_bound),
         outcome: (!request.outcome.is_empty()).then(|| request.outcome.clone()),
         omit_open: request.omit_open,
         ended: request.include_closed

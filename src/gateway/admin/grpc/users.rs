@@ -143,7 +143,11 @@ async fn create_user(
 ) -> Result<CreateUserResponse, Problem> {
     let limit_s = own_expiry(&api).await?;
     let ttl = validate::duration_seconds("ttl", params.ttl, MAX_TOKEN_LIFETIME)?;
-    let (secret, token) = generate_token(limit_s, ttl, None)?;
+    let (secret, token) = generate_token(TokenTerms {
+        ttl_s: ttl,
+        default_ttl_s: None,
+        not_after_s: limit_s,
+    })?;
 
     let user = UserRecord {
         id: UserId::from_random(rand::random()),
@@ -212,7 +216,11 @@ async fn renew_user(
         .expires_s
         .map(|expires_s| expires_s.saturating_sub(user.token.created_s));
 
-    let (secret, token) = generate_token(limit_s, ttl, previous_ttl_s)?;
+    let (secret, token) = generate_token(TokenTerms {
+        ttl_s: ttl,
+        default_ttl_s: previous_ttl_s,
+        not_after_s: limit_s,
+    })?;
     user.rotate_token(token, overlap.unwrap_or_default());
     // The token's holder could otherwise hide its origin by renewing it.
     if api.user.id != user.id {
@@ -297,22 +305,28 @@ pub(super) async fn own_expiry(api: &ScopedApi) -> Result<Option<u64>, Problem> 
     Ok(stored.token.expires_s)
 }
 
-/// Generates a bearer token and its stored form. A `ttl_s` of 0 means that it never expires.
-///
-/// It cannot outlive `limit_s`, or else its issuer could make temporary access permanent.
-fn generate_token(
-    limit_s: Option<u64>,
+/// What determines when a new token expires.
+#[derive(Clone, Copy)]
+struct TokenTerms {
+    /// The lifetime in the request, where 0 means that the token never expires.
     ttl_s: Option<u64>,
-    default_s: Option<u64>,
-) -> Result<(String, UserToken), Problem> {
+    /// The lifetime if the request has none. It is shortened if necessary, instead of rejected.
+    default_ttl_s: Option<u64>,
+    /// When the issuer's own access ends, in Unix seconds. The token cannot outlive that, or else
+    /// its issuer could make temporary access permanent.
+    not_after_s: Option<u64>,
+}
+
+/// Generates a bearer token and its stored form.
+fn generate_token(terms: TokenTerms) -> Result<(String, UserToken), Problem> {
     let now_s = now_s();
-    let wanted_s = match ttl_s.or(default_s) {
+    let wanted_s = match terms.ttl_s.or(terms.default_ttl_s) {
         None | Some(0) => None,
         Some(ttl_s) => Some(now_s + ttl_s),
     };
 
-    let expires_s = wanted_s.into_iter().chain(limit_s).min();
-    if ttl_s.is_some() && expires_s != wanted_s {
+    let expires_s = wanted_s.into_iter().chain(terms.not_after_s).min();
+    if terms.ttl_s.is_some() && expires_s != wanted_s {
         let message = "the token would outlive your own access; use a shorter lifetime, or an admin token that does not expire";
         return Err(Problem::invalid_field("ttl", message));
     }

@@ -1,7 +1,7 @@
 //! The `Webhooks` service: manages the endpoints that receive lifecycle events, and their
 //! deliveries.
 
-use std::error::Error;
+use std::{collections::BTreeMap, error::Error};
 
 use tonic::{Code, Request, Response};
 use tracing::error;
@@ -20,9 +20,10 @@ use warren_apply::rules::{ALL_TYPES, origin, parse_description, parse_event_type
 use warren_core::id::WebhookId;
 use warren_identity::SealError;
 use warren_net::sampled;
-use warren_problem::{Problem, RpcResult};
+use warren_problem::{Problem, RATE_LIMITED, RpcResult};
 use warren_store::{
-    Creator, DeliveryRecord, DeliveryState, Destination, EventId, WebhookChange, WebhookRecord,
+    Creator, DeliveryRecord, DeliveryState, Destination, EventId, PreviousSecret, WebhookChange,
+    WebhookRecord,
     clock::{now_ms, now_s},
 };
 
@@ -41,6 +42,9 @@ use crate::{
 };
 
 pub(super) const DEFAULT_OVERLAP_S: u64 = 86_400;
+/// The expiry of a secret that is replaced without overlap. It is not the current time, because
+/// another gateway's clock may be behind.
+const ALREADY_EXPIRED_S: u64 = 0;
 
 impl Webhooks for AdminServices {
     async fn create(&self, request: Request<CreateWebhookRequest>) -> RpcResult<WebhookSecret> {
@@ -139,16 +143,15 @@ async fn create_webhook(
     let webhook = WebhookRecord {
         id,
         name: None,
-        url: encrypt_url(&api, id, &params.url)?,
+        encrypted_url: encrypt_url(&api, id, &params.url)?,
         event_types: parse_event_types(params.event_types)?,
         description: parse_description(params.description)?,
         // The owner comes last, so that a dry run checks the rest before the owner exists.
         customer: api.find_new_owner(&params.customer).await?,
         paused: false,
         created_s: now_s(),
-        secret: secret.encrypted,
-        previous_secret: String::new(),
-        previous_expires_s: 0,
+        encrypted_secret: secret.encrypted,
+        previous_secret: None,
         creator: Some(Creator::from(&api.user)),
     };
 
@@ -175,7 +178,7 @@ async fn update_webhook(api: ScopedApi, params: UpdateWebhookRequest) -> Result<
     };
     let change = WebhookChange {
         creator: params.url.is_some().then(|| Creator::from(&api.user)),
-        url: params
+        encrypted_url: params
             .url
             .map(|url| encrypt_url(&api, old.id, &url))
             .transpose()?,
@@ -185,7 +188,7 @@ async fn update_webhook(api: ScopedApi, params: UpdateWebhookRequest) -> Result<
     };
 
     let mut new = old.clone();
-    new.url = change.url.clone().unwrap_or(new.url);
+    new.encrypted_url = change.encrypted_url.clone().unwrap_or(new.encrypted_url);
     new.event_types = change.event_types.clone().unwrap_or(new.event_types);
     new.paused = change.paused.unwrap_or(new.paused);
     api.audit.record_old_value(audit_summary(&api, &old));
@@ -224,14 +227,16 @@ async fn rotate_webhook(
     let store = api.store.checked_for_scope(&webhook.scope())?;
 
     let secret = generate_secret(&api, webhook.id)?;
-    webhook.previous_expires_s = match overlap_s.unwrap_or(DEFAULT_OVERLAP_S) {
-        // Another gateway's clock may be behind.
-        0 => 0,
+    let expires_s = match overlap_s.unwrap_or(DEFAULT_OVERLAP_S) {
+        0 => ALREADY_EXPIRED_S,
         overlap_s => now_s() + overlap_s,
     };
+    webhook.previous_secret = Some(PreviousSecret {
+        encrypted: webhook.encrypted_secret.clone(),
+        expires_s,
+    });
 
     let id = webhook.id;
-    let expires_s = webhook.previous_expires_s;
     let response = WebhookSecret {
         webhook: Some(describe(&api, webhook).await?),
         secret: secret.plaintext,
@@ -252,7 +257,7 @@ async fn test_webhook(
     api.context.webhooks.send_test(&webhook).await.map_err(|error| {
                 sampled!(info, webhook = %webhook.id, error = &error as &dyn Error, "webhook test failed");
                 let (code, reason) = match error {
-                    DeliveryError::Overloaded => (Code::ResourceExhausted, "rate_limited"),
+            DeliveryError::Overloaded => (Code::ResourceExhausted, RATE_LIMITED),
                     _ => (Code::FailedPrecondition, "delivery_failed"),
                 };
                 Problem::new(code, reason, format!("failed to deliver the test event: {error}"))
@@ -295,13 +300,16 @@ fn encrypt_url(api: &ScopedApi, id: WebhookId, text: &str) -> Result<String, Pro
         .map_err(encryption_failed)
 }
 
-/// Returns an empty URL if the stored one is corrupt, so that the webhook can still be repaired or
-/// deleted.
-fn decrypt_url(api: &ScopedApi, webhook: &WebhookRecord) -> String {
-    api.context.webhooks.decrypt_url(webhook).unwrap_or_else(|error| {
-        sampled!(warn, webhook = %webhook.id, error = &error as &dyn Error, "failed to decrypt a webhook URL");
-        String::new()
-    })
+/// Returns `None` instead of an error if the stored URL is corrupt, so that the webhook can still be
+/// repaired or deleted.
+fn decrypt_url(api: &ScopedApi, webhook: &WebhookRecord) -> Option<String> {
+    match api.context.webhooks.decrypt_url(webhook) {
+        Ok(url) => Some(url),
+        Err(error) => {
+            sampled!(warn, webhook = %webhook.id, error = &error as &dyn Error, "failed to decrypt a webhook URL");
+            None
+        }
+    }
 }
 
 fn generate_secret(api: &ScopedApi, id: WebhookId) -> Result<SigningSecret, Problem> {
@@ -333,15 +341,14 @@ fn audit_summary(api: &ScopedApi, webhook: &WebhookRecord) -> String {
     format!(
         "webhook {} to {}, {types}{paused}",
         webhook.id,
-        origin(&decrypt_url(api, webhook))
+        origin(&decrypt_url(api, webhook).unwrap_or_default())
     )
 }
 
 async fn describe(api: &ScopedApi, webhook: WebhookRecord) -> Result<Webhook, Problem> {
-    Ok(describe_all(api, vec![webhook])
-        .await?
-        .pop()
-        .unwrap_or_default())
+    let pending = count_pending(api, &[webhook.id]).await?;
+    let count = pending.get(&webhook.id).copied().unwrap_or(0);
+    Ok(webhook_to_proto(api, webhook, count))
 }
 
 async fn describe_all(
@@ -349,12 +356,7 @@ async fn describe_all(
     webhooks: Vec<WebhookRecord>,
 ) -> Result<Vec<Webhook>, Problem> {
     let ids: Vec<_> = webhooks.iter().map(|webhook| webhook.id).collect();
-    let pending = api
-        .store
-        .checked_for_scope(api.store.scope())?
-        .deliveries()
-        .count_pending_of(&ids)
-        .await?;
+    let pending = count_pending(api, &ids).await?;
 
     let described = webhooks.into_iter().map(|webhook| {
         let count = pending.get(&webhook.id).copied().unwrap_or_default();
@@ -363,13 +365,25 @@ async fn describe_all(
     Ok(described.collect())
 }
 
+/// Counts the pending deliveries of those webhooks that have any.
+async fn count_pending(
+    api: &ScopedApi,
+    ids: &[WebhookId],
+) -> Result<BTreeMap<WebhookId, u32>, Problem> {
+    let store = api.store.checked_for_scope(api.store.scope())?;
+    Ok(store.deliveries().count_pending_of(ids).await?)
+}
+
 fn webhook_to_proto(api: &ScopedApi, webhook: WebhookRecord, pending_deliveries: u32) -> Webhook {
-    let previous_expires_s =
-        Some(webhook.previous_expires_s).filter(|expires_s| *expires_s > now_s());
+    let previous_expires_s = webhook
+        .previous_secret
+        .as_ref()
+        .map(|previous| previous.expires_s)
+        .filter(|expires_s| *expires_s > now_s());
     Webhook {
         id: webhook.id.to_string(),
         customer: webhook.scope().label().unwrap_or_default(),
-        url: decrypt_url(api, &webhook),
+        url: decrypt_url(api, &webhook).unwrap_or_default(),
         event_types: if webhook.event_types.is_empty() {
             vec![ALL_TYPES.to_owned()]
         } else {
@@ -395,7 +409,7 @@ fn delivery_to_proto(delivery: DeliveryRecord) -> Delivery {
         state: state.into(),
         attempts: delivery.attempts,
         last_attempt_time: delivery.last_attempt_ms.and_then(time::from_millis),
-        last_status: delivery.last_status,
+        last_status: delivery.last_status.map_or(0, u32::from),
         last_error: delivery.last_error,
         next_attempt_time: delivery.next_attempt_ms.and_then(time::from_millis),
     }

@@ -59,10 +59,18 @@ struct TenantUsage {
 struct Lane {
     requests: LeakyBucket,
     cpu_ms: LeakyBucket,
-    /// The semaphore for concurrent requests, and the limit for which it was created.
-    slots: Option<(u64, Arc<Semaphore>)>,
+    /// `None` until the first request.
+    slots: Option<Slots>,
     /// Locked while one of the requests occupies a blocking thread.
     blocking_turn: Arc<AsyncMutex<()>>,
+}
+
+/// The semaphore for concurrent requests.
+#[derive(Debug)]
+struct Slots {
+    /// The limit for which it was created.
+    limit: u64,
+    semaphore: Arc<Semaphore>,
 }
 
 /// Recent usage, which drains at a constant rate.
@@ -102,13 +110,10 @@ impl ApiQuotas {
     /// Counts an audit entry that has been written.
     pub(crate) fn charge_audit_entry(&self, tenant: Tenant, bytes: usize) {
         let per_second = self.limit(tenant, Quota::AuditBytesPerDay) / DAY_S;
-        *self
-            .usage
-            .lock()
-            .entry(tenant)
-            .or_default()
-            .audit_bytes
-            .drain(per_second, Instant::now()) += bytes as f64;
+        let mut all = self.usage.lock();
+        let bucket = &mut all.entry(tenant).or_default().audit_bytes;
+        bucket.drain(per_second, Instant::now());
+        bucket.add(bytes as f64);
     }
 
     async fn wait_for_slot(
@@ -126,8 +131,9 @@ impl ApiQuotas {
             removes_access: spec.removes_access,
             _slot: slot,
         };
+
         // Checked after the wait, during which the earlier requests were charged.
-        if !permit.charge_cpu(Duration::ZERO, Instant::now()) {
+        if !permit.has_cpu_left(Instant::now()) {
             return Err(self.exceeded(tenant, Quota::ApiCpuMsPerSecond));
         }
         Ok(permit)
@@ -148,30 +154,22 @@ impl ApiQuotas {
         } else {
             per_day
         };
-        if spec.is_mutating && *usage.audit_bytes.drain(per_day / DAY_S, now) >= allowed {
+        if spec.is_mutating && usage.audit_bytes.drain(per_day / DAY_S, now) >= allowed {
             return Err(self.exceeded(tenant, Quota::AuditBytesPerDay));
         }
 
         let lane = usage.lane(spec.removes_access);
         let per_second = self.limit(tenant, Quota::ApiRequestsPerSecond);
-        let requests = lane.requests.drain(per_second, now);
-        if *requests >= per_second * REQUEST_BURST_S {
+        if lane.requests.drain(per_second, now) >= per_second * REQUEST_BURST_S {
             return Err(self.exceeded(tenant, Quota::ApiRequestsPerSecond));
         }
-        *requests += 1.0;
+        lane.requests.add(1.0);
 
         let limit = self
             .registry
             .quotas()
             .limit(tenant, Quota::ApiConcurrentRequests);
-        lane.slots.take_if(|(created_for, _)| *created_for != limit);
-        let permits = usize::try_from(limit)
-            .unwrap_or(usize::MAX)
-            .min(Semaphore::MAX_PERMITS);
-        let (_, slots) = lane
-            .slots
-            .get_or_insert_with(|| (limit, Arc::new(Semaphore::new(permits))));
-        Ok(slots.clone())
+        Ok(lane.semaphore_for(limit))
     }
 
     fn limit(&self, tenant: Tenant, quota: Quota) -> f64 {
@@ -191,10 +189,13 @@ impl ApiPermit {
     pub(crate) fn charge_cpu(&self, time: Duration, now: Instant) -> bool {
         let per_second = self.quotas.limit(self.tenant, Quota::ApiCpuMsPerSecond);
         self.with_lane(|lane| {
-            let used = lane.cpu_ms.drain(per_second, now);
-            *used += time.as_secs_f64() * 1e3;
-            *used < per_second * CPU_BURST_S
+            lane.cpu_ms.drain(per_second, now);
+            lane.cpu_ms.add(time.as_secs_f64() * 1e3) < per_second * CPU_BURST_S
         })
+    }
+
+    fn has_cpu_left(&self, now: Instant) -> bool {
+        self.charge_cpu(Duration::ZERO, now)
     }
 
     /// Waits until no other request of the tenant occupies a blocking thread.
@@ -226,9 +227,36 @@ impl TenantUsage {
     }
 }
 
+impl Lane {
+    /// Returns the semaphore for concurrent requests, which is replaced when `limit` changes.
+    fn semaphore_for(&mut self, limit: u64) -> Arc<Semaphore> {
+        if let Some(slots) = &self.slots
+            && slots.limit == limit
+        {
+            return slots.semaphore.clone();
+        }
+
+        let permits = usize::try_from(limit)
+            .unwrap_or(usize::MAX)
+            .min(Semaphore::MAX_PERMITS);
+        let semaphore = Arc::new(Semaphore::new(permits));
+        self.slots = Some(Slots {
+            limit,
+            semaphore: semaphore.clone(),
+        });
+        semaphore
+    }
+}
+
 impl LeakyBucket {
-    /// Returns the level at `now`.
-    fn drain(&mut self, per_second: f64, now: Instant) -> &mut f64 {
+    /// Adds to the usage, and returns the new level.
+    fn add(&mut self, amount: f64) -> f64 {
+        self.level += amount;
+        self.level
+    }
+
+    /// Drains the bucket until `now`, and returns its level.
+    fn drain(&mut self, per_second: f64, now: Instant) -> f64 {
         let elapsed = self
             .updated
             .replace(now)
@@ -237,7 +265,7 @@ impl LeakyBucket {
             .as_secs_f64()
             .mul_add(-per_second, self.level)
             .max(0.0);
-        &mut self.level
+        self.level
     }
 }
 

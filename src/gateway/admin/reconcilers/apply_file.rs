@@ -24,7 +24,7 @@ use warren_apply::{
     conflicts::Section, default_owner, list_external_sources, read_external_values,
 };
 use warren_core::{condition::ConditionKind, group::timing::millis, limits::backoff::Backoff};
-use warren_fleet::metrics::set_setup_file_applied;
+use warren_fleet::metrics::{remove_setup_file_series, set_setup_file_applied};
 use warren_fs::text_file;
 use warren_problem::Problem;
 use warren_store::clock::now_ms;
@@ -64,11 +64,18 @@ pub async fn run(context: AdminContext, first_attempt: oneshot::Sender<()>) {
     }
 }
 
+/// The setup file as it was read at one time.
+struct FileContent {
+    request: ApplyRequest,
+    /// The file's modification time, in Unix milliseconds.
+    modified_ms: u64,
+}
+
 /// What is known of the setup file between polls.
 struct FileWatcher {
     state: ApiState,
     path: PathBuf,
-    /// The version that was read last.
+    /// The version that was read last. Its document is empty at first.
     latest: ApplyRequest,
     /// When the document was last seen to change, in Unix milliseconds.
     changed_ms: Option<u64>,
@@ -101,12 +108,8 @@ impl FileWatcher {
     /// Reads the file, and applies it if it has changed or a retry is due.
     async fn poll(&mut self) {
         let result = match read_request(self.path.clone(), self.latest.clone()).await {
-            Ok((request, modified_ms)) => {
-                if request == self.latest && self.retry_at.is_none_or(|at| Instant::now() < at) {
-                    return;
-                }
-                self.apply_version(request, modified_ms).await
-            }
+            Ok(content) if self.needs_apply(&content.request) => self.apply_version(content).await,
+            Ok(_) => return,
             Err(cause) => Err(ApplyFileError::Read {
                 path: self.path.clone(),
                 cause,
@@ -115,11 +118,15 @@ impl FileWatcher {
         self.record_result(result);
     }
 
-    async fn apply_version(
-        &mut self,
-        request: ApplyRequest,
-        modified_ms: u64,
-    ) -> Result<(), ApplyFileError> {
+    fn needs_apply(&self, request: &ApplyRequest) -> bool {
+        *request != self.latest || self.retry_at.is_some_and(|at| Instant::now() >= at)
+    }
+
+    async fn apply_version(&mut self, content: FileContent) -> Result<(), ApplyFileError> {
+        let FileContent {
+            request,
+            modified_ms,
+        } = content;
         if request != self.latest {
             self.backoff = Backoff::SLOW;
             self.incomplete = None;
@@ -144,9 +151,9 @@ impl FileWatcher {
             .as_ref()
             .is_ok_and(|applied| applied.error.is_none() || applied.lacks_only_customers);
         if has_changed {
-            set_setup_file_applied(&previous.document, None);
+            remove_setup_file_series(&previous.document);
         }
-        set_setup_file_applied(&self.latest.document, Some(is_applied));
+        set_setup_file_applied(&self.latest.document, is_applied);
 
         let applied = result?;
         match applied.error {
@@ -186,7 +193,7 @@ impl FileWatcher {
                 let error = error.to_string();
                 // A first failure may be a lost race with another gateway.
                 if self.last_error.is_some() {
-                    conditions.raise(ConditionKind::ApplyFailed, &error.replace("\n  ", "; "));
+                    conditions.raise(ConditionKind::ApplyFailed, &to_single_line(&error));
                 }
                 if self.last_error.as_ref() != Some(&error) {
                     warn!(error, "failed to apply the setup file, retrying");
@@ -199,10 +206,15 @@ impl FileWatcher {
     }
 }
 
+/// Joins the indented lines of an error that lists several problems.
+fn to_single_line(error: &str) -> String {
+    error.replace("\n  ", "; ")
+}
+
 /// Reads the document and the values that it refers to. Parses it only if it differs from
-/// `previous`. Also returns its modification time, in Unix milliseconds.
+/// `previous`.
 #[allow(clippy::disallowed_methods, reason = "runs off the runtime")]
-async fn read_request(path: PathBuf, previous: ApplyRequest) -> io::Result<(ApplyRequest, u64)> {
+async fn read_request(path: PathBuf, previous: ApplyRequest) -> io::Result<FileContent> {
     spawn_blocking(move || {
         // In this order, a file that is replaced meanwhile does not lend its time to the old text.
         let modified = fs::metadata(&path)?.modified()?;
@@ -227,7 +239,10 @@ async fn read_request(path: PathBuf, previous: ApplyRequest) -> io::Result<(Appl
             prune: previous.prune,
             ..ApplyRequest::default()
         };
-        Ok((request, modified_ms))
+        Ok(FileContent {
+            request,
+            modified_ms,
+        })
     })
     .await?
 }

@@ -99,9 +99,12 @@ impl ResponseSealer {
 impl ResponseStager for ResponseSealer {
     fn stage(&self, claim: &IdempotencyClaim, frame: &[u8], kind: ChangeKind) {
         let response = SavedResponse::render(&self.operation, frame);
-        // Even without a response, the key keeps the change from being repeated.
-        let sealed = response.and_then(|response| self.seal(&response));
-        let sealed = sealed.unwrap_or_default();
+
+        // An error leaves nothing to replay. Even so, the key keeps the change from being repeated.
+        let sealed = response
+            .and_then(|response| self.seal(&response))
+            .ok()
+            .flatten();
         let (retention_ms, bytes) = match kind {
             ChangeKind::Administration => (None, sealed.as_ref().map_or(0, String::len)),
             ChangeKind::Lease => (Some(LEASE_KEY_RETENTION_MS), 0),
@@ -221,17 +224,34 @@ struct KeyedAttempt {
 
 impl KeyedAttempt {
     async fn run(self, request: Request, next: Next) -> Result<Response, Problem> {
-        let keys = self.state.context.store.idempotency_keys();
-        if self.claim != KeyClaim::InTransactionUnchecked
-            && let Some(response) = self.replay().await?
-        {
-            return Ok(response);
-        }
-        if self.claim == KeyClaim::BeforeRequest {
-            keys.claim(&self.keyed, now_ms()).await?;
+        if let Some(replayed) = self.prepare().await? {
+            return Ok(replayed);
         }
 
         let response = next.run(request).await;
+        self.finish(response).await
+    }
+
+    /// Looks up and claims the key, as far as that precedes the request. Returns the response of an
+    /// earlier attempt, if there is one.
+    async fn prepare(&self) -> Result<Option<Response>, Problem> {
+        match self.claim {
+            KeyClaim::InTransactionUnchecked => Ok(None),
+            KeyClaim::InTransaction => self.replay().await,
+            KeyClaim::BeforeRequest => {
+                if let Some(replayed) = self.replay().await? {
+                    return Ok(Some(replayed));
+                }
+
+                let keys = self.state.context.store.idempotency_keys();
+                keys.claim(&self.keyed, now_ms()).await?;
+                Ok(None)
+            }
+        }
+    }
+
+    /// Saves the response if the request may have changed anything. Returns what the client gets.
+    async fn finish(&self, response: Response) -> Result<Response, Problem> {
         let staged_bytes = *self.sealer.staged_bytes.lock();
         // The transaction has saved the response too.
         if let Some(bytes) = staged_bytes
@@ -250,20 +270,30 @@ impl KeyedAttempt {
                     "failed to save the response for an idempotency key"
                 );
             }
-        } else if self.claim == KeyClaim::BeforeRequest {
-            // The client needs the request's own error more than this one.
-            if let Err(error) = keys.release(&self.keyed).await {
-                warn!(
-                    error = &error as &dyn Error,
-                    "failed to release an idempotency key"
-                );
-            }
-        } else if let Some(response) = self.replay().await? {
-            // Another attempt has made the change, which may be why this one failed.
-            return Ok(response);
+            return response.try_into_response();
         }
 
+        match self.claim {
+            KeyClaim::BeforeRequest => self.release_key().await,
+            KeyClaim::InTransaction | KeyClaim::InTransactionUnchecked => {
+                // Another attempt may have made the change, which may be why this one failed.
+                if let Some(replayed) = self.replay().await? {
+                    return Ok(replayed);
+                }
+            }
+        }
         response.try_into_response()
+    }
+
+    /// Only logs an error, because the client needs the request's own error more.
+    async fn release_key(&self) {
+        let keys = self.state.context.store.idempotency_keys();
+        if let Err(error) = keys.release(&self.keyed).await {
+            warn!(
+                error = &error as &dyn Error,
+                "failed to release an idempotency key"
+            );
+        }
     }
 
     /// Returns the response of the attempt that has claimed the key, if any has.
@@ -303,7 +333,7 @@ impl KeyedAttempt {
         }
         let is_saved = keys.complete(&self.keyed, sealed, None).await?;
         // The request had nothing to change, but a later retry might.
-        if !is_saved && response.status < 400 {
+        if !is_saved && !response.is_error() {
             keys.claim(&self.keyed, now_ms()).await?;
             keys.complete(&self.keyed, sealed, None).await?;
         }
@@ -373,6 +403,10 @@ impl SavedResponse {
         })
     }
 
+    const fn is_error(&self) -> bool {
+        self.status >= StatusCode::BAD_REQUEST.as_u16()
+    }
+
     /// Whether the request may have changed anything.
     fn may_have_changed(&self) -> bool {
         #[derive(Deserialize)]
@@ -381,9 +415,14 @@ impl SavedResponse {
         }
 
         // After a panic or a timeout, nobody knows.
-        if self.status < 400 || matches!(self.status, 500 | 504) {
+        let is_in_doubt = matches!(
+            StatusCode::from_u16(self.status),
+            Ok(StatusCode::INTERNAL_SERVER_ERROR | StatusCode::GATEWAY_TIMEOUT)
+        );
+        if !self.is_error() || is_in_doubt {
             return true;
         }
+
         // Only an error that says so has had no effect.
         serde_json::from_str(&self.body).map_or(true, |body: ProblemBody| body.maybe_applied)
     }

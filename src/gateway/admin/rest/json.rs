@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 use warren_api::{enum_names::json_name, time};
 use warren_problem::Problem;
 
-use super::operations::{OUTPUT_ONLY, has_behavior, request_fields};
+use super::operations::{FieldBehavior, has_behavior, request_fields};
 use crate::validate;
 
 /// The largest integer in a request. Some languages have no unsigned 64-bit type.
@@ -43,7 +43,7 @@ fn check_message(
         let field = kind
             .get_field_by_name(name)
             .ok_or_else(|| unknown_name_error(kind, name, &path, "field"))?;
-        if has_behavior(&field, OUTPUT_ONLY) {
+        if has_behavior(&field, FieldBehavior::OutputOnly) {
             return Err(Problem::invalid_field(
                 &path,
                 "is read-only; omit the field",

@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use super::{
     ETAG_FIELDS, EXPECTED_REVISION, constraints, examples, idempotency,
     json::{DURATION, MAX_INTEGER, TIMESTAMP, enum_names},
-    operations::{INPUT_ONLY, RestOperation, has_behavior, leading_comment, request_fields},
+    operations::{FieldBehavior, RestOperation, has_behavior, leading_comment, request_fields},
 };
 use crate::{dry_run, method_table};
 
@@ -249,7 +249,7 @@ fn enum_schema(kind: &EnumDescriptor) -> Value {
 fn message_schema(kind: &MessageDescriptor, is_request: bool) -> Value {
     let properties: Map<_, _> = kind
         .fields()
-        .filter(|field| is_request || !has_behavior(field, INPUT_ONLY))
+        .filter(|field| is_request || !has_behavior(field, FieldBehavior::InputOnly))
         .map(|field| property_entry(&field, field_schema(&field)))
         .collect();
     let mut schema = json!({ "type": "object", "properties": properties });

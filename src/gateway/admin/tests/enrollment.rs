@@ -452,7 +452,7 @@ async fn late_renewal_needs_the_key_and_then_approval() {
     assert_eq!(renew(issued_ago(92), &own).await, "ok");
     let agents = gateway.context.store.agents();
     agents
-        .revoke_automatically(agent, true, now_s())
+        .revoke_automatically(agent, warren_store::AutomaticRevocation::Sweep, now_s())
         .await
         .unwrap();
     assert_eq!(renew(issued_ago(2), &own).await, "swept");

@@ -226,7 +226,7 @@ impl Tenant {
                 .unwrap()
                 .into_iter()
                 .find(|known| known.id.to_string() == self.ids.webhook)
-                .map(|known| (known.url, known.secret, known.paused)),
+                .map(|known| (known.encrypted_url, known.encrypted_secret, known.paused)),
         );
         let principals = (
             store.users().list().await.unwrap(),

@@ -76,6 +76,16 @@ pub struct EventCondition {
 }
 
 impl EventData {
+    /// Parses the data of a stored event. An event whose data is unreadable is still worth
+    /// reporting, so the result is then empty.
+    pub fn of(event: &EventRecord) -> Self {
+        serde_json::from_str(&event.data).unwrap_or_default()
+    }
+
+    pub(crate) fn to_json(&self) -> String {
+        serde_json::to_string(self).expect("an event's data serializes to JSON")
+    }
+
     /// Returns `GROUP` or `CUSTOMER/GROUP`, or nothing if the event is not about a group.
     pub(crate) fn group_label(&self) -> String {
         let parts = self.customer.iter().chain(&self.group);
@@ -109,7 +119,7 @@ pub(crate) fn unrecorded_event(
         subject: subject.to_owned(),
         source: source.to_owned(),
         created_ms: now_ms(),
-        data: serde_json::to_string(data).unwrap_or_default(),
+        data: data.to_json(),
     }
 }
 
@@ -132,7 +142,11 @@ pub(crate) fn sanitize_line(text: &str) -> String {
     truncate(text, MAX_MESSAGE_BYTES).replace(char::is_control, " ")
 }
 
-/// Converts milliseconds since the Unix epoch. The result is displayed in RFC 3339 format.
+/// Converts milliseconds since the Unix epoch. The result is displayed in RFC 3339 format. A time
+/// that is out of range becomes the epoch.
 pub(crate) fn to_timestamp(ms: u64) -> Timestamp {
-    Timestamp::from_millisecond(ms.try_into().unwrap_or_default()).unwrap_or_default()
+    i64::try_from(ms)
+        .ok()
+        .and_then(|ms| Timestamp::from_millisecond(ms).ok())
+        .unwrap_or(Timestamp::UNIX_EPOCH)
 }

@@ -64,6 +64,9 @@ pub(crate) struct Transition {
 /// which bounds the transaction that records it.
 const MAX_DUE: usize = 200;
 
+const STATE_CONNECTED: &str = "connected";
+const STATE_DISCONNECTED: &str = "disconnected";
+
 /// Times in milliseconds on a monotonic clock.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TrackerClock {
@@ -87,6 +90,12 @@ enum PendingChange {
     Condition(String),
 }
 
+#[derive(Debug, Clone, Copy)]
+enum ConditionChange {
+    Raised,
+    Cleared,
+}
+
 /// When each unreported change was first observed. One that an update does not observe again is
 /// forgotten.
 #[derive(Debug, Default)]
@@ -108,7 +117,11 @@ impl EventTracker {
         self.timers
             .advance(clock.now_ms, observed.is_in_maintenance);
         let is_in_grace = self.update_agents(observed, is_revoked, clock);
-        self.update_resources(observed, is_in_grace);
+        if let Some(resources) = &observed.resources {
+            self.report_deleted_resources(resources);
+            self.report_changed_resources(resources, &observed.conditions, is_in_grace);
+        }
+
         let state = observed.status.state;
         if !is_in_grace && state != ServiceState::Unknown {
             self.update_status(observed);
@@ -162,28 +175,39 @@ impl EventTracker {
         clock: TrackerClock,
     ) -> bool {
         let mut is_in_grace = false;
-        self.reported.agents.retain(|id, is_connected| {
-            if *is_connected && is_revoked(*id) {
-                self.due.push(disconnection(*id, ConditionKind::Revoked));
-            } else if *is_connected && !observed.agents.contains_key(id) {
-                let since_ms = self
-                    .timers
-                    .observe(PendingChange::Gone(Subject::Agent(*id)));
-                let has_grace = since_ms <= clock.disrupted_ms;
-                let delay = if has_grace {
-                    Timing::current().reconnect_grace
-                } else {
-                    self.timeouts.outage_delay
-                };
-
-                if clock.now_ms >= since_ms + millis(delay) {
-                    *is_connected = false;
-                    self.due.push(disconnection(*id, ConditionKind::NoTunnel));
+        let mut revoked = Vec::new();
+        for (id, is_connected) in &mut self.reported.agents {
+            if is_revoked(*id) {
+                if *is_connected {
+                    self.due.push(disconnection(*id, ConditionKind::Revoked));
                 }
-                is_in_grace |= has_grace && *is_connected;
+                revoked.push(*id);
+                continue;
             }
-            !is_revoked(*id)
-        });
+            if !*is_connected || observed.agents.contains_key(id) {
+                continue;
+            }
+
+            let since_ms = self
+                .timers
+                .observe(PendingChange::Gone(Subject::Agent(*id)));
+            let has_grace = since_ms <= clock.disrupted_ms;
+            let delay = if has_grace {
+                Timing::current().reconnect_grace
+            } else {
+                self.timeouts.outage_delay
+            };
+
+            if clock.now_ms >= since_ms + millis(delay) {
+                *is_connected = false;
+                self.due.push(disconnection(*id, ConditionKind::NoTunnel));
+            } else {
+                is_in_grace |= has_grace;
+            }
+        }
+        for id in revoked {
+            self.reported.agents.remove(&id);
+        }
 
         for (id, has_joined) in &observed.agents {
             if *has_joined && !is_revoked(*id) {
@@ -197,54 +221,45 @@ impl EventTracker {
         is_in_grace
     }
 
-    fn update_resources(&mut self, observed: &ObservedGroup, is_in_grace: bool) {
-        let Some(resources) = &observed.resources else {
-            return;
-        };
+    fn report_deleted_resources(&mut self, resources: &BTreeMap<Name, ObservedStatus>) {
+        let missing: Vec<_> = self
+            .reported
+            .resources
+            .keys()
+            .filter(|name| !resources.contains_key(*name))
+            .cloned()
+            .collect();
 
-        self.reported.resources.retain(|name, status| {
-            if resources.contains_key(name) {
-                return true;
-            }
-
+        for name in missing {
             let subject = Subject::Resource(name.clone());
-            if !self.timers.has_lasted(
-                PendingChange::Gone(subject.clone()),
-                self.timeouts.deletion_delay,
-            ) {
-                return true;
-            }
-            if self.due.len() >= MAX_DUE {
-                self.timers.observe(PendingChange::Gone(subject));
-                return true;
-            }
-
-            self.due.push(deletion(RESOURCE_DELETED, subject, status));
-            false
-        });
-
-        for (name, status) in resources {
-            let previous = self.reported.resources.get(name);
-            let comes_up = is_up(status) && !previous.is_some_and(is_up);
-            // Without health checks, an idle resource would never be reported as up.
-            let is_known = status.state != ServiceState::Unknown
-                || comes_up && status.reason == StateReason::HealthChecksOff.as_str();
-
-            let subject = Subject::Resource(name.clone());
-            let pending = PendingChange::Status(subject.clone(), status.severity);
-            let is_due = match previous {
-                _ if !is_known => false,
-                _ if comes_up => self.timers.has_lasted(pending, self.timeouts.up_delay),
-                _ if is_in_grace => false,
-                None => self.timers.has_lasted(pending, self.timeouts.outage_delay),
-                Some(previous) => {
-                    self.timers
-                        .has_settled(&subject, previous, status, self.timeouts)
-                }
-            };
-            if !is_due {
+            let pending = PendingChange::Gone(subject.clone());
+            if !self
+                .timers
+                .has_lasted(pending, self.timeouts.deletion_delay)
+            {
                 continue;
             }
+
+            if self.due.len() >= MAX_DUE {
+                self.timers.observe(PendingChange::Gone(subject));
+            } else if let Some(status) = self.reported.resources.remove(&name) {
+                self.due.push(deletion(RESOURCE_DELETED, subject, &status));
+            }
+        }
+    }
+
+    fn report_changed_resources(
+        &mut self,
+        resources: &BTreeMap<Name, ObservedStatus>,
+        conditions: &KeyedConditions,
+        is_in_grace: bool,
+    ) {
+        for (name, status) in resources {
+            if !self.is_resource_due(name, status, is_in_grace) {
+                continue;
+            }
+
+            let subject = Subject::Resource(name.clone());
             if self.due.len() >= MAX_DUE {
                 self.timers
                     .observe(PendingChange::Status(subject, status.severity));
@@ -256,15 +271,43 @@ impl EventTracker {
             } else {
                 RESOURCE_DOWN
             };
+            let previous = self.reported.resources.get(name);
             let mut change = status_change(kind, subject, previous, status);
-            change.data.conditions = observed
-                .conditions
+            change.data.conditions = conditions
                 .values()
                 .filter(|condition| condition.subject == name.as_str())
                 .cloned()
                 .collect();
             self.due.push(change);
             self.reported.resources.insert(name.clone(), status.clone());
+        }
+    }
+
+    /// Returns whether a resource's `status` differs from the reported one, and has for long enough.
+    fn is_resource_due(&mut self, name: &Name, status: &ObservedStatus, is_in_grace: bool) -> bool {
+        let previous = self.reported.resources.get(name);
+        let comes_up = is_up(status) && !previous.is_some_and(is_up);
+        // Without health checks, an idle resource would never be reported as up.
+        let is_known =
+            status.state != ServiceState::Unknown || (comes_up && has_no_health_checks(status));
+        if !is_known {
+            return false;
+        }
+
+        let subject = Subject::Resource(name.clone());
+        let pending = PendingChange::Status(subject.clone(), status.severity);
+        if comes_up {
+            return self.timers.has_lasted(pending, self.timeouts.up_delay);
+        }
+        if is_in_grace {
+            return false;
+        }
+
+        match previous {
+            Some(previous) => self
+                .timers
+                .has_settled(&subject, previous, status, self.timeouts),
+            None => self.timers.has_lasted(pending, self.timeouts.outage_delay),
         }
     }
 
@@ -281,8 +324,9 @@ impl EventTracker {
         let mut change = status_change(GROUP_STATE_CHANGED, Subject::Group, Some(previous), status);
         change.data.conditions = observed.conditions.values().cloned().collect();
         if change.notifies_operators() {
+            // This notification names the conditions, so new ones get no events of their own.
             for key in observed.conditions.keys() {
-                self.reported.conditions.entry(key.clone()).or_default();
+                self.reported.conditions.entry(key.clone()).or_insert(None);
             }
         }
 
@@ -292,22 +336,7 @@ impl EventTracker {
 
     /// Reports the conditions that no notification has named yet, and later their end.
     fn update_conditions(&mut self, observed: &KeyedConditions, delay: Duration) {
-        let mut cleared = Vec::new();
-        self.reported.conditions.retain(|key, reported| {
-            // An offline agent's other conditions are unknown.
-            let is_hidden = reported.as_ref().is_some_and(|condition| {
-                observed.contains_key(&condition_key(&condition.subject, ConditionKind::NoTunnel))
-            });
-            let has_ended = !observed.contains_key(key)
-                && !is_hidden
-                && self
-                    .timers
-                    .has_lasted(PendingChange::Condition(key.clone()), delay);
-            if has_ended {
-                cleared.extend(reported.take());
-            }
-            !has_ended
-        });
+        let cleared = self.take_cleared_conditions(observed, delay);
 
         let mut raised = Vec::new();
         for (key, condition) in observed {
@@ -332,8 +361,39 @@ impl EventTracker {
         }
 
         self.due
-            .extend(condition_change(CONDITION_CLEARED, cleared));
-        self.due.extend(condition_change(CONDITION_RAISED, raised));
+            .extend(condition_change(ConditionChange::Cleared, cleared));
+        self.due
+            .extend(condition_change(ConditionChange::Raised, raised));
+    }
+
+    /// Forgets the conditions that have been absent for `delay`, and returns those that had an event.
+    fn take_cleared_conditions(
+        &mut self,
+        observed: &KeyedConditions,
+        delay: Duration,
+    ) -> Vec<EventCondition> {
+        let mut ended = Vec::new();
+        for (key, reported) in &self.reported.conditions {
+            // An offline agent's other conditions are unknown.
+            let is_hidden = reported.as_ref().is_some_and(|condition| {
+                observed.contains_key(&condition_key(&condition.subject, ConditionKind::NoTunnel))
+            });
+            if observed.contains_key(key) || is_hidden {
+                continue;
+            }
+
+            if self
+                .timers
+                .has_lasted(PendingChange::Condition(key.clone()), delay)
+            {
+                ended.push(key.clone());
+            }
+        }
+
+        ended
+            .iter()
+            .filter_map(|key| self.reported.conditions.remove(key).flatten())
+            .collect()
     }
 }
 
@@ -411,17 +471,22 @@ fn is_up(status: &ObservedStatus) -> bool {
     status.state != ServiceState::Down && !status.state.is_intended()
 }
 
+fn has_no_health_checks(status: &ObservedStatus) -> bool {
+    status.reason == StateReason::HealthChecksOff.as_str()
+}
+
 fn is_site_down(status: &ObservedStatus) -> bool {
+    // A reason's name does not depend on its fields.
     status.reason == StateReason::NoAgentsServing { members: 0 }.as_str()
 }
 
 fn connection(id: AgentId, was_disconnected: bool) -> Transition {
     let mut data = EventData {
-        state: "connected".to_owned(),
+        state: STATE_CONNECTED.to_owned(),
         ..EventData::default()
     };
     if was_disconnected {
-        data.previous_state = "disconnected".to_owned();
+        data.previous_state = STATE_DISCONNECTED.to_owned();
         data.previous_severity = ConditionKind::NoTunnel.severity();
     }
     Transition {
@@ -433,8 +498,8 @@ fn connection(id: AgentId, was_disconnected: bool) -> Transition {
 
 fn disconnection(id: AgentId, cause: ConditionKind) -> Transition {
     let data = EventData {
-        state: "disconnected".to_owned(),
-        previous_state: "connected".to_owned(),
+        state: STATE_DISCONNECTED.to_owned(),
+        previous_state: STATE_CONNECTED.to_owned(),
         severity: cause.severity(),
         reason: cause.code().to_owned(),
         message: cause.summary().to_owned(),
@@ -484,7 +549,10 @@ fn deletion(kind: &'static str, subject: Subject, previous: &ObservedStatus) -> 
 }
 
 /// Returns `None` if there are no `conditions`.
-fn condition_change(kind: &'static str, conditions: Vec<EventCondition>) -> Option<Transition> {
+fn condition_change(
+    change: ConditionChange,
+    conditions: Vec<EventCondition>,
+) -> Option<Transition> {
     let worst = conditions.iter().max_by_key(|one| one.severity)?.clone();
     let mut data = EventData {
         reason: worst.code,
@@ -492,10 +560,17 @@ fn condition_change(kind: &'static str, conditions: Vec<EventCondition>) -> Opti
         conditions,
         ..EventData::default()
     };
-    match kind {
-        CONDITION_RAISED => data.severity = worst.severity,
-        _ => data.previous_severity = worst.severity,
-    }
+
+    let kind = match change {
+        ConditionChange::Raised => {
+            data.severity = worst.severity;
+            CONDITION_RAISED
+        }
+        ConditionChange::Cleared => {
+            data.previous_severity = worst.severity;
+            CONDITION_CLEARED
+        }
+    };
     Some(Transition {
         kind,
         subject: Subject::Group,

@@ -2,7 +2,10 @@
 //!
 //! Each group's report is a row of its own, so only the ones that have changed are written and read.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 use serde::{Deserialize, Serialize};
 use tracing::debug;
@@ -15,8 +18,35 @@ use warren_store::{ObservationVersion, Result};
 use super::{Observer, yield_periodically};
 use crate::lifecycle::observation::{GroupReport, KeyedConditions};
 
-/// The subject of a [`PublishedGateway`]. Every other subject is a group's ID.
-const GATEWAY_SUBJECT: &str = "gateway";
+/// What a report is about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Subject {
+    /// The report is a [`PublishedGroup`].
+    Group(GroupId),
+    /// The report is a [`PublishedGateway`].
+    Gateway,
+}
+
+impl Subject {
+    const GATEWAY_KEY: &str = "gateway";
+
+    /// Parses the key of a row in the store. Returns `None` for a subject that is unknown here.
+    fn from_key(key: &str) -> Option<Self> {
+        match key {
+            Self::GATEWAY_KEY => Some(Self::Gateway),
+            _ => key.parse().ok().map(Self::Group),
+        }
+    }
+}
+
+impl fmt::Display for Subject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Group(group) => write!(f, "{group}"),
+            Self::Gateway => f.write_str(Self::GATEWAY_KEY),
+        }
+    }
+}
 
 /// What a gateway publishes about itself.
 #[derive(Default, Serialize, Deserialize)]
@@ -48,15 +78,15 @@ pub(super) struct PeerReports {
     pub gateway: PublishedGateway,
     pub groups: BTreeMap<GroupId, PublishedGroup>,
     /// The subjects that could not be parsed. A newer version may report unknown states.
-    unreadable: BTreeSet<String>,
+    unreadable: BTreeSet<Subject>,
 }
 
 pub(super) struct Exchange<'a> {
     observer: &'a Observer,
     changed: ChangedGroups,
     /// This gateway's reports as JSON, by subject.
-    published: BTreeMap<String, String>,
-    unsaved: BTreeSet<String>,
+    published: BTreeMap<Subject, String>,
+    unsaved: BTreeSet<Subject>,
     /// What the store has. `None` if that is unknown, and everything must be saved again.
     saved: Option<ObservationVersion>,
     /// The peers that accept forwarded sessions.
@@ -81,14 +111,11 @@ impl<'a> Exchange<'a> {
     /// Returns `false` if a peer's report is missing or unreadable. An agent that appears to be down
     /// may then be connected to that peer.
     pub(super) async fn run_round(&mut self, now_ms: u64) -> Result<bool> {
-        self.publish(
-            GATEWAY_SUBJECT.to_owned(),
-            Some(self.observer.describe_gateway()),
-        );
+        self.publish(Subject::Gateway, Some(self.observer.describe_gateway()));
         for (index, group) in self.changed.take(now_ms).into_iter().enumerate() {
             yield_periodically(index).await;
             self.publish(
-                group.to_string(),
+                Subject::Group(group),
                 self.observer.describe_group(group, now_ms),
             );
             self.unapplied.insert(group);
@@ -107,13 +134,15 @@ impl<'a> Exchange<'a> {
         Ok(is_complete)
     }
 
-    fn publish(&mut self, subject: String, report: Option<impl Serialize>) {
+    /// Replaces the report about `subject`, or withdraws it if `report` is `None`.
+    fn publish(&mut self, subject: Subject, report: Option<impl Serialize>) {
         let text = report.and_then(|report| serde_json::to_string(&report).ok());
         if text.as_ref() == self.published.get(&subject) {
             return;
         }
+
         match text {
-            Some(text) => self.published.insert(subject.clone(), text),
+            Some(text) => self.published.insert(subject, text),
             None => self.published.remove(&subject),
         };
         self.unsaved.insert(subject);
@@ -127,7 +156,7 @@ impl<'a> Exchange<'a> {
                 ..saved
             },
             None => {
-                self.unsaved = self.published.keys().cloned().collect();
+                self.unsaved = self.published.keys().copied().collect();
                 ObservationVersion {
                     epoch: rand::random::<u64>() >> 1,
                     number: 1,
@@ -138,10 +167,11 @@ impl<'a> Exchange<'a> {
         // A save that fails may have been committed all the same.
         self.saved = None;
         let subjects = std::mem::take(&mut self.unsaved);
+        let keys: Vec<_> = subjects.iter().map(Subject::to_string).collect();
         let mut changes = Vec::new();
-        for subject in &subjects {
-            let text = self.published.get(subject).map_or("", String::as_str);
-            changes.push((subject.as_str(), text));
+        for (subject, key) in subjects.iter().zip(&keys) {
+            let text = self.published.get(subject).map(String::as_str);
+            changes.push((key.as_str(), text));
         }
 
         let context = &self.observer.context;
@@ -205,15 +235,20 @@ impl<'a> Exchange<'a> {
         if base.is_none() {
             self.forget_peer(gateway);
         }
+
         let mut peers = observer.peers.write();
         let peer = peers.entry(gateway).or_default();
         peer.version = Some(version);
 
-        for (subject, text) in changes {
-            if let Ok(group) = subject.parse() {
+        for (key, text) in changes {
+            let Some(subject) = Subject::from_key(&key) else {
+                continue;
+            };
+            if let Subject::Group(group) = subject {
                 self.touch(group);
             }
-            match peer.update(&subject, &text) {
+
+            match peer.update(subject, text.as_deref()) {
                 Ok(()) => peer.unreadable.remove(&subject),
                 Err(_) => peer.unreadable.insert(subject),
             };
@@ -286,11 +321,8 @@ impl<'a> Exchange<'a> {
             }
 
             for (id, agent) in &report.agents {
-                // Of two peers that have the agent, each gets half of such agents.
                 let chosen = all.agents.get(id).and_then(|remote| remote.gateway);
-                if chosen.is_none_or(|chosen| {
-                    (chosen.number() ^ id.number()) < (gateway.number() ^ id.number())
-                }) {
+                if chosen.is_none_or(|chosen| affinity(chosen, *id) < affinity(*gateway, *id)) {
                     all.agents.insert(
                         *id,
                         RemoteAgent {
@@ -307,16 +339,25 @@ impl<'a> Exchange<'a> {
 }
 
 impl PeerReports {
-    /// Replaces the report about `subject`. An empty `text` withdraws a group's report.
-    fn update(&mut self, subject: &str, text: &str) -> serde_json::Result<()> {
-        if subject == GATEWAY_SUBJECT {
-            self.gateway = serde_json::from_str(text)?;
-        } else if let Ok(group) = subject.parse() {
-            self.groups.remove(&group);
-            if !text.is_empty() {
-                self.groups.insert(group, serde_json::from_str(text)?);
+    /// Replaces the report about `subject`. A `text` of `None` withdraws a group's report.
+    fn update(&mut self, subject: Subject, text: Option<&str>) -> serde_json::Result<()> {
+        match (subject, text) {
+            (Subject::Gateway, Some(text)) => self.gateway = serde_json::from_str(text)?,
+            (Subject::Gateway, None) => return Err(serde::de::Error::custom("missing report")),
+            (Subject::Group(group), text) => {
+                // The old report must not remain if the new one is unreadable.
+                self.groups.remove(&group);
+                if let Some(text) = text {
+                    self.groups.insert(group, serde_json::from_str(text)?);
+                }
             }
         }
         Ok(())
     }
+}
+
+/// Ranks the peers that have the same agent; the highest is chosen. Of two peers, each gets about
+/// half of the agents that both have.
+fn affinity(gateway: GatewayId, agent: AgentId) -> u64 {
+    gateway.number() ^ agent.number()
 }

@@ -5,15 +5,18 @@ use tokio::{
     net::TcpListener,
     sync::mpsc,
 };
+use warren_store::PreviousSecret;
 
 use super::*;
 
 fn sender(allowed_networks: &[&str]) -> WebhookSender {
-    let mut config = WebhooksConfig::default();
-    config.egress.allowed_networks = allowed_networks
-        .iter()
-        .map(|text| text.parse().unwrap())
-        .collect();
+    let config = WebhooksConfig {
+        allowed_networks: allowed_networks
+            .iter()
+            .map(|text| text.parse().unwrap())
+            .collect(),
+        ..WebhooksConfig::default()
+    };
     WebhookSender::new(config, &KeyRing::generate().unwrap(), "https://gateway")
 }
 
@@ -25,14 +28,13 @@ fn webhook(sender: &WebhookSender, url: String) -> (WebhookRecord, String) {
         id,
         name: None,
         customer: None,
-        url: sender.encrypt_url(id, &url).unwrap(),
+        encrypted_url: sender.encrypt_url(id, &url).unwrap(),
         event_types: Vec::new(),
         description: String::new(),
         paused: false,
         created_s: 1,
-        secret: secret.encrypted,
-        previous_secret: String::new(),
-        previous_expires_s: 0,
+        encrypted_secret: secret.encrypted,
+        previous_secret: None,
         creator: None,
     };
     (record, secret.plaintext)
@@ -185,14 +187,16 @@ async fn previous_secret_signs_only_during_the_overlap() {
     let url = format!("http://127.0.0.1:{port}/");
     let (old, old_secret) = webhook(&sender, url.clone());
     let (new, new_secret) = webhook(&sender, url);
-    assert!(!new.secret.contains(&new_secret["whsec_".len()..]));
-    for (previous_expires_s, secrets) in [
+    assert!(!new.encrypted_secret.contains(&new_secret["whsec_".len()..]));
+    for (expires_s, secrets) in [
         (u64::MAX, vec![&new_secret, &old_secret]),
         (1, vec![&new_secret]),
     ] {
         let rotated = WebhookRecord {
-            previous_secret: old.secret.clone(),
-            previous_expires_s,
+            previous_secret: Some(PreviousSecret {
+                encrypted: old.encrypted_secret.clone(),
+                expires_s,
+            }),
             ..new.clone()
         };
         sender.send_test(&rotated).await.unwrap();

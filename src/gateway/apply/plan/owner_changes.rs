@@ -40,15 +40,17 @@ pub(super) fn describe_owner_changes(
             continue;
         };
 
-        let (resource, setting) = key.split_part();
-        let subject = match resource {
+        let subject = match key.resource_name() {
             Some(resource) => (ObjectKind::Resource, format!("{label}/{resource}")),
             None => (*kind, label.clone()),
         };
-        diffs.entry(subject).or_default().push(match setting {
-            "" => line.to_owned(),
-            _ => format!("{line} of {setting}"),
-        });
+        diffs
+            .entry(subject)
+            .or_default()
+            .push(match key.setting_name() {
+                Some(setting) => format!("{line} of {setting}"),
+                None => line.to_owned(),
+            });
     }
 
     for shown in steps.iter().flat_map(|step| &step.changes) {

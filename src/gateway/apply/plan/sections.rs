@@ -1,6 +1,9 @@
 //! Divides a plan among customers, so that one can be skipped without the others.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 use warren_api::v1::{AppliedChange, ObjectKind};
 use warren_core::id::GroupId;
@@ -83,27 +86,35 @@ impl ObjectSections {
             return Some(step);
         };
 
-        let mut missing = Vec::new();
-        caller.allow.retain(|grant| {
-            if let Some(label) = self.new_groups.get(&grant.group)
-                && self
-                    .get(grant.group)
-                    .is_some_and(|section| skipped.contains(section))
-            {
-                missing.push(format!("+ allow {label}/"));
-                return false;
-            }
-            true
-        });
+        let missing: BTreeMap<_, _> = caller
+            .allow
+            .iter()
+            .filter_map(|grant| Some((grant.group, self.skipped_new_group(grant.group, skipped)?)))
+            .collect();
+        caller
+            .allow
+            .retain(|grant| !missing.contains_key(&grant.group));
+
+        let added_lines: Vec<_> = missing
+            .values()
+            .map(|label| format!("+ {}", grant_prefix(label)))
+            .collect();
         for change in &mut step.changes {
             change
                 .diff
-                .retain(|line| !missing.iter().any(|start| line.starts_with(start)));
+                .retain(|line| !added_lines.iter().any(|start| line.starts_with(start)));
         }
 
         let is_update = matches!(step.operation, Operation::UpdateCaller(..));
         let is_idle = is_update && step.changes.iter().all(|change| change.diff.is_empty());
         if is_idle { None } else { Some(step) }
+    }
+
+    /// Returns the label of `group` if one of the `skipped` sections was to create it.
+    fn skipped_new_group(&self, group: GroupId, skipped: &BTreeSet<Section>) -> Option<&str> {
+        let label = self.new_groups.get(&group)?;
+        let section = self.get(group)?;
+        skipped.contains(section).then_some(label.as_str())
     }
 }
 
@@ -145,6 +156,11 @@ impl Operation {
     }
 }
 
+/// Returns the text with which a caller's diff introduces a grant of one of `group`'s resources.
+pub(super) fn grant_prefix(group: impl fmt::Display) -> String {
+    format!("allow {group}/")
+}
+
 /// Returns `new` without the access that `old` lacks, or `None` if `old` loses nothing. Replacing a
 /// token takes access away.
 pub(super) fn narrow_caller(old: &CallerRecord, new: &CallerRecord) -> Option<CallerRecord> {
@@ -181,7 +197,11 @@ pub(super) fn narrows_user(old: &UserRecord, new: &UserRecord) -> bool {
 }
 
 fn expires_sooner(new_s: Option<u64>, old_s: Option<u64>) -> bool {
-    new_s.unwrap_or(u64::MAX) < old_s.unwrap_or(u64::MAX)
+    match (new_s, old_s) {
+        (Some(new_s), Some(old_s)) => new_s < old_s,
+        (Some(_), None) => true,
+        (None, _) => false,
+    }
 }
 
 fn of_owner(customer: Option<&CustomerRef>) -> Section {
@@ -196,15 +216,15 @@ pub(super) fn of_scope(scope: &Scope) -> Section {
     }
 }
 
+/// Returns the section of a change. The name of an object that has a customer starts with
+/// `CUSTOMER/`, and that of a resource ends with `GROUP/RESOURCE`.
 fn of_change(change: &AppliedChange) -> Section {
     let parts: Vec<_> = change.name.split('/').collect();
-    let has_customer = match change.kind() {
-        ObjectKind::Customer => true,
-        ObjectKind::Resource => parts.len() > 2,
-        _ => parts.len() > 1,
+    let customer = match (change.kind(), parts.as_slice()) {
+        (ObjectKind::Resource, [_group, _resource]) => return Section::Global,
+        (ObjectKind::Customer, [customer, ..]) | (_, [customer, _, ..]) => customer,
+        _ => return Section::Global,
     };
-    match parts[0].parse() {
-        Ok(name) if has_customer => Section::Customer(name),
-        _ => Section::Global,
-    }
+
+    customer.parse().map_or(Section::Global, Section::Customer)
 }

@@ -20,10 +20,13 @@ const IS_OWN_USER: &str = "a setup file cannot change or delete the user who app
 impl Planner<'_> {
     pub(super) fn plan_users(&self, draft: &mut Draft<'_>, users: &[DeclaredUser]) {
         let existing = &self.current.users;
-        let current: BTreeMap<_, _> = existing.iter().map(|user| (identify(user), user)).collect();
+        let current: BTreeMap<_, _> = existing
+            .iter()
+            .map(|user| (UserIdentity::of(user), user))
+            .collect();
         let holders: BTreeMap<_, _> = existing
             .iter()
-            .map(|user| (user.token.hash, identify(user)))
+            .map(|user| (user.token.hash, UserIdentity::of(user)))
             .collect();
         // A deleted caller's token is revoked, so it cannot pass to a user.
         let caller_tokens: BTreeSet<_> = self
@@ -44,12 +47,13 @@ impl Planner<'_> {
             let Some(user) = self.build_user(draft, declared) else {
                 continue;
             };
-            let existing = current.get(&identify(&user)).copied();
+            let identity = UserIdentity::of(&user);
+            let existing = current.get(&identity).copied();
             if let Some(existing) = existing {
                 draft.ownership.keep(OwnedKey::object(existing.id));
             }
 
-            if !seen.insert(identify(&user)) {
+            if !seen.insert(identity.clone()) {
                 self.problems.report(path, "the user is declared twice");
             } else if user.label() == FIRST_ADMIN {
                 self.problems.report(
@@ -60,7 +64,7 @@ impl Planner<'_> {
                 self.conflicts.report(format!("{path}.token"), TOKEN_IN_USE);
             } else if holders
                 .get(&user.token.hash)
-                .is_some_and(|holder| *holder != identify(&user))
+                .is_some_and(|holder| *holder != identity)
             {
                 let message = "another user has this token; a user with a new name or scope needs a new token";
                 self.conflicts.report(format!("{path}.token"), message);
@@ -146,35 +150,24 @@ impl Planner<'_> {
         };
 
         let is_new_token = existing.is_none_or(|old| old.token.hash != user.token.hash);
-        if is_new_token && self.check_new_token(draft, path, user.token.hash) {
-            diff.push("+ new token".to_owned());
-        } else {
-            let Some(old) = existing else { return };
-            user.token.hash = old.token.hash;
-            user.token.created_s = old.token.created_s;
+        let takes_new_token = is_new_token && self.check_new_token(draft, path, user.token.hash);
+        match existing {
+            _ if takes_new_token => diff.push("+ new token".to_owned()),
+            // The token is unchanged or was rejected, so the user keeps the current one.
+            Some(old) => {
+                user.token.hash = old.token.hash;
+                user.token.created_s = old.token.created_s;
+            }
+            // A user cannot be created without a token.
+            None => return,
         }
+
         draft.token_hashes.insert(user.token.hash);
         if diff.is_empty() {
             return;
         }
 
-        if user.id == self.user.id {
-            self.problems.report(path, IS_OWN_USER);
-        }
-        if existing.is_some_and(|old| old.sso_name.is_some()) {
-            self.conflicts
-                .report(path, "a user who signs in with SSO has this name");
-        }
-        // Temporary access must not be able to make itself permanent.
-        if let Some(limit_s) = self.current.own_expiry_s
-            && user.token.expires_s.is_none_or(|at_s| at_s > limit_s)
-        {
-            let message = format!(
-                "the token must not outlive your own access, which {}",
-                describe_expiry(Some(limit_s))
-            );
-            self.problems.report(format!("{path}.expires_at"), message);
-        }
+        self.check_user_change(path, existing, &user);
 
         let label = user.label();
         let is_narrower = existing.is_some_and(|old| sections::narrows_user(old, &user));
@@ -189,12 +182,47 @@ impl Planner<'_> {
             self.add_step(draft, path, operation, changes);
         }
     }
+
+    /// Reports the reasons why the applying user may not create `user`, or change `existing` to it.
+    fn check_user_change(&self, path: &str, existing: Option<&UserRecord>, user: &UserRecord) {
+        if user.id == self.user.id {
+            self.problems.report(path, IS_OWN_USER);
+        }
+        if existing.is_some_and(|old| old.sso_name.is_some()) {
+            self.conflicts
+                .report(path, "a user who signs in with SSO has this name");
+        }
+
+        // Temporary access must not be able to make itself permanent.
+        if let Some(limit_s) = self.current.own_expiry_s
+            && user.token.expires_s.is_none_or(|at_s| at_s > limit_s)
+        {
+            let message = format!(
+                "the token must not outlive your own access, which {}",
+                describe_expiry(Some(limit_s))
+            );
+            self.problems.report(format!("{path}.expires_at"), message);
+        }
+    }
 }
 
-/// A customer and a group without one can have the same name, so a label is not unique.
-fn identify(user: &UserRecord) -> (bool, Option<String>, String) {
-    let is_in_group = matches!(user.scope, Scope::Group(_));
-    (is_in_group, user.scope.label(), user.name.to_string())
+/// What matches a declared user with an existing one.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct UserIdentity {
+    /// A customer and a group without one can have the same name, so `scope` alone is ambiguous.
+    is_in_group: bool,
+    scope: Option<String>,
+    name: String,
+}
+
+impl UserIdentity {
+    fn of(user: &UserRecord) -> Self {
+        Self {
+            is_in_group: matches!(user.scope, Scope::Group(_)),
+            scope: user.scope.label(),
+            name: user.name.to_string(),
+        }
+    }
 }
 
 fn describe_access(user: &UserRecord) -> String {

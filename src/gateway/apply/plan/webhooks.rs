@@ -10,6 +10,8 @@ use warren_store::{Creator, CustomerRef, OwnedKey, WebhookChange, WebhookRecord}
 use super::{Draft, Operation, Planner, change, deletion, diff_lines};
 use crate::{document::DeclaredWebhook, rules::origin};
 
+const NEW_SECRET: &str = "+ new secret";
+
 impl Planner<'_> {
     pub(super) fn plan_webhooks(&self, draft: &mut Draft<'_>, webhooks: &[DeclaredWebhook]) {
         let current: BTreeMap<_, _> = self
@@ -18,22 +20,24 @@ impl Planner<'_> {
             .iter()
             .map(|webhook| (webhook.label(), webhook))
             .collect();
+
         let mut seen = BTreeSet::new();
         for declared in webhooks {
             let path = &declared.path;
             let Some(customer) = self.resolve_customer(draft, path, &declared.name) else {
                 continue;
             };
-            let blank = self.blank_webhook(declared, customer);
-            if !seen.insert(blank.label()) {
+            let label = WebhookRecord::label_of(customer.as_ref(), declared.name.name.as_str());
+            if !seen.insert(label.clone()) {
                 self.problems.report(path, "the webhook is declared twice");
                 continue;
             }
 
-            let existing = current.get(&blank.label()).copied();
-            let old = existing.cloned().unwrap_or(blank);
-            draft.ownership.declare(path, OwnedKey::object(old.id));
-            if let Err(error) = self.plan_webhook(draft, declared, old, existing.is_none()) {
+            let planned = match current.get(&label) {
+                Some(existing) => self.plan_webhook_update(draft, declared, existing),
+                None => self.plan_new_webhook(draft, declared, customer),
+            };
+            if let Err(error) = planned {
                 self.problems
                     .report(path, format!("failed to encrypt the webhook: {error}"));
             }
@@ -52,95 +56,94 @@ impl Planner<'_> {
         }
     }
 
-    /// Returns a new webhook that has no settings yet.
-    fn blank_webhook(
-        &self,
-        declared: &DeclaredWebhook,
-        customer: Option<CustomerRef>,
-    ) -> WebhookRecord {
-        WebhookRecord {
-            id: WebhookId::from_random(rand::random()),
-            name: Some(declared.name.name.clone()),
-            customer,
-            url: String::new(),
-            event_types: Vec::new(),
-            description: String::new(),
-            paused: false,
-            created_s: self.now_s,
-            secret: String::new(),
-            previous_secret: String::new(),
-            previous_expires_s: 0,
-            creator: Some(Creator::from(self.user)),
-        }
-    }
-
-    fn plan_webhook(
+    fn plan_new_webhook(
         &self,
         draft: &mut Draft<'_>,
         declared: &DeclaredWebhook,
-        old: WebhookRecord,
-        is_new: bool,
+        customer: Option<CustomerRef>,
     ) -> Result<(), SealError> {
         let path = &declared.path;
-        let url = match self.sender.normalize_url(&declared.url) {
-            Ok(url) => url,
-            Err(error) => {
-                self.problems.report(format!("{path}.url"), error);
-                return Ok(());
-            }
+        let id = WebhookId::from_random(rand::random());
+        draft.ownership.declare(path, OwnedKey::object(id));
+        let Some(url) = self.normalize_webhook_url(declared) else {
+            return Ok(());
+        };
+
+        let webhook = WebhookRecord {
+            id,
+            name: Some(declared.name.name.clone()),
+            customer,
+            encrypted_url: self.sender.encrypt_url(id, &url)?,
+            event_types: declared.event_types.clone(),
+            description: declared.description.clone(),
+            paused: false,
+            created_s: self.now_s,
+            encrypted_secret: self.sender.encrypt_secret(id, &declared.secret)?,
+            previous_secret: None,
+            creator: Some(Creator::from(self.user)),
+        };
+
+        let mut diff = vec![describe_new_url(&url), NEW_SECRET.to_owned()];
+        diff.extend(diff_settings(&[], "", declared));
+        let changes = vec![change(
+            ChangeAction::Create,
+            ObjectKind::Webhook,
+            webhook.label(),
+            diff,
+        )];
+        self.add_step(draft, path, Operation::CreateWebhook(webhook), changes);
+        Ok(())
+    }
+
+    fn plan_webhook_update(
+        &self,
+        draft: &mut Draft<'_>,
+        declared: &DeclaredWebhook,
+        old: &WebhookRecord,
+    ) -> Result<(), SealError> {
+        let path = &declared.path;
+        draft.ownership.declare(path, OwnedKey::object(old.id));
+        let Some(url) = self.normalize_webhook_url(declared) else {
+            return Ok(());
         };
 
         let mut diff = Vec::new();
-        let mut update = WebhookChange::default();
-        let old_url = self.sender.decrypt_url(&old).ok();
-        if old_url.as_ref() != Some(&url) {
-            // The rest of a URL may be secret.
-            diff.push(format!("+ new URL at {}", origin(&url)));
-            update.url = Some(self.sender.encrypt_url(old.id, &url)?);
+        let mut update = WebhookChange {
+            event_types: Some(declared.event_types.clone()),
+            description: Some(declared.description.clone()),
+            ..WebhookChange::default()
+        };
+
+        // A URL that cannot be decrypted is replaced too.
+        if !self
+            .sender
+            .decrypt_url(old)
+            .is_ok_and(|old_url| old_url == url)
+        {
+            diff.push(describe_new_url(&url));
+            update.encrypted_url = Some(self.sender.encrypt_url(old.id, &url)?);
             update.creator = Some(Creator::from(self.user));
         }
 
         let mut secret = None;
-        if !self.sender.has_secret(&old, &declared.secret) {
-            diff.push("+ new secret".to_owned());
+        if !self.sender.has_secret(old, &declared.secret) {
+            diff.push(NEW_SECRET.to_owned());
             secret = Some(self.sender.encrypt_secret(old.id, &declared.secret)?);
         }
 
-        diff.extend(diff_field(
-            "event_types",
-            &old.event_types.join(" "),
-            &declared.event_types.join(" "),
-        ));
-        diff.extend(diff_field(
-            "description",
-            &old.description,
-            &declared.description,
-        ));
+        diff.extend(diff_settings(&old.event_types, &old.description, declared));
         if diff.is_empty() {
             return Ok(());
         }
 
-        let label = old.label();
-        let is_rotation = !is_new && (update.url.is_some() || secret.is_some());
-        let (action, operation) = if is_new {
-            let webhook = WebhookRecord {
-                url: update.url.unwrap_or_default(),
-                secret: secret.unwrap_or_default(),
-                event_types: declared.event_types.clone(),
-                description: declared.description.clone(),
-                ..old
-            };
-            (ChangeAction::Create, Operation::CreateWebhook(webhook))
-        } else {
-            update.event_types = Some(declared.event_types.clone());
-            update.description = Some(declared.description.clone());
-            (
-                ChangeAction::Update,
-                Operation::UpdateWebhook(old, update, secret),
-            )
-        };
-
-        let changes = vec![change(action, ObjectKind::Webhook, label, diff)];
+        let is_rotation = update.encrypted_url.is_some() || secret.is_some();
+        let operation = Operation::UpdateWebhook(old.clone(), update, secret);
+        let changes = vec![change(
+            ChangeAction::Update,
+            ObjectKind::Webhook,
+            old.label(),
+            diff,
+        )];
         if is_rotation {
             self.add_removal(draft, path, operation, changes);
         } else {
@@ -148,6 +151,42 @@ impl Planner<'_> {
         }
         Ok(())
     }
+
+    /// Returns the declared URL in its normal form, or `None` after reporting why it is invalid.
+    fn normalize_webhook_url(&self, declared: &DeclaredWebhook) -> Option<String> {
+        match self.sender.normalize_url(&declared.url) {
+            Ok(url) => Some(url),
+            Err(error) => {
+                self.problems
+                    .report(format!("{}.url", declared.path), error);
+                None
+            }
+        }
+    }
+}
+
+/// Returns the diff line for a new URL. It has only the origin, because the rest may be secret.
+fn describe_new_url(url: &str) -> String {
+    format!("+ new URL at {}", origin(url))
+}
+
+/// Returns the diff from the given event types and description to the declared ones.
+fn diff_settings(
+    event_types: &[String],
+    description: &str,
+    declared: &DeclaredWebhook,
+) -> Vec<String> {
+    let mut diff = diff_field(
+        "event_types",
+        &event_types.join(" "),
+        &declared.event_types.join(" "),
+    );
+    diff.extend(diff_field(
+        "description",
+        description,
+        &declared.description,
+    ));
+    diff
 }
 
 /// Returns the diff of the field `name`. An empty value has no line.

@@ -69,7 +69,7 @@ impl GatewayConfig {
 
     /// Returns whether callers get a certificate that the gateway's own CA has not issued.
     pub fn has_public_certificate(&self) -> bool {
-        self.caller_certificate.is_some() || self.acme.enabled
+        self.caller_cert.is_some() || self.acme.enabled
     }
 
     /// Returns the combinations of settings that are unlikely to work.

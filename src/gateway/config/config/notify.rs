@@ -157,10 +157,33 @@ pub enum ReceiverConfigError {
     Server,
 }
 
+/// Turns off TLS for the SMTP servers of the receivers that have `tls: false`.
+pub(super) fn resolve_tls_modes(sections: &mut [ReceiverSection]) {
+    for section in sections {
+        if let Some(email) = &mut section.email
+            && !email.tls
+        {
+            email.server.tls = SmtpTlsMode::Off;
+        }
+    }
+}
+
+/// Removes the URLs that a dump must omit. Unless requests are signed, the URL may be the webhook's
+/// only credential. Call this after [`collect_receivers`], which needs them.
+pub(super) fn redact_unsigned_urls(sections: &mut [ReceiverSection]) {
+    for section in sections {
+        if let Some(webhook) = &mut section.webhook
+            && webhook.secret_file.is_none()
+        {
+            webhook.url = None;
+        }
+    }
+}
+
 /// Returns the valid receivers, and records the errors of the others.
 pub(super) fn collect_receivers(
     root: &SectionReader<'_>,
-    sections: &mut [ReceiverSection],
+    sections: &[ReceiverSection],
 ) -> Vec<ReceiverConfig> {
     if sections.len() > MAX_RECEIVERS {
         root.report(
@@ -174,7 +197,7 @@ pub(super) fn collect_receivers(
 
     let mut names = BTreeSet::new();
     let mut receivers = Vec::new();
-    for (index, section) in sections.iter_mut().enumerate() {
+    for (index, section) in sections.iter().enumerate() {
         let name = &section.name;
         if !names.insert(name.clone()) {
             root.report("notify", format!("duplicate receiver name `{name}`"));
@@ -189,7 +212,7 @@ fn uses_tls_by_default() -> bool {
 }
 
 impl ReceiverSection {
-    fn validate(&mut self, section: &SectionReader<'_>) -> Option<ReceiverConfig> {
+    fn validate(&self, section: &SectionReader<'_>) -> Option<ReceiverConfig> {
         section.check("ca", check_ca_file);
 
         // The receiver would get the alerts of every customer.
@@ -202,7 +225,7 @@ impl ReceiverSection {
             }
         }
 
-        let transport = match (&mut self.webhook, &mut self.email) {
+        let transport = match (&self.webhook, &self.email) {
             (Some(webhook), None) => {
                 ReceiverTransport::Webhook(webhook.validate(&section.section("webhook"))?)
             }
@@ -227,7 +250,7 @@ impl ReceiverSection {
 }
 
 impl WebhookSection {
-    fn validate(&mut self, section: &SectionReader<'_>) -> Option<WebhookConfig> {
+    fn validate(&self, section: &SectionReader<'_>) -> Option<WebhookConfig> {
         let url = match (self.url.clone(), self.url_file.clone()) {
             (Some(url), None) => WebhookUrlSource::Inline(url),
             (None, Some(file)) => WebhookUrlSource::File(file),
@@ -241,12 +264,6 @@ impl WebhookSection {
             }
         };
 
-        // Unless requests are signed, the URL may be the webhook's only credential, so a dump must
-        // omit it.
-        if self.secret_file.is_none() {
-            self.url = None;
-        }
-
         Some(WebhookConfig {
             url,
             secret_file: self.secret_file.clone(),
@@ -256,11 +273,8 @@ impl WebhookSection {
 }
 
 impl EmailConfig {
-    fn validate(&mut self, section: &SectionReader<'_>) {
+    fn validate(&self, section: &SectionReader<'_>) {
         section.reject_empty_list("to", "list at least one address");
-        if !self.tls {
-            self.server.tls = SmtpTlsMode::Off;
-        }
 
         match (&self.server.user, &self.password_file) {
             (Some(_), None) => section.report(

@@ -13,11 +13,10 @@ use warren_core::id::{Name, UserId};
 use warren_fs::text_file;
 use warren_identity::{bearer_secret, owner_only_file};
 use warren_store::{
-    Scope, Store, StoreError, StoreLocation, UserRecord, UserRole, UserToken, audit_writer,
-    clock::now_s,
+    Scope, Store, StoreError, StoreLocation, UserRecord, UserRole, UserToken, clock::now_s,
 };
 
-use super::{SetupError, ca_rotation::LOCAL_ADMIN_ACTOR, io_error};
+use super::{SetupError, io_error, local_admin_entry};
 use crate::config::GatewayConfig;
 
 /// Name of the file in the data directory that holds the token of the user [`ADMIN_NAME`].
@@ -116,7 +115,7 @@ async fn list_users(store: &Store) -> Result<Vec<UserRecord>, StoreError> {
 }
 
 async fn replace_admin_token(store: &Store, hash: [u8; 32]) -> Result<(), StoreError> {
-    let entry = audit_writer::new_entry(LOCAL_ADMIN_ACTOR, "users.reset-token", ADMIN_NAME, "ok");
+    let entry = local_admin_entry("users.reset-token", ADMIN_NAME);
     store
         .audited(entry)
         .users()

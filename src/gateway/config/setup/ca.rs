@@ -36,8 +36,8 @@ use warren_net::offload;
 use warren_store::Store;
 
 use super::{
-    SetupError, certificate_aliases, load_operator_key, read_setting, server_names,
-    write_public_file,
+    SetupError, certificate_aliases, load_operator_key, read_setting,
+    server_certificate::server_names, write_public_file,
 };
 use crate::config::GatewayConfig;
 
@@ -289,7 +289,7 @@ pub async fn caller_ca(config: &GatewayConfig) -> Result<String, SetupError> {
     let store = Store::open_existing(&config.store).await?;
     let stored = StoredCa::from_json(&read_setting(&store, CA_SETTING).await?)?;
     store.close().await;
-    let key = load_operator_key(&config.operator_key, true)?;
+    let key = load_operator_key(&config.operator_key)?;
     let names = server_names(&config.url(), &certificate_aliases(config), config.listen);
     let mut pem = String::new();
     for root in [stored.root]

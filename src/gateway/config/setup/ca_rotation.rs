@@ -4,17 +4,14 @@ use std::time::SystemTime;
 
 use tracing::info;
 use warren_identity::CertificateAuthority;
-use warren_store::{AgentRecord, Store, audit_writer, retention::clock::read_retention_time};
+use warren_store::{AgentRecord, Store, retention::clock::read_retention_time};
 
 use super::{
     SetupError,
     ca::{CA_SETTING, Ca, StoredCa},
-    load_operator_key, read_setting,
+    load_operator_key, local_admin_entry, read_setting,
 };
 use crate::config::GatewayConfig;
-
-/// The actor recorded in the audit log for commands that access the store directly.
-pub(super) const LOCAL_ADMIN_ACTOR: &str = "local administrator";
 
 /// A CA rotation command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -111,48 +108,19 @@ async fn run_rotation_command(
     };
     let stored = StoredCa::from_json(&text)?;
 
-    let (action, updated) = match command {
+    let (updated, action, subject) = match command {
         RotationCommand::Status => return RotationStatus::load(store, &stored).await,
-        RotationCommand::Begin => {
-            if stored.root.sealed_key.contains(' ') {
-                return Err(SetupError::OperatorKeyRotationInProgress);
-            }
-
-            let operator = load_operator_key(&config.operator_key, true)?;
-            // Verify the key first: no gateway could decrypt a new root encrypted with the wrong
-            // one.
-            CertificateAuthority::import(&stored.root, &operator)?;
-
-            let new_root = CertificateAuthority::generate(SystemTime::now())?.export(&operator)?;
-            let updated = stored
-                .begin_rotation(new_root)
-                .ok_or(SetupError::RotationInProgress)?;
-            ("ca.begin-rotation", updated)
-        }
+        RotationCommand::Begin => (begin(config, stored)?, "ca.begin-rotation", ""),
         RotationCommand::Finish { force } => {
-            let RotationStatus {
-                stage,
-                pending_agents,
-            } = RotationStatus::load(store, &stored).await?;
-            let is_complete = stage == RotationStage::Signing && pending_agents.is_empty();
-            let updated =
-                stored.finish_rotation(&load_operator_key(&config.operator_key, true)?)?;
-            if !is_complete && !force {
-                return Err(SetupError::RotationIncomplete {
-                    stage,
-                    behind: pending_agents.len(),
-                });
-            }
-            ("ca.finish-rotation", updated)
+            let updated = finish(store, config, stored, force).await?;
+            (
+                updated,
+                "ca.finish-rotation",
+                if force { "forced" } else { "" },
+            )
         }
     };
-
-    let audit_subject = if command == (RotationCommand::Finish { force: true }) {
-        "forced"
-    } else {
-        ""
-    };
-    let entry = audit_writer::new_entry(LOCAL_ADMIN_ACTOR, action, audit_subject, "ok");
+    let entry = local_admin_entry(action, subject);
 
     let json = updated.to_json()?;
     let audited = store.audited(entry);
@@ -164,6 +132,47 @@ async fn run_rotation_command(
     }
 
     RotationStatus::load(store, &updated).await
+}
+
+/// Returns `stored` with a new root that does not sign yet.
+fn begin(config: &GatewayConfig, stored: StoredCa) -> Result<StoredCa, SetupError> {
+    // While there are several operator keys, each has a ciphertext, separated by spaces.
+    let has_several_ciphertexts = stored.root.sealed_key.contains(' ');
+    if has_several_ciphertexts {
+        return Err(SetupError::OperatorKeyRotationInProgress);
+    }
+
+    // Verify the key first: no gateway could decrypt a new root encrypted with the wrong one.
+    let operator = load_operator_key(&config.operator_key)?;
+    CertificateAuthority::import(&stored.root, &operator)?;
+
+    let new_root = CertificateAuthority::generate(SystemTime::now())?.export(&operator)?;
+    stored
+        .begin_rotation(new_root)
+        .ok_or(SetupError::RotationInProgress)
+}
+
+/// Returns `stored` without the old root. Without `force`, fails if that would lock out agents.
+async fn finish(
+    store: &Store,
+    config: &GatewayConfig,
+    stored: StoredCa,
+    force: bool,
+) -> Result<StoredCa, SetupError> {
+    let RotationStatus {
+        stage,
+        pending_agents,
+    } = RotationStatus::load(store, &stored).await?;
+    let updated = stored.finish_rotation(&load_operator_key(&config.operator_key)?)?;
+
+    let is_complete = stage == RotationStage::Signing && pending_agents.is_empty();
+    if !is_complete && !force {
+        return Err(SetupError::RotationIncomplete {
+            stage,
+            behind: pending_agents.len(),
+        });
+    }
+    Ok(updated)
 }
 
 /// Switches signing to the new root once all agents trust it. Any gateway may call this.

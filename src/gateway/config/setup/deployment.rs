@@ -43,7 +43,7 @@ pub async fn check_store(config: &GatewayConfig) -> Result<(), SetupError> {
     let Some(sealed) = store.settings().get(KEY_RING_SETTING).await? else {
         return known.require_none();
     };
-    let key = KeyRing::import(&sealed, &load_operator_key(&config.operator_key, true)?)?;
+    let key = KeyRing::import(&sealed, &load_operator_key(&config.operator_key)?)?;
     known.require_same(&key)
 }
 

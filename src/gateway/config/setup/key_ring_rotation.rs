@@ -10,12 +10,11 @@ use std::{
 };
 
 use warren_identity::{CertificateAuthority, KeyRing, OperatorKey};
-use warren_store::{Store, audit_writer, clock::now_s};
+use warren_store::{IssuedCredential, SettingSwap, Store, clock::now_s};
 
 use super::{
-    CA_SETTING, GatewayState, KEY_RING_SETTING, SetupError, ca::StoredCa,
-    ca_rotation::LOCAL_ADMIN_ACTOR, create_data_dir, load_operator_key, read_setting,
-    reset_admin_token,
+    CA_SETTING, GatewayState, KEY_RING_SETTING, SetupError, ca::StoredCa, create_data_dir,
+    load_operator_key, local_admin_entry, read_setting, reset_admin_token,
 };
 use crate::config::GatewayConfig;
 
@@ -28,8 +27,8 @@ pub struct RotatedKeys {
     pub version: usize,
     /// Whether the given operator key could decrypt the store before.
     pub reuses_operator_key: bool,
-    /// The kind, ID and name of each credential to reissue.
-    pub credentials: Vec<[String; 3]>,
+    /// The credentials to reissue.
+    pub credentials: Vec<IssuedCredential>,
     /// The file with the new admin token, if the tokens were revoked.
     pub admin_token: Option<PathBuf>,
 }
@@ -54,7 +53,7 @@ pub async fn rotate_keys(
 
     let sealed_ring = read_setting(&store, KEY_RING_SETTING).await?;
     let old_key = match new_key.find_own_ciphertext(&sealed_ring) {
-        None => &load_operator_key(&config.operator_key, true)?,
+        None => &load_operator_key(&config.operator_key)?,
         Some(_) => &new_key,
     };
     let old_ring = KeyRing::import(&sealed_ring, old_key)?;
@@ -67,13 +66,21 @@ pub async fn rotate_keys(
 
     let old_version = store.settings().get(VERSION_SETTING).await?;
     let settings = [
-        (
-            KEY_RING_SETTING,
-            Some(sealed_ring),
-            new_ring.export(&new_key)?,
-        ),
-        (CA_SETTING, Some(sealed_ca), new_ca.to_json()?),
-        (VERSION_SETTING, old_version, version.to_string()),
+        SettingSwap {
+            key: KEY_RING_SETTING,
+            current: Some(sealed_ring),
+            new: new_ring.export(&new_key)?,
+        },
+        SettingSwap {
+            key: CA_SETTING,
+            current: Some(sealed_ca),
+            new: new_ca.to_json()?,
+        },
+        SettingSwap {
+            key: VERSION_SETTING,
+            current: old_version,
+            new: version.to_string(),
+        },
     ];
     let reseal = |purpose: &str, sealed: &str| {
         let plaintext = old_ring.row_key().open(purpose, sealed).ok()?;
@@ -81,7 +88,7 @@ pub async fn rotate_keys(
     };
 
     let subject = format!("version {version}");
-    let entry = audit_writer::new_entry(LOCAL_ADMIN_ACTOR, "keys.rotate", &subject, "ok");
+    let entry = local_admin_entry("keys.rotate", &subject);
     let audited = store.audited(entry);
     let rotate = audited
         .settings()
@@ -111,6 +118,7 @@ impl GatewayState {
     /// Returns whether the keys were rotated since this process has loaded them.
     pub async fn has_retired_keys(&self) -> Result<bool, SetupError> {
         let stored = self.store.settings().get(VERSION_SETTING).await?;
-        Ok(stored.and_then(|text| text.parse().ok()) > Some(self.key_ring.version()))
+        let version = stored.and_then(|text| text.parse::<usize>().ok());
+        Ok(version.is_some_and(|version| version > self.key_ring.version()))
     }
 }

@@ -6,13 +6,12 @@
 use std::path::Path;
 
 use warren_identity::{CertificateAuthority, KeyRing, OperatorKey, SealedCa};
-use warren_store::{Store, StoreError, StoreLocation, audit_writer};
+use warren_store::{Store, StoreError, StoreLocation};
 
 use super::{
     KEY_RING_SETTING, SetupError,
     ca::{CA_SETTING, StoredCa},
-    ca_rotation::LOCAL_ADMIN_ACTOR,
-    load_operator_key,
+    load_operator_key, local_admin_entry,
 };
 use crate::config::GatewayConfig;
 
@@ -25,7 +24,7 @@ use crate::config::GatewayConfig;
 /// Fails if a key cannot be loaded, the configured key is wrong, or the store is unavailable or
 /// modified concurrently.
 pub async fn add_operator_key(config: &GatewayConfig, path: &Path) -> Result<String, SetupError> {
-    let key = load_operator_key(&config.operator_key, true)?;
+    let key = load_operator_key(&config.operator_key)?;
     let new_key = OperatorKey::load_or_create(path).map_err(SetupError::OperatorKey)?;
     seal_with_new_key(&config.store, &key, &new_key).await?;
     Ok(new_key.fingerprint())
@@ -65,7 +64,7 @@ pub(super) async fn seal_with_new_key(
 /// Fails if the configured key cannot decrypt the secrets, or the store is unavailable or modified
 /// concurrently.
 pub async fn drop_other_operator_keys(config: &GatewayConfig) -> Result<String, SetupError> {
-    let key = load_operator_key(&config.operator_key, true)?;
+    let key = load_operator_key(&config.operator_key)?;
     update_secrets(
         &config.store,
         "operator-key.drop-others",
@@ -129,12 +128,7 @@ async fn update_secrets(
         ),
     ];
 
-    let store = store.audited(audit_writer::new_entry(
-        LOCAL_ADMIN_ACTOR,
-        action,
-        key,
-        "ok",
-    ));
+    let store = store.audited(local_admin_entry(action, key));
     for (name, before, after) in changed {
         let swap = store.settings().compare_and_swap(name, &before, &after);
         if !swap.await? {

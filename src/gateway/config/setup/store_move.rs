@@ -29,7 +29,7 @@ pub async fn move_store(config: &GatewayConfig, file: &Path) -> Result<(), Setup
     let target = Store::open(&config.store).await?;
 
     if !has_moved(&source).await? {
-        let key = load_operator_key(&config.operator_key, true)?;
+        let key = load_operator_key(&config.operator_key)?;
         let sealed = source.settings().get(KEY_RING_SETTING).await?;
         let sealed = sealed.unwrap_or_default();
         if let Err(wrong_key) = KeyRing::import(&sealed, &key) {

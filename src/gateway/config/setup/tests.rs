@@ -1,15 +1,17 @@
 use std::{error::Error, os::unix::fs::PermissionsExt, time::Duration};
 
 use warren_core::id::AgentId;
-use warren_identity::{AgentCsr, PrivateKey, bearer_secret};
+use warren_identity::{
+    AgentCsr, PrivateKey, bearer_secret, ca::GATEWAY_LIFETIME, peer_identity::issuer_name,
+};
 use warren_store::{
     AuditFilter, UserRecord, UserRole, UserToken,
     clock::now_s,
     import_export::{export_store, import_store},
 };
 
-use super::*;
-use crate::config::GatewayOverrides;
+use super::{server_certificate::server_names, *};
+use crate::config::{Alias, GatewayOverrides, PublicUrl};
 
 fn test_config(dir: &Path) -> GatewayConfig {
     let overrides = GatewayOverrides::default().with(serde_json::json!({"data_dir": dir}));

@@ -8,7 +8,7 @@ use warren_core::{
     },
     id::GroupId,
 };
-use warren_fleet::metrics::{count_config_restore, count_epoch_grant};
+use warren_fleet::metrics::{GrantEvent, RestoreTarget, count_config_restore, count_epoch_grant};
 use warren_store::{
     AuditRecord, Store,
     audit_writer::{self, Actor},
@@ -48,7 +48,7 @@ pub(super) fn report_grant(
     }: &EpochGrant,
 ) {
     if reason != GrantReason::Bootstrap {
-        count_epoch_grant("issued", reason.into_str());
+        count_epoch_grant(GrantEvent::Issued, reason.into_str());
         warn!(%group, %seed, epoch, reason = reason.into_str(), "epoch grant issued");
     }
 }
@@ -56,7 +56,7 @@ pub(super) fn report_grant(
 pub(super) async fn report(store: &Store, group: GroupId, notice: Notice) {
     let (action, subject, change) = match notice {
         Notice::GroupRestored(revision) => {
-            count_config_restore("group");
+            count_config_restore(RestoreTarget::Group);
             info!(%group, revision, "restored config changes that the group had lost");
             (
                 "config.restore",
@@ -76,7 +76,7 @@ pub(super) async fn report(store: &Store, group: GroupId, notice: Notice) {
             ..
         }) => {
             let reason = reason.into_str();
-            count_epoch_grant("started", reason);
+            count_epoch_grant(GrantEvent::Started, reason);
             info!(%group, %seed, epoch, reason, "agent started a new epoch");
             (
                 "groups.start-epoch",

@@ -9,7 +9,9 @@ use warren_core::{
     group::signed_config::{Setting, SignedConfig},
     limits::quota::{Quota, QuotaExceeded},
 };
-use warren_fleet::metrics::{count_config_failure, count_exceeded_quota, count_rejected_request};
+use warren_fleet::metrics::{
+    ConfigOperation, count_config_failure, count_exceeded_quota, count_rejected_request,
+};
 use warren_net::sampled;
 use warren_ports::IngressError;
 pub use warren_ports::PortPolicy;
@@ -98,7 +100,7 @@ impl<'a> Editor<'a> {
                 EditStep::Done(Ok(outcome)) => return Ok(EditorStep::Done(outcome)),
                 EditStep::Done(Err(error)) => {
                     if matches!(error, EditError::Unconfirmed { .. }) {
-                        count_config_failure("confirm");
+                        count_config_failure(ConfigOperation::Confirm);
                         warn!(group = %self.handle.id, %error, "config change not acknowledged");
                     }
                     return Err(error.into());
@@ -230,7 +232,7 @@ pub(super) async fn make_automatic_edit(handle: &GroupHandle) -> bool {
             log_postponed_declaration(handle, &exceeded.to_string());
         }
         Err(error) => {
-            count_config_failure("save");
+            count_config_failure(ConfigOperation::Save);
             warn!(group = %handle.id, error = &error as &dyn Error, "failed to create a declared resource or assign a port, retrying");
         }
     }

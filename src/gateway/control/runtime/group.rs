@@ -38,7 +38,7 @@ use warren_core::{
     message_formatting::truncate,
 };
 use warren_fleet::{
-    metrics::count_config_failure,
+    metrics::{ConfigOperation, count_config_failure},
     registry::{AgentObservation, ConditionSubject, report_budget::wait_for_fetch_permit},
 };
 use warren_net::sampled;
@@ -55,6 +55,9 @@ use crate::{
 };
 
 const MAX_REJECTION_BYTES: usize = 500;
+/// Agents may cause this many config changes of one group at once, and then one per interval.
+const DECLARATION_BURST: u32 = 100;
+const DECLARATION_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The controller of one group, and its task.
 #[derive(Debug)]
@@ -103,7 +106,7 @@ impl GroupHandle {
             wake: Notify::new(),
             changed: Notify::new(),
             turn: tokio::sync::Mutex::new(()),
-            declarations: Mutex::new(RateLimit::new(Duration::from_secs(60), 100)),
+            declarations: Mutex::new(RateLimit::new(DECLARATION_INTERVAL, DECLARATION_BURST)),
             is_stopped: AtomicBool::new(false),
             started: Instant::now(),
             has_existed: AtomicBool::new(false),
@@ -271,7 +274,7 @@ impl GroupHandle {
                 },
                 () = self.wake.notified() => {}
                 Some(_) = running.join_next() => {}
-                () = sleep(Duration::from_millis(next_poll_ms.unwrap_or(0))), if next_poll_ms.is_some() => {}
+                () = sleep_or_wait_forever(next_poll_ms.map(Duration::from_millis)) => {}
             }
         }
     }
@@ -360,17 +363,24 @@ impl GroupHandle {
 
     async fn carry_out(self: Arc<Self>, task: Task) {
         let uptime = self.services.started.elapsed();
-        let (operation, result) = match task {
-            Task::Load => ("load", self.refresh().await.map(drop)),
-            Task::SaveConfig(write) => ("save", self.save_repair(&write, uptime).await),
-            Task::SaveSite(write) => ("save", self.save_site(self.store(), &write).await.map(drop)),
+        match task {
+            Task::Load => {
+                self.finish_store_task(ConfigOperation::Load, self.refresh().await.map(drop))
+            }
+            Task::SaveConfig(write) => self.finish_store_task(
+                ConfigOperation::Save,
+                self.save_repair(&write, uptime).await,
+            ),
+            Task::SaveSite(write) => {
+                let result = self.save_site(self.store(), &write).await;
+                self.finish_store_task(ConfigOperation::Save, result.map(drop));
+            }
             Task::Fetch { agent, version } => {
                 let config = self.fetch(agent, version).await.inspect_err(|error| {
-                    count_config_failure("fetch");
+                    count_config_failure(ConfigOperation::Fetch);
                     sampled!(warn, group = %self.id, %agent, error, "failed to read an agent's config, retrying");
                 });
-                return self
-                    .update(|controller, now| controller.finish_fetch(agent, config.ok(), now));
+                self.update(|controller, now| controller.finish_fetch(agent, config.ok(), now));
             }
             Task::Install {
                 agent,
@@ -379,29 +389,31 @@ impl GroupHandle {
             } => {
                 let installed = self.read(GroupController::installed_revision);
                 let result = self.install(agent, &update, is_catch_up).await;
-                return self.update(|controller, now| {
+                self.update(|controller, now| {
                     controller.finish_install(agent, &result, installed, now)
                 });
             }
             Task::Edit => {
                 let has_changed = editor::make_automatic_edit(&self).await;
-                return self
-                    .update(|controller, now| controller.finish_automatic_edit(has_changed, now));
+                self.update(|controller, now| controller.finish_automatic_edit(has_changed, now));
             }
             Task::ListReplacements => {
                 // The store's monitor reports an outage, and the controller asks again.
                 let replacements = first_join::list_replacements(&self)
                     .await
                     .unwrap_or_default();
-                return self.update(|controller, now| {
+                self.update(|controller, now| {
                     controller.finish_listing_replacements(replacements, now)
                 });
             }
-        };
+        }
+    }
 
+    /// Reports the result of a read or write of the store to the controller, and logs a failure.
+    fn finish_store_task(&self, operation: ConfigOperation, result: Result<(), StoreError>) {
         if let Err(error) = &result {
             count_config_failure(operation);
-            sampled!(warn, group = %self.id, operation, error = error as &dyn Error, "failed to sync a group with the store, retrying");
+            sampled!(warn, group = %self.id, operation = operation.into_str(), error = error as &dyn Error, "failed to sync a group with the store, retrying");
         }
         self.update(|controller, now| controller.finish_store_task(result.is_ok(), now));
     }
@@ -438,8 +450,7 @@ impl GroupHandle {
     }
 
     async fn save_site(&self, store: &Store, write: &SiteWrite) -> Result<bool, StoreError> {
-        // Serialization fails only for map keys that are not strings.
-        let site = serde_json::to_string(&write.site).unwrap_or_default();
+        let site = serde_json::to_string(&write.site).expect("all map keys serialize as strings");
         let was_saved = store
             .group_states()
             .replace_site(self.id, write.version, &site, write.awaits_report)
@@ -491,7 +502,7 @@ impl GroupHandle {
             return InstallResult::Failed;
         };
 
-        let update = serde_json::to_vec(update).unwrap_or_default();
+        let update = serde_json::to_vec(update).expect("all map keys serialize as strings");
         let timeouts = &self.services.timeouts;
         let size_kib = u32::try_from(update.len() >> 10).unwrap_or(u32::MAX);
         let limit = timeouts.install + timeouts.install_per_kib * size_kib;
@@ -504,23 +515,31 @@ impl GroupHandle {
             .await
             .map(|response| response.map(|response| response.into_inner().outcome));
 
-        if let Ok(Ok(Some(Outcome::Applied(applied)))) = outcome {
-            let config = convert::config_version_from_proto(applied.config);
-            return InstallResult::Applied(AppliedProposal {
-                config,
+        match outcome {
+            Ok(Ok(Some(Outcome::Applied(applied)))) => InstallResult::Applied(AppliedProposal {
+                config: convert::config_version_from_proto(applied.config),
                 previous_revision: applied.previous_revision,
-            });
+            }),
+            Ok(Ok(Some(Outcome::Refused(refused)))) => {
+                count_config_failure(ConfigOperation::Install);
+                let reason =
+                    truncate(&refused.message, MAX_REJECTION_BYTES).replace(char::is_control, " ");
+                warn!(group = %self.id, %agent, reason, "group rejected its config, retrying");
+                InstallResult::Rejected(reason)
+            }
+            outcome => {
+                count_config_failure(ConfigOperation::Install);
+                debug!(group = %self.id, %agent, ?outcome, "failed to install a config, retrying");
+                InstallResult::Failed
+            }
         }
+    }
+}
 
-        count_config_failure("install");
-        let Ok(Ok(Some(Outcome::Refused(refused)))) = outcome else {
-            debug!(group = %self.id, %agent, ?outcome, "failed to install a config, retrying");
-            return InstallResult::Failed;
-        };
-
-        let reason = truncate(&refused.message, MAX_REJECTION_BYTES).replace(char::is_control, " ");
-        warn!(group = %self.id, %agent, reason, "group rejected its config, retrying");
-        InstallResult::Rejected(reason)
+async fn sleep_or_wait_forever(duration: Option<Duration>) {
+    match duration {
+        Some(duration) => sleep(duration).await,
+        None => std::future::pending().await,
     }
 }
 

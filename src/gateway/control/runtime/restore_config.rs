@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tracing::warn;
 use warren_core::id::GroupId;
-use warren_fleet::metrics::count_config_restore;
+use warren_fleet::metrics::{RestoreTarget, count_config_restore};
 use warren_store::{AuditRecord, RestoreSign, StoreError, audit_writer::Actor, clock::now_s};
 
 use crate::runtime::audit::{describe_revision, entry};
@@ -76,7 +76,7 @@ fn repair_entries(group: GroupId, write: &ConfigWrite) -> Vec<AuditRecord> {
 fn report_repair(group: GroupId, write: &ConfigWrite, result: &CommitResult) {
     match result {
         CommitResult::Committed => {
-            count_config_restore("store");
+            count_config_restore(RestoreTarget::Store);
             let revision = write.next.revision();
             warn!(%group, revision, conflicts = write.conflicts.len(), "restored config changes that the store had lost");
         }

@@ -44,6 +44,8 @@ use crate::timeouts::RolloutTimeouts;
 
 /// The key of the rollout in the store's settings.
 const SETTING: &str = "rollout";
+/// What stands for the setting before the first rollout.
+const NO_ROLLOUT_JSON: &str = "{}";
 /// Maximum number of groups in which one round tries to start an update.
 const MAX_GROUPS_PER_ROUND: usize = 100;
 /// Maximum length of the reason for a failure in the log and the audit log.
@@ -56,7 +58,7 @@ const MAX_REASON_BYTES: usize = 300;
 /// Fails if the store fails, or if it holds an invalid document.
 pub async fn load_rollout(store: &Store) -> Result<Rollout, StoreError> {
     let json = store.settings().get(SETTING).await?;
-    parse(json.as_deref().unwrap_or("{}"))
+    parse(json.as_deref().unwrap_or(NO_ROLLOUT_JSON))
 }
 
 /// Applies `change` to the stored rollout, and returns the result. Returns `None` if `change`
@@ -71,7 +73,10 @@ pub async fn change_rollout(
 ) -> Result<Option<Rollout>, StoreError> {
     // Each repetition means that another writer has succeeded.
     loop {
-        let before = store.settings().get_or_insert(SETTING, "{}").await?;
+        let before = store
+            .settings()
+            .get_or_insert(SETTING, NO_ROLLOUT_JSON)
+            .await?;
         let mut rollout = parse(&before)?;
         if !change(&mut rollout) {
             return Ok(None);
@@ -92,6 +97,21 @@ fn corrupt(error: &serde_json::Error) -> StoreError {
     StoreError::Corrupt {
         what: SETTING,
         found: error.to_string(),
+    }
+}
+
+/// How an attempt has ended.
+struct AttemptOutcome {
+    state: UpdateState,
+    reason: String,
+}
+
+impl AttemptOutcome {
+    fn new(state: UpdateState, reason: impl Into<String>) -> Self {
+        Self {
+            state,
+            reason: reason.into(),
+        }
     }
 }
 
@@ -183,38 +203,23 @@ impl RolloutTask {
             let report = observed
                 .as_deref()
                 .and_then(|observed| update_report(observed, attempt.agent));
-            let version = report.and_then(|report| report.version.parse::<Version>().ok());
-            let is_updated = version.is_some_and(|version| version >= attempt.version);
-            let report = report.map(attempt_report_from_proto);
 
             // Nothing will report on an agent that is gone for good.
             let is_gone = self.registry.is_revoked(attempt.agent) || self.is_deleted(group).await?;
-            let undelivered = self
-                .undelivered
-                .get(&attempt.id)
-                .map(|error| (error.update_state(), error.to_string()));
-
-            let outcome = match attempt.judge(report.as_ref(), now_s) {
-                _ if is_gone => Some((UpdateState::Interrupted, "the agent was removed")),
-                None => undelivered.as_ref().map(|(state, why)| (*state, &**why)),
-                _ if report.is_none()
-                    && self.stable_since.elapsed() < self.timeouts.report_grace =>
-                {
-                    None
-                }
-                outcome => outcome,
+            let outcome = if is_gone {
+                Some(AttemptOutcome::new(
+                    UpdateState::Interrupted,
+                    "the agent was removed",
+                ))
+            } else {
+                self.outcome_of(attempt, report, now_s)
             };
-            let (state, reason) = match outcome {
-                None => continue,
-                // Otherwise, this agent could be sent the release forever.
-                Some((UpdateState::Installed, _)) if !is_updated => (
-                    UpdateState::Refused,
-                    "the agent still runs an older version",
-                ),
-                Some(outcome) => outcome,
+            let Some(outcome) = outcome else {
+                continue;
             };
 
-            self.finish(group, attempt, state, reason).await?;
+            self.finish(group, attempt, outcome.state, &outcome.reason)
+                .await?;
             let retry_at = Instant::now() + self.timeouts.yield_time;
             self.retry_at
                 .entry(attempt.tenant(group))
@@ -222,6 +227,36 @@ impl RolloutTask {
         }
         self.undelivered.clear();
         Ok(())
+    }
+
+    /// Returns how an attempt has ended, or `None` if that is not known yet.
+    fn outcome_of(
+        &self,
+        attempt: &Attempt,
+        report: Option<&v1::UpdateReport>,
+        now_s: u64,
+    ) -> Option<AttemptOutcome> {
+        let attempt_report = report.map(attempt_report_from_proto);
+        let Some((state, reason)) = attempt.judge(attempt_report.as_ref(), now_s) else {
+            let error = self.undelivered.get(&attempt.id)?;
+            return Some(AttemptOutcome::new(error.update_state(), error.to_string()));
+        };
+
+        if report.is_none() && self.stable_since.elapsed() < self.timeouts.report_grace {
+            return None;
+        }
+
+        // Otherwise, this agent could be sent the release forever.
+        let version = report.and_then(|report| report.version.parse::<Version>().ok());
+        let is_updated = version.is_some_and(|version| version >= attempt.version);
+        if state == UpdateState::Installed && !is_updated {
+            return Some(AttemptOutcome::new(
+                UpdateState::Refused,
+                "the agent still runs an older version",
+            ));
+        }
+
+        Some(AttemptOutcome::new(state, reason))
     }
 
     async fn is_deleted(&self, group: GroupId) -> Result<bool, StoreError> {

@@ -81,6 +81,14 @@ struct DialTask {
     task: JoinHandle<()>,
 }
 
+/// Why a tunnel is no longer the current one to its peer.
+#[derive(Debug)]
+enum TunnelEnd {
+    Closed(TunnelClosed),
+    /// The peer has handed over to a new process. The tunnel stays open for its sessions.
+    HandedOver,
+}
+
 impl PeerConnector {
     /// Creates the dialer. `tls` presents this gateway's certificate, and `budget` limits the
     /// sessions' memory.
@@ -108,9 +116,10 @@ impl PeerConnector {
             .clone();
         peers.inner.tls.get_or_init(|| tls.clone());
 
+        let (connection_seq, slot) = (0, 0);
         let hello = Hello {
             gateway_id: own.number(),
-            ..Hello::for_generation(generation, 0, 0)
+            ..Hello::for_generation(generation, connection_seq, slot)
         };
         let tasks = TaskTracker::new();
         let dialer = PeerGatewayDialer {
@@ -185,44 +194,18 @@ impl PeerConnector {
         let listed = self.list_endpoints(&others);
 
         if has_heartbeats {
-            let reachable: BTreeSet<_> = self
-                .dialer
-                .peers
-                .reachable()
-                .iter()
-                .map(|peer| peer.gateway)
-                .collect();
-            self.report_lost_peers(&others, &reachable, conditions);
-
-            others.retain(|peer| peer.is_alive() || reachable.contains(&peer.id));
-            let silent = listed
-                .iter()
-                .map(|endpoint| endpoint.gateway)
-                .filter(|id| !reachable.contains(id) && others.iter().all(|peer| peer.id != *id));
             let own_age = own_record.map(|own| Duration::from_secs(own.heartbeat_age_s));
-
-            let peers = &self.dialer.peers;
-            peers
-                .inner
-                .down
-                .write()
-                .update(silent.collect(), own_age, Instant::now());
-            peers.reset_sessions_of_down_peers();
+            self.retain_alive(&mut others, &listed, own_age, conditions);
         }
 
-        let peers = &self.dialer.peers.inner;
-        *peers.public_urls.write() = Some(others.iter().map(|peer| peer.url.clone()).collect());
-        let alive: BTreeMap<GatewayId, String> = others
-            .into_iter()
-            .map(|peer| (peer.id, peer.address))
-            .collect();
-        let was_alive = std::mem::replace(&mut *peers.addresses.write(), alive.clone());
+        let alive: BTreeSet<_> = others.iter().map(|peer| peer.id).collect();
+        let was_alive = self.dialer.peers.replace_alive(others);
 
         for (endpoint, dial_task) in &self.dial_tasks {
             let is_listed = listed.contains(endpoint);
             // The notification ends the task's backoff, so a peer that is back is dialed at once.
             let is_back =
-                alive.contains_key(&endpoint.gateway) && !was_alive.contains_key(&endpoint.gateway);
+                alive.contains(&endpoint.gateway) && !was_alive.contains_key(&endpoint.gateway);
             dial_task.is_listed.send_if_modified(|before| {
                 std::mem::replace(before, is_listed) != is_listed || is_back
             });
@@ -230,6 +213,34 @@ impl PeerConnector {
 
         self.spawn_dial_tasks(listed);
         Ok(())
+    }
+
+    /// Keeps those of the `others` that have a tunnel or recent heartbeats, and records the rest of
+    /// the `listed` gateways as silent.
+    fn retain_alive(
+        &mut self,
+        others: &mut Vec<GatewayRecord>,
+        listed: &BTreeSet<PeerEndpoint>,
+        own_heartbeat_age: Option<Duration>,
+        conditions: &ProcessConditions,
+    ) {
+        let reachable: BTreeSet<_> = self
+            .dialer
+            .peers
+            .reachable()
+            .iter()
+            .map(|peer| peer.gateway)
+            .collect();
+        self.report_lost_peers(others, &reachable, conditions);
+
+        others.retain(|peer| peer.is_alive() || reachable.contains(&peer.id));
+        let silent = listed
+            .iter()
+            .map(|endpoint| endpoint.gateway)
+            .filter(|id| !reachable.contains(id) && others.iter().all(|peer| peer.id != *id));
+        self.dialer
+            .peers
+            .record_silent(silent.collect(), own_heartbeat_age);
     }
 
     /// Returns the endpoints to dial: those of the `others` in the store, and of stopped gateways.
@@ -288,6 +299,30 @@ impl PeerConnector {
     }
 }
 
+impl PeerGateways {
+    /// Records which peers have neither a tunnel nor recent heartbeats, and resets the sessions
+    /// that wait for those that are now known to be down.
+    fn record_silent(&self, silent: BTreeSet<GatewayId>, own_heartbeat_age: Option<Duration>) {
+        self.inner
+            .down
+            .write()
+            .update(silent, own_heartbeat_age, Instant::now());
+        self.reset_sessions_of_down_peers();
+    }
+
+    /// Records which peers are alive, and returns the addresses of those that were before.
+    fn replace_alive(&self, alive: Vec<GatewayRecord>) -> BTreeMap<GatewayId, String> {
+        let public_urls = alive.iter().map(|peer| peer.url.clone()).collect();
+        *self.inner.public_urls.write() = Some(public_urls);
+
+        let addresses = alive
+            .into_iter()
+            .map(|peer| (peer.id, peer.address))
+            .collect();
+        std::mem::replace(&mut *self.inner.addresses.write(), addresses)
+    }
+}
+
 impl PeerGatewayDialer {
     pub(super) fn timeouts(&self) -> &PeeringTimeouts {
         &self.peers.inner.timeouts
@@ -311,11 +346,11 @@ impl PeerGatewayDialer {
             }
 
             match ended {
-                Ok(None) => {
+                Ok(TunnelEnd::HandedOver) => {
                     info!(%gateway, "peer gateway has handed over to a new process");
                     continue;
                 }
-                Ok(Some(TunnelClosed { reason, detail, .. })) => {
+                Ok(TunnelEnd::Closed(TunnelClosed { reason, detail, .. })) => {
                     has_warned = false;
                     backoff.record_uptime(started.elapsed());
                     info!(%gateway, %reason, detail, "tunnel to peer gateway closed");
@@ -354,13 +389,13 @@ impl PeerGatewayDialer {
             .read(|records| records.has_gateway(gateway))
     }
 
-    /// Dials a peer, verifies and registers the tunnel, and waits until it closes. Returns `None`
-    /// if the peer hands over to a new process first.
+    /// Dials a peer, verifies and registers the tunnel, and waits until it closes or the peer hands
+    /// over to a new process.
     async fn run_tunnel(
         &self,
         gateway: GatewayId,
         address: &str,
-    ) -> Result<Option<TunnelClosed>, Box<dyn Error + Send + Sync>> {
+    ) -> Result<TunnelEnd, Box<dyn Error + Send + Sync>> {
         let handle = self.dial(gateway, address, GatewaySelector::Any).await?;
         if let Err(error) = check_echo(&handle, self.timeouts().first_echo).await {
             handle.close(CloseReason::ConnectionLost, "echo check failed");
@@ -370,9 +405,9 @@ impl PeerGatewayDialer {
         let peer = handle.ready().await?;
         info!(%gateway, address, "tunnel to peer gateway established");
         let number = self.peers.add_tunnel(gateway, handle.clone());
-        let closed = tokio::select! {
-            closed = handle.closed() => Some(closed),
-            () = handle.peer_handed_over() => None,
+        let end = tokio::select! {
+            closed = handle.closed() => TunnelEnd::Closed(closed),
+            () = handle.peer_handed_over() => TunnelEnd::HandedOver,
         };
 
         // After a handover, this tunnel still carries sessions, and must not delay dialing the new process.
@@ -383,12 +418,14 @@ impl PeerGatewayDialer {
                 .close_when_idle(dialer.timeouts().idle_check_interval)
                 .await;
             dialer.peers.remove_tunnel(gateway, number);
-            resume_sessions(&dialer.bundles, &peer, false, || {
+
+            let may_have_missed_opens = false;
+            resume_sessions(&dialer.bundles, &peer, may_have_missed_opens, || {
                 dialer.run_to_resume(gateway, &address, &peer)
             })
             .await;
         });
-        Ok(closed)
+        Ok(end)
     }
 
     /// Runs a tunnel for the sessions of a peer's old process. Those of its current one resume on

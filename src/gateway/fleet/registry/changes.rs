@@ -249,7 +249,7 @@ mod tests {
         let entry = fixture.registry.get_or_create_group(test_group_id());
         entry.with_health_tracker(|tracker| {
             for agent in tracker.facts.enrolled.values_mut() {
-                agent.not_after_s = 1_000;
+                agent.not_after_s = Some(1_000);
             }
         });
         entry.mark_changed();

@@ -97,12 +97,28 @@ pub(super) struct AgentEntry {
     pub(super) latest: Option<Arc<Snapshot>>,
     /// What the last snapshot counts toward the tenant's quota.
     latest_bytes: Option<ReservedBytes>,
-    /// The ID of the tunnel that carries the control session, and the client for it.
-    control: Option<(u64, ControlClient<Channel>)>,
+    control: Option<ControlSession>,
     /// The tunnel that holds this permit runs the control session.
     control_lock: Arc<Semaphore>,
     /// The agent announced a shutdown before its last tunnel closed.
     stopped: bool,
+}
+
+/// The session on which an agent takes the gateway's requests.
+#[derive(Debug)]
+struct ControlSession {
+    /// The ID of the tunnel that carries it.
+    tunnel: u64,
+    client: ControlClient<Channel>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AgentLiveness {
+    /// The agent has a tunnel.
+    Connected,
+    /// Most of the other connected voters have lost the agent's process or host.
+    Dead,
+    Unknown,
 }
 
 impl GroupEntry {
@@ -286,12 +302,11 @@ impl GroupEntry {
         }
 
         if reason == CloseReason::Revoked {
-            let gone: Vec<_> = state
-                .members
-                .keys()
-                .copied()
-                .filter(|id| agent.is_none_or(|agent| agent == *id))
-                .collect();
+            let gone = match agent {
+                Some(agent) if state.members.contains_key(&agent) => vec![agent],
+                Some(_) => Vec::new(),
+                None => state.members.keys().copied().collect(),
+            };
             for id in gone {
                 state.members.remove(&id);
                 // `remove_tunnel` will not find the agent when its tunnels close.
@@ -467,7 +482,7 @@ impl GroupEntry {
             .into_iter()
             .flat_map(|member| &member.tunnels);
         tunnels
-            .filter(|tunnel| tunnel.liveness_and_draining().0 == Liveness::Alive)
+            .filter(|tunnel| tunnel.condition().liveness == Liveness::Alive)
             .cloned()
             .collect()
     }
@@ -535,29 +550,23 @@ impl GroupEntry {
 
     pub(crate) fn set_control_client(&self, tunnel: &AgentTunnel, client: ControlClient<Channel>) {
         if let Some(member) = self.state.lock().members.get_mut(&tunnel.agent) {
-            member.control = Some((tunnel.id, client));
+            member.control = Some(ControlSession {
+                tunnel: tunnel.id,
+                client,
+            });
         }
         self.notify_changed();
     }
 
     pub(crate) fn clear_control_client(&self, tunnel: &AgentTunnel) {
         if let Some(member) = self.state.lock().members.get_mut(&tunnel.agent) {
-            member.control.take_if(|(number, _)| *number == tunnel.id);
+            member.clear_control_of(tunnel);
         }
     }
 
     /// Returns an agent's control client, whether or not the agent is a member.
     pub(super) fn control_client(&self, agent: AgentId) -> Option<ControlClient<Channel>> {
-        Some(
-            self.state
-                .lock()
-                .members
-                .get(&agent)?
-                .control
-                .as_ref()?
-                .1
-                .clone(),
-        )
+        self.state.lock().members.get(&agent)?.control_client()
     }
 
     /// Returns the members' control clients, the leader's first. Agents that are not members are
@@ -569,10 +578,74 @@ impl GroupEntry {
             .members
             .iter()
             .filter(|(id, _)| state.is_member(**id))
-            .filter_map(|(id, member)| Some((*id, member.control.as_ref()?.1.clone())))
+            .filter_map(|(id, member)| Some((*id, member.control_client()?)))
             .collect();
         controls.sort_by_key(|(id, _)| Some(*id) != leader);
         controls
+    }
+
+    /// Determines whether an agent that has lost its tunnels is still running.
+    ///
+    /// The gateway cannot tell a dead agent from a broken uplink, but the agent's peers can.
+    pub(crate) fn agent_liveness(&self, agent: AgentId) -> AgentLiveness {
+        let state = self.state.lock();
+        if state.is_connected(agent) {
+            return AgentLiveness::Connected;
+        }
+
+        let remote = state
+            .recent_remote_agents(Instant::now())
+            .map(|(id, peer)| (*id, peer.dead_peers.contains(&agent)));
+        let local = state
+            .connected_agents()
+            .filter(|(_, peer)| peer.snapshot().is_some())
+            .map(|(id, peer)| {
+                (
+                    *id,
+                    state.observe_agent(*id, peer).dead_peers().contains(&agent),
+                )
+            });
+        let mut votes: BTreeMap<AgentId, bool> = remote.chain(local).collect();
+        votes.retain(|id, _| *id != agent && state.inputs.voters.voters.contains(id));
+
+        let dead_votes = votes.values().filter(|is_dead| **is_dead).count();
+        if dead_votes * 2 > votes.len() {
+            AgentLiveness::Dead
+        } else {
+            AgentLiveness::Unknown
+        }
+    }
+
+    /// Returns whether a member has a tunnel to this gateway. Any agent counts while no member is at
+    /// a peer gateway.
+    pub fn can_serve_locally(&self) -> bool {
+        let state = self.state.lock();
+        state.has_tunnels()
+            && (state.connected_agents().any(|(id, _)| state.is_member(*id))
+                || !state.has_member_at_peer())
+    }
+
+    /// Counts an event of a session toward the resource's recent outcomes.
+    pub fn record_session_event(&self, resource: &Name, event: SessionEvent<'_>) {
+        let state = &mut *self.state.lock();
+        state
+            .outcomes
+            .record(&state.table, resource, event, now_s());
+
+        // Anyone can cause a rejection, and the session that has opened marks its group itself.
+        if !matches!(event, SessionEvent::Rejected(_) | SessionEvent::Opened) {
+            self.mark_changed();
+        }
+    }
+
+    /// Returns whether this gateway has recently seen the resource's target serve a request.
+    pub fn has_succeeded(&self, resource: &Name) -> bool {
+        self.state.lock().outcomes.has_succeeded(resource)
+    }
+
+    /// Returns the counters of the resources that were active at the group's last evaluation.
+    pub fn resource_counters(&self) -> Vec<(Name, ResourceCounters)> {
+        self.state.lock().outcomes.counters()
     }
 }
 
@@ -620,7 +693,7 @@ impl GroupEntryState {
             return;
         };
         member.tunnels.retain(|kept| kept.id != tunnel.id);
-        member.control.take_if(|(number, _)| *number == tunnel.id);
+        member.clear_control_of(tunnel);
         if !member.tunnels.is_empty() {
             return;
         }
@@ -688,6 +761,15 @@ impl AgentEntry {
         }
     }
 
+    fn control_client(&self) -> Option<ControlClient<Channel>> {
+        self.control.as_ref().map(|control| control.client.clone())
+    }
+
+    /// Forgets the control session, if `tunnel` carries it.
+    fn clear_control_of(&mut self, tunnel: &AgentTunnel) {
+        self.control.take_if(|control| control.tunnel == tunnel.id);
+    }
+
     /// Closes the tunnels that `new` replaces. Fails if `new` is stale or would exceed the agent's
     /// tunnel limit. Returns whether the agent has just connected or restarted.
     fn replace_old_tunnels(&mut self, new: &AgentTunnel) -> Result<bool, TunnelAdmissionError> {
@@ -697,7 +779,7 @@ impl AgentEntry {
         // If two processes share an identity, the one that started later wins. Otherwise, they
         // would keep closing each other's tunnels.
         let is_superseded = self.tunnels.iter().any(|old| {
-            old.hello.boot_id > new.hello.boot_id && old.liveness_and_draining().0 != Liveness::Dead
+            old.hello.boot_id > new.hello.boot_id && old.condition().liveness != Liveness::Dead
         });
         if is_stale || is_superseded {
             return Err(TunnelAdmissionError::Stale);
@@ -749,82 +831,4 @@ fn is_replaced_by(old: &AgentTunnel, new: &AgentTunnel) -> bool {
 /// slots.
 fn is_same_slot(old: &AgentTunnel, new: &AgentTunnel) -> bool {
     old.hello.process() == new.hello.process() && old.hello.slot == new.hello.slot
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AgentLiveness {
-    /// The agent has a tunnel.
-    Connected,
-    /// Most of the other connected voters have lost the agent's process or host.
-    Dead,
-    Unknown,
-}
-
-impl GroupEntry {
-    /// Determines whether an agent that has lost its tunnels is still running.
-    ///
-    /// The gateway cannot tell a dead agent from a broken uplink, but the agent's peers can.
-    pub(crate) fn agent_liveness(&self, agent: AgentId) -> AgentLiveness {
-        let state = self.state.lock();
-        if state.is_connected(agent) {
-            return AgentLiveness::Connected;
-        }
-
-        let remote = state
-            .recent_remote_agents(Instant::now())
-            .map(|(id, peer)| (*id, peer.dead_peers.contains(&agent)));
-        let local = state
-            .connected_agents()
-            .filter(|(_, peer)| peer.snapshot().is_some())
-            .map(|(id, peer)| {
-                (
-                    *id,
-                    state.observe_agent(*id, peer).dead_peers().contains(&agent),
-                )
-            });
-        let mut votes: BTreeMap<AgentId, bool> = remote.chain(local).collect();
-        votes.retain(|id, _| *id != agent && state.inputs.voters.voters.contains(id));
-
-        let dead_votes = votes.values().filter(|is_dead| **is_dead).count();
-        if dead_votes * 2 > votes.len() {
-            AgentLiveness::Dead
-        } else {
-            AgentLiveness::Unknown
-        }
-    }
-}
-
-impl GroupEntry {
-    /// See `Registry::can_serve_locally`.
-    pub fn can_serve_locally(&self) -> bool {
-        let state = self.state.lock();
-        state.has_tunnels()
-            && (state.connected_agents().any(|(id, _)| state.is_member(*id))
-                || !state.has_member_at_peer())
-    }
-}
-
-impl GroupEntry {
-    /// See `Registry::record_session_event`.
-    pub fn record_session_event(&self, resource: &Name, event: SessionEvent<'_>) {
-        let state = &mut *self.state.lock();
-        state
-            .outcomes
-            .record(&state.table, resource, event, now_s());
-
-        // Anyone can cause a rejection, and the session that has opened marks its group itself.
-        if !matches!(event, SessionEvent::Rejected(_) | SessionEvent::Opened) {
-            self.mark_changed();
-        }
-    }
-
-    /// Returns whether this gateway has recently seen the resource's target serve a request.
-    pub fn has_succeeded(&self, resource: &Name) -> bool {
-        self.state.lock().outcomes.has_succeeded(resource)
-    }
-
-    /// Returns the counters of the resources that were active at the group's last evaluation.
-    pub fn resource_counters(&self) -> Vec<(Name, ResourceCounters)> {
-        self.state.lock().outcomes.counters()
-    }
 }

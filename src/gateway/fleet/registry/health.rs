@@ -5,7 +5,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use warren_api::convert;
+use warren_api::convert::{self, Snapshot};
 use warren_core::{
     condition::{ConditionKind, ConditionSet},
     config::HealthCheckMode,
@@ -51,8 +51,8 @@ pub struct EnrolledAgent {
     pub enrolled_s: u64,
     /// When a gateway last had a tunnel from the agent, in Unix seconds.
     pub last_seen_s: Option<u64>,
-    /// When the agent's newest certificate expires, in Unix seconds. 0 if unknown.
-    pub not_after_s: u64,
+    /// When the agent's newest certificate expires, in Unix seconds.
+    pub not_after_s: Option<u64>,
     pub cloned: bool,
     pub ephemeral: bool,
 }
@@ -65,7 +65,7 @@ impl EnrolledAgent {
             name,
             enrolled_s: 0,
             last_seen_s: None,
-            not_after_s: 0,
+            not_after_s: None,
             cloned: false,
             ephemeral: false,
         }
@@ -136,7 +136,7 @@ impl GroupFacts {
                     name: record.name.clone(),
                     enrolled_s: record.enrolled_s,
                     last_seen_s: record.history.last_seen_s,
-                    not_after_s: record.not_after_s,
+                    not_after_s: known_expiry(record.not_after_s),
                     cloned: record.cloned_s.is_some(),
                     ephemeral: record.ephemeral,
                 };
@@ -156,11 +156,11 @@ impl GroupFacts {
             .members
             .values()
             .filter_map(|agent| agent.snapshot.as_ref());
-        let reported = snapshots.map(|own| own.self_report.certificate_expires_s);
-        let stored = self.enrolled.values().map(|agent| agent.not_after_s);
+        let reported =
+            snapshots.filter_map(|own| known_expiry(own.self_report.certificate_expires_s));
+        let stored = self.enrolled.values().filter_map(|agent| agent.not_after_s);
         stored
             .chain(reported)
-            .filter(|not_after_s| *not_after_s > 0)
             .map(|not_after_s| not_after_s.saturating_add(1))
             .flat_map(|expired_s| [expired_s.saturating_sub(self.renewal_overdue_s), expired_s])
             .filter(|at_s| *at_s > self.now_s)
@@ -205,17 +205,28 @@ impl GroupFacts {
         );
 
         if raised.contains(ConditionKind::LogHoldersOffline)
-            && view
-                .into_iter()
-                .flat_map(|view| view.members.keys())
-                .all(|id| self.enrolled.get(id).is_none_or(|agent| agent.ephemeral))
-            && seen
-                .iter()
-                .any(|(id, agent)| !agent.tunnels.is_empty() && self.is_ephemeral(*id))
+            && self.are_members_being_replaced(view, seen)
         {
             raised.clear(ConditionKind::LogHoldersOffline);
         }
         raised
+    }
+
+    /// Returns whether no enrolled member is permanent, and an ephemeral agent is connected.
+    fn are_members_being_replaced(
+        &self,
+        view: Option<&RoutingTable>,
+        seen: &ObservedAgents,
+    ) -> bool {
+        let has_permanent_member = view.is_some_and(|view| {
+            view.members
+                .keys()
+                .any(|id| self.enrolled.get(id).is_some_and(|agent| !agent.ephemeral))
+        });
+        let has_replacement = seen
+            .iter()
+            .any(|(id, agent)| !agent.tunnels.is_empty() && self.is_ephemeral(*id));
+        has_replacement && !has_permanent_member
     }
 
     /// Returns the newest agent with the same name, if it enrolled once agent `id` had stopped
@@ -238,12 +249,13 @@ impl GroupFacts {
         }
     }
 
-    /// Judges a certificate that expires at `not_after_s`, where 0 means unknown.
-    fn certificate_state(&self, not_after_s: u64) -> CertificateState {
+    /// Judges a certificate that expires at `not_after_s`. An unknown one counts as valid.
+    fn certificate_state(&self, not_after_s: Option<u64>) -> CertificateState {
         // The time may come from an agent, and has to be bounded before it is converted.
-        if not_after_s == 0 || not_after_s >= self.now_s + self.renewal_overdue_s {
+        let overdue_before_s = self.now_s + self.renewal_overdue_s;
+        let Some(not_after_s) = not_after_s.filter(|at_s| *at_s < overdue_before_s) else {
             return CertificateState::Valid;
-        }
+        };
 
         let time = UNIX_EPOCH + Duration::from_secs(not_after_s);
         if not_after_s < self.now_s {
@@ -252,6 +264,11 @@ impl GroupFacts {
             CertificateState::RenewalOverdue(time)
         }
     }
+}
+
+/// Reads a certificate's expiry from the store or from an agent's report, where 0 means unknown.
+fn known_expiry(not_after_s: u64) -> Option<u64> {
+    (not_after_s != 0).then_some(not_after_s)
 }
 
 /// The health of a group and of each of its agents and resources.
@@ -440,21 +457,13 @@ fn member_observations(
         (None, Some(_)) => 1,
         (None, None) => 0,
     };
-    let snapshot = seen.and_then(|seen| seen.snapshot.as_ref());
+    let snapshot = seen.and_then(|seen| seen.snapshot.as_deref());
     let enrolled = facts.enrolled.get(&id);
 
-    let mut reported = snapshot
-        .map(|own| convert::reported_conditions_from_proto(&own.self_report.conditions))
-        .unwrap_or_default();
-    reported.extend(
-        facts
-            .raised_for(&ConditionSubject::Agent(id))
-            .iter()
-            .cloned(),
-    );
-    if let Some(remote) = remote {
-        reported = remote.known_conditions();
-    }
+    let mut reported = match remote {
+        Some(remote) => remote.known_conditions(),
+        None => local_conditions(snapshot, facts, id),
+    };
     reported.set(ConditionKind::ViaPeerGateway, remote.map(|_| ""));
 
     if let Some(member) = member {
@@ -472,12 +481,14 @@ fn member_observations(
         usage.and_then(AgentUsage::describe_slowness).as_deref(),
     );
 
-    // Either source may not have heard of the latest renewal yet.
-    let not_after_s = snapshot
-        .map_or(0, |own| own.self_report.certificate_expires_s)
-        .max(enrolled.map_or(0, |agent| agent.not_after_s));
-    // Until a connected agent has reported, its record may be older than its certificate.
-    let is_certificate_known = tunnels == 0 || snapshot.is_some();
+    let stored_expiry_s = enrolled.and_then(|agent| agent.not_after_s);
+    let not_after_s = match snapshot {
+        // Either source may not have heard of the latest renewal yet.
+        Some(own) => known_expiry(own.self_report.certificate_expires_s).max(stored_expiry_s),
+        None if tunnels == 0 => stored_expiry_s,
+        // Until a connected agent has reported, its record may be older than its certificate.
+        None => None,
+    };
 
     let successor = if tunnels == 0 {
         facts.successor_of(id, |other| {
@@ -512,8 +523,18 @@ fn member_observations(
         successor,
         is_removal_automatic: facts.is_ephemeral(id)
             && successor.is_some_and(|new| facts.is_ephemeral(new)),
-        certificate: facts.certificate_state(if is_certificate_known { not_after_s } else { 0 }),
+        certificate: facts.certificate_state(not_after_s),
     }
+}
+
+/// Returns the conditions that agent `id` reports, and those that this gateway has raised for it.
+fn local_conditions(snapshot: Option<&Snapshot>, facts: &GroupFacts, id: AgentId) -> ConditionSet {
+    let mut conditions = snapshot
+        .map(|own| convert::reported_conditions_from_proto(&own.self_report.conditions))
+        .unwrap_or_default();
+    let raised = facts.raised_for(&ConditionSubject::Agent(id));
+    conditions.extend(raised.iter().cloned());
+    conditions
 }
 
 /// Summarizes what the other connected members report about agent `id`.
@@ -641,16 +662,12 @@ impl HealthTracker {
         let since_ms = self.group.record(&evaluation.group.state(), now_ms);
         let mut previous: BTreeMap<_, _> = std::mem::take(&mut self.members).into_iter().collect();
         self.members.reserve_exact(evaluation.members.len());
-        let members_since_ms = evaluation
-            .members
-            .iter()
-            .map(|(id, health)| {
-                let mut since = previous.remove(id).unwrap_or_default();
-                let since_ms = since.record(&health.status, now_ms);
-                self.members.push((*id, since));
-                (*id, since_ms)
-            })
-            .collect();
+        let mut members_since_ms = BTreeMap::new();
+        for (id, health) in &evaluation.members {
+            let mut since = previous.remove(id).unwrap_or_default();
+            members_since_ms.insert(*id, since.record(&health.status, now_ms));
+            self.members.push((*id, since));
+        }
 
         GroupHealthReport {
             since_ms,
@@ -1036,7 +1053,7 @@ mod tests {
             ..observed_group(&group_at(1, &[1], &[]), [(false, None); 3])
         };
         let agent = EnrolledAgent {
-            not_after_s: 5,
+            not_after_s: Some(5),
             ..EnrolledAgent::named(name("a"))
         };
         let facts = GroupFacts {

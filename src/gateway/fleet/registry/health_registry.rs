@@ -58,9 +58,15 @@ pub(super) struct GatewayHealthFacts {
     rollout: RwLock<Arc<Rollout>>,
     /// The groups with a resource whose history has yet to be saved.
     unsaved_history: Mutex<BTreeSet<GroupId>>,
-    /// The leases without and with a dedicated port. Those with one can fail on their own.
-    leases: Mutex<[Outcomes; 2]>,
+    leases: Mutex<LeaseOutcomes>,
     expiring_tokens: RwLock<Vec<ExpiringToken>>,
+}
+
+/// The results of creating leases. Those with a dedicated port can fail on their own.
+#[derive(Debug, Default)]
+struct LeaseOutcomes {
+    plain: Outcomes,
+    dedicated: Outcomes,
 }
 
 impl<'a> HealthRegistry<'a> {
@@ -73,14 +79,16 @@ impl<'a> HealthRegistry<'a> {
     pub fn set_rollout(self, rollout: Arc<Rollout>) {
         let before = std::mem::replace(&mut *self.facts().rollout.write(), rollout.clone());
         if before.default != rollout.default || before.groups != rollout.groups {
-            let groups = self.registry.all_groups();
-            groups.iter().for_each(|group| group.mark_changed());
+            for group in self.registry.all_groups() {
+                group.mark_changed();
+            }
         }
         for group in before.attempts.keys().chain(rollout.attempts.keys()) {
             if before.attempts.get(group) != rollout.attempts.get(group) {
                 self.registry.mark_group(*group);
             }
         }
+
         let stopped = rollout.progress.iter().find_map(|(version, progress)| {
             Some(format!("{version} ({})", progress.stopped.as_ref()?))
         });
@@ -181,36 +189,8 @@ impl<'a> HealthRegistry<'a> {
             }
 
             let observed = group.observe();
-            let policy = group.policy();
             let facts = &mut tracker.facts;
-
-            let mut state = group.state.lock();
-            let now = Instant::now();
-            let has_peer_reports = state.has_recent_peer_reports(now);
-            facts.usage = total_usage(&state, now);
-            facts.remote_agents = state.agents_at_peers(now);
-            facts.is_view_partial = state.is_view_partial(now);
-            facts.lacks_peer_reports = !has_peer_reports && state.is_reported_by_peers();
-            facts.outcomes = state.outcomes.summarize(has_peer_reports, now_ms / 1_000);
-            drop(state);
-
-            facts.opted_out = self.registry.alert_labels().opted_out(group.id);
-            facts.locked_by = policy
-                .locks
-                .covering(group.id, policy.customer)
-                .map(|target| target.kind());
-            facts.locked_resources = policy.locks.resources_of(group.id).cloned().collect();
-            // Agents renew when half of the lifetime is left.
-            facts.renewal_overdue_s = self.registry.inner.certificate_lifetime.as_secs() / 4;
-            facts.port_errors = self.port_errors_of_group(group.id);
-
-            let rollout = self.rollout();
-            let attempt = rollout.attempts.get(&group.id);
-            let failed = attempt.filter(|attempt| attempt.is_failing());
-            facts.wanted_version = rollout.version_of(group.id).cloned().map(Box::new);
-            facts.failed_update = failed.cloned().map(Box::new);
-            facts.now_s = now_ms / 1_000;
-
+            self.refresh_facts(group, facts, now_ms);
             if let Some(at_s) = facts.next_certificate_change_s(&observed) {
                 self.registry
                     .mark_group_at(group.id, at_s.saturating_mul(1_000));
@@ -220,23 +200,44 @@ impl<'a> HealthRegistry<'a> {
             self.apply_conclusions(group, facts, &evaluation);
             let report = tracker.record(evaluation, now_ms);
 
-            // Failures expire without any other change.
-            let has_recent_failures = tracker
-                .facts
-                .outcomes
-                .values()
-                .any(SessionOutcomes::has_recent_failures);
-            if has_recent_failures {
+            if changes_with_time(&tracker.facts, &report.evaluation) {
                 group.mark_changed();
             }
-            // So does a success that outweighs failing health checks.
-            let mut resources = report.evaluation.resources.values();
-            if resources.any(|status| status.reason == StateReason::OnlyHealthChecksFailing) {
-                group.mark_changed();
-            }
-
             (observed, report)
         })
+    }
+
+    /// Reads the inputs of an evaluation that are kept outside the group's tracker.
+    fn refresh_facts(self, group: &GroupEntry, facts: &mut GroupFacts, now_ms: u64) {
+        let policy = group.policy();
+        facts.now_s = now_ms / 1_000;
+
+        let mut state = group.state.lock();
+        let now = Instant::now();
+        let has_peer_reports = state.has_recent_peer_reports(now);
+        facts.usage = total_usage(&state, now);
+        facts.remote_agents = state.agents_at_peers(now);
+        facts.is_view_partial = state.is_view_partial(now);
+        facts.lacks_peer_reports = !has_peer_reports && state.is_reported_by_peers();
+        facts.outcomes = state.outcomes.summarize(has_peer_reports, facts.now_s);
+        drop(state);
+
+        facts.opted_out = self.registry.alert_labels().opted_out(group.id);
+        facts.locked_by = policy
+            .locks
+            .covering(group.id, policy.customer)
+            .map(|target| target.kind());
+        facts.locked_resources = policy.locks.resources_of(group.id).cloned().collect();
+        facts.port_errors = self.port_errors_of_group(group.id);
+
+        // Agents renew when half of the lifetime is left, so renewal is overdue at a quarter.
+        facts.renewal_overdue_s = self.registry.inner.certificate_lifetime.as_secs() / 4;
+
+        let rollout = self.rollout();
+        let attempt = rollout.attempts.get(&group.id);
+        let failed = attempt.filter(|attempt| attempt.is_failing());
+        facts.wanted_version = rollout.version_of(group.id).cloned().map(Box::new);
+        facts.failed_update = failed.cloned().map(Box::new);
     }
 
     /// Keeps what an evaluation has concluded about the group's resources.
@@ -314,26 +315,32 @@ impl<'a> HealthRegistry<'a> {
 
     /// Records that a lease was created, or the error for which the gateway could not create it.
     pub fn record_lease_result(self, has_port: bool, result: Result<(), &str>) {
-        let leases = &mut self.facts().leases.lock()[usize::from(has_port)];
+        let mut leases = self.facts().leases.lock();
+        let outcomes = if has_port {
+            &mut leases.dedicated
+        } else {
+            &mut leases.plain
+        };
+
         match result {
-            Ok(()) => leases.record_pass(now_s()),
-            Err(error) => leases.record_failure(error, now_s()),
+            Ok(()) => outcomes.record_pass(now_s()),
+            Err(error) => outcomes.record_failure(error, now_s()),
         }
     }
 
     /// Raises or clears `leases_failing`. Failures during an outage of the store end with that
     /// outage, which has a condition of its own.
     pub fn update_lease_condition(self, is_store_available: bool) {
-        let mut leases = self.facts().leases.lock();
-        for kind in leases.iter_mut() {
+        let leases = &mut *self.facts().leases.lock();
+        for kind in [&mut leases.plain, &mut leases.dedicated] {
             kind.expire(now_s());
             if !is_store_available {
                 kind.forget_failures_until(now_s());
             }
         }
 
-        let failing = leases
-            .iter()
+        let failing = [&leases.plain, &leases.dedicated]
+            .into_iter()
             .find(|kind| kind.failure_level() == FailureLevel::NearlyAll);
         let detail = failing.map(Outcomes::last_error);
         self.gateway_conditions()
@@ -374,21 +381,13 @@ impl<'a> HealthRegistry<'a> {
     }
 
     fn port_errors_of_group(self, group: GroupId) -> BTreeMap<Name, String> {
-        let mut errors = self
-            .facts()
-            .peer_port_errors
-            .read()
-            .get(&group)
-            .cloned()
-            .unwrap_or_default();
-        errors.extend(
-            self.facts()
-                .port_errors
-                .read()
-                .get(&group)
-                .cloned()
-                .unwrap_or_default(),
-        );
+        let facts = self.facts();
+        let mut errors = BTreeMap::new();
+        for known in [&facts.peer_port_errors, &facts.port_errors] {
+            if let Some(found) = known.read().get(&group) {
+                errors.extend(found.clone());
+            }
+        }
         errors
     }
 
@@ -448,4 +447,17 @@ impl<'a> HealthRegistry<'a> {
     fn facts(self) -> &'a GatewayHealthFacts {
         &self.registry.inner.health
     }
+}
+
+/// Returns whether the evaluation may change with no new input. Failures expire, and so does a
+/// success that outweighs failing health checks.
+fn changes_with_time(facts: &GroupFacts, evaluation: &HealthEvaluation) -> bool {
+    facts
+        .outcomes
+        .values()
+        .any(SessionOutcomes::has_recent_failures)
+        || evaluation
+            .resources
+            .values()
+            .any(|status| status.reason == StateReason::OnlyHealthChecksFailing)
 }

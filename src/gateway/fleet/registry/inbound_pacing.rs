@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use warren_core::{bandwidth::TrafficDirection, id::Name};
 use warren_tunnel::shaper::ShaperPair;
 
-use super::RoutingTable;
+use super::{InboundShapers, RoutingTable};
 
 /// The shapers of a group's inbound limits, by resource. `None` stands for the whole group.
 #[derive(Debug, Default)]
@@ -42,9 +42,11 @@ impl InboundPacing {
     }
 
     /// Returns the resource's and the group's shapers, unless neither has a limit.
-    pub(super) fn shapers_for(&self, resource: &Name) -> Option<(ShaperPair, ShaperPair)> {
+    pub(super) fn shapers_for(&self, resource: &Name) -> Option<InboundShapers> {
         let [own, group] = [Some(resource.clone()), None].map(|key| self.0.get(&key).cloned());
-        (own.is_some() || group.is_some())
-            .then(|| (own.unwrap_or_default(), group.unwrap_or_default()))
+        (own.is_some() || group.is_some()).then(|| InboundShapers {
+            resource: own.unwrap_or_default(),
+            group: group.unwrap_or_default(),
+        })
     }
 }

@@ -38,8 +38,23 @@ pub(super) struct PeerReportClock(RwLock<Option<Instant>>);
 
 impl PeerReportClock {
     pub(super) fn is_recent(&self, now: Instant) -> bool {
-        self.0.read().is_some_and(|at| now < at + MAX_REPORT_AGE)
+        self.0.read().is_some_and(|at| is_current(at, now))
     }
+
+    /// Records that the reports are current at `now`. Returns whether they were recent before.
+    fn confirm(&self, now: Instant) -> bool {
+        let before = self.0.write().replace(now);
+        before.is_some_and(|at| is_current(at, now))
+    }
+
+    /// Returns whether the reports have expired since the last call.
+    fn expire(&self, now: Instant) -> bool {
+        self.0.write().take_if(|at| !is_current(*at, now)).is_some()
+    }
+}
+
+fn is_current(confirmed: Instant, now: Instant) -> bool {
+    now < confirmed + MAX_REPORT_AGE
 }
 
 /// What all peer gateways together report about one group.
@@ -210,6 +225,7 @@ impl Registry {
         let Some(entry) = self.get_group(group) else {
             return peers;
         };
+
         let reported = &entry.state.lock().remote_agents;
         let of_agent = agent.and_then(|id| reported.get(&id)?.gateway);
         peers.sort_by_key(|peer| {
@@ -229,6 +245,7 @@ impl Registry {
             usage,
             outcomes,
         } = reports;
+
         let Some(entry) = self.get_group(group) else {
             return;
         };
@@ -257,11 +274,11 @@ impl Registry {
 
     /// Records that the reports of all groups are current. They count for 5 s from now.
     pub fn confirm_peer_reports(&self) {
-        let now = Instant::now();
-        let before = self.inner.peer_reports.0.write().replace(now);
-        if before.is_some_and(|at| now < at + MAX_REPORT_AGE) {
+        let were_recent = self.inner.peer_reports.confirm(Instant::now());
+        if were_recent {
             return;
         }
+
         for entry in self.groups_with_peer_reports() {
             entry.state.lock().rebuild_table();
             self.notify_group_changed(entry.id);
@@ -270,13 +287,7 @@ impl Registry {
 
     /// Marks the groups whose reports have stopped counting. Call this every second.
     pub fn expire_peer_reports(&self, now: Instant) {
-        let expired = self
-            .inner
-            .peer_reports
-            .0
-            .write()
-            .take_if(|at| now >= *at + MAX_REPORT_AGE);
-        if expired.is_some() {
+        if self.inner.peer_reports.expire(now) {
             for entry in self.groups_with_peer_reports() {
                 entry.mark_changed();
             }
@@ -349,23 +360,24 @@ impl GroupEntryState {
     }
 }
 
+/// Returns an agent's failing health checks, or `None` if there are too many to publish.
 fn failing_checks(view: &RoutingTable, agent: AgentId) -> Option<BTreeMap<Name, HealthRecord>> {
-    let failing = view
-        .resource_health
-        .iter()
-        .filter(|((of, _), health)| *of == agent && health.status != HealthState::Up);
-    let failing = failing
-        .take(MAX_FAILING_CHECKS + 1)
-        .map(|((_, resource), health)| {
-            (
-                resource.clone(),
-                HealthRecord {
-                    detail: shorten(&health.detail),
-                    ..*health
-                },
-            )
-        });
-    Some(failing.collect::<BTreeMap<_, _>>()).filter(|failing| failing.len() <= MAX_FAILING_CHECKS)
+    let mut failing = BTreeMap::new();
+    for ((of, resource), health) in &view.resource_health {
+        if *of != agent || health.status == HealthState::Up {
+            continue;
+        }
+        if failing.len() == MAX_FAILING_CHECKS {
+            return None;
+        }
+
+        let record = HealthRecord {
+            detail: shorten(&health.detail),
+            ..*health
+        };
+        failing.insert(resource.clone(), record);
+    }
+    Some(failing)
 }
 
 fn shorten(detail: &str) -> String {

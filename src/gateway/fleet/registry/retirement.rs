@@ -7,6 +7,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
     pin::pin,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -88,23 +89,29 @@ pub fn rebalance(
     let tunnels = group.all_tunnels();
     let mut retired = 0;
     for session in excess {
-        let Some((chosen, number)) = session.last_attempt else {
-            continue;
-        };
-        let delay = delay_for_request(rand::random());
-        let is_retired = tunnels
-            .iter()
-            .filter(|tunnel| tunnel.agent == chosen)
-            .any(|tunnel| {
-                tunnel
-                    .handle
-                    .retire(number, delay, "group is being rebalanced")
-            });
-        if is_retired {
+        if retire_session(&tunnels, session) {
             retired += 1;
         }
     }
     retired
+}
+
+/// Retires `session` on whichever tunnel of its agent has it. Returns `false` if none does.
+fn retire_session(tunnels: &[Arc<AgentTunnel>], session: &CarriedSession) -> bool {
+    let Some((agent, number)) = session.last_attempt else {
+        return false;
+    };
+
+    let delay = delay_for_request(rand::random());
+    for tunnel in tunnels.iter().filter(|tunnel| tunnel.agent == agent) {
+        if tunnel
+            .handle
+            .retire(number, delay, "group is being rebalanced")
+        {
+            return true;
+        }
+    }
+    false
 }
 
 impl Registry {
@@ -332,18 +339,23 @@ fn eligible_agents(state: &GroupEntryState, resource: &Name, now: Instant) -> Ve
         .filter_map(|agent| connected_candidate(state, resource, agent, now))
         .collect();
 
-    let policy = known.resource.effective_policy();
-    let request = RoutingRequest {
+    let request = request_for_any_session(resource, known.resource.effective_policy());
+    state
+        .balancer
+        .eligible_candidates(request, &candidates, now)
+}
+
+/// Returns a request that stands for any new session: it has no caller or affinity, has tried no
+/// agent, and needs no particular revision.
+const fn request_for_any_session(resource: &Name, policy: Policy) -> RoutingRequest<'_> {
+    RoutingRequest {
         resource,
         policy,
         revision: 0,
         tried: &[],
         caller: 0,
         affinity: None,
-    };
-    state
-        .balancer
-        .eligible_candidates(request, &candidates, now)
+    }
 }
 
 fn connected_candidate(

@@ -22,7 +22,11 @@ use super::{
     AgentTunnel, GroupEntry, RoutedResource, RoutingTable,
     agent_usage::CountedSession,
     group::{AgentEntry, GroupEntryState},
+    tunnel::TunnelCondition,
 };
+
+/// Stands in for the revision of an agent at a peer gateway, so that it never counts as behind.
+const ASSUMED_CURRENT: Revision = Revision::MAX;
 
 /// The inputs for routing one session.
 #[derive(Debug, Clone, Copy)]
@@ -100,8 +104,15 @@ pub struct ChosenAgent {
     /// The resource's own resume timeout, if it has one.
     pub resume_timeout: Option<Duration>,
     pub has_compression: bool,
-    /// The resource's and the group's shapers, if either has an inbound bandwidth limit.
-    pub shapers: Option<(ShaperPair, ShaperPair)>,
+    /// `None` if neither the resource nor the group has an inbound bandwidth limit.
+    pub shapers: Option<InboundShapers>,
+}
+
+/// The shapers that pace what a session sends to its agent.
+#[derive(Debug)]
+pub struct InboundShapers {
+    pub resource: ShaperPair,
+    pub group: ShaperPair,
 }
 
 /// Counts a session against its agent and tunnel until it is dropped. Counting starts at routing
@@ -257,15 +268,14 @@ impl GroupEntryState {
             return RouteResult::NoAgent(plan);
         };
 
-        let is_remote = self.is_tried_at_peers(agent, request, policy, now);
-        let tunnel = if is_remote {
-            None
+        let (tunnel, shapers) = if self.is_tried_at_peers(agent, request, policy, now) {
+            // The gateway that has the tunnel paces the session.
+            (None, None)
+        } else if let Some(tunnel) = self.members.get(&agent).and_then(AgentEntry::best_tunnel) {
+            (Some(tunnel), self.pacing.shapers_for(resource))
         } else {
-            self.members.get(&agent).and_then(AgentEntry::best_tunnel)
-        };
-        if tunnel.is_none() && !is_remote {
             return RouteResult::NoAgent(plan);
-        }
+        };
 
         // A request that is diverted for a comparison does not move its connection.
         if let Some(affinity) = request.affinity
@@ -294,12 +304,7 @@ impl GroupEntryState {
             min_revision,
             resume_timeout: known.resource.resume_timeout,
             has_compression: known.resource.compression.is_on(),
-            // The gateway that has the tunnel paces the session.
-            shapers: if is_remote {
-                None
-            } else {
-                self.pacing.shapers_for(resource)
-            },
+            shapers,
         }))
     }
 
@@ -386,6 +391,12 @@ impl GroupEntryState {
     ) -> Candidate {
         let own = member.snapshot();
         let known = self.table.members.get(&agent);
+        let is_routable = self
+            .inputs
+            .routable
+            .get(&agent)
+            .is_some_and(|arrival| *arrival >= member.arrival);
+
         Candidate {
             agent,
             tunnels: member.tunnel_availability(),
@@ -396,7 +407,7 @@ impl GroupEntryState {
             tier: known.map_or(0, |known| known.tier),
             exhausted: own.is_some_and(|own| own.usage.is_exhausted()),
             in_flight: self.usage.sessions_for_balancing(agent, now),
-            is_member: known.is_some() && self.inputs.routable.get(&agent) >= Some(&member.arrival),
+            is_member: known.is_some() && is_routable,
         }
     }
 
@@ -414,7 +425,7 @@ impl GroupEntryState {
             agent,
             tunnels: TunnelAvailability::Serving,
             admin_state: known.map_or(MemberAdminState::Enabled, |known| known.admin_state),
-            revision: Revision::MAX,
+            revision: ASSUMED_CURRENT,
             health: if is_reported {
                 self.table.resource_status(agent, resource)
             } else {
@@ -431,31 +442,30 @@ impl GroupEntryState {
 
 impl AgentEntry {
     fn best_tunnel(&self) -> Option<Arc<AgentTunnel>> {
-        let open = self
-            .tunnels
-            .iter()
-            .filter_map(|tunnel| match tunnel.liveness_and_draining() {
-                (Liveness::Dead, _) | (_, true) => None,
-                // A successor gets no sessions while its hot restart can still fail.
-                (liveness, false) => Some((
-                    (liveness, tunnel.hello.generation, tunnel.session_count()),
-                    tunnel,
-                )),
-            });
+        let open = self.tunnels.iter().filter_map(|tunnel| {
+            let TunnelCondition { liveness, draining } = tunnel.condition();
+            if liveness == Liveness::Dead || draining {
+                return None;
+            }
+
+            // A successor gets no sessions while its hot restart can still fail.
+            let rank = (liveness, tunnel.hello.generation, tunnel.session_count());
+            Some((rank, tunnel))
+        });
         open.min_by_key(|(rank, _)| *rank)
             .map(|(_, tunnel)| tunnel.clone())
     }
 
     pub(super) fn tunnel_availability(&self) -> TunnelAvailability {
-        let each = self
-            .tunnels
-            .iter()
-            .map(|tunnel| match tunnel.liveness_and_draining() {
-                (Liveness::Dead, _) => TunnelAvailability::None,
-                (_, true) => TunnelAvailability::Draining,
-                (Liveness::Suspect, false) => TunnelAvailability::Suspect,
-                (Liveness::Alive, false) => TunnelAvailability::Serving,
-            });
+        let each = self.tunnels.iter().map(|tunnel| {
+            let TunnelCondition { liveness, draining } = tunnel.condition();
+            match liveness {
+                Liveness::Dead => TunnelAvailability::None,
+                _ if draining => TunnelAvailability::Draining,
+                Liveness::Suspect => TunnelAvailability::Suspect,
+                Liveness::Alive => TunnelAvailability::Serving,
+            }
+        });
 
         // An agent drains as a whole, but announces it on each tunnel separately.
         let precedence = [

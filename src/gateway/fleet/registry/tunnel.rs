@@ -11,7 +11,10 @@ use std::{
 
 use thiserror::Error;
 use tokio::sync::watch;
-use warren_core::id::{AgentId, GroupId};
+use warren_core::{
+    group::instance::MAX_BOOT_ID,
+    id::{AgentId, GroupId},
+};
 use warren_identity::PeerIdentity;
 use warren_net::handover::MAX_PREDECESSORS;
 use warren_tunnel::{CloseReason, Hello, Liveness, TunnelHandle, TunnelStatus};
@@ -66,6 +69,15 @@ impl TunnelAdmissionError {
     }
 }
 
+/// The part of a tunnel's status that decides whether it gets new sessions.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct TunnelCondition {
+    /// `Dead` once the tunnel has closed.
+    pub(super) liveness: Liveness,
+    /// Whether the agent is draining the tunnel.
+    pub(super) draining: bool,
+}
+
 impl AgentTunnel {
     pub(super) fn new(
         id: u64,
@@ -87,8 +99,13 @@ impl AgentTunnel {
         }
     }
 
+    /// Returns the ID of the agent's process, within the range that the store can hold.
+    pub(crate) const fn boot_id(&self) -> u64 {
+        self.hello.boot_id & MAX_BOOT_ID
+    }
+
     pub fn observe(&self) -> TunnelObservation {
-        let (liveness, draining) = self.liveness_and_draining();
+        let TunnelCondition { liveness, draining } = self.condition();
         let rtt = self.handle.stats().rtt;
         TunnelObservation {
             since: self.since,
@@ -98,15 +115,17 @@ impl AgentTunnel {
         }
     }
 
-    /// Returns the tunnel's liveness, and whether the agent is draining it.
-    pub(super) fn liveness_and_draining(&self) -> (Liveness, bool) {
+    pub(super) fn condition(&self) -> TunnelCondition {
         let status = self.status.borrow();
         let liveness = if status.closed.is_some() {
             Liveness::Dead
         } else {
             status.liveness
         };
-        (liveness, status.peer_drain.is_some())
+        TunnelCondition {
+            liveness,
+            draining: status.peer_drain.is_some(),
+        }
     }
 
     /// Returns whether the agent announced a drain or a shutdown.

@@ -168,61 +168,107 @@ async fn send_trust_updates(
     registry: &Registry,
     store: &Store,
     tunnel: &AgentTunnel,
-    mut client: ControlClient<Channel>,
+    client: ControlClient<Channel>,
 ) {
     let group = registry.get_or_create_group(tunnel.group);
     let mut changes = group.watch();
-    let timeouts = registry.control_timeouts();
-    let mut revocations_read = None;
-    let mut agents = Vec::new();
-    let mut last_sent = None;
-    let mut proofs = Vec::new();
+    let mut sender = TrustSender {
+        registry,
+        store,
+        tunnel,
+        client,
+        revocations_read: None,
+        revoked: Vec::new(),
+        proofs: Vec::new(),
+        last_sent: None,
+    };
 
     loop {
         changes.mark_unchanged();
 
-        let revocations = group.revocation_count();
-        if revocations_read != Some(revocations) {
-            match store.read_agents_of(tunnel.group).await {
-                Ok(all_agents) => {
-                    revocations_read = Some(revocations);
-                    agents = all_agents;
-                    agents.retain(|agent| agent.is_revoked());
-                    proofs = revocation_proofs::sign(registry, &agents, &proofs);
-                }
-                Err(error) => log_update_failure_and_wait(registry, tunnel, &error).await,
-            }
-        }
-
+        let is_current = sender.refresh_revocations(&group).await;
         let (update, recheck_after) =
-            current_trust_update(registry, &group, tunnel, &agents, &proofs);
-        let is_sent = last_sent
-            .as_ref()
-            .is_some_and(|last| is_same_update(last, &update));
-        if !is_sent {
-            // A failed update may have been applied all the same.
-            last_sent = None;
-            match timeout(timeouts.trust_update, client.update_trust(update.clone())).await {
-                Ok(Ok(response)) => {
-                    last_sent = Some(update);
-                    let returned = response.into_inner().revocation_proofs;
-                    revocation_proofs::relearn(registry, store, tunnel.group, &returned).await;
-                }
-                Ok(Err(status)) => log_update_failure_and_wait(registry, tunnel, &status).await,
-                Err(elapsed) => log_update_failure_and_wait(registry, tunnel, &elapsed).await,
-            }
-        }
+            current_trust_update(registry, &group, tunnel, &sender.revoked, &sender.proofs);
+        let is_sent = sender.send_if_changed(update).await;
 
-        let has_failed = last_sent.is_none() || revocations_read != Some(revocations);
-        let delay = if has_failed {
-            Some(timeouts.trust_retry_interval)
-        } else {
+        let delay = if is_current && is_sent {
             recheck_after
+        } else {
+            Some(registry.control_timeouts().trust_retry_interval)
         };
         match delay {
             Some(delay) => _ = timeout(delay, changes.changed()).await,
             None => _ = changes.changed().await,
         }
+    }
+}
+
+/// What [`send_trust_updates`] remembers between updates.
+struct TrustSender<'a> {
+    registry: &'a Registry,
+    store: &'a Store,
+    tunnel: &'a AgentTunnel,
+    client: ControlClient<Channel>,
+    /// The group's revocation count when `revoked` was read.
+    revocations_read: Option<u64>,
+    revoked: Vec<AgentRecord>,
+    proofs: Vec<Bytes>,
+    /// The update that the agent is known to have.
+    last_sent: Option<v1::UpdateTrustRequest>,
+}
+
+impl TrustSender<'_> {
+    /// Reads the revoked agents again if there are new ones. Returns `false` if that fails.
+    async fn refresh_revocations(&mut self, group: &GroupEntry) -> bool {
+        let revocations = group.revocation_count();
+        if self.revocations_read == Some(revocations) {
+            return true;
+        }
+
+        match self.store.read_agents_of(self.tunnel.group).await {
+            Ok(agents) => {
+                self.revocations_read = Some(revocations);
+                self.revoked = agents;
+                self.revoked.retain(AgentRecord::is_revoked);
+                self.proofs = revocation_proofs::sign(self.registry, &self.revoked, &self.proofs);
+                true
+            }
+            Err(error) => {
+                log_update_failure_and_wait(self.registry, self.tunnel, &error).await;
+                false
+            }
+        }
+    }
+
+    /// Sends `update` unless the agent has it. Returns `false` if that fails.
+    async fn send_if_changed(&mut self, update: v1::UpdateTrustRequest) -> bool {
+        if self
+            .last_sent
+            .as_ref()
+            .is_some_and(|last| is_same_update(last, &update))
+        {
+            return true;
+        }
+
+        // A failed update may have been applied all the same.
+        self.last_sent = None;
+
+        let limit = self.registry.control_timeouts().trust_update;
+        let sent = timeout(limit, self.client.update_trust(update.clone())).await;
+        match sent {
+            Ok(Ok(response)) => {
+                self.last_sent = Some(update);
+                let returned = response.into_inner().revocation_proofs;
+                revocation_proofs::relearn(self.registry, self.store, self.tunnel.group, &returned)
+                    .await;
+                return true;
+            }
+            Ok(Err(status)) => {
+                log_update_failure_and_wait(self.registry, self.tunnel, &status).await
+            }
+            Err(elapsed) => log_update_failure_and_wait(self.registry, self.tunnel, &elapsed).await,
+        }
+        false
     }
 }
 

@@ -16,12 +16,11 @@ use tokio::time::{MissedTickBehavior, interval};
 use tracing::{debug, info};
 use warren_core::{
     condition::ConditionKind,
-    group::instance::MAX_BOOT_ID,
     id::{AgentId, GatewayId, GroupId},
     net::destination::Target,
 };
 use warren_store::{
-    AgentRecord, Keys, Result, Store, Subscription, Table,
+    AgentRecord, AutomaticRevocation, Keys, Result, Store, Subscription, Table,
     clock::{format_timestamp, now_s},
     repository::agents::connected::AgentProcesses,
     retention::clock::{read_retention_time, set_agents_time},
@@ -34,27 +33,18 @@ use crate::{
     tunnels::{identity_event::IdentityEvent, identity_tracker::IdentityTracker},
 };
 
+mod sweep;
 mod sweep_policy;
-
-use sweep_policy::{OfflineAgent, OnlineAgent, sweep_reason};
 
 /// How long status shows that an agent was restored, in seconds.
 const RESTORED_CONDITION_S: u64 = 86_400;
 /// Maximum number of tunnels that are checked for a clone per tick.
 const MAX_CLONE_CHECKS: usize = 64;
-/// How long a swept agent's record outlives its certificate, in seconds. Members' clocks may run
-/// behind.
-const SWEPT_RETENTION_S: u64 = 86_400;
-/// Maximum number of records that are deleted per review.
-const MAX_PURGES: u32 = 100;
 
 /// One tunnel of each agent that is connected to this gateway.
 type LocalAgents = BTreeMap<AgentId, Arc<AgentTunnel>>;
-/// The records of one group. They are boxed, because even a map of one allocates room for eleven.
+/// The records of one group. They are pointers, because even a map of one has room for eleven.
 type GroupAgents = BTreeMap<AgentId, Arc<AgentRecord>>;
-
-/// Maximum number of agents of one tenant that are removed in one tick. Each is a transaction.
-const SWEEPS_PER_TENANT: usize = 8;
 
 /// The background task. Every gateway runs one.
 #[derive(Debug)]
@@ -158,9 +148,9 @@ impl AgentMonitor {
             ticks.tick().await;
 
             // After a stall of this process, nobody knows how long the agents have been online or offline.
-            if std::mem::replace(&mut last_tick, Instant::now()).elapsed()
-                > self.timeouts.max_tick_gap
-            {
+            let gap = last_tick.elapsed();
+            last_tick = Instant::now();
+            if gap > self.timeouts.max_tick_gap {
                 self.presence.clear();
             }
 
@@ -268,23 +258,6 @@ impl AgentMonitor {
             .map(|time_ms| time_ms / 1_000)
     }
 
-    /// Deletes the records of swept agents whose revocation no longer matters.
-    async fn purge_swept(&self, trusted_s: u64) -> Result<()> {
-        let before_s = trusted_s.saturating_sub(SWEPT_RETENTION_S);
-        for agent in self.store.agents().list_swept(before_s, MAX_PURGES).await? {
-            if !self
-                .registry
-                .routing_table(agent.group)
-                .members
-                .contains_key(&agent.id)
-            {
-                self.store.agents().purge_swept(agent.id).await?;
-                info!(agent = %agent.id, "purged the record of a removed ephemeral agent");
-            }
-        }
-        Ok(())
-    }
-
     fn admitted(&self, tunnel: &AgentTunnel) -> Option<&AgentRecord> {
         self.groups
             .get(&tunnel.group)?
@@ -321,7 +294,7 @@ impl AgentMonitor {
                 .record(event, agent.subject(), detail, |store: Store| async move {
                     store
                         .agents()
-                        .revoke_automatically(id, false, now_s())
+                        .revoke_automatically(id, AutomaticRevocation::Permanent, now_s())
                         .await
                 })
                 .await?;
@@ -379,7 +352,7 @@ impl AgentMonitor {
                 continue;
             };
 
-            let is_recorded = agent.history.boot_id == Some(tunnel.hello.boot_id & MAX_BOOT_ID);
+            let is_recorded = agent.history.boot_id == Some(tunnel.boot_id());
             if !is_recorded && checks.len() < MAX_CLONE_CHECKS {
                 checks.push(self.tracker.check_established(tunnel));
             }
@@ -392,7 +365,7 @@ impl AgentMonitor {
     async fn publish_presence(&mut self, local: &LocalAgents, verify: bool) -> Result<()> {
         let connected: AgentProcesses = local
             .iter()
-            .map(|(id, tunnel)| (*id, tunnel.hello.boot_id & MAX_BOOT_ID))
+            .map(|(id, tunnel)| (*id, tunnel.boot_id()))
             .collect();
 
         if self.store.is_shared() {
@@ -479,200 +452,17 @@ impl AgentMonitor {
         Ok(())
     }
 
-    /// Revokes the ephemeral agents that are gone. Another task then removes them from their
-    /// groups.
-    async fn sweep(&mut self, local: &LocalAgents) -> Result<()> {
-        self.update_presence(local).await?;
-
-        let mut gone = Vec::new();
-        for (group, agents) in self.watched_groups() {
-            let candidates: Vec<_> = agents
-                .values()
-                .map(Arc::as_ref)
-                .filter(|agent| {
-                    agent.ephemeral
-                        && self
-                            .presence
-                            .get(&agent.id)
-                            .is_some_and(|presence| !presence.is_online)
-                })
-                .collect();
-            if !candidates.is_empty() {
-                gone.extend(self.find_gone(*group, agents, &candidates, local));
-            }
-        }
-
-        let mut attempts = BTreeMap::<_, usize>::new();
-        for (agent, reason) in gone {
-            let attempts = attempts
-                .entry(self.registry.directory().tenant(agent.group))
-                .or_default();
-            if *attempts >= SWEEPS_PER_TENANT {
-                continue;
-            }
-            *attempts += 1;
-
-            let id = agent.id;
-            let detail = format!("removed an ephemeral agent that {reason}");
-            let revoked = self
-                .tracker
-                .record(
-                    IdentityEvent::Swept,
-                    agent.subject(),
-                    &detail,
-                    |store: Store| async move {
-                        store.agents().revoke_automatically(id, true, now_s()).await
-                    },
-                )
-                .await;
-            match revoked {
-                Ok(_) => {
-                    self.registry
-                        .disconnect_agent(agent.group, id, CloseReason::Revoked);
-                }
-                // The tenant's lock may be taken, which says nothing about any other. An outage of
-                // the store ends the next tick early.
-                Err(error) => {
-                    debug!(agent = %id, error = &error as &dyn Error, "failed to remove an ephemeral agent, retrying");
-                    *attempts = SWEEPS_PER_TENANT;
-                }
-            }
-        }
-        Ok(())
-    }
-
-    async fn update_presence(&mut self, local: &LocalAgents) -> Result<()> {
-        let groups = self
-            .watched_groups()
-            .map(|(_, agents)| agents)
-            .filter(|agents| agents.values().any(|agent| agent.ephemeral));
-        let mut agents: Vec<&AgentRecord> = Vec::new();
-        for group in groups {
-            agents.extend(
-                group
-                    .values()
-                    .map(Arc::as_ref)
-                    .filter(|agent| agent.is_admitted()),
-            );
-        }
-
-        let mut online: BTreeSet<_> = agents
-            .iter()
-            .filter(|agent| {
-                local.contains_key(&agent.id)
-                    || self.registry.is_agent_at_peer(agent.group, agent.id)
-            })
-            .map(|agent| agent.id)
-            .collect();
-
-        if self.store.is_shared() {
-            // Peers report only the agents that serve sessions.
-            let others = agents
-                .iter()
-                .map(|agent| agent.id)
-                .filter(|id| !online.contains(id))
-                .collect();
-            online.extend(
-                self.store
-                    .connected_agents()
-                    .filter_connected(others)
-                    .await?,
-            );
-        }
-
-        let since = Instant::now();
-        let presence = agents.iter().map(|agent| {
-            let is_online = online.contains(&agent.id);
-            let presence = match self.presence.get(&agent.id) {
-                Some(known) if known.is_online == is_online => *known,
-                known => AgentPresence {
-                    is_online,
-                    since,
-                    is_exact: known.is_some(),
-                },
-            };
-            (agent.id, presence)
-        });
-        self.presence = presence.collect();
-        Ok(())
-    }
-
-    fn find_gone<'a>(
-        &self,
-        group: GroupId,
-        agents: &GroupAgents,
-        candidates: &[&'a AgentRecord],
-        local: &LocalAgents,
-    ) -> Vec<(&'a AgentRecord, sweep_policy::SweepReason)> {
-        let Some(observed) = self.registry.group(group) else {
-            return Vec::new();
-        };
-
-        let online: Vec<_> = agents
-            .values()
-            .filter(|agent| local.contains_key(&agent.id))
-            .filter_map(|agent| {
-                let is_member = observed
-                    .view
-                    .as_ref()
-                    .is_some_and(|view| view.members.contains_key(&agent.id));
-                Some(OnlineAgent {
-                    agent,
-                    is_member,
-                    online_for: self.presence.get(&agent.id)?.since.elapsed(),
-                })
-            })
-            .collect();
-
-        let mut gone = Vec::new();
-        for &agent in candidates {
-            let id = agent.id;
-            let Some(presence) = self.presence.get(&id) else {
-                continue;
-            };
-
-            // An outsider must neither hasten nor prevent a removal.
-            let reports: Vec<_> = online
-                .iter()
-                .filter(|witness| witness.is_trusted_about(agent))
-                .filter_map(|witness| observed.members.get(&witness.agent.id)?.snapshot.as_deref())
-                .collect();
-            let has_stopped = observed
-                .members
-                .get(&id)
-                .is_some_and(|member| member.stopped);
-
-            let offline = OfflineAgent {
-                agent,
-                offline_for: presence.since.elapsed(),
-                was_seen_leaving: presence.is_exact,
-                has_exited: has_stopped
-                    || reports
-                        .iter()
-                        .any(|report| report.exited_peers.contains(&id)),
-                is_reachable: reports
-                    .iter()
-                    .flat_map(|report| &report.reachable_peers)
-                    .any(|peers| peers.contains(&id)),
-            };
-            if let Some(reason) = sweep_reason(&offline, &online, self.ephemeral_timeout) {
-                gone.push((agent, reason));
-            }
-        }
-        gone
-    }
-
     fn expire_rollback_condition(&mut self) {
         let conditions = self.registry.health().gateway_conditions();
-        if conditions
+        if !conditions
             .current()
             .contains(ConditionKind::StoreRolledBack)
-            && self
-                .rolled_back_at
-                .get_or_insert_with(Instant::now)
-                .elapsed()
-                >= self.timeouts.rollback_condition_ttl
         {
+            return;
+        }
+
+        let raised_at = *self.rolled_back_at.get_or_insert_with(Instant::now);
+        if raised_at.elapsed() >= self.timeouts.rollback_condition_ttl {
             conditions.clear(ConditionKind::StoreRolledBack);
             self.rolled_back_at = None;
         }

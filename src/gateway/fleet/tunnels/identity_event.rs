@@ -1,7 +1,7 @@
 //! What can happen to an agent's identity without an admin: a clone, a restore, an adoption after the
 //! store was restored, a late renewal or a sweep.
 
-use strum::VariantArray;
+use strum::{IntoStaticStr, VariantArray};
 use warren_core::id::{AgentId, GroupId, Name};
 use warren_store::{
     AuditRecord,
@@ -14,7 +14,8 @@ use crate::metrics;
 pub(crate) type Subject<'a> = (GroupId, AgentId, &'a Name);
 
 /// Something that happened to an agent's identity without an admin's request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
 pub enum IdentityEvent {
     Cloned,
     Restored,
@@ -41,26 +42,35 @@ impl IdentityEvent {
 
     /// Adds to the event's metric.
     pub fn count(self, times: u64) {
-        metrics::count_identity_events(self.names().0, times);
+        metrics::count_identity_events(self.metric_label(), times);
     }
 
-    /// Returns the metric label and the audit log action.
-    pub(crate) const fn names(self) -> (&'static str, &'static str) {
+    pub(crate) fn metric_label(self) -> &'static str {
+        self.into()
+    }
+
+    const fn audit_action(self) -> &'static str {
         match self {
-            Self::Cloned => ("cloned", "agents.clone-detected"),
-            Self::Restored => ("restored", "agents.restore-detected"),
-            Self::CertificateAdopted => ("certificate_adopted", "agents.adopt-certificate"),
-            Self::AgentAdopted => ("agent_adopted", "agents.adopt"),
-            Self::GroupAdopted => ("group_adopted", "groups.adopt"),
-            Self::RevocationRelearned => ("revocation_relearned", "agents.relearn-revocation"),
-            Self::RenewedLate => ("renewed_late", "agents.renew-late"),
-            Self::Swept => ("swept", "agents.sweep"),
+            Self::Cloned => "agents.clone-detected",
+            Self::Restored => "agents.restore-detected",
+            Self::CertificateAdopted => "agents.adopt-certificate",
+            Self::AgentAdopted => "agents.adopt",
+            Self::GroupAdopted => "groups.adopt",
+            Self::RevocationRelearned => "agents.relearn-revocation",
+            Self::RenewedLate => "agents.renew-late",
+            Self::Swept => "agents.sweep",
         }
     }
 
     pub(crate) fn to_entry(self, (group, agent, name): Subject<'_>, detail: &str) -> AuditRecord {
         let subject = format!("{agent} {name}");
-        audit_writer::group_entry(group, &Actor::Gateway, self.names().1, &subject, detail)
+        audit_writer::group_entry(
+            group,
+            &Actor::Gateway,
+            self.audit_action(),
+            &subject,
+            detail,
+        )
     }
 
     pub(crate) const fn shows_store_rollback(self) -> bool {

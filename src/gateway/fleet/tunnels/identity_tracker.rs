@@ -9,11 +9,7 @@ use std::{error::Error, net::SocketAddr};
 use futures_util::future::join_all;
 use tokio::time::timeout;
 use tracing::{debug, warn};
-use warren_core::{
-    condition::ConditionKind,
-    group::instance::{AgentInstance, MAX_BOOT_ID},
-    id::AgentId,
-};
+use warren_core::{condition::ConditionKind, group::instance::AgentInstance, id::AgentId};
 use warren_identity::{
     PeerIdentity,
     ca::{is_unrecorded_serial, serial_sequence},
@@ -114,7 +110,7 @@ impl IdentityTracker {
             return Ok(());
         };
 
-        let boot_id = tunnel.hello.boot_id & MAX_BOOT_ID;
+        let boot_id = tunnel.boot_id();
         // The echo comes second, so that an answer shows that both processes ran at the same time.
         if agent.history.boot_id == Some(boot_id)
             || check_echo(&tunnel.handle, self.timeouts.liveness)
@@ -167,7 +163,7 @@ impl IdentityTracker {
     }
 
     fn announce(&self, event: IdentityEvent, (group, agent, name): Subject<'_>, detail: &str) {
-        let (label, _) = event.names();
+        let label = event.metric_label();
         event.count(1);
         warn!(%agent, %group, %name, event = label, "{detail}");
         if event.shows_store_rollback() {
@@ -207,7 +203,7 @@ impl IdentityTracker {
     /// gateway.
     async fn find_other_live_process(&self, agent: &AgentRecord, boot_id: u64) -> Option<u64> {
         let mut tunnels = self.registry.agent_tunnels(agent.group, agent.id);
-        tunnels.retain(|tunnel| tunnel.hello.boot_id & MAX_BOOT_ID != boot_id);
+        tunnels.retain(|tunnel| tunnel.boot_id() != boot_id);
 
         // However slow the old path is, the new process must get its response.
         let limit = self.timeouts.liveness;
@@ -217,7 +213,7 @@ impl IdentityTracker {
         let echoes = join_all(echoes).await;
 
         let answered = echoes.iter().position(|echo| matches!(echo, Ok(Ok(_))))?;
-        Some(tunnels[answered].hello.boot_id & MAX_BOOT_ID)
+        Some(tunnels[answered].boot_id())
     }
 
     async fn save(

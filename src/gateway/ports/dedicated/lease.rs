@@ -10,7 +10,7 @@ use warren_fleet::{
 use warren_net::sampled;
 use warren_store::{
     CallerRecord, CommittedRows, DedicatedPort, PortHolder, PortOwner, PortRecord, PortSaveOutcome,
-    QUARANTINE_S, Store, clock::now_s,
+    QUARANTINE_S, RestoreDoubt, Store, clock::now_s,
 };
 
 use crate::{
@@ -88,17 +88,16 @@ impl Ingress {
         let mut skipped = BTreeSet::new();
         let quarantine_s = self.dedicated.quarantine.as_secs();
         for attempt in 0..MAX_CLAIM_ATTEMPTS {
-            if attempt > 0 {
+            let is_first_attempt = attempt == 0;
+            if !is_first_attempt {
                 self.store.view().refresh().await?;
             }
 
-            let reserved = resources
-                .iter()
-                .map(|key| self.reserve_dedicated_port(key, &mut skipped));
-            let (ports, reservations): (Vec<_>, Vec<_>) = match reserved.collect::<Result<_, _>>() {
+            let (ports, reservations) = match self.reserve_all(resources, &mut skipped) {
+                Ok(reserved) => reserved,
                 // The copy of the table may lack the latest releases.
-                Err(error) if attempt == 0 && is_out_of_ports(&error) => continue,
-                reserved => reserved?,
+                Err(error) if is_first_attempt && is_out_of_ports(&error) => continue,
+                Err(error) => return Err(error),
             };
 
             before_save(&ports);
@@ -130,8 +129,10 @@ impl Ingress {
                 PortSaveOutcome::PortTaken(port) => {
                     count_dedicated_port_event(DedicatedPortEvent::Conflict);
                     skipped.insert(port);
+
                     // A peer is rarely faster twice.
-                    if attempt == 1 {
+                    let is_second_attempt = attempt == 1;
+                    if is_second_attempt {
                         self.quarantine_former_listen_ports().await?;
                     }
                 }
@@ -159,6 +160,37 @@ impl Ingress {
         Ok(())
     }
 
+    /// Binds a port for each of `resources`, in order. Each stays bound until its reservation is
+    /// dropped.
+    fn reserve_all(
+        self: &Arc<Self>,
+        resources: &BTreeSet<ResourceKey>,
+        skipped: &mut BTreeSet<u16>,
+    ) -> Result<(Vec<DedicatedPort>, Vec<Reservation>), LeaseError> {
+        let mut ports = Vec::new();
+        let mut reservations = Vec::new();
+        for key in resources {
+            let (port, reservation) = self.reserve_dedicated_port(key, skipped)?;
+            ports.push(port);
+            reservations.push(reservation);
+        }
+        Ok((ports, reservations))
+    }
+
+    /// Returns the doubt about a restore that is more recent than the quarantine. Nobody reports the
+    /// leases that a restore has lost, so any port then counts as just released.
+    fn recent_restore_doubt(&self) -> Option<RestoreDoubt> {
+        let quarantine_s = self.dedicated.quarantine.as_secs();
+        self.store.view().read(|records| {
+            let is_recent = now_s().abs_diff(records.restored_s()?) < quarantine_s;
+            if is_recent {
+                records.restore_doubt()
+            } else {
+                None
+            }
+        })
+    }
+
     /// Binds a port for a resource. Adds the ports that other processes use to `skipped`.
     fn reserve_dedicated_port(
         self: &Arc<Self>,
@@ -176,17 +208,7 @@ impl Ingress {
         let directory = self.registry.directory();
         let has_neighbors = directory.has_multiple_customers();
         let quota = self.port_quota(tenant, Quota::DedicatedPorts);
-
-        // Nobody reports the leases that a restore has lost, so any port counts as just released.
-        let quarantine_s = self.dedicated.quarantine.as_secs();
-        let doubt = self.store.view().read(|records| {
-            let is_recent = now_s().abs_diff(records.restored_s()?) < quarantine_s;
-            if is_recent {
-                records.restore_doubt()
-            } else {
-                None
-            }
-        });
+        let doubt = self.recent_restore_doubt();
 
         // The lock is held until the port is reserved, so that no other request chooses it.
         let mut state = self.dedicated.state.lock();
@@ -197,10 +219,10 @@ impl Ingress {
 
         let mut reserved = BTreeSet::new();
         let mut pending = 0;
-        for (address, (group, _)) in self.reserved.lock().iter() {
+        for (address, socket) in self.reserved.lock().iter() {
             if state.range.contains(address.port()) {
                 reserved.insert(address.port());
-                pending += usize::from(directory.tenant(*group) == tenant);
+                pending += usize::from(directory.tenant(socket.group) == tenant);
             }
         }
         let request = LeaseRequest {

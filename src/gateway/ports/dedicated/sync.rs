@@ -8,7 +8,7 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use tokio::time::sleep;
-use warren_fleet::metrics;
+use warren_fleet::metrics::{self, DedicatedPortState};
 use warren_net::sampled;
 use warren_store::{
     Changes, Credential, Follower, Keys, PortHolder, PortRecord, Result, Store, Table,
@@ -117,10 +117,11 @@ async fn close_invalid_ports(ingress: &Arc<Ingress>) {
             unavailable += usize::from(is_valid && leased.listening.is_none());
         }
 
-        for (label, count) in state.allocator.counts() {
-            metrics::set_dedicated_ports(label, count);
-        }
-        metrics::set_dedicated_ports("unavailable", unavailable);
+        let counts = state.allocator.counts();
+        metrics::set_dedicated_ports(DedicatedPortState::Leased, counts.leased);
+        metrics::set_dedicated_ports(DedicatedPortState::Quarantined, counts.quarantined);
+        metrics::set_dedicated_ports(DedicatedPortState::Free, counts.free);
+        metrics::set_dedicated_ports(DedicatedPortState::Unavailable, unavailable);
     }
 }
 

@@ -104,7 +104,7 @@ impl CallerError {
             Self::OpenFailed(error) => error.failure.as_str(),
             Self::Stopping => "stopping",
             Self::TunnelLimit => "tunnel_limit",
-            Self::Auth(AuthError::Store(_)) => "store_unavailable",
+            Self::Auth(AuthError::Store(_)) => warren_records::REASON_STORE_UNAVAILABLE,
             Self::Upgrade(_) => "invalid_upgrade",
         }
     }

@@ -110,6 +110,10 @@ const MAX_PAUSED_RESPONSES: usize = 1_024;
 /// Maximum size of a request head, in bytes. Applications can have large cookies.
 const MAX_HEAD_LEN: usize = 64 << 10;
 const MAX_CONCURRENT_STREAMS: u32 = 128;
+/// The share factor of a limiter with which one key can take four fifths of the permits.
+const FOUR_FIFTHS_SHARE: usize = 4;
+/// A connection is idle once this many checks in a row have found no request.
+const IDLE_CHECKS: u32 = 3;
 
 /// Serves the connections of HTTP resources, folders and commands.
 #[derive(Debug)]
@@ -185,14 +189,15 @@ impl HttpFrontend {
     ) -> Self {
         // Unauthenticated connections hold these permits too, and must not use up those of valid
         // callers.
-        let connection_limiter = KeyedLimiter::fair_share(MAX_CONNECTIONS + max_unauthenticated, 4);
+        let connection_limiter =
+            KeyedLimiter::fair_share(MAX_CONNECTIONS + max_unauthenticated, FOUR_FIFTHS_SHARE);
         Self {
             services,
             tls: tls::resumable_config(base_tls, &ALPN),
             cookie_key,
             public_port,
             connection_limiter,
-            tenant_limiter: KeyedLimiter::fair_share(MAX_CONNECTIONS, 4),
+            tenant_limiter: KeyedLimiter::fair_share(MAX_CONNECTIONS, FOUR_FIFTHS_SHARE),
             pause_limiter: KeyedLimiter::fair_share(MAX_PAUSED_RESPONSES, 1),
             session_pool: HttpSessionPool::default(),
             timeouts: HttpTimeouts::DEFAULT,
@@ -211,11 +216,8 @@ impl HttpFrontend {
         port: Port,
         mut ticket: Ticket,
     ) {
-        let Ok(permit) = self
-            .connection_limiter
-            .try_acquire(client_source_address(remote_addr.ip()))
-        else {
-            return count_rejected_request("http_connection_limit");
+        let Some(permit) = self.admit_connection(remote_addr) else {
+            return;
         };
         let Ok(local) = socket.local_addr() else {
             return count_rejected_request("handshake_failed");
@@ -274,29 +276,38 @@ impl HttpFrontend {
         resource_key: ResourceKey,
         ticket: Ticket,
     ) {
-        let Ok(permit) = self
-            .connection_limiter
-            .try_acquire(client_source_address(remote_addr.ip()))
-        else {
-            return count_rejected_request("http_connection_limit");
+        let Some(permit) = self.admit_connection(remote_addr) else {
+            return;
         };
 
         limit_unsent_socket_bytes(stream.socket());
-        let mut state = HttpConnection::new(&self, resource_key, remote_addr, true, None);
-        state.server_name = Some(host);
-        state.entry = self.services.resolver.host_name_entry();
-
+        let entry = self.services.resolver.host_name_entry();
         let Ok(local) = stream.socket().local_addr() else {
             return count_rejected_request("handshake_failed");
         };
-        state.ports = std::iter::once(local.port())
-            .chain(self.public_port)
-            .collect();
 
-        Arc::new(state)
+        let state = Arc::new(HttpConnection {
+            server_name: Some(host),
+            ports: std::iter::once(local.port())
+                .chain(self.public_port)
+                .collect(),
+            entry,
+            ..HttpConnection::new(&self, resource_key, remote_addr, true, None)
+        });
+        state
             .serve(DownstreamStream::new(stream, Bytes::new()), Some(ticket))
             .await;
         drop(permit);
+    }
+
+    /// Counts a connection toward its source's share. If that is used up, counts a rejection instead.
+    fn admit_connection(&self, remote_addr: SocketAddr) -> Option<Permit<IpAddr>> {
+        let source = client_source_address(remote_addr.ip());
+        let permit = self.connection_limiter.try_acquire(source).ok();
+        if permit.is_none() {
+            count_rejected_request("http_connection_limit");
+        }
+        permit
     }
 
     async fn accept_tls_or_plaintext(
@@ -486,8 +497,8 @@ impl HttpConnection {
     async fn wait_until_idle(&self, period: Duration) {
         let mut idle_checks = 0;
         let mut last = 0;
-        while idle_checks < 3 {
-            sleep(period / 3).await;
+        while idle_checks < IDLE_CHECKS {
+            sleep(period / IDLE_CHECKS).await;
             let request_count = self.request_count.load(Relaxed);
             let is_idle = request_count == last && Arc::strong_count(&self.busy) == 1;
             idle_checks = if is_idle { idle_checks + 1 } else { 0 };
@@ -821,11 +832,10 @@ impl HttpConnection {
         is_index: bool,
         cookie: Option<HeaderValue>,
     ) {
-        let is_served_by_agent = policy.is_folder || policy.has_commands;
-        if is_served_by_agent {
+        if policy.is_served_by_agent() {
             headers.remove(header::SET_COOKIE);
         }
-        if is_served_by_agent || self.shares_host_with_customers {
+        if policy.is_served_by_agent() || self.shares_host_with_customers {
             sandbox_response(headers, is_index);
         }
 

@@ -26,6 +26,9 @@ use warren_fleet::{registry::Registry, resource_key::ResourceKey};
 use super::error::CallerError;
 use crate::dispatch::Dispatcher;
 
+/// The port that is listed for folders and commands, which have no target and are served over HTTP.
+const HTTP_PORT: u16 = 80;
+
 /// Resolves names and host names to resources, and checks callers' permissions.
 #[derive(Debug)]
 pub(super) struct ResourceResolver {
@@ -70,6 +73,14 @@ enum NameMatch {
     Short,
 }
 
+/// The resources that a string names most specifically.
+#[derive(Debug)]
+struct BestMatches {
+    /// `None` if there are no `keys`.
+    rank: Option<NameMatch>,
+    keys: Vec<ResourceKey>,
+}
+
 impl ResourceResolver {
     /// Resolves a resource name or a target address. `port` comes from a proxy request and applies
     /// only to an address.
@@ -81,45 +92,55 @@ impl ResourceResolver {
     ) -> Result<ResourceKey, CallerError> {
         let text = text.trim_start_matches('/');
         let permissions = self.current_permissions(principal);
-        let (is_full_name, mut found) =
-            self.best_matches(text, self.accessible_groups(principal), |key| {
-                self.permits(&permissions, key)
-            });
+        let BestMatches {
+            rank,
+            keys: mut found,
+        } = self.best_matches(text, self.accessible_groups(principal), |key| {
+            self.permits(&permissions, key)
+        });
 
         // Any customer can choose names that spell a target's address, so a short name does not
         // take precedence over one.
+        let is_full_name = rank.is_some_and(|rank| rank != NameMatch::Short);
         let address = match port {
             Some(port) => format!("{text}:{port}"),
             None => text.to_owned(),
         };
-        let port = address
-            .rsplit_once(':')
-            .and_then(|(_, port)| port.parse::<u16>().ok());
-        if port.is_some() && !is_full_name {
-            // Any customer can choose its targets too, and so claim an address at another
-            // customer's site.
-            if self.spans_customers(principal) {
-                return Err(CallerError::CustomerNotNamed { requested: address });
+        if !is_full_name && let Some(port) = port_of(&address) {
+            found.extend(self.match_target_address(principal, &address)?);
+            if found.is_empty() {
+                return self.resolve_by_reported_address(principal, address, port);
             }
-
-            let endpoints = self.filter_endpoints(principal, |resource| {
-                resource.targets().any(|target| {
-                    normalize_address(&target.to_string()) == normalize_address(&address)
-                })
-            });
-            found.extend(endpoints.into_iter().map(|endpoint| endpoint.key));
         }
 
-        if found.is_empty() && port.is_some() {
-            return self.resolve_by_reported_address(principal, address, port);
-        }
-
-        found.sort();
-        found.dedup();
         if found.is_empty() {
             return Err(self.unresolved_error(principal, text.to_owned()));
         }
+        found.sort();
+        found.dedup();
         self.only_match(found, text)
+    }
+
+    /// Finds the allowed resources that have a target at `address`, which is `HOST:PORT`.
+    fn match_target_address(
+        &self,
+        principal: &Principal,
+        address: &str,
+    ) -> Result<Vec<ResourceKey>, CallerError> {
+        // Any customer can choose its targets, and so claim an address at another customer's site.
+        if self.spans_customers(principal) {
+            return Err(CallerError::CustomerNotNamed {
+                requested: address.to_owned(),
+            });
+        }
+
+        let address = normalize_address(address);
+        let endpoints = self.filter_endpoints(principal, |resource| {
+            resource
+                .targets()
+                .any(|target| normalize_address(&target.to_string()) == address)
+        });
+        Ok(endpoints.into_iter().map(|endpoint| endpoint.key).collect())
     }
 
     /// Finds the allowed resource whose target the agents resolve to `requested`, if that is
@@ -129,10 +150,10 @@ impl ResourceResolver {
         &self,
         principal: &Principal,
         requested: String,
-        port: Option<u16>,
+        port: u16,
     ) -> Result<ResourceKey, CallerError> {
         let same_port = self.filter_endpoints(principal, |resource| {
-            resource.targets().any(|target| Some(target.port()) == port)
+            resource.targets().any(|target| target.port() == port)
         });
         let address = requested
             .parse::<SocketAddr>()
@@ -177,14 +198,13 @@ impl ResourceResolver {
         })
     }
 
-    /// Finds the allowed resources in `groups` that match `text` most specifically. Returns whether
-    /// `text` matched as a full name, and those resources.
+    /// Finds the allowed resources in `groups` that match `text` most specifically.
     fn best_matches(
         &self,
         text: &str,
         groups: Vec<GroupId>,
         is_allowed: impl Fn(&ResourceKey) -> bool,
-    ) -> (bool, Vec<ResourceKey>) {
+    ) -> BestMatches {
         let mut matches: Vec<(NameMatch, ResourceKey)> = Vec::new();
         for group in groups {
             let Some((rank, resource)) =
@@ -198,17 +218,13 @@ impl ResourceResolver {
             }
         }
 
-        let best = matches
-            .iter()
-            .map(|(rank, _)| *rank)
-            .min()
-            .unwrap_or(NameMatch::Short);
-        let found = matches
+        let best = matches.iter().map(|(rank, _)| *rank).min();
+        let keys = matches
             .into_iter()
-            .filter(|(rank, _)| *rank == best)
+            .filter(|(rank, _)| Some(*rank) == best)
             .map(|(_, key)| key)
             .collect();
-        (best != NameMatch::Short, found)
+        BestMatches { rank: best, keys }
     }
 
     /// Returns the caller's name and the resources that it may use, as JSON.
@@ -278,18 +294,16 @@ impl ResourceResolver {
     /// `None` if the name matches groups of several customers, because the rejection could then be
     /// recorded for the wrong one.
     pub(super) fn resolve_for_rejection_record(&self, text: &str) -> Option<ResourceKey> {
-        let mut matches = self
-            .best_matches(text, self.registry.directory().stored_group_ids(), |_| true)
-            .1
-            .into_iter();
-        let key = matches.next()?;
-        (matches.next().is_none()
-            && self
-                .dispatcher
-                .registry
-                .with_resource(&key, |_| ())
-                .is_some())
-        .then_some(key)
+        let groups = self.registry.directory().stored_group_ids();
+        let matches = self.best_matches(text, groups, |_| true);
+        let [key] = <[ResourceKey; 1]>::try_from(matches.keys).ok()?;
+
+        let exists = self
+            .dispatcher
+            .registry
+            .with_resource(&key, |_| ())
+            .is_some();
+        exists.then_some(key)
     }
 
     /// Returns the caller's only resource with this protocol. `requested` is for the error message.
@@ -354,8 +368,7 @@ impl ResourceResolver {
                 let target = entry.resource.target();
                 endpoints.push(CallerEndpoint {
                     resource: format!("{label}/{name}"),
-                    // Folders and commands are served over HTTP.
-                    port: target.map_or(80, |target| target.port()),
+                    port: target.map_or(HTTP_PORT, |target| target.port()),
                     target_is_loopback: target
                         .is_some_and(|target| is_loopback(target.server_name())),
                     protocol: entry.resource.protocol().map(Protocol::as_str),
@@ -477,6 +490,12 @@ fn resource_after(text: &str, prefix: &str, separator: char) -> Option<Name> {
         .strip_prefix(separator)?
         .parse()
         .ok()
+}
+
+/// Returns the port of `HOST:PORT`.
+fn port_of(address: &str) -> Option<u16> {
+    let (_, port) = address.rsplit_once(':')?;
+    port.parse().ok()
 }
 
 /// Returns `HOST:PORT` in lowercase and without a final dot, which only some clients send.

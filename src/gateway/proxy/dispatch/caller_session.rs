@@ -14,7 +14,7 @@ use warren_core::{
     trace::TraceId,
 };
 use warren_fleet::{
-    registry::{ChosenAgent, Registry},
+    registry::{ChosenAgent, Registry, session_meters::SessionMeters},
     resource_key::ResourceKey,
 };
 use warren_protocols::{
@@ -42,6 +42,7 @@ use super::{
 };
 
 static CACHED_GREETING: Bytes = Bytes::from_static(backend::CACHED_GREETING);
+
 /// What a session is for, which determines its preface and retry behavior.
 #[derive(Debug)]
 pub(crate) enum SessionPurpose {
@@ -97,6 +98,11 @@ pub(crate) struct RequestSession {
 }
 
 impl SessionPurpose {
+    /// Returns whether the gateway opens the session for itself, and not for a caller.
+    const fn is_internal(&self) -> bool {
+        matches!(self, Self::CachedGreeting)
+    }
+
     fn open_options<'a>(&'a self, dispatcher: &Dispatcher) -> SessionOpenOptions<'a> {
         match self {
             Self::Plain => dispatcher.default_options(&NO_PREFACE),
@@ -155,7 +161,7 @@ impl Dispatcher {
             .with_resource(&access.request.key, |resource| {
                 resource.max_sessions.is_none()
             })
-            == Some(true);
+            .unwrap_or(false);
 
         let session = self
             .open_with_permit(EarlyDataSource::Request(stream), access, purpose)
@@ -206,7 +212,15 @@ impl Dispatcher {
         let is_login_pending =
             matches!(&purpose, SessionPurpose::Login(preface) if logs_in_after_greeting(preface));
 
-        let (recorder, opened) = self.open_and_record(source, &access, purpose).await;
+        let started = Instant::now();
+        let meters = self.registry.session_meters(access.request.key.group);
+        let recorder = self.begin_record(&access, &meters, &purpose);
+        let is_internal = purpose.is_internal();
+
+        let opened = self.open_counted(source, &recorder, &access, purpose).await;
+        if opened.is_ok() && !is_internal {
+            meters.record_open_duration(started.elapsed());
+        }
         drop(opening);
 
         match opened {
@@ -270,14 +284,14 @@ impl Dispatcher {
         key: &ResourceKey,
         recorder: &SessionRecorder,
     ) -> FailureContext {
-        let resource = match recorder.caller_name().is_empty() {
-            true => String::new(),
-            false => format!(
-                "{}/{}",
-                self.registry.directory().group_label(key.group),
-                key.resource
-            ),
+        let is_anonymous = recorder.caller_name().is_empty();
+        let resource = if is_anonymous {
+            String::new()
+        } else {
+            let group = self.registry.directory().group_label(key.group);
+            format!("{group}/{}", key.resource)
         };
+
         FailureContext {
             hop,
             reason,
@@ -339,51 +353,41 @@ impl Dispatcher {
         });
     }
 
-    async fn open_and_record(
+    fn begin_record(
         &self,
-        source: EarlyDataSource<'_>,
         access: &Access,
-        mut purpose: SessionPurpose,
-    ) -> (
-        SessionRecorder,
-        Result<(OpenedSession, SessionPermit), DispatchError>,
-    ) {
-        let started = Instant::now();
-        let key = &access.request.key;
-        let meters = self.registry.session_meters(key.group);
-        let is_internal = matches!(purpose, SessionPurpose::CachedGreeting);
-        let recorder = if is_internal {
-            self.sessions
-                .begin_internal(key, &meters, access.request.from)
+        meters: &Arc<SessionMeters>,
+        purpose: &SessionPurpose,
+    ) -> SessionRecorder {
+        let (key, from) = (&access.request.key, access.request.from);
+        let recorder = if purpose.is_internal() {
+            self.sessions.begin_internal(key, meters, from)
         } else {
-            self.sessions
-                .begin(key, &meters, access.request.from, rand::random())
+            self.sessions.begin(key, meters, from, rand::random())
         };
+
         recorder.set_caller_name(access.caller_name());
         recorder.treat_drop_as_disconnect();
+        recorder
+    }
 
-        let permit = match self.acquire_permit(access) {
-            Ok(permit) => permit,
-            Err(error) => return (recorder, Err(error)),
-        };
+    /// Counts the session toward the limits, and opens it.
+    async fn open_counted(
+        &self,
+        source: EarlyDataSource<'_>,
+        recorder: &SessionRecorder,
+        access: &Access,
+        mut purpose: SessionPurpose,
+    ) -> Result<(OpenedSession, SessionPermit), DispatchError> {
+        let permit = self.acquire_permit(access)?;
 
         let routed = match &mut purpose {
             SessionPurpose::Request { routed, .. } => routed.take(),
             _ => None,
         };
-        let opened = Box::pin(self.open(
-            source,
-            &recorder,
-            access,
-            purpose.open_options(self),
-            routed,
-        ))
-        .await;
-
-        if opened.is_ok() && !is_internal {
-            meters.record_open_duration(started.elapsed());
-        }
-        (recorder, opened.map(|opened| (opened, permit)))
+        let options = purpose.open_options(self);
+        let opened = Box::pin(self.open(source, recorder, access, options, routed)).await?;
+        Ok((opened, permit))
     }
 }
 
@@ -405,11 +409,7 @@ impl CallerSession {
             denial = self.access.revoked() => revoked_outcome(denial),
         };
 
-        let (outcome, detail) = self
-            .retirement
-            .as_ref()
-            .and_then(Retirement::outcome)
-            .unwrap_or(ended);
+        let (outcome, detail) = final_outcome(self.retirement.as_ref(), ended);
         debug!(session = self.recorder.id(), trace_id = %TraceId(self.recorder.trace()), outcome = outcome.as_str(), detail, "caller session closed");
         self.recorder.end(outcome, detail);
     }
@@ -424,11 +424,8 @@ impl CallerSession {
             // Dropping the relay resets both sides.
             denial = self.access.revoked() => revoked_outcome(denial),
         };
-        let (outcome, detail) = self
-            .retirement
-            .as_ref()
-            .and_then(Retirement::outcome)
-            .unwrap_or(ended);
+
+        let (outcome, detail) = final_outcome(self.retirement.as_ref(), ended);
         self.recorder.end(outcome, detail);
     }
 
@@ -455,11 +452,7 @@ impl CallerSession {
             ),
         };
 
-        let (outcome, detail) = self
-            .retirement
-            .as_ref()
-            .and_then(Retirement::outcome)
-            .unwrap_or(ended);
+        let (outcome, detail) = final_outcome(self.retirement.as_ref(), ended);
         self.recorder.end(outcome, detail);
     }
 
@@ -512,6 +505,14 @@ impl RequestSession {
 /// first bytes then do not show that the resource works.
 pub(super) fn logs_in_after_greeting(preface: &[u8]) -> bool {
     preface == mysql::CONNECT_PREFACE
+}
+
+/// Returns the outcome to record. If the session was retired, that is why it `ended`.
+fn final_outcome(
+    retirement: Option<&Retirement>,
+    ended: (SessionOutcome, String),
+) -> (SessionOutcome, String) {
+    retirement.and_then(Retirement::outcome).unwrap_or(ended)
 }
 
 fn revoked_outcome(denial: Denial) -> (SessionOutcome, String) {

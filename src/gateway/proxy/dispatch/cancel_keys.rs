@@ -85,13 +85,15 @@ pub(crate) fn register_call(
     Some(guard.wait_until_found())
 }
 
+/// Cancels the call that [`register_call`] has registered with the same caller, resource and key.
 pub(crate) async fn cancel_call(dispatcher: &Dispatcher, access: &Access, key: &[u8]) {
     if let Some(key) = scope_call_key(access, key) {
         find_cancel_target(dispatcher, &key).await;
     }
 }
 
-/// Finds the open session with this key, at this gateway or at a peer.
+/// Finds the open session with this key, at this gateway or at a peer. If the key is that of a
+/// command call, finding it cancels the call.
 pub(crate) async fn find_cancel_target(
     dispatcher: &Dispatcher,
     key: &Bytes,
@@ -106,7 +108,7 @@ async fn find_cancel_target_at(
     peers: Vec<PeerGateway>,
 ) -> Option<CancelTarget> {
     let keys = &dispatcher.cancel_keys;
-    if let Some(target) = keys.get(key) {
+    if let Some(target) = keys.find_and_signal(key) {
         return Some(target);
     }
 
@@ -202,9 +204,9 @@ impl CancelKeys {
         }
     }
 
-    /// Returns the session that has this key. Returns `None` if several sessions have it, since
-    /// picking one could cancel the wrong query.
-    fn get(&self, key: &Bytes) -> Option<CancelTarget> {
+    /// Returns the session that has this key, and signals its guard. Returns `None` if several
+    /// sessions have it, since picking one could cancel the wrong query.
+    fn find_and_signal(&self, key: &Bytes) -> Option<CancelTarget> {
         let targets = self.targets.lock();
         let mut matches = targets.range((key.clone(), 0)..=(key.clone(), u64::MAX));
         let (_, entry) = matches.next()?;
@@ -259,12 +261,12 @@ mod tests {
         let keys = CancelKeys::new();
         let key = Bytes::from_static(b"key");
         let first = keys.insert(key.clone(), target(1));
-        assert_eq!(keys.get(&key), Some(target(1)));
-        assert_eq!(keys.get(&key.slice(..2)), None);
+        assert_eq!(keys.find_and_signal(&key), Some(target(1)));
+        assert_eq!(keys.find_and_signal(&key.slice(..2)), None);
         let second = keys.insert(key.clone(), target(2));
-        assert_eq!(keys.get(&key), None);
+        assert_eq!(keys.find_and_signal(&key), None);
         drop(first);
-        assert_eq!(keys.get(&key), Some(target(2)));
+        assert_eq!(keys.find_and_signal(&key), Some(target(2)));
         drop(second);
         assert!(keys.targets.lock().is_empty());
     }

@@ -64,6 +64,18 @@ struct AcceptedSession {
     peer: Option<(GatewayId, Permit<Tenant>)>,
 }
 
+/// What came of asking an agent to open a session.
+enum RequestOutcome {
+    /// The request went to the agent.
+    Attempted {
+        result: Result<AcceptedSession, AttemptError>,
+        /// The session's ID in a local tunnel, once the request has been sent on it.
+        number: Option<u64>,
+    },
+    /// The agent is at no peer gateway that would take the session.
+    Declined,
+}
+
 /// Opens the session on the best available agent, with retries.
 pub(super) async fn open_with_retries(
     dispatcher: &Dispatcher,
@@ -210,8 +222,8 @@ impl SessionOpener<'_> {
 
         let agent = chosen.session.agent;
         let started = tokio::time::Instant::now();
-        let mut number = None;
-        let Some(outcome) = self.request_session(&chosen, &mut number).await.transpose() else {
+        let RequestOutcome::Attempted { result, number } = self.request_session(&chosen).await
+        else {
             self.declined.push(agent);
             return Ok(None);
         };
@@ -225,7 +237,7 @@ impl SessionOpener<'_> {
             took: started.elapsed(),
             number,
         };
-        let accepted = match outcome {
+        let accepted = match result {
             Ok(accepted) => accepted,
             Err(failed) => {
                 let error = self.record_failure(&chosen, attempt, &failed);
@@ -240,67 +252,49 @@ impl SessionOpener<'_> {
             started: started.into_std(),
             meter: accepted.stream.meter(),
         };
-        match self.wait_for_refusal(&accepted.stream, &observer).await {
-            Ok(None) => {}
-            Ok(Some(fault)) if self.choose_agent_after_refusal(agent) => {
+        let refusal = match self.wait_for_refusal(&accepted.stream, &observer).await {
+            Ok(refusal) => refusal,
+            Err(error) => {
+                let failed = AttemptError::CallerDisconnected(error);
+                return Err(self.record_failure(&chosen, attempt, &failed));
+            }
+        };
+        if let Some(fault) = refusal {
+            self.next = self.choose_agent_after_refusal(agent);
+            if self.next.is_some() {
                 observer.record(Response::Failed(fault));
-                let detail = "the server turned the connection away".to_owned();
-                let failed = AttemptError::Rejected {
-                    result: OpenResult::Refused,
-                    detail,
-                };
-                self.last_error = Some(self.record_failure(&chosen, attempt, &failed));
-                metrics::count_retry(failed.as_str());
+                self.record_retried_refusal(&chosen, attempt);
                 return Ok(None);
             }
+
             // The caller gets the server's own words. No agent has done better than another.
-            Ok(Some(_)) => {
-                self.missed.clear();
-                self.refused.clear();
-            }
-            Err(error) => {
-                return Err(self.record_failure(
-                    &chosen,
-                    attempt,
-                    &AttemptError::CallerDisconnected(error),
-                ));
-            }
+            self.missed.clear();
+            self.refused.clear();
         }
 
         Ok(Some(self.complete(chosen, attempt, accepted, observer)))
     }
 
-    /// Asks the agent to open the session. Returns `None` if it is at no peer gateway that would
-    /// take the session.
-    async fn request_session(
-        &mut self,
-        chosen: &ChosenAgent,
-        number: &mut Option<u64>,
-    ) -> Result<Option<AcceptedSession>, AttemptError> {
+    /// Asks the agent to open the session.
+    async fn request_session(&mut self, chosen: &ChosenAgent) -> RequestOutcome {
         let Self {
             recorder, options, ..
         } = *self;
         let agent = chosen.session.agent;
         let Some(tunnel) = &chosen.lease.tunnel else {
-            let Some(forwarded) = self
-                .forwarder
-                .try_agent_at_peers(agent, &self.early)
-                .await
-                .transpose()
-            else {
-                return Ok(None);
+            let result = match self.forwarder.try_agent_at_peers(agent, &self.early).await {
+                Ok(None) => return RequestOutcome::Declined,
+                Ok(Some(forwarded)) => Ok(AcceptedSession {
+                    stream: forwarded.session,
+                    peer: Some((forwarded.gateway, forwarded.permit)),
+                }),
+                Err(failed) => Err(failed),
             };
-
             recorder.record_attempt_started(agent, chosen.name.clone(), chosen.targets.clone());
-            let ForwardedSession {
-                session,
-                gateway,
-                permit,
-            } = forwarded?;
-            return Ok(Some(AcceptedSession {
-                stream: session,
-                peer: Some((gateway, permit)),
-            }));
+            return RequestOutcome::Attempted {
+                result,
+                number: None,
+            };
         };
 
         recorder.record_attempt_started(agent, chosen.name.clone(), chosen.targets.clone());
@@ -321,16 +315,18 @@ impl SessionOpener<'_> {
             resume_timeout: chosen.resume_timeout,
         };
 
-        let stream = try_open(
+        let mut number = None;
+        let opened = try_open(
             tunnel,
             request,
             options.preface,
             &mut self.early,
             self.caller,
-            number,
+            &mut number,
         )
-        .await?;
-        Ok(Some(AcceptedSession { stream, peer: None }))
+        .await;
+        let result = opened.map(|stream| AcceptedSession { stream, peer: None });
+        RequestOutcome::Attempted { result, number }
     }
 
     async fn wait_for_refusal(
@@ -347,16 +343,29 @@ impl SessionOpener<'_> {
         wait_for_refusal(stream, observer, &mut self.early, self.caller, limit).await
     }
 
-    /// Returns whether a healthy agent can be tried after the server has refused `agent`, and makes
-    /// it the next.
-    fn choose_agent_after_refusal(&mut self, agent: AgentId) -> bool {
+    /// Returns a healthy agent to try after the server has refused `agent`, and pays for that retry.
+    fn choose_agent_after_refusal(&mut self, agent: AgentId) -> Option<Box<ChosenAgent>> {
         self.tried.push(agent);
         self.refused.push(agent);
-        if self.may_retry() {
-            let next = select_agent(&self.group, self.route_request()).ok();
-            self.next = next.filter(|next| !next.plan.is_last_resort() && self.withdraw_retry());
+        if !self.may_retry() {
+            return None;
         }
-        self.next.is_some()
+
+        let next = select_agent(&self.group, self.route_request()).ok()?;
+        if next.plan.is_last_resort() || !self.withdraw_retry() {
+            return None;
+        }
+        Some(next)
+    }
+
+    /// Records an attempt that the server's greeting turned away, and that another one follows.
+    fn record_retried_refusal(&mut self, chosen: &ChosenAgent, attempt: SessionAttempt) {
+        let failed = AttemptError::Rejected {
+            result: OpenResult::Refused,
+            detail: "the server turned the connection away".to_owned(),
+        };
+        self.last_error = Some(self.record_failure(chosen, attempt, &failed));
+        metrics::count_retry(failed.as_str());
     }
 
     fn may_retry(&self) -> bool {
@@ -472,8 +481,8 @@ impl SessionOpener<'_> {
             let budget = tenant_report_budget(&self.dispatcher.registry, group);
             stream.limit_expansion(budget.expansion.clone());
         }
-        if let Some((resource, group)) = chosen.shapers {
-            stream = stream.with_shapers(resource, group);
+        if let Some(shapers) = chosen.shapers {
+            stream = stream.with_shapers(shapers.resource, shapers.group);
         }
 
         let mut slot = SessionSlot {

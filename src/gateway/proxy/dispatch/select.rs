@@ -1,9 +1,6 @@
 //! Selects where a session goes: to an agent, or to a peer gateway that chooses the agent.
 
-use std::{
-    ops::ControlFlow::{self, Break, Continue},
-    time::Instant,
-};
+use std::time::Instant;
 
 use tokio::{sync::watch, time::timeout_at};
 use warren_fleet::registry::{ChosenAgent, GroupEntry, RouteRequest, RouteResult};
@@ -22,6 +19,13 @@ pub(super) enum SelectedRoute {
     Forwarded(ForwardedSession),
 }
 
+/// The result of [`forward_unless_agent_appears`].
+enum PeerAttempt {
+    Routed(SelectedRoute),
+    /// No peer has accepted the session. Has the last rejection.
+    Declined(Option<PeerRejection>),
+}
+
 /// Selects the route for the first attempt.
 ///
 /// If no agent is known to be available, waits for one while asking the peer gateways to choose
@@ -34,7 +38,7 @@ pub(super) async fn select_route(
     options: SessionOpenOptions<'_>,
     forwarder: &SessionForwarder<'_>,
 ) -> Result<SelectedRoute, DispatchError> {
-    let until = tokio::time::Instant::now() + options.agent_wait_timeout;
+    let wait_deadline = tokio::time::Instant::now() + options.agent_wait_timeout;
     let mut changes = group.watch();
     let mut peer_connected = dispatcher.peers.watch_connections();
     let may_forward = request.may_forward;
@@ -52,8 +56,8 @@ pub(super) async fn select_route(
                 drop(chosen);
                 may_try_peers = false;
                 match forward_unless_agent_appears(group, &mut changes, request, forwarder).await? {
-                    Break(route) => return Ok(route),
-                    Continue(_) => continue,
+                    PeerAttempt::Routed(route) => return Ok(route),
+                    PeerAttempt::Declined(_) => continue,
                 }
             }
             Ok(chosen) => return Ok(SelectedRoute::Agent(chosen)),
@@ -70,10 +74,10 @@ pub(super) async fn select_route(
             no_agent.failure == SessionFailure::UnknownResource && group.can_serve_locally();
         let until = if is_conclusive {
             let since = *unknown_since.get_or_insert_with(tokio::time::Instant::now);
-            until.min(since + dispatcher.timeouts.unknown_resource_wait)
+            wait_deadline.min(since + dispatcher.timeouts.unknown_resource_wait)
         } else {
             unknown_since = None;
-            until
+            wait_deadline
         };
 
         let is_draining = dispatcher.shutdown.drain.is_cancelled();
@@ -82,19 +86,17 @@ pub(super) async fn select_route(
             // The throttle saves peers from a flood of hopeless requests, but a session that is
             // about to fail asks them anyway.
             let is_last_chance =
-                is_draining || declined.is_none() && tokio::time::Instant::now() >= until;
-            match forwarder.check_throttle() {
-                Err(next) if !is_last_chance => wake = next.min(until),
-                // No early data has been read yet.
-                _ => match forward_unless_agent_appears(group, &mut changes, request, forwarder)
-                    .await?
-                {
-                    Break(route) => return Ok(route),
-                    Continue(outcome) => {
-                        declined = outcome;
-                        wake = forwarder.record_all_declined().min(until);
-                    }
-                },
+                is_draining || (declined.is_none() && tokio::time::Instant::now() >= until);
+            if let Err(next) = forwarder.check_throttle()
+                && !is_last_chance
+            {
+                wake = next.min(until);
+            } else {
+                match forward_unless_agent_appears(group, &mut changes, request, forwarder).await? {
+                    PeerAttempt::Routed(route) => return Ok(route),
+                    PeerAttempt::Declined(rejection) => declined = rejection,
+                }
+                wake = forwarder.record_all_declined().min(until);
             }
         }
 
@@ -117,13 +119,13 @@ pub(super) async fn select_route(
 }
 
 /// Asks the peer gateways, but gives up as soon as an agent becomes available, since a peer may
-/// be slow to decline. Returns `Continue` with the last rejection if no peer accepts.
+/// be slow to decline.
 async fn forward_unless_agent_appears(
     group: &GroupEntry,
     changes: &mut watch::Receiver<u64>,
     request: RouteRequest<'_>,
     forwarder: &SessionForwarder<'_>,
-) -> Result<ControlFlow<SelectedRoute, Option<PeerRejection>>, DispatchError> {
+) -> Result<PeerAttempt, DispatchError> {
     let agent_appears = async {
         while changes.changed().await.is_ok() {
             match select_agent(group, request) {
@@ -135,14 +137,15 @@ async fn forward_unless_agent_appears(
         std::future::pending().await
     };
 
+    // No early data has been read yet.
     let no_early_data = EarlyData::default();
     tokio::select! {
         biased;
         outcome = forwarder.try_peers(&no_early_data) => Ok(match outcome? {
-            ForwardOutcome::Accepted(forwarded) => Break(SelectedRoute::Forwarded(forwarded)),
-            ForwardOutcome::Declined(declined) => Continue(declined),
+            ForwardOutcome::Accepted(forwarded) => PeerAttempt::Routed(SelectedRoute::Forwarded(forwarded)),
+            ForwardOutcome::Declined(declined) => PeerAttempt::Declined(declined),
         }),
-        chosen = agent_appears => Ok(Break(SelectedRoute::Agent(chosen))),
+        chosen = agent_appears => Ok(PeerAttempt::Routed(SelectedRoute::Agent(chosen))),
     }
 }
 

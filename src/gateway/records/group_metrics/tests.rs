@@ -246,7 +246,7 @@ fn label_value_cannot_add_labels_or_lines() {
     write_labels(
         &mut text,
         &[("detail", &escape("a\\\",b=\"\n")), ("empty", "")],
-        true,
+        LabelSet::All,
     );
     assert_eq!(text, r#"{detail="a\\\",b=\"\n"}"#);
 }

@@ -9,7 +9,7 @@ use warren_core::{
 use warren_tunnel::ResetReason;
 
 use super::*;
-use crate::SessionOutcome;
+use crate::{SessionFailure, SessionOutcome};
 
 const TRACE: TraceId = TraceId([0x11; 16]);
 

@@ -132,6 +132,11 @@ impl MarkerLog {
             self.markers.pop_front();
         }
     }
+
+    /// Drops all markers, but keeps the last observed state.
+    pub(super) fn clear(&mut self) {
+        self.markers.clear();
+    }
 }
 
 impl AgentPhase {

@@ -10,11 +10,16 @@ use std::time::Instant;
 use super::{ChangedRows, MAX_CHANGES};
 use crate::{
     Result, StoreError, clock,
-    db::{Database, sql},
+    db::{Database, DbRow, sql},
 };
 
 /// An older cursor starts over, because its changes may have been deleted. In seconds.
 pub(super) const MAX_AGE_S: u64 = 60;
+
+/// The source of the row that has the [`Snapshot`].
+const SNAPSHOT_SOURCE: &str = "";
+/// The source of a change after which everything must be read again.
+const RESET_SOURCE: &str = "reset";
 
 /// Selects a [`Snapshot`] as a row without a source, and the changes. The lineage differs after a
 /// restart, a failover, a promotion, and a restore that recreates the table or the database.
@@ -78,13 +83,25 @@ pub(super) async fn read(db: &Database, cursor: Option<&Cursor>) -> Result<(Curs
     let started = Instant::now();
     let rows = connection.fetch_rows(&statement).await?;
 
-    let mut snapshot = String::new();
+    let (snapshot, mut changed) = parse_rows(&rows)?;
+    if !db.is_sqlite() {
+        clock::record_store_time(snapshot.now_s, started.elapsed());
+    }
+
+    // Without a valid cursor, or with more changes than one read returns, some changes are unknown.
+    let cursor = cursor.filter(|cursor| cursor.is_valid_in(&snapshot));
+    changed.is_reset |= cursor.is_none() || rows.len() > MAX_CHANGES;
+    Ok((snapshot.into_cursor(cursor), changed))
+}
+
+fn parse_rows(rows: &[DbRow]) -> Result<(Snapshot, ChangedRows)> {
+    let mut snapshot = None;
     let mut changed = ChangedRows::default();
-    for row in &rows {
+    for row in rows {
         let key = row.text("key")?;
         match row.text("source")?.as_str() {
-            "" => snapshot = key,
-            "reset" => changed.is_reset = true,
+            SNAPSHOT_SOURCE => snapshot = Some(key),
+            RESET_SOURCE => changed.is_reset = true,
             // A later version may follow more tables.
             source => {
                 if let Ok(table) = source.parse() {
@@ -94,16 +111,18 @@ pub(super) async fn read(db: &Database, cursor: Option<&Cursor>) -> Result<(Curs
         }
     }
 
-    let snapshot = Snapshot::parse(&snapshot)
-        .ok_or_else(|| StoreError::corrupt("the position of the change feed", snapshot))?;
-    if !db.is_sqlite() {
-        clock::record_store_time(snapshot.now_s, started.elapsed());
+    match snapshot.as_deref().and_then(Snapshot::parse) {
+        Some(parsed) => Ok((parsed, changed)),
+        None => Err(StoreError::corrupt(
+            "the position of the change feed",
+            snapshot.unwrap_or_default(),
+        )),
     }
+}
 
-    // Without a valid cursor, or with more changes than one read returns, some changes are unknown.
-    let cursor = cursor.filter(|cursor| cursor.is_valid_in(&snapshot));
-    changed.is_reset |= cursor.is_none() || rows.len() > MAX_CHANGES;
-    Ok((snapshot.into_cursor(cursor), changed))
+/// The lineage starts with the result of `pg_is_in_recovery()`.
+fn is_standby_lineage(lineage: &str) -> bool {
+    lineage.starts_with('t')
 }
 
 impl Cursor {
@@ -120,7 +139,7 @@ impl Cursor {
     }
 
     pub(super) fn is_standby(&self) -> bool {
-        self.lineage.starts_with('t')
+        is_standby_lineage(&self.lineage)
     }
 
     fn is_valid_in(&self, snapshot: &Snapshot) -> bool {
@@ -131,7 +150,7 @@ impl Cursor {
 }
 
 impl Snapshot {
-    /// Parses `XMIN:XMAX:ID,ID END NOW_S LINEAGE`. The lineage starts with `t` on a standby.
+    /// Parses `XMIN:XMAX:ID,ID END NOW_S LINEAGE`.
     fn parse(text: &str) -> Option<Self> {
         let mut fields = text.splitn(6, [':', ' ']);
         let xmin = fields.next()?.parse().ok()?;
@@ -151,7 +170,7 @@ impl Snapshot {
             in_progress,
             end,
             now_s,
-            is_standby: lineage.starts_with('t'),
+            is_standby: is_standby_lineage(&lineage),
             lineage,
         })
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::json;
+use serde_json::{Value, json};
 use warren_core::id::GroupId;
 
 use super::{Statement, Transaction, sql};
@@ -10,16 +10,41 @@ use crate::{AuditRecord, Result};
 
 pub(crate) const APPEND: &str = "write an audit log entry";
 
-const LEASE_TABLE: &str = "lease_audit";
+/// The inserted columns, other than `customer`, which may have to be looked up.
+const COLUMNS: &str =
+    "at_ms, actor, actor_id, address, action, subject, outcome, changes, group_id, source";
+/// The values of a row, in the order of [`rows_of`].
+const ROW_VALUES: [&str; 11] = [
+    "at_ms BIGINT",
+    "actor",
+    "actor_id",
+    "address",
+    "action",
+    "subject",
+    "outcome",
+    "changes",
+    "group_id",
+    "source",
+    "customer",
+];
 
 /// The size of the changes in one row, in bytes. It bounds the size of a page of entries.
 const MAX_CHANGES_BYTES: usize = 4_096;
 
+/// A table of audit entries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
+pub(crate) enum AuditTable {
+    #[strum(to_string = "audit")]
+    Audit,
+    #[strum(to_string = "lease_audit")]
+    Leases,
+}
+
 /// Returns the table that has the entries with this action, or with actions that start with it.
-pub(crate) fn table_for(action: &str) -> &'static str {
+pub(crate) fn table_for(action: &str) -> AuditTable {
     match action.split('.').next() {
-        Some("leases") => LEASE_TABLE,
-        _ => "audit",
+        Some("leases") => AuditTable::Leases,
+        _ => AuditTable::Audit,
     }
 }
 
@@ -31,7 +56,7 @@ pub(crate) async fn insert(tx: &mut Transaction, entries: &mut [AuditRecord]) ->
         let insert = insert_rows(tx, table, same_table);
 
         // Other rows must keep their order, or return their customer.
-        if table == LEASE_TABLE && !same_table.iter().any(needs_customer) {
+        if table == AuditTable::Leases && !same_table.iter().any(needs_customer) {
             tx.defer(insert);
             continue;
         }
@@ -81,62 +106,54 @@ fn split_changes(changes: &[String]) -> Vec<String> {
     parts
 }
 
-pub(super) fn insert_rows(tx: &Transaction, table: &str, entries: &[AuditRecord]) -> Statement {
-    let mut rows = Vec::new();
-    for entry in entries {
-        let customer = entry.customer.map(|id| id.to_string());
-        let group = entry.group.map(|id| id.to_string());
-
-        // Lease entries are evicted by source, so this gives each tenant a share of its own.
-        let source = match table {
-            LEASE_TABLE => customer
-                .clone()
-                .or_else(|| group.clone())
-                .unwrap_or_default(),
-            _ => entry.source.clone(),
-        };
-
-        let parts = split_changes(&entry.changes);
-        for (index, changes) in parts.iter().enumerate() {
-            let subject = match parts.len() {
-                1 => entry.subject.clone(),
-                count => format!("{} (part {} of {count})", entry.subject, index + 1),
-            };
-            rows.push(json!([
-                entry.at_ms,
-                entry.actor,
-                entry.actor_id,
-                entry.address,
-                entry.action,
-                subject,
-                entry.outcome,
-                changes,
-                customer,
-                group,
-                source
-            ]));
-        }
-    }
-
-    let columns = [
-        "at_ms BIGINT",
-        "actor",
-        "actor_id",
-        "address",
-        "action",
-        "subject",
-        "outcome",
-        "changes",
-        "customer",
-        "group_id",
-        "source",
-    ];
+pub(super) fn insert_rows(
+    tx: &Transaction,
+    table: AuditTable,
+    entries: &[AuditRecord],
+) -> Statement {
     let text = format!(
-        "INSERT INTO {table} (at_ms, actor, actor_id, address, action, subject, outcome, changes, group_id, source, customer) \
-         SELECT at_ms, actor, actor_id, address, action, subject, outcome, changes, group_id, source, \
+        "INSERT INTO {table} ({COLUMNS}, customer) SELECT {COLUMNS}, \
          coalesce(r.customer, (SELECT g.customer FROM groups g WHERE g.id = r.group_id)) FROM {} r \
          RETURNING group_id, customer",
-        tx.rows_sql("$1", &columns)
+        tx.rows_sql("$1", &ROW_VALUES)
     );
+    let rows: Vec<_> = entries
+        .iter()
+        .flat_map(|entry| rows_of(entry, table))
+        .collect();
     sql(APPEND, text).bind_rows(rows)
+}
+
+/// Returns one row for each part of the entry's changes.
+fn rows_of(entry: &AuditRecord, table: AuditTable) -> Vec<Value> {
+    let customer = entry.customer.map(|id| id.to_string());
+    let group = entry.group.map(|id| id.to_string());
+    let source = match table {
+        AuditTable::Audit => entry.source.as_str(),
+        // Lease entries are evicted by source, so this gives each tenant a share of its own.
+        AuditTable::Leases => customer.as_deref().or(group.as_deref()).unwrap_or_default(),
+    };
+
+    let parts = split_changes(&entry.changes);
+    let mut rows = Vec::new();
+    for (index, changes) in parts.iter().enumerate() {
+        let subject = match parts.len() {
+            1 => entry.subject.clone(),
+            count => format!("{} (part {} of {count})", entry.subject, index + 1),
+        };
+        rows.push(json!([
+            entry.at_ms,
+            entry.actor,
+            entry.actor_id,
+            entry.address,
+            entry.action,
+            subject,
+            entry.outcome,
+            changes,
+            group,
+            source,
+            customer
+        ]));
+    }
+    rows
 }

@@ -13,18 +13,24 @@ use sqlx::{
 use super::{Database, DatabasePool, sql};
 use crate::{Result, StoreError};
 
-/// The name and content of a file in `migrations/DATABASE`. A released migration must never change,
-/// because a database with a different checksum for it is rejected.
-type MigrationFile = (&'static str, &'static str);
-
-macro_rules! steps {
-    ($database:literal: $($file:literal)+) => {
-        [$(($file, include_str!(concat!("../migrations/", $database, "/", $file)))),+]
-    };
+/// A file in `migrations/DATABASE`. A released migration must never change, because a database with
+/// a different checksum for it is rejected.
+struct MigrationFile {
+    version: i64,
+    description: &'static str,
+    sql: &'static str,
 }
 
-const SQLITE: [MigrationFile; 1] = steps!("sqlite": "0001_initial.sql");
-const POSTGRES: [MigrationFile; 1] = steps!("postgres": "0001_initial.sql");
+const SQLITE: [MigrationFile; 1] = [MigrationFile {
+    version: 1,
+    description: "initial",
+    sql: include_str!("../migrations/sqlite/0001_initial.sql"),
+}];
+const POSTGRES: [MigrationFile; 1] = [MigrationFile {
+    version: 1,
+    description: "initial",
+    sql: include_str!("../migrations/postgres/0001_initial.sql"),
+}];
 
 static SQLITE_MIGRATOR: LazyLock<Migrator> = LazyLock::new(|| build_migrator(&SQLITE));
 static POSTGRES_MIGRATOR: LazyLock<Migrator> = LazyLock::new(|| build_migrator(&POSTGRES));
@@ -92,18 +98,12 @@ fn build_migrator(steps: &[MigrationFile]) -> Migrator {
     Migrator::with_migrations(steps.iter().map(to_migration).collect())
 }
 
-/// Takes the version and the description from a file name such as `0001_initial.sql`.
-fn to_migration((file, text): &MigrationFile) -> Migration {
-    let (number, description) = file
-        .trim_end_matches(".sql")
-        .split_once('_')
-        .unwrap_or(("", file));
-    let version = number.parse().unwrap_or(i64::MAX);
+fn to_migration(file: &MigrationFile) -> Migration {
     Migration::new(
-        version,
-        description.into(),
+        file.version,
+        file.description.into(),
         MigrationType::Simple,
-        text.into_sql_str(),
+        file.sql.into_sql_str(),
         false,
     )
 }

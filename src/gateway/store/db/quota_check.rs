@@ -17,6 +17,7 @@ use crate::{
 /// Selects the IDs of the tenant's groups.
 const GROUPS: &str = "SELECT id FROM groups WHERE coalesce(customer, '') = $1 AND deleted_s IS NULL \
                       UNION ALL SELECT id FROM groups WHERE id = $1";
+const SECONDS_PER_DAY: u64 = 86_400;
 
 /// The tenant that a request acts for. Clones share their limits.
 #[derive(Debug, Clone)]
@@ -81,14 +82,29 @@ impl QuotaCheck {
     }
 }
 
+/// Returns how much of `quota` the tenant uses in the store, which is 0 for a quota on something
+/// else.
 pub(crate) async fn measure(
     executor: impl Into<SqlExecutor<'_>>,
     tenant: Tenant,
     quota: Quota,
 ) -> Result<u64> {
-    let now_s = now_s();
+    let Some(usage) = usage_sql(quota, now_s()) else {
+        return Ok(0);
+    };
+
+    let text = format!("SELECT CAST(({usage}) AS BIGINT) AS used");
+    let used = sql("measure a quota", text)
+        .bind(tenant.to_string())
+        .fetch_optional(executor, |row| row.number("used"))
+        .await?;
+    Ok(used.unwrap_or_default())
+}
+
+/// Returns the query for the usage of the tenant `$1`, or `None` if the store does not have it.
+fn usage_sql(quota: Quota, now_s: u64) -> Option<String> {
     let owned = format!("coalesce(group_id, customer, '') IN (SELECT $1 UNION ALL {GROUPS})");
-    let used = match quota {
+    let query = match quota {
         Quota::Groups => format!("SELECT count(*) FROM ({GROUPS}) AS own"),
         Quota::Resources => format!(
             "SELECT coalesce(sum(resources), 0) FROM group_states WHERE group_id IN ({GROUPS})"
@@ -100,7 +116,7 @@ pub(crate) async fn measure(
         }
         Quota::EnrollmentsPerDay => {
             format!(
-                "SELECT count(*) FROM agents WHERE group_id IN ({GROUPS}) AND enrolled_s > {now_s} - 86400"
+                "SELECT count(*) FROM agents WHERE group_id IN ({GROUPS}) AND enrolled_s > {now_s} - {SECONDS_PER_DAY}"
             )
         }
         Quota::Users => format!("SELECT count(*) FROM users WHERE {owned}"),
@@ -132,16 +148,7 @@ pub(crate) async fn measure(
         | Quota::AuditBytesPerDay
         | Quota::ApiRequestsPerSecond
         | Quota::ApiCpuMsPerSecond
-        | Quota::ApiConcurrentRequests => return Ok(0),
+        | Quota::ApiConcurrentRequests => return None,
     };
-
-    let query = sql(
-        "measure a quota",
-        format!("SELECT CAST(({used}) AS BIGINT) AS used"),
-    )
-    .bind(tenant.to_string());
-    Ok(query
-        .fetch_optional(executor, |row| row.number("used"))
-        .await?
-        .unwrap_or_default())
+    Some(query)
 }

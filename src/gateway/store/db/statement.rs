@@ -54,6 +54,11 @@ impl Statement {
         self
     }
 
+    /// Binds a number to a column in which 0 stands for none.
+    pub(crate) fn bind_or_zero(self, value: Option<u64>) -> Self {
+        self.bind(value.unwrap_or(0))
+    }
+
     /// Binds the text form of `value`, or NULL.
     pub(crate) fn bind_optional(self, value: Option<impl ToString>) -> Self {
         self.bind(value.map(|value| value.to_string()))
@@ -62,10 +67,9 @@ impl Statement {
     /// Binds any number of rows as one parameter, which [`Database::rows_sql`] turns into a table.
     /// Each row is a tuple of strings, numbers and options of those.
     pub(crate) fn bind_rows(self, rows: impl IntoIterator<Item: Serialize>) -> Self {
-        // Serialization fails only for map keys that are not strings.
-        self.bind(Some(
-            serde_json::to_string(&Vec::from_iter(rows)).unwrap_or_default(),
-        ))
+        let text = serde_json::to_string(&Vec::from_iter(rows))
+            .expect("rows have no map keys, so they serialize to JSON");
+        self.bind(text)
     }
 
     /// Appends `clause` to the text. Each `?` in it is `value`.
@@ -223,7 +227,8 @@ impl Statement {
         Ok(found)
     }
 
-    /// Runs a query that has a `WHERE` clause, for the rows whose `column` is one of `keys`.
+    /// Runs a query for the rows whose `column` is one of `keys`. Its text must end with a `WHERE`
+    /// clause, if only `WHERE true`, because this appends a condition.
     pub(crate) async fn fetch_changed<K: Ord + Clone + Into<SqlValue>, T>(
         mut self,
         db: &Database,
@@ -239,7 +244,8 @@ impl Statement {
         self.fetch_by_keys(db, keys, read).await
     }
 
-    /// Like [`Self::fetch_changed`], but leaves out an invalid row, so that it affects no other.
+    /// Like [`Self::fetch_changed`], and with the same need for a `WHERE` clause, but leaves out an
+    /// invalid row, so that it affects no other.
     pub(crate) async fn fetch_valid<K: Ord + Clone + Into<SqlValue>, T>(
         self,
         db: &Database,
@@ -262,21 +268,21 @@ impl Statement {
 
     /// Repeats keys up to a power of four, so that few variants of the statement are prepared.
     fn with_keys(&self, keys: &[SqlValue]) -> Self {
-        let count = 4_usize.pow(keys.len().next_power_of_two().ilog2().div_ceil(2));
-        let placeholders = (1..=count).map(|index| format!("${}", self.values.len() + index));
-        let mut statement =
-            self.with_text_replaced("?", &placeholders.collect::<Vec<_>>().join(", "));
-        statement
-            .values
-            .extend(keys.iter().cycle().take(count).cloned());
-        statement
-    }
+        let mut count = 1;
+        while count < keys.len() {
+            count *= 4;
+        }
 
-    fn with_text_replaced(&self, from: &str, to: &str) -> Self {
+        let placeholders: Vec<_> = (1..=count)
+            .map(|index| format!("${}", self.values.len() + index))
+            .collect();
+        let mut values = self.values.clone();
+        values.extend(keys.iter().cycle().take(count).cloned());
+
         Self {
             operation: self.operation,
-            text: self.text.replace(from, to).into(),
-            values: self.values.clone(),
+            text: self.text.replace('?', &placeholders.join(", ")).into(),
+            values,
         }
     }
 

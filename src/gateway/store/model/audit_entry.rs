@@ -38,6 +38,9 @@ pub struct AuditRecord {
 }
 
 impl AuditRecord {
+    /// The outcome of an action that has succeeded.
+    pub const OUTCOME_OK: &str = "ok";
+
     /// Returns about how much room the entry takes in the store, with its indexes.
     pub fn size_bytes(&self) -> usize {
         const FIXED_BYTES: usize = 200;
@@ -55,7 +58,8 @@ pub struct AuditFilter {
     pub scope: Scope,
     /// Only entries with a lower sequence number.
     pub before: Option<u64>,
-    pub since_ms: u64,
+    /// Only entries that are at least this recent.
+    pub since_ms: Option<u64>,
     /// Only entries that are older than this.
     pub until_ms: Option<u64>,
     /// Text in the actor, action, subject, outcome or changes, or in the name of the entry's
@@ -79,7 +83,7 @@ impl AuditFilter {
         Self {
             scope: Scope::All,
             before: None,
-            since_ms: 0,
+            since_ms: None,
             until_ms: None,
             search: None,
             actor: None,

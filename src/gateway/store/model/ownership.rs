@@ -49,12 +49,17 @@ impl OwnedKey {
         }
     }
 
-    /// Returns the resource that this key belongs to, if any, and its setting, which may be empty.
-    pub fn split_part(&self) -> (Option<&str>, &str) {
-        let Some(rest) = self.part.strip_prefix(RESOURCE_PREFIX) else {
-            return (None, &self.part);
-        };
-        let (resource, setting) = rest.split_once('/').unwrap_or((rest, ""));
-        (Some(resource), setting)
+    /// Returns the name of the resource that this key belongs to, if any.
+    pub fn resource_name(&self) -> Option<&str> {
+        self.part.strip_prefix(RESOURCE_PREFIX)?.split('/').next()
+    }
+
+    /// Returns the name of the setting, or `None` if this is the key of an object or a resource.
+    pub fn setting_name(&self) -> Option<&str> {
+        match self.part.strip_prefix(RESOURCE_PREFIX) {
+            Some(rest) => rest.split_once('/').map(|(_resource, setting)| setting),
+            None if self.part.is_empty() => None,
+            None => Some(&self.part),
+        }
     }
 }

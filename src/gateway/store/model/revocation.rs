@@ -3,6 +3,7 @@
 use std::{cmp::Ordering, fmt, str::FromStr};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
+use thiserror::Error;
 use warren_core::id::{AgentId, CallerId, GroupId, LockId, TokenId, UserId, WebhookId};
 
 use super::{CallerRecord, LockRecord, ResourceGrant, UserRecord};
@@ -35,6 +36,11 @@ pub enum Credential {
     /// A sealed value that was replaced or deleted, by its SHA-256 hash.
     SealedSecret([u8; 32]),
 }
+
+/// A text is not the stored form of a [`Credential`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+#[error("invalid credential")]
+pub struct InvalidCredential;
 
 /// The record that a credential was taken away. Like rows of the store, records are equal if they
 /// differ only in `expires_s`.
@@ -143,14 +149,8 @@ impl Revocation {
             }
 
             let mut revocation = Self::new(Credential::Token(hash), expires_s, now_ms);
-
-            // A token that was rotated with a grace period stays valid until that period is over.
-            if let Some(after) = after
-                && let Some(kept) = after.previous_token
-                && kept.hash == hash
-                && kept.expires_s > after.token.created_s
-            {
-                revocation.effective_s = kept.expires_s;
+            if let Some(end_s) = after.and_then(|after| grace_period_end_s(after, &hash)) {
+                revocation.effective_s = end_s;
             }
             lost.push(revocation);
         }
@@ -164,6 +164,13 @@ impl Revocation {
         }
         lost
     }
+}
+
+/// Returns until when the token with this hash stays valid, if it was rotated with a grace period.
+fn grace_period_end_s(user: &UserRecord, hash: &[u8; 32]) -> Option<u64> {
+    let kept = user.previous_token?;
+    let has_grace_period = kept.hash == *hash && kept.expires_s > user.token.created_s;
+    has_grace_period.then_some(kept.expires_s)
 }
 
 impl Ord for Revocation {
@@ -217,19 +224,9 @@ impl fmt::Display for Credential {
 }
 
 impl FromStr for Credential {
-    type Err = ();
+    type Err = InvalidCredential;
 
-    fn from_str(text: &str) -> Result<Self, ()> {
-        fn parse<T: FromStr>(text: &str) -> Result<T, ()> {
-            text.parse().map_err(drop)
-        }
-        fn parse_hash(text: &str) -> Result<[u8; 32], ()> {
-            STANDARD
-                .decode(text)
-                .map_err(drop)?
-                .try_into()
-                .map_err(drop)
-        }
+    fn from_str(text: &str) -> Result<Self, InvalidCredential> {
         let words: Vec<&str> = text.split(' ').collect();
         Ok(match words[..] {
             ["token", hash] => Self::Token(parse_hash(hash)?),
@@ -242,12 +239,27 @@ impl FromStr for Credential {
             ["lifetime", id] => Self::Lifetime(parse(id)?),
             ["webhook", id] => Self::Webhook(parse(id)?),
             ["webhook_destination", id] => Self::WebhookDestination(parse(id)?),
-            ["locked_access", lock] => Self::LockedAccess(
-                serde_json::from_slice(&STANDARD.decode(lock).map_err(drop)?).map_err(drop)?,
-            ),
+            ["locked_access", lock] => {
+                let lock = serde_json::from_slice(&decode_base64(lock)?);
+                Self::LockedAccess(lock.map_err(|_| InvalidCredential)?)
+            }
             ["sealed_secret", hash] => Self::SealedSecret(parse_hash(hash)?),
             ["lock", id] => Self::Lock(parse(id)?),
-            _ => return Err(()),
+            _ => return Err(InvalidCredential),
         })
     }
+}
+
+fn parse<T: FromStr>(text: &str) -> Result<T, InvalidCredential> {
+    text.parse().map_err(|_| InvalidCredential)
+}
+
+fn parse_hash(text: &str) -> Result<[u8; 32], InvalidCredential> {
+    decode_base64(text)?
+        .try_into()
+        .map_err(|_| InvalidCredential)
+}
+
+fn decode_base64(text: &str) -> Result<Vec<u8>, InvalidCredential> {
+    STANDARD.decode(text).map_err(|_| InvalidCredential)
 }

@@ -107,6 +107,12 @@ impl Scope {
             },
         }
     }
+
+    /// Returns the fields that start each [`Self::sort_key`] within a customer or group, without
+    /// the comma that follows them.
+    pub(crate) fn sort_prefix(&self) -> String {
+        self.sort_key("").trim_end_matches(',').to_owned()
+    }
 }
 
 impl GroupRecord {

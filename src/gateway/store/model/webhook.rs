@@ -14,26 +14,30 @@ pub struct WebhookRecord {
     pub name: Option<Name>,
     /// `None` if it receives the events of all groups.
     pub customer: Option<CustomerRef>,
-    /// The URL, encrypted, because it often contains a token.
-    pub url: String,
+    /// The URL is encrypted because it often contains a token.
+    pub encrypted_url: String,
     /// Empty for all types.
     pub event_types: Vec<String>,
     pub description: String,
     pub paused: bool,
     pub created_s: u64,
-    /// The signing secret, encrypted.
-    pub secret: String,
-    /// The encrypted secret that also signs requests until `previous_expires_s`.
-    pub previous_secret: String,
-    pub previous_expires_s: u64,
+    /// The secret that signs requests.
+    pub encrypted_secret: String,
+    pub previous_secret: Option<PreviousSecret>,
     pub creator: Option<Creator>,
+}
+
+/// A signing secret that was replaced. It also signs requests until it expires.
+#[derive(Clone, PartialEq, Eq)]
+pub struct PreviousSecret {
+    pub encrypted: String,
+    pub expires_s: u64,
 }
 
 /// Changes the settings that are `Some`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WebhookChange {
-    /// Encrypted.
-    pub url: Option<String>,
+    pub encrypted_url: Option<String>,
     pub event_types: Option<Vec<String>>,
     pub description: Option<String>,
     pub paused: Option<bool>,
@@ -69,8 +73,8 @@ pub struct DeliveryRecord {
     /// An attempt that fails after this time is the last.
     pub retry_until_ms: u64,
     pub last_attempt_ms: Option<u64>,
-    /// The HTTP status of the last attempt, or 0 if there was no response.
-    pub last_status: u32,
+    /// The HTTP status of the last attempt, if there was a response.
+    pub last_status: Option<u16>,
     pub last_error: String,
     /// The email recipients that have not accepted it yet. Empty for all.
     pub remaining: Vec<String>,
@@ -97,7 +101,8 @@ pub struct AttemptRecord {
     pub ended_ms: u64,
     /// Set if the delivery is still pending.
     pub next_attempt_ms: Option<u64>,
-    pub status: u32,
+    /// The HTTP status, if there was a response.
+    pub status: Option<u16>,
     pub error: String,
     /// See [`DeliveryRecord::remaining`].
     pub remaining: Vec<String>,
@@ -127,9 +132,14 @@ impl WebhookRecord {
 
     /// Returns [`Self::name_or_id`], after `CUSTOMER/` if it has a customer.
     pub fn label(&self) -> String {
-        match &self.customer {
-            Some(customer) => format!("{}/{}", customer.name, self.name_or_id()),
-            None => self.name_or_id(),
+        Self::label_of(self.customer.as_ref(), &self.name_or_id())
+    }
+
+    /// Returns the [`Self::label`] of a webhook with this customer and name.
+    pub fn label_of(customer: Option<&CustomerRef>, name: &str) -> String {
+        match customer {
+            Some(customer) => format!("{}/{name}", customer.name),
+            None => name.to_owned(),
         }
     }
 
@@ -143,6 +153,14 @@ impl fmt::Debug for WebhookRecord {
         f.debug_struct("WebhookRecord")
             .field("id", &self.id)
             .field("customer", &self.customer)
+            .finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for PreviousSecret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PreviousSecret")
+            .field("expires_s", &self.expires_s)
             .finish_non_exhaustive()
     }
 }

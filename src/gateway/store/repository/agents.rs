@@ -26,6 +26,26 @@ const SELECT: &str =
     "SELECT a.* FROM agents a JOIN groups g ON g.id = a.group_id AND g.deleted_s IS NULL";
 const REVOKE: &str = "revoke an agent";
 
+// The column `approved_s` holds an `Approval`: NULL if none is required, 0 while it is pending, and
+// otherwise the time at which it was given. These predicates mirror `approval_from_row`.
+const NEEDS_NO_APPROVAL: &str = "approved_s IS NULL";
+pub(super) const AWAITS_APPROVAL: &str = "approved_s = 0";
+const IS_APPROVED: &str = "approved_s > 0";
+
+/// The state of a renewal after the grace period, as the column `renewal_approval` holds it.
+#[derive(Debug, Clone, Copy)]
+enum RenewalApproval {
+    NotRequested = 0,
+    Requested = 1,
+    Approved = 2,
+}
+
+impl RenewalApproval {
+    const fn to_column(self) -> u32 {
+        self as u32
+    }
+}
+
 impl AgentRepository<'_> {
     /// Returns an agent, even a revoked one. A revocation that only the journal has counts too.
     pub async fn get(self, id: AgentId) -> Result<Option<AgentRecord>> {
@@ -80,17 +100,18 @@ impl AgentRepository<'_> {
         not_after_s: u64,
         generation: u64,
     ) -> Result<bool> {
-        let renewed = sql(
-            "record a certificate",
-            "UPDATE agents SET serial = $1, not_after_s = $2, issued_generation = $4, renewal_approval = 0 \
-             WHERE id = $3 AND revoked_s IS NULL AND (approved_s IS NULL OR approved_s > 0)",
-        )
-        .bind(serial)
-        .bind(not_after_s)
-        .bind(id)
-        .bind(generation)
-        .execute(self.db)
-        .await?;
+        let text = format!(
+            "UPDATE agents SET serial = $1, not_after_s = $2, issued_generation = $4, renewal_approval = $5 \
+             WHERE id = $3 AND revoked_s IS NULL AND ({NEEDS_NO_APPROVAL} OR {IS_APPROVED})"
+        );
+        let renewed = sql("record a certificate", text)
+            .bind(serial)
+            .bind(not_after_s)
+            .bind(id)
+            .bind(generation)
+            .bind(RenewalApproval::NotRequested.to_column())
+            .execute(self.db)
+            .await?;
         Ok(renewed > 0)
     }
 
@@ -98,27 +119,27 @@ impl AgentRepository<'_> {
     /// [`Self::approve`], this does not admit it to the gateway's relay, which only an admin may
     /// do.
     pub async fn waive_approval(self, id: AgentId) -> Result<()> {
-        sql(
-            "admit an agent",
-            "UPDATE agents SET approved_s = NULL WHERE id = $1 AND approved_s = 0",
-        )
-        .bind(id)
-        .execute(self.db)
-        .await
-        .map(drop)
+        let text =
+            format!("UPDATE agents SET approved_s = NULL WHERE id = $1 AND {AWAITS_APPROVAL}");
+        sql("admit an agent", text)
+            .bind(id)
+            .execute(self.db)
+            .await
+            .map(drop)
     }
 
     /// Approves an agent, which lets it finish enrolling and join through the gateway's relay.
     /// Returns `false` if it is unknown, revoked or already approved.
     pub async fn approve(self, id: AgentId, now_s: u64) -> Result<bool> {
-        let approved = sql(
-            "approve an agent",
-            "UPDATE agents SET approved_s = $1 WHERE id = $2 AND COALESCE(approved_s, 0) = 0 AND revoked_s IS NULL",
-        )
-        .bind(now_s)
-        .bind(id)
-        .execute(self.db)
-        .await?;
+        let text = format!(
+            "UPDATE agents SET approved_s = $1 \
+             WHERE id = $2 AND ({NEEDS_NO_APPROVAL} OR {AWAITS_APPROVAL}) AND revoked_s IS NULL"
+        );
+        let approved = sql("approve an agent", text)
+            .bind(now_s)
+            .bind(id)
+            .execute(self.db)
+            .await?;
         Ok(approved > 0)
     }
 
@@ -243,9 +264,11 @@ impl AgentRepository<'_> {
             .await?
             .ok_or_else(|| not_found("agent", id));
         let (mut tx, agent) = tx.continue_if_ok(agent).await?;
+
         if mark_revoked_permanently(&mut tx, id, now_s).await? {
             record_revocation(&mut tx, id).await?;
         }
+
         tx.commit().await?;
         Ok(!agent.is_revoked())
     }
@@ -357,7 +380,8 @@ pub(super) fn agent_from_row(row: &DbRow) -> Result<AgentRecord> {
                 .collect(),
             restored_s: row.number_optional("restored_s")?,
             last_seen_s: row.number_optional("last_seen_s")?,
-            is_renewal_approved: row.number::<u32>("renewal_approval")? == 2,
+            is_renewal_approved: row.number::<u32>("renewal_approval")?
+                == RenewalApproval::Approved.to_column(),
             is_adopted: row.parse_optional::<TokenId>("token")?.is_none()
                 && row.parse_optional::<String>("service_account")?.is_none(),
             proven_site_key: row.nonempty_text("proven_site_key")?,

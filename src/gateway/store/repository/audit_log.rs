@@ -8,12 +8,13 @@ use crate::{
     AuditFilter, AuditRecord, Result,
     db::{
         DbRow, WriteLock,
-        audit_entry::{APPEND, table_for},
+        audit_entry::{APPEND, AuditTable, table_for},
         sql,
     },
     repository::{BATCH_PAUSE, DELETE_BATCH_SIZE},
 };
 
+const EVICT_LEASES: &str = "evict audit log entries of leases";
 const SELECT: &str = "SELECT audit.*, \
     coalesce((SELECT c.name FROM customers c WHERE c.id = audit.customer), '') AS customer_name, \
     coalesce((SELECT g.name FROM groups g WHERE g.id = audit.group_id), '') AS group_name";
@@ -39,7 +40,6 @@ impl AuditLogRepository<'_> {
     /// Returns the entries that match `filter`, newest first.
     pub async fn query(self, filter: &AuditFilter) -> Result<Vec<AuditRecord>> {
         let (customer, group) = scope_columns(&filter.scope);
-        let since_ms = Some(filter.since_ms).filter(|since_ms| *since_ms > 0);
         let search = filter
             .search
             .as_ref()
@@ -49,19 +49,25 @@ impl AuditLogRepository<'_> {
             .as_ref()
             .map(|text| format!("{}.%", escape_like(text)));
 
-        let table = table_for(filter.action.as_deref().unwrap_or_default());
+        let table = filter
+            .action
+            .as_deref()
+            .map_or(AuditTable::Audit, table_for);
         let text = format!("{SELECT} FROM {table} AS audit WHERE 1 = 1");
         sql("list audit log entries", text)
             .append_if("AND customer = ?", customer)
             .append_if("AND group_id = ?", group)
-            .append_if("AND at_ms >= ?", since_ms)
+            .append_if("AND at_ms >= ?", filter.since_ms)
             .append_if("AND at_ms < ?", filter.until_ms)
             .append_if(&format!("AND {SEARCH}"), search)
             .append_if("AND group_id = ?", filter.group)
             .append_if("AND number < ?", filter.before)
             .append_if("AND (actor = ? OR actor_id = ?)", filter.actor.as_ref())
             .append_if("AND action || '.' LIKE ? ESCAPE '!'", action)
-            .append_if("AND outcome <> ?", filter.failed.then_some("ok"))
+            .append_if(
+                "AND outcome <> ?",
+                filter.failed.then_some(AuditRecord::OUTCOME_OK),
+            )
             .append("ORDER BY number DESC LIMIT ?", filter.limit)
             .fetch_all(self.db, entry_from_row)
             .await
@@ -93,11 +99,9 @@ impl AuditLogRepository<'_> {
     /// If leases have more than `max_entries`, deletes the oldest of the tenants that have the most.
     /// A tenant with no more than an equal share keeps all of its own. Returns the number deleted.
     pub async fn evict_leases(self, max_entries: u64) -> Result<u64> {
-        let op = "evict audit log entries of leases";
-
         // The span of the numbers bounds the count, and takes no scan of the table.
         let text = "SELECT (SELECT max(number) FROM lease_audit) - (SELECT min(number) FROM lease_audit) AS span";
-        let span = sql(op, text)
+        let span = sql(EVICT_LEASES, text)
             .fetch_optional(self.db, |row| row.number_optional::<u64>("span"))
             .await?;
         if span.flatten().is_none_or(|span| span < max_entries) {
@@ -105,9 +109,9 @@ impl AuditLogRepository<'_> {
         }
 
         // If the count timed out, the table would only grow.
-        let mut tx = self.db.begin_export(op).await?;
+        let mut tx = self.db.begin_export(EVICT_LEASES).await?;
         let count = "SELECT source, count(*) AS entries FROM lease_audit GROUP BY source";
-        let counts: Vec<(String, u64)> = sql(op, count)
+        let counts: Vec<(String, u64)> = sql(EVICT_LEASES, count)
             .fetch_all(&mut tx, |row| {
                 Ok((row.text("source")?, row.number("entries")?))
             })
@@ -120,26 +124,29 @@ impl AuditLogRepository<'_> {
         );
         let mut evicted = 0;
         for (source, _) in counts.iter().filter(|(_, count)| *count > share) {
-            evicted += self.evict_leases_of(op, source, share).await?;
+            evicted += self.evict_leases_of(source, share).await?;
         }
         Ok(evicted)
     }
 
     /// Deletes all but the newest `share` lease entries of `source`. Returns the number deleted.
-    async fn evict_leases_of(&self, op: &'static str, source: &str, share: u64) -> Result<u64> {
+    async fn evict_leases_of(&self, source: &str, share: u64) -> Result<u64> {
         // Gateways that evict at the same time find the same entries.
         let text = "SELECT number FROM lease_audit WHERE source = $1 ORDER BY number DESC LIMIT 1 OFFSET $2";
-        let newest = sql(op, text)
+        let newest = sql(EVICT_LEASES, text)
             .bind(source)
             .bind(share)
             .fetch_optional(self.db, |row| row.number::<u64>("number"))
             .await?;
+        let Some(newest) = newest else {
+            return Ok(0);
+        };
 
         let text = "DELETE FROM lease_audit WHERE number IN \
              (SELECT number FROM lease_audit WHERE source = $1 AND number <= $2 ORDER BY number LIMIT $3)";
         let mut evicted = 0;
         loop {
-            let delete = sql(op, text).bind(source).bind(newest);
+            let delete = sql(EVICT_LEASES, text).bind(source).bind(newest);
             let deleted = delete.bind(DELETE_BATCH_SIZE).execute(self.db).await?;
             evicted += deleted;
             if deleted < DELETE_BATCH_SIZE {

@@ -10,6 +10,7 @@ use crate::{
     db::{DbRow, Transaction, WriteLock, sql},
 };
 
+const HEARTBEAT: &str = "record a gateway heartbeat";
 const RETENTION_S: u64 = 86_400;
 /// Contacts that are older than this many seconds no longer count.
 const MAX_CONTACTS_AGE_S: u64 = 3;
@@ -28,7 +29,7 @@ impl Records {
     /// Lists the IDs and addresses of the gateways that were stopped cleanly or replaced, for as long
     /// as the store keeps one that has crashed. Some may have started again.
     pub fn stopped_gateways(&self) -> Vec<(GatewayId, String)> {
-        let stopped = parse_stopped(self.setting(STOPPED_KEY).unwrap_or_default()).into_iter();
+        let stopped = parse_stopped(self.setting(STOPPED_KEY)).into_iter();
         let recent = stopped.filter(|gateway| now_s() < gateway.stopped_s + RETENTION_S);
         recent
             .map(|gateway| (gateway.id, gateway.address))
@@ -41,54 +42,29 @@ impl GatewayRepository<'_> {
     /// deletes those that have been silent for a day. A new one also replaces the gateway that has
     /// been offline for longest, as when a pod is rescheduled.
     pub async fn heartbeat(self, gateway: &GatewayRecord) -> Result<()> {
-        let op = "record a gateway heartbeat";
-        let now = self.db.unix_time_sql();
-
         // Most heartbeats change only the time, which takes no lock that gateways share.
-        let refresh = format!(
-            "UPDATE gateways SET last_seen_s = {now} WHERE id = $1 AND url = $2 AND address = $3 AND version = $4 \
-             AND last_seen_s >= {now} - $5"
-        );
-        let refresh = sql(op, refresh)
-            .bind(gateway.id)
-            .bind(&gateway.url)
-            .bind(&gateway.address)
-            .bind(&gateway.version)
-            .bind(GatewayRecord::MAX_HEARTBEAT_AGE_S)
-            .execute(self.db)
-            .await?;
-        if refresh > 0 {
+        if self.refresh(gateway).await? {
             return Ok(());
         }
 
-        let mut tx = self.db.begin(op, WriteLock::Named("gateways")).await?;
+        let now = self.db.unix_time_sql();
+        let mut tx = self
+            .db
+            .begin(HEARTBEAT, WriteLock::Named("gateways"))
+            .await?;
         let delete_stale = format!("DELETE FROM gateways WHERE last_seen_s < {now} - $1");
-        sql(op, delete_stale)
+        sql(HEARTBEAT, delete_stale)
             .bind(RETENTION_S)
             .execute(&mut tx)
             .await?;
-
-        let delete_replaced = format!(
-            "DELETE FROM gateways WHERE NOT EXISTS (SELECT 1 FROM gateways WHERE id = $1) AND id IN \
-             (SELECT id FROM gateways WHERE last_seen_s < {now} - $2 ORDER BY last_seen_s LIMIT 1) \
-             RETURNING id, address"
-        );
-        let replaced = sql(op, delete_replaced)
-            .bind(gateway.id)
-            .bind(GatewayRecord::MAX_HEARTBEAT_AGE_S)
-            .fetch_optional(&mut tx, |row| Ok((row.parse("id")?, row.text("address")?)))
-            .await?;
-        // Peers can confirm that a gateway is down only while they know of it.
-        if let Some((id, address)) = replaced {
-            record_stop(&mut tx, id, address).await?;
-        }
+        self.remove_replaced(&mut tx, gateway.id).await?;
 
         let query = format!(
             "INSERT INTO gateways (id, url, address, version, last_seen_s) VALUES ($1, $2, $3, $4, {now}) \
              ON CONFLICT (id) DO UPDATE SET url = excluded.url, address = excluded.address, \
              version = excluded.version, last_seen_s = excluded.last_seen_s"
         );
-        sql(op, query)
+        sql(HEARTBEAT, query)
             .bind(gateway.id)
             .bind(&gateway.url)
             .bind(&gateway.address)
@@ -98,6 +74,46 @@ impl GatewayRepository<'_> {
 
         delete_orphaned_rows(&mut tx).await?;
         tx.commit().await
+    }
+
+    /// Updates the time of the last heartbeat. Returns `false` if the gateway is new, has changed, or
+    /// was offline.
+    async fn refresh(&self, gateway: &GatewayRecord) -> Result<bool> {
+        let now = self.db.unix_time_sql();
+        let text = format!(
+            "UPDATE gateways SET last_seen_s = {now} WHERE id = $1 AND url = $2 AND address = $3 AND version = $4 \
+             AND last_seen_s >= {now} - $5"
+        );
+        let updated = sql(HEARTBEAT, text)
+            .bind(gateway.id)
+            .bind(&gateway.url)
+            .bind(&gateway.address)
+            .bind(&gateway.version)
+            .bind(GatewayRecord::MAX_HEARTBEAT_AGE_S)
+            .execute(self.db)
+            .await?;
+        Ok(updated > 0)
+    }
+
+    /// If `gateway` is new, removes the one that has been offline for longest.
+    async fn remove_replaced(&self, tx: &mut Transaction, gateway: GatewayId) -> Result<()> {
+        let now = self.db.unix_time_sql();
+        let text = format!(
+            "DELETE FROM gateways WHERE NOT EXISTS (SELECT 1 FROM gateways WHERE id = $1) AND id IN \
+             (SELECT id FROM gateways WHERE last_seen_s < {now} - $2 ORDER BY last_seen_s LIMIT 1) \
+             RETURNING id, address"
+        );
+        let replaced = sql(HEARTBEAT, text)
+            .bind(gateway)
+            .bind(GatewayRecord::MAX_HEARTBEAT_AGE_S)
+            .fetch_optional(&mut *tx, |row| Ok((row.parse("id")?, row.text("address")?)))
+            .await?;
+
+        // Peers can confirm that a gateway is down only while they know of it.
+        if let Some((id, address)) = replaced {
+            record_stop(tx, id, address).await?;
+        }
+        Ok(())
     }
 
     /// Deletes a gateway that is shutting down, and adds it to the [stopped](Records::stopped_gateways)
@@ -170,7 +186,7 @@ async fn record_stop(tx: &mut Transaction, gateway: GatewayId, address: String) 
         .fetch_optional(&mut *tx, |row| row.text("value"))
         .await?;
 
-    let mut stopped = parse_stopped(&saved.unwrap_or_default());
+    let mut stopped = parse_stopped(saved.as_deref());
     stopped.retain(|other| other.id != gateway);
     let newest = StoppedGateway {
         id: gateway,
@@ -189,8 +205,11 @@ async fn record_stop(tx: &mut Transaction, gateway: GatewayId, address: String) 
         .map(drop)
 }
 
-fn parse_stopped(text: &str) -> Vec<StoppedGateway> {
-    serde_json::from_str(text).unwrap_or_default()
+/// A setting that cannot be parsed counts as missing, and the next stop replaces it.
+fn parse_stopped(setting: Option<&str>) -> Vec<StoppedGateway> {
+    setting
+        .and_then(|text| serde_json::from_str(text).ok())
+        .unwrap_or_default()
 }
 
 /// Deletes what gateways that are no longer registered have published.

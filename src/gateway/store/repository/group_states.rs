@@ -23,10 +23,11 @@ const LOAD: &str = "read a group's config";
 /// Number of groups whose configs one statement reads.
 const GROUPS_PER_READ: usize = 64;
 const COMMIT: &str = "commit a config change";
-/// The history keeps this many revisions, or fewer if they are larger than this together. The
-/// latest change can always be rolled back.
+/// The history keeps this many revisions, or fewer if they exceed [`MAX_HISTORY_BYTES`] together.
 const MAX_HISTORY_ENTRIES: u64 = 100;
 const MAX_HISTORY_BYTES: u64 = 8 << 20;
+/// This many revisions are kept whatever their size, so the latest change can be rolled back.
+const MIN_HISTORY_ENTRIES: u64 = 2;
 
 /// What the store has about a group. A new group has the default.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -75,17 +76,16 @@ impl GroupStateRepository<'_> {
     /// Fails if the database operation fails, or the config is corrupt or from a later version.
     pub async fn load(self, group: GroupId, known: &Arc<SignedConfig>) -> Result<StoredGroup> {
         let mut connection = self.db.acquire(LOAD).await?;
-        match read_group(
-            &connection
-                .fetch_rows(&select_since(group, known.revision()))
-                .await?,
-            known,
-        ) {
+        let rows = connection
+            .fetch_rows(&select_since(group, known.revision()))
+            .await?;
+
+        match read_group(&rows, known) {
             // The store has gone back in time.
-            Err(StoreError::Corrupt { .. }) if known.revision() > 0 => read_group(
-                &connection.fetch_rows(&select_since(group, 0)).await?,
-                &Arc::default(),
-            ),
+            Err(StoreError::Corrupt { .. }) if known.revision() > 0 => {
+                let rows = connection.fetch_rows(&select_since(group, 0)).await?;
+                read_group(&rows, &Arc::default())
+            }
             result => result,
         }
     }
@@ -135,9 +135,9 @@ impl GroupStateRepository<'_> {
     ) -> Result<BTreeMap<GroupId, Vec<DbRow>>> {
         let wanted = self.db.rows_sql("$1", &["id", "revision BIGINT"]);
         let select = format!(
-            "SELECT s.group_id, head AS text, site, site_version, change_id, awaits_report \
+            "SELECT s.group_id, CAST(0 AS BIGINT) AS is_entry, head AS text, site, site_version, change_id, awaits_report \
              FROM {wanted} k JOIN group_states s ON s.group_id = k.id \
-             UNION ALL SELECT e.group_id, entry, '', -1, 0, 0 \
+             UNION ALL SELECT e.group_id, 1, entry, '', 0, 0, 0 \
              FROM {wanted} k JOIN config_entries e ON e.group_id = k.id AND e.revision > k.revision"
         );
         let revisions = known
@@ -271,7 +271,7 @@ impl GroupStateRepository<'_> {
             .bind(site)
             .bind(new_change_id())
             .bind(version)
-            .bind(u64::from(awaits_report))
+            .bind(awaits_report)
             .execute(&mut tx)
             .await?;
         if replaced == 0 {
@@ -312,48 +312,47 @@ pub(super) async fn delete(tx: &mut Transaction, group: GroupId) -> Result<()> {
 
 /// Selects the row and the later entries in one statement, so that they are consistent.
 fn select_since(group: GroupId, revision: Revision) -> Statement {
-    let select = "SELECT head AS text, site, site_version, change_id, awaits_report FROM group_states WHERE group_id = $1 \
-                  UNION ALL SELECT entry, '', -1, 0, 0 FROM config_entries WHERE group_id = $1 AND revision > $2";
+    let select = "SELECT CAST(0 AS BIGINT) AS is_entry, head AS text, site, site_version, change_id, awaits_report \
+        FROM group_states WHERE group_id = $1 \
+        UNION ALL SELECT 1, entry, '', 0, 0, 0 FROM config_entries WHERE group_id = $1 AND revision > $2";
     sql(LOAD, select).bind(group).bind(revision)
 }
 
 fn read_group(rows: &[DbRow], known: &Arc<SignedConfig>) -> Result<StoredGroup> {
     let mut stored = StoredGroup::default();
-    let mut head = String::new();
+    let mut head = None;
     let mut entries = Vec::new();
     for row in rows {
         let text = row.text("text")?;
-
-        // Only the row of the group itself has a valid site version. The others are config entries.
-        if let Ok(site_version) = u64::try_from(row.number::<i64>("site_version")?) {
-            stored = StoredGroup {
-                site: row.text("site")?,
-                site_version,
-                change: row.number("change_id")?,
-                awaits_report: row.number::<u64>("awaits_report")? != 0,
-                ..stored
-            };
-            head = text;
-        } else {
+        if row.flag("is_entry")? {
             entries.push(Arc::new(text.parse().map_err(|error| corrupt(&error))?));
+            continue;
         }
-    }
 
-    if !head.is_empty() {
-        let update = ConfigUpdate {
-            head: head.parse().map_err(|error| corrupt(&error))?,
-            entries,
-        };
-        stored.config = if known.version() == update.head.version {
-            known.clone()
-        } else {
-            Arc::new(
-                known
-                    .with_update(&update)
-                    .map_err(|error| corrupt(&error))?,
-            )
-        };
+        stored.site = row.text("site")?;
+        stored.site_version = row.number("site_version")?;
+        stored.change = row.number("change_id")?;
+        stored.awaits_report = row.flag("awaits_report")?;
+        // The column is empty until the group's first config change.
+        head = (!text.is_empty()).then_some(text);
     }
+    let Some(head) = head else {
+        return Ok(stored);
+    };
+
+    let update = ConfigUpdate {
+        head: head.parse().map_err(|error| corrupt(&error))?,
+        entries,
+    };
+    stored.config = if known.version() == update.head.version {
+        known.clone()
+    } else {
+        Arc::new(
+            known
+                .with_update(&update)
+                .map_err(|error| corrupt(&error))?,
+        )
+    };
     Ok(stored)
 }
 
@@ -376,6 +375,7 @@ async fn ensure_row(tx: &mut Transaction, group: GroupId) -> Result<()> {
     .bind(group);
     let row = select.fetch_optional_row(&mut *tx).await?;
     row.ok_or_else(|| not_found("group", group))?;
+
     let insert =
         "INSERT INTO group_states (group_id) VALUES ($1) ON CONFLICT (group_id) DO NOTHING";
     sql(COMMIT, insert).bind(group).execute(tx).await.map(drop)
@@ -490,11 +490,12 @@ async fn append_history(
     let prune = "DELETE FROM config_history WHERE group_id = $1 AND revision IN (SELECT revision FROM (\
                  SELECT revision, ROW_NUMBER() OVER newest AS age, SUM(size) OVER newest AS total FROM config_history \
                  WHERE group_id = $1 WINDOW newest AS (ORDER BY revision DESC)) AS ranked \
-                 WHERE age > $2 OR (age > 2 AND total > $3))";
+        WHERE age > $2 OR (age > $4 AND total > $3))";
     sql(COMMIT, prune)
         .bind(head.group)
         .bind(MAX_HISTORY_ENTRIES)
         .bind(MAX_HISTORY_BYTES)
+        .bind(MIN_HISTORY_ENTRIES)
         .execute(tx)
         .await
         .map(drop)

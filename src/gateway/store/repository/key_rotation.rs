@@ -4,7 +4,7 @@ use warren_core::id::WebhookId;
 
 use super::{SettingRepository, revocations, settings::UPSERT};
 use crate::{
-    Credential, Result, Revocation, StoreError, WebhookRecord,
+    Credential, IssuedCredential, Result, Revocation, SettingSwap, StoreError, WebhookRecord,
     clock::now_ms,
     db::{Transaction, WriteLock, sql},
 };
@@ -15,24 +15,24 @@ const OP: &str = "rotate the keys";
 pub type Reseal<'a> = &'a (dyn Fn(&str, &str) -> Option<String> + Sync);
 
 impl SettingRepository<'_> {
-    /// Replaces `settings`, each given as its key, its current value and its new one. Encrypts the
-    /// webhooks again, and discards the ACME keys and the registration tokens. Returns `false` and
-    /// changes nothing if a setting has another value.
+    /// Replaces `settings`, encrypts the webhooks again, and discards the ACME keys and the
+    /// registration tokens. Returns `false` and changes nothing if a setting has another value.
     pub async fn rotate_keys(
         self,
-        settings: &[(&str, Option<String>, String)],
+        settings: &[SettingSwap],
         reseal: Reseal<'_>,
         revokes_tokens: bool,
     ) -> Result<bool> {
         let mut tx = self.db.begin(OP, WriteLock::Named("settings")).await?;
-        for (key, before, after) in settings {
-            if crate::db::deployment::fetch(&mut tx, key).await? != *before {
+        for setting in settings {
+            if crate::db::deployment::fetch(&mut tx, setting.key).await? != setting.current {
                 tx.rollback().await?;
                 return Ok(false);
             }
+
             sql(OP, UPSERT)
-                .bind(*key)
-                .bind(after)
+                .bind(setting.key)
+                .bind(&setting.new)
                 .execute(&mut tx)
                 .await?;
         }
@@ -52,9 +52,8 @@ impl SettingRepository<'_> {
         Ok(true)
     }
 
-    /// Lists the kind, ID and name of each credential that a thief may have learned, or that a
-    /// rotation invalidates.
-    pub async fn list_credentials(self, now_s: u64) -> Result<Vec<[String; 3]>> {
+    /// Lists each credential that a thief may have learned, or that a rotation invalidates.
+    pub async fn list_credentials(self, now_s: u64) -> Result<Vec<IssuedCredential>> {
         let select = "SELECT 'user' AS kind, id, name FROM users WHERE sso_subject IS NULL \
              UNION ALL SELECT 'caller', id, name FROM callers WHERE coalesce(expires_s, $1) >= $1 \
              UNION ALL SELECT 'webhook', id, description FROM webhooks \
@@ -66,7 +65,11 @@ impl SettingRepository<'_> {
         sql(OP, select)
             .bind(now_s)
             .fetch_all(self.db, |row| {
-                Ok([row.text("kind")?, row.text("id")?, row.text("name")?])
+                Ok(IssuedCredential {
+                    kind: row.parse("kind")?,
+                    id: row.text("id")?,
+                    name: row.text("name")?,
+                })
             })
             .await
     }

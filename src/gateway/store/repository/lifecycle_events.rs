@@ -14,11 +14,13 @@ use super::{
     LeaseRepository, LifecycleEventRepository,
     metadata::metadata_from_row,
     users::scope_columns,
-    webhooks::deliveries::{enqueue_after, enqueue_for_receivers, event_from_row, schedule_oldest},
+    webhooks::deliveries::{
+        Notification, Queue, enqueue_after, enqueue_for_receivers, event_from_row, schedule_oldest,
+    },
 };
 use crate::{
-    EventFilter, EventId, EventRecord, EventSubject, GroupSubjects, Keys, LifecycleChange,
-    LifecycleState, Records, Result,
+    DeliveryState, EventFilter, EventId, EventRecord, EventSubject, GroupSubjects, Keys,
+    LifecycleChange, LifecycleState, Records, Result,
     db::{DbRow, Statement, Transaction, WriteLock, sql},
 };
 
@@ -34,6 +36,13 @@ const PRUNABLE: &str = "FROM events WHERE id NOT IN \
 pub struct PruneCounts {
     pub events: u64,
     pub pending_deliveries: u64,
+}
+
+/// The events that one transaction deletes.
+struct PruneBatch {
+    /// Set if the batch is limited to one customer.
+    customer: Option<String>,
+    last: EventId,
 }
 
 impl Records {
@@ -95,7 +104,7 @@ impl LifecycleEventRepository<'_> {
     }
 
     /// Returns a group, its customer and those of `agents` that belong to it, even if they were
-    /// deleted.
+    /// deleted. The group's subject is empty if the store has no row for it at all.
     pub async fn read_subjects(self, group: GroupId, agents: &[AgentId]) -> Result<GroupSubjects> {
         let customer = select_subject(
             "customers WHERE id = (SELECT customer FROM groups WHERE id = $1)",
@@ -157,7 +166,11 @@ impl LifecycleEventRepository<'_> {
                     &event.data,
                 ));
                 for receiver in &event.receivers {
-                    notifications.push((receiver, id, group_key(change)));
+                    notifications.push(Notification {
+                        receiver,
+                        event: id,
+                        group: group_key(change),
+                    });
                 }
             }
         }
@@ -208,7 +221,9 @@ impl LifecycleEventRepository<'_> {
         now_ms: u64,
     ) -> Result<PruneCounts> {
         let op = "delete old lifecycle events";
-        let Some((customer, last)) = self.find_prunable(before_ms, max_per_customer).await? else {
+        let Some(PruneBatch { customer, last }) =
+            self.find_prunable(before_ms, max_per_customer).await?
+        else {
             return Ok(PruneCounts::default());
         };
         let events = format!("{PRUNABLE} AND id <= $1 AND ($2 IS NULL OR customer = $2)");
@@ -227,10 +242,9 @@ impl LifecycleEventRepository<'_> {
         let mut pending_deliveries = 0;
         let mut queues = BTreeSet::new();
         for row in deliveries {
-            let queue = (row.text("destination")?, row.text("group_id")?);
-            if row.text("state")? == "pending" {
+            if row.parse::<DeliveryState>("state")? == DeliveryState::Pending {
                 pending_deliveries += 1;
-                queues.insert(queue);
+                queues.insert(Queue::from_row(&row)?);
             }
         }
         schedule_oldest(&mut tx, queues, now_ms).await?;
@@ -247,13 +261,8 @@ impl LifecycleEventRepository<'_> {
         })
     }
 
-    /// Returns the last event of the next batch to delete, and the customer if the batch is limited
-    /// to one.
-    async fn find_prunable(
-        self,
-        before_ms: u64,
-        max: u32,
-    ) -> Result<Option<(Option<String>, EventId)>> {
+    /// Returns the next batch to delete.
+    async fn find_prunable(self, before_ms: u64, max: u32) -> Result<Option<PruneBatch>> {
         let op = "find old lifecycle events";
         let mut expired = sql(
             op,
@@ -264,7 +273,10 @@ impl LifecycleEventRepository<'_> {
         .fetch_all(self.db, |row| row.parse("id"))
         .await?;
         if let Some(last) = expired.pop() {
-            return Ok(Some((None, last)));
+            return Ok(Some(PruneBatch {
+                customer: None,
+                last,
+            }));
         }
 
         let text = "SELECT customer, count(*) - $1 AS excess FROM events GROUP BY customer \
@@ -287,7 +299,10 @@ impl LifecycleEventRepository<'_> {
         .bind(excess.min(PRUNE_BATCH))
         .fetch_all(self.db, |row| row.parse("id"))
         .await?;
-        Ok(oldest.pop().map(|last| (Some(customer), last)))
+        Ok(oldest.pop().map(|last| PruneBatch {
+            customer: Some(customer),
+            last,
+        }))
     }
 }
 

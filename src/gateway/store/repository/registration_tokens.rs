@@ -2,7 +2,9 @@
 
 use warren_core::id::{GroupId, TokenId};
 
-use super::{TokenRepository, metadata::metadata_from_row, revocations, users};
+use super::{
+    TokenRepository, agents::AWAITS_APPROVAL, metadata::metadata_from_row, revocations, users,
+};
 use crate::{
     Credential, ExpiringToken, Result, Revocation, TokenKind, TokenRecord,
     clock::now_ms,
@@ -113,7 +115,7 @@ impl TokenRepository<'_> {
         .await?;
 
         let revoke_pending = format!(
-            "UPDATE agents SET revoked_s = {} WHERE group_id = $1 AND approved_s = 0 AND revoked_s IS NULL",
+            "UPDATE agents SET revoked_s = {} WHERE group_id = $1 AND {AWAITS_APPROVAL} AND revoked_s IS NULL",
             self.db.unix_time_sql()
         );
         sql(op, revoke_pending).bind(group).execute(&mut tx).await?;
@@ -155,7 +157,9 @@ impl TokenRepository<'_> {
 /// Revokes a token and the agents that await approval with it, without recording a revocation.
 /// Returns `false` if it is unknown or already revoked.
 pub(super) async fn mark_revoked(tx: &mut Transaction, id: TokenId, now_s: u64) -> Result<bool> {
-    let pending = "UPDATE agents SET revoked_s = $1 WHERE token = $2 AND approved_s = 0 AND revoked_s IS NULL";
+    let pending = format!(
+        "UPDATE agents SET revoked_s = $1 WHERE token = $2 AND {AWAITS_APPROVAL} AND revoked_s IS NULL"
+    );
     sql(REVOKE, pending)
         .bind(now_s)
         .bind(id)

@@ -41,39 +41,46 @@ impl ResourceHistoryRepository<'_> {
     /// once.
     pub async fn save(self, records: &[(GroupId, Name, ResourceHistory)]) -> Result<()> {
         for batch in records.chunks(BATCH_SIZE) {
-            let rows: Vec<_> = (0..batch.len())
-                .map(|row| 4 * row)
-                .map(|at| format!("(${}, ${}, ${}, ${})", at + 1, at + 2, at + 3, at + 4))
-                .collect();
             let text = format!(
-                "INSERT INTO resource_history (group_id, resource, changed_s, outage) VALUES {} \
+                "INSERT INTO resource_history (group_id, resource, changed_s, outage) \
+                 SELECT r.group_id, r.resource, r.changed_s, r.outage FROM {} r WHERE true \
                  ON CONFLICT (group_id, resource) DO UPDATE SET changed_s = excluded.changed_s, outage = excluded.outage \
                  WHERE excluded.changed_s > resource_history.changed_s",
-                rows.join(", ")
+                self.db.rows_sql(
+                    "$1",
+                    &["group_id", "resource", "changed_s BIGINT", "outage"]
+                )
             );
+            let rows = batch.iter().map(|(group, resource, history)| {
+                (
+                    group.to_string(),
+                    resource,
+                    history.changed_s,
+                    outage_to_column(history),
+                )
+            });
 
-            let mut upsert = sql("save the history of resources", text);
-            for (group, resource, history) in batch {
-                let outage = match &history.outage {
-                    Some(outage) => serde_json::to_string(outage).unwrap_or_default(),
-                    None => String::new(),
-                };
-                upsert = upsert
-                    .bind(*group)
-                    .bind(resource)
-                    .bind(history.changed_s)
-                    .bind(&outage);
-            }
+            let upsert = sql("save the history of resources", text).bind_rows(rows);
             upsert.execute(self.db).await?;
         }
         Ok(())
     }
 }
 
+/// Encodes the outage as JSON. The column is empty if there is none.
+fn outage_to_column(history: &ResourceHistory) -> String {
+    match &history.outage {
+        Some(outage) => serde_json::to_string(outage).expect("an outage serializes to JSON"),
+        None => String::new(),
+    }
+}
+
 fn record_from_row(row: &DbRow) -> Result<(GroupId, Name, ResourceHistory)> {
+    // An outage that cannot be parsed counts as none, so that the rest of the record is kept.
+    let outage = row.nonempty_text("outage")?;
     let history = ResourceHistory {
         changed_s: row.number("changed_s")?,
-        outage: serde_json::from_str(&row.text("outage")?).ok(),
+        outage: outage.and_then(|text| serde_json::from_str(&text).ok()),
     };
     Ok((row.parse("group_id")?, row.parse("resource")?, history))
 }

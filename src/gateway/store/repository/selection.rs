@@ -65,17 +65,13 @@ impl<'a, T> Selection<'a, T> {
     #[must_use]
     pub fn within(self, scope: &Scope) -> Self {
         let table = self.table;
-        let (selection, prefix) = match scope {
+        let selection = match scope {
             Scope::All => return self,
-            Scope::Customer(customer) => (
-                self.filter(table.of_customer, customer.id),
-                customer.name.to_string(),
-            ),
-            Scope::Group(group) => (
-                self.filter(&format!("{} = ?", table.group), group.id),
-                scope.sort_key("").trim_end_matches(',').to_owned(),
-            ),
+            Scope::Customer(customer) => self.filter(table.of_customer, customer.id),
+            Scope::Group(group) => self.filter(&format!("{} = ?", table.group), group.id),
         };
+        let prefix = scope.sort_prefix();
+
         // Names can be reused, so only the ID decides. The range lets one index serve both the
         // scope and the order. A hyphen is the character after the comma.
         match table.sort_key {
@@ -148,14 +144,14 @@ impl<'a, T> Selection<'a, T> {
 
     /// Reads all rows, in order.
     pub async fn all(self) -> Result<Vec<T>> {
-        Ok(self.page("", 0).await?.entries)
+        Ok(self.page(None, None).await?.entries)
     }
 
-    /// Reads up to `size` rows, or all if it is 0, that follow the key `after`. That is empty for
-    /// the first page, and otherwise a [`Page::next`].
-    pub async fn page(mut self, after: &str, size: u32) -> Result<Page<T>> {
-        if !after.is_empty() {
-            self = self.after(after);
+    /// Reads the rows that follow `after`, which is the previous page's [`Page::next`]. Without a
+    /// `size`, it reads all of them.
+    pub async fn page(mut self, after: Option<&str>, size: Option<u32>) -> Result<Page<T>> {
+        if let Some(key) = after {
+            self = self.after(key);
         }
 
         let (key, mut rest) = match self.table.order {
@@ -168,7 +164,7 @@ impl<'a, T> Selection<'a, T> {
                 "ORDER BY u.created_s DESC, u.id DESC".to_owned(),
             ),
         };
-        if size > 0 {
+        if let Some(size) = size {
             // The extra row shows whether there is another page.
             rest += &format!(" LIMIT {}", u64::from(size) + 1);
         }
@@ -177,7 +173,7 @@ impl<'a, T> Selection<'a, T> {
         let mut rows = self.statement(&columns, &rest).fetch_rows(self.db).await?;
 
         let mut next = None;
-        if size > 0 && rows.len() > size as usize {
+        if size.is_some_and(|size| rows.len() > size as usize) {
             rows.pop();
             next = rows.last().map(|row| row.text("page_key")).transpose()?;
         }
@@ -198,15 +194,13 @@ impl<'a, T> Selection<'a, T> {
 
     /// Reads the groups, users or callers with these qualified names, such as `acme/site-1`.
     pub async fn find_by_labels(self, labels: &[String]) -> Result<Vec<T>> {
-        let keys = distinct_strings(labels.iter().flat_map(|label| sort_keys_of(label)));
-        self.find("u.sort_key IN (?)", keys).await
+        self.find("u.sort_key IN (?)", label_keys(labels)).await
     }
 
     /// Like [`Self::find_by_labels`], but also reads the row with this ID.
     pub async fn find_by_id_or_labels(mut self, id: &Name, labels: &[String]) -> Result<Vec<T>> {
-        let keys = distinct_strings(labels.iter().flat_map(|label| sort_keys_of(label)));
         let condition = format!("(u.sort_key IN (?) OR u.id = {})", self.bind(id));
-        self.find(&condition, keys).await
+        self.find(&condition, label_keys(labels)).await
     }
 
     /// Reads the rows that have one of these IDs or qualified names, each once, in order of ID.
@@ -215,7 +209,7 @@ impl<'a, T> Selection<'a, T> {
         ids: Vec<String>,
         labels: &[String],
     ) -> Result<Vec<T>> {
-        let keys = distinct_strings(labels.iter().flat_map(|label| sort_keys_of(label)));
+        let keys = label_keys(labels);
         let mut found = BTreeMap::new();
         for (column, values) in [("u.id", distinct_strings(ids)), ("u.sort_key", keys)] {
             let query = self.statement(self.table.columns, &format!("AND {column} IN (?)"));
@@ -273,6 +267,8 @@ impl<'a, T> Selection<'a, T> {
             .await
     }
 
+    /// Keeps the rows that follow `key`. A malformed key is no error: a missing part counts as
+    /// empty, and an invalid time as 0.
     fn after(mut self, key: &str) -> Self {
         let mut parts = key.split(' ');
         let first = parts.next().unwrap_or_default();
@@ -448,6 +444,11 @@ fn contains(expression: &str) -> String {
 fn distinct_strings(values: impl IntoIterator<Item: ToString>) -> Vec<SqlValue> {
     let distinct: BTreeSet<_> = values.into_iter().map(|value| value.to_string()).collect();
     distinct.into_iter().map(SqlValue::from).collect()
+}
+
+/// Returns the sort keys that these qualified names could have.
+fn label_keys(labels: &[String]) -> Vec<SqlValue> {
+    distinct_strings(labels.iter().flat_map(|label| sort_keys_of(label)))
 }
 
 /// Returns each sort key that a group, user or caller with this qualified name could have.

@@ -7,7 +7,7 @@ use super::{
     users::{creator_from_row, customer_ref_from_row},
 };
 use crate::{
-    Credential, Result, Revocation, StoreError, WebhookChange, WebhookRecord,
+    Credential, PreviousSecret, Result, Revocation, StoreError, WebhookChange, WebhookRecord,
     clock::now_ms,
     db::{DbRow, Owner, Transaction, WriteLock, map_unique_violation, not_found, sql},
 };
@@ -59,17 +59,18 @@ impl WebhookRepository<'_> {
             previous_secret, previous_expires_s, creator_id, creator_name, sort_key, name) \
             SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14 \
             WHERE $2 IS NULL OR EXISTS (SELECT 1 FROM customers WHERE id = $2 AND deleted_s IS NULL)";
+        let previous = webhook.previous_secret.as_ref();
         let created = sql(op, insert)
             .bind(webhook.id)
             .bind(customer)
-            .bind(&webhook.url)
+            .bind(&webhook.encrypted_url)
             .bind(webhook.event_types.join(" "))
             .bind(&webhook.description)
             .bind(webhook.paused)
             .bind(webhook.created_s)
-            .bind(&webhook.secret)
-            .bind(&webhook.previous_secret)
-            .bind(webhook.previous_expires_s)
+            .bind(&webhook.encrypted_secret)
+            .bind(previous.map_or("", |previous| previous.encrypted.as_str()))
+            .bind(previous.map_or(0, |previous| previous.expires_s))
             .bind_creator(webhook.creator.as_ref())
             .bind(webhook.scope().sort_key(&webhook.name_or_id()))
             .bind_optional(webhook.name.as_ref())
@@ -104,7 +105,7 @@ impl WebhookRepository<'_> {
             creator_id = coalesce($6, creator_id), creator_name = coalesce($7, creator_name) WHERE id = $1";
         sql(op, update)
             .bind(id)
-            .bind(change.url.clone())
+            .bind(change.encrypted_url.clone())
             .bind(change.event_types.as_ref().map(|types| types.join(" ")))
             .bind(change.description.clone())
             .bind(change.paused.map(u32::from))
@@ -119,7 +120,7 @@ impl WebhookRepository<'_> {
             .execute(&mut tx)
             .await?;
 
-        if change.url.is_some() {
+        if change.encrypted_url.is_some() {
             revoke_destination(&mut tx, id).await?;
         }
         tx.commit().await
@@ -189,7 +190,7 @@ pub(super) fn webhook_from_row(row: &DbRow) -> Result<WebhookRecord> {
         id: row.parse("id")?,
         name: row.parse_optional("name")?,
         customer: customer_ref_from_row(row, "customer", "customer_name")?,
-        url: row.text("url")?,
+        encrypted_url: row.text("url")?,
         event_types: row
             .text("event_types")?
             .split_whitespace()
@@ -198,9 +199,19 @@ pub(super) fn webhook_from_row(row: &DbRow) -> Result<WebhookRecord> {
         description: row.text("description")?,
         paused: row.flag("paused")?,
         created_s: row.number("created_s")?,
-        secret: row.text("secret")?,
-        previous_secret: row.text("previous_secret")?,
-        previous_expires_s: row.number("previous_expires_s")?,
+        encrypted_secret: row.text("secret")?,
+        previous_secret: previous_secret_from_row(row)?,
         creator: creator_from_row(row)?,
     })
+}
+
+fn previous_secret_from_row(row: &DbRow) -> Result<Option<PreviousSecret>> {
+    let Some(expires_s) = row.nonzero_number("previous_expires_s")? else {
+        return Ok(None);
+    };
+
+    Ok(Some(PreviousSecret {
+        encrypted: row.text("previous_secret")?,
+        expires_s,
+    }))
 }

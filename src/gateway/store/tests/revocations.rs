@@ -572,7 +572,7 @@ pub(super) async fn webhook_whose_destination_was_replaced_is_paused_after_a_res
     let described = webhooks::create_webhook(store, 3, None, &[]).await;
     let backup = export_store(store).await.unwrap();
     let new_url = WebhookChange {
-        url: Some("https://example.org/".to_owned()),
+        encrypted_url: Some("https://example.org/".to_owned()),
         ..WebhookChange::default()
     };
     let new_description = WebhookChange {

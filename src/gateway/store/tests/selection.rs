@@ -7,11 +7,18 @@ use super::*;
 /// Reads a selection one row at a time, and checks that against reading it at once.
 async fn read_pages<T: Clone + PartialEq + std::fmt::Debug>(selection: Selection<'_, T>) -> Vec<T> {
     let mut entries = Vec::new();
-    let mut next = Some(String::new());
-    while let Some(after) = next {
-        let page = selection.clone().page(&after, 1).await.unwrap();
+    let mut after: Option<String> = None;
+    loop {
+        let page = selection
+            .clone()
+            .page(after.as_deref(), Some(1))
+            .await
+            .unwrap();
         entries.extend(page.entries);
-        next = page.next;
+        after = page.next;
+        if after.is_none() {
+            break;
+        }
     }
     assert_eq!(selection.count().await.unwrap() as usize, entries.len());
     assert_eq!(selection.all().await.unwrap(), entries);

@@ -17,14 +17,13 @@ pub(super) async fn create_webhook(
         id: WebhookId::from_random(number),
         name: None,
         customer: customer.cloned().map(CustomerRef::from),
-        url: "https://example.com/".to_owned(),
+        encrypted_url: "https://example.com/".to_owned(),
         event_types: types.iter().map(|text| (*text).to_owned()).collect(),
         description: String::new(),
         paused: false,
         created_s: NOW,
-        secret: "sealed".to_owned(),
-        previous_secret: String::new(),
-        previous_expires_s: 0,
+        encrypted_secret: "sealed".to_owned(),
+        previous_secret: None,
         creator: None,
     };
     store.webhooks().create(&webhook).await.unwrap();
@@ -154,7 +153,7 @@ pub(super) async fn many_events_take_as_many_statements_as_a_few(fixture: TestSt
             state: DeliveryState::Delivered,
             ended_ms: NOW_MS,
             next_attempt_ms: None,
-            status: 200,
+            status: Some(200),
             error: String::new(),
             remaining: Vec::new(),
         }));
@@ -293,7 +292,7 @@ pub(super) async fn deliveries_are_ordered_per_group_and_pruned(fixture: TestSto
             state,
             ended_ms: NOW_MS,
             next_attempt_ms,
-            status: 0,
+            status: None,
             error: String::new(),
             remaining: Vec::new(),
         };
@@ -348,7 +347,7 @@ pub(super) async fn deliveries_are_ordered_per_group_and_pruned(fixture: TestSto
 
 /// Makes the attempts that are due at `now_ms`, and those that follow from them. `respond` returns
 /// the endpoint's status for an event's type. Returns the types in the order of their attempts.
-async fn attempt_due(store: &Store, now_ms: u64, respond: impl Fn(&str) -> u32) -> Vec<String> {
+async fn attempt_due(store: &Store, now_ms: u64, respond: impl Fn(&str) -> u16) -> Vec<String> {
     let deliveries = store.deliveries();
     let mut kinds = Vec::new();
     while let Some(due) = deliveries.list_due(now_ms, 9, 9).await.unwrap().pop() {
@@ -367,7 +366,7 @@ async fn attempt_due(store: &Store, now_ms: u64, respond: impl Fn(&str) -> u32) 
             state,
             ended_ms: now_ms,
             next_attempt_ms,
-            status,
+            status: Some(status),
             error: String::new(),
             remaining: Vec::new(),
         };
@@ -455,7 +454,7 @@ pub(super) async fn gateway_events_reach_only_receivers_and_the_global_scope(fix
         state: DeliveryState::Pending,
         ended_ms: NOW_MS,
         next_attempt_ms: Some(NOW_MS + 9),
-        status: 0,
+        status: None,
         error: "greylisted".to_owned(),
         remaining: vec!["a@x".to_owned(), "b@x".to_owned()],
     };

@@ -30,6 +30,8 @@ use crate::repository::group_states::StoredGroup;
 
 /// The file starts over once its updates are larger than both this and its first line.
 const MIN_GROWTH_BYTES: u64 = 8 << 20;
+/// The `read_s` of a line that promises nothing about the time.
+const NO_TIME: u64 = 0;
 
 /// Where a gateway saves its view of a shared store, and for how long it trusts the view.
 #[derive(Debug, Clone)]
@@ -74,7 +76,7 @@ impl OutageFile {
     /// Replaces the file at `path` with one that has all of `view`.
     pub(super) fn create(path: &Path, view: &Update, read_s: u64) -> io::Result<Self> {
         let mut configs = BTreeMap::new();
-        let line = encode(Some(view), read_s, &mut configs)?;
+        let line = encode_update(view, read_s, &mut configs)?;
         owner_only_file::write_private(path, &line).map_err(io::Error::other)?;
 
         Ok(Self {
@@ -96,9 +98,9 @@ impl OutageFile {
         // Only the last line has the time, because a crash may cut off those before it anywhere.
         let mut lines = Vec::new();
         for update in updates {
-            lines.extend(encode(Some(update), 0, &mut self.configs)?);
+            lines.extend(encode_update(update, NO_TIME, &mut self.configs)?);
         }
-        lines.extend(encode(None, read_s, &mut self.configs)?);
+        lines.extend(encode_time(read_s)?);
 
         self.file.write_all(&lines)?;
         self.file.sync_data()?;
@@ -117,12 +119,12 @@ impl OutageFile {
 pub(super) fn replay(path: &Path, records: &mut Records) -> io::Result<u64> {
     let bytes = fs::read(path)?;
     let mut lines = bytes.split_inclusive(|byte| *byte == b'\n').peekable();
-    let mut current_s = 0;
+    let mut current_s = NO_TIME;
 
     while let Some(line) = lines.next() {
         let Line::<Update> { read_s, changes } = match serde_json::from_slice(line) {
             Ok(line) => line,
-            Err(_) if lines.peek().is_none() && current_s > 0 => break,
+            Err(_) if lines.peek().is_none() && current_s != NO_TIME => break,
             Err(error) => return Err(error.into()),
         };
         current_s = current_s.max(read_s);
@@ -140,31 +142,41 @@ pub(super) fn replay(path: &Path, records: &mut Records) -> io::Result<u64> {
     Ok(current_s)
 }
 
-/// Returns one line, and brings `configs` up to date with it.
-fn encode(
-    update: Option<&Update>,
+/// Returns the line for `update`, and brings `configs` up to date with it.
+fn encode_update(
+    update: &Update,
     read_s: u64,
     configs: &mut BTreeMap<GroupId, Arc<SignedConfig>>,
 ) -> io::Result<Vec<u8>> {
-    let changes = update.map(|update| {
-        let Rows { keys, values } = &update.group_states;
-        let saved = values
-            .iter()
-            .map(|(id, stored)| (*id, SavedGroup::new(stored, configs.get(id))));
-        let saved = Rows::new(keys.clone(), saved);
+    let Rows { keys, values } = &update.group_states;
+    let saved = values
+        .iter()
+        .map(|(id, stored)| (*id, SavedGroup::new(stored, configs.get(id))));
+    let saved = Rows::new(keys.clone(), saved);
 
-        keys.remove_from(configs);
-        configs.extend(
-            values
-                .iter()
-                .map(|(id, stored)| (*id, stored.config.clone())),
-        );
-        (update, saved)
-    });
+    keys.remove_from(configs);
+    for (id, stored) in values {
+        configs.insert(*id, stored.config.clone());
+    }
 
-    let mut line = serde_json::to_vec(&Line { read_s, changes })?;
-    line.push(b'\n');
-    Ok(line)
+    encode_line(&Line {
+        read_s,
+        changes: Some((update, saved)),
+    })
+}
+
+/// Returns a line that only renews the time.
+fn encode_time(read_s: u64) -> io::Result<Vec<u8>> {
+    encode_line(&Line {
+        read_s,
+        changes: None,
+    })
+}
+
+fn encode_line(line: &Line<&Update>) -> io::Result<Vec<u8>> {
+    let mut bytes = serde_json::to_vec(line)?;
+    bytes.push(b'\n');
+    Ok(bytes)
 }
 
 impl SavedGroup {

@@ -16,7 +16,7 @@ use warren_core::{
 use super::update::{ByResource, Rows, Update};
 use crate::{
     AgentRecord, CallerRecord, Credential, CustomerRecord, ExpiringToken, GatewayRecord,
-    GroupRecord, Keys, LockRecord, PortRecord, RevocationJournal, TokenKind, UserRecord,
+    GroupRecord, Keys, LockRecord, PortRecord, RevocationJournal, Scope, TokenKind, UserRecord,
     clock::now_s, model::expiring_token::is_due_for_rotation,
     repository::group_states::StoredGroup,
 };
@@ -49,6 +49,7 @@ pub struct Records {
     resource_metadata: BTreeMap<GroupId, ByResource<Metadata>>,
     resource_history: BTreeMap<GroupId, ByResource<ResourceHistory>>,
     locks: BTreeMap<LockId, LockRecord>,
+    /// Each user's own record, followed by one for each of its console sessions.
     users: BTreeMap<UserId, Vec<Arc<UserRecord>>>,
     callers: BTreeMap<CallerId, Arc<CallerRecord>>,
     ports: BTreeMap<u16, PortRecord>,
@@ -63,11 +64,33 @@ pub struct Records {
 }
 
 impl TokenOwner {
-    /// Returns when the owner's token with this hash expires, in Unix seconds, or `u64::MAX`.
+    /// Returns when the owner's token with this hash expires, in Unix seconds. That is `u64::MAX` if
+    /// it never does, and 0 if a user has no such token.
     pub fn expires_s(&self, hash: &TokenHash) -> u64 {
         match self {
             Self::Caller(caller) => caller.expires_s.unwrap_or(u64::MAX),
             Self::User(user) => user.matching_token_expiry(|own| own == hash).unwrap_or(0),
+        }
+    }
+
+    const fn kind(&self) -> TokenKind {
+        match self {
+            Self::Caller(_) => TokenKind::Caller,
+            Self::User(_) => TokenKind::User,
+        }
+    }
+
+    fn label(&self) -> String {
+        match self {
+            Self::Caller(caller) => caller.label(),
+            Self::User(user) => user.label(),
+        }
+    }
+
+    fn scope(&self) -> &Scope {
+        match self {
+            Self::Caller(caller) => &caller.scope,
+            Self::User(user) => &user.scope,
         }
     }
 
@@ -101,7 +124,11 @@ impl Records {
             self.last_used_s.lock().insert(*hash, now_s);
         }
 
-        (owner.expires_s(hash) <= now_s || !self.is_revoked(hash)).then(|| owner.clone())
+        let is_expired = owner.expires_s(hash) <= now_s;
+        if !is_expired && self.is_revoked(hash) {
+            return None;
+        }
+        Some(owner.clone())
     }
 
     /// Lists the tokens of callers and users that are due for rotation. An expired one is listed
@@ -122,19 +149,12 @@ impl Records {
                 continue;
             }
 
-            let (kind, name, scope, has_port) = match owner {
-                TokenOwner::Caller(caller) => (
-                    TokenKind::Caller,
-                    caller.label(),
-                    &caller.scope,
-                    caller.dedicated_port.is_some(),
-                ),
-                TokenOwner::User(user) => (TokenKind::User, user.label(), &user.scope, false),
-            };
+            let has_port =
+                matches!(owner, TokenOwner::Caller(caller) if caller.dedicated_port.is_some());
             expiring.push(ExpiringToken {
-                kind,
-                tenant: scope.tenant(),
-                name,
+                kind: owner.kind(),
+                tenant: owner.scope().tenant(),
+                name: owner.label(),
                 expires_s,
                 // The clients of a dedicated port need not present the token, but expire with it.
                 is_in_use: used_s.is_some() || has_port,

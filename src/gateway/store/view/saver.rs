@@ -53,6 +53,13 @@ impl Unsaved {
     }
 }
 
+/// How to bring the file up to date.
+enum SaveAction {
+    Skip,
+    Append(Vec<Update>),
+    Recreate,
+}
+
 /// Keeps the outage file current.
 #[derive(Debug)]
 pub(crate) struct ViewSaver {
@@ -83,7 +90,8 @@ impl ViewSaver {
             return;
         }
         if self.store.state.borrow().has_missed_changes() {
-            return self.remove_file().await;
+            self.remove_file().await;
+            return;
         }
 
         // A process that has started from the file has nothing to add until it reads the store.
@@ -101,24 +109,43 @@ impl ViewSaver {
             &mut *view.state.unsaved.lock(),
             Unsaved::Updates(Vec::new()),
         );
-        match (self.file.take(), unsaved) {
-            (Some(file), Unsaved::Updates(updates)) if updates.is_empty() && !is_due => {
-                self.file = Some(file);
-                return;
-            }
-            (Some(mut file), Unsaved::Updates(updates)) if !file.is_overgrown() => {
-                // A new file is the remedy for any error.
-                self.file = offload!(file.append(&updates, unix_s).ok().map(|()| file)).await;
-            }
-            (Some(_), _) => {}
-            (None, _) if is_due => {}
-            (None, _) => return,
+        match self.choose_action(unsaved, is_due) {
+            SaveAction::Skip => return,
+            SaveAction::Append(updates) => self.append(updates, unix_s).await,
+            SaveAction::Recreate => self.file = None,
         }
 
+        // A new file is also the remedy for an append that has failed.
         self.next_save = Instant::now() + self.timeouts.renewal_interval;
         if self.file.is_none() {
             self.create_file(unix_s).await;
         }
+    }
+
+    fn choose_action(&self, unsaved: Unsaved, is_due: bool) -> SaveAction {
+        let Some(file) = &self.file else {
+            return if is_due {
+                SaveAction::Recreate
+            } else {
+                SaveAction::Skip
+            };
+        };
+
+        match unsaved {
+            Unsaved::Updates(updates) if updates.is_empty() && !is_due => SaveAction::Skip,
+            Unsaved::Updates(updates) if !file.is_overgrown() => SaveAction::Append(updates),
+            Unsaved::Updates(_) | Unsaved::Everything => SaveAction::Recreate,
+        }
+    }
+
+    /// Appends to the file, and gives it up if that fails.
+    async fn append(&mut self, updates: Vec<Update>, read_s: u64) {
+        let Some(mut file) = self.file.take() else {
+            return;
+        };
+
+        let appended = offload!(file.append(&updates, read_s).map(|()| file)).await;
+        self.file = appended.ok();
     }
 
     #[allow(clippy::disallowed_methods, reason = "runs off the runtime")]

@@ -79,7 +79,7 @@ pub(super) async fn run(
     // The drain has started, so a failure to describe it does not fail the command.
     let details = match Progress::fetch(api, &id).await {
         Ok(progress) => progress.describe(now_ms()),
-        Err(error) => format!("Failed to list its sessions: {}", error.message()),
+        Err(error) => describe_failure(&error),
     };
     let message = format_args!("Agent {name} is draining, and gets no new sessions. {details}");
     format.show_result(&changed, message)
@@ -98,50 +98,49 @@ async fn wait_until_drained(
 ) -> anyhow::Result<()> {
     let started = Instant::now();
     let mut deadline = timeout.map(|timeout| started + timeout);
-    let mut reported = String::new();
+    let mut reported = None;
     let mut was_complete = false;
 
     loop {
-        let (is_complete, report) = match Progress::fetch(api, id).await {
+        let report = match Progress::fetch(api, id).await {
             // A load balancer may have picked a gateway that has yet to learn of the drain.
             Ok(Progress { drain: None, .. }) if started.elapsed() < GRACE_PERIOD => {
                 sleep(POLL_INTERVAL).await;
                 continue;
             }
             Ok(Progress { drain: None, .. }) => bail!("the drain of agent {name} was canceled"),
+            // Other gateways may learn of the drain a moment later, so one empty result is not enough.
+            Ok(progress) if progress.is_complete() && was_complete => return Ok(()),
             Ok(progress) => {
                 // This host's clock may differ from the gateway's, so a known length comes first.
                 if timeout.is_none() {
                     deadline = Some(started + progress.time_left(now_ms(), started.elapsed()));
                 }
-                (progress.is_complete(), progress.describe(now_ms()))
+                if progress.is_complete() {
+                    was_complete = true;
+                    sleep(POLL_INTERVAL).await;
+                    continue;
+                }
+                progress.describe(now_ms())
             }
-            Err(error) if error.exit_code() == Exit::Unreachable => (
-                false,
-                format!("Failed to list its sessions: {}", error.message()),
-            ),
+            Err(error) if error.exit_code() == Exit::Unreachable => describe_failure(&error),
             Err(error) => return Err(error.into()),
         };
+        was_complete = false;
 
-        // Other gateways may learn of the drain a moment later, so one empty result is not enough.
-        if is_complete && was_complete {
-            return Ok(());
+        if reported.as_ref() != Some(&report) {
+            print_stderr(format_args!("Waiting for {name} to drain. {report}\n"));
+            reported = Some(report);
         }
-        was_complete = is_complete;
-
-        if !is_complete {
-            if report != reported {
-                print_stderr(format_args!("Waiting for {name} to drain. {report}\n"));
-                reported = report;
-            }
-            if deadline.is_some_and(|deadline| Instant::now() >= deadline + GRACE_PERIOD) {
-                bail!(
-                    "timed out waiting for agent {name} to drain; the agent will continue draining"
-                );
-            }
+        if deadline.is_some_and(|deadline| Instant::now() >= deadline + GRACE_PERIOD) {
+            bail!("timed out waiting for agent {name} to drain; the agent will continue draining");
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+fn describe_failure(error: &RpcError) -> String {
+    format!("Failed to list its sessions: {}", error.message())
 }
 
 impl Progress {
@@ -180,44 +179,12 @@ impl Progress {
         }
 
         let sessions = &self.sessions.sessions;
-        let mut counts = BTreeMap::<_, usize>::new();
-        for session in sessions {
-            let caller = match session.caller_name.as_str() {
-                "" => host_of(&session.caller_address),
-                name => name,
-            };
-            let row = [
-                &*session.resource,
-                &session.resource_type,
-                caller,
-                fate_of(session),
-            ];
-            *counts.entry(row).or_default() += 1;
-        }
-
-        let rows = counts.into_iter().map(|(row, count)| {
-            let cells = row.map(str::to_owned);
-            [count.to_string()].into_iter().chain(cells).collect()
-        });
-
-        let mut page = TextPage::new(false);
-        page.table(
-            &[
-                "SESSIONS",
-                "RESOURCE",
-                "TYPE",
-                "CALLER",
-                "WARREN CLOSES THEM",
-            ],
-            rows,
-        );
-
         let count = match sessions.len() {
             1 => "1 session remains".to_owned(),
             count if count >= PAGE_SIZE as usize => format!("At least {count} sessions remain"),
             count => format!("{count} sessions remain"),
         };
-        let mut lines = vec![format!("{count}.\n"), page.finish()];
+        let mut lines = vec![format!("{count}.\n"), session_table(sessions)];
         for peer in &self.sessions.unreachable {
             lines.push(format!(
                 "Gateway {} is unreachable, and may have more.",
@@ -257,6 +224,42 @@ impl Progress {
         };
         vec![closing, ending]
     }
+}
+
+/// Renders the number of sessions by resource, caller and fate.
+fn session_table(sessions: &[v1::Session]) -> String {
+    let mut counts = BTreeMap::<_, usize>::new();
+    for session in sessions {
+        let caller = match session.caller_name.as_str() {
+            "" => host_of(&session.caller_address),
+            name => name,
+        };
+        let row = [
+            &*session.resource,
+            &session.resource_type,
+            caller,
+            fate_of(session),
+        ];
+        *counts.entry(row).or_default() += 1;
+    }
+
+    let rows = counts.into_iter().map(|(row, count)| {
+        let cells = row.map(str::to_owned);
+        [count.to_string()].into_iter().chain(cells).collect()
+    });
+
+    let mut page = TextPage::new(false);
+    page.table(
+        &[
+            "SESSIONS",
+            "RESOURCE",
+            "TYPE",
+            "CALLER",
+            "WARREN CLOSES THEM",
+        ],
+        rows,
+    );
+    page.finish()
 }
 
 /// A forwarded session has two records. The one that names the agent lacks the activity.

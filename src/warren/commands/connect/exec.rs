@@ -15,8 +15,53 @@ use super::LocalEndpoint;
 #[cfg(unix)]
 mod sigterm;
 
+/// What shells add to the number of the signal that killed a process, to get its exit code.
+const SIGNAL_EXIT_BASE: u8 = 128;
+
 /// For each environment variable, the value that each resource needs it to have.
 type EnvCandidates<'a> = BTreeMap<String, BTreeMap<&'a str, String>>;
+
+/// A kind of client that has standard environment variables for its server's address.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ClientKind {
+    Postgres,
+    Mysql,
+    Redis,
+}
+
+impl ClientKind {
+    const ALL: [Self; 3] = [Self::Postgres, Self::Mysql, Self::Redis];
+
+    /// Decides by protocol or, for a TCP resource, by the target's port.
+    fn of(endpoint: &LocalEndpoint) -> Option<Self> {
+        match endpoint.protocol {
+            Some(Protocol::Login(LoginProtocol::Postgres)) => Some(Self::Postgres),
+            Some(Protocol::Login(LoginProtocol::Mysql)) => Some(Self::Mysql),
+            Some(_) => None,
+            None => Self::ALL
+                .into_iter()
+                .find(|kind| kind.standard_port() == endpoint.target_port),
+        }
+    }
+
+    const fn standard_port(self) -> u16 {
+        match self {
+            Self::Postgres => 5432,
+            Self::Mysql => 3306,
+            Self::Redis => 6379,
+        }
+    }
+
+    fn env_vars(self, listen: SocketAddr) -> Vec<(&'static str, String)> {
+        let host = listen.ip().to_string();
+        let port = listen.port().to_string();
+        match self {
+            Self::Postgres => vec![("PGHOST", host), ("PGPORT", port)],
+            Self::Mysql => vec![("MYSQL_HOST", host), ("MYSQL_TCP_PORT", port)],
+            Self::Redis => vec![("REDIS_URL", format!("redis://{listen}"))],
+        }
+    }
+}
 
 /// Runs `argv` with the local addresses in its environment, and propagates its exit code. Forwards
 /// SIGTERM to the child and leaves Ctrl-C to it.
@@ -68,8 +113,11 @@ pub(super) async fn run(
 fn shell_exit_code(status: ExitStatus) -> u8 {
     let code = status.code();
     #[cfg(unix)]
-    let code = code.or_else(|| Some(128 + std::os::unix::process::ExitStatusExt::signal(&status)?));
-    code.and_then(|code| code.try_into().ok()).unwrap_or(128)
+    let code = code.or_else(|| {
+        Some(i32::from(SIGNAL_EXIT_BASE) + std::os::unix::process::ExitStatusExt::signal(&status)?)
+    });
+    code.and_then(|code| code.try_into().ok())
+        .unwrap_or(SIGNAL_EXIT_BASE)
 }
 
 fn collect_env_vars(endpoints: &[LocalEndpoint], proxy: Option<SocketAddr>) -> EnvCandidates<'_> {
@@ -93,16 +141,9 @@ fn collect_env_vars(endpoints: &[LocalEndpoint], proxy: Option<SocketAddr>) -> E
 }
 
 /// Returns the environment variables that point clients at `endpoint`: `WARREN_ADDR_<NAME>`,
-/// `WARREN_ADDR_<GROUP>_<NAME>`, and standard ones such as `PGHOST`. These are chosen by protocol
-/// or, for a TCP resource, by the target's port. With `is_only_resource`, all of them are set.
+/// `WARREN_ADDR_<GROUP>_<NAME>`, and the standard ones of its [`ClientKind`]. With
+/// `is_only_resource`, those of every kind are set.
 fn env_vars(endpoint: &LocalEndpoint, is_only_resource: bool) -> Vec<(String, String)> {
-    const POSTGRES_PORT: u16 = 5432;
-    const MYSQL_PORT: u16 = 3306;
-    const REDIS_PORT: u16 = 6379;
-
-    let host = endpoint.listen.ip().to_string();
-    let port = endpoint.listen.port().to_string();
-
     let names = [
         endpoint.resource.rsplit('/').next().unwrap_or_default(),
         &endpoint.resource,
@@ -114,28 +155,14 @@ fn env_vars(endpoint: &LocalEndpoint, is_only_resource: bool) -> Vec<(String, St
         (format!("WARREN_ADDR_{name}"), endpoint.listen.to_string())
     });
 
-    let standard_port = match endpoint.protocol {
-        None => Some(endpoint.target_port),
-        Some(Protocol::Login(LoginProtocol::Postgres)) => Some(POSTGRES_PORT),
-        Some(Protocol::Login(LoginProtocol::Mysql)) => Some(MYSQL_PORT),
-        Some(_) => None,
-    };
-    let url = format!("redis://{}", endpoint.listen);
-    let well_known = [
-        (POSTGRES_PORT, "PGHOST", &host),
-        (POSTGRES_PORT, "PGPORT", &port),
-        (MYSQL_PORT, "MYSQL_HOST", &host),
-        (MYSQL_PORT, "MYSQL_TCP_PORT", &port),
-        (REDIS_PORT, "REDIS_URL", &url),
-    ];
-
-    let applicable = well_known
-        .into_iter()
-        .filter(|(server_port, ..)| is_only_resource || Some(*server_port) == standard_port);
-    addresses
-        .into_iter()
-        .chain(applicable.map(|(_, key, value)| (key.to_owned(), value.clone())))
-        .collect()
+    let mut vars = Vec::from(addresses);
+    for kind in ClientKind::ALL {
+        if is_only_resource || ClientKind::of(endpoint) == Some(kind) {
+            let standard = kind.env_vars(endpoint.listen).into_iter();
+            vars.extend(standard.map(|(name, value)| (name.to_owned(), value)));
+        }
+    }
+    vars
 }
 
 #[cfg(test)]

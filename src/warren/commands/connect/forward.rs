@@ -144,7 +144,7 @@ impl ForwardedPort {
         // Best effort: without TCP_NODELAY, small writes are only slower.
         let _ = socket.set_nodelay(true);
         match self.tunnel.open(&self.resource, Some(&socket)).await {
-            Ok((session, early_bytes)) => self.copy(session, socket, early_bytes).await,
+            Ok(opened) => self.copy(opened.session, socket, opened.early_bytes).await,
             Err(failure) => self.reject(socket, failure).await,
         }
     }
@@ -184,8 +184,9 @@ impl ForwardedPort {
 /// reader of stdout is waiting for EOF.
 pub(super) async fn forward_stdio(tunnel: &ClientTunnel, resource: &str) -> anyhow::Result<()> {
     let opened = tunnel.open(resource, None).await.map_err(CliError::from);
-    let (session, _) =
-        opened.map_err(|failure| CliError::unreachable(format!("{resource}: {failure}")))?;
+    let session = opened
+        .map_err(|failure| CliError::unreachable(format!("{resource}: {failure}")))?
+        .session;
     let (mut reader, mut writer) = split(session);
 
     let upload = async {

@@ -49,7 +49,7 @@ async fn proxy_connection(tunnel: ClientTunnel, mut socket: TcpStream) {
 
     let destination = strip_trailing_dot(&destination);
     let opened = match tunnel.open(&destination, None).await {
-        Ok((session, _)) => Ok(session),
+        Ok(opened) => Ok(opened.session),
         Err(OpenFailure::Session(error)) => Err((error.result(), describe_open_error(&error))),
         Err(OpenFailure::NoTunnel(failure)) if failure.exit_code() == Exit::Refused => {
             print_stderr(format_args!("{destination}: {failure}"));

@@ -2,52 +2,44 @@
 //! token.
 
 use std::{
-    convert::Infallible,
-    error::Error as _,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use axum::http::{HeaderValue, header::AUTHORIZATION};
 use serde::{Deserialize, de::DeserializeOwned};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
-    sync::{Mutex, watch},
-    task::{AbortHandle, JoinSet},
+    sync::watch,
+    task::AbortHandle,
     time::{sleep, timeout},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use warren_client::{ConnectionConfig, GatewayDialer};
+use warren_client::ConnectionConfig;
 use warren_core::{
     config::{LoginProtocol, Protocol},
-    limits::backoff::Backoff,
     message_formatting::display_duration,
     net::early_data::is_replayable,
 };
-use warren_net::{block_in_place, dial::DialError, offload};
-use warren_protocols::{
-    caller_tunnel::RENEW_TOKEN_SESSION,
-    rejection::{Rejection, RejectionKind},
-};
+use warren_net::block_in_place;
+use warren_protocols::rejection::{Rejection, RejectionKind};
 use warren_terminal::{
     exit::{CliError, Exit},
     output::print_stderr,
 };
 use warren_tunnel::{
-    Budget, Bundles, CloseReason, Config, Hello, MAX_BULK_CONNECTIONS, OpenError, OpenRequest,
-    OpenResult, RELAYED_OPEN_TIMEOUT, ResetReason, SessionStream, TunnelHandle, TunnelRole,
-    TunnelStatus,
-    dial::{DialedStream, dial_with_headers},
-    replica::{GatewaySelector, reset_if_down, resume_sessions},
-    splice::SpliceOutcome,
-    websocket::WebSocketSide,
+    Bundles, CloseReason, OpenError, OpenRequest, OpenResult, RELAYED_OPEN_TIMEOUT, ResetReason,
+    SessionStream, TunnelHandle, replica::GatewaySelector, splice::SpliceOutcome,
 };
 
 use crate::timeouts::ConnectTimeouts;
 
-/// Buffer memory for all sessions together, in bytes.
-const MEMORY_BUDGET: usize = 256 << 20;
+mod dialer;
+
+use dialer::ClientTunnelDialer;
+
+/// The name of the control request that lists the caller's resources.
+const LIST_RESOURCES_REQUEST: &str = "";
 /// How many tunnels a session tries while gateways drain or fail.
 const MAX_OPEN_ATTEMPTS: u32 = 3;
 /// How much of a client's data may be sent before the gateway has accepted its session.
@@ -81,6 +73,14 @@ enum ClientTunnelState {
     },
 }
 
+#[derive(Debug)]
+pub(crate) struct OpenedSession {
+    pub(crate) session: SessionStream,
+    /// How many of the client's bytes have been sent already. They are still in its socket, and
+    /// must be skipped.
+    pub(crate) early_bytes: usize,
+}
+
 /// The caller's name and the resources that its token allows.
 #[derive(Debug, Deserialize)]
 pub(super) struct AllowedResources {
@@ -94,25 +94,6 @@ pub(super) struct AllowedResource {
     pub(super) port: u16,
     pub(super) target_is_loopback: bool,
     pub(super) protocol: Option<String>,
-}
-
-#[derive(Debug, Deserialize)]
-struct RenewalResponse {
-    error: Option<String>,
-}
-
-#[derive(Clone)]
-struct ClientTunnelDialer {
-    config: Arc<ConnectionConfig>,
-    gateway: GatewayDialer,
-    /// The token that the gateway last saw on a tunnel. Sessions resume only on a tunnel with that
-    /// token.
-    token: String,
-    drivers: TaskTracker,
-    draining: CancellationToken,
-    bundles: Bundles,
-    hello: Hello,
-    timeouts: ConnectTimeouts,
 }
 
 impl AllowedResource {
@@ -143,30 +124,8 @@ impl ClientTunnel {
         let draining = CancellationToken::new();
         let config = Arc::new(config.clone());
 
-        let dialer = ClientTunnelDialer {
-            config: config.clone(),
-            gateway: GatewayDialer::new(&config)?,
-            token: config.token.clone(),
-            drivers: drivers.clone(),
-            draining: draining.clone(),
-            bundles: Bundles::with_side(
-                WebSocketSide::Client,
-                TunnelRole::Gateway,
-                Config {
-                    bbr,
-                    max_bulk_connections: MAX_BULK_CONNECTIONS,
-                    ..Config::default()
-                },
-                Budget::new(MEMORY_BUDGET),
-            ),
-            // Use a random value, so that no other process can resume this process's sessions.
-            hello: Hello {
-                gateway_id: rand::random(),
-                ..Hello::new(rand::random(), 0, 0)
-            },
-            timeouts: ConnectTimeouts::DEFAULT,
-        };
-
+        let dialer =
+            ClientTunnelDialer::new(config.clone(), bbr, drivers.clone(), draining.clone())?;
         let first = dialer.dial(GatewaySelector::Any).await?;
         let (sender, tunnel) = watch::channel(ClientTunnelState::Up(first.clone()));
         let bundles = dialer.bundles.clone();
@@ -255,7 +214,7 @@ impl ClientTunnel {
 
     /// Fetches the resources that the caller may use.
     pub(super) async fn allowed_resources(&self) -> anyhow::Result<AllowedResources> {
-        self.control_request("").await
+        self.control_request(LIST_RESOURCES_REQUEST).await
     }
 
     /// Sends the control request `name` to the gateway and parses the JSON response.
@@ -276,19 +235,21 @@ impl ClientTunnel {
     /// just begun to drain or is lost, tries again on the next tunnel.
     ///
     /// To save a round trip, the first bytes from `client` do not wait for the gateway's response.
-    /// They stay in the socket, for another attempt or an error message. Also returns their number,
-    /// and the caller must skip that many.
+    /// They stay in the socket, for another attempt or an error message.
     pub(crate) async fn open(
         &self,
         name: &str,
         client: Option<&TcpStream>,
-    ) -> Result<(SessionStream, usize), OpenFailure> {
+    ) -> Result<OpenedSession, OpenFailure> {
         let mut attempt = 1;
         loop {
             let tunnel = self.wait_until_up().await.map_err(OpenFailure::NoTunnel)?;
             let mut early = Vec::new();
             let opened = open_with_early_data(&tunnel, name, client, &mut early).await;
-            let opened = opened.map(|session| (session, early.len()));
+            let opened = opened.map(|session| OpenedSession {
+                session,
+                early_bytes: early.len(),
+            });
 
             let may_retry = match &opened {
                 Ok(_) => false,
@@ -356,306 +317,6 @@ async fn open_with_early_data(
     Ok(session)
 }
 
-/// Tells the gateway process at the other end of `tunnel` when this one drains.
-async fn announce_drain(
-    tunnel: TunnelHandle,
-    draining: CancellationToken,
-    drain_timeout: Duration,
-) {
-    if draining
-        .run_until_cancelled(tunnel.closed())
-        .await
-        .is_none()
-    {
-        tunnel
-            .drain(drain_timeout, "warren connect is shutting down")
-            .await;
-    }
-}
-
-impl ClientTunnelDialer {
-    fn authorization(&self) -> Result<HeaderValue, CliError> {
-        let mut authorization = HeaderValue::from_str(&format!("Bearer {}", self.token))
-            .map_err(|_| CliError::usage("the token contains invalid characters"))?;
-        authorization.set_sensitive(true);
-        Ok(authorization)
-    }
-
-    async fn dial_stream(
-        &self,
-        selector: GatewaySelector,
-        authorization: HeaderValue,
-    ) -> Result<DialedStream, DialError> {
-        let mut headers = selector.to_headers();
-        headers.insert(AUTHORIZATION, authorization);
-        let GatewayDialer { tls, connector, .. } = &self.gateway;
-        dial_with_headers(&self.config.api, tls.clone(), connector.as_ref(), headers).await
-    }
-
-    /// Opens bulk connections for `tunnel` as they are needed, with the current token.
-    async fn dial_bulk_connections(&self, tunnel: &TunnelHandle) -> Infallible {
-        // The gateway has already accepted the token.
-        let Ok(authorization) = self.authorization() else {
-            return std::future::pending().await;
-        };
-        let Ok(gateway) = tunnel.ready().await else {
-            return std::future::pending().await;
-        };
-        let selector = GatewaySelector::sender_of(&gateway);
-        self.bundles
-            .dial_bulk_connections(tunnel, || self.dial_stream(selector, authorization.clone()))
-            .await
-    }
-
-    async fn dial(&self, selector: GatewaySelector) -> Result<TunnelHandle, CliError> {
-        let dialed = self.dial_stream(selector, self.authorization()?).await;
-        let dialed = dialed.map_err(|error| self.gateway.explain_error(error))?;
-
-        let handshake = self
-            .bundles
-            .handshake(dialed.stream, dialed.read_buf, self.hello)
-            .await;
-        let handshake =
-            handshake.map_err(|error| self.gateway.unreachable("").with_source(error))?;
-
-        let gateway = handshake.peer.gateway_id;
-        let (handle, driver) = self.bundles.join(gateway, handshake.with_socket_features());
-        self.drivers.spawn(driver.into_task());
-        tokio::spawn(announce_drain(
-            handle.clone(),
-            self.draining.clone(),
-            self.timeouts.drain,
-        ));
-
-        Ok(handle)
-    }
-
-    async fn reconnect_loop(
-        mut self,
-        mut tunnel: TunnelHandle,
-        state: watch::Sender<ClientTunnelState>,
-    ) {
-        let mut backoff = Backoff::STANDARD;
-        let mut resume_tasks = JoinSet::new();
-        loop {
-            let connected_at = Instant::now();
-            while resume_tasks.try_join_next().is_some() {}
-            let reason = tokio::select! {
-                reason = Self::wait_until_unusable(&tunnel) => reason,
-                never = self.renew_token_on_change(&tunnel) => match never {},
-            };
-
-            backoff.record_uptime(connected_at.elapsed());
-            state.send_replace(ClientTunnelState::Down);
-
-            let mut delay = Duration::ZERO;
-            if let Some(reason) = &reason {
-                print_stderr(format_args!(
-                    "Lost the connection to {} ({reason}). Reconnecting...",
-                    self.config.api
-                ));
-                delay = backoff.next_delay(rand::random());
-            }
-
-            let previous = tunnel.status().borrow().peer;
-            let replacement = self.reconnect(previous, delay, &mut backoff, &state).await;
-            let old = std::mem::replace(&mut tunnel, replacement);
-            resume_tasks.spawn(self.clone().finish_sessions(old, previous));
-
-            if reason.is_some() {
-                print_stderr(format_args!("Reconnected to {}", self.config.api));
-            }
-            state.send_replace(ClientTunnelState::Up(tunnel.clone()));
-        }
-    }
-
-    /// Keeps a second tunnel to the process that sent `gateway` for its sessions, after the main
-    /// tunnel has gone elsewhere. `old` is the previous main tunnel, which may still be open.
-    async fn finish_sessions(mut self, old: TunnelHandle, gateway: Option<Hello>) {
-        self.keep_until_idle(&old).await;
-        let Some(gateway) = &gateway else { return };
-
-        // Each attempt needs the token to which the previous one has switched.
-        let bundles = self.bundles.clone();
-        let dialer = Mutex::new(self);
-        let dialer = &dialer;
-        resume_sessions(&bundles, gateway, false, move || async move {
-            dialer.lock().await.run_tunnel_until_idle(gateway).await
-        })
-        .await;
-    }
-
-    async fn run_tunnel_until_idle(&mut self, gateway: &Hello) {
-        match Box::pin(self.dial(GatewaySelector::sender_of(gateway))).await {
-            Ok(tunnel) => self.keep_until_idle(&tunnel).await,
-            // Each session reports its own failure if it never resumes.
-            Err(failure) => {
-                if let Some(error) = dial_error(&failure) {
-                    reset_if_down(&self.bundles, gateway, error);
-                }
-            }
-        }
-    }
-
-    async fn keep_until_idle(&mut self, tunnel: &TunnelHandle) {
-        tokio::select! {
-            () = tunnel.close_when_idle(self.timeouts.idle_check_interval) => {}
-            never = self.renew_token_on_change(tunnel) => match never {},
-        }
-    }
-
-    /// Dials until a gateway accepts, preferring `previous` while sessions wait for it. The token
-    /// changes only after the gateway has rejected it.
-    async fn reconnect(
-        &mut self,
-        previous: Option<Hello>,
-        mut delay: Duration,
-        backoff: &mut Backoff,
-        state: &watch::Sender<ClientTunnelState>,
-    ) -> TunnelHandle {
-        let mut reported = String::new();
-        loop {
-            sleep(delay).await;
-            block_in_place!(self.reload_ca());
-
-            let selector = match previous {
-                Some(previous) if self.bundles.has_parked_resources(&previous) => {
-                    GatewaySelector::Prefer(previous.gateway_id)
-                }
-                _ => GatewaySelector::Any,
-            };
-            let failure = match self.dial(selector).await {
-                Ok(tunnel) => return tunnel,
-                Err(failure) => failure,
-            };
-
-            if failure.exit_code() == Exit::Unreachable {
-                delay = backoff.next_delay(rand::random());
-                report_once(
-                    &mut reported,
-                    format!("{:#}; retrying", anyhow::Error::new(failure)),
-                );
-                state.send_replace(ClientTunnelState::Down);
-                continue;
-            }
-
-            let remedy = if block_in_place!(self.config.is_token_replaceable()) {
-                "waiting for a new token in the token file or saved context"
-            } else {
-                "restart the command with a new token"
-            };
-            let message = format!("the gateway rejected the tunnel's token: {failure}; {remedy}");
-            report_once(&mut reported, message.clone());
-            state.send_replace(ClientTunnelState::Rejected {
-                token: self.token.clone(),
-                message,
-            });
-
-            let replaced = timeout(
-                self.timeouts.rejected_retry_delay,
-                self.wait_for_token_other_than(&self.token),
-            )
-            .await;
-            if let Ok(token) = replaced {
-                self.token = token;
-            }
-            delay = Duration::ZERO;
-        }
-    }
-
-    /// Offers each new token to the gateway, which then extends the sessions that the token allows.
-    /// In between, dials the tunnel's bulk connections, which need the current token.
-    async fn renew_token_on_change(&mut self, tunnel: &TunnelHandle) -> Infallible {
-        let mut reported = String::new();
-        loop {
-            let token = tokio::select! {
-                token = self.wait_for_token_other_than(&self.token) => token,
-                never = self.dial_bulk_connections(tunnel) => match never {},
-            };
-
-            let response = control_request::<RenewalResponse>(
-                tunnel,
-                RENEW_TOKEN_SESSION,
-                token.as_bytes(),
-                self.timeouts.control,
-            )
-            .await;
-            let error = match response {
-                Ok(response) => response.error,
-                Err(error) => Some(format!("{error:#}")),
-            };
-
-            match error {
-                None => {
-                    self.token = token;
-                    reported.clear();
-                    print_stderr("Switched to the new token");
-                }
-                Some(error) => {
-                    let message = format!(
-                        "warning: failed to switch to the new token ({error}); keeping the old one"
-                    );
-                    report_once(&mut reported, message);
-                    drop(
-                        timeout(
-                            self.timeouts.renewal_retry_delay,
-                            self.wait_for_token_other_than(&token),
-                        )
-                        .await,
-                    );
-                }
-            }
-        }
-    }
-
-    async fn wait_for_token_other_than(&self, known: &str) -> String {
-        loop {
-            sleep(self.timeouts.token_poll_interval).await;
-            let config = self.config.clone();
-            let token = offload!(config.reread_token()).await;
-            if let Some(token) = token.filter(|token| token != known) {
-                return token;
-            }
-        }
-    }
-
-    /// Rereads the CA certificate, which changes when the gateway's CA is rotated. Keeps the
-    /// previous one if it came from a pipe or its file is being rewritten.
-    #[allow(clippy::disallowed_methods, reason = "blocking API")]
-    fn reload_ca(&mut self) {
-        if self.config.ca.as_ref().is_none_or(|path| path.is_file())
-            && let Ok(gateway) = GatewayDialer::new(&self.config)
-        {
-            self.gateway = gateway;
-        }
-    }
-
-    /// Waits until new sessions need another tunnel. Returns the reason, or `None` for a hot
-    /// restart of the gateway. Open sessions continue until the gateway's process stops.
-    async fn wait_until_unusable(tunnel: &TunnelHandle) -> Option<String> {
-        let mut status = tunnel.status();
-        let unusable = status.wait_for(|status| {
-            status.closed.is_some() || status.peer_drain.is_some() || status.has_peer_handed_over
-        });
-
-        match unusable.await.as_deref() {
-            Ok(TunnelStatus {
-                closed: Some(closed),
-                ..
-            }) => Some(closed.detail.clone()),
-            Ok(TunnelStatus {
-                has_peer_handed_over: true,
-                ..
-            }) => None,
-            _ => Some("the gateway is shutting down or restarting".to_owned()),
-        }
-    }
-}
-
-fn dial_error(failure: &CliError) -> Option<&DialError> {
-    failure.source()?.downcast_ref()
-}
-
 /// Sends the control request `name` with `body`, and parses the JSON response.
 async fn control_request<T: DeserializeOwned>(
     tunnel: &TunnelHandle,
@@ -683,14 +344,6 @@ async fn control_request<T: DeserializeOwned>(
     };
 
     timeout(control_timeout, exchange).await?
-}
-
-/// Prints `message` unless it is the `previous` one.
-fn report_once(previous: &mut String, message: String) {
-    if *previous != message {
-        print_stderr(&message);
-        *previous = message;
-    }
 }
 
 /// Converts a failure to open a session into the error for a local client. The client's own

@@ -12,7 +12,9 @@ use warren_terminal::{
     exit::Exit,
     output::{OutputFormat, TextPage, View},
     timestamp::DisplayTime,
-    views::{describe_condition, describe_state, is_agent_online, qualified_group_name},
+    views::{
+        AdviceSubject, describe_condition, describe_state, is_agent_online, qualified_group_name,
+    },
 };
 
 use crate::commands::{
@@ -128,7 +130,7 @@ fn list_gateway_problems(gateway: &v1::Gateway) -> impl Iterator<Item = String> 
     let conditions = gateway.conditions.iter();
     let problems = silence
         .into_iter()
-        .chain(conditions.map(|one| describe_condition(one, "", "")));
+        .chain(conditions.map(|one| describe_condition(one, AdviceSubject::Gateway)));
     problems.map(|problem| format!("{}: {problem}", gateway.id))
 }
 
@@ -185,7 +187,13 @@ impl GroupSummary {
             // The group's row stands for the resources that share its state.
             if resource.state() != v1::ServiceState::Healthy && resource.reason != status.reason {
                 let explanation = match resource.conditions.first() {
-                    Some(condition) => describe_condition(condition, &group, &resource.name),
+                    Some(condition) => describe_condition(
+                        condition,
+                        AdviceSubject::Resource {
+                            group: &group,
+                            name: &resource.name,
+                        },
+                    ),
                     None => describe_state(resource.state(), &resource.message),
                 };
                 problems.push(format!("Resource {}: {explanation}", resource.name));

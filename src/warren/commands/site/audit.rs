@@ -3,6 +3,7 @@
 use std::{
     fs::File,
     io::{self, BufRead, BufReader},
+    iter::Peekable,
     path::Path,
 };
 
@@ -20,6 +21,8 @@ use warren_terminal::{
 
 use super::AgentSelector;
 
+/// The event that stands for entries that were lost.
+const GAP_EVENT: &str = "gap";
 const EVENTS: [&str; 22] = [
     "session_opened",
     "session_closed",
@@ -42,7 +45,7 @@ const EVENTS: [&str; 22] = [
     "resume_requested",
     "paused",
     "resumed",
-    "gap",
+    GAP_EVENT,
 ];
 
 #[derive(Debug, Args)]
@@ -93,24 +96,38 @@ pub(super) fn search(args: &SearchArgs, format: OutputFormat) -> anyhow::Result<
         .into());
     }
 
-    loop {
-        // An error has no time, so it comes first.
-        let next_times = files.iter_mut().enumerate().filter_map(|(index, file)| {
-            Some((file.peek()?.as_ref().ok().map(|entry| entry.time), index))
-        });
-        let Some(entry) = next_times.min().and_then(|(_, index)| files[index].next()) else {
-            return Ok(());
-        };
-
+    while let Some(entry) = next_in_time_order(&mut files) {
         let entry = entry.context("failed to read the audit log")?;
         if args.matches(&entry) {
-            output::print(&if format.is_table() {
+            let line = if format.is_table() {
                 entry.to_text()
             } else {
                 entry.line
-            })?;
+            };
+            output::print(&line)?;
         }
     }
+    Ok(())
+}
+
+/// Takes the oldest of the files' next entries. An error comes before any entry.
+fn next_in_time_order(
+    files: &mut [Peekable<impl Iterator<Item = io::Result<LogEntry>>>],
+) -> Option<io::Result<LogEntry>> {
+    let mut oldest: Option<(Timestamp, usize)> = None;
+    for (index, file) in files.iter_mut().enumerate() {
+        let time = match file.peek() {
+            Some(Ok(entry)) => entry.time,
+            Some(Err(_)) => return file.next(),
+            None => continue,
+        };
+        if oldest.is_none_or(|(oldest_time, _)| time < oldest_time) {
+            oldest = Some((time, index));
+        }
+    }
+
+    let (_, index) = oldest?;
+    files[index].next()
 }
 
 /// Refuses a prefix that matches no event, so that a typo does not look like an empty log.
@@ -150,11 +167,11 @@ fn parse_or_warn(line: Vec<u8>) -> Option<LogEntry> {
 impl SearchArgs {
     /// A gap in the period always matches, since it may hide a match.
     fn matches(&self, entry: &LogEntry) -> bool {
-        let start = entry.text("first").parse().unwrap_or(entry.time);
+        let start = entry.start();
         let is_in_period = self.since.is_none_or(|since| entry.time >= since)
             && self.until.is_none_or(|until| start < until);
 
-        is_in_period && (entry.text("event") == "gap" || self.matches_content(entry))
+        is_in_period && (entry.text("event") == GAP_EVENT || self.matches_content(entry))
     }
 
     fn matches_content(&self, entry: &LogEntry) -> bool {
@@ -195,6 +212,14 @@ impl LogEntry {
             line,
             fields,
         })
+    }
+
+    /// Returns when the entry's period starts, which is its time unless it has a `first` field.
+    fn start(&self) -> Timestamp {
+        let first = self.fields.get("first").and_then(Value::as_str);
+        first
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(self.time)
     }
 
     fn text(&self, key: &str) -> &str {

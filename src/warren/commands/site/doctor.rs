@@ -88,12 +88,14 @@ async fn diagnose(
     format: OutputFormat,
 ) -> anyhow::Result<()> {
     let bundle_path = args.bundle.clone().flatten();
-    let prints_report = bundle_path.as_deref() != Some(Path::new(bundle::STDOUT));
-    let mut printer = CheckPrinter {
-        is_enabled: prints_report && format.is_table(),
-        layout: CheckLayout::default(),
-        error: None,
+    let mode = if bundle_path.as_deref() == Some(Path::new(bundle::STDOUT)) {
+        PrintMode::Silent
+    } else if format.is_table() {
+        PrintMode::Table
+    } else {
+        PrintMode::Structured(format)
     };
+    let mut printer = CheckPrinter::new(mode);
 
     let options = DoctorOptions {
         total_timeout: args.timeout,
@@ -119,12 +121,7 @@ async fn diagnose(
         printer.print(report.add_stopped_service_failure(&stopped.message, &stopped.fix));
     }
 
-    let mut print_error = printer.error;
-    if prints_report && !format.is_table() {
-        print_error = format.show(&ReportView(&report)).err();
-    } else if prints_report && report.ok && print_error.is_none() {
-        print_error = output::print(&format!("\n{}\n", success_summary(&report))).err();
-    }
+    let printed = printer.finish(&report);
 
     if args.bundle.is_some() {
         let data_dir = match &config {
@@ -144,26 +141,59 @@ async fn diagnose(
     }
 
     report_to_result(&report)?;
-    print_error.map_or(Ok(()), Err)
+    printed
 }
 
-/// Prints each check as it completes.
+#[derive(Clone, Copy)]
+enum PrintMode {
+    /// The support bundle goes to stdout.
+    Silent,
+    /// Prints each check as it completes.
+    Table,
+    /// Prints the whole report at the end.
+    Structured(OutputFormat),
+}
+
+/// Prints the results of the checks.
 struct CheckPrinter {
-    is_enabled: bool,
+    mode: PrintMode,
     layout: CheckLayout,
     /// The first failure to print. The checks go on, because the exit code still reports the result.
     error: Option<anyhow::Error>,
 }
 
 impl CheckPrinter {
+    fn new(mode: PrintMode) -> Self {
+        Self {
+            mode,
+            layout: CheckLayout::default(),
+            error: None,
+        }
+    }
+
     fn print(&mut self, check: &CheckResult) {
-        if !self.is_enabled || self.error.is_some() {
+        if !matches!(self.mode, PrintMode::Table) || self.error.is_some() {
             return;
         }
 
         let mut page = TextPage::new(false);
         page.lines(self.layout.lines(check));
         self.error = output::print(&page.finish()).err();
+    }
+
+    /// Prints what follows the last check. Fails if anything could not be printed.
+    fn finish(self, report: &DoctorReport) -> anyhow::Result<()> {
+        if let Some(error) = self.error {
+            return Err(error);
+        }
+
+        match self.mode {
+            PrintMode::Structured(format) => format.show(&ReportView(report)),
+            PrintMode::Table if report.ok => {
+                output::print(&format!("\n{}\n", success_summary(report)))
+            }
+            PrintMode::Table | PrintMode::Silent => Ok(()),
+        }
     }
 }
 

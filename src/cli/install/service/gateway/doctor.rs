@@ -110,7 +110,7 @@ pub(super) fn print_warnings(config: &GatewayConfig) {
     }
     let names = config.caller_facing_names();
     // The gateway itself refuses to start with files that it cannot load.
-    if let Some(files) = config.caller_certificate.clone()
+    if let Some(files) = config.caller_certificate()
         && let Ok(certificate) = CallerCertificate::open(files)
         && let Err(problem) = check_certificate(&certificate.key, &names, SystemTime::now())
     {

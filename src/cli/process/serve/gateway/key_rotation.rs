@@ -6,7 +6,7 @@ use serde::Serialize;
 use warren_gateway::{
     GatewayConfig,
     setup::{self, RotationCommand, RotationStage, RotationStatus},
-    store::AgentRecord,
+    store::{AgentRecord, IssuedCredentialKind},
 };
 use warren_terminal::{
     output::{OutputFormat, TextPage, View, cells, print, print_stderr},
@@ -75,11 +75,11 @@ async fn rotate_keys(
     let reissue = rotated
         .credentials
         .into_iter()
-        .map(|[kind, id, name]| CredentialView {
-            reason: reissue_reason(&kind, revoke_tokens),
-            kind,
-            id,
-            name,
+        .map(|credential| CredentialView {
+            kind: credential.kind.to_string(),
+            id: credential.id,
+            name: credential.name,
+            reason: reissue_reason(credential.kind, revoke_tokens),
         });
     format.show(&RotatedKeysView {
         version: rotated.version,
@@ -99,14 +99,16 @@ async fn rotate_keys(
     Ok(())
 }
 
-fn reissue_reason(kind: &str, are_tokens_revoked: bool) -> &'static str {
-    match (kind, are_tokens_revoked) {
-        ("webhook", _) => "its URL and signing secret were in the store",
-        ("user", false) => "only if a gateway host was compromised",
-        ("caller", false) => {
+fn reissue_reason(kind: IssuedCredentialKind, are_tokens_revoked: bool) -> &'static str {
+    use IssuedCredentialKind::{Caller, RegistrationToken, User, Webhook};
+
+    match kind {
+        Webhook => "its URL and signing secret were in the store",
+        User if !are_tokens_revoked => "only if a gateway host was compromised",
+        Caller if !are_tokens_revoked => {
             "its S3 keys have changed; its token only if a gateway host was compromised"
         }
-        _ => "it no longer works",
+        User | Caller | RegistrationToken => "it no longer works",
     }
 }
 

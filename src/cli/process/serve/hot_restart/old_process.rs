@@ -102,10 +102,24 @@ struct Successor {
     channel: Channel,
     /// The process that starts it and exits.
     launcher: Child,
-    /// Its process ID and version, once it has started.
-    started: Option<(u32, String)>,
+    started: Option<StartedProcess>,
     /// It has the listening sockets before this one.
     next_socket: SocketId,
+}
+
+/// What a successor reports about itself once it has started.
+#[derive(Debug, Clone, Default)]
+struct StartedProcess {
+    pid: u32,
+    version: String,
+}
+
+/// A hot restart whose successor is ready to take over.
+struct PreparedRestart {
+    started_ms: u64,
+    successor: Successor,
+    /// The channel for the successor's later requests.
+    successor_requests: Channel,
 }
 
 /// Returns the path by which this process was started, which may be a symbolic link that an upgrade
@@ -132,9 +146,9 @@ pub(super) fn find_program() -> anyhow::Result<PathBuf> {
 }
 
 impl Owner {
-    /// Hands over after one of `requests`, and then lingers. `takeover` is the hot restart that has
+    /// Hands over after one of `signals`, and then lingers. `takeover` is the hot restart that has
     /// started this process.
-    pub(super) async fn run(self, mut requests: unix::Signal, takeover: Option<Takeover>) {
+    pub(super) async fn run(self, mut signals: unix::Signal, takeover: Option<Takeover>) {
         let role = if matches!(self.server, Server::Agent(_)) {
             "agent"
         } else {
@@ -155,50 +169,16 @@ impl Owner {
             takeover.send(FromSuccessor::Serving).await;
         }
 
-        let mut generation = self.server.generation();
-        let (started_ms, successor, requests) = loop {
-            // A shutdown wins over a pending request, so that a stopping service starts no
-            // successor.
-            let update = tokio::select! {
-                biased;
-                () = self.drain.cancelled() => {
-                    drop(mark);
-                    self.status.predecessors.drain_all().await;
-                    return std::future::pending().await;
-                }
-                Some(()) = requests.recv() => None,
-                Some(update) = self.server.next_restart_request() => Some(update),
-            };
-
-            let release = update.as_ref().and_then(|update| update.program.as_deref());
-            let program = release.unwrap_or(&self.program);
-            let started_ms = now_ms();
-            // A failed attempt uses up its number, so that no two processes share a generation.
-            generation.number += 1;
-
-            info!(program = %program.display(), "starting a hot restart");
-            match self.start_successor(program, generation).await {
-                Ok((successor, requests)) => break (started_ms, successor, requests),
-                Err(error) => {
-                    let state = error.update_state();
-                    let error = error_chain(&error);
-                    count_hot_restart("failed");
-                    error!(error, "hot restart failed, continuing with this process");
-                    if let Some(update) = update {
-                        drop(update.failure.send(UpdateOutcome {
-                            state,
-                            reason: error.clone(),
-                        }));
-                    }
-
-                    let result = UpgradeResult {
-                        started_ms,
-                        outcome: Err(error),
-                    };
-                    result.store(&self.data_dir).await;
-                }
-            }
+        let Some(prepared) = self.wait_for_successor(&mut signals).await else {
+            drop(mark);
+            self.status.predecessors.drain_all().await;
+            return std::future::pending().await;
         };
+        let PreparedRestart {
+            started_ms,
+            successor,
+            successor_requests,
+        } = prepared;
 
         // The successor takes over both. If the mark stayed, `upgrade` could signal this process,
         // which no longer acts on SIGUSR2.
@@ -217,13 +197,63 @@ impl Owner {
         tokio::join!(
             committing,
             serve_successors(
-                requests,
+                successor_requests,
                 &self.server,
                 &self.telemetry,
                 &self.drain,
                 &self.stop
             )
         );
+    }
+
+    /// Starts a successor for each signal or managed update, until one is ready. Returns `None` if
+    /// this process starts to drain first.
+    async fn wait_for_successor(&self, signals: &mut unix::Signal) -> Option<PreparedRestart> {
+        let mut generation = self.server.generation();
+        loop {
+            // A shutdown wins over a pending request, so that a stopping service starts no
+            // successor.
+            let update = tokio::select! {
+                biased;
+                () = self.drain.cancelled() => return None,
+                Some(()) = signals.recv() => None,
+                Some(update) = self.server.next_restart_request() => Some(update),
+            };
+
+            let release = update.as_ref().and_then(|update| update.program.as_deref());
+            let program = release.unwrap_or(&self.program);
+            let started_ms = now_ms();
+            // A failed attempt uses up its number, so that no two processes share a generation.
+            generation.number += 1;
+
+            info!(program = %program.display(), "starting a hot restart");
+            let failure = match self.start_successor(program, generation).await {
+                Ok((successor, successor_requests)) => {
+                    return Some(PreparedRestart {
+                        started_ms,
+                        successor,
+                        successor_requests,
+                    });
+                }
+                Err(failure) => failure,
+            };
+
+            let error = error_chain(&failure);
+            count_hot_restart("failed");
+            error!(error, "hot restart failed, continuing with this process");
+            if let Some(update) = update {
+                drop(update.failure.send(UpdateOutcome {
+                    state: failure.update_state(),
+                    reason: error.clone(),
+                }));
+            }
+
+            let result = UpgradeResult {
+                started_ms,
+                outcome: Err(error),
+            };
+            result.store(&self.data_dir).await;
+        }
     }
 
     /// Starts a successor and waits until it is ready. Also returns the channel for its later
@@ -288,7 +318,7 @@ impl Owner {
         // The successor is not a child of this process, so `abort` needs its process ID to kill it.
         if let FromSuccessor::Started { pid, version } = successor.receive().await? {
             info!(pid, version, "new process has started");
-            successor.started = Some((pid, version));
+            successor.started = Some(StartedProcess { pid, version });
         }
 
         let lock = DataDirLock::share()?;
@@ -347,7 +377,7 @@ impl Owner {
 
     /// From here on, there is no way back.
     async fn commit(&self, successor: Successor) -> Result<Upgrade, String> {
-        let (pid, version) = successor.started.clone().unwrap_or_default();
+        let StartedProcess { pid, version } = successor.started.clone().unwrap_or_default();
 
         // systemd must follow the successor before this process can exit, or it stops the service.
         notify_service_manager(NotifyState::MainPid(pid));
@@ -473,12 +503,12 @@ impl Successor {
             && let Ok(Ok(FromSuccessor::Started { pid, version })) =
                 timeout(timeouts.unread, self.receive()).await
         {
-            self.started = Some((pid, version));
+            self.started = Some(StartedProcess { pid, version });
         }
 
         if let Some(pid) = self
             .started
-            .and_then(|(pid, _)| Pid::from_raw(pid.try_into().ok()?))
+            .and_then(|started| Pid::from_raw(started.pid.try_into().ok()?))
         {
             let _ = kill_process(pid, Signal::KILL);
             // Only a child can be waited for, but the successor's end of the channel closes when it

@@ -60,7 +60,10 @@ pub(super) async fn find_by_scoped_name<T: ScopedRecord>(
             Ok(name) => records.named(&name),
             Err(_) => records,
         };
-        let others = others.matching(&suffix).page("", MAX_SUGGESTIONS).await?;
+        let others = others
+            .matching(&suffix)
+            .page(None, Some(MAX_SUGGESTIONS))
+            .await?;
 
         let names: Vec<_> = others
             .entries

@@ -18,7 +18,7 @@ use warren_identity::bearer_secret::hash_secret;
 use warren_problem::Problem;
 use warren_store::{
     CallerRecord, CustomerRecord, GroupRecord, LockTarget, Scope, SetupOwner, TokenState,
-    clock::now_s,
+    UserRecord, WebhookRecord, clock::now_s,
 };
 
 use crate::{
@@ -38,42 +38,9 @@ pub(super) async fn load_current_state(
     };
     let customers = find_customers(api, document, &owned).await?;
 
-    let labels: Vec<_> = document
-        .callers
-        .iter()
-        .map(|caller| label_of(api, &caller.name))
-        .collect();
-    let ids = ids_of::<CallerId>(&owned);
-    let callers = api
-        .store
-        .callers()
-        .find_by_ids_or_labels(ids, &labels)
-        .await?;
-
-    let labels: Vec<_> = document
-        .users
-        .iter()
-        .map(|user| user_label(api, user))
-        .collect();
-    let ids = ids_of::<UserId>(&owned);
-    let users = api
-        .store
-        .users()
-        .find_by_ids_or_labels(ids, &labels)
-        .await?;
-
-    let labels: Vec<_> = document
-        .webhooks
-        .iter()
-        .map(|webhook| label_of(api, &webhook.name))
-        .collect();
-    let ids = ids_of::<WebhookId>(&owned);
-    let webhooks = api
-        .store
-        .webhooks()
-        .find_by_ids_or_labels(ids, &labels)
-        .await?;
-
+    let callers = find_callers(api, document, &owned).await?;
+    let users = find_users(api, document, &owned).await?;
+    let webhooks = find_webhooks(api, document, &owned).await?;
     let groups = find_groups(api, document, &customers, &callers, &owned).await?;
 
     // The groups' configs are read from this gateway's copy below.
@@ -110,6 +77,56 @@ pub(super) async fn load_current_state(
         occupied,
         own_expiry_s,
     })
+}
+
+/// Returns the callers that the document declares or owns.
+async fn find_callers(
+    api: &ScopedApi,
+    document: &SetupDocument,
+    owned: &[String],
+) -> Result<Vec<CallerRecord>, Problem> {
+    let declared = document.callers.iter();
+    let labels: Vec<_> = declared.map(|caller| label_of(api, &caller.name)).collect();
+    let ids = ids_of::<CallerId>(owned);
+    Ok(api
+        .store
+        .callers()
+        .find_by_ids_or_labels(ids, &labels)
+        .await?)
+}
+
+/// Returns the users that the document declares or owns.
+async fn find_users(
+    api: &ScopedApi,
+    document: &SetupDocument,
+    owned: &[String],
+) -> Result<Vec<UserRecord>, Problem> {
+    let declared = document.users.iter();
+    let labels: Vec<_> = declared.map(|user| user_label(api, user)).collect();
+    let ids = ids_of::<UserId>(owned);
+    Ok(api
+        .store
+        .users()
+        .find_by_ids_or_labels(ids, &labels)
+        .await?)
+}
+
+/// Returns the webhooks that the document declares or owns.
+async fn find_webhooks(
+    api: &ScopedApi,
+    document: &SetupDocument,
+    owned: &[String],
+) -> Result<Vec<WebhookRecord>, Problem> {
+    let declared = document.webhooks.iter();
+    let labels: Vec<_> = declared
+        .map(|webhook| label_of(api, &webhook.name))
+        .collect();
+    let ids = ids_of::<WebhookId>(owned);
+    Ok(api
+        .store
+        .webhooks()
+        .find_by_ids_or_labels(ids, &labels)
+        .await?)
 }
 
 async fn find_locked_callers(
@@ -236,11 +253,9 @@ async fn find_customers(
 
     // Even if such a group is gone, the conflict is its customer's.
     let grants = document.callers.iter().flat_map(|it| &it.allow);
-    let labels = grants.filter_map(|(_, text)| Some(text.rsplit_once('/')?.0));
+    let labels = grants.filter_map(|grant| group_label_of(&grant.value));
     let labels = labels.chain(document.users.iter().filter_map(|it| it.group.as_deref()));
-    let referenced: BTreeSet<Name> = labels
-        .filter_map(|label| label.split_once('/')?.0.parse().ok())
-        .collect();
+    let referenced: BTreeSet<Name> = labels.filter_map(customer_in_label).collect();
     names.extend(&referenced);
 
     let external_ids: Vec<_> = declared
@@ -277,7 +292,11 @@ async fn find_groups(
         .map(|group| label_of(api, &group.name))
         .collect();
     let grants = document.callers.iter().flat_map(|caller| &caller.allow);
-    labels.extend(grants.filter_map(|(_, grant)| Some(grant.rsplit_once('/')?.0.to_owned())));
+    labels.extend(
+        grants
+            .filter_map(|grant| group_label_of(&grant.value))
+            .map(str::to_owned),
+    );
     labels.extend(document.users.iter().filter_map(|user| user.group.clone()));
 
     let held = callers.iter().flat_map(|caller| &caller.allow);
@@ -389,15 +408,28 @@ async fn load_setups(
         groups.push(GroupSetup {
             config: tree_of(&table.config),
             listen,
-            service_accounts: ServiceAccountRule::decode_all(
-                rules.get(&record.id).map_or("[]", String::as_str),
-            )?,
+            service_accounts: match rules.get(&record.id) {
+                Some(encoded) => ServiceAccountRule::decode_all(encoded)?,
+                None => Vec::new(),
+            },
             agent_count: own.len(),
             is_offline: !is_at_peer && !table.quorum,
             record,
         });
     }
     Ok(groups)
+}
+
+/// Returns the group's label in a grant of the form `[CUSTOMER/]GROUP/RESOURCE`.
+fn group_label_of(grant: &str) -> Option<&str> {
+    let (label, _resource) = grant.rsplit_once('/')?;
+    Some(label)
+}
+
+/// Returns the customer in a label of the form `CUSTOMER/GROUP`.
+fn customer_in_label(label: &str) -> Option<Name> {
+    let (customer, _group) = label.split_once('/')?;
+    customer.parse().ok()
 }
 
 /// Returns the qualified name of an object.

@@ -16,6 +16,30 @@ const MAX_CLOCK_SKEW_MS: u64 = 3_600_000;
 /// An earlier time is a constant that a reproducible build has set.
 const MIN_REAL_TIME_MS: u64 = 1_000_000_000_000;
 
+/// One version of a setup file. The store has it as `HASH TIME_MS`.
+struct FileVersion {
+    hash: String,
+    time_ms: u64,
+}
+
+impl FileVersion {
+    fn decode(text: &str) -> Option<Self> {
+        let (hash, time_ms) = text.split_once(' ')?;
+        Some(Self {
+            hash: hash.to_owned(),
+            time_ms: time_ms.parse().ok()?,
+        })
+    }
+
+    fn encode(&self) -> String {
+        format!("{} {}", self.hash, self.time_ms)
+    }
+
+    fn supersedes(&self, other: &Self, now_ms: u64) -> bool {
+        other.time_ms < self.time_ms && self.time_ms <= now_ms + MAX_CLOCK_SKEW_MS
+    }
+}
+
 /// Records that `document` is the latest version of the file that `owner` names.
 ///
 /// # Errors
@@ -28,28 +52,31 @@ pub(super) async fn record_version(
 ) -> Result<(), Problem> {
     let settings = state.context.store.settings();
     let key = format!("setup_file {owner}");
-    let hash = STANDARD.encode(hash_secret(document));
-
-    let stored = settings.get(&key).await?.unwrap_or_default();
-    let (latest_hash, latest_ms) = stored.split_once(' ').unwrap_or_default();
-    let latest_ms: u64 = latest_ms.parse().unwrap_or_default();
+    let stored = settings.get(&key).await?;
+    let latest = stored.as_deref().and_then(FileVersion::decode);
 
     let now_ms = now_ms();
     let modified_ms = modified_ms.filter(|at_ms| *at_ms >= MIN_REAL_TIME_MS);
-    let time_ms = modified_ms.map_or(now_ms, |at_ms| at_ms.min(now_ms));
+    let version = FileVersion {
+        hash: STANDARD.encode(hash_secret(document)),
+        time_ms: modified_ms.map_or(now_ms, |at_ms| at_ms.min(now_ms)),
+    };
 
-    let is_older = time_ms < latest_ms && latest_ms <= now_ms + MAX_CLOCK_SKEW_MS;
-    if is_older && latest_hash == hash {
-        return Ok(());
-    }
-    if is_older && modified_ms.is_some() {
-        let message = format!(
-            "a newer version of the setup file `{owner}`, from {}, has been applied; \
-             update this copy, or go back to it with `touch` or `warren apply`",
-            format_timestamp(latest_ms / 1_000)
-        );
-        return Err(Problem::invalid(message).with_field("document"));
+    if let Some(latest) = latest
+        && latest.supersedes(&version, now_ms)
+    {
+        if latest.hash == version.hash {
+            return Ok(());
+        }
+        if modified_ms.is_some() {
+            let message = format!(
+                "a newer version of the setup file `{owner}`, from {}, has been applied; \
+                 update this copy, or go back to it with `touch` or `warren apply`",
+                format_timestamp(latest.time_ms / 1_000)
+            );
+            return Err(Problem::invalid(message).with_field("document"));
+        }
     }
 
-    Ok(settings.set(&key, &format!("{hash} {time_ms}")).await?)
+    Ok(settings.set(&key, &version.encode()).await?)
 }

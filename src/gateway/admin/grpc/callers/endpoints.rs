@@ -16,6 +16,18 @@ use warren_store::{CallerRecord, DedicatedPort, GroupRecord};
 
 use crate::api::{ScopedApi, group_agent_status::routing_table, scoped_store::ListedGroup};
 
+/// Where a caller connects to a resource, and what protects it there.
+struct EntryPoint {
+    /// `None` if there is no address that the caller can use.
+    address: Option<HostPort>,
+    auth: Auth,
+}
+
+struct HostPort {
+    host: String,
+    port: u16,
+}
+
 /// Returns the host name and port of a resource under the gateway's domain, if it has one.
 pub(crate) fn resource_host_name(
     api: &ScopedApi,
@@ -30,13 +42,16 @@ pub(crate) fn resource_host_name(
         name,
         resource.resource_type(),
     );
-    let has_host_name = resource
-        .protocol()
-        .is_some_and(Protocol::routes_by_host_name)
-        || config.trust_source_networks
-            && matches!(resource.callers, SourceAcl::Networks(_))
-            && resource.protocol().is_none();
+    let has_host_name = match resource.protocol() {
+        Some(protocol) => protocol.routes_by_host_name(),
+        None => is_trusted_by_network(api, resource),
+    };
     has_host_name.then(|| (host, config.url().port()))
+}
+
+/// Returns whether the gateway admits the resource's callers by their source network alone.
+fn is_trusted_by_network(api: &ScopedApi, resource: &Resource) -> bool {
+    api.context.config.trust_source_networks && matches!(resource.callers, SourceAcl::Networks(_))
 }
 
 /// Returns the host through which callers reach their dedicated ports.
@@ -69,10 +84,21 @@ pub(super) fn list_endpoints(
                 .resources
                 .get(&port.resource)
                 .map(|entry| &entry.resource);
-            let endpoint =
-                start_endpoint(caller, group, &port.resource, resource, Auth::DedicatedPort);
-            let address = Some((dedicated_host(api), port.port));
-            endpoints.push(complete_endpoint(endpoint, resource, address, token));
+            let entry_point = EntryPoint {
+                address: Some(HostPort {
+                    host: dedicated_host(api),
+                    port: port.port,
+                }),
+                auth: Auth::DedicatedPort,
+            };
+            endpoints.push(build_endpoint(
+                caller,
+                group,
+                &port.resource,
+                resource,
+                entry_point,
+                token,
+            ));
         }
         if caller.dedicated_port.is_some() {
             continue;
@@ -87,107 +113,104 @@ pub(super) fn list_endpoints(
                 continue;
             }
 
-            let (address, auth) = shared_endpoint(api, group, name, &entry.resource);
-            let resource = Some(&entry.resource);
-            let endpoint = start_endpoint(caller, group, name, resource, auth);
-            endpoints.push(complete_endpoint(endpoint, resource, address, token));
+            let entry_point = shared_entry_point(api, group, name, &entry.resource);
+            endpoints.push(build_endpoint(
+                caller,
+                group,
+                name,
+                Some(&entry.resource),
+                entry_point,
+                token,
+            ));
         }
     }
     endpoints
 }
 
-/// Returns an endpoint with its resource and user name, for [`complete_endpoint`] to finish.
-fn start_endpoint(
-    caller: &CallerRecord,
-    group: &GroupRecord,
-    name: &Name,
-    resource: Option<&Resource>,
-    auth: Auth,
-) -> Endpoint {
-    let user = match resource.and_then(Resource::protocol) {
-        Some(Protocol::Login(protocol)) => protocol.user_for(group.id, name),
-        // Basic authentication requires a user name, although the token alone identifies the caller.
-        Some(Protocol::Http) => caller.name.to_string(),
-        None => String::new(),
-    };
-
-    Endpoint {
-        resource: format!("{}/{name}", group.label()),
-        user,
-        auth: auth.into(),
-        ..Endpoint::default()
-    }
-}
-
-/// Returns the host and port that all of a resource's callers share, if any, and how they are
-/// protected.
-fn shared_endpoint(
+/// Returns the entry point that all of a resource's callers share.
+fn shared_entry_point(
     api: &ScopedApi,
     group: &GroupRecord,
     name: &Name,
     resource: &Resource,
-) -> (Option<(String, u16)>, Auth) {
+) -> EntryPoint {
     // Plain TCP clients do not use TLS by default, which a host name requires.
-    if let Some(host) = resource_host_name(api, group, name, resource)
+    if let Some((host, port)) = resource_host_name(api, group, name, resource)
         && resource.protocol().is_some()
     {
         // A host name requires a token, unless the gateway trusts the resource's allowed source
         // networks.
-        let is_trusted = api.context.config.trust_source_networks
-            && matches!(resource.callers, SourceAcl::Networks(_));
-        let auth = if is_trusted {
+        let auth = if is_trusted_by_network(api, resource) {
             convert::auth(resource)
         } else {
             Auth::Token
         };
-        return (Some(host), auth);
+        return EntryPoint {
+            address: Some(HostPort { host, port }),
+            auth,
+        };
     }
 
     // Omit a port that rejects all callers.
-    match api.context.ingress.address(group.id, name) {
-        Some(listen)
-            if !resource.is_port_closed() && !resource.needs_access_choice(listen.ip()) =>
-        {
-            (
-                Some((api.context.config.host_for_port(listen.ip()), listen.port())),
-                convert::auth(resource),
-            )
-        }
-        _ => (None, Auth::Token),
+    if let Some(listen) = api.context.ingress.address(group.id, name)
+        && !resource.is_port_closed()
+        && !resource.needs_access_choice(listen.ip())
+    {
+        let host = api.context.config.host_for_port(listen.ip());
+        return EntryPoint {
+            address: Some(HostPort {
+                host,
+                port: listen.port(),
+            }),
+            auth: convert::auth(resource),
+        };
+    }
+
+    EntryPoint {
+        address: None,
+        auth: Auth::Token,
     }
 }
 
-/// Adds the address and what a client needs to log in. `resource` is `None` if this gateway does
+/// Returns all that a client needs to connect and log in. `resource` is `None` if this gateway does
 /// not know it.
-fn complete_endpoint(
-    endpoint: Endpoint,
+fn build_endpoint(
+    caller: &CallerRecord,
+    group: &GroupRecord,
+    name: &Name,
     resource: Option<&Resource>,
-    address: Option<(String, u16)>,
+    entry_point: EntryPoint,
     token: &str,
 ) -> Endpoint {
     let protocol = resource.and_then(Resource::protocol);
-    let (host, port) = address.unwrap_or_default();
+    let (resource_type, user) = match protocol {
+        None => (ResourceType::Tcp, String::new()),
+        Some(Protocol::Login(protocol)) => (
+            ResourceType::Login(protocol),
+            protocol.user_for(group.id, name),
+        ),
+        // Basic authentication requires a user name, although the token alone identifies the caller.
+        Some(Protocol::Http) => (ResourceType::Http, caller.name.to_string()),
+    };
     let database = resource
         .and_then(Resource::login_target)
         .and_then(LoginTarget::default_database);
-    let resource_type = match protocol {
-        None => ResourceType::Tcp,
-        Some(Protocol::Login(protocol)) => ResourceType::Login(protocol),
-        Some(Protocol::Http) => ResourceType::Http,
-    };
 
-    let endpoint = Endpoint {
-        host,
-        port: port.into(),
+    let mut endpoint = Endpoint {
+        resource: format!("{}/{name}", group.label()),
+        user,
+        auth: entry_point.auth.into(),
         protocol: convert::resource_type(resource_type).into(),
         password: protocol.map(|_| token.to_owned()).unwrap_or_default(),
         database: database.unwrap_or_default().to_owned(),
-        ..endpoint
+        ..Endpoint::default()
     };
-    Endpoint {
-        url: connection_url(&endpoint, protocol, token),
-        ..endpoint
+    if let Some(HostPort { host, port }) = entry_point.address {
+        endpoint.host = host;
+        endpoint.port = port.into();
+        endpoint.url = connection_url(&endpoint, protocol, token);
     }
+    endpoint
 }
 
 /// Builds the connection URL that a client library needs for an endpoint.
@@ -201,7 +224,6 @@ fn connection_url(endpoint: &Endpoint, protocol: Option<Protocol>, token: &str) 
     } = endpoint;
     let address = format_address(host, port);
     let template = match protocol {
-        _ if host.is_empty() => "",
         None => "tcp://{address}",
         Some(Protocol::Http) => "https://{user}:{token}@{address}/",
         Some(Protocol::Login(protocol)) => protocol.info().url_template,

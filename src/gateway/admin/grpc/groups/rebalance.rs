@@ -17,7 +17,7 @@ pub(super) async fn rebalance_group(
         limit: usize::MAX,
         ..Default::default()
     };
-    let (open, _) = api.store.sessions(filter).await?;
+    let open = api.store.sessions(filter).await?.sessions;
     let open: Vec<_> = open.iter().map(SessionRecord::to_carried).collect();
 
     let count = rebalance(&api.context.registry, group, &open, request.dry_run);

@@ -13,7 +13,7 @@ use warren_core::{
 use warren_problem::Problem;
 use warren_store::{Scope, clock::now_ms};
 
-use super::{resource_reason, resource_to_proto};
+use super::describe::{resource_reason, resource_to_proto};
 use crate::api::{
     ScopedApi,
     config_editor::read_config,

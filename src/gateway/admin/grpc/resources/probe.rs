@@ -20,6 +20,24 @@ const MAX_MESSAGE_BYTES: usize = 500;
 /// Caps the duration that an agent reports. Very large values cannot be encoded as JSON.
 const MAX_PROBE_DURATION: Duration = Duration::from_secs(3_600);
 
+/// How the test went for one agent.
+#[derive(Clone)]
+struct Outcome {
+    result: String,
+    message: String,
+    advice: String,
+}
+
+impl Outcome {
+    fn new(result: String, message: &str) -> Self {
+        Self {
+            advice: advice_for_outcome(&result).to_owned(),
+            result,
+            message: truncate(message, MAX_MESSAGE_BYTES).into(),
+        }
+    }
+}
+
 pub(crate) async fn test_resource(
     api: &ScopedApi,
     request: TestResourceRequest,
@@ -35,7 +53,7 @@ pub(crate) async fn test_resource(
     let mut probes: BTreeMap<_, _> = probes.into_iter().collect();
     let has_passed = probes
         .iter()
-        .any(|(id, probe)| probe.result == OpenResult::Ok.as_str() && view.selects(*id, &name));
+        .any(|(id, probe)| is_ok(&probe.result) && view.selects(*id, &name));
     if has_passed {
         api.context
             .registry
@@ -43,50 +61,48 @@ pub(crate) async fn test_resource(
             .record_passed_test(group.id, &name);
     }
 
+    let health = api
+        .context
+        .registry
+        .health()
+        .evaluate_health(group.id, now_ms());
+    let status = health.evaluation.resources.get(&name);
+    let refusal = status.and_then(|status| gateway_refusal(status.reason));
+
     let mut results = Vec::new();
     for (id, member) in view.members.iter() {
         if !view.selects(*id, &name) {
             continue;
         }
 
-        let agent_id = id.to_string();
-        let agent_name = member.name.clone();
-        let Some(probe) = probes.remove(id) else {
-            results.push(ProbeResult {
-                agent_id,
-                agent_name,
-                result: NO_TUNNEL.to_owned(),
-                message: "the agent is not connected to this gateway".to_owned(),
-                duration: None,
-                advice: advice_for_outcome(NO_TUNNEL).to_owned(),
-            });
-            continue;
+        let probe = probes.remove(id);
+        let duration = probe
+            .as_ref()
+            .map(|probe| Duration::from_micros(probe.duration_us).min(MAX_PROBE_DURATION));
+        let outcome = match (probe, &refusal) {
+            (None, _) => Outcome::new(
+                NO_TUNNEL.to_owned(),
+                "the agent is not connected to this gateway",
+            ),
+            (Some(probe), Some(refusal)) if is_ok(&probe.result) => refusal.clone(),
+            (Some(probe), _) => Outcome::new(sanitize_result(probe.result), &probe.detail),
         };
 
-        let result = sanitize_result(probe.result);
-        let duration = Duration::from_micros(probe.duration_us).min(MAX_PROBE_DURATION);
         results.push(ProbeResult {
-            agent_id,
-            agent_name,
-            advice: advice_for_outcome(&result).to_owned(),
-            result,
-            message: truncate(&probe.detail, MAX_MESSAGE_BYTES).into(),
-            duration: duration.try_into().ok(),
+            agent_id: id.to_string(),
+            agent_name: member.name.clone(),
+            result: outcome.result,
+            message: outcome.message,
+            advice: outcome.advice,
+            duration: duration.and_then(|duration| duration.try_into().ok()),
         });
     }
 
-    let health = api
-        .context
-        .registry
-        .health()
-        .evaluate_health(group.id, now_ms());
-    if let Some(status) = health.evaluation.resources.get(&name) {
-        for result in &mut results {
-            apply_gateway_refusal(result, status.reason);
-        }
-    }
-
     Ok(TestResourceResponse { results })
+}
+
+fn is_ok(result: &str) -> bool {
+    result == OpenResult::Ok.as_str()
 }
 
 /// Accepts only a short identifier, because an agent's result is untrusted.
@@ -104,20 +120,20 @@ fn sanitize_result(result: String) -> String {
     }
 }
 
-/// Fails a result that has passed at the agent, if the gateway would not let a session get that far.
-fn apply_gateway_refusal(result: &mut ProbeResult, reason: StateReason) {
+/// Returns the outcome for a probe that has passed at the agent, if the gateway would not let a
+/// session get that far.
+fn gateway_refusal(reason: StateReason) -> Option<Outcome> {
     let cause = match reason {
         StateReason::Locked => ConditionKind::ResourceLocked,
         StateReason::Disabled => ConditionKind::AllAgentsDrained,
         StateReason::ConfigConflict => ConditionKind::ConfigConflict,
         StateReason::PortUnavailable => ConditionKind::PortUnavailable,
-        _ => return,
+        _ => return None,
     };
-    if result.result != OpenResult::Ok.as_str() {
-        return;
-    }
 
-    result.result = reason.as_str().to_owned();
-    result.message = format!("the target works, but callers cannot reach it: {reason}");
-    result.advice = cause.advice().to_owned();
+    Some(Outcome {
+        result: reason.as_str().to_owned(),
+        message: format!("the target works, but callers cannot reach it: {reason}"),
+        advice: cause.advice().to_owned(),
+    })
 }

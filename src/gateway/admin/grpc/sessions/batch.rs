@@ -5,6 +5,7 @@ use tracing::warn;
 use warren_api::v1::{
     BatchTerminateSessionsRequest, BatchTerminateSessionsResponse, ListSessionsRequest,
 };
+use warren_core::id::GroupId;
 use warren_fleet::registry::RoutingTable;
 use warren_problem::Problem;
 use warren_records::SessionFilter;
@@ -17,10 +18,9 @@ const GRPC_PATH: &str = "/warren.v1.Sessions/BatchTerminate";
 
 pub(super) async fn terminate(
     api: &ScopedApi,
-    user: &str,
     request: &BatchTerminateSessionsRequest,
 ) -> Result<BatchTerminateSessionsResponse, Problem> {
-    if describe_filters(request).is_empty() {
+    if !has_filter(request) {
         return Err(Problem::invalid(
             "set at least one of `group`, `resource`, `agent`, `caller` and `outdated`",
         ));
@@ -46,18 +46,22 @@ pub(super) async fn terminate(
         limit: usize::MAX,
         ..build_session_filter(api, &list).await?
     };
-    let (sessions, _) = api.store.sessions(filter).await?;
+    let sessions = api.store.sessions(filter).await?.sessions;
 
-    let detail = format!("terminated by {user}");
+    let detail = format!("terminated by {}", api.user.label());
     let mut response = BatchTerminateSessionsResponse::default();
     // A forwarded session counts at the gateway that knows its agent.
     for session in sessions.iter().filter(|session| session.member.is_some()) {
-        if dry_run
-            || api
-                .context
-                .registry
-                .reset_session(&session.to_carried(), &detail)
-        {
+        if dry_run {
+            response.count += 1;
+            continue;
+        }
+
+        let was_reset = api
+            .context
+            .registry
+            .reset_session(&session.to_carried(), &detail);
+        if was_reset {
             response.count += 1;
         }
     }
@@ -92,19 +96,19 @@ pub(in crate::grpc) async fn count_left_behind(
     if kept.all(|(old, new)| new.has_targets(&old.targets)) {
         return 0;
     }
-    count_outdated(api, group.id.to_string()).await
+    count_outdated(api, Some(group.id)).await
 }
 
-/// Counts the outdated sessions of a group, or of all groups if `group` is empty. The change that
+/// Counts the outdated sessions of a group, or of all groups if `group` is `None`. The change that
 /// they have missed has succeeded, so an error is only logged.
-pub(in crate::grpc) async fn count_outdated(api: &ScopedApi, group: String) -> u32 {
+pub(in crate::grpc) async fn count_outdated(api: &ScopedApi, group: Option<GroupId>) -> u32 {
     let request = BatchTerminateSessionsRequest {
-        group,
+        group: group.map(|id| id.to_string()).unwrap_or_default(),
         outdated: true,
         dry_run: true,
         ..Default::default()
     };
-    match Box::pin(terminate(api, "", &request)).await {
+    match Box::pin(terminate(api, &request)).await {
         Ok(response) => response.count,
         Err(problem) => {
             warn!(
@@ -116,26 +120,29 @@ pub(in crate::grpc) async fn count_outdated(api: &ScopedApi, group: String) -> u
     }
 }
 
+fn has_filter(request: &BatchTerminateSessionsRequest) -> bool {
+    request.outdated || text_filters(request).next().is_some()
+}
+
 pub(super) fn describe_filters(request: &BatchTerminateSessionsRequest) -> String {
-    let BatchTerminateSessionsRequest {
-        group,
-        resource,
-        agent,
-        caller,
-        outdated,
-        ..
-    } = request;
-    let named = [
-        ("group", group),
-        ("resource", resource),
-        ("agent", agent),
-        ("caller", caller),
+    let mut filters: Vec<_> = text_filters(request)
+        .map(|(key, value)| format!("{key} {value}"))
+        .collect();
+    if request.outdated {
+        filters.push("outdated".to_owned());
+    }
+    filters.join(", ")
+}
+
+/// Returns the name and value of each text filter that is set.
+fn text_filters(
+    request: &BatchTerminateSessionsRequest,
+) -> impl Iterator<Item = (&'static str, &String)> {
+    let all = [
+        ("group", &request.group),
+        ("resource", &request.resource),
+        ("agent", &request.agent),
+        ("caller", &request.caller),
     ];
-    let set = named
-        .into_iter()
-        .filter(|(_, value)| !value.is_empty())
-        .map(|(key, value)| format!("{key} {value}"));
-    set.chain(outdated.then(|| "outdated".to_owned()))
-        .collect::<Vec<_>>()
-        .join(", ")
+    all.into_iter().filter(|(_, value)| !value.is_empty())
 }

@@ -79,7 +79,8 @@ pub(super) async fn load_traffic_overview(
         add_peer_overviews(api, fanout, request, &ids, &mut overview).await?;
     }
 
-    count_groups(&mut overview, &mut all);
+    refresh_assessments(&mut all, &overview.groups);
+    count_groups(&mut overview, &all);
 
     // A group's state may have changed since it was ranked.
     overview.groups.retain(|row| states.matches(state_of(row)));
@@ -121,13 +122,17 @@ async fn add_peer_overviews(
     let remote = page.iter().filter(|id| api.is_served_by_peer(**id));
     let mut remote: BTreeSet<_> = remote.map(ToString::to_string).collect();
 
+    // An empty list of IDs selects all groups, so ask for the smallest page. A size of 0 is no limit.
+    let page_size = match page {
+        [] => 1,
+        _ => 0,
+    };
     let request = GetOverviewRequest {
         range: request.range,
         customer: request.customer,
         search: request.search,
         group_ids: format_group_ids(page),
-        // An empty list of IDs would select all groups.
-        page_size: page.is_empty().into(),
+        page_size,
         ..Default::default()
     };
 
@@ -207,16 +212,17 @@ fn local_totals(api: &ScopedApi, all: &[AssessedGroup], request: &GetOverviewReq
     // The newest failures are all in the groups that failed last.
     let failing = histories
         .iter()
-        .map(|entry| (entry.1.last_failure_ms(), entry));
-    let failures = keep_newest(failing)
-        .flat_map(|(group, history)| {
-            history
-                .failures()
-                .iter()
-                .map(move |failure| (Some(*group), failure))
-        })
-        .chain(ungrouped.iter().map(|failure| (None, failure)));
-    let failures = keep_newest(failures.map(|entry| (entry.1.last_ms, entry)));
+        .map(|(group, history)| (history.last_failure_ms(), (*group, history)));
+    let grouped = keep_newest(failing).flat_map(|(group, history)| {
+        history
+            .failures()
+            .iter()
+            .map(move |failure| (Some(group), failure))
+    });
+    let failures = grouped
+        .chain(ungrouped.iter().map(|failure| (None, failure)))
+        .map(|(group, failure)| (failure.last_ms, (group, failure)));
+    let failures = keep_newest(failures);
 
     Overview {
         rates: Some(convert::rates(current, traffic.current_window_s())),
@@ -267,22 +273,23 @@ fn keep_newest<T>(entries: impl Iterator<Item = (u64, T)>) -> impl Iterator<Item
     entries.into_iter().map(|(_, entry)| entry)
 }
 
-/// Sets the counts of groups and online agents. The groups of the page have just been evaluated, so
-/// their entries replace those in `all`.
-fn count_groups(overview: &mut Overview, all: &mut [AssessedGroup]) {
-    let listed: BTreeMap<GroupId, _> = overview
-        .groups
+/// The groups of the `page` have just been evaluated, so their entries replace those in `all`.
+fn refresh_assessments(all: &mut [AssessedGroup], page: &[GroupActivity]) {
+    let listed: BTreeMap<GroupId, _> = page
         .iter()
         .filter_map(|row| row.group.as_ref())
         .filter_map(|group| Some((group.id.parse().ok()?, group)))
         .collect();
-    for entry in all.iter_mut() {
+    for entry in all {
         if let Some(group) = listed.get(&entry.group.id) {
             entry.state = group.state();
             entry.online_agents = group.online_agents;
         }
     }
+}
 
+/// Sets the counts of groups and online agents.
+fn count_groups(overview: &mut Overview, all: &[AssessedGroup]) {
     overview.total_size = count_u32(all.iter());
     overview.unhealthy_size = count_u32(all.iter().filter(|entry| is_unhealthy(entry.state)));
     overview.healthy_size = count_in_state(all, ServiceState::Healthy);

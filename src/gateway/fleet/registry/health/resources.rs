@@ -47,6 +47,11 @@ pub struct Expectation {
     since_s: u64,
 }
 
+impl Expectation {
+    /// The `since_s` of a resource for which no outage has been expected so far.
+    const SINCE_ALWAYS: u64 = 0;
+}
+
 /// The inputs that all resources of a group share.
 pub(super) struct ResourceEvaluator<'a> {
     pub(super) view: &'a RoutingTable,
@@ -83,11 +88,7 @@ impl ResourceEvaluator<'_> {
         let observed = self.observe(name, known, down_targets.as_deref());
 
         let outage = observed.expected_outage();
-        let since_s = match facts.expectations.get(name) {
-            Some(before) if before.outage == outage => before.since_s.min(facts.now_s),
-            None if outage.is_none() => 0,
-            _ => facts.now_s,
-        };
+        let expectation = self.expectation(name, outage);
 
         let mut sessions = facts.outcomes.get(name).cloned().unwrap_or_default();
         let known_history = facts.history.get(name);
@@ -97,23 +98,15 @@ impl ResourceEvaluator<'_> {
         }
         let new_history = ResourceHistory::update(known_history, &observed, &sessions, facts.now_s);
         let history = new_history.as_ref().or(known_history);
-        let reason = assess_resource(&observed, &sessions, history, since_s, facts.now_s);
-
-        let mut conditions = facts.raised_for(&ConditionSubject::Resource(name.clone()));
-        let wrong_folders = match known.resource.kind {
-            ResourceKind::Folder(_) => {
-                let selected = super::selected_agents(self.view, name, self.serving);
-                describe_wrong_folders(self.view, self.seen, name, &selected)
-            }
-            _ => None,
-        };
-        conditions.set(
-            ConditionKind::ResourceLocked,
-            observed.is_locked.then_some(""),
+        let reason = assess_resource(
+            &observed,
+            &sessions,
+            history,
+            expectation.since_s,
+            facts.now_s,
         );
-        conditions.set(ConditionKind::PortUnavailable, self.port_error(name, known));
-        conditions.set(ConditionKind::FoldersDiffer, wrong_folders.as_deref());
 
+        let mut conditions = self.setup_conditions(name, known, &observed);
         let cause = match reason {
             StateReason::NeverWorked => outage.unwrap_or(StateReason::SessionsFailing),
             _ => reason,
@@ -132,7 +125,9 @@ impl ResourceEvaluator<'_> {
                 };
                 conditions.raise(ConditionKind::SessionsFailing, error);
             }
-            _ => _ = conditions.set(ConditionKind::SomeTargetsDown, down_targets.as_deref()),
+            _ => {
+                conditions.set(ConditionKind::SomeTargetsDown, down_targets.as_deref());
+            }
         }
 
         ResourceStatus {
@@ -140,10 +135,48 @@ impl ResourceEvaluator<'_> {
             conditions,
             failing_targets,
             is_opted_out: facts.opted_out.contains(name),
-            expectation: Expectation { outage, since_s },
+            expectation,
             new_history,
             forgotten_s,
         }
+    }
+
+    /// Returns since when `outage` has been expected, or not expected, for a resource.
+    fn expectation(&self, name: &Name, outage: Option<StateReason>) -> Expectation {
+        let now_s = self.facts.now_s;
+        let since_s = match self.facts.expectations.get(name) {
+            Some(before) if before.outage == outage => before.since_s.min(now_s),
+            None if outage.is_none() => Expectation::SINCE_ALWAYS,
+            _ => now_s,
+        };
+        Expectation { outage, since_s }
+    }
+
+    /// Returns the conditions of a resource that do not depend on its state.
+    fn setup_conditions(
+        &self,
+        name: &Name,
+        known: &RoutedResource,
+        observed: &ResourceObservations,
+    ) -> ConditionSet {
+        let wrong_folders = match known.resource.kind {
+            ResourceKind::Folder(_) => {
+                let selected = super::selected_agents(self.view, name, self.serving);
+                describe_wrong_folders(self.view, self.seen, name, &selected)
+            }
+            _ => None,
+        };
+
+        let mut conditions = self
+            .facts
+            .raised_for(&ConditionSubject::Resource(name.clone()));
+        conditions.set(
+            ConditionKind::ResourceLocked,
+            observed.is_locked.then_some(""),
+        );
+        conditions.set(ConditionKind::PortUnavailable, self.port_error(name, known));
+        conditions.set(ConditionKind::FoldersDiffer, wrong_folders.as_deref());
+        conditions
     }
 
     /// Gathers what is known about a resource, apart from its sessions.
@@ -229,18 +262,19 @@ impl ResourceEvaluator<'_> {
 
     fn has_checked(&self, id: &AgentId, revision: Revision) -> bool {
         let local = self.seen.get(id).filter(|seen| !seen.tunnels.is_empty());
-        let probed = match local {
-            Some(seen) => seen
-                .snapshot
-                .as_ref()
-                .map(|own| own.self_report.probed_revision),
-            None => self
-                .facts
-                .remote_agents
-                .get(id)
-                .map(|remote| remote.probed_revision),
+        let probed = if let Some(seen) = local {
+            let Some(own) = &seen.snapshot else {
+                return false;
+            };
+            own.self_report.probed_revision
+        } else if let Some(remote) = self.facts.remote_agents.get(id) {
+            remote.probed_revision
+        } else {
+            return false;
         };
-        probed.is_some_and(|probed| probed.is_none_or(|probed| probed >= revision))
+
+        // An agent that does not report its progress counts as done.
+        probed.is_none_or(|probed| probed >= revision)
     }
 }
 

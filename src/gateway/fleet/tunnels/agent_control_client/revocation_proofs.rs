@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tracing::warn;
 use warren_core::id::{AgentId, GroupId, Name};
 use warren_identity::revocation_proof::claimed_agent;
-use warren_store::{AgentRecord, ForgottenAgent, Result, Store, clock::now_s};
+use warren_store::{AgentRecord, AutomaticRevocation, ForgottenAgent, Result, Store, clock::now_s};
 use warren_tunnel::CloseReason;
 
 use super::member_trust_update::{MAX_REVOKED, is_permanently_listed};
@@ -91,7 +91,9 @@ async fn save_revocation(
         // connects.
         let agents = store.agents();
         agents.adopt(agent, now_s()).await?;
-        agents.revoke_automatically(id, false, now_s()).await
+        agents
+            .revoke_automatically(id, AutomaticRevocation::Permanent, now_s())
+            .await
     };
 
     let tracker = IdentityTracker::new(registry.clone(), store.clone());

@@ -4,7 +4,7 @@
 use axum::http::{HeaderValue, StatusCode, header, response};
 use bytes::Bytes;
 use serde_json::Value;
-use warren_fleet::client::error_response::describe_in_head;
+use warren_fleet::client::{error_response::describe_in_head, info::REASON_HEADER};
 use warren_protocols::{
     http::ERROR_HEADER,
     rejection::{FailureContext, MAX_MESSAGE_LEN},
@@ -16,9 +16,48 @@ use super::s3::describe_in_s3_headers;
 /// Where the message is in a command's error, a JSON-RPC error and an MCP tool result.
 const JSON_MESSAGES: [&str; 3] = ["/error", "/error/message", "/result/content/0/text"];
 
+/// The format of an error response's body.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BodyFormat {
+    Json,
+    /// XML with a `Message` element.
+    S3Xml,
+    /// An XML content type without a body.
+    EmptyXml,
+    OtherXml,
+    Text,
+}
+
+impl BodyFormat {
+    fn of(head: &response::Parts, text: &str) -> Self {
+        let content_type = head.headers.get(header::CONTENT_TYPE);
+        let content_type = content_type
+            .and_then(|kind| kind.to_str().ok())
+            .unwrap_or_default();
+        if content_type.contains("json") {
+            Self::Json
+        } else if !content_type.contains("xml") {
+            Self::Text
+        } else if text.contains("<Message>") {
+            Self::S3Xml
+        } else if text.is_empty() {
+            Self::EmptyXml
+        } else {
+            Self::OtherXml
+        }
+    }
+}
+
+/// A body to which the context has been added.
+struct Rewritten {
+    /// The agent's own message.
+    cause: String,
+    body: String,
+}
+
 /// Returns the stable code for an agent's error response.
 pub(super) fn reason(head: &response::Parts) -> &'static str {
-    match head.headers.get("warren-reason").map(HeaderValue::as_bytes) {
+    match head.headers.get(REASON_HEADER).map(HeaderValue::as_bytes) {
         Some(b"secret_not_allowed") => "secret_not_allowed",
         Some(b"ntlm_not_supported") => "ntlm_not_supported",
         Some(_) => "application",
@@ -34,14 +73,8 @@ pub(super) fn add_context(
     context: &FailureContext,
 ) -> Option<(Bytes, String)> {
     let text = String::from_utf8_lossy(body);
-    let content_type = head
-        .headers
-        .get(header::CONTENT_TYPE)
-        .and_then(|kind| kind.to_str().ok());
-    let is_json = content_type.is_some_and(|kind| kind.contains("json"));
-    let is_xml = content_type.is_some_and(|kind| kind.contains("xml"));
-    let has_s3_message = is_xml && text.contains("<Message>");
-    if is_json && head.status == StatusCode::INTERNAL_SERVER_ERROR {
+    let format = BodyFormat::of(head, &text);
+    if format == BodyFormat::Json && head.status == StatusCode::INTERNAL_SERVER_ERROR {
         return None;
     }
 
@@ -51,44 +84,46 @@ pub(super) fn add_context(
         .and_then(|cause| cause.to_str().ok());
     let default_cause = in_header.unwrap_or(describe_status(head.status)).to_owned();
 
-    let (cause, body) = if is_json {
-        add_context_to_json(&text, head.status, context)?
-    } else if has_s3_message {
-        add_context_to_s3_xml(&text, context)?
-    } else if is_xml && !text.is_empty() {
+    let Rewritten { cause, body } = match format {
+        BodyFormat::Json => add_context_to_json(&text, head.status, context)?,
+        BodyFormat::S3Xml => add_context_to_s3_xml(&text, context)?,
         // Clients parse WebDAV's error conditions (RFC 4918, section 16).
-        (default_cause, text.to_string())
-    } else {
-        let cause = if text.trim().is_empty() {
-            default_cause
-        } else {
-            text.trim().to_owned()
-        };
-        head.headers.insert(
-            header::CONTENT_TYPE,
-            HeaderValue::from_static("text/plain; charset=utf-8"),
-        );
-        let body = context.compose(&cause, MAX_MESSAGE_LEN) + "\n";
-        (cause, body)
+        BodyFormat::OtherXml => Rewritten {
+            cause: default_cause,
+            body: text.to_string(),
+        },
+        BodyFormat::EmptyXml | BodyFormat::Text => {
+            let cause = if text.trim().is_empty() {
+                default_cause
+            } else {
+                text.trim().to_owned()
+            };
+            head.headers.insert(
+                header::CONTENT_TYPE,
+                HeaderValue::from_static("text/plain; charset=utf-8"),
+            );
+            let body = context.compose(&cause, MAX_MESSAGE_LEN) + "\n";
+            Rewritten { cause, body }
+        }
     };
 
     let message = context.compose(&cause, MAX_MESSAGE_LEN);
     head.headers.remove(header::CONTENT_LENGTH);
     head.headers.remove(header::TRANSFER_ENCODING);
     describe_in_head(head, &message, &context.session);
-    if (has_s3_message || is_xml && text.is_empty()) && !head.status.is_success() {
+    if matches!(format, BodyFormat::S3Xml | BodyFormat::EmptyXml) && !head.status.is_success() {
         describe_in_s3_headers(&mut head.headers, &message, &context.session);
     }
 
     Some((body.into(), cause))
 }
 
-/// Rewrites the message in a JSON object. Returns the cause and the new body.
+/// Rewrites the message in a JSON object.
 fn add_context_to_json(
     text: &str,
     status: StatusCode,
     context: &FailureContext,
-) -> Option<(String, String)> {
+) -> Option<Rewritten> {
     let mut document: Value = serde_json::from_str(text).ok().filter(Value::is_object)?;
     if status == StatusCode::GATEWAY_TIMEOUT && !document["error"].is_string() {
         document["error"] = "the command timed out".into();
@@ -101,11 +136,14 @@ fn add_context_to_json(
     let cause = message.as_str()?.to_owned();
     *message = context.compose(&cause, MAX_MESSAGE_LEN).into();
 
-    Some((cause, format!("{document}\n")))
+    Some(Rewritten {
+        cause,
+        body: format!("{document}\n"),
+    })
 }
 
-/// Rewrites each `Message` element of an S3 response. Returns the last cause and the new body.
-fn add_context_to_s3_xml(text: &str, context: &FailureContext) -> Option<(String, String)> {
+/// Rewrites each `Message` element of an S3 response. The last one is the cause.
+fn add_context_to_s3_xml(text: &str, context: &FailureContext) -> Option<Rewritten> {
     let mut parts = text.split("<Message>");
     let mut cause = String::new();
     let mut body = parts.next()?.to_owned();
@@ -124,7 +162,7 @@ fn add_context_to_s3_xml(text: &str, context: &FailureContext) -> Option<(String
         body.extend(["<Message>", &escape_xml(&message), "</Message>", rest]);
     }
 
-    Some((cause, body))
+    Some(Rewritten { cause, body })
 }
 
 /// Describes a folder's error that has no message of its own.

@@ -10,18 +10,16 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
 use hyper::{
     body::{Body as _, Incoming},
-    client::conn::{http1, http2},
     upgrade::{OnUpgrade, on},
 };
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use tokio::{
     io::copy_bidirectional,
     time::{sleep, timeout},
 };
-use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+use tokio_util::sync::CancellationToken;
 use tracing::debug;
 use warren_access::{Access, Denial};
-use warren_balance::PathFault;
 use warren_core::{
     message_formatting::truncate,
     status::{ResponseClass, SessionEvent},
@@ -30,10 +28,9 @@ use warren_fleet::{client::error_response::failure_response, registry::ChosenAge
 use warren_net::{log_sampling::failed_session_sampler, sampled};
 use warren_protocols::{
     http::{
-        ConnectionReuse, ERROR_HEADER, ForwardedCaller, HttpPreface, MAX_HEADERS,
-        ResponseHeadLimit, SESSION_HEADER, defer_body_until_continue, error_header_value,
-        expects_continue, is_retryable, is_service_failure, is_upgrade_request, record_body,
-        requires_http2,
+        ConnectionReuse, ERROR_HEADER, ForwardedCaller, HttpPreface, SESSION_HEADER,
+        defer_body_until_continue, error_header_value, expects_continue, is_retryable,
+        is_service_failure, is_upgrade_request, record_body, requires_http2,
     },
     rejection::{FailureContext, FailureHop, MAX_MESSAGE_LEN},
     s3,
@@ -50,14 +47,18 @@ use super::{
 };
 use crate::dispatch::{OpenFailure, PendingStream, RequestSession, SessionPurpose};
 
+mod classify;
+mod start;
+
+use classify::{classify_head, classify_response, classify_result, observe_response};
+use start::{StartedRequest, start_request};
+
 /// Maximum number of retries of an idempotent request whose session was lost.
 const MAX_RETRIES: usize = 2;
 /// Maximum length of the method and path in a session record, in bytes.
 const MAX_SUMMARY_LEN: usize = 200;
 /// Maximum size of a response body that is buffered completely, in bytes.
 const MAX_BUFFERED_BODY_LEN: u64 = 64 << 10;
-/// The HTTP/2 receive window, in bytes. Large enough for a site with a long round trip.
-const HTTP2_WINDOW: u32 = 4 << 20;
 
 /// A response, and the session that it holds until its body has been read.
 struct UpstreamResponse {
@@ -656,7 +657,7 @@ impl HttpConnection {
 
 /// Whether the agent, rather than the application, has created this error response.
 fn is_agent_error(head: &response::Parts, policy: &RequestPolicy) -> bool {
-    if policy.is_folder || policy.has_commands {
+    if policy.is_served_by_agent() {
         is_service_failure(head.status) || head.headers.contains_key(ERROR_HEADER)
     } else {
         head.status.as_u16() >= 400 && head.headers.contains_key(ERROR_HEADER)
@@ -673,8 +674,7 @@ async fn explain_agent_error(
     error_body_timeout: Duration,
 ) -> UpstreamBody {
     let is_command = policy.has_commands;
-    let is_served_by_agent = policy.is_folder || is_command;
-    let is_logged = !is_served_by_agent || is_service_failure(head.status);
+    let is_logged = !policy.is_served_by_agent() || is_service_failure(head.status);
 
     let body = match reply {
         UpstreamBody::Buffered(bytes) => bytes,
@@ -710,68 +710,6 @@ async fn explain_agent_error(
     UpstreamBody::Buffered(body)
 }
 
-/// Waits for a response's head, and tells the load balancer what `classify` makes of it.
-async fn observe_response<T>(
-    guard: &RequestSession,
-    response: impl Future<Output = T>,
-    classify: impl FnOnce(&T, Duration) -> Option<warren_balance::Response>,
-) -> T {
-    match guard.observer() {
-        Some(observer) => observer.observe(response, classify).await,
-        None => response.await,
-    }
-}
-
-/// Returns what a response says about its resource, and the error if it is a failure.
-fn classify_response(
-    response: &Response<UpstreamBody>,
-    policy: &RequestPolicy,
-) -> (ResponseClass, String) {
-    let status = response.status();
-    let class = match status {
-        // A command that times out is slow, and a folder that says 503 is busy. Neither is down.
-        StatusCode::GATEWAY_TIMEOUT if policy.has_commands => ResponseClass::ServerError,
-        StatusCode::SERVICE_UNAVAILABLE if policy.is_folder => ResponseClass::ServerError,
-        // No caller can repair this.
-        StatusCode::UNAUTHORIZED if policy.has_credentials => {
-            let error = format!("the target rejected the agent's login with {status}");
-            return (ResponseClass::Unavailable, error);
-        }
-        _ => ResponseClass::from_http_status(status.as_u16()),
-    };
-    if class != ResponseClass::Unavailable {
-        return (class, String::new());
-    }
-
-    let of_agent = response.headers().get(ERROR_HEADER);
-    match of_agent.and_then(|error| error.to_str().ok()) {
-        Some(error) => (class, error.to_owned()),
-        None => (class, format!("the target responded with {status}")),
-    }
-}
-
-fn classify_result(
-    result: &hyper::Result<Response<Incoming>>,
-    after: Duration,
-) -> Option<warren_balance::Response> {
-    match result {
-        Ok(head) => Some(classify_head(head, after)),
-        Err(error) => (session_error(error)?.reason == ResetReason::TargetReset)
-            .then_some(warren_balance::Response::Failed(PathFault::Reset)),
-    }
-}
-
-fn classify_head(head: &Response<Incoming>, after: Duration) -> warren_balance::Response {
-    if head.status().is_server_error() {
-        warren_balance::Response::Failed(PathFault::ServerError)
-    } else {
-        warren_balance::Response::Answered {
-            after,
-            is_greeting: false,
-        }
-    }
-}
-
 fn session_error(error: &hyper::Error) -> Option<&SessionError> {
     SessionError::from_io_error(error.source()?.downcast_ref()?)
 }
@@ -785,68 +723,6 @@ pub(super) fn describe_error(error: &hyper::Error) -> String {
         .map(|source| format!(": {source}"))
         .unwrap_or_default();
     format!("{error}{source}")
-}
-
-type ResponseFuture =
-    std::pin::Pin<Box<dyn Future<Output = hyper::Result<Response<Incoming>>> + Send>>;
-
-/// A request that the HTTP client has started to write.
-struct StartedRequest {
-    response_future: ResponseFuture,
-    /// Sends the next request. `None` for HTTP/2, whose sessions are not reused.
-    sender: Option<http1::SendRequest<Body>>,
-    head_limit: ResponseHeadLimit,
-    /// The task that drives the connection. Dropping the handle aborts it.
-    client: AbortOnDropHandle<()>,
-}
-
-/// Starts writing the request to a stream whose session is not open yet.
-async fn start_request(
-    request: Request<Body>,
-    stream: PendingStream,
-    is_http2: bool,
-) -> hyper::Result<StartedRequest> {
-    let head_limit = ResponseHeadLimit::new(if is_http2 { HTTP2_WINDOW } else { 0 });
-    let stream = head_limit.wrap_stream(stream);
-
-    if is_http2 {
-        let mut builder = http2::Builder::new(TokioExecutor::new());
-        builder
-            .timer(TokioTimer::new())
-            .initial_stream_window_size(HTTP2_WINDOW)
-            .initial_connection_window_size(HTTP2_WINDOW);
-        let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
-        let client = AbortOnDropHandle::new(tokio::spawn(async move { drop(connection.await) }));
-
-        let response_future = sender.send_request(request);
-        let response_future = Box::pin(async move {
-            let result = response_future.await;
-            // The connection ends with its last sender.
-            drop(sender);
-            result
-        });
-        return Ok(StartedRequest {
-            response_future,
-            sender: None,
-            head_limit,
-            client,
-        });
-    }
-
-    let mut builder = http1::Builder::new();
-    builder.preserve_header_case(true).title_case_headers(true);
-    builder.max_headers(MAX_HEADERS).max_buf_size(MAX_HEAD_LEN);
-    let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
-
-    let client = tokio::spawn(async move { drop(connection.with_upgrades().await) });
-    let client = AbortOnDropHandle::new(client);
-    let response_future = Box::pin(sender.send_request(request));
-    Ok(StartedRequest {
-        response_future,
-        sender: Some(sender),
-        head_limit,
-        client,
-    })
 }
 
 /// Copies bytes both ways after a protocol switch, for example to WebSocket.
@@ -892,7 +768,7 @@ impl UpstreamError {
             }
             | Self::RedirectLoop { context, detail } => (StatusCode::BAD_GATEWAY, context, detail),
         };
-        let cause = if policy.is_folder || policy.has_commands {
+        let cause = if policy.is_served_by_agent() {
             format!("{summary} failed: {detail}")
         } else {
             format!(

@@ -3,7 +3,12 @@
 //! Callers never share a session, because the site's audit log attributes all of it to the caller
 //! that opened it.
 
-use std::{collections::HashMap, net::IpAddr, sync::Arc, time::Instant};
+use std::{
+    collections::HashMap,
+    net::IpAddr,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use axum::body::Body;
 use hyper::client::conn::http1::SendRequest;
@@ -69,10 +74,23 @@ impl From<&Access> for SessionPoolKey {
     }
 }
 
+/// A session in the pool, with the time and the access of its last use.
+struct IdleSession {
+    session: PooledSession,
+    last_used: Instant,
+    access: Access,
+}
+
+impl IdleSession {
+    fn is_expired(&self, idle_timeout: Duration) -> bool {
+        self.last_used.elapsed() >= idle_timeout || self.session.sender.is_closed()
+    }
+}
+
 #[derive(Default)]
 struct IdleSessions {
-    /// Each session with the time and the access of its last use, oldest first.
-    idle: HashMap<SessionPoolKey, Vec<(Instant, PooledSession, Access)>>,
+    /// Oldest first.
+    idle: HashMap<SessionPoolKey, Vec<IdleSession>>,
     /// Whether a task is running that closes expired sessions.
     has_sweeper: bool,
 }
@@ -92,12 +110,10 @@ impl HttpSessionPool {
         let key = access.into();
         let mut sessions = self.sessions.lock();
         let idle = sessions.idle.get_mut(&key)?;
-        let position = idle.iter().rposition(|(last_used, session, _)| {
-            session.reuse_info.route == Some(route)
-                && last_used.elapsed() < self.timeouts.idle
-                && !session.sender.is_closed()
+        let position = idle.iter().rposition(|entry| {
+            entry.session.reuse_info.route == Some(route) && !entry.is_expired(self.timeouts.idle)
         })?;
-        Some(idle.remove(position).1)
+        Some(idle.remove(position).session)
     }
 
     /// Adds a session whose response has been read. A request body that is still being sent is
@@ -110,8 +126,10 @@ impl HttpSessionPool {
         permit: impl Send + 'static,
     ) {
         if session.sender.is_ready() {
-            return self.put_idle(access, session);
+            self.put_idle(access, session);
+            return;
         }
+
         let pool = self.clone();
         let access = access.clone();
         let busy = busy.clone();
@@ -131,10 +149,15 @@ impl HttpSessionPool {
             && idle.len() < MAX_IDLE_PER_KEY
             && !session.sender.is_closed()
         {
-            idle.push((Instant::now(), session, access.clone()));
+            idle.push(IdleSession {
+                session,
+                last_used: Instant::now(),
+                access: access.clone(),
+            });
         } else {
             session.close(access.clone());
         }
+
         if !std::mem::replace(&mut sessions.has_sweeper, true) {
             tokio::spawn(self.clone().sweep());
         }
@@ -143,13 +166,14 @@ impl HttpSessionPool {
     async fn sweep(self) {
         loop {
             sleep(self.timeouts.idle).await;
+
             let mut sessions = self.sessions.lock();
             for idle in sessions.idle.values_mut() {
-                let expired = idle.extract_if(.., |(last_used, session, _)| {
-                    last_used.elapsed() >= self.timeouts.idle || session.sender.is_closed()
-                });
-                expired.for_each(|(_, session, access)| session.close(access));
+                for expired in idle.extract_if(.., |entry| entry.is_expired(self.timeouts.idle)) {
+                    expired.session.close(expired.access);
+                }
             }
+
             sessions.idle.retain(|_, idle| !idle.is_empty());
             if sessions.idle.is_empty() {
                 sessions.has_sweeper = false;

@@ -33,6 +33,13 @@ pub(super) struct RequestPolicy {
     pub(super) allowed_origins: Vec<AllowedOrigin>,
 }
 
+impl RequestPolicy {
+    /// Returns whether the agent answers requests itself, instead of passing them to an application.
+    pub(super) const fn is_served_by_agent(&self) -> bool {
+        self.is_folder || self.has_commands
+    }
+}
+
 /// Everything that a policy depends on, and that can change while a connection lasts.
 struct PolicyInputs {
     /// Each config change replaces it. The weak reference keeps its address from being reused.

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::{
     runtime::Handle,
+    task::AbortHandle,
     time::{Instant, sleep},
 };
 use tokio_util::task::AbortOnDropHandle;
@@ -80,65 +81,19 @@ impl StreamedBody {
             BodySource::Single(client) => client.abort_handle(),
         };
 
-        let finish = {
-            let permit = session.share_permit();
-            let session = session.reusable.clone();
-            let access = access.clone();
-            let busy = Arc::downgrade(&connection.busy);
-            let pool = connection.frontend.session_pool.clone();
-            async move {
-                let busy = busy.upgrade().unwrap_or_default();
-                match source {
-                    BodySource::Reusable(pooled) => pool.put(&access, *pooled, &busy, permit),
-                    BodySource::Single(client) => {
-                        finish_upload(client, &session, &access, permit).await
-                    }
-                }
-            }
-        };
-
+        let finish = release_session(&session, source, connection, access.clone());
         let session = Arc::new(Mutex::new(StreamedSession {
             open: Some((session, summary)),
             is_aborted: false,
             unread_since: Some(Instant::now()),
         }));
+        let watcher = spawn_watcher(session.clone(), reader, connection, access);
 
-        let watched = session.clone();
-        let busy = connection.busy.clone();
-        let limiter = connection.frontend.pause_limiter.clone();
-        let min_pause = connection.frontend.timeouts.min_pause;
-        let watcher = tokio::spawn(async move {
-            let acquire = || {
-                limiter
-                    .try_acquire_up_to(access.tenant(), MAX_PAUSED_PER_TENANT)
-                    .ok()
-            };
-            let (reason, detail) = tokio::select! {
-                denial = access.revoked() => (ResetReason::Revoked, denial.to_string()),
-                pause = wait_for_stall(&watched, acquire, min_pause) => (
-                    ResetReason::CallerStalled,
-                    format!("ended by the gateway after {} s without progress", pause.as_secs()),
-                ),
-            };
-
-            let mut session = watched.lock();
-            // After a complete body, the reader may already serve another request.
-            if session.open.is_none() {
-                return;
-            }
-
-            session.is_aborted = true;
-            session.end(SessionOutcome::Reset(reason), &detail);
-            reader.abort();
-            drop(busy);
-        });
-
-        let watcher = Some(AbortOnDropHandle::new(watcher));
         Self {
             body,
             session,
-            finish: Some(Box::pin(finish)),
-            watcher,
+            finish: Some(finish),
+            watcher: Some(watcher),
             is_command: false,
         }
     }
@@ -156,18 +111,82 @@ impl StreamedBody {
     }
 }
 
+/// Returns the future that releases the session after a complete response.
+fn release_session(
+    session: &RequestSession,
+    source: BodySource,
+    connection: &HttpConnection,
+    access: Access,
+) -> BoxFuture<'static, ()> {
+    let permit = session.share_permit();
+    let reusable = session.reusable.clone();
+    let busy = Arc::downgrade(&connection.busy);
+    let pool = connection.frontend.session_pool.clone();
+
+    Box::pin(async move {
+        let busy = busy.upgrade().unwrap_or_default();
+        match source {
+            BodySource::Reusable(pooled) => pool.put(&access, *pooled, &busy, permit),
+            BodySource::Single(client) => finish_upload(client, &reusable, &access, permit).await,
+        }
+    })
+}
+
+/// Spawns the task that ends the session and aborts its `reader` when the caller loses access or
+/// stalls.
+fn spawn_watcher(
+    watched: Arc<Mutex<StreamedSession>>,
+    reader: AbortHandle,
+    connection: &HttpConnection,
+    access: Access,
+) -> AbortOnDropHandle<()> {
+    let busy = connection.busy.clone();
+    let limiter = connection.frontend.pause_limiter.clone();
+    let min_pause = connection.frontend.timeouts.min_pause;
+
+    AbortOnDropHandle::new(tokio::spawn(async move {
+        let stall = wait_for_stall(
+            &watched,
+            || {
+                limiter
+                    .try_acquire_up_to(access.tenant(), MAX_PAUSED_PER_TENANT)
+                    .ok()
+            },
+            min_pause,
+        );
+        let (reason, detail) = tokio::select! {
+            denial = access.revoked() => (ResetReason::Revoked, denial.to_string()),
+            pause = stall => (
+                ResetReason::CallerStalled,
+                format!("ended by the gateway after {} s without progress", pause.as_secs()),
+            ),
+        };
+
+        let mut session = watched.lock();
+        // After a complete body, the reader may already serve another request.
+        if session.open.is_none() {
+            return;
+        }
+
+        session.is_aborted = true;
+        session.end(SessionOutcome::Reset(reason), &detail);
+        reader.abort();
+        drop(busy);
+    }))
+}
+
 impl StreamedSession {
     fn end(&mut self, outcome: SessionOutcome, detail: &str) {
-        if let Some((session, summary)) = self.open.take() {
-            session.end(
-                outcome,
-                if detail.is_empty() {
-                    summary
-                } else {
-                    format!("{summary}: {detail}")
-                },
-            );
-        }
+        let Some((session, summary)) = self.open.take() else {
+            return;
+        };
+
+        let message = if detail.is_empty() {
+            summary
+        } else {
+            format!("{summary}: {detail}")
+        };
+        session.end(outcome, message);
     }
 }
 
@@ -179,8 +198,14 @@ impl Body for StreamedBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        self.watcher
-            .take_if(|watcher| Pin::new(watcher).poll(cx).is_ready());
+        // Polling the watcher makes it wake this task when it aborts the session. It must not be
+        // polled again after that.
+        if let Some(watcher) = &mut self.watcher
+            && Pin::new(watcher).poll(cx).is_ready()
+        {
+            self.watcher = None;
+        }
+
         let polled = Pin::new(&mut self.body).poll_frame(cx);
 
         // Check this second, so that an aborted body never passes for a complete one.

@@ -81,7 +81,7 @@ impl AcmeState {
     fn records_for(&self, host: &str) -> impl Iterator<Item = &CertificateRecord> {
         self.records
             .iter()
-            .filter(move |(subject, _)| subject.split(' ').any(|name| name == host))
+            .filter(move |(subject, _)| subject_has_name(subject, host))
             .map(|(_, record)| record)
     }
 
@@ -89,7 +89,7 @@ impl AcmeState {
     /// starts here, so it also applies to a gateway that crashes during each order.
     pub(super) fn begin_order(&mut self, subject: &str, gateway: GatewayId, now_s: u64) -> bool {
         if let Some(record) = self.records.get(subject)
-            && (now_s < record.renew_s() || is_waiting(record.retry_s, now_s))
+            && (!record.is_renewal_due(now_s) || is_waiting(record.retry_s, now_s))
         {
             return false;
         }
@@ -146,12 +146,17 @@ impl AcmeState {
         if let Ok(certificate) = result {
             record.certificate = Some(certificate.clone());
             // With a wrong clock, every new certificate is due at once, and the delay must grow.
-            if now_s < record.renew_s() {
+            if !record.is_renewal_due(now_s) {
                 record.attempts = 0;
             }
             record.retry_s = now_s + record.retry_delay_s();
         }
     }
+}
+
+/// Returns whether `subject`, whose directory URL and names are separated by spaces, has `host`.
+fn subject_has_name(subject: &str, host: &str) -> bool {
+    subject.split(' ').any(|name| name == host)
 }
 
 /// Returns whether a lease or backoff that ends at `end_s` still applies.
@@ -161,9 +166,9 @@ fn is_waiting(end_s: u64, now_s: u64) -> bool {
 
 impl CertificateRecord {
     /// A certificate is renewed when a third of its lifetime is left.
-    fn renew_s(&self) -> u64 {
+    fn is_renewal_due(&self, now_s: u64) -> bool {
         let certificate = self.certificate.as_ref();
-        certificate.map_or(0, |it| it.not_after_s - it.lifetime_s() / 3)
+        certificate.is_none_or(|it| now_s >= it.not_after_s - it.lifetime_s() / 3)
     }
 
     /// The delay leaves time for several attempts before a short-lived certificate expires.

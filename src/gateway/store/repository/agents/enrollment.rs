@@ -2,7 +2,7 @@
 
 use warren_core::id::{AgentId, GroupId, TokenId};
 
-use super::approval_from_row;
+use super::{AWAITS_APPROVAL, approval_from_row};
 use crate::{
     Approval, Credential, EnrollRejection, EnrollmentResult, GroupRecord, LastCredential, NewAgent,
     Result, TokenRecord, TokenState,
@@ -263,11 +263,10 @@ async fn reenroll(
 }
 
 async fn count_pending_approvals(tx: &mut Transaction, group: GroupId) -> Result<u32> {
-    let count = sql(
-        OPERATION,
-        "SELECT count(*) AS count FROM agents WHERE group_id = $1 AND approved_s = 0 AND revoked_s IS NULL",
+    let text = format!(
+        "SELECT count(*) AS count FROM agents WHERE group_id = $1 AND {AWAITS_APPROVAL} AND revoked_s IS NULL"
     );
-    let count = count
+    let count = sql(OPERATION, text)
         .bind(group)
         .fetch_optional(tx, |row| row.number("count"))
         .await?;

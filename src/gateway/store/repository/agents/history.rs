@@ -2,9 +2,9 @@
 
 use warren_core::id::AgentId;
 
-use super::{mark_revoked, record_revocation};
+use super::{RenewalApproval, mark_revoked, record_revocation};
 use crate::{
-    AgentRecord, Credential, ForgottenAgent, LastCredential, Result,
+    AgentRecord, AutomaticRevocation, Credential, ForgottenAgent, LastCredential, Result,
     db::{Owner, WriteLock, sql},
     repository::{AgentRepository, revocations},
 };
@@ -26,15 +26,15 @@ impl AgentRepository<'_> {
         )
         .bind(before.id)
         .bind(LastCredential::to_column(before.last_credential.as_ref()))
-        .bind(before.history.boot_id.unwrap_or(0))
-        .bind(before.cloned_s.unwrap_or(0))
+        .bind_or_zero(before.history.boot_id)
+        .bind_or_zero(before.cloned_s)
         .bind(LastCredential::to_column(after.last_credential.as_ref()))
         .bind(after.last_credential_s)
         .bind(after.cloned_s)
-        .bind(after.history.boot_id.unwrap_or(0))
+        .bind_or_zero(after.history.boot_id)
         .bind(after.history.boot_s)
-        .bind(after.history.previous_boot_id.unwrap_or(0))
-        .bind(after.history.other_boot_id.unwrap_or(0))
+        .bind_or_zero(after.history.previous_boot_id)
+        .bind_or_zero(after.history.other_boot_id)
         .bind(after.history.other_serial.as_deref().unwrap_or_default())
         .bind(after.history.restored_s)
         .execute(self.db).await?;
@@ -50,15 +50,14 @@ impl AgentRepository<'_> {
         not_after_s: u64,
     ) -> Result<bool> {
         let text = "UPDATE agents SET serial = $3, not_after_s = $4 WHERE id = $1 AND serial = $2";
-        let statement = sql("adopt a certificate", text)
+        let updated = sql("adopt a certificate", text)
             .bind(agent.id)
-            .bind(&agent.serial);
-        Ok(statement
+            .bind(&agent.serial)
             .bind(serial)
             .bind(not_after_s)
             .execute(self.db)
-            .await?
-            > 0)
+            .await?;
+        Ok(updated > 0)
     }
 
     /// Clears an agent's clone flag. The next process that connects holds the identity. Returns
@@ -78,25 +77,30 @@ impl AgentRepository<'_> {
     /// Records that an agent has asked for a renewal after the grace period. Returns `false` if
     /// that was already known.
     pub async fn request_renewal(self, id: AgentId) -> Result<bool> {
-        let text = "UPDATE agents SET renewal_approval = 1 WHERE id = $1 AND renewal_approval = 0";
-        Ok(sql("record a renewal request", text)
+        let text =
+            "UPDATE agents SET renewal_approval = $2 WHERE id = $1 AND renewal_approval = $3";
+        let updated = sql("record a renewal request", text)
             .bind(id)
+            .bind(RenewalApproval::Requested.to_column())
+            .bind(RenewalApproval::NotRequested.to_column())
             .execute(self.db)
-            .await?
-            > 0)
+            .await?;
+        Ok(updated > 0)
     }
 
     /// Approves one renewal after the grace period. Returns `false` if the agent is revoked, or has
     /// neither asked for one nor an expired certificate.
     pub async fn approve_renewal(self, id: AgentId, now_s: u64) -> Result<bool> {
-        let text = "UPDATE agents SET renewal_approval = 2 WHERE id = $1 AND revoked_s IS NULL \
-                    AND (renewal_approval > 0 OR (not_after_s > 0 AND not_after_s < $2))";
-        Ok(sql("approve a renewal", text)
+        let text = "UPDATE agents SET renewal_approval = $3 WHERE id = $1 AND revoked_s IS NULL \
+                    AND (renewal_approval <> $4 OR (not_after_s > 0 AND not_after_s < $2))";
+        let updated = sql("approve a renewal", text)
             .bind(id)
             .bind(now_s)
+            .bind(RenewalApproval::Approved.to_column())
+            .bind(RenewalApproval::NotRequested.to_column())
             .execute(self.db)
-            .await?
-            > 0)
+            .await?;
+        Ok(updated > 0)
     }
 
     /// Recreates the record of an agent that the store has forgotten, as awaiting approval, or as
@@ -112,6 +116,7 @@ impl AgentRepository<'_> {
             .begin(op, WriteLock::Exclusive(Owner::Group(agent.group)))
             .await?;
 
+        // An `approved_s` of 0 means that the approval is pending.
         let inserted = sql(
             op,
             "INSERT INTO agents (id, group_id, name, key_hash, version, enrolled_s, approved_s, ephemeral, \
@@ -135,13 +140,12 @@ impl AgentRepository<'_> {
         Ok(inserted > 0)
     }
 
-    /// Revokes an agent without an admin's request. `is_swept` marks an ephemeral agent that stayed
-    /// offline, which may enroll again by itself. Returns `false` if the agent is unknown or
+    /// Revokes an agent without an admin's request. Returns `false` if the agent is unknown or
     /// already revoked.
     pub async fn revoke_automatically(
         self,
         id: AgentId,
-        is_swept: bool,
+        kind: AutomaticRevocation,
         now_s: u64,
     ) -> Result<bool> {
         let op = "revoke an agent";
@@ -151,13 +155,16 @@ impl AgentRepository<'_> {
             .await?;
 
         let revoked = mark_revoked(&mut tx, id, now_s).await?;
-        if revoked && is_swept {
-            sql(op, "UPDATE agents SET swept = 1 WHERE id = $1")
-                .bind(id)
-                .execute(&mut tx)
-                .await?;
-        } else if revoked {
-            record_revocation(&mut tx, id).await?;
+        if revoked {
+            match kind {
+                AutomaticRevocation::Sweep => {
+                    sql(op, "UPDATE agents SET swept = 1 WHERE id = $1")
+                        .bind(id)
+                        .execute(&mut tx)
+                        .await?;
+                }
+                AutomaticRevocation::Permanent => record_revocation(&mut tx, id).await?,
+            }
         }
 
         tx.commit().await?;
@@ -176,18 +183,11 @@ impl AgentRepository<'_> {
     /// Records that these agents had a tunnel at `now_s`.
     pub async fn mark_seen(self, agents: &[AgentId], now_s: u64) -> Result<()> {
         for batch in agents.chunks(MAX_BATCH) {
-            let parameters: Vec<_> = (0..batch.len())
-                .map(|index| format!("${}", index + 2))
-                .collect();
-            let text = format!(
-                "UPDATE agents SET last_seen_s = $1 WHERE id IN ({})",
-                parameters.join(", ")
-            );
-
-            let mut update = sql("record when agents were last seen", text).bind(now_s);
-            for id in batch {
-                update = update.bind(*id);
-            }
+            let ids = self.db.rows_sql("$2", &["id"]);
+            let text = format!("UPDATE agents SET last_seen_s = $1 WHERE id IN {ids}");
+            let update = sql("record when agents were last seen", text)
+                .bind(now_s)
+                .bind_rows(batch.iter().map(|id| [id.to_string()]));
             update.execute(self.db).await?;
         }
         Ok(())

@@ -13,20 +13,20 @@ use warren_core::{
 
 use super::{caller_from_row, encode_grants, insert, revocations};
 use crate::{
-    CallerRecord, DedicatedPort, Keys, PortActivity, PortHolder, PortRecord, PortSaveOutcome,
-    QUARANTINE_S, Records, Result, Revocation, Scope, StoreError,
-    clock::{now_ms, now_s},
+    CallerRecord, DedicatedPort, Keys, PortHolder, PortRecord, PortSaveOutcome, QUARANTINE_S,
+    Result, Revocation, Scope,
+    clock::now_ms,
     db::{DbRow, Owner, Statement, Transaction, WriteLock, not_found, sql},
     repository::DedicatedPortRepository,
 };
+
+mod activity;
 
 /// Replaces the group of a port whose resource no longer exists.
 const NO_GROUP: GroupId = GroupId::from_random(u64::MAX);
 /// A released port is not used again for this many ticks of the database's clock, so for more than
 /// a second. By then, no gateway serves it for its previous caller.
 pub const MIN_REUSE_DELAY_S: u64 = 2;
-/// The setting that holds the [`PortActivity`], as three numbers.
-const ACTIVITY_KEY: &str = "dedicated_port_activity";
 const VERSIONS_PER_SECOND: u64 = PortRecord::VERSIONS_PER_SECOND;
 const PORT_COLUMNS: &str = "port, group_id AS port_group, resource, tenant, version, released_s";
 
@@ -149,28 +149,6 @@ impl DedicatedPortRepository<'_> {
             .await
     }
 
-    /// Returns the table's activity as of now, or `None` if no port was ever used. A pause of
-    /// `max_gap_s` since the last [`Self::save_activity`] counts as a gap.
-    pub async fn read_activity(self, max_gap_s: u64) -> Result<Option<PortActivity>> {
-        let query = format!(
-            "SELECT {} AS now_s, version, (SELECT value FROM settings WHERE key = $1) AS saved \
-             FROM ports WHERE version IS NOT NULL ORDER BY version DESC LIMIT 1",
-            self.db.unix_time_sql()
-        );
-        sql("read the activity of dedicated ports", query)
-            .bind(ACTIVITY_KEY)
-            .fetch_optional(self.db, |row| {
-                let saved = row.get::<Option<String>>("saved")?;
-                activity_at(
-                    row.number("now_s")?,
-                    row.number("version")?,
-                    saved,
-                    max_gap_s,
-                )
-            })
-            .await
-    }
-
     /// Makes all gateways observe at least this quarantine, for twice its length. A gateway that
     /// loses the store depends on that, whatever the others' settings are.
     pub async fn require_quarantine(self, seconds: u64) -> Result<()> {
@@ -184,22 +162,6 @@ impl DedicatedPortRepository<'_> {
             .execute(self.db)
             .await
             .map(drop)
-    }
-
-    /// Saves a result of [`Self::read_activity`].
-    pub async fn save_activity(self, activity: PortActivity) -> Result<()> {
-        let PortActivity {
-            active_s,
-            resumed_s,
-            version_before_gap,
-        } = activity;
-        let value = format!("{active_s} {resumed_s} {version_before_gap}");
-        let text = "INSERT INTO settings (key, value) VALUES ($1, $2) \
-                    ON CONFLICT (key) DO UPDATE SET value = excluded.value";
-        let save = sql("save the activity of dedicated ports", text)
-            .bind(ACTIVITY_KEY)
-            .bind(value.as_str());
-        save.execute(self.db).await.map(drop)
     }
 
     /// Lists those of `ports` that have ever been dedicated ports.
@@ -217,45 +179,6 @@ impl DedicatedPortRepository<'_> {
                 }
             })
             .await
-    }
-}
-
-impl Records {
-    /// Like [`DedicatedPortRepository::read_activity`]. `None` also if the record is corrupt.
-    pub fn port_activity(&self, max_gap_s: u64) -> Option<PortActivity> {
-        let ports = self.dedicated_ports(&Keys::All);
-        let version = ports.iter().map(|record| record.version).max()?;
-        let saved = self.setting(ACTIVITY_KEY).map(str::to_owned);
-        activity_at(now_s(), version, saved, max_gap_s).ok()
-    }
-}
-
-/// Computes the activity record from the latest `version` of any port, and the `saved` record. A
-/// pause of at least `max_gap_s` counts as a gap.
-fn activity_at(
-    now_s: u64,
-    version: u64,
-    saved: Option<String>,
-    max_gap_s: u64,
-) -> Result<PortActivity> {
-    // Until the first save, the latest version tells when the table was last used.
-    let saved = saved.unwrap_or_else(|| format!("{} 0 0", version / VERSIONS_PER_SECOND));
-    let numbers: Vec<u64> = saved
-        .split(' ')
-        .map_while(|number| number.parse().ok())
-        .collect();
-    match numbers[..] {
-        [active_s, _, _] if now_s.saturating_sub(active_s) >= max_gap_s => Ok(PortActivity {
-            active_s: now_s,
-            resumed_s: now_s,
-            version_before_gap: version,
-        }),
-        [_, resumed_s, version_before_gap] => Ok(PortActivity {
-            active_s: now_s,
-            resumed_s,
-            version_before_gap,
-        }),
-        _ => Err(StoreError::corrupt(ACTIVITY_KEY, saved)),
     }
 }
 
@@ -362,17 +285,19 @@ async fn save_in_transaction(
     // Two transactions that claim the same ports in different orders would deadlock.
     let mut ports: Vec<_> = ports.iter().collect();
     ports.sort_by_key(|port| port.port);
-    let kept = changed.len();
+    let mut claimed = Vec::new();
     for port in ports {
-        let claimed = claim(tx, caller.id, port, quarantine_s)
+        let record = claim(tx, caller.id, port, quarantine_s)
             .fetch_optional(&mut *tx, |row| claimed_from_row(row, caller))
             .await?;
-        let Some(claimed) = claimed else {
+        let Some(record) = record else {
             return Ok(PortSaveOutcome::PortTaken(port.port));
         };
-        changed.push(claimed);
+        claimed.push(record);
     }
-    changed[kept..].sort_by_key(|record| (record.port.group, record.port.resource.clone()));
+
+    claimed.sort_by_key(|record| (record.port.group, record.port.resource.clone()));
+    changed.extend(claimed);
     Ok(PortSaveOutcome::Saved(changed))
 }
 
@@ -521,10 +446,10 @@ pub(super) fn held_from_row(row: &DbRow, caller: CallerRecord) -> Result<PortRec
 fn claimed_from_row(row: &DbRow, caller: &CallerRecord) -> Result<PortRecord> {
     let record = held_from_row(row, caller.clone())?;
     let entry: Option<Entry> = row.parse_optional("entry")?;
-    match entry.is_some_and(|entry| entry.setting.as_resource().is_none()) {
-        true => Err(not_found("resource", &record.port.resource)),
-        false => Ok(record),
+    if entry.is_some_and(|entry| entry.setting.as_resource().is_none()) {
+        return Err(not_found("resource", &record.port.resource));
     }
+    Ok(record)
 }
 
 pub(super) fn released_from_row(row: &DbRow) -> Result<PortRecord> {

@@ -61,7 +61,7 @@ impl ConsoleSessionRepository<'_> {
             super::insert(&mut tx, op, &user).await?;
         }
 
-        insert(&mut tx, op, user.id, &user.token, &[]).await?;
+        insert(&mut tx, op, user.id, &user.token, None).await?;
         tx.commit().await
     }
 
@@ -103,7 +103,7 @@ impl ConsoleSessionRepository<'_> {
             return Ok(false);
         }
 
-        insert(&mut tx, op, user, session, parent_hash).await?;
+        insert(&mut tx, op, user, session, Some(parent_hash)).await?;
         tx.commit().await?;
         Ok(true)
     }
@@ -175,27 +175,36 @@ pub(super) async fn list_revocations(
         "SELECT * FROM console_sessions WHERE user_id = $1",
     );
 
-    let mut sessions = Vec::new();
-    for row in query.bind(user).fetch_rows(tx).await? {
-        let session = revocation_from_row(&row)?;
-        let Some(parents) = parents else {
-            sessions.push(session);
+    let rows = query.bind(user).fetch_rows(tx).await?;
+    match parents {
+        Some(parents) => revocations_of_children(&rows, parents),
+        None => rows.iter().map(revocation_from_row).collect(),
+    }
+}
+
+/// Returns the revocations of the sessions in `rows` that began with one of the `parents`. Each
+/// takes effect together with its parent.
+fn revocations_of_children(rows: &[DbRow], parents: &[Revocation]) -> Result<Vec<Revocation>> {
+    let mut children = Vec::new();
+    for row in rows {
+        let session = revocation_from_row(row)?;
+
+        // A session from SSO has no parent, so its column is empty and not a valid hash.
+        let Ok(parent_hash) = row.hash("parent_hash") else {
             continue;
         };
-
-        // A session from SSO has no parent.
-        let own_parent = row.hash("parent_hash").ok().map(Credential::Token);
+        let credential = Credential::Token(parent_hash);
         if let Some(parent) = parents
             .iter()
-            .find(|parent| Some(&parent.credential) == own_parent.as_ref())
+            .find(|parent| parent.credential == credential)
         {
-            sessions.push(Revocation {
+            children.push(Revocation {
                 effective_s: parent.effective_s,
                 ..session
             });
         }
     }
-    Ok(sessions)
+    Ok(children)
 }
 
 fn revocation_from_row(row: &DbRow) -> Result<Revocation> {
@@ -212,7 +221,7 @@ async fn insert(
     op: &'static str,
     user: UserId,
     session: &UserToken,
-    parent_hash: &[u8],
+    parent_hash: Option<&[u8; 32]>,
 ) -> Result<()> {
     let delete = "DELETE FROM console_sessions WHERE user_id = $1 AND token_hash NOT IN \
                   (SELECT token_hash FROM console_sessions WHERE user_id = $1 ORDER BY created_s DESC LIMIT $2) \
@@ -230,7 +239,7 @@ async fn insert(
     sql(op, insert)
         .bind(&session.hash)
         .bind(user)
-        .bind(parent_hash)
+        .bind(parent_hash.map_or_else(Vec::new, |hash| hash.to_vec()))
         .bind(session.created_s)
         .bind(session.expires_s)
         .execute(tx)

@@ -24,10 +24,31 @@ const MAX_WAIT_MS: u64 = 3_600_000;
 
 /// The HTTP statuses that refuse a request's content (RFC 9110, section 15.5), as an SQL list.
 const REFUSALS: &str = "(400, 413, 422)";
+/// What the column `last_status` holds if there was no HTTP response.
+const NO_RESPONSE: u16 = 0;
 
 const SELECT: &str = "SELECT e.id, e.type, e.subject, e.source, e.created_ms, e.data, d.state, d.attempts, \
     d.next_attempt_ms, d.retry_until_ms, d.last_attempt_ms, d.last_status, d.last_error, d.remaining \
     FROM deliveries d JOIN events e ON e.id = d.event WHERE d.destination = $1";
+
+/// One receiver gets at most one in this many of the listed deliveries.
+const RECEIVER_SHARE: u32 = 8;
+
+/// Selects the deliveries that are due at `$1`, or scheduled after `$4`.
+///
+/// `turn` numbers those of one destination and customer, and is limited to `$2`. `place` numbers
+/// those of one destination, and is limited to `$5` for a receiver. `$3` limits the total.
+const SELECT_DUE: &str = "SELECT destination, event, attempts, nullif(customer, '') AS customer, owner FROM (\
+    SELECT *, row_number() OVER (PARTITION BY destination ORDER BY attempts > 0, turn, next_attempt_ms, event) AS place FROM (\
+    SELECT d.destination, d.event, w.id AS webhook, d.attempts, d.next_attempt_ms, e.customer, w.customer AS owner, \
+    row_number() OVER (PARTITION BY d.destination, e.customer \
+    ORDER BY d.next_attempt_ms, d.event) AS turn \
+    FROM deliveries d LEFT JOIN webhooks w ON w.id = d.destination \
+    JOIN events e ON e.id = d.event \
+    WHERE (d.next_attempt_ms <= $1 OR d.next_attempt_ms > $4) AND coalesce(w.paused, 0) = 0\
+    ) due WHERE turn <= $2\
+    ) placed WHERE webhook IS NOT NULL OR place <= $5 \
+    ORDER BY webhook IS NOT NULL, attempts > 0, turn, next_attempt_ms, event LIMIT $3";
 
 impl DeliveryRepository<'_> {
     /// Returns a delivery with its event.
@@ -104,23 +125,12 @@ impl DeliveryRepository<'_> {
         per_customer: u32,
         limit: u32,
     ) -> Result<Vec<DueDelivery>> {
-        let text = "SELECT destination, event, attempts, nullif(customer, '') AS customer, owner FROM (\
-            SELECT *, row_number() OVER (PARTITION BY destination ORDER BY attempts > 0, turn, next_attempt_ms, event) AS place FROM (\
-                SELECT d.destination, d.event, w.id AS webhook, d.attempts, d.next_attempt_ms, e.customer, w.customer AS owner, \
-                row_number() OVER (PARTITION BY d.destination, e.customer \
-                ORDER BY d.next_attempt_ms, d.event) AS turn \
-                FROM deliveries d LEFT JOIN webhooks w ON w.id = d.destination \
-                JOIN events e ON e.id = d.event \
-                WHERE (d.next_attempt_ms <= $1 OR d.next_attempt_ms > $4) AND coalesce(w.paused, 0) = 0\
-            ) due WHERE turn <= $2\
-            ) placed WHERE webhook IS NOT NULL OR place <= ($3 + 7) / 8 \
-            ORDER BY webhook IS NOT NULL, attempts > 0, turn, next_attempt_ms, event LIMIT $3";
-
-        sql("list due deliveries", text)
+        sql("list due deliveries", SELECT_DUE)
             .bind(now_ms)
             .bind(per_customer)
             .bind(limit)
             .bind(now_ms.saturating_add(MAX_WAIT_MS))
+            .bind(limit.div_ceil(RECEIVER_SHARE))
             .fetch_all(self.db, |row| {
                 Ok(DueDelivery {
                     destination: row.parse("destination")?,
@@ -173,7 +183,7 @@ impl DeliveryRepository<'_> {
                 attempt.state.to_string(),
                 attempt.next_attempt_ms,
                 attempt.ended_ms,
-                attempt.status,
+                attempt.status.unwrap_or(NO_RESPONSE),
                 // PostgreSQL rejects this character, and would then save no other result either.
                 attempt.error.replace('\0', " "),
                 attempt.remaining.join("\n"),
@@ -184,9 +194,8 @@ impl DeliveryRepository<'_> {
             .bind_rows(rows)
             .fetch_all(&mut tx, |row| {
                 Ok(QueueTurn {
-                    destination: row.text("destination")?,
-                    group: row.text("group_id")?,
-                    attempted: row.parse("event")?,
+                    queue: Queue::from_row(row)?,
+                    attempted: Some(row.parse("event")?),
                     at_ms: row.number("last_attempt_ms")?,
                 })
             })
@@ -235,10 +244,35 @@ pub(crate) async fn enqueue_after(tx: &mut Transaction, previous: EventId) -> Re
         .map(drop)
 }
 
-/// Adds deliveries of new events to receivers. Each is a receiver, an event and its group.
+/// The deliveries of one group's events to one destination, both in their stored form.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Queue {
+    destination: String,
+    group: String,
+}
+
+impl Queue {
+    pub(crate) fn from_row(row: &DbRow) -> Result<Self> {
+        Ok(Self {
+            destination: row.text("destination")?,
+            group: row.text("group_id")?,
+        })
+    }
+}
+
+/// A new event for a receiver.
+#[derive(Debug)]
+pub(crate) struct Notification<'a> {
+    pub(crate) receiver: &'a Name,
+    pub(crate) event: EventId,
+    /// The ID of the event's group, or empty for an event of the gateways.
+    pub(crate) group: String,
+}
+
+/// Adds deliveries of new events to receivers.
 pub(crate) async fn enqueue_for_receivers(
     tx: &mut Transaction,
-    deliveries: &[(&Name, EventId, String)],
+    deliveries: &[Notification<'_>],
     now_ms: u64,
 ) -> Result<()> {
     if deliveries.is_empty() {
@@ -247,9 +281,17 @@ pub(crate) async fn enqueue_for_receivers(
 
     let mut rows = Vec::new();
     let mut queues = BTreeSet::new();
-    for (receiver, event, group) in deliveries {
+    for Notification {
+        receiver,
+        event,
+        group,
+    } in deliveries
+    {
         let destination = Destination::Receiver(Name::clone(receiver)).to_string();
-        queues.insert((destination.clone(), group.clone()));
+        queues.insert(Queue {
+            destination: destination.clone(),
+            group: group.clone(),
+        });
         rows.push((destination, event.to_string(), group));
     }
 
@@ -265,17 +307,15 @@ pub(crate) async fn enqueue_for_receivers(
     schedule_oldest(tx, queues, now_ms).await
 }
 
-/// Schedules the oldest pending delivery of each queue, unless it is scheduled already. A queue is
-/// a destination and a group.
+/// Schedules the oldest pending delivery of each queue, unless it is scheduled already.
 pub(crate) async fn schedule_oldest(
     tx: &mut Transaction,
-    queues: BTreeSet<(String, String)>,
+    queues: BTreeSet<Queue>,
     now_ms: u64,
 ) -> Result<()> {
-    let turns = queues.into_iter().map(|(destination, group)| QueueTurn {
-        destination,
-        group,
-        attempted: EventId::default(),
+    let turns = queues.into_iter().map(|queue| QueueTurn {
+        queue,
+        attempted: None,
         at_ms: now_ms,
     });
     schedule_next(tx, &Vec::from_iter(turns)).await
@@ -283,10 +323,10 @@ pub(crate) async fn schedule_oldest(
 
 /// When a group's next delivery to a destination is due.
 struct QueueTurn {
-    destination: String,
-    group: String,
+    queue: Queue,
+
     /// The refused deliveries up to this one have had their turn, and are skipped.
-    attempted: EventId,
+    attempted: Option<EventId>,
     at_ms: u64,
 }
 
@@ -307,9 +347,10 @@ async fn schedule_next(tx: &mut Transaction, turns: &[QueueTurn]) -> Result<()> 
     );
     let rows = turns.iter().map(|turn| {
         (
-            &turn.destination,
-            &turn.group,
-            turn.attempted.to_string(),
+            &turn.queue.destination,
+            &turn.queue.group,
+            // The default ID comes before that of every event.
+            turn.attempted.unwrap_or_default().to_string(),
             turn.at_ms,
         )
     });
@@ -339,7 +380,10 @@ fn delivery_from_row(row: &DbRow) -> Result<DeliveryRecord> {
         next_attempt_ms: row.number_optional("next_attempt_ms")?,
         retry_until_ms: row.number("retry_until_ms")?,
         last_attempt_ms: row.number_optional("last_attempt_ms")?,
-        last_status: row.number("last_status")?,
+        last_status: match row.number::<u16>("last_status")? {
+            NO_RESPONSE => None,
+            status => Some(status),
+        },
         last_error: row.text("last_error")?,
         remaining: row.text("remaining")?.lines().map(str::to_owned).collect(),
     })

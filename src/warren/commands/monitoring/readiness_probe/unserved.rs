@@ -17,38 +17,12 @@ use warren_process::telemetry::metrics_catalog::CONDITION;
 pub(super) fn find(pages: &[String]) -> Vec<String> {
     let mut failing = BTreeMap::new();
     let mut healthy = BTreeSet::new();
-    for page in pages {
-        for line in page.lines() {
-            let Some((name, rest)) = line.split_once('{') else {
-                continue;
-            };
-            let Some((labels, value)) = rest.rsplit_once("} ") else {
-                continue;
-            };
-            if !value.parse().is_ok_and(|value: f64| value > 0.0) {
-                continue;
-            }
-
-            let group = label(labels, "group").unwrap_or_default();
-            let resource = label(labels, "resource").unwrap_or_default();
-            let code = label(labels, "condition").unwrap_or_default();
-            let kind = ConditionKind::from_code(code);
-            let is_unserved = label(labels, "severity") == Some("critical")
-                || kind.is_some_and(ConditionKind::stops_service);
-
-            let subject = match name {
-                GROUP_CONDITION if is_unserved => format!("group {group}"),
-                RESOURCE_CONDITION if is_unserved => format!("resource {group}/{resource}"),
-                // What the file declares does not exist, so nothing else reports it.
-                CONDITION if kind == Some(ConditionKind::ApplyFailed) => "gateway".to_owned(),
-                AGENT_RESOURCE_CONDITION => format!("resource {resource}"),
-                RESOURCE_HEALTH => {
-                    healthy.insert(format!("resource {resource}"));
-                    continue;
-                }
-                _ => continue,
-            };
-            failing.entry(subject).or_insert(code);
+    let lines = pages.iter().flat_map(|page| page.lines());
+    for sample in lines.filter_map(Sample::parse_positive) {
+        if sample.name == RESOURCE_HEALTH {
+            healthy.insert(sample.agent_resource());
+        } else if let Some(subject) = sample.failing_subject() {
+            failing.entry(subject).or_insert(sample.label("condition"));
         }
     }
 
@@ -60,6 +34,51 @@ pub(super) fn find(pages: &[String]) -> Vec<String> {
             format!("{subject}: {summary} [{code}]")
         })
         .collect()
+}
+
+/// One line of a page of metrics.
+struct Sample<'a> {
+    name: &'a str,
+    labels: &'a str,
+}
+
+impl<'a> Sample<'a> {
+    /// Parses a sample that has labels and a value above zero.
+    fn parse_positive(line: &'a str) -> Option<Self> {
+        let (name, rest) = line.split_once('{')?;
+        let (labels, value) = rest.rsplit_once("} ")?;
+        let value: f64 = value.parse().ok()?;
+        (value > 0.0).then_some(Self { name, labels })
+    }
+
+    /// Names what this sample says cannot be served.
+    fn failing_subject(&self) -> Option<String> {
+        let kind = ConditionKind::from_code(self.label("condition"));
+        let is_unserved =
+            self.label("severity") == "critical" || kind.is_some_and(ConditionKind::stops_service);
+        let group = self.label("group");
+
+        match self.name {
+            GROUP_CONDITION if is_unserved => Some(format!("group {group}")),
+            RESOURCE_CONDITION if is_unserved => {
+                Some(format!("resource {group}/{}", self.label("resource")))
+            }
+            // What the file declares does not exist, so nothing else reports it.
+            CONDITION if kind == Some(ConditionKind::ApplyFailed) => Some("gateway".to_owned()),
+            AGENT_RESOURCE_CONDITION => Some(self.agent_resource()),
+            _ => None,
+        }
+    }
+
+    /// Names the resource that an agent's sample is about.
+    fn agent_resource(&self) -> String {
+        format!("resource {}", self.label("resource"))
+    }
+
+    /// As in Prometheus, a missing label is the same as an empty one.
+    fn label(&self, key: &str) -> &'a str {
+        label(self.labels, key).unwrap_or_default()
+    }
 }
 
 /// Returns a label's value. Names of groups, resources and conditions contain no commas or quotes,
