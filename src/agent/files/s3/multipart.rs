@@ -235,11 +235,9 @@ pub(super) async fn upload_part_copy(fs: &FolderFs, request: &S3Request, id: &st
             &unicode_names::match_unicode_form_on_disk(&dir, &source.path),
             &headers,
         )?;
-        let start = range.as_ref().map_or(0, |range| range.start);
+        let Range { start, end } = range_to_copy(range, from.metadata()?.len())?;
         from.seek(SeekFrom::Start(start))?;
-        let size = from.metadata()?.len();
-        let end = range.map_or(size, |range| range.end.min(size));
-        let length = end.saturating_sub(start);
+        let length = end - start;
 
         limits.check_write(&dir, length)?;
         io::copy(&mut from.take(length), &mut file)?;
@@ -251,6 +249,21 @@ pub(super) async fn upload_part_copy(fs: &FolderFs, request: &S3Request, id: &st
         Ok(result.with_element("LastModified", modified).finish())
     });
     respond_with_keepalive(fs, copied).await
+}
+
+/// Returns which bytes to copy from a source of `size` bytes.
+///
+/// Unlike that of a download, the range is not shortened to fit. The client never sees the part, so
+/// it would complete an upload that lacks data.
+fn range_to_copy(requested: Option<Range<u64>>, size: u64) -> Result<Range<u64>, S3Error> {
+    match requested {
+        None => Ok(0..size),
+        Some(range) if range.end <= size => Ok(range),
+        Some(_) => Err(S3Error::bad_request(
+            "InvalidRange",
+            format!("x-amz-copy-source-range exceeds the source, which has {size} bytes"),
+        )),
+    }
 }
 
 /// Parses `bytes=FIRST-LAST`, in which `LAST` is inclusive.
@@ -611,4 +624,24 @@ fn read_uploads(dir: &Dir, prefix: &str) -> io::Result<Vec<ListedUpload>> {
 
     uploads.sort();
     Ok(uploads)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn part_is_copied_in_full_or_not_at_all() {
+        for (header, expected) in [
+            ("bytes=0-9", Some(0..10)),
+            ("bytes=9-9", Some(9..10)),
+            ("bytes=5-10", None),
+            ("bytes=10-19", None),
+        ] {
+            let range = range_to_copy(parse_byte_range(header), 10);
+            assert_eq!(range.ok(), expected, "{header}");
+        }
+
+        assert_eq!(range_to_copy(None, 0).ok(), Some(0..0));
+    }
 }
