@@ -23,7 +23,7 @@ use crate::{
 pub(crate) const MAX_MESSAGE_BYTES: usize = 32 << 20;
 /// A channel is replaced after this many consecutive failures, since it may hold a dead connection
 /// or a stale DNS result.
-const MAX_CONSECUTIVE_FAILURES: u8 = 2;
+const MAX_CONSECUTIVE_FAILURES: u64 = 2;
 
 /// Maximum timeout for an `AppendEntries` RPC. A connection that died silently is replaced after
 /// two timeouts.
@@ -49,7 +49,8 @@ struct PooledPeer {
     /// announced it.
     prefers_listed: bool,
     channel: Option<Channel>,
-    failures: u8,
+    /// The RPCs that have failed since the last success, on any channel.
+    failures: u64,
     /// How long the peer takes to acknowledge entries.
     latency: DiskLatency,
     /// The time spent waiting for the last `AppendEntries` RPC, if it got no response.
@@ -207,10 +208,14 @@ impl PeerPool {
         let Some(pooled) = peers.get_mut(&peer) else {
             return;
         };
-        pooled.failures = if reached { 0 } else { pooled.failures + 1 };
-        if pooled.failures >= MAX_CONSECUTIVE_FAILURES {
-            tracing::debug!(%peer, "reconnecting to peer");
+        if reached {
             pooled.failures = 0;
+            return;
+        }
+
+        pooled.failures += 1;
+        if pooled.failures.is_multiple_of(MAX_CONSECUTIVE_FAILURES) {
+            tracing::debug!(%peer, "reconnecting to peer");
             pooled.prefers_listed = !pooled.prefers_listed;
             pooled.channel = None;
         }
@@ -243,6 +248,29 @@ mod tests {
             self.count.fetch_add(1, Ordering::Relaxed);
             Endpoint::from_static("http://127.0.0.1:1").connect_lazy()
         }
+
+        fn is_relayed(&self, _: AgentId) -> bool {
+            true
+        }
+    }
+
+    #[tokio::test]
+    async fn peer_is_not_responding_until_an_rpc_succeeds() {
+        let pool = PeerPool::new(
+            GroupId::from_random(1),
+            AgentId::from_random(1),
+            Arc::new(Arc::new(CountingDialer::default())),
+        );
+        let peer = AgentId::from_random(2);
+        pool.client(peer, "a:1");
+
+        for _ in 0..2 * MAX_CONSECUTIVE_FAILURES {
+            pool.record_rpc_result(peer, false);
+            assert!(!pool.is_relayed_and_responding(peer));
+        }
+
+        pool.record_rpc_result(peer, true);
+        assert!(pool.is_relayed_and_responding(peer));
     }
 
     #[tokio::test]
