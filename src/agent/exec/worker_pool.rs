@@ -178,7 +178,12 @@ async fn run_worker(mut child: Child, mut calls: mpsc::Receiver<WorkerCall>, nam
                     break "response too large";
                 }
             }
-            () = sleep(IDLE_TIMEOUT), if pending.is_empty() => break "idle timeout",
+            () = sleep(IDLE_TIMEOUT) => {
+                // A call that timed out stays pending, and must not keep the worker forever.
+                if pending.values().all(oneshot::Sender::is_closed) {
+                    break "idle timeout";
+                }
+            }
         }
     };
 
@@ -239,5 +244,33 @@ async fn log_stderr(stderr: Option<impl AsyncRead + Unpin>, name: String) {
     {
         tracing::info!(command = name, line = %String::from_utf8_lossy(line.trim_ascii()), "persistent command wrote to stderr");
         line.clear();
+    }
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use tokio::process::Command;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_worker_stops_once_its_caller_has_given_up() {
+        let child = Command::new("sh")
+            .args(["-c", "while read -r line; do :; done"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .process_group(0)
+            .spawn()
+            .unwrap();
+        let (worker, calls) = mpsc::channel(1);
+        tokio::spawn(run_worker(child, calls, "silent".to_owned()));
+
+        let (reply, response) = oneshot::channel();
+        let request = json!({});
+        worker.send(WorkerCall { request, reply }).await.unwrap();
+        assert!(timeout(2 * IDLE_TIMEOUT, worker.closed()).await.is_err());
+
+        drop(response);
+        assert!(timeout(2 * IDLE_TIMEOUT, worker.closed()).await.is_ok());
     }
 }
