@@ -209,7 +209,7 @@ impl HealthChecker {
                 }
                 Some(probe) = self.passed_tests.recv() => {
                     // Recording schedules the next probe, which must not overlap a running one.
-                    if !self.scheduler.is_probe_running(&probe.name) {
+                    if !self.scheduler.is_probe_running_or_off(&probe.name) {
                         self.record_result(probe);
                     }
                 }

@@ -63,6 +63,41 @@ impl ProbeResult<'static> {
     };
 }
 
+/// The settings that determine what a probe of a resource checks. When they change, the results of
+/// earlier probes no longer apply.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct ProbeSpec {
+    kind: ResourceKind,
+    fallback_targets: Vec<Target>,
+    application_check: Option<ApplicationCheck>,
+    /// When one of the resource's sealed secrets last changed, in milliseconds since the Unix
+    /// epoch.
+    secret_updated_ms: Option<u64>,
+}
+
+impl ProbeSpec {
+    pub(super) fn new(resource: &Resource, view: &GroupView) -> Self {
+        Self {
+            kind: resource.kind.clone(),
+            fallback_targets: resource.fallback_targets.clone(),
+            application_check: resource.application_check.clone(),
+            secret_updated_ms: secret_updated_ms(resource, view),
+        }
+    }
+
+    /// Returns whether [`Self::new`] would return this spec, without cloning the settings.
+    fn matches(&self, resource: &Resource, view: &GroupView) -> bool {
+        self.kind == resource.kind
+            && self.fallback_targets == resource.fallback_targets
+            && self.application_check == resource.application_check
+            && self.secret_updated_ms == secret_updated_ms(resource, view)
+    }
+
+    fn has_target(&self, target: &Target) -> bool {
+        self.kind.target() == Some(target) || self.fallback_targets.contains(target)
+    }
+}
+
 /// When a resource is probed next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Schedule {
@@ -104,13 +139,8 @@ pub(super) struct ProbeScheduler {
 
 #[derive(Debug)]
 struct ResourceProbeState {
-    kind: ResourceKind,
-    fallback_targets: Vec<Target>,
-    application_check: Option<ApplicationCheck>,
-    /// When one of the resource's sealed secrets last changed, in milliseconds since the Unix
-    /// epoch.
-    secret_updated_ms: Option<u64>,
-    probe: HealthCheckMode,
+    spec: ProbeSpec,
+    mode: HealthCheckMode,
     tracker: HealthTracker,
     schedule: Schedule,
     /// How long the latest probe waited for a free slot.
@@ -169,10 +199,7 @@ impl ProbeScheduler {
         self.resources
             .retain(|name, state| match resources.get(name) {
                 Some(resource) if view.state.selects(view.me, name) => {
-                    resource.kind == state.kind
-                        && resource.fallback_targets == state.fallback_targets
-                        && resource.application_check == state.application_check
-                        && secret_updated_ms(resource, view) == state.secret_updated_ms
+                    state.spec.matches(resource, view)
                 }
                 _ => {
                     removed.push(name.clone());
@@ -188,11 +215,8 @@ impl ProbeScheduler {
             .resources
             .entry(name.clone())
             .or_insert_with(|| ResourceProbeState {
-                kind: resource.kind.clone(),
-                fallback_targets: resource.fallback_targets.clone(),
-                application_check: resource.application_check.clone(),
-                secret_updated_ms: secret_updated_ms(resource, view),
-                probe: HealthCheckMode::AgentDefault,
+                spec: ProbeSpec::new(resource, view),
+                mode: HealthCheckMode::AgentDefault,
                 // A restarted agent resumes from the health that it last reported.
                 tracker: HealthTracker::from_status(view.state.resource_status(view.me, name)),
                 schedule: Schedule::Due(now),
@@ -202,13 +226,13 @@ impl ProbeScheduler {
             });
 
         // Failing the probes instead would keep the port closed for a while after the lock.
-        let probe = if self.locks.covers(name) {
+        let mode = if self.locks.covers(name) {
             HealthCheckMode::Off
         } else {
             resource.probe
         };
-        let before = std::mem::replace(&mut state.probe, probe);
-        if before == probe {
+        let before = std::mem::replace(&mut state.mode, mode);
+        if before == mode {
             return;
         }
 
@@ -216,7 +240,7 @@ impl ProbeScheduler {
             state.is_evaluated = false;
         }
 
-        if probe == HealthCheckMode::Off {
+        if mode == HealthCheckMode::Off {
             state.schedule = Schedule::Off;
             state.expires_at = None;
             // The results of earlier probes no longer count.
@@ -267,7 +291,7 @@ impl ProbeScheduler {
     /// session has freed a slot.
     pub(super) fn recheck_if_unhealthy(&mut self, target: &Target, now: Instant) {
         for state in self.resources.values_mut() {
-            if state.tracker.status() != HealthState::Up && state.has_target(target) {
+            if state.tracker.status() != HealthState::Up && state.spec.has_target(target) {
                 state.schedule.advance_to(now);
             }
         }
@@ -281,7 +305,7 @@ impl ProbeScheduler {
         let state = self.resources.get_mut(&name)?;
         state.schedule = Schedule::Running;
         state.queue_delay = now - due;
-        Some((name, state.kind.clone()))
+        Some((name, state.spec.kind.clone()))
     }
 
     /// Returns the earliest probe that [`MAX_DOWN_PROBES`] does not hold back, and when it is due.
@@ -300,7 +324,7 @@ impl ProbeScheduler {
     }
 
     /// Returns whether a resource has no probe scheduled, because one is running or they are off.
-    pub(super) fn is_probe_running(&self, name: &Name) -> bool {
+    pub(super) fn is_probe_running_or_off(&self, name: &Name) -> bool {
         self.resources
             .get(name)
             .is_some_and(|state| state.schedule.due().is_none())
@@ -323,7 +347,7 @@ impl ProbeScheduler {
         now: Instant,
     ) -> Option<HealthState> {
         let state = self.resources.get_mut(&outcome.resource)?;
-        if !state.has_target(&outcome.target) || state.probe != HealthCheckMode::Off {
+        if !state.spec.has_target(&outcome.target) || state.mode != HealthCheckMode::Off {
             return None;
         }
 
@@ -353,7 +377,7 @@ impl ProbeScheduler {
         for (name, state) in &mut self.resources {
             if state.expires_at.take_if(|until| *until <= now).is_some() {
                 self.results.send_modify(|results| {
-                    if state.probe == HealthCheckMode::Off {
+                    if state.mode == HealthCheckMode::Off {
                         state.set_health(name, HealthState::Up, "", results);
                     } else {
                         // The tracker keeps its status, so that one more probe confirms it.
@@ -387,8 +411,8 @@ impl ProbeScheduler {
         let state = self
             .resources
             .get_mut(name)
-            .filter(|state| state.kind == *kind)?;
-        let interval = match state.probe {
+            .filter(|state| state.spec.kind == *kind)?;
+        let interval = match state.mode {
             // The setting changed while the probe was running.
             HealthCheckMode::Off => return None,
             HealthCheckMode::Interval(every) => every,
@@ -453,10 +477,6 @@ impl ProbeScheduler {
 impl ResourceProbeState {
     fn is_down(&self) -> bool {
         self.tracker.status() == HealthState::Down
-    }
-
-    fn has_target(&self, target: &Target) -> bool {
-        self.kind.target() == Some(target) || self.fallback_targets.contains(target)
     }
 
     /// Sets the health directly, without a probe.
