@@ -25,7 +25,7 @@ use warren_agent_records::{
 };
 use warren_core::{
     condition::ConditionKind,
-    config::{HealthCheckMode, ResourceKind},
+    config::HealthCheckMode,
     group::{
         state::{GroupCommand, HealthState, RequestId, Revision},
         view::GroupView,
@@ -53,7 +53,7 @@ pub use prober::Prober;
 pub use report::{HealthReport, busy_targets_from_proto};
 pub use scheduler::HealthResults;
 
-use scheduler::{ProbeResult, ProbeScheduler};
+use scheduler::{ProbeResult, ProbeScheduler, ProbeSpec};
 
 /// Maximum number of concurrent probes. Further probes wait.
 const MAX_CONCURRENT_PROBES: usize = scheduler::MAX_DOWN_PROBES + 16;
@@ -91,7 +91,8 @@ pub struct HealthCheckerChannels {
 #[derive(Debug)]
 struct CompletedProbe {
     name: Name,
-    kind: ResourceKind,
+    /// The resource's settings when the probe started.
+    spec: ProbeSpec,
     /// `None` if the probe has passed.
     failure: Option<ProbeFailure>,
 }
@@ -388,7 +389,7 @@ impl HealthChecker {
 
     fn start_due_probes(&mut self) {
         while self.in_flight.len() < MAX_CONCURRENT_PROBES
-            && let Some((name, kind)) = self.scheduler.take_due_probe(Instant::now())
+            && let Some((name, spec)) = self.scheduler.take_due_probe(Instant::now())
         {
             let prober = self.prober.clone();
             self.in_flight.spawn(async move {
@@ -396,7 +397,7 @@ impl HealthChecker {
                 let failure = result.err().map(ProbeFailure::from);
                 CompletedProbe {
                     name,
-                    kind,
+                    spec,
                     failure,
                 }
             });
@@ -415,7 +416,7 @@ impl HealthChecker {
     fn record_result(&mut self, probe: CompletedProbe) {
         let CompletedProbe {
             name,
-            kind,
+            spec,
             failure,
         } = probe;
         let result = match &failure {
@@ -430,7 +431,7 @@ impl HealthChecker {
         let now = Instant::now();
         let changed =
             self.scheduler
-                .record_probe(&name, &kind, result, interval, now, rand::random());
+                .record_probe(&name, &spec, result, interval, now, rand::random());
 
         // Otherwise every pause would last up to one interval longer.
         if let Some(failure) = &failure

@@ -19,7 +19,10 @@ use warren_core::{
     status::target_usage::FailedCheckMeaning,
 };
 
-use super::{CompletedProbe, scheduler::HealthResults};
+use super::{
+    CompletedProbe,
+    scheduler::{HealthResults, ProbeSpec},
+};
 use crate::{
     DialFailure, ProxySource, TargetDialer,
     accounts::request_attempts,
@@ -61,6 +64,7 @@ impl Prober {
         test_id: u64,
     ) -> Result<Vec<LoginFailure>, LoginFailure> {
         let resource = self.targets.selected_resource(name)?;
+        let spec = ProbeSpec::new(&resource, &self.targets.watch_view().borrow());
         request_attempts(&resource, test_id);
         let failures = Box::pin(self.probe_by_name(name)).await?;
 
@@ -71,14 +75,12 @@ impl Prober {
         if let Some(target) = in_use {
             Box::pin(self.act_as_caller(&resource.with_only_target(target))).await?;
         }
-        drop(targets);
 
-        let Resource { kind, probe, .. } = resource;
-        if probe != HealthCheckMode::Off {
+        if resource.probe != HealthCheckMode::Off {
             // If the queue is full, the next periodic check has the same effect.
             let _ = self.passed_tests.try_send(CompletedProbe {
                 name: name.clone(),
-                kind,
+                spec,
                 failure: None,
             });
         }

@@ -299,13 +299,13 @@ impl ProbeScheduler {
 
     /// Returns the resource whose probe has been due for longest, and marks its probe as running.
     /// Every resource therefore gets its turn, even if probes become due faster than they finish.
-    pub(super) fn take_due_probe(&mut self, now: Instant) -> Option<(Name, ResourceKind)> {
+    pub(super) fn take_due_probe(&mut self, now: Instant) -> Option<(Name, ProbeSpec)> {
         let (due, name) = self.next_probe().filter(|(due, _)| *due <= now)?;
         let name = name.clone();
         let state = self.resources.get_mut(&name)?;
         state.schedule = Schedule::Running;
         state.queue_delay = now - due;
-        Some((name, state.spec.kind.clone()))
+        Some((name, state.spec.clone()))
     }
 
     /// Returns the earliest probe that [`MAX_DOWN_PROBES`] does not hold back, and when it is due.
@@ -396,11 +396,12 @@ impl ProbeScheduler {
     }
 
     /// Records a probe's result, and schedules the next probe after `interval` ± 20%. Returns the
-    /// new health if it changed. A result for the resource's previous config is ignored.
+    /// new health if it changed. The result is ignored if `spec`, with which the probe started, is
+    /// no longer current.
     pub(super) fn record_probe(
         &mut self,
         name: &Name,
-        kind: &ResourceKind,
+        spec: &ProbeSpec,
         result: ProbeResult<'_>,
         interval: Duration,
         now: Instant,
@@ -411,7 +412,7 @@ impl ProbeScheduler {
         let state = self
             .resources
             .get_mut(name)
-            .filter(|state| state.spec.kind == *kind)?;
+            .filter(|state| state.spec == *spec)?;
         let interval = match state.mode {
             // The setting changed while the probe was running.
             HealthCheckMode::Off => return None,
@@ -619,12 +620,12 @@ mod tests {
         evidence: CheckResult,
         now: Instant,
     ) -> Option<HealthState> {
-        let Some((name, kind)) = scheduler.take_due_probe(now) else {
+        let Some((name, spec)) = scheduler.take_due_probe(now) else {
             panic!("nothing is due")
         };
         scheduler.record_probe(
             &name,
-            &kind,
+            &spec,
             ProbeResult {
                 evidence,
                 detail: "refused",
@@ -692,7 +693,7 @@ mod tests {
         scheduler.apply_config(&group.view(), now);
         run_due_probe(&mut scheduler, CheckResult::PermanentFail, now);
         let name = db();
-        let old = ResourceKind::Tcp("db:1".parse().unwrap());
+        let old = scheduler.resources[&name].spec.clone();
         group.put("db:2");
         assert_eq!(
             scheduler.apply_config(&group.view(), now),
@@ -718,6 +719,32 @@ mod tests {
         );
         assert_eq!(stale, None, "a result for the old target is ignored");
         assert_eq!(run_due_probe(&mut scheduler, CheckResult::Pass, now), None);
+    }
+
+    #[test]
+    fn result_is_ignored_if_fallback_targets_changed_during_the_probe() {
+        let mut scheduler = ProbeScheduler::default();
+        let mut group = GroupFixture::new();
+        let now = Instant::now();
+        group.put("db:1");
+        scheduler.apply_config(&group.view(), now);
+        let (name, old) = scheduler.take_due_probe(now).unwrap();
+
+        let resource = Resource {
+            fallback_targets: vec!["db:2".parse().unwrap()],
+            ..Resource::new("db:1".parse().unwrap())
+        };
+        testing::install(&mut group.state, vec![testing::resource(db(), resource)]);
+        scheduler.apply_config(&group.view(), now);
+        let (_, new) = scheduler.take_due_probe(now).unwrap();
+        let results = scheduler.subscribe();
+
+        scheduler.record_probe(&name, &old, ProbeResult::PASS, INTERVAL, now, 0);
+        assert_eq!(results.borrow().progress.revision, 0);
+        assert_eq!(scheduler.resources[&name].schedule, Schedule::Running);
+
+        scheduler.record_probe(&name, &new, ProbeResult::PASS, INTERVAL, now, 0);
+        assert_eq!(results.borrow().progress.revision, group.state.revision);
     }
 
     #[test]
@@ -955,26 +982,26 @@ mod tests {
         testing::install(&mut group.state, (0..200).map(device).collect());
         group.put("db:1");
         scheduler.apply_config(&group.view(), start);
-        let mut running: Vec<(Instant, Name, ResourceKind, CheckResult)> = Vec::new();
+        let mut running: Vec<(Instant, Name, ProbeSpec, CheckResult)> = Vec::new();
         let mut db_probed = start;
         for second in 0..2 * SETTLED_S {
             let now = start + Duration::from_secs(second);
-            for (_, name, kind, result) in running.extract_if(.., |(end, ..)| *end <= now) {
+            for (_, name, spec, result) in running.extract_if(.., |(end, ..)| *end <= now) {
                 let result = ProbeResult {
                     evidence: result,
                     detail: "",
                 };
-                scheduler.record_probe(&name, &kind, result, INTERVAL, now, 0);
+                scheduler.record_probe(&name, &spec, result, INTERVAL, now, 0);
             }
             scheduler.expire_results(now);
             while running.len() < super::super::MAX_CONCURRENT_PROBES
-                && let Some((name, kind)) = scheduler.take_due_probe(now)
+                && let Some((name, spec)) = scheduler.take_due_probe(now)
             {
                 if name == db() {
                     db_probed = now;
-                    running.push((now, name, kind, CheckResult::Pass));
+                    running.push((now, name, spec, CheckResult::Pass));
                 } else {
-                    running.push((now + TIMEOUT, name, kind, CheckResult::Fail));
+                    running.push((now + TIMEOUT, name, spec, CheckResult::Fail));
                 }
             }
             let expired = scheduler.take_reset_resources();
