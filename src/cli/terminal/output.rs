@@ -94,7 +94,11 @@ impl OutputFormat {
         match self {
             Self::Table | Self::Wide => {
                 let stdout = io::stdout();
-                let mut page = TextPage::new(stdout.is_terminal());
+                let mut page = if stdout.is_terminal() {
+                    TextPage::for_terminal()
+                } else {
+                    TextPage::plain()
+                };
                 page.bold = supports_color(&stdout);
                 if self == Self::Table {
                     page.width = terminal_width();
@@ -238,7 +242,7 @@ mod tests {
     fn list_renders_as_json_array_or_table() {
         let list = vec![Item { name: "db" }];
         assert_eq!(serde_json::to_string(&list).unwrap(), r#"[{"name":"db"}]"#);
-        let mut page = TextPage::new(false);
+        let mut page = TextPage::plain();
         list.render(&mut page);
         assert_eq!(page.finish(), "NAME\ndb\n");
     }

@@ -24,13 +24,23 @@ pub struct TextPage {
 }
 
 impl TextPage {
-    pub fn new(terminal: bool) -> Self {
+    /// Creates a page without styling, as for a pipe or a file.
+    pub fn plain() -> Self {
         Self {
             text: String::new(),
             fields: Vec::new(),
-            terminal,
-            bold: terminal,
+            terminal: false,
+            bold: false,
             width: None,
+        }
+    }
+
+    /// Creates a page that has bold headers, and escapes control characters even in documents.
+    pub fn for_terminal() -> Self {
+        Self {
+            terminal: true,
+            bold: true,
+            ..Self::plain()
         }
     }
 
@@ -181,7 +191,7 @@ mod tests {
 
     #[test]
     fn fields_are_aligned_and_empty_ones_omitted() {
-        let mut page = TextPage::new(false);
+        let mut page = TextPage::plain();
         page.field("group", "demo");
         page.field("customer", "");
         page.field("leader", "agt-1\nagt-2");
@@ -200,7 +210,7 @@ mod tests {
 
     #[test]
     fn metadata_column_is_shown_only_if_a_row_uses_it() {
-        let mut page = TextPage::new(false);
+        let mut page = TextPage::plain();
         let row = |cells: [&str; 3]| cells.map(String::from).to_vec();
         page.table(
             &["A", "DISPLAY NAME", "LABELS"],
@@ -212,7 +222,7 @@ mod tests {
     #[test]
     fn untrusted_text_is_escaped_on_terminal() {
         const NAME: &str = "a\u{1b}[2J";
-        let mut page = TextPage::new(true);
+        let mut page = TextPage::for_terminal();
         page.field("name", NAME);
         page.table(&["NAME"], [vec![NAME.into()]]);
         page.lines([NAME]);
@@ -222,14 +232,14 @@ mod tests {
             !text.contains('\u{1b}') && text.matches("a\\u001b[2J").count() == 4,
             "{text:?}"
         );
-        let mut file = TextPage::new(false);
+        let mut file = TextPage::plain();
         file.document(NAME);
         assert_eq!(file.finish(), format!("{NAME}\n"));
     }
 
     #[test]
     fn long_detail_is_wrapped_to_the_terminal_width() {
-        let mut page = TextPage::new(false);
+        let mut page = TextPage::plain();
         page.width = Some(40);
         page.table(
             &["AGENT", "CHECK", "DETAIL"],
@@ -244,7 +254,7 @@ mod tests {
 
     #[test]
     fn long_ids_are_never_cut() {
-        let mut page = TextPage::new(true);
+        let mut page = TextPage::for_terminal();
         let id = "agt-".repeat(60);
         page.table(&["ID"], [vec![id.clone()]]);
         assert!(page.finish().contains(&id));

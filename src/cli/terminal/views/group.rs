@@ -274,7 +274,7 @@ mod tests {
             ..status()
         };
         assert_eq!(serde_json::to_value(&status).unwrap()["leader"], "");
-        let mut page = TextPage::new(false);
+        let mut page = TextPage::plain();
         status.render(&mut page);
         assert!(page.finish().contains("leader    none\n"));
     }
@@ -282,7 +282,7 @@ mod tests {
     #[test]
     fn lost_quorum_is_explained() {
         let render = |status: &v1::GroupStatus| {
-            let mut page = TextPage::new(false);
+            let mut page = TextPage::plain();
             status.render(&mut page);
             page.finish()
         };
@@ -300,7 +300,7 @@ mod tests {
 
     #[test]
     fn table_shows_leader_name_and_problems() {
-        let mut page = TextPage::new(false);
+        let mut page = TextPage::plain();
         status().render(&mut page);
         let text = page.finish();
         assert!(text.contains("leader    site-a (agt-1)"), "{text}");

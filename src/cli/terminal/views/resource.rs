@@ -393,7 +393,7 @@ mod tests {
     #[test]
     fn plain_settings_are_shown_once_by_their_keys() {
         let spec = json!({ "type": "mysql", "target": "db:1", "max_sessions": 3, "max_session_age": "5m" });
-        let mut page = TextPage::new(false);
+        let mut page = TextPage::plain();
         view(v1::Auth::Token, spec).render(&mut page);
         let text = page.finish();
         assert!(

@@ -191,7 +191,7 @@ mod tests {
 
     #[test]
     fn table_shows_selected_and_excluded_agents() {
-        let mut page = TextPage::new(false);
+        let mut page = TextPage::plain();
         session().render(&mut page);
         let text = page.finish();
         assert!(

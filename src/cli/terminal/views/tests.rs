@@ -9,13 +9,13 @@ use super::*;
 use crate::output::{TableRow, TextPage, View};
 
 fn render_page(view: &impl View) -> String {
-    let mut page = TextPage::new(false);
+    let mut page = TextPage::plain();
     view.render(&mut page);
     page.finish()
 }
 
 fn render_table<T: TableRow>(item: T) -> String {
-    let mut page = TextPage::new(false);
+    let mut page = TextPage::plain();
     page.rows(&[item]);
     page.finish()
 }
@@ -73,7 +73,7 @@ fn agent_renders_as_table_and_json() {
 /// The heading of a table of `T` on an 80-column terminal, with cells too wide for all columns to
 /// fit.
 fn narrow_heading<T: TableRow>() -> String {
-    let mut page = TextPage::new(false);
+    let mut page = TextPage::plain();
     page.width = Some(80);
     page.table(T::COLUMNS, vec![vec!["x".repeat(20); T::COLUMNS.len()]; 2]);
     page.finish().lines().next().unwrap().to_owned()

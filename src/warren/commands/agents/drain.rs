@@ -248,7 +248,7 @@ fn session_table(sessions: &[v1::Session]) -> String {
         [count.to_string()].into_iter().chain(cells).collect()
     });
 
-    let mut page = TextPage::new(false);
+    let mut page = TextPage::plain();
     page.table(
         &[
             "SESSIONS",

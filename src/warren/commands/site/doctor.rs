@@ -176,7 +176,7 @@ impl CheckPrinter {
             return;
         }
 
-        let mut page = TextPage::new(false);
+        let mut page = TextPage::plain();
         page.lines(self.layout.lines(check));
         self.error = output::print(&page.finish()).err();
     }
