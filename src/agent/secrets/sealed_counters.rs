@@ -66,7 +66,9 @@ impl SealedCounters {
             return Err(CounterRefusal::Full);
         }
 
-        // Anyone can seal a value. One from the future must not block the site's next one.
+        // A counter is the time of sealing, and anyone can seal a value. Capping it at the current
+        // time keeps a value from the far future from blocking all later ones. It still supersedes
+        // those that were sealed before it was last admitted.
         let now = UNIX_EPOCH.elapsed().unwrap_or_default();
         let now_ms = now.as_millis().try_into().unwrap_or(u64::MAX);
         let highest = counters.entry(name.clone()).or_default();
