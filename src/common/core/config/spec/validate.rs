@@ -2,6 +2,7 @@
 
 use std::{fmt, str::FromStr};
 
+use ipnet::IpNet;
 use thiserror::Error;
 
 use super::{
@@ -233,6 +234,7 @@ impl SpecValidator {
                 format_args!("not allowed for a resource of type {kind}"),
             );
         }
+
         let target = match (kind.has_target(), spec.target.take()) {
             (true, Some(text)) => self.check("target", text.parse::<Target>()),
             (true, None) => self.reject("target", "required, in the form HOST:PORT"),
@@ -242,9 +244,7 @@ impl SpecValidator {
             ),
             (false, None) => None,
         };
-        let name = |this: &mut Self, spec: Option<NameSpec>| {
-            this.parse_required("name", spec.and_then(|spec| spec.name))
-        };
+
         self.in_field(kind.as_str(), |this| match kind {
             ResourceType::Tcp => target.clone().map(ResourceKind::Tcp),
             ResourceType::Login(protocol) => {
@@ -266,9 +266,18 @@ impl SpecValidator {
                 );
                 Some(ResourceKind::Http(target, Box::new(http)))
             }
-            ResourceType::Folder => name(this, spec.folder.take()).map(ResourceKind::Folder),
-            ResourceType::Commands => name(this, spec.commands.take()).map(ResourceKind::Commands),
+            ResourceType::Folder => this
+                .validate_name(spec.folder.take())
+                .map(ResourceKind::Folder),
+            ResourceType::Commands => this
+                .validate_name(spec.commands.take())
+                .map(ResourceKind::Commands),
         })
+    }
+
+    /// Returns the name of the folder or command set that a resource exposes.
+    fn validate_name(&mut self, spec: Option<NameSpec>) -> Option<Name> {
+        self.parse_required("name", spec.and_then(|spec| spec.name))
     }
 
     pub(in crate::config) fn validate_health_check(
@@ -357,22 +366,24 @@ impl SpecValidator {
                 self.reject(KEY, format_args!("not allowed when `callers` is `{other}`"))
             }
             (None | Some(CallerAccess::Networks | CallerAccess::Token), false) => {
-                let parsed = networks.iter().enumerate().filter_map(|(index, text)| {
-                    let invalid = || {
-                        format!("invalid network `{text}`, expected an IP address or a CIDR range")
-                    };
-                    self.check(
-                        &format!("{KEY}[{index}]"),
-                        parse_network(text).ok_or_else(invalid),
-                    )
-                });
-                let networks = parsed.collect();
+                let networks = self.parse_networks(KEY, networks);
                 Some(match callers {
                     Some(CallerAccess::Token) => SourceAcl::TokenFrom(networks),
                     _ => SourceAcl::Networks(networks),
                 })
             }
         }
+    }
+
+    fn parse_networks(&mut self, key: &str, texts: &[String]) -> Vec<IpNet> {
+        let mut networks = Vec::new();
+        for (index, text) in texts.iter().enumerate() {
+            let network = parse_network(text).ok_or_else(|| {
+                format!("invalid network `{text}`, expected an IP address or a CIDR range")
+            });
+            networks.extend(self.check(&format!("{key}[{index}]"), network));
+        }
+        networks
     }
 
     fn validate_login(&mut self, protocol: LoginProtocol, spec: LoginSpec) -> Option<LoginConfig> {
