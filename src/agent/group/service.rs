@@ -391,10 +391,7 @@ impl PeerService {
             ..
         } = request;
 
-        let port = peer_address
-            .rsplit_once(':')
-            .and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
-        if !port.is_some_and(|(host, port)| !host.is_empty() && port != 0) {
+        if !is_host_and_port(&peer_address) {
             let message = format!("invalid peer address `{peer_address}`: expected HOST:PORT");
             return Err(Status::invalid_argument(message));
         }
@@ -483,6 +480,30 @@ impl PeerService {
 
         let message = "a forwarded join request needs the certificate of a new agent of this group";
         Err(reject_and_count(Denial::Misaddressed, message.to_owned()))
+    }
+
+    fn ping_response(&self, now: Instant) -> v1::PingResponse {
+        let member = &self.member;
+        let term = member.raft.metrics().borrow_watched().current_term;
+        let applied = member.applied_state.borrow().applied;
+        let leader = member.leaseholder();
+        let reachable_peers = member.peers.reachable_peers(now);
+
+        v1::PingResponse {
+            term,
+            leader: leader.map(|id| id.to_string()).unwrap_or_default(),
+            applied: applied.map_or(0, |id| id.index),
+            process_id: member.context.process_id,
+            reachable_peers: reachable_peers.iter().map(ToString::to_string).collect(),
+            shutting_down: member.context.shutting_down.load(Relaxed),
+            disconnected: !member.context.has_tunnel.load(Relaxed),
+            feature_level: member.offered_level().number(),
+            leadership_confirmed: match member.status() {
+                RaftStatus::Leader => Some(true),
+                RaftStatus::LeaderWithoutQuorum => Some(false),
+                _ => None,
+            },
+        }
     }
 
     fn leader_hint(&self) -> v1::JoinResponse {
@@ -821,38 +842,7 @@ impl Peer for PeerService {
             check_leader_log(&self.member, caller, progress).await;
         }
 
-        let term = self.member.raft.metrics().borrow_watched().current_term;
-        let applied = self
-            .member
-            .applied_state
-            .borrow()
-            .applied
-            .map_or(0, |id| id.index);
-        Ok(Response::new(v1::PingResponse {
-            term,
-            leader: self
-                .member
-                .leaseholder()
-                .map(|leader| leader.to_string())
-                .unwrap_or_default(),
-            applied,
-            process_id: self.member.context.process_id,
-            reachable_peers: self
-                .member
-                .peers
-                .reachable_peers(now)
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
-            shutting_down: self.member.context.shutting_down.load(Relaxed),
-            disconnected: !self.member.context.has_tunnel.load(Relaxed),
-            feature_level: self.member.offered_level().number(),
-            leadership_confirmed: match self.member.status() {
-                RaftStatus::Leader => Some(true),
-                RaftStatus::LeaderWithoutQuorum => Some(false),
-                _ => None,
-            },
-        }))
+        Ok(Response::new(self.ping_response(now)))
     }
 }
 
@@ -899,6 +889,14 @@ fn check_envelope<'a>(
     }
 
     Ok((caller.agent, envelope))
+}
+
+/// Returns whether `address` has a nonempty host and a nonzero port.
+fn is_host_and_port(address: &str) -> bool {
+    let Some((host, port)) = address.rsplit_once(':') else {
+        return false;
+    };
+    !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port != 0)
 }
 
 /// Returns the response to a join request that the group rejects.
