@@ -342,8 +342,26 @@ impl RaftDatabase {
     }
 
     pub(super) fn load(&self) -> Result<DatabaseContents, DiskError> {
+        let log = self.read_log()?;
+        let snapshot = self.read_snapshot()?;
+        let purged = self.read_json(PURGED_KEY)?;
+        check_no_entry_is_missing(&log, snapshot.as_ref(), purged)?;
+
+        Ok(DatabaseContents {
+            vote: self.read_json(VOTE_KEY)?,
+            purged,
+            committed: self.read_json(COMMITTED_KEY)?,
+            log,
+            snapshot,
+            trust: self.read_json(TRUST_KEY)?.unwrap_or_default(),
+            fallback: self.read_json::<GroupState>(FALLBACK_KEY)?.map(Arc::new),
+        })
+    }
+
+    fn read_log(&self) -> Result<BTreeMap<u64, CachedEntry>, DiskError> {
         let txn = self.database()?.begin_read().map_err(redb::Error::from)?;
         let table = txn.open_table(LOG_TABLE).map_err(redb::Error::from)?;
+
         let mut log = BTreeMap::new();
         for item in table.iter().map_err(redb::Error::from)? {
             let (index, bytes) = item.map_err(redb::Error::from)?;
@@ -353,52 +371,21 @@ impl RaftDatabase {
             let encoded_len = bytes.len();
             log.insert(index, CachedEntry { entry, encoded_len });
         }
+        Ok(log)
+    }
 
-        let snapshot = match (
-            self.read_raw(SNAPSHOT_META_KEY)?,
-            self.read_raw(SNAPSHOT_DATA_KEY)?,
-        ) {
-            (Some(meta), Some(data)) => Some(
-                EncodedSnapshot {
-                    header: meta,
-                    data: data.into(),
-                }
-                .verify()?,
-            ),
-            _ => None,
+    fn read_snapshot(&self) -> Result<Option<VerifiedSnapshot>, DiskError> {
+        let header = self.read_raw(SNAPSHOT_META_KEY)?;
+        let data = self.read_raw(SNAPSHOT_DATA_KEY)?;
+        let (Some(header), Some(data)) = (header, data) else {
+            return Ok(None);
         };
 
-        let purged: Option<LogId> = self.read_json(PURGED_KEY)?;
-        let snapshot_at = snapshot.as_ref().and_then(VerifiedSnapshot::last_index);
-        if let Some(LogId { index, .. }) = purged
-            && snapshot_at < Some(index)
-        {
-            return Err(DiskError::MissingSnapshot {
-                purged: index,
-                snapshot: snapshot_at,
-            });
-        }
-
-        let first = purged.map_or(0, |id| id.index + 1);
-        for (expected, (index, CachedEntry { entry, .. })) in (first..).zip(&log) {
-            if (*index, entry.log_id.index) != (expected, expected) {
-                return Err(DiskError::Gap { expected });
-            }
-        }
-
-        let vote = self.read_json(VOTE_KEY)?;
-        let committed = self.read_json(COMMITTED_KEY)?;
-        let trust = self.read_json(TRUST_KEY)?.unwrap_or_default();
-        let fallback = self.read_json::<GroupState>(FALLBACK_KEY)?.map(Arc::new);
-        Ok(DatabaseContents {
-            vote,
-            purged,
-            committed,
-            log,
-            snapshot,
-            trust,
-            fallback,
-        })
+        let encoded = EncodedSnapshot {
+            header,
+            data: data.into(),
+        };
+        Ok(Some(encoded.verify()?))
     }
 
     /// Applies all operations in one transaction, which is durable when this returns. After
@@ -449,6 +436,32 @@ impl fmt::Debug for RaftDatabase {
             .field("open", &self.db.is_some())
             .finish_non_exhaustive()
     }
+}
+
+/// Checks that the snapshot covers all purged entries, and that the log continues from the last of
+/// them without a gap.
+fn check_no_entry_is_missing(
+    log: &BTreeMap<u64, CachedEntry>,
+    snapshot: Option<&VerifiedSnapshot>,
+    purged: Option<LogId>,
+) -> Result<(), DiskError> {
+    let snapshot_at = snapshot.and_then(VerifiedSnapshot::last_index);
+    if let Some(LogId { index, .. }) = purged
+        && snapshot_at < Some(index)
+    {
+        return Err(DiskError::MissingSnapshot {
+            purged: index,
+            snapshot: snapshot_at,
+        });
+    }
+
+    let first = purged.map_or(0, |id| id.index + 1);
+    for (expected, (index, cached)) in (first..).zip(log) {
+        if *index != expected || cached.entry.log_id.index != expected {
+            return Err(DiskError::Gap { expected });
+        }
+    }
+    Ok(())
 }
 
 /// Converts a disk error to an [`OpenLogError`] that tells the operator what to do.
