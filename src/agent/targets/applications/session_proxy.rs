@@ -192,29 +192,13 @@ impl HttpSessionProxy {
         });
 
         let end = if proxy.is_http2 {
-            let mut builder = http2::Builder::new(TokioExecutor::new());
-            builder
-                .timer(TokioTimer::new())
-                .initial_stream_window_size(HTTP2_WINDOW)
-                .initial_connection_window_size(HTTP2_WINDOW);
-
+            let builder = http2_server();
+            let connection = builder.serve_connection(TokioIo::new(session), service);
             // The gateway closes the connection.
-            drop(
-                builder
-                    .serve_connection(TokioIo::new(session), service)
-                    .await,
-            );
+            drop(connection.await);
             SpliceOutcome::Finished
         } else {
-            let mut builder = http1::Builder::new();
-            // The agent's config file may define the folder or commands differently by the next
-            // request.
-            builder.keep_alive(proxy.upstream.application().is_some());
-            builder.preserve_header_case(true).auto_date_header(false);
-            builder
-                .max_headers(MAX_HEADERS)
-                .max_buf_size(MAX_BUFFER_LEN);
-
+            let builder = http1_server(&proxy.upstream);
             let mut connection = builder.serve_connection(TokioIo::new(session), service);
             let served = poll_fn(|cx| connection.poll_without_shutdown(cx)).await;
             let parts = connection.into_parts();
@@ -501,15 +485,7 @@ impl HttpSessionProxy {
             .send_with_site_credentials(&mut connection, head, body, secrets, authority)
             .await;
 
-        // Some servers send a 408 when they close an idle connection, and it can cross the request.
-        let was_closed = match &result {
-            Ok(response) => {
-                response.status() == StatusCode::REQUEST_TIMEOUT
-                    && response.headers().contains_key(header::CONNECTION)
-            }
-            Err(error) => matches!(error, RequestError::Upstream(_)),
-        };
-
+        let was_closed = was_closed_by_server(&result);
         if was_closed && let Some(application) = self.upstream.application() {
             self.applications.pool.clear(&application.key);
             if was_recently_used {
@@ -755,6 +731,40 @@ impl HttpSessionProxy {
                 pool.put(key, connection);
             }
         });
+    }
+}
+
+fn http1_server(upstream: &Upstream) -> http1::Builder {
+    let mut builder = http1::Builder::new();
+    builder
+        // The agent's config file may define a folder or commands differently by the next request.
+        .keep_alive(upstream.application().is_some())
+        .preserve_header_case(true)
+        .auto_date_header(false)
+        .max_headers(MAX_HEADERS)
+        .max_buf_size(MAX_BUFFER_LEN);
+    builder
+}
+
+fn http2_server() -> http2::Builder<TokioExecutor> {
+    let mut builder = http2::Builder::new(TokioExecutor::new());
+    builder
+        .timer(TokioTimer::new())
+        .initial_stream_window_size(HTTP2_WINDOW)
+        .initial_connection_window_size(HTTP2_WINDOW);
+    builder
+}
+
+/// Returns whether `result` suggests that the server closed the connection instead of handling the
+/// request.
+fn was_closed_by_server(result: &Result<Response<Incoming>, RequestError>) -> bool {
+    match result {
+        // Some servers send a 408 when they close an idle connection, and it can cross the request.
+        Ok(response) => {
+            response.status() == StatusCode::REQUEST_TIMEOUT
+                && response.headers().contains_key(header::CONNECTION)
+        }
+        Err(error) => matches!(error, RequestError::Upstream(_)),
     }
 }
 
