@@ -20,8 +20,8 @@ pub(crate) struct PersistedTrust {
 }
 
 impl PersistedTrust {
-    /// Keeps `voters` if they are later than the known ones. Those of a gateway whose store was
-    /// restored are not.
+    /// Keeps `voters` if they are later than the known ones. A gateway whose store was restored
+    /// from a backup may announce earlier voters, which are ignored.
     pub(crate) fn learn_voters(&mut self, voters: Option<&Signed<VoterStatement>>) {
         let Some(voters) = voters else {
             return;

@@ -116,7 +116,8 @@ impl DestinationRules for GatewayConnector {
             return Ok(());
         }
 
-        // The policy for targets is stricter, and names the rule.
+        // `is_allowed` gives no reason for a denial. The policy for targets is stricter, so it
+        // denies the address too, and its error names the rule.
         site.egress
             .check_site_policy(target, address, names)
             .map_err(|denial| (RuleSet::Site, denial))
