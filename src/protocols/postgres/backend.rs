@@ -432,9 +432,7 @@ pub async fn log_in(
         account,
         requirements,
         peer: stream.tls_peer(),
-        is_channel_bound: false,
-        sent_cleartext: false,
-        was_challenged: false,
+        answer: None,
     };
     write_and_flush(stream, &apply_account(startup, account).to_packet()).await?;
 
@@ -448,7 +446,7 @@ pub async fn log_in(
         match message_type {
             b'E' => return Err(LoginError::Server(exchange.parse_error(&body))),
             // It may quote the password.
-            b'N' if exchange.sent_cleartext => {}
+            b'N' if exchange.has_sent_cleartext() => {}
             // Notices and `NegotiateProtocolVersion` are forwarded to the client.
             b'N' | b'v' => forwarded.extend_from_slice(&message::encode(message_type, &[&body])),
             b'R' => {
@@ -471,12 +469,25 @@ struct AuthExchange<'a> {
     account: Account<'a>,
     requirements: ServerRequirements,
     peer: Option<tls::TlsPeer>,
-    is_channel_bound: bool,
-    sent_cleartext: bool,
-    was_challenged: bool,
+    /// The answer to the server's latest request, or `None` if it has made none.
+    answer: Option<AuthAnswer>,
+}
+
+/// How the agent has shown the server that it knows the password.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum AuthAnswer {
+    Cleartext,
+    Md5,
+    Scram,
+    /// SCRAM with channel binding.
+    ScramPlus,
 }
 
 impl AuthExchange<'_> {
+    fn has_sent_cleartext(&self) -> bool {
+        self.answer == Some(AuthAnswer::Cleartext)
+    }
+
     /// Answers an authentication message other than `AuthenticationOk`.
     async fn answer_request(
         &mut self,
@@ -484,12 +495,12 @@ impl AuthExchange<'_> {
         auth_code: u32,
         data: &[u8],
     ) -> Result<(), LoginError> {
-        if self.sent_cleartext {
+        if self.has_sent_cleartext() {
             return Err(LoginError::Protocol);
         }
 
         let Account { user, password, .. } = self.account;
-        match auth_code {
+        let answer = match auth_code {
             AUTH_CLEARTEXT_PASSWORD | AUTH_MD5_PASSWORD
                 if self.requirements.requires_channel_binding =>
             {
@@ -498,33 +509,32 @@ impl AuthExchange<'_> {
             AUTH_CLEARTEXT_PASSWORD => {
                 let password = password.release(AuthMethod::Cleartext, self.peer.as_ref())?;
                 send_password(stream, password).await?;
-                self.sent_cleartext = true;
+                AuthAnswer::Cleartext
             }
             AUTH_MD5_PASSWORD => {
                 let salt = data.try_into().map_err(|_| LoginError::Protocol)?;
                 let password = password.release(AuthMethod::Weak, self.peer.as_ref())?;
                 let hash = md5_hash(user.as_bytes(), password, salt);
                 send_password(stream, hash.as_bytes()).await?;
+                AuthAnswer::Md5
             }
-            AUTH_SASL => {
-                self.is_channel_bound =
-                    authenticate_scram(stream, data, password, self.requirements).await?;
-            }
+            AUTH_SASL => authenticate_scram(stream, data, password, self.requirements).await?,
             _ => return Err(LoginError::UnsupportedMethod(auth_method_name(auth_code))),
-        }
+        };
 
-        self.was_challenged = true;
+        self.answer = Some(answer);
         Ok(())
     }
 
     /// Fails if the server may not accept the login after the exchange so far.
     fn check_acceptable(&self) -> Result<(), LoginError> {
-        if self.requirements.requires_channel_binding && !self.is_channel_bound {
+        if self.requirements.requires_channel_binding && self.answer != Some(AuthAnswer::ScramPlus)
+        {
             return Err(LoginError::ChannelBindingRequired);
         }
 
         // A server must not evade the policy's TLS requirement by asking for no password.
-        if !self.was_challenged {
+        if self.answer.is_none() {
             self.account
                 .password
                 .release(AuthMethod::ChallengeResponse, self.peer.as_ref())?;
@@ -535,7 +545,7 @@ impl AuthExchange<'_> {
     /// Parses an `ErrorResponse`, and redacts it if the server has seen the password.
     fn parse_error(&self, body: &Bytes) -> ServerError {
         let mut error = parse_error(body);
-        if !self.sent_cleartext {
+        if !self.has_sent_cleartext() {
             return error;
         }
 
@@ -614,13 +624,13 @@ async fn send_password(stream: &mut TargetStream, password: &[u8]) -> io::Result
     write_and_flush(stream, &message::encode(b'p', &[password, &[0]])).await
 }
 
-/// Authenticates with SCRAM-SHA-256 (RFC 7677). Returns whether the exchange used channel binding.
+/// Authenticates with SCRAM-SHA-256 (RFC 7677). Returns the variant that the exchange used.
 async fn authenticate_scram(
     stream: &mut TargetStream,
     offered: &[u8],
     password: &dyn Password,
     requirements: ServerRequirements,
-) -> Result<bool, LoginError> {
+) -> Result<AuthAnswer, LoginError> {
     let offers_plus = offers_mechanism(offered, SCRAM_SHA_256_PLUS);
     let offers_plain = offers_mechanism(offered, SCRAM_SHA_256);
     let (mechanism, header, binding) = match stream.channel_binding() {
@@ -668,7 +678,11 @@ async fn authenticate_scram(
     let signature = read_sasl_message(stream, AUTH_SASL_FINAL).await?;
     constant_time::verify_slices_are_equal(&signature, expected.as_bytes())
         .map_err(|_| LoginError::InvalidServerSignature)?;
-    Ok(mechanism == SCRAM_SHA_256_PLUS)
+
+    Ok(match mechanism {
+        SCRAM_SHA_256_PLUS => AuthAnswer::ScramPlus,
+        _ => AuthAnswer::Scram,
+    })
 }
 
 /// Whether `name` is in the server's NUL-separated list of SASL mechanisms.
