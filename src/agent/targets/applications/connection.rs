@@ -120,6 +120,29 @@ impl TcpPeer {
         false
     }
 
+    /// Awaits `response`. The connection fails if the host leaves the request unacknowledged for
+    /// `limit`.
+    async fn await_with_ack_timeout<F: Future>(
+        &self,
+        mut response: Pin<&mut F>,
+        limit: Duration,
+    ) -> F::Output {
+        if let Ok(output) = timeout(USER_TIMEOUT_DELAY, &mut response).await {
+            return output;
+        }
+
+        // The option must not stay set. It would also end a connection whose server reads slowly,
+        // or that loses one keepalive probe.
+        self.set_user_timeout(Some(limit));
+        let result = timeout(limit * 2 + RETRANSMISSION_MARGIN, &mut response).await;
+        self.set_user_timeout(None);
+        if let Ok(output) = result {
+            return output;
+        }
+
+        response.await
+    }
+
     /// Sets how long sent data may stay unacknowledged (RFC 9293, section 3.8.3). Only Linux
     /// supports this.
     fn set_user_timeout(&self, limit: Option<Duration>) {
@@ -276,7 +299,7 @@ impl UpstreamConnection {
                 .map(BodyExt::boxed_unsync);
         }
 
-        let mut sending = pin!(async {
+        let sending = pin!(async {
             let limit = &self.head_limit;
             match &mut self.sender {
                 RequestSender::Http1(sender) => limit.enforce(sender.send_request(request)).await,
@@ -284,26 +307,10 @@ impl UpstreamConnection {
             }
         });
 
-        let mut early = None;
-        if let Some(limit) = self.ack_timeout.take()
-            && let Some(peer) = &self.peer
-        {
-            early = timeout(USER_TIMEOUT_DELAY, &mut sending).await.ok();
-            if early.is_none() {
-                // The option must not stay set. It would also end a connection whose server reads
-                // slowly, or that loses one keepalive probe.
-                peer.set_user_timeout(Some(limit));
-                early = timeout(limit * 2 + RETRANSMISSION_MARGIN, &mut sending)
-                    .await
-                    .ok();
-                peer.set_user_timeout(None);
-            }
-        }
-
-        let response = match early {
-            Some(response) => response,
-            None => sending.await,
-        }?;
+        let response = match (self.ack_timeout.take(), &self.peer) {
+            (Some(limit), Some(peer)) => peer.await_with_ack_timeout(sending, limit).await?,
+            _ => sending.await?,
+        };
 
         self.responded_at = Some(Instant::now());
         self.is_upgraded.store(
