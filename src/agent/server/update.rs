@@ -495,19 +495,23 @@ impl UpdateTask {
     /// update.
     fn find_problem(&self, passing: &BTreeSet<Name>) -> Option<String> {
         let conditions = self.conditions.current();
-        let fault = conditions.iter().find(|condition| {
-            condition.kind.stops_service() || condition.kind == ConditionKind::RaftStopped
-        });
         if !self.has_checked(passing) {
             return Some("it has not checked its resources".to_owned());
         }
         if !self.view.borrow().quorum {
             return Some("its group has no quorum".to_owned());
         }
+
+        let fault = conditions.iter().find(|condition| {
+            condition.kind.stops_service() || condition.kind == ConditionKind::RaftStopped
+        });
+        if let Some(fault) = fault {
+            return Some(fault.to_string());
+        }
+
         let failing = self.health.borrow().failing_resources();
-        let broken = failing.intersection(passing).next();
-        let broken = broken.map(|name| format!("resource {name} now fails its health check"));
-        fault.map(ToString::to_string).or(broken)
+        let name = failing.intersection(passing).next()?;
+        Some(format!("resource {name} now fails its health check"))
     }
 
     fn has_checked(&self, resources: &BTreeSet<Name>) -> bool {
