@@ -287,7 +287,7 @@ impl ApplicationClient {
         match &settings.kind {
             ResourceKind::Http(target, http) => {
                 let mut application =
-                    self.build_application(resource.as_str(), target, http, is_http2);
+                    self.build_application(Some(resource), target, http, is_http2);
                 if let Some(ApplicationCheck::Http(check)) = &settings.application_check {
                     application.check = Some(check.clone());
                 }
@@ -306,18 +306,18 @@ impl ApplicationClient {
 
     /// Returns an HTTP/1.1 application for a health check, which belongs to no resource's pool.
     fn application_for_check(&self, target: &Target, http: &HttpConfig) -> Application {
-        self.build_application("", target, http, false)
+        self.build_application(None, target, http, false)
     }
 
     fn build_application(
         &self,
-        resource: &str,
+        resource: Option<&Name>,
         target: &Target,
         http: &HttpConfig,
         is_http2: bool,
     ) -> Application {
         let key = ConnectionKey {
-            resource: resource.to_owned(),
+            resource: resource.cloned(),
             credentials: http.credentials.clone(),
             rules: self.targets.dial_rules(),
             target: target.clone(),

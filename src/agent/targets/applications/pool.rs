@@ -6,6 +6,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 use warren_core::{
     config::{HttpCredentials, HttpTls},
+    id::Name,
     net::destination::Target,
 };
 use warren_protocols::http::ConnectionReuse;
@@ -28,8 +29,8 @@ pub(super) struct ConnectionPool {
 pub(super) struct ConnectionKey {
     /// The resource's name. Resources never share a connection, because a request without
     /// credentials could leave bytes that the server would treat as part of another resource's
-    /// authenticated request.
-    pub(super) resource: String,
+    /// authenticated request. `None` for a health check.
+    pub(super) resource: Option<Name>,
     /// The resource's credential settings, so that a connection is never reused with different
     /// credentials. `rules` alone does not ensure this, because the gateway can delay a session
     /// until after a config change.
@@ -90,9 +91,12 @@ impl ConnectionPool {
     /// Records that the server has closed a recently used connection without notice. Its next close
     /// could cross a request that cannot be sent again.
     pub(super) fn record_early_close(&self, key: &ConnectionKey) {
-        let closes = &mut self.idle.lock().early_closes;
-        closes.retain(|_, at| at.elapsed() <= self.timeouts.early_close_penalty);
-        if closes.insert(key.clone(), Instant::now()).is_none() {
+        let mut idle = self.idle.lock();
+        idle.early_closes
+            .retain(|_, at| at.elapsed() <= self.timeouts.early_close_penalty);
+
+        let previous = idle.early_closes.insert(key.clone(), Instant::now());
+        if previous.is_none() {
             tracing::debug!(target = %key.target, "application closed a connection early, limiting reuse");
         }
     }
