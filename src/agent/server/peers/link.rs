@@ -74,7 +74,14 @@ struct LinkState {
     direct: PeerChannel,
     last_used: Instant,
     direct_error: String,
-    relay_error: Option<String>,
+    /// Why the latest attempt to connect through the relay failed. Cleared when one succeeds.
+    relay_failure: Option<RelayFailure>,
+}
+
+#[derive(Debug)]
+struct RelayFailure {
+    message: String,
+    /// The gateway rejected the relay for lack of an approval.
     needs_approval: bool,
 }
 
@@ -122,8 +129,7 @@ impl PeerLink {
             direct,
             last_used: Instant::now(),
             direct_error: String::new(),
-            relay_error: None,
-            needs_approval: false,
+            relay_failure: None,
         };
         let address = address.to_owned();
         let relay = watch::Sender::new(None);
@@ -154,11 +160,16 @@ impl PeerLink {
 
     pub(super) fn status(&self) -> LinkStatus {
         let state = self.state.lock();
+        let is_relay_unapproved = state
+            .relay_failure
+            .as_ref()
+            .is_some_and(|failure| failure.needs_approval);
+
         LinkStatus {
             is_relayed: state.selector.active_path() == PeerPath::Relay
                 && state.last_used.elapsed() < self.timeouts.in_use_window,
             direct_error: state.direct_error.clone(),
-            needs_approval: state.needs_approval && state.selector.hedge_delay().is_zero(),
+            needs_approval: is_relay_unapproved && state.selector.hedge_delay().is_zero(),
         }
     }
 
@@ -255,8 +266,8 @@ impl PeerLink {
             return Err(status);
         }
         // A new status hides a refused connection from exit detection.
-        Err(Status::unavailable(match &state.relay_error {
-            Some(relay_error) => format!("{}; relay: {relay_error}", status.message()),
+        Err(Status::unavailable(match &state.relay_failure {
+            Some(relay) => format!("{}; relay: {}", status.message(), relay.message),
             None => status.message().to_owned(),
         }))
     }
@@ -276,7 +287,7 @@ impl PeerLink {
 
     async fn send_relayed(&self, mut request: Request<Body>) -> PeerResult {
         let connection = self.relay.borrow().clone();
-        let mut connection = connection.ok_or_else(|| self.relay_failure("not connected"))?;
+        let mut connection = connection.ok_or_else(|| self.relay_status("not connected"))?;
 
         let ping_start = (request.uri().path() == PING_METHOD).then(Instant::now);
         let _timer = (request.uri().path() == APPEND_METHOD).then(|| AppendTimer {
@@ -288,19 +299,19 @@ impl PeerLink {
         let uri = format!("http://peer.warren.internal{}", request.uri().path());
         *request.uri_mut() = uri
             .parse::<Uri>()
-            .map_err(|_| self.relay_failure("invalid method name"))?;
+            .map_err(|_| self.relay_status("invalid method name"))?;
 
         let response = connection
             .send_request(request)
             .await
-            .map_err(|error| self.relay_failure(&error_chain(&error)))?;
+            .map_err(|error| self.relay_status(&error_chain(&error)))?;
 
         let rtt = ping_start.map(|start| start.elapsed());
         self.update_selector(|selector| selector.record_relay_response(rtt));
         Ok(response.map(Body::new))
     }
 
-    fn relay_failure(&self, cause: &str) -> Status {
+    fn relay_status(&self, cause: &str) -> Status {
         Status::unavailable(format!("relay to {} failed: {cause}", self.peer))
     }
 
@@ -403,8 +414,7 @@ impl PeerLink {
         self.relay.send_replace(Some(sender));
         let mut state = self.state.lock();
         state.selector.record_relay_up(rtt);
-        state.relay_error = None;
-        state.needs_approval = false;
+        state.relay_failure = None;
         drop(state);
         self.changed.notify_waiters();
 
@@ -417,23 +427,34 @@ impl PeerLink {
     }
 
     async fn hold_while_wanted(&self, mut connection: AbortOnDropHandle<()>) {
-        while timeout(self.timeouts.poll_interval, &mut connection)
-            .await
-            .is_err()
-            && self.wants_relay()
-        {}
+        loop {
+            let has_ended = timeout(self.timeouts.poll_interval, &mut connection)
+                .await
+                .is_ok();
+            if has_ended || !self.wants_relay() {
+                return;
+            }
+        }
     }
 
     fn record_relay_error(&self, error: &io::Error) {
         ::metrics::counter!(metrics::RELAY_FAILURES_TOTAL).increment(1);
         let message = SessionError::from_io_error(error)
             .map_or_else(|| error_chain(error), |reset| reset.detail.clone());
+
         let mut state = self.state.lock();
-        state.needs_approval = peer_relay::is_approval_required(error);
-        if state.relay_error.as_ref() != Some(&message) {
+        let is_new = state
+            .relay_failure
+            .as_ref()
+            .is_none_or(|previous| previous.message != message);
+        if is_new {
             tracing::info!(peer = %self.peer, error = message, "failed to reach peer through the relay, retrying");
-            state.relay_error = Some(message);
         }
+
+        state.relay_failure = Some(RelayFailure {
+            message,
+            needs_approval: peer_relay::is_approval_required(error),
+        });
     }
 
     /// Probes the direct path whenever the selector asks for it. Never returns.
