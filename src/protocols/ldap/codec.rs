@@ -191,8 +191,12 @@ impl<'a> ElementReader<'a> {
 
     /// Reads a non-negative `INTEGER` or `ENUMERATED`.
     fn read_number(&mut self, expected: u8) -> Result<u32, CodecError> {
-        let contents = Some(self.read(expected)?).filter(|contents| !contents.is_empty());
-        let number = Any::from_tag_and_data(Tag::Integer, contents.ok_or(CodecError::Malformed)?);
+        let contents = self.read(expected)?;
+        if contents.is_empty() {
+            return Err(CodecError::Malformed);
+        }
+
+        let number = Any::from_tag_and_data(Tag::Integer, contents);
         u32::try_from(number).map_err(|_| CodecError::Malformed)
     }
 }
@@ -362,11 +366,11 @@ pub(super) fn decode_request(message: &[u8]) -> Result<(u32, LdapRequest<'_>), C
 /// Returns whether the server must fail the operation unless it supports a control (RFC 4511,
 /// section 4.1.11).
 fn has_critical_control(mut trailer: ElementReader<'_>) -> Result<bool, CodecError> {
-    let mut controls = ElementReader(if trailer.0.is_empty() {
-        &[]
-    } else {
-        trailer.read(CONTROLS)?
-    });
+    if trailer.0.is_empty() {
+        return Ok(false);
+    }
+
+    let mut controls = ElementReader(trailer.read(CONTROLS)?);
     while !controls.0.is_empty() {
         let mut control = ElementReader(controls.read(SEQUENCE)?);
         control.read(OCTET_STRING)?;
@@ -398,13 +402,19 @@ pub(super) fn decode_result(
 /// Encodes a BER element whose contents are the concatenation of `parts`. It is erased when
 /// dropped, because it may contain a password.
 fn element(identifier: u8, parts: &[&[u8]]) -> Zeroizing<Vec<u8>> {
-    let len = Length::Definite(parts.iter().map(|part| part.len()).sum());
-    let len = len.to_der_vec().expect("writing to a vector cannot fail");
-    Zeroizing::new(
-        [&[&[identifier][..], &len[..]][..], parts]
-            .concat()
-            .concat(),
-    )
+    let contents_len: usize = parts.iter().map(|part| part.len()).sum();
+    let length_octets = Length::Definite(contents_len)
+        .to_der_vec()
+        .expect("writing to a vector cannot fail");
+
+    // A vector that had to grow would leave a copy of its contents behind, unerased.
+    let mut encoded = Zeroizing::new(Vec::with_capacity(1 + length_octets.len() + contents_len));
+    encoded.push(identifier);
+    encoded.extend_from_slice(&length_octets);
+    for part in parts {
+        encoded.extend_from_slice(part);
+    }
+    encoded
 }
 
 fn number_element(identifier: u8, number: u32) -> Vec<u8> {
