@@ -281,6 +281,7 @@ fn without_gauges(mut snapshot: v1::GroupSnapshot) -> v1::GroupSnapshot {
 /// The Control service of one tunnel.
 #[derive(Debug)]
 struct ControlService {
+    /// Identifies this control session's report of the locks, which is withdrawn when it ends.
     id: u64,
     context: ControlContext,
     verification: TunnelVerification,
@@ -351,10 +352,12 @@ impl Control for ControlService {
     ) -> Result<Response<v1::ExportConfigResponse>, Status> {
         let view = current_view(&self.context.group);
         let wanted = convert::config_version_from_proto(request.get_ref().version);
-        let config = match view.replicated_config.version() == wanted {
-            true => &view.replicated_config,
-            false => &view.state.signed_config,
+        let config = if view.replicated_config.version() == wanted {
+            &view.replicated_config
+        } else {
+            &view.state.signed_config
         };
+
         let config =
             serde_json::to_vec(config).map_err(|error| Status::internal(error_chain(&error)))?;
         Ok(Response::new(v1::ExportConfigResponse {
@@ -383,33 +386,27 @@ impl Control for ControlService {
         &self,
         request: Request<v1::UpdateTrustRequest>,
     ) -> Result<Response<v1::UpdateTrustResponse>, Status> {
-        let locked = request.get_ref().locked_resources.iter();
-        let locks = LockSet {
-            group: request.get_ref().group_locked,
-            resources: locked.filter_map(|name| name.parse().ok()).collect(),
-        };
+        let request = request.into_inner();
+        let context = &self.context;
 
-        self.context
-            .prober
-            .targets
-            .locks()
-            .report(self.id, Some(locks));
-        self.context
+        let locks = parse_locks(&request);
+        context.prober.targets.locks().report(self.id, Some(locks));
+        context
             .expected_agents
-            .send_replace(request.get_ref().expected_agents);
-        self.context
+            .send_replace(request.expected_agents);
+        context
             .gateways
-            .receive_advertisement(&request.get_ref().gateway_urls);
+            .receive_advertisement(&request.gateway_urls);
 
-        let update = parse_trust_update(request.get_ref());
-        self.context
+        let update = parse_trust_update(&request);
+        context
             .group
             .update_trust(&update)
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?;
 
-        let path = self.context.identity.revocations_path();
-        let received = request.into_inner().revocation_proofs;
+        let path = context.identity.revocations_path();
+        let received = request.revocation_proofs;
         let exchanged = offload!(revocation_proofs::exchange(&path, &received)).await;
         Ok(Response::new(v1::UpdateTrustResponse {
             revocation_proofs: exchanged,
@@ -497,6 +494,18 @@ impl Control for ControlService {
             detail,
             duration_us,
         }))
+    }
+}
+
+/// Returns the locks in a trust update, and skips malformed resource names.
+fn parse_locks(request: &v1::UpdateTrustRequest) -> LockSet {
+    LockSet {
+        group: request.group_locked,
+        resources: request
+            .locked_resources
+            .iter()
+            .filter_map(|name| name.parse().ok())
+            .collect(),
     }
 }
 

@@ -135,7 +135,9 @@ pub(crate) struct Uplink {
     is_displaced: bool,
     status: watch::Sender<UplinkStatus>,
     outage: watch::Sender<Option<GatewayOutage>>,
-    events: (mpsc::Sender<TunnelUpdate>, mpsc::Receiver<TunnelUpdate>),
+    /// Each tunnel's task gets a clone.
+    update_sender: mpsc::Sender<TunnelUpdate>,
+    updates: mpsc::Receiver<TunnelUpdate>,
 }
 
 impl Uplink {
@@ -144,6 +146,7 @@ impl Uplink {
         slots: RangeInclusive<usize>,
     ) -> (Self, ConnectedTunnels, watch::Receiver<UplinkStatus>) {
         let (status, status_rx) = watch::channel(UplinkStatus::default());
+        let (update_sender, updates) = mpsc::channel(EVENT_QUEUE_LEN);
         let tunnels = ConnectedTunnels {
             connected: Arc::default(),
             bundles: context.bundles.clone(),
@@ -164,7 +167,8 @@ impl Uplink {
             is_displaced: false,
             status,
             outage: watch::Sender::new(Some(GatewayOutage::starting_now())),
-            events: mpsc::channel(EVENT_QUEUE_LEN),
+            update_sender,
+            updates,
         };
         (uplink, tunnels, status_rx)
     }
@@ -190,7 +194,7 @@ impl Uplink {
             let due = self.machine.poll_timeout();
             tokio::select! {
                 () = stop.cancelled() => break,
-                Some(update) = self.events.1.recv() => self.handle_event(update),
+                Some(update) = self.updates.recv() => self.handle_event(update),
                 Some(()) = renewed.recv() => self.machine.on_credential_changed(Instant::now()),
                 Ok(()) = advertised.changed() => self.handle_advertisement(&advertised.borrow_and_update()),
                 () = sleep_until_deadline(due) => {}
@@ -221,7 +225,7 @@ impl Uplink {
                         .collect(),
                     context: self.context.clone(),
                     tunnels: self.tunnels.clone(),
-                    events: Some(self.events.0.clone()),
+                    events: Some(self.update_sender.clone()),
                     timeouts: ResumeTimeouts::DEFAULT,
                 };
                 tokio::spawn(tunnel.run());
