@@ -204,54 +204,100 @@ pub(crate) fn tls_check(
     observed: &TlsObservation,
     now: SystemTime,
 ) -> CheckResult {
-    let issuer = observed.issuer.as_deref().unwrap_or("an unknown CA");
-    let Err(error) = handshake else {
-        let verified_by = observed.verified_by.as_deref().unwrap_or("a configured CA");
-        let expiry = match observed.validity {
-            Some(validity) => format!(", expires in {}", format_duration(validity.remaining(now))),
-            None => String::new(),
-        };
-        let message = format!("certificate issued by {issuer}, trusted via {verified_by}{expiry}");
-
-        if observed.is_terminated {
-            let message = format!("{}: {message}", gateway_tls::TLS_TERMINATED_MESSAGE);
-            return CheckKind::Tls.failed(message, gateway_tls::termination_hint(gateway));
+    match handshake {
+        Ok(()) => completed_handshake_check(gateway, observed, now),
+        Err(error) => {
+            failed_handshake_check(gateway, error, observed, now).mark_gateway_unreachable()
         }
-        return CheckKind::Tls.passed(message);
+    }
+}
+
+impl TlsObservation {
+    fn issuer_name(&self) -> &str {
+        self.issuer.as_deref().unwrap_or("an unknown CA")
+    }
+}
+
+fn completed_handshake_check(
+    gateway: &GatewayUrl,
+    observed: &TlsObservation,
+    now: SystemTime,
+) -> CheckResult {
+    let issuer = observed.issuer_name();
+    let verified_by = observed.verified_by.as_deref().unwrap_or("a configured CA");
+    let expiry = match observed.validity {
+        Some(validity) => format!(", expires in {}", format_duration(validity.remaining(now))),
+        None => String::new(),
     };
+    let message = format!("certificate issued by {issuer}, trusted via {verified_by}{expiry}");
 
-    let (message, hint) = match error {
-        DialError::Tls { failure: TlsFailure::UnknownIssuer, .. } => {
-            (format!("untrusted certificate issued by {issuer}"), untrusted_issuer_hint(gateway, issuer, observed.ca_file.as_deref()))
-        }
-        DialError::Tls { failure: TlsFailure::Expired(_) | TlsFailure::NotYetValid(_), .. } => (
-            format!("{}; {}", error_chain(error), describe_validity(observed.validity, now)),
-            "check the clocks on this host and the gateway; if both are correct, renew the gateway's certificate"
-                .to_owned(),
+    if observed.is_terminated {
+        let message = format!("{}: {message}", gateway_tls::TLS_TERMINATED_MESSAGE);
+        return CheckKind::Tls.failed(message, gateway_tls::termination_hint(gateway));
+    }
+    CheckKind::Tls.passed(message)
+}
+
+fn failed_handshake_check(
+    gateway: &GatewayUrl,
+    error: &DialError,
+    observed: &TlsObservation,
+    now: SystemTime,
+) -> CheckResult {
+    let issuer = observed.issuer_name();
+    let host = gateway.host();
+
+    match error {
+        DialError::Tls {
+            failure: TlsFailure::UnknownIssuer,
+            ..
+        } => CheckKind::Tls.failed(
+            format!("untrusted certificate issued by {issuer}"),
+            untrusted_issuer_hint(gateway, issuer, observed.ca_file.as_deref()),
         ),
-        DialError::Tls { failure: TlsFailure::WrongName { presented, .. }, .. } => (
-            format!("certificate issued by {issuer} is not valid for {} (it is valid for {presented})", gateway.host()),
-            "check that the hostname in --gateway matches the gateway's --public-url".to_owned(),
+        DialError::Tls {
+            failure: TlsFailure::Expired(_) | TlsFailure::NotYetValid(_),
+            ..
+        } => CheckKind::Tls.failed(
+            format!(
+                "{}; {}",
+                error_chain(error),
+                describe_validity(observed.validity, now)
+            ),
+            "check the clocks on this host and the gateway; if both are correct, renew the \
+             gateway's certificate",
         ),
-        DialError::Tls { failure: TlsFailure::Closed, .. } => (
-            "the connection was closed before any TLS response".to_owned(),
-            format!("if there is a load balancer, check that it has a healthy backend and an SNI route for {}; otherwise, check the port and any firewall", gateway.host()),
+        DialError::Tls {
+            failure: TlsFailure::WrongName { presented, .. },
+            ..
+        } => CheckKind::Tls.failed(
+            format!(
+                "certificate issued by {issuer} is not valid for {host} (it is valid for \
+                 {presented})"
+            ),
+            "check that the hostname in --gateway matches the gateway's --public-url",
         ),
-        DialError::Timeout { .. } => (
+        DialError::Tls {
+            failure: TlsFailure::Closed,
+            ..
+        } => CheckKind::Tls.failed(
+            "the connection was closed before any TLS response",
+            format!(
+                "if there is a load balancer, check that it has a healthy backend and an SNI \
+                 route for {host}; otherwise, check the port and any firewall"
+            ),
+        ),
+        DialError::Timeout { .. } => CheckKind::Tls.failed(
             error_chain(error),
-            "the TCP connection succeeded but the TLS handshake stalled; check that the port is correct and that no firewall filters TLS".to_owned(),
+            "the TCP connection succeeded but the TLS handshake stalled; check that the port is \
+             correct and that no firewall filters TLS",
         ),
-        _ => (
+        _ => CheckKind::Tls.failed(
             error_chain(error),
             "the server did not complete a TLS 1.3 handshake; check the port and any proxy or load \
-             balancer in front of the gateway"
-                .to_owned(),
+             balancer in front of the gateway",
         ),
-    };
-
-    CheckKind::Tls
-        .failed(message, hint)
-        .mark_gateway_unreachable()
+    }
 }
 
 /// Returns the hint for an untrusted issuer. A gateway's private CA has a recognizable name. Any
