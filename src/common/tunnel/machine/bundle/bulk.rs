@@ -129,6 +129,9 @@ impl BulkPool {
     }
 
     /// Returns the length of the next segment that connection `key` may take.
+    ///
+    /// A segment is a supplement if its sender has another way to send: its tunnel or, with BBR,
+    /// the first connection. A cold connection takes only as much of one as slow start allows.
     fn room(&self, key: TunnelKey, is_supplement: bool) -> usize {
         let window = &self.connections[&key];
         let has_room = match &self.queue_limit {
@@ -369,16 +372,13 @@ impl Bundle {
             return false;
         };
 
-        let Some(connection) = self.tunnels.get(&key) else {
-            return false;
+        let len = match self.tunnels.get(&key) {
+            Some(connection) => pool
+                .room(key, is_extra || sender.is_shared)
+                .min(max_segment_len(connection)),
+            None => 0,
         };
-        let link = connection.bulk_link.as_ref();
-        let max_frame = connection.peer().map_or(0, |peer| peer.max_frame as usize);
-        let len = pool
-            .room(key, is_extra || sender.is_shared)
-            .min(max_frame)
-            .min(MAX_DATA_LEN);
-        if len == 0 || link.is_none_or(|link| link.queued_len() >= MAX_QUEUED_LEN) {
+        if len == 0 {
             return false;
         }
 
@@ -493,10 +493,7 @@ impl Bundle {
         pool.connections
             .values_mut()
             .for_each(|window| window.expire(pool.rtt, now));
-        let is_busy = !pool.connections.is_empty()
-            && self
-                .session_carriers()
-                .any(|tunnel| tunnel.bulk_senders.count() > 0);
+        let is_busy = !pool.connections.is_empty() && self.loaded_senders().next().is_some();
         pool.last_review = now;
 
         if is_busy {
@@ -536,16 +533,7 @@ impl Bundle {
         }
 
         if demand > pool.demand || (is_review && demand > 0) {
-            // The tunnels may still be draining data from before the first bulk connection.
-            let first_connection = pool.connections.keys().next().copied();
-            for (key, tunnel) in &mut self.tunnels {
-                if tunnel.is_ready() && (!tunnel.is_bulk() || Some(*key) == first_connection) {
-                    tunnel.lanes.push_control(Frame::BulkDemand {
-                        connections: demand as u16,
-                    });
-                    mark_modified(&mut self.modified, *key);
-                }
-            }
+            self.announce_demand(pool, demand);
         }
 
         if wanted > 0 {
@@ -559,6 +547,21 @@ impl Bundle {
         }
         pool.demand = demand;
         pool.wanted = wanted;
+    }
+
+    /// Sends the demand on every ready tunnel, and on the first bulk connection.
+    fn announce_demand(&mut self, pool: &BulkPool, demand: usize) {
+        // The tunnels may still be draining data from before the first bulk connection.
+        let first_connection = pool.connections.keys().next().copied();
+
+        for (key, tunnel) in &mut self.tunnels {
+            if tunnel.is_ready() && (!tunnel.is_bulk() || Some(*key) == first_connection) {
+                tunnel.lanes.push_control(Frame::BulkDemand {
+                    connections: demand as u16,
+                });
+                mark_modified(&mut self.modified, *key);
+            }
+        }
     }
 
     /// Closes the connections that are not needed, and retransmits what ended connections may have
@@ -591,6 +594,16 @@ impl Bundle {
                 }
             }
         }
+    }
+}
+
+/// Returns the length of the largest segment that a bulk connection can queue now.
+fn max_segment_len(connection: &Tunnel) -> usize {
+    match (&connection.bulk_link, connection.peer()) {
+        (Some(link), Some(peer)) if link.queued_len() < MAX_QUEUED_LEN => {
+            (peer.max_frame as usize).min(MAX_DATA_LEN)
+        }
+        _ => 0,
     }
 }
 
