@@ -60,6 +60,24 @@ struct PartId {
 }
 
 impl PartId {
+    /// Parses a part that a client lists. The ETag becomes part of a file name, so it may have only
+    /// the characters that an agent puts in one.
+    fn parse(number: &str, etag: &str) -> Option<Self> {
+        let number = number.trim().parse().ok()?;
+        let etag = etag.trim().trim_matches('"');
+        if !etag
+            .bytes()
+            .all(|byte| byte.is_ascii_hexdigit() || byte == b'-')
+        {
+            return None;
+        }
+
+        Some(Self {
+            number,
+            etag: etag.to_owned(),
+        })
+    }
+
     fn from_file_name(name: &str) -> Option<Self> {
         let (number, etag) = name.split_once('-')?;
         Some(Self {
@@ -90,28 +108,44 @@ struct StoredPart {
     metadata: Metadata,
 }
 
-/// Returns the directory of the upload with this ID.
-fn upload_dir(id: &str) -> Result<PathBuf, S3Error> {
-    let is_id = id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-    if is_id {
-        Ok(format!("{TEMP_PREFIX}{UPLOAD_DIR_PREFIX}{id}").into())
-    } else {
-        Err(S3Error::no_such_upload())
-    }
+/// The upload that a request refers to. Both fields come from the client, and are unchecked.
+#[derive(Debug, Clone)]
+struct UploadRef {
+    id: String,
+    /// The key of the object that the upload will create.
+    key: String,
 }
 
-impl UploadManifest {
-    fn read(dir: &Dir, id: &str, key: &str) -> Result<Self, S3Error> {
-        let text = dir.read(upload_dir(id)?.join(MANIFEST_FILE));
-        let text = text.map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => S3Error::no_such_upload(),
-            _ => error.into(),
-        })?;
-        let upload: Self = serde_json::from_slice(&text).map_err(|_| S3Error::no_such_upload())?;
-        if upload.key == key {
-            Ok(upload)
-        } else {
-            Err(S3Error::no_such_upload())
+impl UploadRef {
+    fn new(request: &S3Request, id: impl Into<String>) -> Self {
+        Self {
+            id: id.into(),
+            key: request.key.clone(),
+        }
+    }
+
+    /// Returns the upload's directory. Fails with `NoSuchUpload` if the ID is malformed.
+    fn dir_path(&self) -> Result<PathBuf, S3Error> {
+        let id = &self.id;
+        if id.len() != 32 || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return Err(S3Error::no_such_upload());
+        }
+
+        Ok(format!("{TEMP_PREFIX}{UPLOAD_DIR_PREFIX}{id}").into())
+    }
+
+    /// Reads the manifest. Fails with `NoSuchUpload` unless the upload exists and is for this key.
+    fn read_manifest(&self, dir: &Dir) -> Result<UploadManifest, S3Error> {
+        let text = match dir.read(self.dir_path()?.join(MANIFEST_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Err(S3Error::no_such_upload());
+            }
+            read => read?,
+        };
+
+        match serde_json::from_slice::<UploadManifest>(&text) {
+            Ok(manifest) if manifest.key == self.key => Ok(manifest),
+            _ => Err(S3Error::no_such_upload()),
         }
     }
 }
@@ -123,31 +157,28 @@ pub(super) async fn create_upload(fs: &FolderFs, request: &S3Request) -> S3Resul
         return Err(S3Error::directory_with_content());
     }
 
-    let id = format!("{:032x}", rand::random::<u128>());
-    let upload = UploadManifest {
+    let upload = UploadRef::new(request, format!("{:032x}", rand::random::<u128>()));
+    let manifest = UploadManifest {
         key: request.key.clone(),
         metadata: ObjectMetadata::from_headers(&request.headers),
     };
 
     let dir = fs.dir.clone();
     let limits = fs.limits;
-    let path = upload_dir(&id)?;
+    let path = upload.dir_path()?;
     run_blocking(move || {
         limits.check_write(&dir, 0)?;
         dir.create_dir(&path)?;
-        let manifest = serde_json::to_vec(&upload).map_err(io::Error::from)?;
-        Ok(dir.write(path.join(MANIFEST_FILE), manifest)?)
+        let text = serde_json::to_vec(&manifest).map_err(io::Error::from)?;
+        Ok(dir.write(path.join(MANIFEST_FILE), text)?)
     })
     .await?;
 
-    let result =
-        XmlWriter::new("InitiateMultipartUploadResult").with_element("Bucket", &request.bucket);
-    Ok(xml_response(
-        result
-            .with_element("Key", &request.key)
-            .with_element("UploadId", id)
-            .finish(),
-    ))
+    let result = XmlWriter::new("InitiateMultipartUploadResult")
+        .with_element("Bucket", &request.bucket)
+        .with_element("Key", &request.key)
+        .with_element("UploadId", upload.id);
+    Ok(xml_response(result.finish()))
 }
 
 /// Creates the temporary file for a part.
@@ -170,16 +201,15 @@ async fn create_part_file(
 
     let etag = format!("{:016x}-{number}", rand::random::<u64>());
     let part = PartId { number, etag };
-    let path = upload_dir(id)?.join(part.file_name());
+    let upload = UploadRef::new(request, id);
+    let path = upload.dir_path()?.join(part.file_name());
 
     let dir = fs.dir.clone();
-    let id = id.to_owned();
-    let key = request.key.clone();
-    let created = run_blocking(move || {
-        UploadManifest::read(&dir, &id, &key)?;
+    let (file, temp_file) = run_blocking(move || {
+        upload.read_manifest(&dir)?;
         Ok(TempFile::create(dir, &path)?)
-    });
-    let (file, temp_file) = created.await?;
+    })
+    .await?;
 
     Ok(NewPart {
         id: part,
@@ -288,34 +318,12 @@ pub(super) async fn complete_upload(
     fs.check_writable()?;
     let conditions = Preconditions::from_headers(&request.headers)?;
 
-    let (parts, _) = xml::read_xml_records(body, "Part").await?;
-    let parsed = parts.iter().map(|part| {
-        let number: u32 = part.get("PartNumber")?.trim().parse().ok()?;
-        let etag = part.get("ETag")?.trim().trim_matches('"');
-        let is_etag = etag
-            .bytes()
-            .all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
-        is_etag.then(|| PartId {
-            number,
-            etag: etag.to_owned(),
-        })
-    });
-    let parts = match parsed.collect::<Option<Vec<_>>>() {
-        Some(parts) if !parts.is_empty() => parts,
-        _ => {
-            let message = "each part must have a valid PartNumber and ETag";
-            return Err(S3Error::bad_request(S3Error::INVALID_PART, message));
-        }
-    };
-    if !parts.is_sorted_by(|part, next| part.number < next.number) {
-        let message = "parts must be listed in ascending order of part number";
-        return Err(S3Error::bad_request("InvalidPartOrder", message));
-    }
+    let parts = read_part_list(body).await?;
+    let upload = UploadRef::new(&request, id);
 
     let owned_fs = fs.clone();
     let assembled = async move {
-        let fs = owned_fs;
-        let etag = match assemble_parts(&fs, &request.key, &id, parts, conditions).await {
+        let etag = match assemble_parts(&owned_fs, &upload, parts, conditions).await {
             // A client that lost the response retries, by which time the parts are gone.
             Err(error)
                 if matches!(
@@ -323,24 +331,44 @@ pub(super) async fn complete_upload(
                     S3Error::NO_SUCH_UPLOAD | S3Error::INVALID_PART | S3Error::NO_SUCH_KEY
                 ) =>
             {
-                etag_if_already_completed(&fs, &request.key, &id)
+                etag_if_already_completed(&owned_fs, upload)
                     .await?
                     .ok_or(error)?
             }
             assembled => assembled?,
         };
 
-        let result =
-            XmlWriter::new("CompleteMultipartUploadResult").with_element("Bucket", &request.bucket);
-        let location = format!("/{}/{}", request.bucket, request.key);
-        Ok(result
+        Ok(XmlWriter::new("CompleteMultipartUploadResult")
+            .with_element("Bucket", &request.bucket)
             .with_element("Key", &request.key)
-            .with_element("Location", location)
+            .with_element("Location", format!("/{}/{}", request.bucket, request.key))
             .with_element("ETag", etag)
             .finish())
     };
 
     respond_with_keepalive(fs, assembled).await
+}
+
+/// Reads the parts that a `CompleteMultipartUpload` request lists. There is at least one, and they
+/// are in ascending order.
+async fn read_part_list(body: S3Body) -> Result<Vec<PartId>, S3Error> {
+    let (records, _) = xml::read_xml_records(body, "Part").await?;
+    let parsed = records
+        .iter()
+        .map(|record| PartId::parse(record.get("PartNumber")?, record.get("ETag")?));
+    let parts = match parsed.collect::<Option<Vec<_>>>() {
+        Some(parts) if !parts.is_empty() => parts,
+        _ => {
+            let message = "each part must have a valid PartNumber and ETag";
+            return Err(S3Error::bad_request(S3Error::INVALID_PART, message));
+        }
+    };
+
+    if !parts.is_sorted_by(|part, next| part.number < next.number) {
+        let message = "parts must be listed in ascending order of part number";
+        return Err(S3Error::bad_request("InvalidPartOrder", message));
+    }
+    Ok(parts)
 }
 
 /// Waits until no agent is assembling this upload, and locks it. A client that times out may retry
@@ -366,25 +394,24 @@ async fn lock_upload(dir: &Arc<Dir>, path: &Path) -> Result<std::fs::File, S3Err
 #[allow(clippy::disallowed_methods, reason = "runs off the runtime")]
 async fn assemble_parts(
     fs: &FolderFs,
-    key: &str,
-    id: &str,
+    upload: &UploadRef,
     parts: Vec<PartId>,
     conditions: Preconditions,
 ) -> Result<String, S3Error> {
     let dir = fs.dir.clone();
-    let path = upload_dir(id)?;
+    let path = upload.dir_path()?;
     let upload_lock = lock_upload(&dir, &path).await?;
 
-    let upload = {
+    let manifest = {
         let dir = dir.clone();
-        let id = id.to_owned();
-        let key = key.to_owned();
-        run_blocking(move || UploadManifest::read(&dir, &id, &key)).await?
+        let upload = upload.clone();
+        run_blocking(move || upload.read_manifest(&dir)).await?
     };
 
-    let (mut file, temp_file) = objects::create_upload_temp_file(fs, key, &conditions).await?;
-    let mut metadata = upload.metadata;
-    id.clone_into(&mut metadata.upload);
+    let (mut file, temp_file) =
+        objects::create_upload_temp_file(fs, &upload.key, &conditions).await?;
+    let mut metadata = manifest.metadata;
+    metadata.upload.clone_from(&upload.id);
 
     let fs = fs.clone();
     run_blocking(move || {
@@ -395,19 +422,9 @@ async fn assemble_parts(
             .check_write(&dir, files.map(|file| file.len()).sum())?;
 
         for part in &parts {
-            let from =
-                dir.open(path.join(part.file_name()))
-                    .map_err(|error| match error.kind() {
-                        io::ErrorKind::NotFound => {
-                            let number = part.number;
-                            let message =
-                                format!("part {number} was not found or its ETag does not match");
-                            S3Error::bad_request(S3Error::INVALID_PART, message)
-                        }
-                        _ => error.into(),
-                    })?;
+            let mut from = open_part(&dir, &path, part)?;
             // This copies within the kernel, and shares extents if the file system supports it.
-            io::copy(&mut from.into_std(), &mut file)?;
+            io::copy(&mut from, &mut file)?;
         }
 
         file.sync_all()?;
@@ -421,16 +438,26 @@ async fn assemble_parts(
     .await
 }
 
-/// Returns the object's ETag if upload `id` has already been completed.
+fn open_part(dir: &Dir, upload_dir: &Path, part: &PartId) -> Result<std::fs::File, S3Error> {
+    match dir.open(upload_dir.join(part.file_name())) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            let number = part.number;
+            let message = format!("part {number} was not found or its ETag does not match");
+            Err(S3Error::bad_request(S3Error::INVALID_PART, message))
+        }
+        opened => Ok(opened?.into_std()),
+    }
+}
+
+/// Returns the object's ETag if `upload` has already been completed.
 async fn etag_if_already_completed(
     fs: &FolderFs,
-    key: &str,
-    id: &str,
+    upload: UploadRef,
 ) -> Result<Option<String>, S3Error> {
-    let id = id.to_owned();
+    let object_path = key_to_path(&upload.key)?.path;
     let etag = fs
-        .run_blocking_at(key_to_path(key)?.path, move |dir, path| {
-            let is_same_upload = ObjectMetadata::read(dir, path).upload == id;
+        .run_blocking_at(object_path, move |dir, path| {
+            let is_same_upload = ObjectMetadata::read(dir, path).upload == upload.id;
             match file_or_dir_metadata(dir, path) {
                 Ok(metadata) if is_same_upload => Ok(Some(etag_of(&metadata))),
                 _ => Ok(None),
@@ -443,12 +470,12 @@ async fn etag_if_already_completed(
 pub(super) async fn abort_upload(fs: &FolderFs, request: &S3Request, id: &str) -> S3Result {
     request.allow_only_parameters(&["uploadId"])?;
     fs.check_writable()?;
+
     let dir = fs.dir.clone();
-    let id = id.to_owned();
-    let key = request.key.clone();
+    let upload = UploadRef::new(request, id);
     run_blocking(move || {
-        UploadManifest::read(&dir, &id, &key)?;
-        remove_upload_dir(&dir, &upload_dir(&id)?);
+        upload.read_manifest(&dir)?;
+        remove_upload_dir(&dir, &upload.dir_path()?);
         Ok(empty_response(StatusCode::NO_CONTENT))
     })
     .await
@@ -466,11 +493,10 @@ pub(super) async fn list_parts(fs: &FolderFs, request: &S3Request, id: &str) -> 
     request.allow_only_parameters(&["uploadId", "max-parts", "part-number-marker"])?;
 
     let dir = fs.dir.clone();
-    let upload_id = id.to_owned();
-    let key = request.key.clone();
+    let upload = UploadRef::new(request, id);
     let parts = run_blocking(move || {
-        UploadManifest::read(&dir, &upload_id, &key)?;
-        read_parts(&dir, &upload_id)
+        upload.read_manifest(&dir)?;
+        read_parts(&dir, &upload.dir_path()?)
     })
     .await?;
 
@@ -508,9 +534,9 @@ pub(super) async fn list_parts(fs: &FolderFs, request: &S3Request, id: &str) -> 
 }
 
 /// Returns the parts that have been uploaded, by part number.
-fn read_parts(dir: &Dir, upload_id: &str) -> Result<BTreeMap<u32, StoredPart>, S3Error> {
+fn read_parts(dir: &Dir, upload_dir: &Path) -> Result<BTreeMap<u32, StoredPart>, S3Error> {
     let mut parts = BTreeMap::<u32, StoredPart>::new();
-    for entry in dir.read_dir(upload_dir(upload_id)?)? {
+    for entry in dir.read_dir(upload_dir)? {
         let entry = entry?;
         let Some(id) = PartId::from_file_name(&entry.file_name().to_string_lossy()) else {
             continue;
