@@ -71,17 +71,21 @@ fn run_with_config(
     if args.dump_config {
         return output::print(&config.dump());
     }
-    let state = match &config.store {
+
+    // The process runs as the user who controls the gateway's state. That is the data directory,
+    // or else the SQLite store if no such user controls the directory.
+    let state_path = match &config.store {
         StoreLocation::Sqlite(file) if find_owner(&config.data_dir)?.is_none() => file,
         _ => &config.data_dir,
     };
     if let Some(file) = &args.export {
-        return import_export::export(&config.store, state, file, format);
+        return import_export::export(&config.store, state_path, file, format);
     }
     if let Some(file) = &args.import {
-        return import_export::import(&config.store, state, file, format);
+        return import_export::import(&config.store, state_path, file, format);
     }
-    become_owner(state)?;
+
+    become_owner(state_path)?;
     runtime::run_server(config.threads, serve(args, config, format))
 }
 
@@ -91,8 +95,11 @@ fn load_config(args: &GatewayArgs) -> anyhow::Result<GatewayConfig> {
         "apply.file": args.apply,
         "apply.prune": args.apply_prune.then_some(true),
     }));
+
     // Whoever controls the config file chooses the files that it names.
-    args.config.as_deref().map_or(Ok(()), become_owner)?;
+    if let Some(path) = args.config.as_deref() {
+        become_owner(path)?;
+    }
     Ok(GatewayConfig::load(args.config.as_deref(), &overrides)?)
 }
 
@@ -173,7 +180,7 @@ async fn serve(
     let info = GatewayReadyFile::new(&gateway, metrics);
     let attributes = [("service.instance.id", info.id.clone())];
     let exporter = exporter.map(|exporter| exporter.start("warren-gateway", attributes));
-    let mut is_serving = gateway.readiness();
+    let mut readiness = gateway.readiness();
     let _conditions_task = AbortOnDropHandle::new(tokio::spawn(forward_conditions(
         gateway.watch_conditions(),
         conditions,
@@ -183,7 +190,7 @@ async fn serve(
     tokio::pin!(running);
     let is_serving = tokio::select! {
         _ = &mut running => false,
-        _ = is_serving.wait_for(|is_serving| *is_serving) => true,
+        _ = readiness.wait_for(|is_serving| *is_serving) => true,
     };
     if is_serving {
         restart.notify_started();
@@ -316,13 +323,13 @@ fn secret_from_env(variable: &str) -> Option<String> {
 /// Fails if the `--store` flag contains a password. A password in `WARREN_STORE` is allowed, so a
 /// value that equals that variable is accepted.
 fn reject_password_in_store_flag(args: &GatewaySettings) -> Result<(), CliError> {
-    let Some(text) = args
-        .store
-        .as_deref()
-        .filter(|text| secret_from_env("WARREN_STORE").as_deref() != Some(text))
-    else {
+    let Some(text) = args.store.as_deref() else {
         return Ok(());
     };
+    if secret_from_env("WARREN_STORE").as_deref() == Some(text) {
+        return Ok(());
+    }
+
     match text.parse() {
         Ok(StoreLocation::Postgres(url)) if url.has_password() => Err(CliError::usage(
             "--store must not contain a password, because other users can see command lines; use \
