@@ -180,8 +180,8 @@ async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Re
     }
 
     installer.apply(&plan, Duration::ZERO).await?;
-    let agent = host.agent.as_deref();
-    let left = host.has_left || (args.leave && host.enrolled);
+    let agent = host.enrollment.agent();
+    let left = host.enrollment.has_left() || (args.leave && host.enrollment.is_enrolled());
     let unit = paths.unit();
     let view = UninstallOutput {
         unit: &unit,

@@ -59,18 +59,62 @@ pub(super) struct HostState {
     pub(super) stale: bool,
     /// Whether the unit changed after systemd last loaded it.
     pub(super) needs_daemon_reload: bool,
-    pub(super) enrolled: bool,
-    /// Whether the agent has permanently left its group. It discards its identity at its next
-    /// start.
-    pub(super) has_left: bool,
-    /// The agent's ID, if it is enrolled.
-    pub(super) agent: Option<String>,
-    /// The agent's group, if it is enrolled.
-    pub(super) group: Option<GroupId>,
+    pub(super) enrollment: Enrollment,
     /// A new directory for copies of what this command replaces or deletes.
     pub(super) backup_dir: PathBuf,
     /// Whether other agents or a gateway are installed.
     pub(super) has_other_units: bool,
+}
+
+/// What the data directory says about the agent's identity.
+#[derive(Debug, Clone, Default)]
+pub(super) enum Enrollment {
+    #[default]
+    NotEnrolled,
+    /// The IDs are `None` if `agent.json` cannot be parsed.
+    Enrolled(Option<AgentIdFile>),
+    /// The agent has permanently left its group. It discards its identity at its next start.
+    Left,
+}
+
+impl Enrollment {
+    fn detect(machine: &Machine, data_dir: &Path) -> anyhow::Result<Self> {
+        let left_marker = read_file(&machine.resolve_path(&data_dir.join(LEFT_GROUP_MARKER)))?;
+        let id_file = read_file(&machine.resolve_path(&data_dir.join("agent.json")))?;
+
+        // An agent that has left its group keeps its old identity until its next start.
+        if left_marker.is_some() {
+            return Ok(Self::Left);
+        }
+
+        Ok(match id_file {
+            Some(file) => Self::Enrolled(serde_json::from_slice(&file.content).ok()),
+            None => Self::NotEnrolled,
+        })
+    }
+
+    pub(super) const fn is_enrolled(&self) -> bool {
+        matches!(self, Self::Enrolled(_))
+    }
+
+    pub(super) const fn has_left(&self) -> bool {
+        matches!(self, Self::Left)
+    }
+
+    pub(super) fn agent(&self) -> Option<&str> {
+        self.ids().map(|ids| ids.agent.as_str())
+    }
+
+    pub(super) fn group(&self) -> Option<GroupId> {
+        self.ids().map(|ids| ids.group)
+    }
+
+    const fn ids(&self) -> Option<&AgentIdFile> {
+        match self {
+            Self::Enrolled(ids) => ids.as_ref(),
+            Self::NotEnrolled | Self::Left => None,
+        }
+    }
 }
 
 impl HostState {
@@ -102,7 +146,7 @@ impl HostState {
         };
 
         host.detect_files(machine, paths, data_dir)?;
-        host.detect_enrollment(machine, data_dir)?;
+        host.enrollment = Enrollment::detect(machine, data_dir)?;
         if machine.has_systemd() {
             host.detect_unit(machine, paths).await?;
         }
@@ -146,23 +190,6 @@ impl HostState {
                 .flatten()
                 .filter(|path| machine.resolve_path(path).is_dir()),
         );
-        Ok(())
-    }
-
-    fn detect_enrollment(&mut self, machine: &Machine, data_dir: &Path) -> anyhow::Result<()> {
-        self.has_left =
-            read_file(&machine.resolve_path(&data_dir.join(LEFT_GROUP_MARKER)))?.is_some();
-
-        // An agent that has left its group keeps its old identity until its next start.
-        if let Some(file) = read_file(&machine.resolve_path(&data_dir.join("agent.json")))?
-            && !self.has_left
-        {
-            self.enrolled = true;
-            if let Ok(AgentIdFile { agent, group }) = serde_json::from_slice(&file.content) {
-                self.agent = Some(agent);
-                self.group = Some(group);
-            }
-        }
         Ok(())
     }
 

@@ -7,7 +7,7 @@ use warren_core::id::GroupId;
 use warren_terminal::exit::CliError;
 
 /// The part of an agent's `agent.json` that the installer needs.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Clone, Deserialize)]
 pub(super) struct AgentIdFile {
     pub(super) agent: String,
     pub(super) group: GroupId,

@@ -82,7 +82,7 @@ pub(super) struct Machine {
 /// A unit's properties, as reported by `systemctl show`.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct UnitState {
-    active_state: String,
+    active_state: ActiveState,
     /// Exit code of the most recent main process.
     pub(super) exit_status: Option<i32>,
     /// Whether the unit's files changed after systemd loaded them.
@@ -90,17 +90,30 @@ pub(super) struct UnitState {
     pid: Option<u32>,
 }
 
+/// The values of a unit's `ActiveState` property that the installer tells apart.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+enum ActiveState {
+    Active,
+    Failed,
+    #[default]
+    Other,
+}
+
 impl UnitState {
     fn parse(text: &str) -> Self {
+        let active_state = match Self::property(text, "ActiveState") {
+            Some("active") => ActiveState::Active,
+            Some("failed") => ActiveState::Failed,
+            _ => ActiveState::Other,
+        };
+
         // systemd reports 0 if the service has no process.
         let pid = Self::property(text, "MainPID")
             .and_then(|pid| pid.parse().ok())
             .filter(|pid| *pid != 0);
 
         Self {
-            active_state: Self::property(text, "ActiveState")
-                .unwrap_or_default()
-                .to_owned(),
+            active_state,
             exit_status: Self::property(text, "ExecMainStatus")
                 .and_then(|status| status.parse().ok()),
             needs_daemon_reload: Self::property(text, "NeedDaemonReload") == Some("yes"),
@@ -115,11 +128,11 @@ impl UnitState {
     }
 
     pub(super) fn is_active(&self) -> bool {
-        self.active_state == "active"
+        self.active_state == ActiveState::Active
     }
 
     pub(super) fn is_failed(&self) -> bool {
-        self.active_state == "failed"
+        self.active_state == ActiveState::Failed
     }
 
     /// Returns whether the running process's binary has been deleted or replaced.
@@ -233,16 +246,17 @@ impl Machine {
             "--property=InvocationID",
             unit,
         ];
-        let start = self
+        let invocation_id = self
             .output(&show_command)
             .await
             .map(|result| result.stdout)
             .unwrap_or_default();
-        let start = format!(
+
+        let filter = format!(
             "_SYSTEMD_INVOCATION_ID={}",
-            String::from_utf8_lossy(&start).trim()
+            String::from_utf8_lossy(&invocation_id).trim()
         );
-        self.read_journal(&[&start]).await
+        self.read_journal(&[&filter]).await
     }
 
     async fn read_journal(&self, filter: &[&str]) -> Vec<String> {
@@ -439,7 +453,7 @@ mod tests {
         assert_eq!(
             state,
             UnitState {
-                active_state: "failed".into(),
+                active_state: ActiveState::Failed,
                 exit_status: Some(3),
                 needs_daemon_reload: false,
                 pid: None

@@ -7,7 +7,7 @@ use warren_process::serve::PACKAGED_BINARY_PATH;
 use warren_terminal::exit::CliError;
 
 use super::{
-    detect::HostState,
+    detect::{Enrollment, HostState},
     existing_agent::{check_token_group, replaces_site_key, site_key_conflict},
     host_ops::{FileContent, FileOwner},
     paths::{BINARY_PATH, CONFIG_DIR, InstallPaths, PACKAGED_SYSUSERS, STATE_DIR},
@@ -259,7 +259,7 @@ fn plan_discard_identity(
         plan.run(&["systemctl", "stop", &paths.unit()]);
     }
 
-    plan.changes.push(match &host.agent {
+    plan.changes.push(match host.enrollment.agent() {
         Some(id) => format!(
             "discarded the identity of {id}; if that agent is still in the group, run `warren agents revoke {id}`"
         ),
@@ -272,8 +272,7 @@ fn plan_discard_identity(
     host.dirs.remove(dir);
     host.active = false;
     host.ready = false;
-    host.enrolled = false;
-    host.agent = None;
+    host.enrollment = Enrollment::NotEnrolled;
     host
 }
 
@@ -311,7 +310,7 @@ fn check_preconditions(
         ));
     }
     if !paths.is_gateway
-        && !host.enrolled
+        && !host.enrollment.is_enrolled()
         && options.token.is_none()
         && !host.files.contains_key(&paths.token())
         && !has_user_configured_token(paths, &options.settings)
@@ -322,7 +321,7 @@ fn check_preconditions(
     }
 
     if !options.re_enroll {
-        check_token_group(options.token.as_deref(), host.group)?;
+        check_token_group(options.token.as_deref(), host.enrollment.group())?;
     }
 
     if options.force {

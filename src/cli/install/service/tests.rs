@@ -6,13 +6,14 @@ use std::{
 };
 
 use clap::Parser;
-use warren_core::settings::config_reader::ConfigError;
+use warren_core::{id::GroupId, settings::config_reader::ConfigError};
 use warren_process::serve::PACKAGED_BINARY_PATH;
 use warren_terminal::exit::{CliError, Exit};
 
 use super::{
     describe,
-    detect::{ExistingFile, HostState},
+    detect::{Enrollment, ExistingFile, HostState},
+    existing_agent::AgentIdFile,
     host_ops::{FileContent, FileOwner, ServiceIds},
     is_agent_data_dir,
     paths::{BINARY_PATH, InstallPaths, PACKAGED_SYSUSERS},
@@ -124,15 +125,20 @@ fn simulate(plan: &InstallPlan, mut host: HostState) -> HostState {
             | InstallStep::Reload { .. }
             | InstallStep::VerifyLeftGroup { .. } => {}
             InstallStep::AwaitReady => {
-                (host.active, host.ready, host.enrolled) = (true, true, true)
+                (host.active, host.ready) = (true, true);
+                host.enrollment = Enrollment::Enrolled(Some(AgentIdFile {
+                    agent: "agt-1".to_owned(),
+                    group: GroupId::from_random(1),
+                }));
             }
         }
     }
     host.enabled = true;
     host.needs_daemon_reload = false;
     host.stale = false;
-    host.has_left = false;
-    host.agent = host.enrolled.then(|| "agt-1".to_owned());
+    if host.enrollment.has_left() {
+        host.enrollment = Enrollment::NotEnrolled;
+    }
     host
 }
 
@@ -290,14 +296,13 @@ fn unenrolled_agent_requires_token() {
     for host in [
         // The config file still names the token file, which was deleted after enrollment.
         HostState {
-            enrolled: false,
+            enrollment: Enrollment::NotEnrolled,
             ready: false,
             active: false,
             ..installed()
         },
         HostState {
-            has_left: true,
-            enrolled: false,
+            enrollment: Enrollment::Left,
             ready: false,
             active: false,
             ..installed()
@@ -674,9 +679,7 @@ fn agent_leaves_group_before_purge() {
     assert!(error.to_string().contains("is not running"), "{error}");
     // A rerun after a failed step, when the agent has already left its group.
     let halfway = HostState {
-        has_left: true,
-        enrolled: false,
-        agent: None,
+        enrollment: Enrollment::Left,
         active: false,
         ..installed()
     };

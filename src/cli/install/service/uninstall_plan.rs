@@ -30,7 +30,7 @@ pub(super) fn plan_uninstall(
     let own_unit = host.files.contains_key(&paths.unit_file());
     let mut plan = InstallPlan::default();
 
-    if options.leave && host.enrolled {
+    if options.leave && host.enrollment.is_enrolled() {
         if !host.active {
             let message = format!(
                 "{unit} is not running, so the agent cannot leave its group; start the service, or omit --leave and revoke the agent instead"
@@ -44,7 +44,7 @@ pub(super) fn plan_uninstall(
         plan.run(&["systemctl", "stop", &unit]);
         plan.steps.push(InstallStep::VerifyLeftGroup {
             marker: options.data_dir.join(LEFT_GROUP_MARKER),
-            agent: host.agent.clone(),
+            agent: host.enrollment.agent().map(str::to_owned),
         });
         plan.changes
             .push("removed the agent from its group".to_owned());
