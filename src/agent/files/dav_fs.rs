@@ -4,8 +4,6 @@ use std::{
     io::{self, SeekFrom},
     path::Path,
     pin::Pin,
-    sync::{Arc, OnceLock},
-    time::SystemTime,
 };
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -26,7 +24,7 @@ use tokio::{
 };
 
 use super::{
-    ChecksumVerifier, FileInfo, FolderFs, ListedEntry, OverwriteError, RequestLocks, TEMP_PREFIX,
+    FileInfo, FolderFs, ListedEntry, OverwriteError, PutContext, RequestLocks, TEMP_PREFIX,
     TempFile, UploadError, UploadMeter, WriteKind, dead_properties, file_or_dir_metadata,
     ignore_not_found, is_reserved_temp_name, modified_time, remove_temp_if_abandoned, to_fs_error,
 };
@@ -61,7 +59,7 @@ impl FolderFs {
         let is_new = options.create_new;
         let size = options.size;
         let dir = self.dir.clone();
-        let upload_error = self.upload_error.clone();
+        let upload_error = self.put.error.clone();
         let created = self.run_blocking_write(path, move |_, path| {
             if is_new && dir.metadata(path).is_ok() {
                 return Err(io::ErrorKind::AlreadyExists.into());
@@ -78,9 +76,7 @@ impl FolderFs {
         let upload = PendingUpload {
             temp_file,
             size,
-            mtime: self.upload_mtime,
-            checksums: self.upload_checksums.clone(),
-            error: self.upload_error.clone(),
+            put: self.put.clone(),
             meter: self.upload_meter(),
             locks: self.locks.clone(),
         };
@@ -349,10 +345,7 @@ struct PendingUpload {
     temp_file: TempFile,
     /// The length of the upload as declared by the client, in bytes.
     size: Option<u64>,
-    /// The modification time that the client asked for.
-    mtime: Option<SystemTime>,
-    checksums: ChecksumVerifier,
-    error: Arc<OnceLock<UploadError>>,
+    put: PutContext,
     meter: UploadMeter,
     locks: RequestLocks,
 }
@@ -381,7 +374,7 @@ impl DavFile for OpenFile {
                 .add_bytes(bytes.len())
                 .await
                 .map_err(to_fs_error)?;
-            upload.checksums.update(&bytes);
+            upload.put.checksums.update(&bytes);
             self.file.write_all(&bytes).await.map_err(to_fs_error)
         })
     }
@@ -412,8 +405,8 @@ impl DavFile for OpenFile {
             if upload.size.is_some_and(|size| size != upload.meter.written) {
                 return Err(FsError::GeneralFailure);
             }
-            if let Err(error) = upload.checksums.finish() {
-                let _ = upload.error.set(error);
+            if let Err(error) = upload.put.checksums.finish() {
+                let _ = upload.put.error.set(error);
                 return Err(FsError::Forbidden);
             }
 
@@ -430,9 +423,8 @@ impl DavFile for OpenFile {
                 return Err(FsError::Forbidden);
             }
 
-            let PendingUpload {
-                temp_file, mtime, ..
-            } = upload;
+            let temp_file = upload.temp_file;
+            let mtime = upload.put.mtime;
             let renamed = spawn_blocking(move || {
                 if let Some(mtime) = mtime {
                     modified_time::set_for_upload(&temp_file.dir, &temp_file.temp_path, mtime);

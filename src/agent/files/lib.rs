@@ -335,13 +335,19 @@ struct FolderFs {
     limits: WriteLimits,
     shared: Arc<FolderShared>,
     locks: RequestLocks,
-    /// The modification time that a WebDAV `PUT` asks for.
-    upload_mtime: Option<SystemTime>,
-    upload_checksums: ChecksumVerifier,
-    /// Why a WebDAV `PUT` was refused. dav-server passes on only a status.
-    upload_error: Arc<OnceLock<UploadError>>,
+    put: PutContext,
     /// The directory listing that has been read in advance for a `PROPFIND`.
     listing: Option<Arc<Mutex<PropfindListing>>>,
+}
+
+/// What a WebDAV `PUT` needs in addition to what dav-server passes to and from the file system.
+#[derive(Debug, Clone, Default)]
+struct PutContext {
+    /// The modification time that the client asks for.
+    mtime: Option<SystemTime>,
+    checksums: ChecksumVerifier,
+    /// Why the upload was refused. dav-server passes on only a status.
+    error: Arc<OnceLock<UploadError>>,
 }
 
 #[derive(Debug, Error)]
@@ -380,9 +386,7 @@ impl FolderConfig {
             limits: self.limits,
             shared,
             locks,
-            upload_mtime: None,
-            upload_checksums: ChecksumVerifier::default(),
-            upload_error: Arc::default(),
+            put: PutContext::default(),
             listing: None,
         };
 

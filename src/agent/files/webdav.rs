@@ -18,8 +18,8 @@ use warren_protocols::http::CALLER_HEADER;
 use xml::reader::{EventReader, XmlEvent};
 
 use super::{
-    ChecksumVerifier, FolderFs, FolderHandler, FolderResponse, PropfindListing, RequestLocks,
-    UploadError,
+    ChecksumVerifier, FolderFs, FolderHandler, FolderResponse, PropfindListing, PutContext,
+    RequestLocks, UploadError,
     copy_move::{CopyMoveFs, CopyMoveKind},
     dav_fs::LISTING_BATCH_SIZE,
     mark_as_error, modified_time,
@@ -78,7 +78,7 @@ async fn serve(
     let response = match method {
         Method::PUT if !request.headers().contains_key(header::CONTENT_RANGE) => {
             let response = handler.dav.handle_with(config, request).await;
-            confirm_mtime(response, files.upload_mtime)
+            confirm_mtime(response, files.put.mtime)
         }
         // A partial update cannot be atomic.
         Method::PUT | Method::PATCH => {
@@ -108,9 +108,11 @@ fn files_for_request(folder: &FolderFs, request: &Request<Incoming>) -> Result<F
             folder.shared.clone(),
             caller.unwrap_or_default(),
         ),
-        upload_mtime: requested_mtime(request)?,
-        upload_checksums: ChecksumVerifier::from_headers(headers),
-        upload_error: Arc::default(),
+        put: PutContext {
+            mtime: requested_mtime(request)?,
+            checksums: ChecksumVerifier::from_headers(headers),
+            error: Arc::default(),
+        },
         ..folder.clone()
     })
 }
@@ -244,7 +246,7 @@ fn check_for_errors(
         return Err(Refusal::new(error.status(), error));
     }
 
-    if let Some(error) = files.upload_error.get() {
+    if let Some(error) = files.put.error.get() {
         let status = match error {
             UploadError::Overwrite(_) => StatusCode::FORBIDDEN,
             UploadError::ChecksumMismatch(_) => StatusCode::BAD_REQUEST,
