@@ -52,12 +52,19 @@ pub(super) type Rates = Vec<(LimitKey, u64)>;
 #[derive(Debug, Default)]
 struct AgentProcesses {
     rates: Rates,
-    /// By a predecessor's generation. `None` is this process.
-    demands: BTreeMap<Option<u32>, DemandReport>,
+    demands: BTreeMap<Process, DemandReport>,
+}
+
+/// One of the processes that an agent has after a hot restart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Process {
+    This,
+    /// A lingering process, by its generation.
+    Predecessor(u32),
 }
 
 impl AgentProcesses {
-    fn rates_of(&self, process: Option<u32>) -> Rates {
+    fn rates_of(&self, process: Process) -> Rates {
         self.rates
             .iter()
             .map(|(key, rate)| (key.clone(), self.share_of(process, key, *rate)))
@@ -65,7 +72,7 @@ impl AgentProcesses {
     }
 
     /// Returns the part of `rate` that `process` gets, given the demands of all processes.
-    fn share_of(&self, process: Option<u32>, key: &LimitKey, rate: u64) -> u64 {
+    fn share_of(&self, process: Process, key: &LimitKey, rate: u64) -> u64 {
         let own = self
             .demands
             .get(&process)
@@ -102,16 +109,19 @@ pub(super) struct PredecessorShare<'a> {
 impl PredecessorShare<'_> {
     /// Records what the process needs, and returns what it may use.
     pub(super) fn update(&self, demand: DemandReport) -> Rates {
+        let process = Process::Predecessor(self.generation);
         let mut processes = self.shapers.processes.lock();
-        processes.demands.insert(Some(self.generation), demand);
-        processes.rates_of(Some(self.generation))
+        processes.demands.insert(process, demand);
+        processes.rates_of(process)
     }
 }
 
 impl Drop for PredecessorShare<'_> {
     fn drop(&mut self) {
         let mut processes = self.shapers.processes.lock();
-        processes.demands.remove(&Some(self.generation));
+        processes
+            .demands
+            .remove(&Process::Predecessor(self.generation));
     }
 }
 
@@ -123,7 +133,11 @@ impl SessionShapers {
 
     pub(super) fn own_demand(&self) -> DemandReport {
         let processes = self.processes.lock();
-        processes.demands.get(&None).cloned().unwrap_or_default()
+        processes
+            .demands
+            .get(&Process::This)
+            .cloned()
+            .unwrap_or_default()
     }
 
     /// Subjects a session to the current limits, and to any that are set later.
@@ -153,10 +167,11 @@ impl SessionShapers {
         }
     }
 
+    /// Removes the shapers of resources that no session and no limit refers to.
     fn remove_unused(&self) {
-        self.resources
-            .lock()
-            .retain(|_, pair| Arc::strong_count(&pair.send) + Arc::strong_count(&pair.recv) > 2);
+        self.resources.lock().retain(|_, pair| {
+            Arc::strong_count(&pair.send) > 1 || Arc::strong_count(&pair.recv) > 1
+        });
     }
 }
 
@@ -244,7 +259,7 @@ impl BandwidthTask {
             .iter()
             .map(|(key, limit)| (key.clone(), limit.measure(period)));
         let mut processes = self.shapers.processes.lock();
-        processes.demands.insert(None, own.collect());
+        processes.demands.insert(Process::This, own.collect());
 
         for (key, limit) in limits {
             limit.measured = match limit.rates.shared {
@@ -348,7 +363,7 @@ fn apply_shares(
         processes.rates.push((key.clone(), rate));
     }
 
-    for (key, rate) in processes.rates_of(None) {
+    for (key, rate) in processes.rates_of(Process::This) {
         limits[&key].shaper.set_rate(Some(rate));
         limits[&key].share.set(rate as f64);
     }
