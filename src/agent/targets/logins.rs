@@ -315,7 +315,7 @@ impl TargetLogin {
             mut context,
         } = self;
 
-        let (response, reason) = loop {
+        loop {
             let pending = match outcome {
                 Ok(LoginOutcome::LoggedIn { stream, response }) => {
                     // If this fails, so does the copy that follows.
@@ -324,7 +324,11 @@ impl TargetLogin {
                 }
                 Ok(LoginOutcome::Done) => return Ok(None),
                 Ok(LoginOutcome::Pending(pending)) => pending,
-                Err(error) => break (error.encoded.clone(), error.to_string()),
+                Err(error) => {
+                    let reason = error.to_string();
+                    let _ = session.send_bytes(error.encoded).await;
+                    return Err(io::Error::new(io::ErrorKind::ConnectionRefused, reason));
+                }
             };
 
             let result = pending.finish(session, &mut context).await;
@@ -338,10 +342,7 @@ impl TargetLogin {
                     ));
                 }
             };
-        };
-
-        let _ = session.send_bytes(response).await;
-        Err(io::Error::new(io::ErrorKind::ConnectionRefused, reason))
+        }
     }
 }
 

@@ -388,23 +388,31 @@ impl Application {
         &self,
         secrets: &ResourceSecrets,
     ) -> Result<Option<CertVerification>, SecretNotAllowed> {
-        // No request is sent before the server has been verified against these anchors.
-        let credential = self
-            .http
-            .credentials
-            .as_ref()
-            .zip(secrets.credential.as_ref());
-        let policy_verifies = secrets.tls.certificate.is_none()
-            && credential.is_some_and(|(credentials, secret)| {
-                secret.verifies_with_own_anchors(auth_method(credentials))
-            });
-        Ok(Some(match (&self.key.tls, &secrets.tls.ca) {
+        let verification = match (&self.key.tls, &secrets.tls.ca) {
             (HttpTls::Off, _) => return Ok(None),
             (HttpTls::Pin(digest), _) => CertVerification::Pin(*digest),
             (_, Some(ca)) => ca.release_as_ca_bundle(&self.key.target)?,
-            _ if policy_verifies => CertVerification::None,
+            _ if self.is_verified_on_release(secrets) => CertVerification::None,
             _ => CertVerification::SystemRoots,
-        }))
+        };
+        Ok(Some(verification))
+    }
+
+    /// Returns whether the handshake can leave verifying the server to the credential's policy.
+    ///
+    /// Releasing the credential checks the server against the policy's own CA or pins, and comes
+    /// before every request. A client certificate is presented earlier, during the handshake.
+    fn is_verified_on_release(&self, secrets: &ResourceSecrets) -> bool {
+        if secrets.tls.certificate.is_some() {
+            return false;
+        }
+
+        match (&self.http.credentials, &secrets.credential) {
+            (Some(credentials), Some(secret)) => {
+                secret.verifies_with_own_anchors(auth_method(credentials))
+            }
+            _ => false,
+        }
     }
 
     /// Returns the names by which the server can select a virtual host: the TLS server name and the
