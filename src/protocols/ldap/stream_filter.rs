@@ -301,12 +301,17 @@ impl<S> DirectoryFilter<S> {
             self.to_client.extend_from_slice(&self.own_responses);
             self.own_responses.clear();
         }
-        while !self.is_closing
-            && self
+
+        // The intercepted messages are search references, which are dropped.
+        while !self.is_closing {
+            if self
                 .responses
                 .next_intercepted(&mut self.to_client)?
-                .is_some()
-        {}
+                .is_none()
+            {
+                break;
+            }
+        }
         Ok(())
     }
 }

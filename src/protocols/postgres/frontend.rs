@@ -340,9 +340,10 @@ async fn start_session(
                 session.register_cancel_key(key);
             }
 
-            let mut tracker: Box<dyn ActivityTracker> = match startup.is_replication() {
-                true => Box::new(ReplicationTracker::new(startup)),
-                false => Box::new(PostgresTracker::default()),
+            let mut tracker: Box<dyn ActivityTracker> = if startup.is_replication() {
+                Box::new(ReplicationTracker::new(startup))
+            } else {
+                Box::new(PostgresTracker::default())
             };
             tracker.observe_server(&response);
             session.track_activity(tracker);
@@ -358,7 +359,8 @@ async fn start_session(
     }
 }
 
-/// Opens a session. Also returns the server's response to the login.
+/// Opens a session. Also returns the server's response to the login. If the agent is lost before
+/// that response is complete, tries once more.
 async fn open_session(
     caller: &dyn AuthorizedCaller,
     startup: &Startup,
@@ -368,16 +370,8 @@ async fn open_session(
         let mut session = caller.open_session(startup.to_packet()).await?;
 
         let mut response = BytesMut::new();
-        let read_until_ready = async {
-            while response.len() < MAX_RESPONSE_LEN && !has_startup_ended(&response) {
-                let Some(chunk) = session.stream().recv_bytes().await? else {
-                    break;
-                };
-                response.extend_from_slice(&chunk);
-            }
-            Ok::<_, std::io::Error>(())
-        };
-        let Ok(Err(error)) = timeout(READY_TIMEOUT, read_until_ready).await else {
+        let reading = read_login_response(&mut *session, &mut response);
+        let Ok(Err(error)) = timeout(READY_TIMEOUT, reading).await else {
             return Ok((session, response.freeze()));
         };
 
@@ -387,6 +381,21 @@ async fn open_session(
         }
         may_retry = false;
     }
+}
+
+/// Reads into `response` until the startup or the session has ended, or [`MAX_RESPONSE_LEN`] is
+/// reached.
+async fn read_login_response(
+    session: &mut dyn AgentSession,
+    response: &mut BytesMut,
+) -> std::io::Result<()> {
+    while response.len() < MAX_RESPONSE_LEN && !has_startup_ended(response) {
+        let Some(chunk) = session.stream().recv_bytes().await? else {
+            break;
+        };
+        response.extend_from_slice(&chunk);
+    }
+    Ok(())
 }
 
 async fn forward_cancel(packet: Bytes, gateway: &dyn FrontendContext) {
