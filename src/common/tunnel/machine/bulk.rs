@@ -71,6 +71,7 @@ pub(super) struct BulkSenders {
     base_rtt: Option<Duration>,
     pub(super) offload: Offload,
     senders: BTreeMap<u64, SenderState>,
+    /// The senders have reached [`LOAD_THRESHOLD`]. This stays set until a review finds none left.
     is_loaded: bool,
 }
 
@@ -100,31 +101,36 @@ impl BulkSenders {
         }
 
         let before = self.count();
-        if !is_bulk_sender(entry) {
+        if is_bulk_sender(entry) {
+            self.track(id, entry.session.unacknowledged());
+        } else if !self.is_loaded {
             // Under load, a transfer keeps its place between two bursts.
-            if !self.is_loaded {
-                self.remove(id);
-            }
-        } else if self.senders.len() < MAX_TRACKED_SENDERS || self.senders.contains_key(&id) {
-            let unacknowledged = entry.session.unacknowledged();
-            self.senders.insert(
-                id,
-                SenderState {
-                    unacknowledged,
-                    is_active: true,
-                },
-            );
-            if !self.is_loaded {
-                let total: u64 = self
-                    .senders
-                    .values()
-                    .map(|sender| sender.unacknowledged)
-                    .sum();
-                self.is_loaded = total >= LOAD_THRESHOLD;
-            }
+            self.remove(id);
         }
 
         self.count() > before
+    }
+
+    /// Records a bulk sender's progress, unless it is new and too many are tracked already.
+    fn track(&mut self, id: u64, unacknowledged: u64) {
+        if self.senders.len() >= MAX_TRACKED_SENDERS && !self.senders.contains_key(&id) {
+            return;
+        }
+
+        let sender = SenderState {
+            unacknowledged,
+            is_active: true,
+        };
+        self.senders.insert(id, sender);
+
+        if !self.is_loaded {
+            let total: u64 = self
+                .senders
+                .values()
+                .map(|sender| sender.unacknowledged)
+                .sum();
+            self.is_loaded = total >= LOAD_THRESHOLD;
+        }
     }
 
     pub(super) fn remove(&mut self, id: u64) {
