@@ -16,7 +16,7 @@ use crate::{
     command_cache::{CommandCache, Freshness, warn_of_fallback},
     config::{CurrentConfig, LocalSecret, SecretSource, SecretsConfig},
     local_sources::SourceError,
-    release::{Secret, SecretEvent, SecretObserver, SecretValue},
+    release::{SealedOrigin, Secret, SecretEvent, SecretObserver, SecretValue},
     sealed_counters::{CounterRefusal, SealedCounters, counter_of},
     vault::VaultClient,
 };
@@ -90,7 +90,10 @@ impl SealedSecrets {
             name: name.clone(),
             source,
         })?;
-        let origin = Some((sealed, key.public().clone()));
+        let origin = Some(SealedOrigin {
+            stored: sealed,
+            key: key.public().clone(),
+        });
         Ok(Secret::new(
             name.clone(),
             decrypted.value.into(),

@@ -47,12 +47,18 @@ pub struct SecretValue {
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret {
     name: Name,
-    /// The encrypted form stored in the group and the key that decrypted it, or `None` if the
-    /// agent's config file defines the secret.
-    sealed: Option<(Arc<StoredSecret>, SitePublicKey)>,
+    /// `None` if the agent's config file defines the secret.
+    sealed: Option<SealedOrigin>,
     policy: Arc<SecretPolicy>,
     value: SecretValue,
     observer: SecretObserver,
+}
+
+/// The encrypted form of a secret that is stored in the group, and the key that decrypted it.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct SealedOrigin {
+    pub(crate) stored: Arc<StoredSecret>,
+    pub(crate) key: SitePublicKey,
 }
 
 /// A callback for every release of a secret, and every refusal. Cheap to clone.
@@ -114,7 +120,7 @@ impl Secret {
         name: Name,
         value: SecretValue,
         mut policy: SecretPolicy,
-        sealed: Option<(Arc<StoredSecret>, SitePublicKey)>,
+        sealed: Option<SealedOrigin>,
     ) -> Self {
         if policy.uses.is_empty() {
             policy.uses = value.kind.default_uses(policy.token_url.is_some());
@@ -138,7 +144,9 @@ impl Secret {
         stored: &Arc<StoredSecret>,
         key: &SitePublicKey,
     ) -> bool {
-        matches!(&self.sealed, Some((own, own_key)) if own == stored && own_key == key)
+        self.sealed
+            .as_ref()
+            .is_some_and(|origin| origin.stored == *stored && origin.key == *key)
     }
 
     /// Returns the secret's bytes if its policy allows `purpose` on `channel`.
@@ -282,8 +290,8 @@ impl Secret {
             return ValueChange::None;
         }
 
-        let [key, earlier_key] =
-            [self, earlier].map(|secret| secret.sealed.as_ref().map(|(_, key)| key));
+        let key = self.sealed.as_ref().map(|origin| &origin.key);
+        let earlier_key = earlier.sealed.as_ref().map(|origin| &origin.key);
         if self.name != earlier.name || self.policy != earlier.policy || key != earlier_key {
             ValueChange::Unrelated
         } else if self.value == earlier.value {
@@ -324,7 +332,7 @@ impl Secret {
     /// Returns when this value was stored in the group, in Unix milliseconds, which identifies it
     /// on every agent. Returns `None` if the agent's config file defines the secret.
     pub fn stored_at_ms(&self) -> Option<u64> {
-        self.sealed.as_ref().map(|(stored, _)| stored.at_ms)
+        self.sealed.as_ref().map(|origin| origin.stored.at_ms)
     }
 
     /// Identifies this version of the secret within this process, without revealing it.
@@ -561,7 +569,10 @@ mod tests {
                 at_ms: 0,
             };
             Secret {
-                sealed: Some((Arc::new(stored), key.public().clone())),
+                sealed: Some(SealedOrigin {
+                    stored: Arc::new(stored),
+                    key: key.public().clone(),
+                }),
                 ..secret.clone()
             }
         };

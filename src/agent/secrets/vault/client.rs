@@ -215,17 +215,15 @@ fn redirect_target(url: &VaultUrl, headers: &HeaderMap) -> Result<VaultUrl, Vaul
         .get(header::LOCATION)
         .and_then(|to| to.to_str().ok())
         .unwrap_or_default();
-    let location = to
-        .split_once("/v1/")
-        .map_or(to, |(location, _)| location)
-        .parse::<VaultUrl>();
-    let location = location
-        .ok()
-        .filter(|location| location.is_tls == url.is_tls);
-    location.ok_or_else(|| VaultError::InvalidRedirect {
-        at: url.target.clone(),
-        to: sanitize(to),
-    })
+    let address = to.split_once("/v1/").map_or(to, |(address, _)| address);
+
+    match address.parse::<VaultUrl>() {
+        Ok(location) if location.is_tls == url.is_tls => Ok(location),
+        _ => Err(VaultError::InvalidRedirect {
+            at: url.target.clone(),
+            to: sanitize(to),
+        }),
+    }
 }
 
 fn parse_response(status: StatusCode, body: &[u8]) -> Result<VaultResponse, VaultError> {
