@@ -20,6 +20,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use warren_agent_config::ReloadableConfig;
 use warren_agent_records::{
+    audit_log::entry::LockSet,
     metrics,
     time::{now_ms, sleep_until_deadline},
 };
@@ -76,6 +77,8 @@ pub struct HealthChecker {
     report: watch::Sender<HealthReport>,
     /// The targets that had sessions at the last sample.
     in_use: BTreeMap<Target, Option<Occupancy>>,
+    /// The revision of the config that was last applied.
+    applied_revision: Option<Revision>,
     timeouts: HealthCheckTimeouts,
 }
 
@@ -153,6 +156,7 @@ impl HealthChecker {
             passed_tests,
             report,
             in_use: BTreeMap::new(),
+            applied_revision: None,
             timeouts: HealthCheckTimeouts::DEFAULT,
         };
 
@@ -185,22 +189,9 @@ impl HealthChecker {
 
         let mut samples = shared_interval(self.timeouts.session_sample_interval);
         let mut locks = self.prober.targets.locks().current.subscribe();
-        let mut applied = None;
-        let mut due = None;
-        let mut is_idle = false;
+        let mut due = self.reschedule(&mut locks);
 
         loop {
-            if !is_idle {
-                let view = self.view.borrow_and_update().clone();
-                self.scheduler.locks.clone_from(&locks.borrow_and_update());
-                self.apply_view(&view, &mut applied);
-                drop(view);
-
-                self.advance_schedule();
-                due = self.next_due();
-            }
-
-            is_idle = false;
             tokio::select! {
                 () = stop.cancelled() => break,
                 Some(probe) = self.in_flight.join_next() => {
@@ -221,7 +212,11 @@ impl HealthChecker {
                     self.forget_deleted_secrets();
                     self.publish_addresses();
                     self.publish_failing_targets();
-                    is_idle = !self.sample_sessions();
+
+                    // The schedule is not worth recomputing for a sample that has changed nothing.
+                    if !self.sample_sessions() {
+                        continue;
+                    }
                 }
                 Ok(()) = self.view.changed() => self.forget_deleted_secrets(),
                 Ok(()) = self.config.changed() => {
@@ -232,20 +227,34 @@ impl HealthChecker {
                 Ok(()) = locks.changed() => {}
                 () = sleep_until_deadline(due) => {}
             }
+
+            due = self.reschedule(&mut locks);
         }
 
         reporting.shutdown().await;
     }
 
-    /// Applies the group's config. `applied` is the revision of the previous call.
-    fn apply_view(&mut self, view: &GroupView, applied: &mut Option<Revision>) {
+    /// Applies the latest config and locks, and starts the probes that are due. Returns when the
+    /// schedule needs attention next.
+    fn reschedule(&mut self, locks: &mut watch::Receiver<LockSet>) -> Option<Instant> {
+        let view = self.view.borrow_and_update().clone();
+        self.scheduler.locks.clone_from(&locks.borrow_and_update());
+        self.apply_view(&view);
+        drop(view);
+
+        self.advance_schedule();
+        self.next_due()
+    }
+
+    /// Applies the group's config.
+    fn apply_view(&mut self, view: &GroupView) {
         for removed in self.scheduler.apply_config(view, Instant::now()) {
             // A gauge cannot be removed, so it is set to NaN.
             ::metrics::gauge!(metrics::RESOURCE_HEALTH, "resource" => removed.to_string())
                 .set(f64::NAN);
         }
 
-        if applied.replace(view.state.revision) == Some(view.state.revision) {
+        if self.applied_revision.replace(view.state.revision) == Some(view.state.revision) {
             return;
         }
 
