@@ -79,17 +79,44 @@ pub struct FrameDecoder {
     chunk: Bytes,
     /// The start of an incomplete frame. Never longer than a control frame.
     partial: BytesMut,
-    data: Option<PartialData>,
-    /// Bytes left to discard from a skippable frame.
-    skip: usize,
+    state: DecoderState,
     failed: Option<DecodeError>,
 }
 
+/// What the next input belongs to.
+#[derive(Debug, Default)]
+enum DecoderState {
+    /// A frame's header, or the payload of a control frame. Both are collected in `partial`.
+    #[default]
+    Buffering,
+    /// The payload of a skippable frame, of which this many bytes are left to discard.
+    Skipping(usize),
+    Data(PartialData),
+}
+
+/// The rest of a data frame's payload.
 #[derive(Debug)]
 struct PartialData {
     session: u64,
     offset: u64,
+    /// Never 0, because an empty data frame is malformed.
     remaining: usize,
+}
+
+impl PartialData {
+    /// Splits as much of the payload off `chunk` as it has, and returns that as a frame.
+    fn take_from(&mut self, chunk: &mut Bytes) -> Frame {
+        let len = chunk.len().min(self.remaining);
+        let frame = Frame::Data {
+            session: self.session,
+            offset: self.offset,
+            bytes: chunk.split_to(len),
+        };
+
+        self.offset = self.offset.wrapping_add(len as u64);
+        self.remaining -= len;
+        frame
+    }
 }
 
 impl FrameDecoder {
@@ -123,39 +150,32 @@ impl FrameDecoder {
 
     fn decode_next(&mut self) -> Result<Option<Frame>, DecodeError> {
         loop {
-            if self.skip > 0 {
-                let len = self.chunk.len().min(self.skip);
-                self.chunk.advance(len);
-                self.skip -= len;
-                if self.skip > 0 {
-                    return Ok(None);
+            match &mut self.state {
+                DecoderState::Buffering => {}
+                DecoderState::Skipping(remaining) => {
+                    let len = self.chunk.len().min(*remaining);
+                    self.chunk.advance(len);
+                    *remaining -= len;
+                    if *remaining > 0 {
+                        return Ok(None);
+                    }
+                    self.state = DecoderState::Buffering;
                 }
-            }
-
-            if let Some(rest) = &mut self.data {
-                let len = self.chunk.len().min(rest.remaining);
-                if len == 0 && rest.remaining > 0 {
-                    return Ok(None);
+                DecoderState::Data(_) if self.chunk.is_empty() => return Ok(None),
+                DecoderState::Data(rest) => {
+                    let frame = rest.take_from(&mut self.chunk);
+                    if rest.remaining == 0 {
+                        self.state = DecoderState::Buffering;
+                    }
+                    return Ok(Some(frame));
                 }
-
-                let frame = Frame::Data {
-                    session: rest.session,
-                    offset: rest.offset,
-                    bytes: self.chunk.split_to(len),
-                };
-                rest.offset = rest.offset.wrapping_add(len as u64);
-                rest.remaining -= len;
-                if rest.remaining == 0 {
-                    self.data = None;
-                }
-                return Ok(Some(frame));
             }
 
             if !self.buffer_up_to(HEADER_LEN) {
                 return Ok(None);
             }
             if let Some(length) = skippable_len(&self.partial)? {
-                self.skip = length;
+                self.state = DecoderState::Skipping(length);
                 self.partial.clear();
                 continue;
             }
@@ -173,7 +193,7 @@ impl FrameDecoder {
             let mut payload = &self.partial[HEADER_LEN..];
             if head.kind == FrameType::Data {
                 let offset = payload.get_u64();
-                self.data = Some(PartialData {
+                self.state = DecoderState::Data(PartialData {
                     session: head.session,
                     offset,
                     remaining: head.length - OFFSET_LEN,
