@@ -159,17 +159,8 @@ impl Signature {
         host: &str,
         now: SystemTime,
     ) -> Result<(), SignatureError> {
-        let request = self.canonical_request(method, uri, headers, host);
-        let digest = hex::encode(digest::digest(&digest::SHA256, request.as_bytes()));
-        let text = format!("{ALGORITHM}\n{}\n{}\n{digest}", self.time, self.scope);
-
-        let first = format!("AWS4{secret_key}").into_bytes();
-        let key = self
-            .scope
-            .split('/')
-            .fold(first, |key, part| hmac_sha256(&key, part));
-
-        let expected = hex::encode(hmac_sha256(&key, &text));
+        let canonical_request = self.canonical_request(method, uri, headers, host);
+        let expected = self.sign(secret_key, &canonical_request);
         constant_time::verify_slices_are_equal(expected.as_bytes(), self.signature_hex.as_bytes())
             .map_err(|_| SignatureError::Mismatch)?;
 
@@ -185,23 +176,46 @@ impl Signature {
         self.verify_time(now)
     }
 
+    /// Returns the signature of `canonical_request` for this time and scope, in hexadecimal.
+    fn sign(&self, secret_key: &str, canonical_request: &str) -> String {
+        let request_digest = hex::encode(digest::digest(
+            &digest::SHA256,
+            canonical_request.as_bytes(),
+        ));
+        let string_to_sign = format!(
+            "{ALGORITHM}\n{}\n{}\n{request_digest}",
+            self.time, self.scope
+        );
+
+        let mut signing_key = format!("AWS4{secret_key}").into_bytes();
+        for part in self.scope.split('/') {
+            signing_key = hmac_sha256(&signing_key, part);
+        }
+
+        hex::encode(hmac_sha256(&signing_key, &string_to_sign))
+    }
+
+    /// Returns when the request was signed, or `None` if that is invalid or not on the scope's date.
+    fn signed_at(&self) -> Option<Timestamp> {
+        const DATE_LEN: usize = "YYYYMMDD".len();
+
+        if self.scope.get(..DATE_LEN) != self.time.get(..DATE_LEN) {
+            return None;
+        }
+
+        let time = DateTime::strptime("%Y%m%dT%H%M%SZ", &self.time).ok()?;
+        Some(time.to_zoned_datetime(TimeZone::UTC).ok()?.timestamp())
+    }
+
     fn verify_time(&self, now: SystemTime) -> Result<(), SignatureError> {
-        let time = DateTime::strptime("%Y%m%dT%H%M%SZ", &self.time);
-        let time = time
-            .ok()
-            .and_then(|time| time.to_zoned_datetime(TimeZone::UTC).ok())
-            .map(|time| time.timestamp());
-        let time = match time {
-            Some(time) if self.scope.get(..8) == self.time.get(..8) => time,
-            _ => {
-                return Err(SignatureError::Malformed(
-                    "X-Amz-Date is invalid or does not match the date in Credential",
-                ));
-            }
+        let Some(signed_at) = self.signed_at() else {
+            return Err(SignatureError::Malformed(
+                "X-Amz-Date is invalid or does not match the date in Credential",
+            ));
         };
 
         let now = Timestamp::try_from(now).unwrap_or(Timestamp::MAX);
-        let age_s = now.as_second().saturating_sub(time.as_second());
+        let age_s = now.as_second().saturating_sub(signed_at.as_second());
         let skew_s = MAX_CLOCK_SKEW.as_secs() as i64;
         match self.expires_s {
             Some(expires_s) if age_s >= expires_s as i64 => {
@@ -289,7 +303,9 @@ impl SignatureFields {
     fn from_query(uri: &Uri) -> Result<Self, SignatureError> {
         match query_field(uri, "X-Amz-Algorithm").as_deref() {
             Some(ALGORITHM) => {}
-            algorithm => return Err(unsupported_algorithm(algorithm.unwrap_or("AWS "))),
+            Some(algorithm) => return Err(unsupported_algorithm(algorithm)),
+            // A presigned URL of Version 2 names no algorithm.
+            None => return Err(SignatureError::Version2),
         }
 
         let expires_s = query_field(uri, "X-Amz-Expires").and_then(|expires| expires.parse().ok());
@@ -325,9 +341,10 @@ fn query_field(uri: &Uri, name: &str) -> Option<String> {
 }
 
 fn unsupported_algorithm(algorithm: &str) -> SignatureError {
-    match algorithm.starts_with("AWS ") {
-        true => SignatureError::Version2,
-        false => SignatureError::Malformed("the algorithm must be AWS4-HMAC-SHA256"),
+    if algorithm.starts_with("AWS ") {
+        SignatureError::Version2
+    } else {
+        SignatureError::Malformed("the algorithm must be AWS4-HMAC-SHA256")
     }
 }
 
