@@ -91,8 +91,8 @@ pub(crate) async fn add_member(
         // the record.
         Some(existing) if existing == *node => {}
         Some(existing) => {
-            // A log ID of 0 is unknown, as after a quorum recovery, and is no sign of a lost log.
-            if [0, node.log_id].contains(&existing.log_id) {
+            // An unknown log ID, as after a quorum recovery, is no sign of a lost log.
+            if [RaftNode::UNKNOWN_LOG, node.log_id].contains(&existing.log_id) {
                 tracing::info!(%agent, address = node.address, "updating member address");
             } else {
                 // Demote first. Listing the new log ID admits the log, and a voter that has

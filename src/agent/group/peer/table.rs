@@ -170,8 +170,8 @@ impl PeerTable {
         let table = self.peers.lock();
         let exited = table.iter().filter(|(_, record)| {
             let is_silent = record
-                .last_contact
-                .is_some_and(|at| now.duration_since(at) > self.timeouts.exit_silence);
+                .silence(now)
+                .is_some_and(|silence| silence > self.timeouts.exit_silence);
             record.refused && is_silent
         });
         exited.map(|(peer, _)| *peer).collect()
@@ -183,8 +183,8 @@ impl PeerTable {
         let table = self.peers.lock();
         let lost = table.iter().filter(|(_, record)| {
             let is_silent = record
-                .last_contact
-                .is_some_and(|at| LOST_SILENCE.contains(&now.duration_since(at)));
+                .silence(now)
+                .is_some_and(|silence| LOST_SILENCE.contains(&silence));
             !record.report.is_relayed && is_silent
         });
         lost.map(|(peer, _)| *peer).collect()
@@ -194,12 +194,15 @@ impl PeerTable {
     pub(crate) fn reachable_peers(&self, now: Instant) -> Vec<AgentId> {
         let table = self.peers.lock();
         let recent = table.iter().filter(|(_, record)| {
+            if record
+                .silence(now)
+                .is_some_and(|silence| silence <= self.timeouts.reachable_window)
+            {
+                return true;
+            }
+
             // A relayed ping may take longer than the window.
-            let is_awaited = record.report.is_relayed && record.ping_in_flight;
-            is_awaited && record.detector.is_responsive()
-                || record
-                    .last_contact
-                    .is_some_and(|at| now.duration_since(at) <= self.timeouts.reachable_window)
+            record.report.is_relayed && record.ping_in_flight && record.detector.is_responsive()
         });
         recent.map(|(peer, _)| *peer).collect()
     }
@@ -283,6 +286,11 @@ impl PeerRecord {
             ping_in_flight: false,
             steady_at: None,
         }
+    }
+
+    /// Returns the time since the last contact, or `None` if there has been none.
+    fn silence(&self, now: Instant) -> Option<Duration> {
+        self.last_contact.map(|at| now.duration_since(at))
     }
 }
 
