@@ -180,34 +180,42 @@ fn print_install_result(
         print_stderr("  no changes");
     }
 
-    let url = ready.map(|ready| ready.url.as_str());
-    let ca = ready.map(|ready| ready.ca.as_str());
-    let token = ready.map(|ready| ready.token.as_str());
-    let text = match (url, ca, token) {
-        (Some(url), _, Some(token)) if !Path::new(token).exists() => format!(
-            "The gateway is running at {url}\n  Config file: {}\n  Logs: journalctl -u {unit}\nThe admin token is on the first gateway of this store.",
-            paths.config().display()
-        ),
-        (Some(url), Some(ca), Some(token)) => format!(
-            "The gateway is running at {url}\n  Config file: {}\n  Logs: journalctl -u {unit}\nTo administer it, run as root:\n  export WARREN_API={} WARREN_CA={} WARREN_TOKEN=@{}",
-            paths.config().display(),
-            // The service has written these, and root will paste them.
-            shell_quote(url),
-            shell_quote(ca),
-            shell_quote(token)
-        ),
-        _ => format!("Installed but not started. To start it, run: systemctl start {unit}"),
+    let text = match ready {
+        Some(ready) => describe_running_gateway(paths, ready),
+        None => format!("Installed but not started. To start it, run: systemctl start {unit}"),
     };
 
     let view = GatewayInstallOutput {
         unit: &unit,
         changes,
         ready: ready.is_some(),
-        url,
-        ca,
-        token,
+        url: ready.map(|ready| ready.url.as_str()),
+        ca: ready.map(|ready| ready.ca.as_str()),
+        token: ready.map(|ready| ready.token.as_str()),
     };
     format.show_result(&view, text)
+}
+
+fn describe_running_gateway(paths: &InstallPaths, ready: &ServiceReadyFile) -> String {
+    let ServiceReadyFile { url, ca, token, .. } = ready;
+
+    let admin_advice = if Path::new(token).exists() {
+        // The service has written these, and root will paste them.
+        format!(
+            "To administer it, run as root:\n  export WARREN_API={} WARREN_CA={} WARREN_TOKEN=@{}",
+            shell_quote(url),
+            shell_quote(ca),
+            shell_quote(token)
+        )
+    } else {
+        "The admin token is on the first gateway of this store.".to_owned()
+    };
+
+    format!(
+        "The gateway is running at {url}\n  Config file: {}\n  Logs: journalctl -u {}\n{admin_advice}",
+        paths.config().display(),
+        paths.unit()
+    )
 }
 
 async fn uninstall(mode: InstallMode, format: OutputFormat) -> anyhow::Result<()> {
@@ -248,14 +256,11 @@ pub(super) fn merge_settings(
     file: Option<&settings::ConfigFile>,
     existing: Option<&str>,
 ) -> anyhow::Result<MergedSettings> {
-    let secret = [
-        (overrides.store_password.is_some(), "--store-password-file"),
-        (overrides.operator_key.is_some(), "--operator-key-file"),
-    ];
-    if let Some((_, flag)) = secret.into_iter().find(|(is_given, _)| *is_given) {
-        let message =
-            format!("the service does not inherit secrets from your environment; use {flag} FILE");
-        return Err(CliError::usage(message).into());
+    if overrides.store_password.is_some() {
+        return Err(inherited_secret_error("--store-password-file").into());
+    }
+    if overrides.operator_key.is_some() {
+        return Err(inherited_secret_error("--operator-key-file").into());
     }
 
     let origin = paths.config().display().to_string();
@@ -285,6 +290,12 @@ pub(super) fn merge_settings(
         secret_copies,
         ..settings
     })
+}
+
+fn inherited_secret_error(flag: &str) -> CliError {
+    CliError::usage(format!(
+        "the service does not inherit secrets from your environment; use {flag} FILE"
+    ))
 }
 
 /// Reads the secret files that the service could not access, such as those in a home directory,
