@@ -20,6 +20,7 @@ use hyper::{
     HeaderMap, Method, Request, Response, StatusCode,
     body::{Frame, Incoming},
     header::{self, HeaderName, HeaderValue},
+    http::request::Parts,
 };
 use percent_encoding::percent_decode_str;
 use tokio::{
@@ -121,26 +122,7 @@ async fn route(
     request: Request<Incoming>,
 ) -> S3Result {
     let (head, body) = request.into_parts();
-    let path = path.trim_start_matches('/');
-    let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
-    let query = head
-        .uri
-        .query()
-        .unwrap_or_default()
-        .split('&')
-        .filter(|part| !part.is_empty())
-        .map(|part| {
-            let (name, value) = part.split_once('=').unwrap_or((part, ""));
-            Ok((percent_decode_text(name)?, percent_decode_text(value)?))
-        });
-
-    let request = S3Request {
-        method: head.method,
-        bucket: percent_decode_text(bucket)?,
-        key: percent_decode_text(key)?,
-        query: query.collect::<Result<_, S3Error>>()?,
-        headers: head.headers,
-    };
+    let request = S3Request::parse(head, path)?;
     let body = S3Body::new(&request.headers, body);
     request.reject_unsupported_headers()?;
 
@@ -168,6 +150,15 @@ async fn route(
     } else {
         route_object_request(folder, request, body).await
     }
+}
+
+fn parse_query(query: &str) -> Result<BTreeMap<String, String>, S3Error> {
+    let mut parameters = BTreeMap::new();
+    for part in query.split('&').filter(|part| !part.is_empty()) {
+        let (name, value) = part.split_once('=').unwrap_or((part, ""));
+        parameters.insert(percent_decode_text(name)?, percent_decode_text(value)?);
+    }
+    Ok(parameters)
 }
 
 fn percent_decode_text(text: &str) -> Result<String, S3Error> {
@@ -281,6 +272,20 @@ impl FolderFs {
 }
 
 impl S3Request {
+    /// Parses a request whose `path` is `/BUCKET/KEY`.
+    fn parse(head: Parts, path: &str) -> Result<Self, S3Error> {
+        let path = path.trim_start_matches('/');
+        let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
+
+        Ok(Self {
+            method: head.method,
+            bucket: percent_decode_text(bucket)?,
+            key: percent_decode_text(key)?,
+            query: parse_query(head.uri.query().unwrap_or_default())?,
+            headers: head.headers,
+        })
+    }
+
     /// Rejects query parameters other than `names`. Otherwise `PUT /key?tagging`, for example,
     /// would overwrite the object.
     fn allow_only_parameters(&self, names: &[&str]) -> Result<(), S3Error> {
