@@ -166,15 +166,27 @@ impl HandshakeObserver {
         gateway: &GatewayUrl,
         error: &DialError,
     ) -> Option<String> {
-        matches!(error, DialError::Tls { failure: TlsFailure::UnknownIssuer, .. }).then(|| {
-            let issuer = self.issuer();
-            let message = format!("certificate is not signed by a trusted CA (issued by {issuer})");
-            if gateway.is_websocket() || issuer.contains(ca::ROOT_NAME_PREFIX) {
-                return format!("{message}; {UNTRUSTED_CA_HINT}");
+        if !matches!(
+            error,
+            DialError::Tls {
+                failure: TlsFailure::UnknownIssuer,
+                ..
             }
-            let hint = termination_hint(gateway);
-            format!("{message}; if a proxy or load balancer terminates TLS, {hint}; otherwise, {UNTRUSTED_CA_HINT}")
-        })
+        ) {
+            return None;
+        }
+
+        let issuer = self.issuer();
+        let message = format!("certificate is not signed by a trusted CA (issued by {issuer})");
+        if gateway.is_websocket() || issuer.contains(ca::ROOT_NAME_PREFIX) {
+            return Some(format!("{message}; {UNTRUSTED_CA_HINT}"));
+        }
+
+        let hint = termination_hint(gateway);
+        Some(format!(
+            "{message}; if a proxy or load balancer terminates TLS, {hint}; otherwise, \
+             {UNTRUSTED_CA_HINT}"
+        ))
     }
 
     fn issuer(&self) -> String {

@@ -213,9 +213,10 @@ impl StatusReader {
                 Some(role) => role.into_str(),
                 None => "none",
             };
-            let version = match *id == view.me {
-                true => warren_core::release::version(),
-                false => &member.version,
+            let version = if *id == view.me {
+                warren_core::release::version()
+            } else {
+                &member.version
             };
 
             members.push(LocalMemberStatus {
