@@ -11,7 +11,7 @@ use std::{
     sync::Arc,
 };
 
-use cap_std::fs::{Dir, OpenOptions};
+use cap_std::fs::{Dir, Metadata, OpenOptions};
 use dav_server::{
     davpath::DavPath,
     fs::{
@@ -198,18 +198,27 @@ impl DavFileSystem for CopyMoveFs {
 
 /// Whether `path` is `ancestor` or is inside it, as written or after resolving symbolic links.
 fn is_within(dir: &Dir, path: &Path, ancestor: &Path) -> bool {
-    let id = file_id(dir, ancestor);
+    if path.starts_with(ancestor) {
+        return true;
+    }
+    let Some(ancestor_id) = file_id(dir, ancestor) else {
+        return false;
+    };
+
     // The parent matters if `path` does not exist yet or is a link.
-    let mut resolved = path
-        .ancestors()
-        .take(2)
-        .filter_map(|path| dir.canonicalize(dot_if_empty(path)).ok());
-    path.starts_with(ancestor)
-        || id.is_some()
-            && resolved.any(|path| {
-                path.ancestors()
-                    .any(|path| file_id(dir, dot_if_empty(path)) == id)
-            })
+    for candidate in path.ancestors().take(2) {
+        let Ok(resolved) = dir.canonicalize(dot_if_empty(candidate)) else {
+            continue;
+        };
+
+        let mut ids = resolved
+            .ancestors()
+            .filter_map(|above| file_id(dir, dot_if_empty(above)));
+        if ids.any(|id| id == ancestor_id) {
+            return true;
+        }
+    }
+    false
 }
 
 fn dot_if_empty(path: &Path) -> &Path {
@@ -365,18 +374,7 @@ fn copy_tree(
         let metadata = file_or_dir_metadata(dir, &from)?;
         if metadata.is_file() {
             limits.check_write(dir, metadata.len())?;
-
-            let mut file = dir
-                .open_with(&to, OpenOptions::new().write(true).create_new(true))?
-                .into_std();
-            dir.set_permissions(&to, permissions_without_setuid(&metadata))?;
-            io::copy(&mut dir.open(&from)?.into_std(), &mut file)?;
-            dead_properties::copy(dir, &from, &to);
-            file.sync_all()?;
-
-            if let Ok(modified) = metadata.modified() {
-                modified_time::set_for_upload(dir, &to, modified.into_std());
-            }
+            copy_to_new_file(dir, &from, &to, &metadata)?;
         } else {
             limits.check_write(dir, 0)?;
             dir.create_dir(&to)?;
@@ -397,6 +395,25 @@ fn copy_tree(
         }
 
         sync_parent_dir(dir, &to)?;
+    }
+    Ok(())
+}
+
+/// Copies the file at `from`, whose metadata is `source`, with its permissions, properties and
+/// modification time.
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
+fn copy_to_new_file(dir: &Dir, from: &Path, to: &Path, source: &Metadata) -> io::Result<()> {
+    let mut file = dir
+        .open_with(to, OpenOptions::new().write(true).create_new(true))?
+        .into_std();
+    dir.set_permissions(to, permissions_without_setuid(source))?;
+
+    io::copy(&mut dir.open(from)?.into_std(), &mut file)?;
+    dead_properties::copy(dir, from, to);
+    file.sync_all()?;
+
+    if let Ok(modified) = source.modified() {
+        modified_time::set_for_upload(dir, to, modified.into_std());
     }
     Ok(())
 }

@@ -205,8 +205,6 @@ fn copy_extended_attributes(dir: &Dir, path: &Path, new: &File) -> io::Result<Ve
     };
 
     const POSIX_ACL: &str = "system.posix_acl_access";
-    const OTHER_ACCESS_CONTROLS: [&str; 3] =
-        ["system.nfs4_acl", "security.NTACL", "security.selinux"];
     /// Linux's limit for a value and for the list of names, in bytes.
     const MAX_SIZE: usize = 64 << 10;
 
@@ -226,23 +224,19 @@ fn copy_extended_attributes(dir: &Dir, path: &Path, new: &File) -> io::Result<Ve
     let _ = fremovexattr(new, POSIX_ACL);
 
     for name in names[..length].split(|byte| *byte == 0) {
-        let is_kept = name.starts_with(b"user.") && name != super::S3_METADATA_ATTRIBUTE.as_bytes()
-            || OTHER_ACCESS_CONTROLS
-                .iter()
-                .any(|kept| name == kept.as_bytes());
         if name == POSIX_ACL.as_bytes() {
             let length = fgetxattr(&old, name, &mut value)?;
             acl = value[..length].to_vec();
-        } else if is_kept
-            && let Err(error) = fgetxattr(&old, name, &mut value)
-                .and_then(|length| fsetxattr(new, name, &value[..length], XattrFlags::empty()))
-        {
-            let attribute = String::from_utf8_lossy(name);
-            if attribute.to_lowercase().ends_with("acl") && !name.starts_with(b"user.") {
-                tracing::warn!(%error, %attribute, "failed to keep the ACL of an overwritten file");
-            } else {
-                tracing::debug!(%error, "failed to keep an extended attribute of an overwritten file");
-            }
+            continue;
+        }
+        if !is_kept_attribute(name) {
+            continue;
+        }
+
+        let copied = fgetxattr(&old, name, &mut value)
+            .and_then(|length| fsetxattr(new, name, &value[..length], XattrFlags::empty()));
+        if let Err(error) = copied {
+            log_lost_attribute(name, error);
         }
     }
 
@@ -251,6 +245,30 @@ fn copy_extended_attributes(dir: &Dir, path: &Path, new: &File) -> io::Result<Ve
         fsetxattr(new, POSIX_ACL, &acl, XattrFlags::empty())?;
     }
     Ok(acl)
+}
+
+/// Returns whether an extended attribute other than the POSIX ACL is copied to the new file.
+#[cfg(target_os = "linux")]
+fn is_kept_attribute(name: &[u8]) -> bool {
+    const OTHER_ACCESS_CONTROLS: [&str; 3] =
+        ["system.nfs4_acl", "security.NTACL", "security.selinux"];
+
+    if name.starts_with(b"user.") {
+        return name != super::S3_METADATA_ATTRIBUTE.as_bytes();
+    }
+    OTHER_ACCESS_CONTROLS
+        .iter()
+        .any(|kept| name == kept.as_bytes())
+}
+
+#[cfg(target_os = "linux")]
+fn log_lost_attribute(name: &[u8], error: rustix::io::Errno) {
+    let attribute = String::from_utf8_lossy(name);
+    if attribute.to_lowercase().ends_with("acl") && !name.starts_with(b"user.") {
+        tracing::warn!(%error, %attribute, "failed to keep the ACL of an overwritten file");
+    } else {
+        tracing::debug!(%error, "failed to keep an extended attribute of an overwritten file");
+    }
 }
 
 /// Opens a file that may be write-only, or may have just been replaced by a pipe.
