@@ -172,30 +172,49 @@ impl TunnelSlot {
 
         let refused = reason.needs_operator();
         let wait = if refused {
-            let max = match reason {
-                // A revocation is permanent.
-                DisconnectReason::Revoked => Duration::MAX,
-                // The dial looks for a new password. It does not resend a rejected one.
-                DisconnectReason::ProxyRefused => Backoff::REJECTED.min,
-                _ => timeouts.max_delay_while_rejected,
-            };
-            self.permanent_backoff.next_delay_capped(max, random)
+            self.next_delay_after_refusal(reason, random, timeouts)
         } else {
-            let sessions_wait = self
-                .lost_at
-                .is_some_and(|lost| now.saturating_duration_since(lost) < timeouts.resume_window);
-            let max = if sessions_wait {
-                timeouts.max_delay_while_resuming
-            } else {
-                Duration::MAX
-            };
-            self.transient_backoff.next_delay_capped(max, random)
+            self.next_delay_after_failure(now, random, timeouts)
         };
 
         self.phase = SlotPhase::Waiting {
             until: now + wait,
             refused,
         };
+    }
+
+    fn next_delay_after_refusal(
+        &mut self,
+        reason: DisconnectReason,
+        random: u64,
+        timeouts: UplinkTimeouts,
+    ) -> Duration {
+        let max = match reason {
+            // A revocation is permanent.
+            DisconnectReason::Revoked => Duration::MAX,
+            // The dial looks for a new password. It does not resend a rejected one.
+            DisconnectReason::ProxyRefused => Backoff::REJECTED.min,
+            _ => timeouts.max_delay_while_rejected,
+        };
+        self.permanent_backoff.next_delay_capped(max, random)
+    }
+
+    fn next_delay_after_failure(
+        &mut self,
+        now: Instant,
+        random: u64,
+        timeouts: UplinkTimeouts,
+    ) -> Duration {
+        // The sessions of a lost connection can resume only for a while, so delays stay short until then.
+        let sessions_may_resume = self
+            .lost_at
+            .is_some_and(|lost| now.saturating_duration_since(lost) < timeouts.resume_window);
+        let max = if sessions_may_resume {
+            timeouts.max_delay_while_resuming
+        } else {
+            Duration::MAX
+        };
+        self.transient_backoff.next_delay_capped(max, random)
     }
 
     pub(super) fn retry_if_refused(&mut self, now: Instant) {
