@@ -93,6 +93,13 @@ impl fmt::Display for Termination {
 /// Kills a process group when dropped. Does nothing on Windows, where child processes keep running.
 pub(crate) struct ProcessGroupGuard(pub(crate) Option<u32>);
 
+impl ProcessGroupGuard {
+    /// Leaves the group's processes running when the guard is dropped.
+    const fn disarm(&mut self) {
+        self.0 = None;
+    }
+}
+
 /// Identifies a call for logging, and holds its concurrency permit until the process exits.
 pub(crate) struct Invocation {
     pub(crate) set: Name,
@@ -174,7 +181,7 @@ async fn supervise(
         exited = timeout(limits.timeout, child.wait()) => match exited {
             Ok(status) => {
                 // After a normal exit, leave background children running.
-                group.0 = None;
+                group.disarm();
                 Some(status.map_or(Termination::Exited(None), Termination::from_status))
             }
             Err(_) => Some(Termination::TimedOut),
