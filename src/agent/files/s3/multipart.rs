@@ -323,7 +323,8 @@ pub(super) async fn complete_upload(
 
     let owned_fs = fs.clone();
     let assembled = async move {
-        let etag = match assemble_parts(&owned_fs, &upload, parts, conditions).await {
+        let result = assemble_parts(&owned_fs, &upload, parts, conditions).await;
+        let etag = match result {
             // A client that lost the response retries, by which time the parts are gone.
             Err(error)
                 if matches!(
@@ -335,7 +336,7 @@ pub(super) async fn complete_upload(
                     .await?
                     .ok_or(error)?
             }
-            assembled => assembled?,
+            result => result?,
         };
 
         Ok(XmlWriter::new("CompleteMultipartUploadResult")
