@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use tonic::{Code, Status, body::Body};
 use tracing::debug;
 use warren_core::{
-    id::{Tenant, UserId},
+    id::Tenant,
     limits::quota::{Quota, QuotaExceeded},
 };
 use warren_fleet::{
@@ -30,7 +30,7 @@ use warren_fleet::{
 use warren_identity::bearer_secret;
 use warren_problem::{Problem, missing_address_error};
 use warren_store::{
-    CommittedRows, LockTarget, Scope, TokenOwner, UserRecord, UserRole, UserToken, clock::now_s,
+    CommittedRows, LockTarget, Scope, TokenOwner, UserRecord, UserRole, clock::now_s,
 };
 
 use crate::{
@@ -50,31 +50,57 @@ const API_PATH_PREFIX: &str = "/warren.v1.";
 pub(super) struct Actor(pub(super) UserRecord);
 
 impl Actor {
-    /// The gateway itself, when it carries out a declaration that no request is waiting for.
-    pub(super) fn gateway() -> Self {
-        Self(UserRecord {
-            id: UserId::from_random(0),
-            name: "gateway".parse().expect("the name is valid"),
-            sso_name: None,
-            role: UserRole::Admin,
-            scope: Scope::All,
-            created_s: 0,
-            token: UserToken {
-                hash: [0; 32],
-                created_s: 0,
-                expires_s: None,
-            },
-            previous_token: None,
-            creator: None,
-        })
-    }
-
     pub(super) fn from_request<T>(request: &tonic::Request<T>) -> Result<Self, Status> {
         request
             .extensions()
             .get()
             .cloned()
             .ok_or_else(|| Status::unauthenticated("request is not authenticated"))
+    }
+}
+
+/// What the path of a request asks for.
+enum Route {
+    /// Health checking, reflection or enrollment, which need no API token.
+    Anonymous,
+    /// Any other path.
+    Authenticated(ApiMethod),
+}
+
+impl Route {
+    fn of(uri: &Uri) -> Self {
+        let name = method_name(uri);
+        if uri.path().starts_with(STANDARD_SERVICES_PREFIX) || name.starts_with("Enrollment/") {
+            Self::Anonymous
+        } else {
+            Self::Authenticated(ApiMethod::named(name))
+        }
+    }
+}
+
+/// The method that a request with an API token calls.
+#[derive(Debug)]
+pub(super) enum ApiMethod {
+    Known(&'static MethodSpec),
+    /// A name that is not in the method table. [`authorize`] rejects it, but only after it has
+    /// authenticated the client.
+    Unknown(String),
+}
+
+impl ApiMethod {
+    /// Looks up a name of the form `Service/Method`.
+    pub(super) fn named(name: &str) -> Self {
+        match method_table::find_spec(name) {
+            Some(spec) => Self::Known(spec),
+            None => Self::Unknown(name.to_owned()),
+        }
+    }
+
+    fn audit_action(&self) -> String {
+        match self {
+            Self::Known(spec) => spec.audit_action(),
+            Self::Unknown(_) => "unknown".to_owned(),
+        }
     }
 }
 
@@ -96,12 +122,9 @@ async fn authorize_and_serve(
     mut request: Request,
     next: Next,
 ) -> Response {
-    let method = method_name(request.uri()).to_owned();
-    if request.uri().path().starts_with(STANDARD_SERVICES_PREFIX)
-        || method.starts_with("Enrollment/")
-    {
+    let Route::Authenticated(method) = Route::of(request.uri()) else {
         return serve_anonymous(&state, client.address.ip(), request, next).await;
-    }
+    };
 
     let bearer = bearer_token(request.headers()).map(str::to_owned);
     let authorized = match request.extensions_mut().remove() {
@@ -127,14 +150,13 @@ async fn authorize_and_serve(
     }
 
     request.extensions_mut().insert(Actor(user));
-    let spec = method_table::find_spec(&method);
-    if let Some(spec) = spec {
+    if let ApiMethod::Known(spec) = method {
         request.extensions_mut().insert(*spec);
     }
 
     let response = respond_with_timeout(state.context.timeouts.request, next.run(request));
-    match spec {
-        Some(spec) if !spec.is_mutating => response.await,
+    match method {
+        ApiMethod::Known(spec) if !spec.is_mutating => response.await,
         _ => serve_change(&state, response).await,
     }
 }
@@ -154,12 +176,12 @@ pub(super) async fn admit(
     state: &ApiState,
     account: &RequestAccount,
     user: &UserRecord,
-    method: &str,
+    method: &ApiMethod,
 ) -> Result<(), Problem> {
     if account.has_permit() {
         return Ok(());
     }
-    let (Some(tenant), Some(spec)) = (user.scope.tenant(), method_table::find_spec(method)) else {
+    let (Some(tenant), ApiMethod::Known(spec)) = (user.scope.tenant(), method) else {
         return Ok(());
     };
 
@@ -228,7 +250,7 @@ async fn serve_anonymous(
 pub(super) async fn authorize_request(
     state: &ApiState,
     head: &Parts,
-    method: &str,
+    method: &ApiMethod,
 ) -> Result<(UserRecord, String), Problem> {
     let client = head
         .extensions
@@ -255,13 +277,16 @@ pub(super) fn method_name(uri: &Uri) -> &str {
 async fn authorize(
     state: &ApiState,
     from: SocketAddr,
-    method: &str,
+    method: &ApiMethod,
     bearer: Option<&str>,
 ) -> Result<UserRecord, Problem> {
     let user = authenticate(state, from, method, bearer).await?;
-    let Some(spec) = method_table::find_spec(method) else {
-        let message = format!("unknown API method `{method}`");
-        return Err(Problem::new(Code::Unimplemented, "unknown_method", message));
+    let spec = match method {
+        ApiMethod::Known(spec) => *spec,
+        ApiMethod::Unknown(name) => {
+            let message = format!("unknown API method `{name}`");
+            return Err(Problem::new(Code::Unimplemented, "unknown_method", message));
+        }
     };
 
     let denial = match spec.denial_reason(&user) {
@@ -272,7 +297,11 @@ async fn authorize(
         return Ok(user);
     };
 
-    debug!(user = user.label(), method, "permission denied");
+    debug!(
+        user = user.label(),
+        method = spec.method,
+        "permission denied"
+    );
     let action = spec.audit_action();
     state
         .audit_failure(Some(from), &user, &action, "", "permission denied")
@@ -284,7 +313,7 @@ async fn authorize(
 async fn authenticate(
     state: &ApiState,
     from: SocketAddr,
-    method: &str,
+    method: &ApiMethod,
     bearer: Option<&str>,
 ) -> Result<UserRecord, Problem> {
     let Some(bearer) = bearer else {
@@ -335,8 +364,7 @@ async fn authenticate(
     };
 
     if now_s() >= expires_s {
-        let action = method_table::find_spec(method)
-            .map_or_else(|| "unknown".to_owned(), MethodSpec::audit_action);
+        let action = method.audit_action();
         state
             .audit_failure(Some(from), &user, &action, "", "token expired")
             .await;

@@ -31,8 +31,8 @@ pub(crate) fn router(state: &ApiState) -> Router {
 }
 
 async fn start_session(State(state): State<ApiState>, head: Parts) -> Result<Response, Problem> {
-    let (user, api_token) =
-        Box::pin(auth::authorize_request(&state, &head, "Users/Whoami")).await?;
+    let method = auth::ApiMethod::named("Users/Whoami");
+    let (user, api_token) = Box::pin(auth::authorize_request(&state, &head, &method)).await?;
     let address = head
         .extensions
         .get::<ClientInfo>()

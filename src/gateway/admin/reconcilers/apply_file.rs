@@ -23,16 +23,17 @@ use warren_api::{enum_names::ApiEnum, v1::ApplyRequest};
 use warren_apply::{
     conflicts::Section, default_owner, list_external_sources, read_external_values,
 };
-use warren_core::{condition::ConditionKind, group::timing::millis, limits::backoff::Backoff};
+use warren_core::{
+    condition::ConditionKind, group::timing::millis, id::UserId, limits::backoff::Backoff,
+};
 use warren_fleet::metrics::{remove_setup_file_series, set_setup_file_applied};
 use warren_fs::text_file;
 use warren_problem::Problem;
-use warren_store::clock::now_ms;
+use warren_store::{Scope, UserRecord, UserRole, UserToken, clock::now_ms};
 
 use crate::{
     api::ScopedApi,
     api_state::ApiState,
-    auth::Actor,
     context::AdminContext,
     grpc::apply::{self, Applied, WatchedFile},
 };
@@ -247,6 +248,27 @@ async fn read_request(path: PathBuf, previous: ApplyRequest) -> io::Result<FileC
     .await?
 }
 
+/// Returns the user as whom the gateway applies its setup file. The file goes through the same code
+/// as an API request, which needs a user for its checks and audit entries. This one is not in the
+/// store, so nobody can authenticate as it.
+fn setup_file_user() -> UserRecord {
+    UserRecord {
+        id: UserId::from_random(0),
+        name: "gateway".parse().expect("the name is valid"),
+        sso_name: None,
+        role: UserRole::Admin,
+        scope: Scope::All,
+        created_s: 0,
+        token: UserToken {
+            hash: [0; 32],
+            created_s: 0,
+            expires_s: None,
+        },
+        previous_token: None,
+        creator: None,
+    }
+}
+
 async fn apply_request(
     state: &ApiState,
     path: &Path,
@@ -254,7 +276,7 @@ async fn apply_request(
     watched: WatchedFile<'_>,
 ) -> Result<Applied, ApplyFileError> {
     let file = path.display().to_string();
-    let Actor(user) = Actor::gateway();
+    let user = setup_file_user();
     let api = ScopedApi::new(&state.context, &user);
     let applied = Box::pin(apply::run(state, &api, &file, request, Some(watched))).await?;
 

@@ -146,9 +146,10 @@ async fn run_or_replay(
     next: Next,
 ) -> Result<Response, Problem> {
     let (mut head, body) = request.into_parts();
-    let (user, token) = auth::authorize_request(&state, &head, &operation.name).await?;
+    let method = auth::ApiMethod::named(&operation.name);
+    let (user, token) = auth::authorize_request(&state, &head, &method).await?;
     let account = RequestAccount::of(&head.extensions);
-    auth::admit(&state, &account, &user, &operation.name).await?;
+    auth::admit(&state, &account, &user, &method).await?;
 
     let body = read_body(&state, body).await?;
     let keyed = IdempotentRequest {
