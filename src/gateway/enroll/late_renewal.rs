@@ -29,15 +29,94 @@ use super::{
 /// The rate limit key of all certificates that cannot be verified.
 const UNVERIFIED_LIMIT_KEY: &str = "";
 
+/// The certificate in a late renewal request.
+enum Presented {
+    Genuine(GenuineCertificate),
+    /// Either forged, or issued by a CA that this gateway does not know.
+    Unverified(UnverifiedCertificate),
+}
+
+impl Presented {
+    /// Returns the identity that the certificate claims.
+    fn identity(&self) -> &PeerIdentity {
+        match self {
+            Self::Genuine(certificate) => &certificate.identity,
+            Self::Unverified(certificate) => &certificate.identity,
+        }
+    }
+
+    fn key_hash(&self) -> &[u8] {
+        match self {
+            Self::Genuine(certificate) => &certificate.key_hash,
+            Self::Unverified(certificate) => &certificate.key_hash,
+        }
+    }
+
+    fn limit_key(&self) -> String {
+        match self {
+            Self::Genuine(certificate) => certificate.identity.agent.to_string(),
+            // Anyone can forge a certificate for any ID, so those share one limit per source address.
+            Self::Unverified(_) => UNVERIFIED_LIMIT_KEY.to_owned(),
+        }
+    }
+
+    /// Returns the serial that the new certificate must be ordered after, if it can be trusted.
+    fn predecessor(&self) -> Option<&str> {
+        match self {
+            Self::Genuine(certificate) => Some(&certificate.identity.serial),
+            Self::Unverified(_) => None,
+        }
+    }
+
+    /// Whether the certificate claims to be newer than `agent`'s record, with nothing to confirm it.
+    fn is_unconfirmed_successor(&self, agent: &AgentRecord) -> bool {
+        match self {
+            Self::Genuine(_) => false,
+            Self::Unverified(certificate) => {
+                serial_sequence(&certificate.identity.serial) > serial_sequence(&agent.serial)
+            }
+        }
+    }
+
+    /// Returns the identity that clone detection may compare with `agent`'s record.
+    fn clone_evidence(&self, agent: &AgentRecord) -> Option<&PeerIdentity> {
+        // A recreated record has no serial to compare with.
+        if is_being_adopted(agent) {
+            return None;
+        }
+
+        // The tracker saves a certificate that is newer than the record, and this one may be forged.
+        if self.is_unconfirmed_successor(agent) {
+            return None;
+        }
+
+        Some(self.identity())
+    }
+}
+
+/// A certificate that one of this gateway's CAs has issued. It may have expired.
+struct GenuineCertificate {
+    identity: PeerIdentity,
+    key_hash: Vec<u8>,
+    attributes: String,
+}
+
+impl GenuineCertificate {
+    fn is_expired_ephemeral(&self) -> bool {
+        unix_seconds(self.identity.validity.not_after) < now_s()
+            && CertificateAttributes::parse(&self.attributes)
+                .is_some_and(|attributes| attributes.ephemeral)
+    }
+}
+
 /// Returns whether the agent's record was recreated, and no certificate has been issued since.
 fn is_being_adopted(agent: &AgentRecord) -> bool {
     agent.history.is_adopted && agent.serial.is_empty()
 }
 
-fn is_expired_ephemeral(certificate: &UnverifiedCertificate) -> bool {
-    unix_seconds(certificate.identity.validity.not_after) < now_s()
-        && CertificateAttributes::parse(&certificate.attributes)
-            .is_some_and(|attributes| attributes.ephemeral)
+/// Returns whether `agent` may renew a certificate that is not within the grace period.
+fn may_renew_after_grace(agent: &AgentRecord) -> bool {
+    is_being_adopted(agent) || agent.history.is_renewal_approved
 }
 
 impl EnrollmentService {
@@ -48,52 +127,35 @@ impl EnrollmentService {
         from: SocketAddr,
         instance: Option<AgentInstance>,
     ) -> Result<(AgentRecord, AgentCsr), Problem> {
-        let certificate =
-            UnverifiedCertificate::parse(&params.certificate).map_err(identity_error)?;
-        let claimed = &certificate.identity;
-        let is_genuine = self.ca.trust().has_issued(&params.certificate);
-
-        // Anyone can forge a certificate for any ID, so those share one limit per source address.
-        let limit_key = if is_genuine {
-            claimed.agent.to_string()
-        } else {
-            UNVERIFIED_LIMIT_KEY.to_owned()
-        };
-        self.check_rate_limit(limit_key, from)?;
+        let presented = self.verify_presented(&params.certificate)?;
+        self.check_rate_limit(presented.limit_key(), from)?;
 
         let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
-        if certificate.key_hash != request.key_hash() {
+        if presented.key_hash() != request.key_hash() {
             let message = "the certificate signing request is not for the certificate's key";
             return Err(Problem::permission_denied("key_mismatch", message));
         }
 
         let agent = self
-            .find_or_adopt(&certificate, is_genuine, &request, &params.name)
+            .find_or_adopt(&presented, &request, &params.name)
             .await?;
         self.require_unrevoked(&agent)?;
 
-        let is_within_grace = self.is_within_grace(&agent, claimed, is_genuine);
-        let is_being_adopted = is_being_adopted(&agent);
+        let is_within_grace = self.is_within_grace(&agent, &presented);
         if agent.awaits_approval() {
             self.admit_without_approval(&agent, is_within_grace).await?;
         }
 
-        let is_unrecorded = serial_sequence(&claimed.serial) > serial_sequence(&agent.serial);
-        let presented = if !is_being_adopted && (is_genuine || !is_unrecorded) {
-            Some(claimed)
-        } else {
-            None
-        };
-        if self.tracker.observe(&agent, instance, presented).await == IdentityAccess::Refused {
+        let evidence = presented.clone_evidence(&agent);
+        if self.tracker.observe(&agent, instance, evidence).await == IdentityAccess::Refused {
             return Err(cloned_error(agent.id));
         }
 
-        let may_renew = is_within_grace || is_being_adopted || agent.history.is_renewal_approved;
-        if !may_renew {
+        if !is_within_grace && !may_renew_after_grace(&agent) {
             return Err(self.request_approval(&agent).await?);
         }
 
-        if is_unrecorded && !is_genuine {
+        if presented.is_unconfirmed_successor(&agent) {
             let detail = "replaced a certificate from a CA that the store does not know; if the CA was rotated \
                           after the backup, rotate it again";
             self.tracker
@@ -101,33 +163,50 @@ impl EnrollmentService {
                 .await;
         }
 
-        let request = if is_genuine {
-            request.with_predecessor(&claimed.serial)
-        } else {
-            request
+        let request = match presented.predecessor() {
+            Some(serial) => request.with_predecessor(serial),
+            None => request,
         };
         Ok((agent, request))
     }
 
-    /// Returns the record of the agent that `certificate` names. One that the store has forgotten is
+    /// Parses a DER certificate, and checks who issued it.
+    fn verify_presented(&self, der: &[u8]) -> Result<Presented, Problem> {
+        let certificate = UnverifiedCertificate::parse(der).map_err(identity_error)?;
+        if !self.ca.trust().has_issued(der) {
+            return Ok(Presented::Unverified(certificate));
+        }
+
+        Ok(Presented::Genuine(GenuineCertificate {
+            identity: certificate.identity,
+            key_hash: certificate.key_hash,
+            attributes: certificate.attributes,
+        }))
+    }
+
+    /// Returns the record of the agent that `presented` names. One that the store has forgotten is
     /// recreated, but only from a genuine certificate.
     async fn find_or_adopt(
         &self,
-        certificate: &UnverifiedCertificate,
-        is_genuine: bool,
+        presented: &Presented,
         request: &AgentCsr,
         name: &str,
     ) -> Result<AgentRecord, Problem> {
-        let claimed = &certificate.identity;
-        match self.store.read_agent(claimed.group, claimed.agent).await? {
-            Some(agent) if is_genuine || agent.history.key_hash == certificate.key_hash => {
+        let claimed = presented.identity();
+        let stored = self.store.read_agent(claimed.group, claimed.agent).await?;
+
+        match (presented, stored) {
+            (Presented::Genuine(_), Some(agent)) => Ok(agent),
+            (Presented::Unverified(certificate), Some(agent))
+                if agent.history.key_hash == certificate.key_hash =>
+            {
                 Ok(agent)
             }
             // The record of a swept agent is deleted after its certificate has expired.
-            None if is_genuine && is_expired_ephemeral(certificate) => {
+            (Presented::Genuine(certificate), None) if certificate.is_expired_ephemeral() => {
                 Err(swept_error(claimed.agent))
             }
-            None if is_genuine && !self.registry.is_revoked(claimed.agent) => {
+            (Presented::Genuine(certificate), None) if !self.registry.is_revoked(claimed.agent) => {
                 self.adopt(certificate, request, name).await
             }
             _ => Err(unknown_agent_error(claimed.agent)),
@@ -158,15 +237,11 @@ impl EnrollmentService {
         Ok(())
     }
 
-    /// Whether `agent` may still renew the `claimed` certificate without an admin's approval.
-    fn is_within_grace(
-        &self,
-        agent: &AgentRecord,
-        claimed: &PeerIdentity,
-        is_genuine: bool,
-    ) -> bool {
+    /// Whether `agent` may still renew the `presented` certificate without an admin's approval.
+    fn is_within_grace(&self, agent: &AgentRecord, presented: &Presented) -> bool {
+        let claimed = presented.identity();
         let mut expiry_s = unix_seconds(claimed.validity.not_after);
-        if !is_genuine {
+        if matches!(presented, Presented::Unverified(_)) {
             // Only a restored store can be unaware of a certificate. If the agent has connected since
             // then, this one is self-made, perhaps with the key from an old backup.
             let has_connected = agent
@@ -202,7 +277,7 @@ impl EnrollmentService {
     /// necessary. The agent then awaits approval.
     async fn adopt(
         &self,
-        certificate: &UnverifiedCertificate,
+        certificate: &GenuineCertificate,
         request: &AgentCsr,
         name: &str,
     ) -> Result<AgentRecord, Problem> {
