@@ -23,13 +23,15 @@ use std::{
             Ordering::{Relaxed, SeqCst},
         },
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use down_peers::DownPeers;
+use directory::PeerDirectory;
 use forward_throttle::ForwardThrottle;
 use parking_lot::{Mutex, RwLock};
+use predecessors::Predecessors;
 use rustls::ClientConfig;
+use store_isolation::StoreIsolation;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tonic::transport::Channel;
 use warren_core::{
@@ -37,7 +39,7 @@ use warren_core::{
     limits::weak_map::WeakMap,
 };
 use warren_net::keyed_limiter::KeyedLimiter;
-use warren_store::{Store, StoreState};
+use warren_store::Store;
 use warren_tunnel::{Bundles, Config, Liveness, TunnelHandle, TunnelStatus};
 
 use crate::{handshake::SHUTDOWN_DETAIL, metrics, timeouts::PeeringTimeouts};
@@ -45,6 +47,7 @@ use crate::{handshake::SHUTDOWN_DETAIL, metrics, timeouts::PeeringTimeouts};
 mod client;
 pub mod control_service;
 mod dialer;
+mod directory;
 mod down_peers;
 mod forward_throttle;
 pub mod forwarded_api;
@@ -66,10 +69,6 @@ pub struct PeerGateways {
 struct PeerGatewaysInner {
     /// The newest tunnel to each peer.
     tunnels: RwLock<BTreeMap<GatewayId, NumberedTunnel>>,
-    /// This gateway's own old processes, by generation.
-    predecessors: RwLock<BTreeMap<u32, predecessors::Predecessor>>,
-    /// The generations of those that have exited.
-    exited_predecessors: RwLock<BTreeSet<u32>>,
     next_sequence: AtomicU64,
     throttle: ForwardThrottle,
     /// Incremented whenever a tunnel to a peer comes up.
@@ -77,33 +76,31 @@ struct PeerGatewaysInner {
     /// The limits for each peer gateway. They are kept when a tunnel closes, because its sessions
     /// resume on the next tunnel.
     limits: RwLock<BTreeMap<GatewayId, PeerLimits>>,
-    /// The session state of all outbound peer tunnels.
-    bundles: OnceLock<Bundles>,
-    /// The same for the tunnels that peers have dialed.
+    directory: RwLock<PeerDirectory>,
+    predecessors: RwLock<Predecessors>,
+    isolation: StoreIsolation,
+    /// Set by [`PeerConnector::new`].
+    outbound: OnceLock<Outbound>,
+    /// The session state of the tunnels that peers have dialed.
     inbound_bundles: OnceLock<Bundles>,
-    down: RwLock<DownPeers>,
-    /// The URL of each peer that has a working tunnel or recent heartbeats.
-    addresses: RwLock<BTreeMap<GatewayId, String>>,
-    /// The public URLs of the same peers, or `None` until the store has listed them.
-    public_urls: RwLock<Option<BTreeSet<String>>>,
-    /// The peers that last reported having agents, whether or not this gateway can reach them.
-    with_agents: RwLock<BTreeSet<GatewayId>>,
-    /// Presents this gateway's certificate to peers.
-    tls: OnceLock<Arc<ClientConfig>>,
-    /// Whether to select BBR toward the client of a forwarded tunnel.
-    bbr: AtomicBool,
     /// Whether peer gateways may exist.
     enabled: AtomicBool,
     /// Whether this gateway has been told to stop, even if it still accepts sessions.
     is_shutting_down: AtomicBool,
     /// Limits the API requests that fan out to all peers. Users with global scope share one limit.
     fanouts: Mutex<WeakMap<Option<Tenant>, Semaphore>>,
-    /// Shared with the store.
-    store_state: watch::Sender<StoreState>,
-    /// Whether a peer, or this process's successor, has shown that it has the store since the last
-    /// decision on the store state.
-    has_peer_shown_store: AtomicBool,
     timeouts: PeeringTimeouts,
+}
+
+/// What this gateway needs to dial its peers and to forward to them.
+#[derive(Debug)]
+struct Outbound {
+    /// Presents this gateway's certificate to peers.
+    tls: Arc<ClientConfig>,
+    /// Whether to select BBR toward the client of a forwarded tunnel.
+    bbr: bool,
+    /// The session state of all outbound peer tunnels.
+    bundles: Bundles,
 }
 
 #[derive(Debug)]
@@ -163,7 +160,7 @@ impl PeerGateways {
     /// Returns the peers of the gateway that uses `store`. It has none yet.
     pub fn new(store: &Store) -> Self {
         let inner = PeerGatewaysInner {
-            store_state: store.state().clone(),
+            isolation: StoreIsolation::new(store),
             ..PeerGatewaysInner::default()
         };
         Self {
@@ -201,20 +198,23 @@ impl PeerGateways {
     }
 
     fn is_down(&self, gateway: GatewayId) -> bool {
-        let down = self.inner.down.read();
-        down.confirmed(Instant::now()).any(|peer| peer == gateway)
+        self.inner.directory.read().is_down(gateway)
     }
 
     /// Resets the sessions, in both directions, that wait for a tunnel to a peer that is down.
     fn reset_sessions_of_down_peers(&self) {
-        let down = Vec::from_iter(self.inner.down.read().confirmed(Instant::now()));
-        let directions = [&self.inner.bundles, &self.inner.inbound_bundles];
+        let down = self.inner.directory.read().down_peers();
+        let directions = [self.outbound_bundles(), self.inner.inbound_bundles.get()];
 
-        for bundles in directions.into_iter().filter_map(OnceLock::get) {
+        for bundles in directions.into_iter().flatten() {
             for gateway in &down {
                 bundles.reset_parked_for_peer(gateway.number(), "the peer gateway is down");
             }
         }
+    }
+
+    fn outbound_bundles(&self) -> Option<&Bundles> {
+        Some(&self.inner.outbound.get()?.bundles)
     }
 
     pub fn throttle(&self) -> &ForwardThrottle {
@@ -228,7 +228,7 @@ impl PeerGateways {
 
     /// Returns whether the store listed any peer when it could last tell.
     pub fn has_known_peers(&self) -> bool {
-        !self.inner.addresses.read().is_empty()
+        self.inner.directory.read().has_alive_peers()
     }
 
     /// Returns the public URLs of the peers that the store lists as alive, or `None` if they are
@@ -237,18 +237,18 @@ impl PeerGateways {
         if self.is_standalone() {
             Some(BTreeSet::new())
         } else {
-            self.inner.public_urls.read().clone()
+            self.inner.directory.read().public_urls()
         }
     }
 
     /// Returns the peers that last reported having agents, whether or not this gateway can reach
     /// them.
     pub fn peers_with_agents(&self) -> BTreeSet<GatewayId> {
-        self.inner.with_agents.read().clone()
+        self.inner.directory.read().with_agents.clone()
     }
 
     pub fn set_peers_with_agents(&self, peers: BTreeSet<GatewayId>) {
-        *self.inner.with_agents.write() = peers;
+        self.inner.directory.write().with_agents = peers;
     }
 
     /// Returns whether this gateway runs without peering.
@@ -330,7 +330,7 @@ impl PeerGateways {
     /// Stops forwarding new sessions, and gives open ones `deadline` to finish. Returns how many
     /// had to be reset.
     pub async fn drain(&self, deadline: Duration) -> usize {
-        match self.inner.bundles.get() {
+        match self.outbound_bundles() {
             Some(bundles) => bundles.drain(deadline, SHUTDOWN_DETAIL).await,
             None => 0,
         }
@@ -338,7 +338,7 @@ impl PeerGateways {
 
     /// Closes all outbound peer tunnels.
     pub fn close(&self) {
-        if let Some(bundles) = self.inner.bundles.get() {
+        if let Some(bundles) = self.outbound_bundles() {
             bundles.close(SHUTDOWN_DETAIL);
         }
     }

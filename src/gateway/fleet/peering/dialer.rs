@@ -4,7 +4,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map},
     error::Error,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -35,7 +35,7 @@ use warren_tunnel::{
 };
 
 use super::{
-    PeerGateways,
+    Outbound, PeerGateways,
     lost_peers::LostPeers,
     store_isolation::{HAS_STORE_HEADER, has_store},
 };
@@ -101,20 +101,17 @@ impl PeerConnector {
         tunnel_config: Config,
         budget: Budget,
     ) -> Self {
-        peers.inner.bbr.store(tunnel_config.bbr, Relaxed);
-        let bundles = peers
-            .inner
-            .bundles
-            .get_or_init(|| {
-                Bundles::with_side(
-                    WebSocketSide::Client,
-                    TunnelRole::Gateway,
-                    tunnel_config,
-                    budget,
-                )
-            })
-            .clone();
-        peers.inner.tls.get_or_init(|| tls.clone());
+        let outbound = peers.inner.outbound.get_or_init(|| Outbound {
+            tls: tls.clone(),
+            bbr: tunnel_config.bbr,
+            bundles: Bundles::with_side(
+                WebSocketSide::Client,
+                TunnelRole::Gateway,
+                tunnel_config,
+                budget,
+            ),
+        });
+        let bundles = outbound.bundles.clone();
 
         let (connection_seq, slot) = (0, 0);
         let hello = Hello {
@@ -304,22 +301,15 @@ impl PeerGateways {
     /// that wait for those that are now known to be down.
     fn record_silent(&self, silent: BTreeSet<GatewayId>, own_heartbeat_age: Option<Duration>) {
         self.inner
-            .down
+            .directory
             .write()
-            .update(silent, own_heartbeat_age, Instant::now());
+            .record_silent(silent, own_heartbeat_age);
         self.reset_sessions_of_down_peers();
     }
 
     /// Records which peers are alive, and returns the addresses of those that were before.
     fn replace_alive(&self, alive: Vec<GatewayRecord>) -> BTreeMap<GatewayId, String> {
-        let public_urls = alive.iter().map(|peer| peer.url.clone()).collect();
-        *self.inner.public_urls.write() = Some(public_urls);
-
-        let addresses = alive
-            .into_iter()
-            .map(|peer| (peer.id, peer.address))
-            .collect();
-        std::mem::replace(&mut *self.inner.addresses.write(), addresses)
+        self.inner.directory.write().replace_alive(alive)
     }
 }
 

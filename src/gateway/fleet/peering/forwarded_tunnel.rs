@@ -11,7 +11,6 @@ use std::{
     io,
     net::SocketAddr,
     pin::pin,
-    sync::atomic::Ordering::Relaxed,
     time::{Duration, SystemTime},
 };
 
@@ -80,16 +79,16 @@ pub async fn forward_tunnel<B>(
 
     let url = match predecessor {
         Some(generation) => peers.predecessor_url(generation),
-        None => peers.inner.addresses.read().get(&gateway).cloned(),
+        None => peers.inner.directory.read().address(gateway),
     };
-    let (Some(url), Some(tls)) = (url, peers.inner.tls.get()) else {
+    let (Some(url), Some(outbound)) = (url, peers.inner.outbound.get()) else {
         return Err(ForwardTunnelError::NoAddress);
     };
 
     let headers = forwarded_headers(request.headers(), address, certificate);
     let dialed = timeout(
         peers.inner.timeouts.forward_dial,
-        Box::pin(dial_peer(gateway, &url, tls, headers)),
+        Box::pin(dial_peer(gateway, &url, &outbound.tls, headers)),
     )
     .await;
     let peer = match dialed.map_err(|_| ForwardTunnelError::Timeout)? {
@@ -98,7 +97,7 @@ pub async fn forward_tunnel<B>(
     };
 
     let (response, upgrading) = accept_websocket::upgrade(request)?;
-    let bbr = peers.inner.bbr.load(Relaxed);
+    let bbr = outbound.bbr;
     let close_timeout = peers.inner.timeouts.forward_close;
     let copying = async move {
         if let Err(error) = Box::pin(copy_tunnel(upgrading, peer, bbr, close_timeout)).await {

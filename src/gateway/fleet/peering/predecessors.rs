@@ -4,7 +4,10 @@
 //! and the tunnels on which those sessions resume are forwarded to it. It is never given a new
 //! session. It receives no health reports, so this process sends it the state of each drain.
 
-use std::convert::Infallible;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
+};
 
 use tokio::time::sleep;
 use tracing::debug;
@@ -16,8 +19,29 @@ use warren_tunnel::{Bundles, CloseReason, replica::GatewaySelector};
 use super::{PeerGateway, PeerGatewayDialer, PeerGateways, PeerLimits};
 use crate::registry::Registry;
 
+/// This gateway's own old processes, by generation.
+#[derive(Debug, Default)]
+pub(super) struct Predecessors {
+    running: BTreeMap<u32, Predecessor>,
+    exited: BTreeSet<u32>,
+}
+
+impl Predecessors {
+    fn register(&mut self, generation: u32, url: String) {
+        self.running
+            .insert(generation, Predecessor { url, peer: None });
+        self.exited.remove(&generation);
+    }
+
+    /// Records that a process has exited, and returns the last tunnel to it.
+    fn record_exit(&mut self, generation: u32) -> Option<PeerGateway> {
+        self.exited.insert(generation);
+        self.running.remove(&generation)?.peer
+    }
+}
+
 #[derive(Debug)]
-pub(super) struct Predecessor {
+struct Predecessor {
     url: String,
     /// `None` until the first tunnel is up.
     peer: Option<PeerGateway>,
@@ -40,18 +64,7 @@ impl PeerGatewayDialer {
     ) -> Infallible {
         let url = format!("https://127.0.0.1:{port}");
         let predecessors = &self.peers.inner.predecessors;
-        predecessors.write().insert(
-            generation,
-            Predecessor {
-                url: url.clone(),
-                peer: None,
-            },
-        );
-        self.peers
-            .inner
-            .exited_predecessors
-            .write()
-            .remove(&generation);
+        predecessors.write().register(generation, url.clone());
         let _registration = Registration {
             peers: &self.peers,
             generation,
@@ -61,7 +74,7 @@ impl PeerGatewayDialer {
             match self.dial(gateway, &url, GatewaySelector::Any).await {
                 Ok(tunnel) => {
                     let peer = PeerGateway::new(gateway, tunnel.clone(), PeerLimits::default());
-                    if let Some(predecessor) = predecessors.write().get_mut(&generation) {
+                    if let Some(predecessor) = predecessors.write().running.get_mut(&generation) {
                         predecessor.peer = Some(peer.clone());
                     }
 
@@ -97,6 +110,7 @@ impl PeerGateways {
     pub fn predecessors(&self) -> Vec<PeerGateway> {
         let predecessors = self.inner.predecessors.read();
         predecessors
+            .running
             .values()
             .filter_map(|known| known.peer.clone())
             .filter(|peer| peer.tunnel.status().borrow().closed.is_none())
@@ -117,21 +131,24 @@ impl PeerGateways {
         }
 
         // Generations count from zero again after a restart.
-        generation > own || self.inner.exited_predecessors.read().contains(&generation)
+        generation > own || self.inner.predecessors.read().exited.contains(&generation)
     }
 
     pub(super) fn predecessor_url(&self, generation: u32) -> Option<String> {
-        Some(self.inner.predecessors.read().get(&generation)?.url.clone())
+        let predecessors = self.inner.predecessors.read();
+        Some(predecessors.running.get(&generation)?.url.clone())
     }
 }
 
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        let inner = &self.peers.inner;
-        inner.exited_predecessors.write().insert(self.generation);
-
-        let removed = inner.predecessors.write().remove(&self.generation);
-        if let Some(peer) = removed.and_then(|predecessor| predecessor.peer) {
+        let peer = self
+            .peers
+            .inner
+            .predecessors
+            .write()
+            .record_exit(self.generation);
+        if let Some(peer) = peer {
             peer.tunnel.close(CloseReason::Shutdown, "no longer needed");
         }
     }

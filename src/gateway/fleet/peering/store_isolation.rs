@@ -4,7 +4,10 @@
 //! its request for a tunnel, and its refusal of one. A peer refuses a gateway that was stopped
 //! cleanly, and has not been able to register again.
 
-use std::{sync::atomic::Ordering::Relaxed, time::Duration};
+use std::{
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::Duration,
+};
 
 use futures_util::future::join_all;
 use hyper::header::HeaderName;
@@ -25,6 +28,24 @@ pub const ISOLATION_DETAIL: &str =
 pub const HAS_STORE_HEADER: HeaderName = HeaderName::from_static("warren-has-store");
 /// A view is fresh for this long after a read has begun.
 const MAX_VIEW_AGE: Duration = Duration::from_secs(2);
+
+/// The latest decision on the store state, and the evidence that has arrived since.
+#[derive(Debug, Default)]
+pub(super) struct StoreIsolation {
+    /// Shared with the store.
+    state: watch::Sender<StoreState>,
+    /// Whether a peer, or this process's successor, has shown that it has the store.
+    has_peer_shown_store: AtomicBool,
+}
+
+impl StoreIsolation {
+    pub(super) fn new(store: &Store) -> Self {
+        Self {
+            state: store.state().clone(),
+            has_peer_shown_store: AtomicBool::new(false),
+        }
+    }
+}
 
 /// Follows the drains of this gateway for isolation.
 #[derive(Debug)]
@@ -65,7 +86,7 @@ impl PeerGateways {
                 .next(evidence, Instant::now(), drain_timeout);
 
             // Every session watches the state, and needs waking only if it may have to end.
-            self.inner.store_state.send_if_modified(|current| {
+            self.inner.isolation.state.send_if_modified(|current| {
                 std::mem::replace(current, state).isolation() != state.isolation()
             });
 
@@ -80,7 +101,11 @@ impl PeerGateways {
     }
 
     async fn gather_evidence(&self, store: &Store) -> StoreEvidence {
-        let has_peer_shown_store = self.inner.has_peer_shown_store.swap(false, Relaxed);
+        let has_peer_shown_store = self
+            .inner
+            .isolation
+            .has_peer_shown_store
+            .swap(false, Relaxed);
         if !has_store(store) {
             if has_peer_shown_store || is_any_ready(&self.reachable(), |peer| peer.has_store).await
             {
@@ -101,11 +126,14 @@ impl PeerGateways {
 
     /// Records that a peer, or this process's successor, has just shown that it has the store.
     pub(crate) fn record_peer_with_store(&self) {
-        self.inner.has_peer_shown_store.store(true, Relaxed);
+        self.inner
+            .isolation
+            .has_peer_shown_store
+            .store(true, Relaxed);
     }
 
     pub(super) fn store_state(&self) -> StoreState {
-        *self.inner.store_state.borrow()
+        *self.inner.isolation.state.borrow()
     }
 
     pub fn is_isolated(&self) -> bool {
@@ -114,7 +142,7 @@ impl PeerGateways {
 
     /// Returns a receiver that is notified when [`StoreState::isolation`] changes.
     pub fn watch_store_state(&self) -> watch::Receiver<StoreState> {
-        self.inner.store_state.subscribe()
+        self.inner.isolation.state.subscribe()
     }
 
     /// Waits until this gateway is isolated, which may be never.
