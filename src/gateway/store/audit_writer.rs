@@ -47,6 +47,11 @@ pub enum Actor {
 }
 
 impl Actor {
+    /// Whether `text` is how an audit entry shows a [`Self::Agent`] or a [`Self::Token`].
+    pub fn is_agent_or_token(text: &str) -> bool {
+        text.starts_with("agent ") || text.starts_with("token ")
+    }
+
     fn id(&self) -> Option<String> {
         match self {
             Self::Agent(id) => Some(id.to_string()),

@@ -25,7 +25,7 @@ pub(crate) async fn warn_if_part_is_owned(
     is_changed: impl Fn(&OwnedKey) -> bool,
 ) -> Result<(), Problem> {
     let objects = vec![id.to_string()];
-    let store = api.store.checked_for_scope(api.store.scope())?;
+    let store = api.store.unscoped();
     let owners = store.owners().find(objects).await?;
     let Some((key, owner)) = owners.iter().find(|(key, _)| is_changed(key)) else {
         return Ok(());

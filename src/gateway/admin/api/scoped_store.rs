@@ -1,7 +1,8 @@
 //! Access to the store and the session log, filtered by a user's scope.
 //!
-//! Services cannot reach this data in any other way, so they cannot forget the scope check. Records
-//! outside the scope behave as if they did not exist.
+//! The queries here treat records outside the scope as if they did not exist. For anything else, a
+//! service takes the unfiltered store: from [`ScopedStore::checked_for_scope`] if it knows who owns
+//! the records, or else from [`ScopedStore::unscoped`]. It must then limit its own queries.
 //!
 //! During an outage of the store, the reads that status needs are answered from the gateway's view.
 //! Selections then fail.
@@ -25,7 +26,7 @@ use warren_records::{SearchResult, SessionCounts, SessionFilter, SessionLog, Ses
 use warren_store::{
     AgentRecord, AuditFilter, AuditRecord, CallerRecord, CustomerRecord, EventFilter, EventRecord,
     GatewayRecord, GroupRecord, Keys, LockRecord, LockTarget, Records, Result, Scope, Selection,
-    Store, StoreError, TokenRecord, UserRecord, WebhookRecord,
+    Store, StoreError, TokenRecord, UserRecord, WebhookRecord, audit_writer::Actor,
     retention::clock::read_retention_time,
 };
 
@@ -50,8 +51,7 @@ pub(crate) struct ListedGroup {
 impl ListedGroup {
     /// Returns the key by which the store sorts groups.
     pub(crate) fn sort_key(&self) -> String {
-        let (customer, name) = self.label.split_once('/').unwrap_or(("", &self.label));
-        format!("{customer},{name},")
+        GroupRecord::sort_key_for_label(&self.label)
     }
 }
 
@@ -89,6 +89,12 @@ impl ScopedStore {
     /// The user's scope.
     pub(crate) const fn scope(&self) -> &Scope {
         &self.scope
+    }
+
+    /// Returns the unfiltered store without any check. It is for keys that come from records in the
+    /// user's scope, and for lookups that must span all scopes, such as whether a token is in use.
+    pub(crate) const fn unscoped(&self) -> &Store {
+        &self.store
     }
 
     /// Returns the unfiltered store, for reading or changing records that belong to `owner`. Fails
@@ -485,7 +491,5 @@ impl ScopedStore {
 
 /// Whether the actor of an audit entry is a user in the scope, an agent or a registration token.
 fn is_actor_in_scope(actor: &str, scope_label: &str) -> bool {
-    actor.starts_with(&format!("{scope_label}/"))
-        || actor.starts_with("agent ")
-        || actor.starts_with("token ")
+    actor.starts_with(&format!("{scope_label}/")) || Actor::is_agent_or_token(actor)
 }

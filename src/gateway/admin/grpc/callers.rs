@@ -403,7 +403,7 @@ async fn visible_ports(
     if api.user.role < UserRole::Operator || ports.is_empty() {
         return Ok(BTreeMap::new());
     }
-    let store = api.store.checked_for_scope(api.store.scope())?;
+    let store = api.store.unscoped();
     let ids = ports.keys().copied().collect();
     for (caller, port) in store.dedicated_ports().list_held_by(ids).await? {
         ports.entry(caller).or_default().push(port);

@@ -89,10 +89,7 @@ async fn recognize_retry<T>(api: &ScopedApi, result: Result<T, Problem>) -> Resu
         return result;
     }
 
-    let keys = api
-        .store
-        .checked_for_scope(api.store.scope())?
-        .idempotency_keys();
+    let keys = api.store.unscoped().idempotency_keys();
     match keys.get(&keyed.request, now_ms()).await? {
         IdempotencyState::New => result,
         _ => Err(StoreError::IdempotencyKeyInUse.into()),

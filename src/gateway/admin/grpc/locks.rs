@@ -146,7 +146,7 @@ async fn delete_locks(
         return Err(Problem::permission_denied("permission_denied", message));
     }
 
-    let store = api.store.checked_for_scope(api.store.scope())?;
+    let store = api.store.unscoped();
     for lock in &locks {
         api.audit.record_old_value(describe(lock));
     }
@@ -231,12 +231,7 @@ async fn lock_to_proto(api: &ScopedApi, lock: LockRecord) -> Result<Lock, Proble
         ),
         LockTarget::Customer(id) => {
             // A group's users cannot look up their customer, but its lock applies to them.
-            let customer = api
-                .store
-                .checked_for_scope(api.store.scope())?
-                .customers()
-                .get(*id)
-                .await?;
+            let customer = api.store.unscoped().customers().get(*id).await?;
             (
                 LockKind::Customer,
                 customer.map(|customer| customer.name.to_string()),

@@ -112,10 +112,7 @@ impl Users for AdminServices {
         let hash = bearer_secret::hash_secret(bearer_token(&request));
         let api = self.scoped_api(&request)?;
 
-        let sessions = api
-            .store
-            .checked_for_scope(&api.user.scope)?
-            .console_sessions();
+        let sessions = api.store.unscoped().console_sessions();
         let user = warren_store::Keys::Only([api.user.id].into());
         let own = sessions.list_of_users(&user).await.map_err(Problem::from)?;
         if !own.iter().any(|session| session.token.hash == hash) {
@@ -132,7 +129,7 @@ impl Users for AdminServices {
 }
 
 async fn end_console_session(api: ScopedApi, hash: [u8; 32]) -> Result<SignOutResponse, Problem> {
-    let store = api.store.checked_for_scope(&api.user.scope)?;
+    let store = api.store.unscoped();
     store.console_sessions().end(&hash).await?;
     Ok(SignOutResponse {})
 }

@@ -370,7 +370,7 @@ async fn count_pending(
     api: &ScopedApi,
     ids: &[WebhookId],
 ) -> Result<BTreeMap<WebhookId, u32>, Problem> {
-    let store = api.store.checked_for_scope(api.store.scope())?;
+    let store = api.store.unscoped();
     Ok(store.deliveries().count_pending_of(ids).await?)
 }
 

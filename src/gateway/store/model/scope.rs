@@ -116,6 +116,12 @@ impl Scope {
 }
 
 impl GroupRecord {
+    /// Returns the key by which the store sorts the group with this qualified name.
+    pub fn sort_key_for_label(label: &str) -> String {
+        let (customer, name) = label.split_once('/').unwrap_or(("", label));
+        format!("{customer},{name},")
+    }
+
     pub fn tenant(&self) -> Tenant {
         Tenant::of_group(self.id, self.customer.as_ref().map(|customer| customer.id))
     }

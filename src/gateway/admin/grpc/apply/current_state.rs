@@ -31,7 +31,7 @@ pub(super) async fn load_current_state(
     document: &SetupDocument,
     owner: Option<&SetupOwner>,
 ) -> Result<CurrentState, Problem> {
-    let store = api.store.checked_for_scope(api.store.scope())?;
+    let store = api.store.unscoped();
     let owned = match owner {
         Some(owner) => store.owners().list_objects_of(owner).await?,
         None => Vec::new(),
@@ -347,7 +347,7 @@ async fn find_other_tokens(
     hashes.extend(document.users.iter().map(|user| hash_secret(&user.token)));
 
     // A token is unique across all scopes.
-    let store = api.store.checked_for_scope(api.store.scope())?;
+    let store = api.store.unscoped();
     let holders = store
         .select_callers(&Scope::All)
         .find_by_tokens(&hashes)
@@ -369,7 +369,7 @@ async fn load_setups(
     api: &ScopedApi,
     records: Vec<GroupRecord>,
 ) -> Result<Vec<GroupSetup>, Problem> {
-    let store = api.store.checked_for_scope(api.store.scope())?;
+    let store = api.store.unscoped();
     let ids: Vec<_> = records.iter().map(|group| group.id).collect();
     let rules = BTreeMap::from_iter(api.store.groups().service_accounts_of(&ids).await?);
 
