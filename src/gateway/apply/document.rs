@@ -1,6 +1,11 @@
 //! Reads a declarative setup document. [`crate::schema`] describes the same keys to editors.
 
-use std::{cell::Cell, collections::BTreeMap, fmt, str::FromStr};
+use std::{
+    cell::Cell,
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    str::FromStr,
+};
 
 use jiff::Timestamp;
 use schemars::JsonSchema;
@@ -201,6 +206,38 @@ impl SetupDocument {
             .chain(users)
             .chain(webhooks)
             .map(String::as_str)
+    }
+
+    /// Returns the labels of the groups that grants name, and that users are limited to.
+    pub fn referenced_groups(&self) -> impl Iterator<Item = &str> {
+        let granted = self
+            .callers
+            .iter()
+            .flat_map(|caller| &caller.allow)
+            .filter_map(|grant| group_in_grant(&grant.value));
+        granted.chain(self.users.iter().filter_map(|user| user.group.as_deref()))
+    }
+
+    /// Returns the customers that the document declares, or that qualify a name in it.
+    pub fn referenced_customers(&self) -> BTreeSet<Name> {
+        let mut names = BTreeSet::new();
+        names.extend(self.customers.iter().map(|it| it.name.clone()));
+        names.extend(self.groups.iter().filter_map(|it| it.name.customer.clone()));
+        names.extend(
+            self.callers
+                .iter()
+                .filter_map(|it| it.name.customer.clone()),
+        );
+        names.extend(self.users.iter().filter_map(|it| it.name.customer.clone()));
+        names.extend(
+            self.webhooks
+                .iter()
+                .filter_map(|it| it.name.customer.clone()),
+        );
+
+        // A reference to a group that no longer exists is a conflict of that group's customer.
+        names.extend(self.referenced_groups().filter_map(customer_in_label));
+        names
     }
 
     /// Reads `tree`, and reports the errors that do not depend on the gateway's state to
@@ -719,6 +756,18 @@ pub fn qualify_group(customer: Option<String>, text: &str) -> String {
         Some(customer) if !text.contains('/') => format!("{customer}/{text}"),
         _ => text.to_owned(),
     }
+}
+
+/// Returns the group's label in a grant of the form `[CUSTOMER/]GROUP/RESOURCE`.
+fn group_in_grant(grant: &str) -> Option<&str> {
+    let (label, _resource) = grant.rsplit_once('/')?;
+    Some(label)
+}
+
+/// Returns the customer in a label of the form `CUSTOMER/GROUP`.
+fn customer_in_label(label: &str) -> Option<Name> {
+    let (customer, _group) = label.split_once('/')?;
+    customer.parse().ok()
 }
 
 impl FromStr for ScopedName {

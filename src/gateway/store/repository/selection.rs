@@ -206,7 +206,7 @@ impl<'a, T> Selection<'a, T> {
     /// Reads the rows that have one of these IDs or qualified names, each once, in order of ID.
     pub async fn find_by_ids_or_labels(
         self,
-        ids: Vec<String>,
+        ids: impl IntoIterator<Item: ToString>,
         labels: &[String],
     ) -> Result<Vec<T>> {
         let keys = label_keys(labels);

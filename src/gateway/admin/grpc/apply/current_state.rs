@@ -12,7 +12,7 @@ use warren_apply::{
     patch::tree_of,
     plan::{CurrentState, GroupSetup},
 };
-use warren_core::id::{CallerId, CustomerId, GroupId, Name, UserId, WebhookId};
+use warren_core::id::{CallerId, CustomerId, GroupId, UserId, WebhookId};
 use warren_enroll::service_account_rule::ServiceAccountRule;
 use warren_identity::bearer_secret::hash_secret;
 use warren_problem::Problem;
@@ -26,18 +26,45 @@ use crate::{
     grpc::users::own_expiry,
 };
 
+/// The objects of which a document's owner has any part. Some may no longer exist.
+struct OwnedObjects {
+    customers: BTreeSet<CustomerId>,
+    groups: BTreeSet<GroupId>,
+    callers: BTreeSet<CallerId>,
+    users: BTreeSet<UserId>,
+    webhooks: BTreeSet<WebhookId>,
+}
+
+impl OwnedObjects {
+    /// Sorts the IDs by kind. The store keeps them all in one column.
+    fn parse(ids: &[String]) -> Self {
+        Self {
+            customers: ids_of_kind(ids),
+            groups: ids_of_kind(ids),
+            callers: ids_of_kind(ids),
+            users: ids_of_kind(ids),
+            webhooks: ids_of_kind(ids),
+        }
+    }
+}
+
+fn ids_of_kind<Id: FromStr + Ord>(ids: &[String]) -> BTreeSet<Id> {
+    ids.iter().filter_map(|id| id.parse().ok()).collect()
+}
+
 pub(super) async fn load_current_state(
     api: &ScopedApi,
     document: &SetupDocument,
     owner: Option<&SetupOwner>,
 ) -> Result<CurrentState, Problem> {
     let store = api.store.unscoped();
-    let owned = match owner {
+    let owned_ids = match owner {
         Some(owner) => store.owners().list_objects_of(owner).await?,
         None => Vec::new(),
     };
-    let customers = find_customers(api, document, &owned).await?;
+    let owned = OwnedObjects::parse(&owned_ids);
 
+    let customers = find_customers(api, document, &owned).await?;
     let callers = find_callers(api, document, &owned).await?;
     let users = find_users(api, document, &owned).await?;
     let webhooks = find_webhooks(api, document, &owned).await?;
@@ -50,8 +77,9 @@ pub(super) async fn load_current_state(
         .refresh_groups(|group| ids.contains(&group))
         .await?;
 
-    let mut objects = BTreeSet::from_iter(owned);
-    let occupied = find_occupied(api, document, &customers, &groups, &objects).await?;
+    let occupied = find_occupied(api, document, &customers, &groups, &owned).await?;
+
+    let mut objects = BTreeSet::from_iter(owned_ids);
     objects.extend(customers.iter().map(|customer| customer.id.to_string()));
     objects.extend(groups.iter().map(|group| group.id.to_string()));
     objects.extend(callers.iter().map(|caller| caller.id.to_string()));
@@ -83,15 +111,17 @@ pub(super) async fn load_current_state(
 async fn find_callers(
     api: &ScopedApi,
     document: &SetupDocument,
-    owned: &[String],
+    owned: &OwnedObjects,
 ) -> Result<Vec<CallerRecord>, Problem> {
-    let declared = document.callers.iter();
-    let labels: Vec<_> = declared.map(|caller| label_of(api, &caller.name)).collect();
-    let ids = ids_of::<CallerId>(owned);
+    let labels: Vec<_> = document
+        .callers
+        .iter()
+        .map(|caller| label_of(api, &caller.name))
+        .collect();
     Ok(api
         .store
         .callers()
-        .find_by_ids_or_labels(ids, &labels)
+        .find_by_ids_or_labels(&owned.callers, &labels)
         .await?)
 }
 
@@ -99,15 +129,17 @@ async fn find_callers(
 async fn find_users(
     api: &ScopedApi,
     document: &SetupDocument,
-    owned: &[String],
+    owned: &OwnedObjects,
 ) -> Result<Vec<UserRecord>, Problem> {
-    let declared = document.users.iter();
-    let labels: Vec<_> = declared.map(|user| user_label(api, user)).collect();
-    let ids = ids_of::<UserId>(owned);
+    let labels: Vec<_> = document
+        .users
+        .iter()
+        .map(|user| user_label(api, user))
+        .collect();
     Ok(api
         .store
         .users()
-        .find_by_ids_or_labels(ids, &labels)
+        .find_by_ids_or_labels(&owned.users, &labels)
         .await?)
 }
 
@@ -115,17 +147,17 @@ async fn find_users(
 async fn find_webhooks(
     api: &ScopedApi,
     document: &SetupDocument,
-    owned: &[String],
+    owned: &OwnedObjects,
 ) -> Result<Vec<WebhookRecord>, Problem> {
-    let declared = document.webhooks.iter();
-    let labels: Vec<_> = declared
+    let labels: Vec<_> = document
+        .webhooks
+        .iter()
         .map(|webhook| label_of(api, &webhook.name))
         .collect();
-    let ids = ids_of::<WebhookId>(owned);
     Ok(api
         .store
         .webhooks()
-        .find_by_ids_or_labels(ids, &labels)
+        .find_by_ids_or_labels(&owned.webhooks, &labels)
         .await?)
 }
 
@@ -146,15 +178,6 @@ async fn find_locked_callers(
     Ok(locked)
 }
 
-/// Returns those of `objects` that are IDs of this type.
-fn ids_of<Id: FromStr>(objects: &[String]) -> Vec<String> {
-    objects
-        .iter()
-        .filter(|id| id.parse::<Id>().is_ok())
-        .cloned()
-        .collect()
-}
-
 /// Returns the IDs of the `owned` customers and groups that have left the document, and have
 /// secrets, valid registration tokens, or callers, users or webhooks of others. Deleting them would
 /// delete those too.
@@ -163,7 +186,7 @@ async fn find_occupied(
     document: &SetupDocument,
     customers: &[CustomerRecord],
     groups: &[GroupRecord],
-    owned: &BTreeSet<String>,
+    owned: &OwnedObjects,
 ) -> Result<BTreeSet<String>, Problem> {
     let names: BTreeSet<_> = document
         .customers
@@ -175,9 +198,10 @@ async fn find_occupied(
         .iter()
         .map(|group| label_of(api, &group.name))
         .collect();
+
     let mut containers = Vec::new();
     for customer in customers {
-        if !names.contains(&customer.name) {
+        if owned.customers.contains(&customer.id) && !names.contains(&customer.name) {
             containers.push(Container {
                 id: customer.id.to_string(),
                 scope: Scope::Customer(customer.clone().into()),
@@ -186,7 +210,7 @@ async fn find_occupied(
         }
     }
     for group in groups {
-        if !labels.contains(&group.label()) {
+        if owned.groups.contains(&group.id) && !labels.contains(&group.label()) {
             containers.push(Container {
                 id: group.id.to_string(),
                 scope: Scope::from(group),
@@ -197,7 +221,7 @@ async fn find_occupied(
 
     let mut occupied = BTreeSet::new();
     for container in containers {
-        if owned.contains(&container.id) && container.is_occupied(api, owned).await? {
+        if container.is_occupied(api, owned).await? {
             occupied.insert(container.id);
         }
     }
@@ -213,24 +237,22 @@ struct Container {
 
 impl Container {
     /// Whether it contains anything other than the `owned` objects.
-    async fn is_occupied(
-        &self,
-        api: &ScopedApi,
-        owned: &BTreeSet<String>,
-    ) -> Result<bool, Problem> {
+    async fn is_occupied(&self, api: &ScopedApi, owned: &OwnedObjects) -> Result<bool, Problem> {
         let tokens = api.store.tokens().within(&self.scope);
         let has_tokens = tokens.in_state(TokenState::Active, now_s()).count().await? > 0;
         let callers = api.store.callers().within(&self.scope).all().await?;
         let users = api.store.users().within(&self.scope).all().await?;
         let webhooks = api.store.webhooks().within(&self.scope).all().await?;
 
-        let mut contents = callers
-            .iter()
-            .filter(|caller| !caller.is_lease)
-            .map(|caller| caller.id.to_string())
-            .chain(users.iter().map(|user| user.id.to_string()))
-            .chain(webhooks.iter().map(|webhook| webhook.id.to_string()));
-        Ok(self.has_secrets || has_tokens || contents.any(|id| !owned.contains(&id)))
+        Ok(self.has_secrets
+            || has_tokens
+            || callers
+                .iter()
+                .any(|caller| !caller.is_lease && !owned.callers.contains(&caller.id))
+            || users.iter().any(|user| !owned.users.contains(&user.id))
+            || webhooks
+                .iter()
+                .any(|webhook| !owned.webhooks.contains(&webhook.id)))
     }
 }
 
@@ -238,38 +260,29 @@ impl Container {
 async fn find_customers(
     api: &ScopedApi,
     document: &SetupDocument,
-    owned: &[String],
+    owned: &OwnedObjects,
 ) -> Result<Vec<CustomerRecord>, Problem> {
-    if *api.store.scope() != Scope::All {
-        return Ok(api.store.customers().all().await?);
+    let store = &api.store;
+    if *store.scope() != Scope::All {
+        return Ok(store.customers().all().await?);
     }
-    let declared = document.customers.iter();
-    let mut names: Vec<&Name> = declared.clone().map(|customer| &customer.name).collect();
-    let mut members: Vec<_> = document.groups.iter().map(|it| &it.name).collect();
-    members.extend(document.callers.iter().map(|it| &it.name));
-    members.extend(document.users.iter().map(|it| &it.name));
-    members.extend(document.webhooks.iter().map(|it| &it.name));
-    names.extend(members.iter().filter_map(|name| name.customer.as_ref()));
 
-    // Even if such a group is gone, the conflict is its customer's.
-    let grants = document.callers.iter().flat_map(|it| &it.allow);
-    let labels = grants.filter_map(|grant| group_label_of(&grant.value));
-    let labels = labels.chain(document.users.iter().filter_map(|it| it.group.as_deref()));
-    let referenced: BTreeSet<Name> = labels.filter_map(customer_in_label).collect();
-    names.extend(&referenced);
-
-    let external_ids: Vec<_> = declared
+    let names = document.referenced_customers();
+    let external_ids: Vec<_> = document
+        .customers
+        .iter()
         .filter_map(|customer| customer.metadata.external_id.clone())
         .collect();
-    let mut found = api.store.customers().find_by_names(names).await?;
+
+    let mut found = store.customers().find_by_names(names).await?;
     found.extend(
-        api.store
+        store
             .customers()
             .find_by_external_ids(&external_ids)
             .await?,
     );
-    let ids = ids_of::<CustomerId>(owned);
-    found.extend(api.store.customers().find_by_ids(ids).await?);
+    found.extend(store.customers().find_by_ids(&owned.customers).await?);
+
     found.sort_by(|one, other| one.name.cmp(&other.name));
     found.dedup_by_key(|customer| customer.id);
     Ok(found)
@@ -282,37 +295,35 @@ async fn find_groups(
     document: &SetupDocument,
     customers: &[CustomerRecord],
     callers: &[CallerRecord],
-    owned: &[String],
+    owned: &OwnedObjects,
 ) -> Result<Vec<GroupRecord>, Problem> {
     let declared = &document.groups;
-    let owners: Vec<_> = customers.iter().map(|customer| customer.id).collect();
-
-    let mut labels: Vec<_> = declared
+    let customer_ids: Vec<_> = customers.iter().map(|customer| customer.id).collect();
+    let labels: Vec<_> = declared
         .iter()
         .map(|group| label_of(api, &group.name))
+        .chain(document.referenced_groups().map(str::to_owned))
         .collect();
-    let grants = document.callers.iter().flat_map(|caller| &caller.allow);
-    labels.extend(
-        grants
-            .filter_map(|grant| group_label_of(&grant.value))
-            .map(str::to_owned),
-    );
-    labels.extend(document.users.iter().filter_map(|user| user.group.clone()));
-
-    let held = callers.iter().flat_map(|caller| &caller.allow);
-    let granted: Vec<_> = held.map(|grant| grant.group).collect();
+    let granted: Vec<_> = callers
+        .iter()
+        .flat_map(|caller| &caller.allow)
+        .map(|grant| grant.group)
+        .collect();
     let external_ids: Vec<_> = declared
         .iter()
         .filter_map(|group| group.metadata.external_id.clone())
         .collect();
-    let addresses = declared.iter().flat_map(|group| group.listen.values());
-    let ports: Vec<_> = addresses.map(|address| address.port).collect();
+    let ports: Vec<_> = declared
+        .iter()
+        .flat_map(|group| group.listen.values())
+        .map(|address| address.port)
+        .collect();
 
     let store = &api.store;
-    let mut found = store.groups().find_by_customers(&owners).await?;
+    let mut found = store.groups().find_by_customers(&customer_ids).await?;
     found.extend(store.groups().find_by_labels(&labels).await?);
     found.extend(store.groups().find_by_groups(&granted).await?);
-    found.extend(store.groups().find_by_ids(ids_of::<GroupId>(owned)).await?);
+    found.extend(store.groups().find_by_ids(&owned.groups).await?);
     found.extend(
         store
             .groups()
@@ -418,18 +429,6 @@ async fn load_setups(
         });
     }
     Ok(groups)
-}
-
-/// Returns the group's label in a grant of the form `[CUSTOMER/]GROUP/RESOURCE`.
-fn group_label_of(grant: &str) -> Option<&str> {
-    let (label, _resource) = grant.rsplit_once('/')?;
-    Some(label)
-}
-
-/// Returns the customer in a label of the form `CUSTOMER/GROUP`.
-fn customer_in_label(label: &str) -> Option<Name> {
-    let (customer, _group) = label.split_once('/')?;
-    customer.parse().ok()
 }
 
 /// Returns the qualified name of an object.
