@@ -172,6 +172,30 @@ struct HttpConnection {
     last_policy: Arc<Mutex<Option<Arc<RequestPolicy>>>>,
 }
 
+/// Where a request's credential comes from. Of several, the first in this order counts.
+enum CredentialSource {
+    /// An S3 signature, which has not been verified yet.
+    Signature,
+    Token(PresentedToken),
+    /// A verified session cookie.
+    Cookie {
+        token_hash: [u8; 32],
+    },
+    Missing,
+}
+
+impl CredentialSource {
+    /// Returns whether the client chose to send its credential, or a browser may have attached it.
+    fn kind(&self) -> CredentialKind {
+        match self {
+            Self::Token(token) if token.is_basic_auth => CredentialKind::Ambient,
+            Self::Cookie { .. } => CredentialKind::Ambient,
+            Self::Signature | Self::Token(_) => CredentialKind::Explicit,
+            Self::Missing => CredentialKind::Missing,
+        }
+    }
+}
+
 /// The credential with which a request authenticates.
 enum RequestProof<'a> {
     Token(&'a str),
@@ -574,23 +598,26 @@ impl HttpConnection {
             return response;
         }
 
-        let presented = if is_by_signature { None } else { presented };
         let session = self.read_session_cookie(request.headers(), origin);
-        let is_basic = presented
-            .as_ref()
-            .is_some_and(|presented| presented.is_basic_auth);
-        let credential =
-            Self::classify_credential(is_by_signature, presented.as_ref(), session.is_some());
-        if let Some(response) = self.enforce_browser_policy(&request, &policy, credential) {
+        let source = match (presented, session) {
+            _ if is_by_signature => CredentialSource::Signature,
+            (Some(token), _) => CredentialSource::Token(token),
+            (None, Some(session)) => CredentialSource::Cookie {
+                token_hash: session.token_hash,
+            },
+            (None, None) => CredentialSource::Missing,
+        };
+        if let Some(response) = self.enforce_browser_policy(&request, &policy, source.kind()) {
             return response;
         }
 
-        let proof = if is_by_signature {
-            verify_signature(self, &request).map(|hash| Some(RequestProof::Signed(hash)))
-        } else if let Some(presented) = &presented {
-            Ok(Some(RequestProof::Token(&presented.token)))
-        } else {
-            Ok(session.map(|session| RequestProof::Signed(session.token_hash)))
+        let proof = match &source {
+            CredentialSource::Signature => {
+                verify_signature(self, &request).map(|hash| Some(RequestProof::Signed(hash)))
+            }
+            CredentialSource::Token(presented) => Ok(Some(RequestProof::Token(&presented.token))),
+            CredentialSource::Cookie { token_hash } => Ok(Some(RequestProof::Signed(*token_hash))),
+            CredentialSource::Missing => Ok(None),
         };
         let authenticated = match proof {
             Ok(proof) => self.authenticate(proof, policy.requires_token).await,
@@ -615,8 +642,8 @@ impl HttpConnection {
             return response;
         }
 
-        let cookie = match authenticated.as_ref() {
-            Some(caller) if is_basic => {
+        let cookie = match (&authenticated, &source) {
+            (Some(caller), CredentialSource::Token(token)) if token.is_basic_auth => {
                 self.issue_session_cookie(caller.principal().token_hash, session, origin)
             }
             _ => None,
@@ -637,21 +664,6 @@ impl HttpConnection {
 
         self.finish_response_headers(response.headers_mut(), &policy, is_index, cookie);
         response
-    }
-
-    /// Decides whether the client chose to send its credential, or a browser may have attached it.
-    fn classify_credential(
-        is_by_signature: bool,
-        presented: Option<&PresentedToken>,
-        has_session: bool,
-    ) -> CredentialKind {
-        match presented {
-            _ if is_by_signature => CredentialKind::Explicit,
-            Some(token) if token.is_basic_auth => CredentialKind::Ambient,
-            Some(_) => CredentialKind::Explicit,
-            None if has_session => CredentialKind::Ambient,
-            None => CredentialKind::Missing,
-        }
     }
 
     /// Rejects a request for its host, its source address or its lack of TLS. `anonymous` is the
