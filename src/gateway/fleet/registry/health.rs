@@ -322,6 +322,25 @@ pub struct GroupHealthReport {
     pub members_since_ms: BTreeMap<AgentId, u64>,
 }
 
+/// What is known of one agent, and the conclusion from it.
+struct AssessedAgent {
+    observations: MemberObservations,
+    assessment: MemberAssessment,
+}
+
+impl AssessedAgent {
+    fn new(observations: MemberObservations) -> Self {
+        Self {
+            assessment: assess_member(&observations),
+            observations,
+        }
+    }
+
+    fn is_online(&self) -> bool {
+        self.observations.tunnels > 0 && self.assessment.status != MemberStatus::NoResponse
+    }
+}
+
 /// Evaluates a group's health from what the gateway observes and knows.
 pub fn evaluate_group(observed: &GroupObservation, facts: &GroupFacts) -> HealthEvaluation {
     let view = observed.view.as_deref();
@@ -334,29 +353,28 @@ pub fn evaluate_group(observed: &GroupObservation, facts: &GroupFacts) -> Health
     let path_failures = view
         .map(|view| count_unreachable_resources_by_agent(view, seen, &remote_agents))
         .unwrap_or_default();
-    let health: BTreeMap<_, _> = ids
+    let agents: BTreeMap<_, _> = ids
         .into_iter()
         .map(|id| {
             let resources_down = path_failures.get(&id).copied().unwrap_or_default();
-            let member = MemberObservations {
+            let observations = MemberObservations {
                 resources_down,
                 ..member_observations(view, seen, facts, id, remote_agents.get(&id))
             };
-            let health = assess_member(&member);
-            (id, (member, health))
+            (id, AssessedAgent::new(observations))
         })
         .collect();
 
-    let serving: BTreeSet<AgentId> = health
+    let serving: BTreeSet<AgentId> = agents
         .iter()
-        .filter(|(_, (_, health))| health.status.is_serving())
+        .filter(|(_, agent)| agent.assessment.status.is_serving())
         .map(|(id, _)| *id)
         .collect();
 
     let inputs = GroupObservations {
-        members: health
+        members: agents
             .values()
-            .map(|(member, health)| (member.clone(), health.status))
+            .map(|agent| (agent.observations.clone(), agent.assessment.status))
             .collect(),
         has_worked: !facts.history.is_empty(),
         is_view_partial: facts.is_view_partial,
@@ -382,31 +400,29 @@ pub fn evaluate_group(observed: &GroupObservation, facts: &GroupFacts) -> Health
     let site = assess_site(&inputs);
     let alerting = resources.values().filter(|status| !status.is_opted_out);
     let group = assess_group(site, alerting.map(|status| status.reason));
-    let online = health
-        .values()
-        .filter(|(member, health)| member.tunnels > 0 && health.status != MemberStatus::NoResponse);
+    let online = agents.values().filter(|agent| agent.is_online());
 
     HealthEvaluation {
         group,
         site,
         online_agents: count_u32(online),
         marked_state: GroupStateSample {
-            agents: health
+            agents: agents
                 .iter()
-                .map(|(id, (_, health))| (*id, health.status))
+                .map(|(id, agent)| (*id, agent.assessment.status))
                 .collect(),
             revision: view.map(|view| view.revision),
             leader: view.and_then(|view| view.leader),
             quorum: inputs.quorum,
         },
         conditions: group_conditions(&inputs),
-        reachability: health
+        reachability: agents
             .iter()
-            .map(|(id, (member, _))| (*id, member.reachability))
+            .map(|(id, agent)| (*id, agent.observations.reachability))
             .collect(),
-        members: health
+        members: agents
             .into_iter()
-            .map(|(id, (_, health))| (id, health))
+            .map(|(id, agent)| (id, agent.assessment))
             .collect(),
         remote_agents,
         usage: facts.usage.clone(),
