@@ -78,9 +78,16 @@ pub(crate) struct ViewState {
     unsaved: Mutex<Unsaved>,
     /// A connection has waited in vain since the last update, so later ones do not wait.
     is_stuck: AtomicBool,
-    misses: Mutex<RateLimit<()>>,
-    flood_ends_at: Mutex<Instant>,
+    flood: Mutex<MissFlood>,
     timeouts: ViewTimeouts,
+}
+
+/// Detects a flood of failed lookups. See [`MISSES_PER_SECOND`].
+#[derive(Debug)]
+struct MissFlood {
+    misses: RateLimit<()>,
+    /// Until when lookups that miss wait before they read the store.
+    ends_at: Instant,
 }
 
 /// A time before which all committed changes are in the view.
@@ -114,8 +121,10 @@ impl ViewState {
             max_age: OnceLock::new(),
             unsaved: Mutex::default(),
             is_stuck: AtomicBool::new(false),
-            misses: Mutex::new(RateLimit::per_second(MISSES_PER_SECOND)),
-            flood_ends_at: Mutex::new(Instant::now()),
+            flood: Mutex::new(MissFlood {
+                misses: RateLimit::per_second(MISSES_PER_SECOND),
+                ends_at: Instant::now(),
+            }),
             timeouts: ViewTimeouts::DEFAULT,
         }
     }
@@ -204,7 +213,7 @@ impl View<'_> {
             return Ok(Some(found));
         }
 
-        let flood_ends_at = *self.state.flood_ends_at.lock();
+        let flood_ends_at = self.state.flood.lock().ends_at;
         if called < flood_ends_at {
             sleep_until(flood_ends_at).await;
         }
@@ -319,9 +328,10 @@ impl View<'_> {
         Box::pin(async move {
             let changes = self.state.changes.take();
             let is_from_file = changes.read_at().is_none() && self.state.read_time.lock().is_some();
-            let update = match is_from_file {
-                true => Ok(Update::default()),
-                false => Box::pin(self.begin_update(&changes)).await,
+            let update = if is_from_file {
+                Ok(Update::default())
+            } else {
+                Box::pin(self.begin_update(&changes)).await
             };
             self.finish_update(changes, update).await
         })
@@ -407,9 +417,9 @@ struct Miss<'a>(&'a ViewState);
 impl Drop for Miss<'_> {
     fn drop(&mut self) {
         let now = Instant::now();
-        let mut flood_ends_at = self.0.flood_ends_at.lock();
-        if !self.0.misses.lock().admit((), now.into_std()) && *flood_ends_at <= now {
-            *flood_ends_at = now + self.0.timeouts.flood_pause;
+        let mut flood = self.0.flood.lock();
+        if !flood.misses.admit((), now.into_std()) && flood.ends_at <= now {
+            flood.ends_at = now + self.0.timeouts.flood_pause;
         }
     }
 }
