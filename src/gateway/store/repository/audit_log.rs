@@ -175,8 +175,11 @@ impl AuditLogRepository<'_> {
         let largest_source = "SELECT source, count(*) AS entries FROM audit WHERE source > '' GROUP BY source ORDER BY entries DESC, source LIMIT 1";
         let source = sql(op, largest_source)
             .fetch_optional(self.db, |row| row.text("source"))
-            .await?
-            .unwrap_or_default();
+            .await?;
+        // Another gateway may have evicted them since. Entries without a source must never be.
+        let Some(source) = source else {
+            return Ok(0);
+        };
 
         let oldest = "SELECT number FROM audit WHERE source = $1 ORDER BY number LIMIT $2";
         sql(op, format!("DELETE FROM audit WHERE number IN ({oldest})"))
