@@ -111,20 +111,21 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn any_text_can_be_escaped(text in BRACES) {
-            let escaped = regex_lite::Regex::new(r"\{(!*f\})").unwrap().replace_all(&text, "{!${1}");
-            prop_assert_eq!(fill(&escaped, "V"), Ok(text.clone()));
-        }
+            #[test]
+            fn any_text_can_be_escaped(text in BRACES) {
+                let escaped = regex_lite::Regex::new(r"\{(!*f\})").unwrap().replace_all(&text, "{!${1}");
+                prop_assert_eq!(fill(&escaped, "V"), Ok(text.clone()));
+            }
 
-        #[test]
-        fn nothing_but_placeholders_changes(argument in BRACES, value in BRACES) {
-            let argument = argument.replace("!f", "!g");
-            let expected = match argument.contains("{{f}}") {
-                true => Err(DoubledBraces("f".into())),
-                false => Ok(argument.replace("{f}", &value)),
-            };
-            prop_assert_eq!(fill(&argument, &value), expected);
+            #[test]
+            fn nothing_but_placeholders_changes(argument in BRACES, value in BRACES) {
+                let argument = argument.replace("!f", "!g");
+                let expected = if argument.contains("{{f}}") {
+    Err(DoubledBraces("f".into()))
+    } else {
+    Ok(argument.replace("{f}", &value))
+    };
+                prop_assert_eq!(fill(&argument, &value), expected);
+            }
         }
-    }
 }

@@ -168,9 +168,10 @@ impl<U: Clone + PartialEq> Uplink<U> {
     /// just another name for the same gateway, which only the gateway's ID can rule out.
     fn may_add_gateway(&self, TunnelMove { slot, gateway }: TunnelMove) -> bool {
         let address = &self.gateways[gateway].address;
-        let is_redundant = match address.is_current() {
-            true => self.shares_url(slot) || self.shares_replica(slot),
-            false => address.is_configured && self.shares_replica(slot),
+        let is_redundant = if address.is_current() {
+            self.shares_url(slot) || self.shares_replica(slot)
+        } else {
+            address.is_configured && self.shares_replica(slot)
         };
         is_redundant && !self.has_tunnel_to(gateway)
     }

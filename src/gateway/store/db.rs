@@ -253,9 +253,10 @@ impl Database {
 
     fn acquire_for_write(&self, operation: &'static str) -> BoxFuture<'_, Result<ConnectionGuard>> {
         Box::pin(async move {
-            let lane = match self.context.removes_access {
-                true => Lane::Removal,
-                false => Lane::Write,
+            let lane = if self.context.removes_access {
+                Lane::Removal
+            } else {
+                Lane::Write
             };
             let turn = self.take_turn(operation, lane).await?;
 

@@ -181,9 +181,10 @@ impl TestCluster {
     /// Starts a member on `address`. The member must not be running.
     pub(super) async fn start_at(&mut self, number: u64, address: SocketAddr) -> Group {
         let listener = TcpListener::bind(address).await.unwrap();
-        let options = match self.has_thin_links {
-            true => self.options(number, start_thin_link(address).await),
-            false => self.options(number, address),
+        let options = if self.has_thin_links {
+            self.options(number, start_thin_link(address).await)
+        } else {
+            self.options(number, address)
         };
         let dialer = Arc::new(PlaintextDialer(agent(number).to_string()));
         let group = Group::open_at(

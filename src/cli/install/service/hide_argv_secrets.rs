@@ -125,9 +125,10 @@ mod tests {
     use super::*;
 
     fn extract_from(line: &str) -> (String, Vec<(&'static str, OsString)>) {
-        let command = match line.starts_with("connect") {
-            true => SecretFlags::Connect,
-            false => SecretFlags::Agent,
+        let command = if line.starts_with("connect") {
+            SecretFlags::Connect
+        } else {
+            SecretFlags::Agent
         };
         let (visible, secrets) = extract_secrets(
             command,

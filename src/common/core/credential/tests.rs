@@ -160,13 +160,15 @@ impl Site {
     fn answer(&mut self, agent: usize, attempt: &Attempt<Password>, is_accepted: bool) {
         self.now = self.now + LATENCY;
         self.next_id += 1;
-        let kind = match attempt.login.is_request {
-            true => FailureKind::Request,
-            false => FailureKind::Login,
+        let kind = if attempt.login.is_request {
+            FailureKind::Request
+        } else {
+            FailureKind::Login
         };
-        let outcome = match is_accepted {
-            true => Outcome::Accepted,
-            false => Outcome::Failed(kind, "no".to_owned()),
+        let outcome = if is_accepted {
+            Outcome::Accepted
+        } else {
+            Outcome::Failed(kind, "no".to_owned())
         };
         self.agents[agent].record(attempt, outcome, self.now, self.next_id);
     }

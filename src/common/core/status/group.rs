@@ -66,9 +66,10 @@ impl GroupObservations {
     }
 
     const fn without_agents(&self, members: u32) -> StateReason {
-        match self.has_worked {
-            true => StateReason::NoAgentsServing { members },
-            false => StateReason::NoAgentsServingYet { members },
+        if self.has_worked {
+            StateReason::NoAgentsServing { members }
+        } else {
+            StateReason::NoAgentsServingYet { members }
         }
     }
 

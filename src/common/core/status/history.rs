@@ -90,9 +90,10 @@ fn has_ended(
     observed: &ResourceObservations,
     sessions: &SessionOutcomes,
 ) -> bool {
-    let passed_s = match outage.needs_response {
-        true => sessions.last_response_s(),
-        false => sessions.step(outage.step).last_pass_s(),
+    let passed_s = if outage.needs_response {
+        sessions.last_response_s()
+    } else {
+        sessions.step(outage.step).last_pass_s()
     };
     if passed_s > Some(outage.since_s) || observed.target_digest != outage.target_digest {
         return true;

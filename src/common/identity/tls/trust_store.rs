@@ -248,12 +248,13 @@ impl ServerCertVerifier for ServerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let verifiers = self.trust.current.load();
-        let servers = match self.is_internal_only {
-            true => verifiers
+        let servers = if self.is_internal_only {
+            verifiers
                 .internal_servers
                 .as_ref()
-                .ok_or(CertificateError::UnknownIssuer)?,
-            false => &verifiers.servers,
+                .ok_or(CertificateError::UnknownIssuer)?
+        } else {
+            &verifiers.servers
         };
         let verified = servers.verify_server_cert(leaf, intermediates, name, ocsp, now)?;
         check_peer_group(leaf, self.group, now)?;

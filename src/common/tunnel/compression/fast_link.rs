@@ -106,9 +106,10 @@ mod tests {
         let mut now = start;
         let mut blocks = 0;
         while now < start + Duration::from_secs(60) {
-            let (busy, total) = match detector.should_compress() {
-                true => (compressing, compressed),
-                false => (Duration::ZERO, stored),
+            let (busy, total) = if detector.should_compress() {
+                (compressing, compressed)
+            } else {
+                (Duration::ZERO, stored)
             };
             now += total;
             blocks += 1;

@@ -81,9 +81,10 @@ async fn no_method_changes_the_store_without_its_audit_entry() {
         let message = build_request(spec.method, &tenant.names);
         let call = || gateway.call_grpc(gateway.admin_token(), spec.method, message.clone());
         let before = dump(&gateway).await;
-        let event = match spec.method.starts_with("Leases/") {
-            true => "INSERT ON lease_audit",
-            false => "INSERT ON audit",
+        let event = if spec.method.starts_with("Leases/") {
+            "INSERT ON lease_audit"
+        } else {
+            "INSERT ON audit"
         };
         while_failing(&gateway, event, call()).await;
         assert_eq!(dump(&gateway).await, before, "{}", spec.method);

@@ -221,9 +221,10 @@ async fn response_with_a_secret_commits_with_its_change() {
                 content,
             )
         };
-        let audit = match path.contains("leases") {
-            true => "INSERT ON lease_audit",
-            false => "INSERT ON audit",
+        let audit = if path.contains("leases") {
+            "INSERT ON lease_audit"
+        } else {
+            "INSERT ON audit"
         };
         for event in [audit, "INSERT ON idempotency_keys"] {
             assert_eq!(while_failing(&gateway, event, send()).await.0, 503);

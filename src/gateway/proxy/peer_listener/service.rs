@@ -57,9 +57,10 @@ impl GatewayPeer for GatewayPeerService {
         let responder = self.responder.clone();
         let refresh =
             tokio::spawn(async move { responder.refresh_view(request.into_inner()).await });
-        match refresh.await.unwrap_or(false) {
-            true => Ok(Response::new(v1::RefreshViewResponse {})),
-            false => Err(Status::unavailable("the gateway's store is unavailable")),
+        if refresh.await.unwrap_or(false) {
+            Ok(Response::new(v1::RefreshViewResponse {}))
+        } else {
+            Err(Status::unavailable("the gateway's store is unavailable"))
         }
     }
 

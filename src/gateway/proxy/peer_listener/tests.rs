@@ -292,9 +292,10 @@ async fn waiting_callers_are_throttled_until_peer_accepts() {
     tokio::spawn(async move {
         while let Some(incoming) = far.accept().await {
             counts.fetch_add(1, Relaxed);
-            match may.load(Relaxed) {
-                true => echo_handler(incoming),
-                false => incoming.reject(OpenResult::Busy, "nobody yet"),
+            if may.load(Relaxed) {
+                echo_handler(incoming)
+            } else {
+                incoming.reject(OpenResult::Busy, "nobody yet")
             }
         }
     });

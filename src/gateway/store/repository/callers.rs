@@ -27,9 +27,10 @@ impl CallerRepository<'_> {
     /// database operation fails.
     pub async fn create(self, caller: &CallerRecord) -> Result<()> {
         // A declared token must not be revoked between its check and the commit.
-        let lock = match caller.is_token_declared {
-            true => WriteLock::Exclusive(Owner::from(&caller.scope)),
-            false => WriteLock::Shared(Owner::from(&caller.scope)),
+        let lock = if caller.is_token_declared {
+            WriteLock::Exclusive(Owner::from(&caller.scope))
+        } else {
+            WriteLock::Shared(Owner::from(&caller.scope))
         };
         let mut tx = self.db.begin("create a caller", lock).await?;
         insert(&mut tx, caller).await?;

@@ -343,12 +343,13 @@ pub(super) fn customer_ref_from_row(
 }
 
 pub(super) fn user_from_row(row: &DbRow) -> Result<UserRecord> {
-    let previous_token = match row.get::<Vec<u8>>("previous_token_hash")?.is_empty() {
-        true => None,
-        false => Some(PreviousToken {
+    let previous_token = if row.get::<Vec<u8>>("previous_token_hash")?.is_empty() {
+        None
+    } else {
+        Some(PreviousToken {
             hash: row.hash("previous_token_hash")?,
             expires_s: row.number("previous_expires_s")?,
-        }),
+        })
     };
     Ok(UserRecord {
         id: row.parse("id")?,

@@ -24,9 +24,10 @@ impl PositionFile {
     /// `neighbor` is any file in the data directory.
     pub(crate) fn new(store: &Store, neighbor: &Path) -> Self {
         // After a move to another kind of database, the old position means nothing.
-        let name = match store.is_shared() {
-            true => "postgres.position",
-            false => "sqlite.position",
+        let name = if store.is_shared() {
+            "postgres.position"
+        } else {
+            "sqlite.position"
         };
         Self {
             path: neighbor.with_file_name(name),

@@ -196,9 +196,10 @@ mod tests {
             }
 
             self.peer.changes().poll().await.unwrap();
-            let changes = match is_reset {
-                true => self.peer.changes().subscribe(&[]).take(),
-                false => view.state.changes.take(),
+            let changes = if is_reset {
+                self.peer.changes().subscribe(&[]).take()
+            } else {
+                view.state.changes.take()
             };
             let update = view.begin_update(&changes).await.unwrap();
             self.read = Some((changes, update));

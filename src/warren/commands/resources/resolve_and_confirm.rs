@@ -22,12 +22,13 @@ pub(super) async fn confirm_delete(
         page_size: MAX_SESSIONS_COUNTED,
         ..Default::default()
     };
-    let open_sessions = match stdin().is_terminal() {
-        true => with_deadline(api.sessions().list(request))
+    let open_sessions = if stdin().is_terminal() {
+        with_deadline(api.sessions().list(request))
             .await?
             .sessions
-            .len(),
-        false => 0,
+            .len()
+    } else {
+        0
     };
     let message = format_args!(
         "Open sessions: {open_sessions}. These sessions will continue, but new connections will be refused."

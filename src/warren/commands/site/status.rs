@@ -124,9 +124,10 @@ impl View for StatusView<'_> {
 
 fn render_group(group: &GroupSummary, page: &mut TextPage) {
     let agents = group.agents.iter().map(|agent| {
-        let name = match agent.id == group.agent_id {
-            true => format!("{} (this host)", agent.name),
-            false => agent.name.clone(),
+        let name = if agent.id == group.agent_id {
+            format!("{} (this host)", agent.name)
+        } else {
+            agent.name.clone()
         };
         cells![name, agent.peer_address, agent.status]
     });

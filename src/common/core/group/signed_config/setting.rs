@@ -249,9 +249,10 @@ fn describe_drain(settings: &MemberSettings) -> String {
     };
 
     let closing = Duration::from_millis(drain.end_ms.saturating_sub(drain.close_quiet_ms));
-    let end = match drain.resets_busy {
-        true => "resets the rest",
-        false => "resets nothing",
+    let end = if drain.resets_busy {
+        "resets the rest"
+    } else {
+        "resets nothing"
     };
     format!(
         "closes quiet sessions in its last {}, and {end}",

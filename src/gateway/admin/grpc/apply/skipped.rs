@@ -51,9 +51,10 @@ impl Skipped {
 
     /// Returns the part of `step` that is carried out.
     pub(super) fn narrow(&self, sections: &ObjectSections, step: Step) -> Option<Step> {
-        match step.removes_access {
-            true => sections.narrow(step, &self.done),
-            false => sections.narrow(step, &self.excluded),
+        if step.removes_access {
+            sections.narrow(step, &self.done)
+        } else {
+            sections.narrow(step, &self.excluded)
         }
     }
 

@@ -305,15 +305,17 @@ impl World {
             let is_live = |(index, beat): &(&usize, &Heartbeat)| {
                 **index != gateway.index && world.now < beat.at_ms + REGISTRATION_LIFETIME_MS
             };
-            let expire =
-                |(_, beat): (_, &Heartbeat)| match world.now < beat.at_ms + CONTACTS_LIFETIME_MS {
-                    true => beat.clone(),
-                    false => Heartbeat {
+            let expire = |(_, beat): (_, &Heartbeat)| {
+                if world.now < beat.at_ms + CONTACTS_LIFETIME_MS {
+                    beat.clone()
+                } else {
+                    Heartbeat {
                         is_inquiry: false,
                         contacts: None,
                         ..*beat
-                    },
-                };
+                    }
+                }
+            };
             world
                 .store
                 .heartbeats
