@@ -294,6 +294,28 @@ impl AgentTunnels {
         }
     }
 
+    fn acquire_permit(&self, group: GroupId) -> Result<Permit<Tenant>, AgentTunnelRejection> {
+        let tenant = self.registry.directory().tenant(group);
+        let quota = Quota::Tunnels;
+        let limit = self
+            .registry
+            .quotas()
+            .pool_limit(tenant, quota)
+            .unwrap_or(u64::MAX);
+
+        match self
+            .limiter
+            .try_acquire_up_to(tenant, usize::try_from(limit).unwrap_or(usize::MAX))
+        {
+            Ok(permit) => Ok(permit),
+            Err(LimitReached { held }) if held as u64 >= limit => {
+                count_exceeded_quota(quota);
+                Err(AgentTunnelRejection::Quota(QuotaExceeded { quota, limit }))
+            }
+            Err(LimitReached { held }) => Err(AgentTunnelRejection::TunnelLimit { held }),
+        }
+    }
+
     async fn handshake_and_run(
         self: Arc<Self>,
         upgrading: PendingUpgrade,
@@ -548,30 +570,6 @@ enum VerifyError {
     Closed(TunnelClosed),
     #[error(transparent)]
     Echo(#[from] EchoError),
-}
-
-impl AgentTunnels {
-    fn acquire_permit(&self, group: GroupId) -> Result<Permit<Tenant>, AgentTunnelRejection> {
-        let tenant = self.registry.directory().tenant(group);
-        let quota = Quota::Tunnels;
-        let limit = self
-            .registry
-            .quotas()
-            .pool_limit(tenant, quota)
-            .unwrap_or(u64::MAX);
-
-        match self
-            .limiter
-            .try_acquire_up_to(tenant, usize::try_from(limit).unwrap_or(usize::MAX))
-        {
-            Ok(permit) => Ok(permit),
-            Err(LimitReached { held }) if held as u64 >= limit => {
-                count_exceeded_quota(quota);
-                Err(AgentTunnelRejection::Quota(QuotaExceeded { quota, limit }))
-            }
-            Err(LimitReached { held }) => Err(AgentTunnelRejection::TunnelLimit { held }),
-        }
-    }
 }
 
 impl AgentTunnelRejection {

@@ -101,19 +101,15 @@ impl Planner<'_> {
             self.prune,
         );
 
-        let others = self
+        let siblings = self
             .current
             .groups
             .iter()
             .chain(&draft.groups)
-            .map(|group| &group.record);
-        let others = others.filter(|other| other.id != old.id && other.customer == old.customer);
-        self.check_external_id(
-            &declared.path,
-            &record.metadata,
-            "group",
-            others.map(|other| (&other.name, &other.metadata)),
-        );
+            .map(|group| &group.record)
+            .filter(|other| other.id != old.id && other.customer == old.customer)
+            .map(|other| (&other.name, &other.metadata));
+        self.check_external_id(path, &record.metadata, "group", siblings);
 
         let diff = record.diff_from(Some(&old));
         let (action, operation) = if is_new {
@@ -351,10 +347,7 @@ impl Planner<'_> {
             }
         }
 
-        let is_retyped = match (old, new) {
-            (Some(old), Some(new)) => old.resource_type() != new.resource_type(),
-            _ => false,
-        };
+        let is_retyped = changes_type(old, new);
         if is_retyped && let Some(held) = group.listen.remove(name) {
             match wanted {
                 Some(wanted) if wanted.port() == held.port() => {
@@ -378,28 +371,15 @@ impl Planner<'_> {
             self.conflicts.report(path, message);
         }
 
-        let mut address = None;
-        if let Some(wanted) = wanted {
-            let is_settled = match held {
-                Some(held) => {
-                    !is_retyped
-                        && held.ip() == wanted.ip()
-                        && [0, held.port()].contains(&wanted.port())
-                }
-                // A resource that needs no port stays without one.
-                None => {
-                    wanted.port() == 0 && old.is_some() && new.is_some_and(Resource::is_port_closed)
-                }
-            };
-            if !is_settled {
-                diff.extend(diff_lines(
-                    held.map(|held| format!("listen {held}")),
-                    Some(format!("listen {wanted}")),
-                ));
-                group.listen.insert(name.clone(), wanted);
-                address = Some(wanted);
-            }
+        let address = wanted.filter(|&wanted| needs_new_listener(old, new, held, wanted));
+        if let Some(address) = address {
+            diff.extend(diff_lines(
+                held.map(|held| format!("listen {held}")),
+                Some(format!("listen {address}")),
+            ));
+            group.listen.insert(name.clone(), address);
         }
+
         if new.is_none() {
             group.listen.remove(name);
         }
@@ -413,8 +393,10 @@ impl Planner<'_> {
         declared: &DeclaredGroup,
         group: &mut GroupSetup,
     ) {
-        let rules = declared.service_accounts.as_ref();
-        let rules = rules.map(|rules| Vec::from_iter(rules.iter().map(|rule| rule.value.clone())));
+        let rules: Option<Vec<_>> = declared
+            .service_accounts
+            .as_ref()
+            .map(|rules| rules.iter().map(|rule| rule.value.clone()).collect());
         let key = OwnedKey::object(group.record.id);
 
         // A token does not name its group, so a tenant could otherwise claim another tenant's pods.
@@ -544,6 +526,33 @@ impl Planner<'_> {
             }
         }
     }
+}
+
+fn changes_type(old: Option<&Resource>, new: Option<&Resource>) -> bool {
+    match (old, new) {
+        (Some(old), Some(new)) => old.resource_type() != new.resource_type(),
+        _ => false,
+    }
+}
+
+/// Whether a resource that listens on `held` needs a new listener to be at `wanted`, where port 0
+/// stands for any port.
+fn needs_new_listener(
+    old: Option<&Resource>,
+    new: Option<&Resource>,
+    held: Option<SocketAddr>,
+    wanted: SocketAddr,
+) -> bool {
+    let accepts_any_port = wanted.port() == 0;
+    let Some(held) = held else {
+        // An existing resource that needs no port stays without one.
+        let stays_closed =
+            accepts_any_port && old.is_some() && new.is_some_and(Resource::is_port_closed);
+        return !stays_closed;
+    };
+
+    let keeps_port = accepts_any_port || wanted.port() == held.port();
+    changes_type(old, new) || wanted.ip() != held.ip() || !keeps_port
 }
 
 fn service_account_change(
