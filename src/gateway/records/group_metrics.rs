@@ -123,7 +123,11 @@ impl GroupMetrics {
         let mut details = self.details.lock();
         let mut scrape = Scrape {
             now,
-            has_group_labels: shared.is_none(),
+            label_set: if shared.is_some() {
+                LabelSet::Summary
+            } else {
+                LabelSet::All
+            },
             details: &mut details,
             kinds: BTreeSet::new(),
             lines: BTreeMap::new(),
@@ -156,10 +160,11 @@ impl GroupMetrics {
         };
 
         let evaluation = &report.evaluation;
+        let has_group_labels = scrape.has_group_labels();
         // Without group labels, sums need every series.
         let mut is_idle =
-            scrape.has_group_labels && evaluation.usage.values().all(|usage| usage.sessions == 0);
-        if scrape.has_group_labels
+            has_group_labels && evaluation.usage.values().all(|usage| usage.sessions == 0);
+        if has_group_labels
             && let Some(totals) = entry.session_counters.scrape(open.is_some(), scrape.now)
         {
             scrape.add_session_totals(Some(&*observed.label), &totals);
@@ -175,7 +180,7 @@ impl GroupMetrics {
             all,
         };
         // Sums would go down whenever a resource becomes idle.
-        if scrape.has_group_labels {
+        if has_group_labels {
             for (resource, counters) in entry.resource_counters() {
                 scrape.add_resource_counters(&routing, &resource, &counters);
             }
@@ -244,7 +249,7 @@ impl Routing<'_> {
 #[derive(Debug)]
 struct Scrape<'a> {
     now: Instant,
-    has_group_labels: bool,
+    label_set: LabelSet,
     details: &'a mut StableDetails,
     /// The kinds of the conditions so far.
     kinds: BTreeSet<ConditionKind>,
@@ -255,6 +260,10 @@ struct Scrape<'a> {
 }
 
 impl Scrape<'_> {
+    const fn has_group_labels(&self) -> bool {
+        matches!(self.label_set, LabelSet::All)
+    }
+
     fn add_gateway(&mut self, conditions: &ConditionSet, console_url: &str) {
         self.add_gauge(READY, &[], conditions.is_ready().into());
         self.add_info(CONSOLE_INFO, &[("url", &escape(console_url))], 1.0);
@@ -300,7 +309,7 @@ impl Scrape<'_> {
 
         // The sum of these would mean nothing.
         if let Some(view) = &observed.view
-            && self.has_group_labels
+            && self.has_group_labels()
             && evaluation.online_agents > 0
         {
             self.add_gauge(GROUP_QUORUM, &[group], view.quorum.into());
@@ -417,11 +426,14 @@ impl Scrape<'_> {
 
             for condition in member.conditions.iter() {
                 // Only an agent's peers can say why it is offline.
-                if condition.kind == ConditionKind::NoTunnel && evaluation.online_agents == 0 {
-                    self.add_condition(AGENT_CONDITION, &agent, condition.kind, "");
+                let is_unexplained =
+                    condition.kind == ConditionKind::NoTunnel && evaluation.online_agents == 0;
+                let detail: &str = if is_unexplained {
+                    ""
                 } else {
-                    self.add_condition(AGENT_CONDITION, &agent, condition.kind, &condition.detail);
-                }
+                    &condition.detail
+                };
+                self.add_condition(AGENT_CONDITION, &agent, condition.kind, detail);
             }
             if !is_idle {
                 self.add_gauge(AGENT_SESSIONS, &agent, sessions.into());
@@ -526,7 +538,7 @@ impl Scrape<'_> {
     }
 
     fn add_gauge(&mut self, name: &'static str, labels: &Labels<'_>, value: f64) {
-        if self.has_group_labels {
+        if self.has_group_labels() {
             self.add_info(name, labels, value);
         } else {
             let mut text = String::new();
@@ -540,16 +552,10 @@ impl Scrape<'_> {
     }
 
     fn add_sample(&mut self, name: &'static str, suffix: &str, labels: &Labels<'_>, value: f64) {
-        let label_set = if self.has_group_labels {
-            LabelSet::All
-        } else {
-            LabelSet::Summary
-        };
-
         let text = self.lines.entry(name).or_default();
         text.push_str(name);
         text.push_str(suffix);
-        write_labels(text, labels, label_set);
+        write_labels(text, labels, self.label_set);
         write_value(text, value);
     }
 

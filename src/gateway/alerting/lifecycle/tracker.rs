@@ -210,11 +210,14 @@ impl EventTracker {
         }
 
         for (id, has_joined) in &observed.agents {
-            if *has_joined && !is_revoked(*id) {
-                match self.reported.agents.insert(*id, true) {
-                    Some(true) => {}
-                    previous => self.due.push(connection(*id, previous.is_some())),
-                }
+            if !*has_joined || is_revoked(*id) {
+                continue;
+            }
+
+            match self.reported.agents.insert(*id, true) {
+                None => self.due.push(connection(*id)),
+                Some(false) => self.due.push(reconnection(*id)),
+                Some(true) => {}
             }
         }
 
@@ -480,20 +483,23 @@ fn is_site_down(status: &ObservedStatus) -> bool {
     status.reason == StateReason::NoAgentsServing { members: 0 }.as_str()
 }
 
-fn connection(id: AgentId, was_disconnected: bool) -> Transition {
-    let mut data = EventData {
+fn connection(id: AgentId) -> Transition {
+    let data = EventData {
         state: STATE_CONNECTED.to_owned(),
         ..EventData::default()
     };
-    if was_disconnected {
-        data.previous_state = STATE_DISCONNECTED.to_owned();
-        data.previous_severity = ConditionKind::NoTunnel.severity();
-    }
     Transition {
         kind: AGENT_CONNECTED,
         subject: Subject::Agent(id),
         data,
     }
+}
+
+fn reconnection(id: AgentId) -> Transition {
+    let mut transition = connection(id);
+    transition.data.previous_state = STATE_DISCONNECTED.to_owned();
+    transition.data.previous_severity = ConditionKind::NoTunnel.severity();
+    transition
 }
 
 fn disconnection(id: AgentId, cause: ConditionKind) -> Transition {
