@@ -323,14 +323,7 @@ async fn adopt_if_forgotten_member(api: &ScopedApi, text: &str) -> Result<(), Pr
         };
 
         let name = Name::slugify(&member.name)?;
-        let forgotten = ForgottenAgent {
-            id,
-            group,
-            name,
-            key_hash: [0; 32],
-            ephemeral: false,
-            allow_relay: false,
-        };
+        let forgotten = ForgottenAgent::with_unknown_key(id, group, name);
 
         let store = api.store.checked_for_group(&record)?;
         let entry = group_entry(group, &Actor::Gateway, "agents.adopt", text, "ok");

@@ -393,16 +393,21 @@ async fn granted_groups(
 /// Returns the dedicated ports of `callers`. Viewers get none, because a port grants access.
 async fn visible_ports(
     api: &ScopedApi,
-
     callers: &[CallerRecord],
 ) -> Result<BTreeMap<CallerId, Vec<DedicatedPort>>, Problem> {
-    let dedicated = callers
-        .iter()
-        .filter(|caller| caller.dedicated_port.is_some() && !caller.is_expired(now_s()));
-    let mut ports: BTreeMap<_, _> = dedicated.map(|caller| (caller.id, Vec::new())).collect();
-    if api.user.role < UserRole::Operator || ports.is_empty() {
+    if api.user.role < UserRole::Operator {
         return Ok(BTreeMap::new());
     }
+
+    let mut ports: BTreeMap<_, _> = callers
+        .iter()
+        .filter(|caller| caller.dedicated_port.is_some() && !caller.is_expired(now_s()))
+        .map(|caller| (caller.id, Vec::new()))
+        .collect();
+    if ports.is_empty() {
+        return Ok(ports);
+    }
+
     let store = api.store.unscoped();
     let ids = ports.keys().copied().collect();
     for (caller, port) in store.dedicated_ports().list_held_by(ids).await? {

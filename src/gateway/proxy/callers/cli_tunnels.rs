@@ -101,6 +101,14 @@ struct CallerTunnel {
     is_open: bool,
 }
 
+/// What a tunnel counts against, for as long as it is served.
+#[derive(Debug)]
+struct TunnelPermit {
+    _total: OwnedSemaphorePermit,
+    /// `None` for a token with global scope.
+    _tenant: Option<Permit<Tenant>>,
+}
+
 impl CallerTunnels {
     pub(super) fn new(
         services: Arc<CallerServices>,
@@ -158,6 +166,26 @@ impl CallerTunnels {
         }
     }
 
+    fn acquire_permit(&self, principal: &Principal) -> Result<TunnelPermit, CallerError> {
+        self.check_tunnel_limit(principal)?;
+        let total = self
+            .permits
+            .clone()
+            .try_acquire_owned()
+            .map_err(|_| CallerError::TunnelLimit)?;
+
+        let quotas = self.services.dispatcher.registry.quotas();
+        let tenant = principal.tenant.map(|tenant| {
+            let limit = quotas.share_of(MAX_TUNNELS, tenant, Quota::Sessions);
+            self.tenant_limiter.try_acquire_up_to(tenant, limit)
+        });
+
+        Ok(TunnelPermit {
+            _total: total,
+            _tenant: tenant.transpose().map_err(|_| CallerError::TunnelLimit)?,
+        })
+    }
+
     /// Returns the caller's S3 credentials as JSON.
     fn s3_keys_json(&self, principal: &Principal) -> String {
         let secret_key = self
@@ -176,27 +204,7 @@ impl CallerTunnels {
         principal: Principal,
         remote_addr: SocketAddr,
     ) -> Result<Response<Body>, CallerError> {
-        self.check_tunnel_limit(&principal)?;
-        let permit = self
-            .permits
-            .clone()
-            .try_acquire_owned()
-            .map_err(|_| CallerError::TunnelLimit)?;
-
-        let quotas = self.services.dispatcher.registry.quotas();
-        let share = match principal.tenant {
-            Some(tenant) => {
-                let limit = quotas.share_of(MAX_TUNNELS, tenant, Quota::Sessions);
-                let share = self
-                    .tenant_limiter
-                    .try_acquire_up_to(tenant, limit)
-                    .map_err(|_| CallerError::TunnelLimit)?;
-                Some(share)
-            }
-            None => None,
-        };
-        let permit = (permit, share);
-
+        let permit = self.acquire_permit(&principal)?;
         let (response, upgrading) = accept_websocket::upgrade(request)?;
         self.services.tasks.spawn(
             self.clone()
@@ -210,7 +218,7 @@ impl CallerTunnels {
         upgrading: PendingUpgrade,
         principal: Principal,
         remote_addr: SocketAddr,
-        permit: (OwnedSemaphorePermit, Option<Permit<Tenant>>),
+        permit: TunnelPermit,
     ) {
         let connection_seq = self.connection_seq.fetch_add(1, Relaxed) + 1;
         let generation = self.services.resolver.registry.generation();
@@ -281,13 +289,16 @@ impl CallerTunnels {
         let closed = handle.closed().await;
         info!(caller = &*client.principal().name, %remote_addr, reason = %closed.reason, detail = closed.detail, "caller tunnel closed");
         drop(driver_task.await);
+        self.mark_closed(connection_seq);
+    }
 
-        self.tunnels.lock().retain(|seq, tunnel| {
-            if *seq == connection_seq {
-                tunnel.is_open = false;
-            }
-            tunnel.is_open || tunnel.handle.stats().parked > 0
-        });
+    /// Marks a tunnel as closed, and forgets every closed one that has no session waiting to resume.
+    fn mark_closed(&self, connection_seq: u64) {
+        let mut tunnels = self.tunnels.lock();
+        if let Some(tunnel) = tunnels.get_mut(&connection_seq) {
+            tunnel.is_open = false;
+        }
+        tunnels.retain(|_, tunnel| tunnel.is_open || tunnel.handle.stats().parked > 0);
     }
 
     /// Sends the client's new sessions to another gateway. Unlike a drain, that leaves the open ones
@@ -440,15 +451,8 @@ impl CallerTunnels {
         client: &TunnelClient,
         remote_addr: SocketAddr,
     ) {
-        // A target address has a port, and a resource name does not.
         let name = incoming.request().name.clone();
-        let (host, port) = match name
-            .rsplit_once(':')
-            .map(|(host, port)| (host, port.parse()))
-        {
-            Some((host, Ok(port))) => (host, Some(port)),
-            _ => (&*name, None),
-        };
+        let (host, port) = split_port(&name);
 
         let services = &self.services;
         let access = match client
@@ -489,4 +493,14 @@ impl CallerTunnels {
             None => services.dispatcher.spawn_tunneled_session(incoming, access),
         }
     }
+}
+
+/// Splits the name of a requested session. A target address has a port, and a resource name does not.
+fn split_port(name: &str) -> (&str, Option<u16>) {
+    if let Some((host, port)) = name.rsplit_once(':')
+        && let Ok(port) = port.parse()
+    {
+        return (host, Some(port));
+    }
+    (name, None)
 }

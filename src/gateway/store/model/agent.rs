@@ -194,6 +194,21 @@ pub struct ForgottenAgent {
     pub allow_relay: bool,
 }
 
+impl ForgottenAgent {
+    /// Describes an agent that is known only as a member of its group. Its key hash is all zeros,
+    /// which matches no key.
+    pub fn with_unknown_key(id: AgentId, group: GroupId, name: Name) -> Self {
+        Self {
+            id,
+            group,
+            name,
+            key_hash: [0; 32],
+            ephemeral: false,
+            allow_relay: false,
+        }
+    }
+}
+
 /// How an agent is revoked without an admin's request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AutomaticRevocation {

@@ -76,14 +76,7 @@ async fn save_revocation(
         Some(record) => record.name,
         None => "unknown".parse().expect("the placeholder is a valid name"),
     };
-    let agent = ForgottenAgent {
-        id,
-        group,
-        name,
-        key_hash: [0; 32],
-        ephemeral: false,
-        allow_relay: false,
-    };
+    let agent = ForgottenAgent::with_unknown_key(id, group, name);
 
     let agent = &agent;
     let revoke = |store: Store| async move {
