@@ -191,11 +191,18 @@ pub(crate) async fn run(
             format.show_result(&response, message)
         }
         AgentsCommand::Enable(selector) => {
-            set_admin_state(&api, selector, v1::AdminState::Enabled, false, format).await
+            let request = v1::SetAgentAdminStateRequest {
+                agent: selector.resolve_id(&api).await?,
+                admin_state: v1::AdminState::Enabled.into(),
+                ..Default::default()
+            };
+            let changed = with_deadline(api.agents().set_admin_state(request)).await?;
+            format.show_result(
+                &changed,
+                format_args!("Agent {} is enabled.", selector.agent),
+            )
         }
-        AgentsCommand::Disable { selector, force } => {
-            set_admin_state(&api, selector, v1::AdminState::Disabled, force, format).await
-        }
+        AgentsCommand::Disable { selector, force } => disable(&api, &selector, force, format).await,
         AgentsCommand::Drain(args) => drain::run(&api, args, format).await,
         AgentsCommand::Weight { selector, weight } => {
             let agent = selector.resolve_id(&api).await?;
@@ -217,26 +224,25 @@ pub(crate) async fn run(
     }
 }
 
-async fn set_admin_state(
+async fn disable(
     api: &AdminClient,
-    selector: AgentSelector,
-    state: v1::AdminState,
+    selector: &AgentSelector,
     force: bool,
     format: OutputFormat,
 ) -> anyhow::Result<()> {
-    let agent = selector.resolve_id(api).await?;
     let request = v1::SetAgentAdminStateRequest {
-        agent,
-        admin_state: state.into(),
+        agent: selector.resolve_id(api).await?,
+        admin_state: v1::AdminState::Disabled.into(),
         force,
         ..Default::default()
     };
     let changed = with_deadline(api.agents().set_admin_state(request)).await?;
-    let message = match state {
-        v1::AdminState::Disabled => "is disabled. No new sessions are routed to it.",
-        _ => "is enabled.",
-    };
-    format.show_result(&changed, format_args!("Agent {} {message}", selector.agent))
+
+    let message = format!(
+        "Agent {} is disabled. No new sessions are routed to it.",
+        selector.agent
+    );
+    format.show_result(&changed, message)
 }
 
 async fn revoke(

@@ -189,7 +189,7 @@ impl GroupStateRepository<'_> {
             return Ok(CommitOutcome::Conflict);
         };
 
-        let removed = removed_resources(base, next);
+        let removed = deleted_or_retyped_resources(base, next);
         // No caller may claim a port for a resource while its ports are released.
         let lock = if removed.is_empty() {
             WriteLock::Shared(Owner::Group(group))
@@ -226,13 +226,7 @@ impl GroupStateRepository<'_> {
         write_entries(&mut tx, group, base, next).await?;
 
         // A later resource of the same name must inherit no metadata, history or ports.
-        let mut deleted = Vec::new();
-        for setting in next.changed_settings(base) {
-            if let Setting::Resource(name, None) = setting {
-                deleted.push(name);
-            }
-        }
-        delete_resource_rows(&mut tx, group, &deleted).await?;
+        delete_resource_rows(&mut tx, group, &deleted_resources(base, next)).await?;
         let has_released_ports =
             dedicated_ports::release_resources(&mut tx, group, &removed).await?;
 
@@ -381,8 +375,18 @@ async fn ensure_row(tx: &mut Transaction, group: GroupId) -> Result<()> {
     sql(COMMIT, insert).bind(group).execute(tx).await.map(drop)
 }
 
+/// Returns the resources that `next` deletes.
+fn deleted_resources(base: &SignedConfig, next: &SignedConfig) -> Vec<Name> {
+    next.changed_settings(base)
+        .filter_map(|setting| match setting {
+            Setting::Resource(name, None) => Some(name),
+            _ => None,
+        })
+        .collect()
+}
+
 /// Returns the resources of `base` that `next` deletes or gives another type.
-fn removed_resources(base: &SignedConfig, next: &SignedConfig) -> Vec<Name> {
+fn deleted_or_retyped_resources(base: &SignedConfig, next: &SignedConfig) -> Vec<Name> {
     let mut removed = Vec::new();
     for setting in next.changed_settings(base) {
         let Setting::Resource(name, _) = setting else {

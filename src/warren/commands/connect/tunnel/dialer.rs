@@ -251,7 +251,7 @@ impl ClientTunnelDialer {
         backoff: &mut Backoff,
         state: &watch::Sender<ClientTunnelState>,
     ) -> TunnelHandle {
-        let mut reported = String::new();
+        let mut reporter = DedupReporter::default();
         loop {
             sleep(delay).await;
             block_in_place!(self.reload_ca());
@@ -269,10 +269,7 @@ impl ClientTunnelDialer {
 
             if failure.exit_code() == Exit::Unreachable {
                 delay = backoff.next_delay(rand::random());
-                report_once(
-                    &mut reported,
-                    format!("{:#}; retrying", anyhow::Error::new(failure)),
-                );
+                reporter.report(format!("{:#}; retrying", anyhow::Error::new(failure)));
                 state.send_replace(ClientTunnelState::Down);
                 continue;
             }
@@ -283,7 +280,7 @@ impl ClientTunnelDialer {
                 "restart the command with a new token"
             };
             let message = format!("the gateway rejected the tunnel's token: {failure}; {remedy}");
-            report_once(&mut reported, message.clone());
+            reporter.report(message.clone());
             state.send_replace(ClientTunnelState::Rejected {
                 token: self.token.clone(),
                 message,
@@ -304,45 +301,46 @@ impl ClientTunnelDialer {
     /// Offers each new token to the gateway, which then extends the sessions that the token allows.
     /// In between, dials the tunnel's bulk connections, which need the current token.
     async fn renew_token_on_change(&mut self, tunnel: &TunnelHandle) -> Infallible {
-        let mut reported = String::new();
+        let mut reporter = DedupReporter::default();
         loop {
             let token = tokio::select! {
                 token = self.wait_for_token_other_than(&self.token) => token,
                 never = self.dial_bulk_connections(tunnel) => match never {},
             };
 
-            let response = control_request::<RenewalResponse>(
-                tunnel,
-                RENEW_TOKEN_SESSION,
-                token.as_bytes(),
-                self.timeouts.control,
-            )
-            .await;
-            let error = match response {
-                Ok(response) => response.error,
-                Err(error) => Some(format!("{error:#}")),
-            };
-
-            match error {
-                None => {
+            match self.offer_token(tunnel, &token).await {
+                Ok(()) => {
                     self.token = token;
-                    reported.clear();
+                    reporter.reset();
                     print_stderr("Switched to the new token");
                 }
-                Some(error) => {
-                    let message = format!(
+                Err(error) => {
+                    reporter.report(format!(
                         "warning: failed to switch to the new token ({error}); keeping the old one"
-                    );
-                    report_once(&mut reported, message);
-                    drop(
-                        timeout(
-                            self.timeouts.renewal_retry_delay,
-                            self.wait_for_token_other_than(&token),
-                        )
-                        .await,
-                    );
+                    ));
+
+                    // Offer the same token again after the delay, or a newer one at once.
+                    let replaced = self.wait_for_token_other_than(&token);
+                    drop(timeout(self.timeouts.renewal_retry_delay, replaced).await);
                 }
             }
+        }
+    }
+
+    /// Asks the gateway to switch `tunnel` to `token`. The error is a message for the user.
+    async fn offer_token(&self, tunnel: &TunnelHandle, token: &str) -> Result<(), String> {
+        let response = control_request::<RenewalResponse>(
+            tunnel,
+            RENEW_TOKEN_SESSION,
+            token.as_bytes(),
+            self.timeouts.control,
+        )
+        .await
+        .map_err(|error| format!("{error:#}"))?;
+
+        match response.error {
+            Some(error) => Err(error),
+            None => Ok(()),
         }
     }
 
@@ -415,10 +413,21 @@ fn dial_error(failure: &CliError) -> Option<&DialError> {
     failure.source()?.downcast_ref()
 }
 
-/// Prints `message` unless it is the `previous` one.
-fn report_once(previous: &mut String, message: String) {
-    if *previous != message {
-        print_stderr(&message);
-        *previous = message;
+/// Prints the messages of a retry loop, except those that repeat the previous one.
+#[derive(Debug, Default)]
+struct DedupReporter {
+    previous: Option<String>,
+}
+
+impl DedupReporter {
+    fn report(&mut self, message: String) {
+        if self.previous.as_ref() != Some(&message) {
+            print_stderr(&message);
+            self.previous = Some(message);
+        }
+    }
+
+    fn reset(&mut self) {
+        self.previous = None;
     }
 }
