@@ -48,6 +48,13 @@ const ALWAYS_SET: [(&str, &[&str]); 14] = [
 
 type Schemas = BTreeMap<String, Value>;
 
+/// Whether a schema describes what clients send or what they receive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Direction {
+    Request,
+    Response,
+}
+
 pub(crate) fn build_document(ops: &[RestOperation]) -> Value {
     let mut paths = BTreeMap::<_, Map<_, _>>::new();
     let mut schemas = Schemas::new();
@@ -56,7 +63,7 @@ pub(crate) fn build_document(ops: &[RestOperation]) -> Value {
     // requests.
     for op in ops {
         for field in request_fields(&op.input) {
-            define_schemas(&field.kind(), true, &mut schemas);
+            define_schemas(&field.kind(), Direction::Request, &mut schemas);
         }
     }
 
@@ -68,7 +75,11 @@ pub(crate) fn build_document(ops: &[RestOperation]) -> Value {
             .or_default()
             .insert(method, operation_object(op));
         if op.output.fields().len() > 0 {
-            define_schemas(&Kind::Message(op.output.clone()), false, &mut schemas);
+            define_schemas(
+                &Kind::Message(op.output.clone()),
+                Direction::Response,
+                &mut schemas,
+            );
         }
         tags.push(
             json!({ "name": op.name.split('/').next(), "description": op.service_description }),
@@ -215,17 +226,20 @@ fn constrained_schema(op: &RestOperation, field: &FieldDescriptor) -> Value {
 }
 
 /// Adds the schema of an enum or a message, and those of the types that it contains.
-fn define_schemas(kind: &Kind, is_request: bool, schemas: &mut Schemas) {
+fn define_schemas(kind: &Kind, direction: Direction, schemas: &mut Schemas) {
     match kind {
-        Kind::Enum(kind) => drop(schemas.insert(kind.name().to_owned(), enum_schema(kind))),
+        Kind::Enum(kind) => {
+            schemas.insert(kind.name().to_owned(), enum_schema(kind));
+        }
         Kind::Message(kind)
             if !kind.is_map_entry() && ![TIMESTAMP, DURATION].contains(&kind.full_name()) =>
         {
             schemas
                 .entry(schema_name(kind).to_owned())
-                .or_insert_with(|| message_schema(kind, is_request));
-            kind.fields()
-                .for_each(|field| define_schemas(&field.kind(), is_request, schemas));
+                .or_insert_with(|| message_schema(kind, direction));
+            for field in kind.fields() {
+                define_schemas(&field.kind(), direction, schemas);
+            }
         }
         _ => {}
     }
@@ -246,7 +260,8 @@ fn enum_schema(kind: &EnumDescriptor) -> Value {
     json!({ "type": "string", "enum": names, "description": description })
 }
 
-fn message_schema(kind: &MessageDescriptor, is_request: bool) -> Value {
+fn message_schema(kind: &MessageDescriptor, direction: Direction) -> Value {
+    let is_request = direction == Direction::Request;
     let properties: Map<_, _> = kind
         .fields()
         .filter(|field| is_request || !has_behavior(field, FieldBehavior::InputOnly))

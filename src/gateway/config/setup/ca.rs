@@ -84,13 +84,12 @@ const fn initial_generation() -> u64 {
 
 impl StoredCa {
     pub(super) fn new(root: SealedCa) -> Self {
-        let (cross_certificates, former_roots) = Default::default();
         Self {
             root,
             generation: initial_generation(),
             next: None,
-            cross_certificates,
-            former_roots,
+            cross_certificates: Vec::new(),
+            former_roots: Vec::new(),
             revocations: String::new(),
         }
     }
@@ -105,12 +104,15 @@ impl StoredCa {
 
     /// Starts a rotation by adding the next root. Returns `None` if one is already in progress.
     pub(super) fn begin_rotation(self, new_root: SealedCa) -> Option<Self> {
-        let next = Some(NextRoot {
-            root: new_root,
-            signs: false,
-        });
-        self.next.is_none().then_some(Self {
-            next,
+        if self.next.is_some() {
+            return None;
+        }
+
+        Some(Self {
+            next: Some(NextRoot {
+                root: new_root,
+                signs: false,
+            }),
             generation: self.generation + 1,
             ..self
         })
@@ -158,11 +160,15 @@ impl StoredCa {
         old_key: &OperatorKey,
     ) -> Result<Self, SetupError> {
         let old = CertificateAuthority::import(&self.root, old_key)?;
+
         let mut cross_certificates = self.cross_certificates;
         cross_certificates.insert(0, old.cross_sign(new)?);
         cross_certificates.truncate(MAX_CROSS_CERTIFICATES);
-        let roots = std::iter::once(self.root.certificate_pem).chain(self.former_roots);
-        let former_roots = roots.take(MAX_CROSS_CERTIFICATES).collect();
+
+        let mut former_roots = self.former_roots;
+        former_roots.insert(0, self.root.certificate_pem);
+        former_roots.truncate(MAX_CROSS_CERTIFICATES);
+
         Ok(Self {
             root,
             generation: self.generation + 1,

@@ -45,6 +45,16 @@ pub(super) struct ConnectionContext {
     authenticated: CancellationToken,
 }
 
+/// How the resource of a login was selected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SelectedBy {
+    /// The port, or a name that the client sent inside TLS.
+    Address,
+    Database,
+    /// It is the caller's only resource with this protocol.
+    Elimination,
+}
+
 impl ConnectionContext {
     pub(super) fn new(
         server: Arc<LoginServer>,
@@ -105,6 +115,40 @@ impl ConnectionContext {
     /// Selects the resource for a login and checks that the caller may use it. That is the port's
     /// resource, or one of the `named` ones, or the one that `database` names, or else the caller's
     /// only resource with this protocol.
+    fn select_resource(
+        &self,
+        principal: &Principal,
+        named: &[ResourceKey],
+        database: &str,
+    ) -> Result<(ResourceKey, SelectedBy), CallerError> {
+        let resolver = &self.server.services.resolver;
+
+        if let Some(key) = self.resource.as_ref().or(named.first()) {
+            if named.iter().any(|other| other != key) {
+                return Err(CallerError::WrongResource);
+            }
+            if !resolver.is_allowed(principal, key) {
+                return Err(resolver.not_allowed_error(principal, key));
+            }
+            return Ok((key.clone(), SelectedBy::Address));
+        }
+
+        if let Some(host) = self.server_name.get()
+            && resolver.is_in_domain(host)
+        {
+            return Err(CallerError::UnknownHost { host: host.clone() });
+        }
+
+        if let Ok(key) = resolver.resolve(principal, database, None) {
+            return Ok((key, SelectedBy::Database));
+        }
+
+        let protocol = Protocol::Login(self.protocol);
+        let key = resolver.find_sole_allowed_resource(principal, protocol, database)?;
+        Ok((key, SelectedBy::Elimination))
+    }
+
+    /// Checks that `principal` may log in on this connection, and routes it to a resource.
     fn authorize(
         &self,
         principal: Principal,
@@ -129,27 +173,8 @@ impl ConnectionContext {
         let services = &self.server.services;
         let resolver = &services.resolver;
         let protocol = Protocol::Login(self.protocol);
-        let addressed = self.resource.as_ref().or(named.first());
-        let (resource_key, is_routed_by_database) = if let Some(resource_key) = addressed {
-            if named.iter().any(|other| other != resource_key) {
-                return Err(CallerError::WrongResource);
-            }
-            if !resolver.is_allowed(&principal, resource_key) {
-                return Err(resolver.not_allowed_error(&principal, resource_key));
-            }
-            (resource_key.clone(), false)
-        } else if let Some(host) = self.server_name.get()
-            && resolver.is_in_domain(host)
-        {
-            return Err(CallerError::UnknownHost { host: host.clone() });
-        } else if let Ok(resource_key) = resolver.resolve(&principal, database, None) {
-            (resource_key, true)
-        } else {
-            (
-                resolver.find_sole_allowed_resource(&principal, protocol, database)?,
-                false,
-            )
-        };
+        let (resource_key, selected_by) = self.select_resource(&principal, named, database)?;
+        let is_routed_by_database = selected_by == SelectedBy::Database;
 
         // One customer could pass the connection on to another's endpoint.
         if named.is_empty() && !is_routed_by_database && resolver.spans_customers(&principal) {
@@ -170,11 +195,10 @@ impl ConnectionContext {
             Some(lease) => lease.credential.clone(),
             None => services.authenticator.revocations.track(principal),
         };
-        let entry = EntryPoint::Authenticated;
         let request = AccessRequest {
             key: resource_key,
             from: self.remote_addr,
-            entry,
+            entry: EntryPoint::Authenticated,
             protocol: Some(protocol),
         };
 
