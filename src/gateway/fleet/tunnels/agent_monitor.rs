@@ -100,11 +100,19 @@ fn is_peer_address(address: &str) -> bool {
 }
 
 fn needs_watching(agent: &AgentRecord) -> bool {
-    let history = &agent.history;
-    let is_restored = history
+    agent.ephemeral || was_recently_restored(agent) || has_lost_peer_address(agent)
+}
+
+fn was_recently_restored(agent: &AgentRecord) -> bool {
+    agent
+        .history
         .restored_s
-        .is_some_and(|at_s| now_s() < at_s + RESTORED_CONDITION_S);
-    agent.ephemeral || is_restored || history.is_adopted && agent.peer_address.is_none()
+        .is_some_and(|at_s| now_s() < at_s + RESTORED_CONDITION_S)
+}
+
+/// Whether the agent's record was recreated after a restore, and still lacks its peer address.
+fn has_lost_peer_address(agent: &AgentRecord) -> bool {
+    agent.history.is_adopted && agent.peer_address.is_none()
 }
 
 impl AgentMonitor {
@@ -195,12 +203,15 @@ impl AgentMonitor {
         self.is_published_uncertain |= changes.affects(Table::Gateways);
         changes.finish();
 
-        let is_due = take_if_due(&mut self.reviewed_at, self.timeouts.review_interval);
+        let is_review_due = take_if_due(&mut self.reviewed_at, self.timeouts.review_interval);
         let affected = local
             .values()
-            .filter(|tunnel| is_due || groups.contains(&tunnel.group));
+            .filter(|tunnel| is_review_due || groups.contains(&tunnel.group));
         self.check_tunnels(affected.collect()).await?;
-        self.publish_presence(&local, is_due).await?;
+
+        // A review also repairs what the store has lost or kept by mistake.
+        self.is_published_uncertain |= is_review_due;
+        self.publish_presence(&local).await?;
 
         if take_if_due(
             &mut self.addresses_checked_at,
@@ -210,7 +221,7 @@ impl AgentMonitor {
         }
         self.sweep(&local).await?;
 
-        if is_due {
+        if is_review_due {
             self.review_all(&local).await?;
         }
         Ok(())
@@ -281,8 +292,13 @@ impl AgentMonitor {
             self.review(group);
         }
 
-        // The store was restored while this gateway was running.
-        for agent in &agents {
+        self.relearn_revocations(&agents).await
+    }
+
+    /// Revokes those of `agents` that only the registry knows as revoked, because the store was
+    /// restored while this gateway was running.
+    async fn relearn_revocations(&self, agents: &[Arc<AgentRecord>]) -> Result<()> {
+        for agent in agents {
             if agent.is_revoked() || !self.registry.is_revoked(agent.id) {
                 continue;
             }
@@ -316,7 +332,7 @@ impl AgentMonitor {
 
             if let Some(restored_s) = agent.history.restored_s {
                 let detail = format!("detected at {}", format_timestamp(restored_s));
-                let is_recent = now_s() < restored_s + RESTORED_CONDITION_S;
+                let is_recent = was_recently_restored(agent);
                 let subject = ConditionSubject::Agent(agent.id);
                 self.registry.health().set_condition(
                     group,
@@ -361,8 +377,8 @@ impl AgentMonitor {
     }
 
     /// Saves when agents were last seen, and tells the other gateways which ones are connected
-    /// here. With `verify`, it also repairs what the store has lost or kept by mistake.
-    async fn publish_presence(&mut self, local: &LocalAgents, verify: bool) -> Result<()> {
+    /// here.
+    async fn publish_presence(&mut self, local: &LocalAgents) -> Result<()> {
         let connected: AgentProcesses = local
             .iter()
             .map(|(id, tunnel)| (*id, tunnel.boot_id()))
@@ -372,7 +388,7 @@ impl AgentMonitor {
             let agents = self.store.connected_agents();
             // A write that fails may have been committed all the same.
             let is_uncertain = std::mem::replace(&mut self.is_published_uncertain, true);
-            let published = if verify || is_uncertain {
+            let published = if is_uncertain {
                 &agents.list_connected(self.gateway).await?
             } else {
                 &self.published
@@ -393,24 +409,7 @@ impl AgentMonitor {
             self.seen.extend(current.symmetric_difference(&previous));
         }
 
-        // An agent may connect and disconnect between two ticks.
-        for id in self.registry.take_arrivals() {
-            if current.contains(&id) || previous.contains(&id) {
-                continue;
-            }
-
-            self.seen.insert(id);
-            if self.presence.get(&id).is_none_or(|known| !known.is_online) {
-                self.presence.insert(
-                    id,
-                    AgentPresence {
-                        is_online: false,
-                        since: Instant::now(),
-                        is_exact: true,
-                    },
-                );
-            }
-        }
+        self.record_brief_connections(&current, &previous);
 
         let seen: Vec<AgentId> = self.seen.iter().copied().collect();
         self.store.agents().mark_seen(&seen, now_s()).await?;
@@ -418,6 +417,30 @@ impl AgentMonitor {
         self.published = connected;
         self.is_published_uncertain = false;
         Ok(())
+    }
+
+    /// Records the agents that have both connected and disconnected since the last tick, so that
+    /// they are in neither `current` nor `previous`.
+    fn record_brief_connections(
+        &mut self,
+        current: &BTreeSet<AgentId>,
+        previous: &BTreeSet<AgentId>,
+    ) {
+        for id in self.registry.take_arrivals() {
+            if current.contains(&id) || previous.contains(&id) {
+                continue;
+            }
+
+            self.seen.insert(id);
+            if self.presence.get(&id).is_none_or(|known| !known.is_online) {
+                let offline = AgentPresence {
+                    is_online: false,
+                    since: Instant::now(),
+                    is_exact: true,
+                };
+                self.presence.insert(id, offline);
+            }
+        }
     }
 
     /// Relearns the peer addresses of the agents that a restored store had forgotten. They send
@@ -428,7 +451,7 @@ impl AgentMonitor {
             .flat_map(|(_, agents)| agents.values())
             .collect();
         for agent in agents {
-            if !agent.history.is_adopted || agent.peer_address.is_some() {
+            if !has_lost_peer_address(agent) {
                 continue;
             }
             let Some(observed) = self.registry.group(agent.group) else {
@@ -490,20 +513,12 @@ mod tests {
         );
         let _agent = connect_agent(&registry, 1, echo_handler).await;
         store.close().await;
-        assert!(
-            monitor
-                .publish_presence(&LocalAgents::new(), false)
-                .await
-                .is_err()
-        );
+        assert!(monitor.publish_presence(&LocalAgents::new()).await.is_err());
         assert_eq!(monitor.seen, BTreeSet::from([test_agent_id(1)]));
 
         let recovered = tempfile::tempdir().unwrap();
         monitor.store = open_test_store(&recovered).await;
-        monitor
-            .publish_presence(&LocalAgents::new(), false)
-            .await
-            .unwrap();
+        monitor.publish_presence(&LocalAgents::new()).await.unwrap();
         assert!(monitor.seen.is_empty());
     }
 
@@ -531,10 +546,7 @@ mod tests {
         let before = monitor.presence[&test_agent_id(1)];
 
         let _agent = connect_agent(&registry, 1, echo_handler).await;
-        monitor
-            .publish_presence(&LocalAgents::new(), false)
-            .await
-            .unwrap();
+        monitor.publish_presence(&LocalAgents::new()).await.unwrap();
         monitor.update_presence(&LocalAgents::new()).await.unwrap();
         let after = monitor.presence[&test_agent_id(1)];
         assert_eq!(
