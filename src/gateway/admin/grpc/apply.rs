@@ -80,6 +80,33 @@ pub(crate) struct Applied {
     pub(crate) lacks_only_customers: bool,
 }
 
+/// The steps of a plan, in the three phases in which they are carried out.
+struct Phases {
+    /// The steps that remove access.
+    removals: Vec<Step>,
+    declared: Vec<Step>,
+    /// The creation of callers whose tokens the gateway generates.
+    generated: Vec<Step>,
+}
+
+impl Phases {
+    /// Splits `steps`, which the plan has already sorted by phase.
+    fn split(mut steps: Vec<Step>) -> Self {
+        let first_declared = steps.partition_point(|step| step.removes_access);
+        let mut declared = steps.split_off(first_declared);
+
+        let first_generated = declared
+            .partition_point(|step| !matches!(step.operation, Operation::CreateCaller(_, None)));
+        let generated = declared.split_off(first_generated);
+
+        Self {
+            removals: steps,
+            declared,
+            generated,
+        }
+    }
+}
+
 /// Returns the changes that [`run`] would make, and all of the document's errors.
 pub(super) async fn dry_run(
     state: &ApiState,
@@ -190,11 +217,11 @@ async fn carry_out_plan(
     api: &ScopedApi,
     planned: &mut Planned,
 ) -> Result<Vec<Step>, Problem> {
-    let mut removals = std::mem::take(&mut planned.plan.steps);
-    let mut declared = removals.split_off(removals.partition_point(|step| step.removes_access));
-    let first_generated = declared
-        .partition_point(|step| !matches!(step.operation, Operation::CreateCaller(_, None)));
-    let generated = declared.split_off(first_generated);
+    let Phases {
+        removals,
+        declared,
+        generated,
+    } = Phases::split(std::mem::take(&mut planned.plan.steps));
 
     let mut done = run_steps(state, api, planned, removals).await?;
     for claim in &planned.plan.ports {
@@ -212,8 +239,9 @@ async fn carry_out_plan(
         .current
         .groups
         .iter()
-        .filter(|group| !group.is_offline);
-    let online = online.map(|group| group.record.id).collect();
+        .filter(|group| !group.is_offline)
+        .map(|group| group.record.id)
+        .collect();
     wait_for_pending_changes(state, &mut done, online).await;
 
     if planned.skipped.has_several_sections() {
@@ -251,13 +279,13 @@ async fn run_steps(
             planned.held.remove(&group.id);
         }
 
-        match (
-            run_step(state, api, &mut step).await,
-            step.operation.section(),
-        ) {
-            (Ok(()), _) => done.push(step),
-            (Err(problem), Some(section)) => planned.skipped.add_failure(section, problem),
-            (Err(problem), None) => return Err(problem),
+        let Err(problem) = run_step(state, api, &mut step).await else {
+            done.push(step);
+            continue;
+        };
+        match step.operation.section() {
+            Some(section) => planned.skipped.add_failure(section, problem),
+            None => return Err(problem),
         }
     }
     Ok(done)
@@ -285,7 +313,20 @@ async fn run_step(state: &ApiState, api: &ScopedApi, step: &mut Step) -> Result<
     let action = method_table::find_spec(step.operation.method())
         .map(method_table::MethodSpec::audit_action)
         .unwrap_or_default();
-    let subject = match &step.operation {
+    let subject = audit_subject(step);
+
+    let api = api.for_action(&action, &subject);
+    let change = Box::pin(carry_out(&api, step));
+    let result = state.run_audited(&api, &action, &subject, change).await;
+    result.map_err(|problem| {
+        let message =
+            format!("{subject}: {problem}; earlier changes were made, so apply the document again");
+        Problem { message, ..problem }
+    })
+}
+
+fn audit_subject(step: &Step) -> String {
+    match &step.operation {
         Operation::SetConfig { group, .. } | Operation::UpdateResourceMetadata(group, _) => {
             group.label()
         }
@@ -296,16 +337,7 @@ async fn run_step(state: &ApiState, api: &ScopedApi, step: &mut Step) -> Result<
             .first()
             .map(|change| change.name.clone())
             .unwrap_or_default(),
-    };
-
-    let api = api.for_action(&action, &subject);
-    let change = Box::pin(carry_out(&api, step));
-    let result = state.run_audited(&api, &action, &subject, change).await;
-    result.map_err(|problem| {
-        let message =
-            format!("{subject}: {problem}; earlier changes were made, so apply the document again");
-        Problem { message, ..problem }
-    })
+    }
 }
 
 async fn delete_created_callers(state: &ApiState, api: &ScopedApi, created: Vec<Step>) {

@@ -129,20 +129,10 @@ impl Planner<'_> {
         let held = existing.as_ref().map_or(&[][..], |caller| &caller.allow);
         let allow = self.resolve_grants(draft, declared, &scope, held);
 
-        let mut record = existing.clone().unwrap_or_else(|| CallerRecord {
-            id: CallerId::from_random(rand::random()),
-            name: declared.name.name.clone(),
-            scope,
-            allow: Vec::new(),
-            created_s: self.now_s,
-            token_hash: [0; 32],
-            is_token_declared: false,
-            is_lease: false,
-            scram_verifier: None,
-            expires_s,
-            creator: Some(Creator::from(self.user)),
-            dedicated_port: None,
-        });
+        let mut record = match &existing {
+            Some(caller) => caller.clone(),
+            None => self.new_caller_record(declared, scope, expires_s),
+        };
 
         // An expired caller is deleted after a while, and must not come back then.
         if existing.is_none() && record.is_expired(self.now_s) {
@@ -166,6 +156,30 @@ impl Planner<'_> {
         }
 
         self.add_caller_steps(draft, path, existing, record, token);
+    }
+
+    /// Returns a caller without grants or a token. If the document declares no token, one is generated
+    /// when the step is carried out.
+    fn new_caller_record(
+        &self,
+        declared: &DeclaredCaller,
+        scope: Scope,
+        expires_s: Option<u64>,
+    ) -> CallerRecord {
+        CallerRecord {
+            id: CallerId::from_random(rand::random()),
+            name: declared.name.name.clone(),
+            scope,
+            allow: Vec::new(),
+            created_s: self.now_s,
+            token_hash: [0; 32],
+            is_token_declared: false,
+            is_lease: false,
+            scram_verifier: None,
+            expires_s,
+            creator: Some(Creator::from(self.user)),
+            dedicated_port: None,
+        }
     }
 
     /// Returns `None` if the caller cannot be created, because its token has been revoked.

@@ -237,29 +237,22 @@ impl ResourceResolver {
     pub(super) fn resolve_host(&self, host: &str) -> Option<ResourceKey> {
         let domain = self.domain.as_ref()?;
         let host = without_final_dot(host).to_ascii_lowercase();
-        let mut groups = self.registry.directory().stored_group_ids().into_iter();
+        let directory = self.registry.directory();
+        let mut groups = directory.stored_group_ids().into_iter();
 
         let (group, candidates) = match domain.parse_host(&host)? {
-            HostLabel::Readable { group, resource } => (
-                groups.find(|id| *self.registry.directory().group_label(*id) == *group)?,
-                vec![resource],
-            ),
+            HostLabel::Readable { group, resource } => {
+                let group = groups.find(|id| *directory.group_label(*id) == *group)?;
+                (group, vec![resource])
+            }
             HostLabel::Generated(group) => {
                 let group = groups.find(|id| *id == group)?;
-                (
-                    group,
-                    self.registry
-                        .get_or_create_group(group)
-                        .view()?
-                        .resources
-                        .keys()
-                        .cloned()
-                        .collect(),
-                )
+                let view = self.registry.get_or_create_group(group).view()?;
+                (group, view.resources.keys().cloned().collect())
             }
         };
 
-        let label = self.registry.directory().group_label(group);
+        let label = directory.group_label(group);
         let mut keys = candidates
             .into_iter()
             .map(|resource| ResourceKey { group, resource });
