@@ -32,7 +32,7 @@ use crate::{
 
 mod cursor;
 
-use cursor::Cursor;
+use cursor::{Cursor, Position};
 
 /// Maximum number of changes in a read or a subscription. More become a reset.
 const MAX_CHANGES: usize = 50_000;
@@ -155,7 +155,7 @@ impl ChangeFeed {
     /// Returns the ID after that of the last transaction that was read, or 0.
     pub(crate) fn position(&self) -> u64 {
         let cursor = self.0.cursor.lock();
-        cursor.as_ref().map_or(0, |cursor| cursor.position().0)
+        cursor.as_ref().map_or(0, |cursor| cursor.position().next)
     }
 
     /// Reads the feed after each write of this process, each notification and each poll interval.
@@ -190,7 +190,7 @@ impl ChangeFeed {
     async fn poll_and_announce(
         &self,
         has_written: bool,
-        announced: &mut Option<(u64, usize)>,
+        announced: &mut Option<Position>,
     ) -> Result<()> {
         self.poll().await?;
 

@@ -36,6 +36,15 @@ pub(super) struct Distribution {
     pub(super) rejection: Option<String>,
 }
 
+/// Why a config is sent to an agent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum InstallKind {
+    /// The group lacks it, and Raft replicates it from that agent.
+    Replicate,
+    /// The group has installed it, but the agent has no quorum to get it from.
+    CatchUp,
+}
+
 impl Distribution {
     /// Drops the links of the agents that have disconnected. Returns whether that ended the last one.
     pub(super) fn drop_broken_links(&mut self, local: &Contacts) -> bool {
@@ -262,7 +271,7 @@ impl GroupController {
                     Reverse(self.count_followers(*agent)),
                 )
             })?;
-        self.start_install(agent, report.replicated_config, false, now)
+        self.start_install(agent, report.replicated_config, InstallKind::Replicate, now)
     }
 
     fn count_followers(&self, leader: AgentId) -> usize {
@@ -293,7 +302,7 @@ impl GroupController {
 
         lagging
             .into_iter()
-            .filter_map(|(agent, held)| self.start_install(agent, held, true, now))
+            .filter_map(|(agent, held)| self.start_install(agent, held, InstallKind::CatchUp, now))
             .collect()
     }
 
@@ -301,7 +310,7 @@ impl GroupController {
         &mut self,
         agent: AgentId,
         held: ConfigVersion,
-        is_catch_up: bool,
+        kind: InstallKind,
         now: Now,
     ) -> Option<Task> {
         let link = self.distribution.links.get_mut(&agent)?;
@@ -312,6 +321,7 @@ impl GroupController {
         };
         let update = self.config.latest().update_since(since)?;
 
+        let is_catch_up = kind == InstallKind::CatchUp;
         link.start_install(update.head.version, is_catch_up, now.ms);
         Some(Task::Install {
             agent,

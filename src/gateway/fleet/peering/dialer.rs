@@ -401,21 +401,33 @@ impl PeerGatewayDialer {
         };
 
         // After a handover, this tunnel still carries sessions, and must not delay dialing the new process.
-        let dialer = self.clone();
-        let address = address.to_owned();
-        tokio::spawn(async move {
-            handle
-                .close_when_idle(dialer.timeouts().idle_check_interval)
-                .await;
-            dialer.peers.remove_tunnel(gateway, number);
-
-            let may_have_missed_opens = false;
-            resume_sessions(&dialer.bundles, &peer, may_have_missed_opens, || {
-                dialer.run_to_resume(gateway, &address, &peer)
-            })
-            .await;
-        });
+        let finish =
+            self.clone()
+                .finish_sessions(gateway, address.to_owned(), handle, number, peer);
+        tokio::spawn(finish);
         Ok(end)
+    }
+
+    /// Keeps a former tunnel open until it is idle, and then lets the remaining sessions of the peer's
+    /// `process` resume. `number` is the one that [`PeerGateways::add_tunnel`] has returned.
+    async fn finish_sessions(
+        self,
+        gateway: GatewayId,
+        address: String,
+        tunnel: TunnelHandle,
+        number: u64,
+        process: Hello,
+    ) {
+        tunnel
+            .close_when_idle(self.timeouts().idle_check_interval)
+            .await;
+        self.peers.remove_tunnel(gateway, number);
+
+        let may_have_missed_opens = false;
+        resume_sessions(&self.bundles, &process, may_have_missed_opens, || {
+            self.run_to_resume(gateway, &address, &process)
+        })
+        .await;
     }
 
     /// Runs a tunnel for the sessions of a peer's old process. Those of its current one resume on

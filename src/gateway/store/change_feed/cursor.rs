@@ -125,10 +125,21 @@ fn is_standby_lineage(lineage: &str) -> bool {
     lineage.starts_with('t')
 }
 
+/// How far the feed has been read. It is different after each read that has found changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Position {
+    /// The ID after that of the last transaction that was read.
+    pub(super) next: u64,
+    /// The number of earlier transactions that had not ended yet.
+    in_progress: usize,
+}
+
 impl Cursor {
-    /// Returns a value that is different after each read that has found changes.
-    pub(super) const fn position(&self) -> (u64, usize) {
-        (self.next, self.in_progress.len())
+    pub(super) const fn position(&self) -> Position {
+        Position {
+            next: self.next,
+            in_progress: self.in_progress.len(),
+        }
     }
 
     /// Returns the ID below which every transaction had ended when this cursor was read, unless the

@@ -67,22 +67,7 @@ impl AgentRepository<'_> {
                 reenroll(&mut tx, existing, group, account, now_s).await?
             }
             (Some(group), None) => {
-                sql(
-                    OPERATION,
-                    "INSERT INTO agents (id, group_id, name, service_account, key_hash, version, enrolled_s, \
-                     last_credential, last_credential_s, ephemeral, allow_relay) \
-                     VALUES ($1, $2, $3, $4, $5, $6, $7, $4, $7, 1, $8)",
-                )
-                .bind(agent.id)
-                .bind(agent.group)
-                .bind(&agent.name)
-                .bind(account)
-                .bind(&agent.key_hash)
-                .bind(&agent.version)
-                .bind(now_s)
-                .bind(allow_relay)
-                .execute(&mut tx)
-                .await?;
+                insert_service_account_agent(&mut tx, agent, account, allow_relay, now_s).await?;
                 Ok(EnrollmentResult {
                     agent: agent.id,
                     group,
@@ -209,11 +194,39 @@ async fn insert_agent(
     .bind(&agent.key_hash)
     .bind(&agent.version)
     .bind(now_s)
-    .bind(token.require_approval.then_some(0_u32))
+// An `approved_s` of 0 means that the approval is pending.
+.bind(token.require_approval.then_some(0_u32))
     .bind(token.ephemeral)
     .bind(token.allow_relay)
     .bind(token.members_offline.then_some(token.created_s))
     .bind_metadata(&token.agent_metadata)
+    .execute(tx)
+    .await?;
+    Ok(())
+}
+
+/// Inserts a new ephemeral agent that has presented the token of the ServiceAccount `account`.
+async fn insert_service_account_agent(
+    tx: &mut Transaction,
+    agent: &NewAgent,
+    account: &str,
+    allow_relay: bool,
+    now_s: u64,
+) -> Result<()> {
+    sql(
+        OPERATION,
+        "INSERT INTO agents (id, group_id, name, service_account, key_hash, version, enrolled_s, \
+         last_credential, last_credential_s, ephemeral, allow_relay) \
+         VALUES ($1, $2, $3, $4, $5, $6, $7, $4, $7, 1, $8)",
+    )
+    .bind(agent.id)
+    .bind(agent.group)
+    .bind(&agent.name)
+    .bind(account)
+    .bind(&agent.key_hash)
+    .bind(&agent.version)
+    .bind(now_s)
+    .bind(allow_relay)
     .execute(tx)
     .await?;
     Ok(())
