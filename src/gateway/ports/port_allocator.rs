@@ -217,11 +217,10 @@ impl PortAllocator {
             return false;
         };
 
-        let reserve = self
+        let held = self
             .uses
             .iter()
-            .filter(|((port, _), _)| safe.includes(self.range, *port));
-        let held = reserve
+            .filter(|((port, _), _)| safe.includes(self.range, *port))
             .filter(|(_, used)| self.charged_to(used) == Some(tenant))
             .count();
         let share = quota
@@ -446,12 +445,12 @@ impl PortAllocator {
     }
 
     fn free_count(&self) -> usize {
-        self.range.size().saturating_sub(
-            self.uses
-                .values()
-                .filter_map(|used| self.charged_to(used))
-                .count(),
-        )
+        let held = self
+            .uses
+            .values()
+            .filter_map(|used| self.charged_to(used))
+            .count();
+        self.range.size().saturating_sub(held)
     }
 
     const fn is_quarantined(&self, retired_s: u64) -> bool {

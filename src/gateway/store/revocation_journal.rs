@@ -213,11 +213,11 @@ impl RevocationJournal {
         limit: usize,
     ) -> Vec<Revocation> {
         let state = self.state.lock();
-        let missing = state
+        state
             .unconfirmed
             .iter()
-            .filter(|(record, at)| **at <= read_at && !record.is_expired(now_s));
-        missing
+            // `None` sorts first, so a record without a time is missing after any read.
+            .filter(|(record, committed_at)| **committed_at <= read_at && !record.is_expired(now_s))
             .take(limit)
             .map(|(record, _)| record.clone())
             .collect()
@@ -235,30 +235,31 @@ impl RevocationJournal {
     /// Waits until the file has all revocations. A failure is logged, and the next call tries
     /// again.
     pub(crate) async fn save(&self) {
-        let write = async {
-            let mut file = self.file.clone().lock_owned().await;
-            if file.is_none() || self.state.lock().unsaved.is_empty() {
-                return Ok(Ok(()));
-            }
-            let state = self.state.clone();
-            spawn_blocking(move || match file.as_mut() {
-                Some(file) => file.write(&state),
-                None => Ok(()),
-            })
-            .await
-        };
-
-        let error: Box<dyn Error> = match timeout(SAVE_TIMEOUT, write).await {
-            Ok(Ok(Ok(()))) => return,
-            Ok(Ok(Err(error))) => error.into(),
-            Ok(Err(error)) => error.into(),
-            Err(error) => error.into(),
+        let error = match timeout(SAVE_TIMEOUT, self.write_unsaved()).await {
+            Ok(Ok(())) => return,
+            Ok(Err(error)) => error,
+            Err(elapsed) => elapsed.into(),
         };
         sampled!(
             warn,
-            error = &*error,
+            error = &*error as &dyn Error,
             "failed to save the revocation journal, retrying"
         );
+    }
+
+    async fn write_unsaved(&self) -> Result<(), Box<dyn Error + Send + Sync>> {
+        let mut file = self.file.clone().lock_owned().await;
+        if file.is_none() || self.state.lock().unsaved.is_empty() {
+            return Ok(());
+        }
+
+        // The blocking task owns the lock, so a write that outlasts its timeout still excludes the next.
+        let state = self.state.clone();
+        let written = spawn_blocking(move || match file.as_mut() {
+            Some(file) => file.write(&state),
+            None => Ok(()),
+        });
+        Ok(written.await??)
     }
 }
 

@@ -94,10 +94,16 @@ impl RoutedResource {
     /// Returns the settings by which agents accept sessions. While a new selector is pending, that
     /// is the old one.
     pub(super) fn serving(&self, installed: Revision) -> &Resource {
-        let is_old_serving = self.required_revision(installed) < self.target_revision;
-        match self.replaced.as_deref() {
-            Some(replaced) if is_old_serving => replaced,
-            _ => &self.resource,
+        self.replaced_if_serving(installed)
+            .unwrap_or(&self.resource)
+    }
+
+    /// Returns the old settings, if they still serve.
+    fn replaced_if_serving(&self, installed: Revision) -> Option<&Resource> {
+        if self.required_revision(installed) < self.target_revision {
+            self.replaced.as_deref()
+        } else {
+            None
         }
     }
 
@@ -106,11 +112,9 @@ impl RoutedResource {
     }
 
     pub(super) fn serving_targets(&self, installed: Revision) -> Arc<[String]> {
-        let serving = self.serving(installed);
-        if std::ptr::eq(serving, &self.resource) {
-            self.targets.clone()
-        } else {
-            serving.target_names().into()
+        match self.replaced_if_serving(installed) {
+            Some(replaced) => replaced.target_names().into(),
+            None => self.targets.clone(),
         }
     }
 
