@@ -199,18 +199,7 @@ impl Ingress {
 
     /// Returns a binder that knows which addresses are in use or retired now.
     pub async fn port_binder(self: &Arc<Self>) -> Result<PortBinder, StoreError> {
-        let mut used: Vec<_> = self
-            .listeners
-            .lock()
-            .iter()
-            .map(|(key, listener)| (listener.address, key.group))
-            .collect();
-        used.extend(
-            self.reserved
-                .lock()
-                .iter()
-                .map(|(address, reserved)| (*address, reserved.group)),
-        );
+        let used = self.list_used_addresses();
 
         // Read these second, so that an address that is retired meanwhile is in one of the lists.
         let retired = self
@@ -257,6 +246,18 @@ impl Ingress {
         })
     }
 
+    /// Returns the addresses of the listeners and of the reservations, each with its group.
+    fn list_used_addresses(&self) -> Vec<(SocketAddr, GroupId)> {
+        let mut used = Vec::new();
+        for (key, listener) in self.listeners.lock().iter() {
+            used.push((listener.address, key.group));
+        }
+        for (address, reserved) in self.reserved.lock().iter() {
+            used.push((*address, reserved.group));
+        }
+        used
+    }
+
     /// Gives each resource that asks for any port the one that it has. Returns the addresses that
     /// resources give up.
     fn keep_or_release_ports(
@@ -274,29 +275,28 @@ impl Ingress {
             };
 
             let address = self.local_address(held);
-            match value {
-                Some(new) if base.resource_type(name) != Some(new.resource.resource_type()) => {
-                    if new.listen.port == held.port {
-                        return Err(IngressError::TypeChanged {
-                            address,
-                            resource: name.clone(),
-                        });
-                    }
-                    released.insert(address);
+            let Some(new) = value else {
+                released.insert(address);
+                continue;
+            };
+
+            let changes_type = base.resource_type(name) != Some(new.resource.resource_type());
+            let any_port_on_same_host = ListenAddress {
+                port: ANY_PORT,
+                ..held
+            };
+            if changes_type {
+                if new.listen.port == held.port {
+                    return Err(IngressError::TypeChanged {
+                        address,
+                        resource: name.clone(),
+                    });
                 }
-                Some(new) if new.listen == held => {}
-                Some(new)
-                    if new.listen
-                        == (ListenAddress {
-                            port: ANY_PORT,
-                            ..held
-                        }) =>
-                {
-                    Arc::make_mut(new).listen = held
-                }
-                _ => {
-                    released.insert(address);
-                }
+                released.insert(address);
+            } else if new.listen == any_port_on_same_host {
+                Arc::make_mut(new).listen = held;
+            } else if new.listen != held {
+                released.insert(address);
             }
         }
         Ok(released)

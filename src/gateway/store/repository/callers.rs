@@ -206,14 +206,11 @@ pub(super) async fn delete_row(
     tx: &mut Transaction,
     id: CallerId,
 ) -> Result<Option<Vec<PortRecord>>> {
-    if sql("delete a caller", "DELETE FROM callers WHERE id = $1")
-        .bind(id)
-        .execute(&mut *tx)
-        .await?
-        == 0
-    {
+    let delete = sql("delete a caller", "DELETE FROM callers WHERE id = $1").bind(id);
+    if delete.execute(&mut *tx).await? == 0 {
         return Ok(None);
     }
+
     dedicated_ports::release_all_of(tx, id).await.map(Some)
 }
 
@@ -289,12 +286,11 @@ async fn insert(tx: &mut Transaction, caller: &CallerRecord) -> Result<()> {
     }
 
     // An expired caller gives up its name.
-    let (customer, group) = users::scope_columns(&caller.scope);
     let text = "DELETE FROM callers WHERE name = $1 AND coalesce(group_id, customer, '') = $2 AND expires_s <= $3 \
          RETURNING id";
     let delete = sql(op, text)
         .bind(&caller.name)
-        .bind(group.or(customer).unwrap_or_default())
+        .bind(users::scope_key(&caller.scope))
         .bind(caller.created_s);
     if let Some(expired) = delete
         .fetch_optional(&mut *tx, |row| row.parse("id"))

@@ -55,13 +55,12 @@ impl UserRepository<'_> {
             .await?;
         revocations::reject_revoked_token(&mut tx, user.token.hash).await?;
 
-        let (customer, group) = scope_columns(&user.scope);
         let namesake = select(
             op,
             "u.name = $1 AND coalesce(u.group_id, u.customer, '') = $2",
         )
         .bind(&user.name)
-        .bind(group.or(customer).unwrap_or_default());
+        .bind(scope_key(&user.scope));
         let Some(before) = namesake.fetch_optional(&mut tx, user_from_row).await? else {
             insert(&mut tx, op, user).await?;
             return tx.commit().await;
@@ -185,11 +184,9 @@ pub(super) async fn delete_in_scope(tx: &mut Transaction, scope_id: &str) -> Res
 
 /// Deletes a user without recording a revocation. Returns whether it existed.
 pub(super) async fn delete_row(tx: &mut Transaction, id: UserId) -> Result<bool> {
-    Ok(sql("delete a user", "DELETE FROM users WHERE id = $1")
-        .bind(id)
-        .execute(tx)
-        .await?
-        > 0)
+    let delete = sql("delete a user", "DELETE FROM users WHERE id = $1").bind(id);
+    let deleted = delete.execute(tx).await?;
+    Ok(deleted > 0)
 }
 
 /// Makes an API token or console session expire by `effective_s`. Returns its user, if that is
@@ -283,6 +280,12 @@ pub(super) fn scope_columns(scope: &Scope) -> (Option<String>, Option<String>) {
     }
 }
 
+/// Returns the value of `coalesce(group_id, customer, '')` for a scope.
+pub(super) fn scope_key(scope: &Scope) -> String {
+    let (customer, group) = scope_columns(scope);
+    group.or(customer).unwrap_or_default()
+}
+
 /// Binds five values: the current token's hash, creation time and expiry, and the previous token's
 /// hash and expiry.
 fn bind_token(statement: Statement, user: &UserRecord) -> Statement {
@@ -343,6 +346,7 @@ pub(super) fn customer_ref_from_row(
 }
 
 pub(super) fn user_from_row(row: &DbRow) -> Result<UserRecord> {
+    // The column is empty if there is no previous token.
     let previous_token = if row.get::<Vec<u8>>("previous_token_hash")?.is_empty() {
         None
     } else {
@@ -351,6 +355,7 @@ pub(super) fn user_from_row(row: &DbRow) -> Result<UserRecord> {
             expires_s: row.number("previous_expires_s")?,
         })
     };
+
     Ok(UserRecord {
         id: row.parse("id")?,
         name: row.parse("name")?,
