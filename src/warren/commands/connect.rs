@@ -147,13 +147,14 @@ async fn serve(
         Some(address) => Some(proxy::serve(tunnel, address)?),
         None => None,
     };
+
     let addresses = endpoints
         .iter()
         .map(|endpoint| endpoint.listen)
         .chain(proxy);
-    addresses
-        .filter_map(non_loopback_warning)
-        .for_each(print_stderr);
+    for warning in addresses.filter_map(non_loopback_warning) {
+        print_stderr(warning);
+    }
 
     let ready = ConnectReadyFile {
         endpoints: &endpoints,
@@ -303,10 +304,10 @@ fn non_loopback_warning(address: SocketAddr) -> Option<String> {
 
 /// Parses `IP:PORT`, or a bare port on 127.0.0.1.
 fn parse_listen_address(text: &str) -> Result<SocketAddr, InvalidValue> {
-    let port = text
-        .parse()
-        .map(|port: u16| (Ipv4Addr::LOCALHOST, port).into());
-    port.or_else(|_| text.parse())
+    if let Ok(port) = text.parse::<u16>() {
+        return Ok((Ipv4Addr::LOCALHOST, port).into());
+    }
+    text.parse()
         .map_err(|_| InvalidValue("IP:PORT or PORT, such as 127.0.0.1:5432"))
 }
 

@@ -454,22 +454,7 @@ impl SessionOpener<'_> {
     ) -> OpenedSession {
         let AcceptedSession { mut stream, peer } = accepted;
 
-        // The target works, so the agents that failed have a bad path to it.
-        let served_by = chosen.session.agent;
-        let missed = self
-            .missed
-            .iter()
-            .map(|agent| (*agent, PathOutcome::Missed));
-        let refused = self
-            .refused
-            .iter()
-            .map(|agent| (*agent, PathOutcome::Refused { served_by }));
-        self.group.record_target_reached(
-            &chosen.session,
-            missed.chain(refused),
-            attempt.took,
-            Instant::now(),
-        );
+        self.record_target_reached(&chosen, &attempt);
 
         match &peer {
             Some((gateway, _)) => self.recorder.record_forwarded(*gateway, stream.meter()),
@@ -513,5 +498,25 @@ impl SessionOpener<'_> {
             session: stream,
             slot,
         }
+    }
+
+    /// Tells the load balancer that the target works, so the agents that failed have a bad path to it.
+    fn record_target_reached(&self, chosen: &ChosenAgent, attempt: &SessionAttempt) {
+        let served_by = chosen.session.agent;
+        let missed = self
+            .missed
+            .iter()
+            .map(|agent| (*agent, PathOutcome::Missed));
+        let refused = self
+            .refused
+            .iter()
+            .map(|agent| (*agent, PathOutcome::Refused { served_by }));
+
+        self.group.record_target_reached(
+            &chosen.session,
+            missed.chain(refused),
+            attempt.took,
+            Instant::now(),
+        );
     }
 }
