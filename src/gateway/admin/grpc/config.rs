@@ -158,13 +158,13 @@ impl Config for AdminServices {
                 setting.apply_to(&mut document);
             }
 
-            let document = self
+            let yaml = self
                 .state
                 .documents
                 .run(api.store.scope(), &api.account, move || later.to_yaml())
                 .await?;
 
-            size += document.len() + diff.iter().map(String::len).sum::<usize>();
+            size += yaml.len() + diff.iter().map(String::len).sum::<usize>();
             if size > MAX_HISTORY_RESPONSE_BYTES && !entries.is_empty() {
                 break;
             }
@@ -173,7 +173,7 @@ impl Config for AdminServices {
                 author,
                 create_time: time::from_millis(at_ms),
                 diff,
-                document,
+                document: yaml,
             });
         }
 
@@ -322,13 +322,16 @@ async fn document_at(
     let (mut document, records) = load_history(api, group).await?;
     let position = records
         .iter()
-        .position(|record| record.revision == revision);
-    let later = &records
-        [..position.ok_or_else(|| Problem::not_found("revision", &revision.to_string()))?];
-    later
+        .position(|record| record.revision == revision)
+        .ok_or_else(|| Problem::not_found("revision", &revision.to_string()))?;
+
+    // Undo the later revisions, newest first.
+    for setting in records[..position]
         .iter()
         .flat_map(|record| &record.replaced)
-        .for_each(|setting| setting.apply_to(&mut document));
+    {
+        setting.apply_to(&mut document);
+    }
     Ok(document)
 }
 

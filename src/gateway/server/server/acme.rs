@@ -195,18 +195,21 @@ impl AcmeTask {
         }
 
         // A CA issues few certificates for the same names, so a store outage must not lose one.
-        let finish = |state: &mut AcmeState| {
-            let end_s = now_s + started.elapsed().as_secs();
-            state.finish_order(&self.subject, self.gateway, &result, end_s);
-        };
-        while let Err(error) = self.update(&finish).await {
+        loop {
+            let saved = self.update(|state| {
+                let end_s = now_s + started.elapsed().as_secs();
+                state.finish_order(&self.subject, self.gateway, &result, end_s);
+            });
+            let Err(error) = saved.await else {
+                return Ok(());
+            };
+
             warn!(
                 error = &error as &dyn Error,
                 "failed to save the result of an ACME order, retrying"
             );
             sleep(self.timeouts.save_retry_interval).await;
         }
-        Ok(())
     }
 
     async fn order(&self) -> Result<SealedCertificate, AcmeError> {
@@ -218,8 +221,11 @@ impl AcmeTask {
         if !challenges.is_empty() {
             self.update(|state| state.publish_challenges(self.gateway, challenges.clone()))
                 .await?;
-            let waited = timeout(self.timeouts.peer, self.wait_for_gateways()).await;
-            waited.unwrap_or(Ok(()))?;
+
+            // The order goes ahead without the gateways that do not respond in time.
+            if let Ok(result) = timeout(self.timeouts.peer, self.wait_for_gateways()).await {
+                result?;
+            }
         }
         let issued = order.complete().await?;
         self.seal(issued)

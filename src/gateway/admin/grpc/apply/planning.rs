@@ -275,24 +275,33 @@ fn plan_document(
             continue;
         }
 
-        let checked = check_listen_allowed(&config.ingress, user, claim.address).and_then(|()| {
-            if claim.previous_owner.is_none() {
-                let port = ports.reserve(
-                    &claim.owner,
-                    claim.address,
-                    PortRules::for_scope(&user.scope),
-                )?;
-                held.entry(claim.owner.group).or_default().push(port);
-            }
-            Ok(())
-        });
-        if let Err(problem) = checked {
-            conflicts.report(&claim.path, problem.message.trim_start_matches("listen: "));
+        if let Err(problem) = check_listen_allowed(&config.ingress, user, claim.address) {
+            conflicts.report(&claim.path, without_field_name(&problem));
+            continue;
+        }
+
+        // Another resource still has the port bound.
+        if claim.previous_owner.is_some() {
+            continue;
+        }
+
+        match ports.reserve(
+            &claim.owner,
+            claim.address,
+            PortRules::for_scope(&user.scope),
+        ) {
+            Ok(port) => held.entry(claim.owner.group).or_default().push(port),
+            Err(error) => conflicts.report(&claim.path, without_field_name(&Problem::from(error))),
         }
     }
 
     skip_blocked_claims(&plan, conflicts);
     (plan, held)
+}
+
+/// Returns the message of an error about a listen address, for a conflict whose path names the field.
+fn without_field_name(problem: &Problem) -> &str {
+    problem.message.trim_start_matches("listen: ")
 }
 
 /// Reports each claim to a port of a skipped customer. That customer keeps its ports, which may in
