@@ -343,12 +343,11 @@ impl KeyedAttempt {
 }
 
 fn replay_response(seal_key: &OperatorKey, sealed: &str) -> Result<Response, Problem> {
-    let saved: SavedResponse = serde_json::from_slice(
-        &seal_key
-            .open(SEAL_CONTEXT, sealed)
-            .map_err(internal_error)?,
-    )
-    .map_err(internal_error)?;
+    let json = seal_key
+        .open(SEAL_CONTEXT, sealed)
+        .map_err(internal_error)?;
+    let saved: SavedResponse = serde_json::from_slice(&json).map_err(internal_error)?;
+
     let mut response = saved.try_into_response()?;
     response
         .headers_mut()
@@ -384,13 +383,8 @@ impl SavedResponse {
     async fn capture(response: Response) -> Result<Self, Problem> {
         let (head, body) = response.into_parts();
         // The body is already in memory.
-        let body = String::from_utf8(
-            to_bytes(body, usize::MAX)
-                .await
-                .map_err(internal_error)?
-                .into(),
-        )
-        .map_err(internal_error)?;
+        let body = to_bytes(body, usize::MAX).await.map_err(internal_error)?;
+        let body = String::from_utf8(body.into()).map_err(internal_error)?;
 
         let headers = head
             .headers

@@ -74,9 +74,10 @@ impl<'a> RevocationRepository<'a> {
         }
 
         let stored = StoredCredentials::find(self.db, &missing).await?;
-        let (mut effective, mut batch): (Vec<_>, Vec<_>) = missing
+        // Those that concern no stored row need only their own row, so one statement records them all.
+        let (mut effective, record_only): (Vec<_>, Vec<_>) = missing
             .into_iter()
-            .partition(|it| stored.may_include(&it.credential));
+            .partition(|revocation| stored.may_include(&revocation.credential));
         effective.truncate(MAX_REAPPLIED);
 
         let mut tx = self
@@ -84,7 +85,7 @@ impl<'a> RevocationRepository<'a> {
             .begin("apply lost revocations", WriteLock::None)
             .await?;
         let mut reapplied = ReappliedRevocations {
-            count: insert_rows(&tx, &batch).execute(&mut tx).await? as usize,
+            count: insert_rows(&tx, &record_only).execute(&mut tx).await? as usize,
             changes: Vec::new(),
         };
         for revocation in &effective {
@@ -102,8 +103,8 @@ impl<'a> RevocationRepository<'a> {
             .amend_entry(|entry| entry.changes.clone_from(&reapplied.changes));
         tx.commit().await?;
 
-        batch.extend(effective);
-        self.journal().add_stored(batch);
+        self.journal()
+            .add_stored(record_only.into_iter().chain(effective));
         Ok(reapplied)
     }
 
