@@ -590,7 +590,7 @@ impl HttpConnection {
         let RequestPolicy { host, origin, .. } = &*policy;
 
         let has_login = request.headers().contains_key(header::AUTHORIZATION);
-        let is_s3 = is_signed && policy.is_folder;
+        let is_s3 = is_signed && policy.is_folder();
         // Any page can send something that looks like a signature, and the browser would add its
         // cookie.
         let is_by_signature = is_s3 && !self.is_preauthenticated;
@@ -636,7 +636,7 @@ impl HttpConnection {
         if let Some(response) = self.reject_unsupported_request(&request) {
             return response;
         }
-        if policy.is_folder
+        if policy.is_folder()
             && let Some(response) = self.prepare_folder_request(&mut request, host, is_s3)
         {
             return response;
@@ -648,10 +648,10 @@ impl HttpConnection {
             }
             _ => None,
         };
-        let is_index = policy.is_folder && !is_s3 && request.uri().path().ends_with('/');
+        let is_index = policy.is_folder() && !is_s3 && request.uri().path().ends_with('/');
 
         access.credential = authenticated;
-        let command_access = policy.has_commands.then(|| access.clone());
+        let command_access = policy.has_commands().then(|| access.clone());
         access.affinity = Some(self.affinity.clone());
         let mut response = self.forward_request(request, &policy, access).await;
         if let Some(access) = command_access {

@@ -187,7 +187,7 @@ impl HttpConnection {
         if application.is_none() {
             head.headers.extend(close);
         }
-        if policy.has_commands {
+        if policy.has_commands() {
             command_outcome::record_command_result(
                 &mut head.headers,
                 &guard.recorder.public_id(),
@@ -233,7 +233,7 @@ impl HttpConnection {
             name: &name,
         };
         policy.rewriter.rewrite_request(head, forwarded);
-        if policy.has_commands {
+        if policy.has_commands() {
             command_outcome::request_trailers(&mut head.headers);
         }
 
@@ -305,7 +305,7 @@ impl HttpConnection {
             }
             UpstreamBody::Streaming(body, client) => {
                 let mut streamed = StreamedBody::new(body, guard, summary, client, self, access);
-                streamed.is_command = policy.has_commands;
+                streamed.is_command = policy.has_commands();
                 Body::new(streamed)
             }
         }
@@ -673,7 +673,7 @@ async fn explain_agent_error(
     policy: &RequestPolicy,
     error_body_timeout: Duration,
 ) -> UpstreamBody {
-    let is_command = policy.has_commands;
+    let is_command = policy.has_commands();
     let is_logged = !policy.is_served_by_agent() || is_service_failure(head.status);
 
     let body = match reply {

@@ -96,8 +96,8 @@ impl HttpConnection {
                 policy.requires_token
             },
             shares_host_with_customers: self.shares_host_with_customers
-                && !policy.is_folder
-                && !policy.has_commands,
+                && !policy.is_folder()
+                && !policy.has_commands(),
         };
         // The connection is already authenticated, so a token in the request proves nothing about
         // its sender.

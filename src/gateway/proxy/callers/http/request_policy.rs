@@ -25,18 +25,41 @@ pub(super) struct RequestPolicy {
     pub(super) is_privileged: bool,
     /// Whether the request's `Host` is safe from DNS rebinding.
     pub(super) is_trusted_host: bool,
-    /// Whether the resource is a folder, in which case it also accepts S3 requests.
-    pub(super) is_folder: bool,
-    pub(super) has_commands: bool,
-    /// Whether agents add credentials to each request.
-    pub(super) has_credentials: bool,
+    responder: Responder,
     pub(super) allowed_origins: Vec<AllowedOrigin>,
 }
 
+/// What answers a resource's requests at the site.
+#[derive(Clone, Copy)]
+enum Responder {
+    Application { has_credentials: bool },
+    Folder,
+    Commands,
+}
+
 impl RequestPolicy {
+    /// Returns whether the resource is a folder, in which case it also accepts S3 requests.
+    pub(super) const fn is_folder(&self) -> bool {
+        matches!(self.responder, Responder::Folder)
+    }
+
+    pub(super) const fn has_commands(&self) -> bool {
+        matches!(self.responder, Responder::Commands)
+    }
+
+    /// Returns whether agents add credentials to each request.
+    pub(super) const fn has_credentials(&self) -> bool {
+        matches!(
+            self.responder,
+            Responder::Application {
+                has_credentials: true
+            }
+        )
+    }
+
     /// Returns whether the agent answers requests itself, instead of passing them to an application.
     pub(super) const fn is_served_by_agent(&self) -> bool {
-        self.is_folder || self.has_commands
+        matches!(self.responder, Responder::Folder | Responder::Commands)
     }
 }
 
@@ -91,11 +114,16 @@ fn build_policy(
     let host = authority.map(|host| host.to_string()).unwrap_or_default();
     let origin = Origin::new(connection.is_tls, &host);
     let public = origin.clone();
-    let rewriter = match &resource.kind {
-        ResourceKind::Http(target, http) => OriginRewriter::new(target, http, public),
-        ResourceKind::Folder(_) | ResourceKind::Commands(_) => {
-            OriginRewriter::served_by_agent(public)
+    let (responder, rewriter) = match &resource.kind {
+        ResourceKind::Http(target, http) => {
+            let has_credentials = http.credentials.is_some();
+            (
+                Responder::Application { has_credentials },
+                OriginRewriter::new(target, http, public),
+            )
         }
+        ResourceKind::Folder(_) => (Responder::Folder, OriginRewriter::served_by_agent(public)),
+        ResourceKind::Commands(_) => (Responder::Commands, OriginRewriter::served_by_agent(public)),
         ResourceKind::Tcp(_) | ResourceKind::Login(_) => return None,
     };
     let rewriter = rewriter.with_cookie_scope(connection.cookie_scope(&origin));
@@ -116,10 +144,6 @@ fn build_policy(
         .map_or(name.as_str(), |target| target.server_name());
     let is_trusted_host = rewriter.is_trusted_host(&[&name, &full_name, target_host]);
 
-    let is_folder = matches!(resource.kind, ResourceKind::Folder(_));
-    let has_commands = matches!(resource.kind, ResourceKind::Commands(_));
-    let has_credentials =
-        matches!(&resource.kind, ResourceKind::Http(_, http) if http.credentials.is_some());
     let allowed_origins = match &resource.kind {
         ResourceKind::Http(_, http) => http.allowed_origins.clone(),
         _ => Vec::new(),
@@ -140,9 +164,7 @@ fn build_policy(
         requires_token,
         is_privileged,
         is_trusted_host,
-        is_folder,
-        has_commands,
-        has_credentials,
+        responder,
         allowed_origins,
     })
 }

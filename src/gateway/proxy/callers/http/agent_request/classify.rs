@@ -32,10 +32,10 @@ pub(super) fn classify_response(
     let status = response.status();
     let class = match status {
         // A command that times out is slow, and a folder that says 503 is busy. Neither is down.
-        StatusCode::GATEWAY_TIMEOUT if policy.has_commands => ResponseClass::ServerError,
-        StatusCode::SERVICE_UNAVAILABLE if policy.is_folder => ResponseClass::ServerError,
+        StatusCode::GATEWAY_TIMEOUT if policy.has_commands() => ResponseClass::ServerError,
+        StatusCode::SERVICE_UNAVAILABLE if policy.is_folder() => ResponseClass::ServerError,
         // No caller can repair this.
-        StatusCode::UNAUTHORIZED if policy.has_credentials => {
+        StatusCode::UNAUTHORIZED if policy.has_credentials() => {
             let error = format!("the target rejected the agent's login with {status}");
             return (ResponseClass::Unavailable, error);
         }
