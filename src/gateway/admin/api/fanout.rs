@@ -77,11 +77,12 @@ impl ScopedApi {
         request: &M,
         on_response: impl FnMut(GatewayId, A),
     ) {
-        let peers = fanout
-            .includes_peers
-            .then(|| self.context.peers.available());
-        self.query_peers(fanout, request, peers.unwrap_or_default(), on_response)
-            .await;
+        let peers = if fanout.includes_peers {
+            self.context.peers.available()
+        } else {
+            Vec::new()
+        };
+        self.query_peers(fanout, request, peers, on_response).await;
     }
 
     /// Sends `request` to every process that `fanout` includes, and passes each response to
@@ -127,13 +128,14 @@ impl ScopedApi {
     }
 
     fn list_recipients(&self, fanout: &FanoutContext) -> Vec<PeerGateway> {
-        let peers = fanout
-            .includes_peers
-            .then(|| self.context.peers.reachable());
-        let predecessors = fanout
-            .includes_predecessors
-            .then(|| self.context.peers.predecessors());
-        peers.into_iter().chain(predecessors).flatten().collect()
+        let mut recipients = Vec::new();
+        if fanout.includes_peers {
+            recipients.extend(self.context.peers.reachable());
+        }
+        if fanout.includes_predecessors {
+            recipients.extend(self.context.peers.predecessors());
+        }
+        recipients
     }
 
     async fn query_peers<M: Message, A: Message + Default>(
@@ -143,15 +145,9 @@ impl ScopedApi {
         peers: Vec<PeerGateway>,
         mut on_response: impl FnMut(GatewayId, A),
     ) -> PeerFailures {
-        let timeouts = &self.context.timeouts;
-        let Ok(_permit) = timeout(
-            timeouts.fanout,
-            self.context
-                .peers
-                .acquire_fanout_permit(self.user.scope.tenant()),
-        )
-        .await
-        else {
+        let tenant = self.user.scope.tenant();
+        let acquiring = self.context.peers.acquire_fanout_permit(tenant);
+        let Ok(_permit) = timeout(self.context.timeouts.fanout, acquiring).await else {
             return peers
                 .into_iter()
                 .map(|peer| (peer.gateway, PeerFailure::busy()))
