@@ -366,14 +366,15 @@ impl<'a> Recorder<'a> {
 /// Copies the metadata of the reported resources. Returns whether any has changed.
 fn remember_metadata(reported: &mut ReportedState, current: &BTreeMap<Name, Metadata>) -> bool {
     let mut has_changed = false;
-    for (name, metadata) in current
-        .iter()
-        .filter(|(name, _)| reported.resources.contains_key(*name))
-    {
-        has_changed |= reported
+    for (name, metadata) in current {
+        if !reported.resources.contains_key(name) {
+            continue;
+        }
+
+        let previous = reported
             .resource_metadata
-            .insert(name.clone(), metadata.clone())
-            != Some(metadata.clone());
+            .insert(name.clone(), metadata.clone());
+        has_changed |= previous.as_ref() != Some(metadata);
     }
     has_changed
 }

@@ -245,19 +245,22 @@ impl ClientTunnel {
         loop {
             let tunnel = self.wait_until_up().await.map_err(OpenFailure::NoTunnel)?;
             let mut early = Vec::new();
-            let opened = open_with_early_data(&tunnel, name, client, &mut early).await;
-            let opened = opened.map(|session| OpenedSession {
-                session,
-                early_bytes: early.len(),
-            });
+            let error = match open_with_early_data(&tunnel, name, client, &mut early).await {
+                Ok(session) => {
+                    return Ok(OpenedSession {
+                        session,
+                        early_bytes: early.len(),
+                    });
+                }
+                Err(error) => error,
+            };
 
-            let may_retry = match &opened {
-                Ok(_) => false,
-                Err(OpenError::Rejected { result, .. }) => *result == OpenResult::Draining,
-                Err(OpenError::TunnelLost(_) | OpenError::Reset(_)) => is_replayable(&early),
+            let may_retry = match &error {
+                OpenError::Rejected { result, .. } => *result == OpenResult::Draining,
+                OpenError::TunnelLost(_) | OpenError::Reset(_) => is_replayable(&early),
             };
             if !may_retry || attempt == MAX_OPEN_ATTEMPTS {
-                return opened.map_err(OpenFailure::Session);
+                return Err(OpenFailure::Session(error));
             }
             attempt += 1;
         }
