@@ -13,14 +13,17 @@ use warren_core::{
     id::{AgentId, GatewayId, Name},
     trace::TraceId,
 };
+use warren_fleet::registry::session_meters::SessionMeters;
 use warren_net::{log_sampling::failed_session_sampler, sampled};
 use warren_protocols::idle_gate::IdleGate;
 use warren_tunnel::SessionMeter;
 
 use super::{
     ForwardAttempt, SessionAttempt, SessionFailure, SessionLog, SessionOutcome, SessionRecord,
+    access_log::AccessLogEntry,
     failed_sessions_file,
     live_record::{ActiveSession, ByteCounts},
+    spans::TracedSession,
 };
 
 /// A handle for updating a running session's record. Dropping it without calling
@@ -218,35 +221,19 @@ impl SessionRecorder {
         let error = outcome.is_failure().then(|| detail.clone());
         self.finish_record(&mut active, outcome, detail, closed);
 
-        let is_rejection = outcome.is_rejection();
-        let is_listed = !is_rejection || log.rejections.admit(&mut active.record, Instant::now());
+        let is_listed =
+            !outcome.is_rejection() || log.rejections.admit(&mut active.record, Instant::now());
         active.count_ended(&mut log.sample, is_listed);
-        let traced = (is_sampled && is_listed).then(|| active.to_traced_session());
-        let line = if is_listed {
-            self.log.access_log.entry_for(&active)
-        } else {
-            None
-        };
+        let mut report = self.prepare_report(&active, outcome);
+        if is_listed {
+            report.traced = is_sampled.then(|| active.to_traced_session());
+            report.access_log_entry = self.log.access_log.entry_for(&active);
+        }
 
-        // Sessions that fail during shutdown would push out the failures that operators look for.
-        let should_persist =
-            outcome.is_failure() && !is_rejection && !self.log.shutting_down.load(Relaxed);
-        let failed_log = match self.log.failed_log.as_ref() {
-            Some(failed_log) if should_persist => Some((
-                failed_log,
-                failed_sessions_file::truncate_candidates(&active.record),
-            )),
-            _ => None,
-        };
-
-        let failure = outcome
-            .is_failure()
-            .then(|| FailureSummary::of(&active.record));
-        let event = active.failure_event(error.as_deref().unwrap_or_default());
-        let event =
-            event.map(|event| (log.registry.clone(), active.record.resource.clone(), event));
-
-        let oldest = if is_listed {
+        let event = active
+            .failure_event(error.as_deref().unwrap_or_default())
+            .map(|event| (log.registry.clone(), active.record.resource.clone(), event));
+        let evicted = if is_listed {
             log.add_ended(active.record)
         } else {
             None
@@ -260,28 +247,52 @@ impl SessionRecorder {
             registry.record_session_event(active.group, &resource, event);
         }
 
-        if let Some(failure) = failure {
-            self.log_failure(&active.label, outcome, failure);
-        }
+        self.emit_report(report, &active.label, active.meters.as_deref());
+        drop(evicted);
+    }
 
-        if let Some((failed_log, record)) = failed_log {
+    /// Returns what is reported about an ended session, whether or not it enters the history.
+    fn prepare_report(&self, active: &ActiveSession, outcome: SessionOutcome) -> EndReport {
+        let record = &active.record;
+
+        // Sessions that fail during shutdown would push out the failures that operators look for.
+        let should_persist = self.log.failed_log.is_some()
+            && outcome.is_failure()
+            && !outcome.is_rejection()
+            && !self.log.shutting_down.load(Relaxed);
+
+        EndReport {
+            outcome,
+            has_opened: active.meter.is_some(),
+            failure: outcome.is_failure().then(|| FailureSummary::of(record)),
+            persisted: should_persist.then(|| failed_sessions_file::truncate_candidates(record)),
+            traced: None,
+            access_log_entry: None,
+        }
+    }
+
+    /// Writes the logs, metrics and spans of an ended session. The session log must be unlocked.
+    fn emit_report(&self, report: EndReport, group: &str, meters: Option<&SessionMeters>) {
+        if let Some(failure) = report.failure {
+            self.log_failure(group, report.outcome, failure);
+        }
+        if let (Some(failed_log), Some(record)) = (&self.log.failed_log, report.persisted) {
             failed_log.append(record);
         }
-        if let Some(meters) = &active.meters {
-            meters.count_ended(outcome.as_str());
+        if let Some(meters) = meters {
+            meters.count_ended(report.outcome.as_str());
         }
 
-        if let Some(traced) = traced {
-            if active.meter.is_none() {
+        if let Some(traced) = report.traced {
+            // A session that has opened emitted the spans of its attempts then.
+            if !report.has_opened {
                 self.log.spans.emit_attempt_spans(&traced);
             }
             self.log.spans.emit_session_span(&traced);
         }
-        if let Some(line) = line {
-            self.log.access_log.write(line);
+        if let Some(entry) = report.access_log_entry {
+            self.log.access_log.write(entry);
         }
-
-        drop(oldest);
     }
 
     fn log_failure(&self, group: &str, outcome: SessionOutcome, failure: FailureSummary) {
@@ -332,6 +343,18 @@ impl SessionRecorder {
         };
         active.record.is_counted_by_peer = active.is_counted_by_peer();
     }
+}
+
+/// What is reported about an ended session. It is gathered while the session log is locked, and
+/// written afterward.
+struct EndReport {
+    outcome: SessionOutcome,
+    has_opened: bool,
+    failure: Option<FailureSummary>,
+    /// The record for the file of failed sessions.
+    persisted: Option<Box<SessionRecord>>,
+    traced: Option<TracedSession>,
+    access_log_entry: Option<Box<AccessLogEntry>>,
 }
 
 /// What is logged about a failed session, once the session log is unlocked.
