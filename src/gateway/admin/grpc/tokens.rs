@@ -243,35 +243,44 @@ fn check_customer_owns_group(
     request: &CreateTokenRequest,
     group: &GroupRecord,
 ) -> Result<(), Problem> {
-    let message = match &group.customer {
-        _ if request.org_only && !request.customer.is_empty() => {
-            "cannot be combined with `customer`".to_owned()
+    let requested = &request.customer;
+    if request.org_only {
+        if !requested.is_empty() {
+            return Err(wrong_customer_error(
+                "org_only",
+                "cannot be combined with `customer`",
+            ));
         }
-        Some(owner) if request.org_only => format!(
+        let Some(owner) = &group.customer else {
+            return Ok(());
+        };
+
+        let message = format!(
             "group `{}` belongs to customer `{}`, but the request requires a group that has no customer",
             group.name, owner.name
-        ),
-        Some(owner) if !request.customer.is_empty() => {
-            if owner.name.as_str() == request.customer || owner.id.to_string() == request.customer {
-                return Ok(());
-            }
-            format!(
-                "group `{}` belongs to customer `{}`, not `{}`",
-                group.name, owner.name, request.customer
-            )
-        }
-        None if !request.customer.is_empty() => {
-            format!("group `{}` does not belong to a customer", group.name)
-        }
-        _ => return Ok(()),
-    };
+        );
+        return Err(wrong_customer_error("org_only", &message));
+    }
 
-    let field = if request.org_only {
-        "org_only"
-    } else {
-        "customer"
+    if requested.is_empty() {
+        return Ok(());
+    }
+
+    let message = match &group.customer {
+        Some(owner) if owner.name.as_str() == requested || owner.id.to_string() == *requested => {
+            return Ok(());
+        }
+        Some(owner) => format!(
+            "group `{}` belongs to customer `{}`, not `{requested}`",
+            group.name, owner.name
+        ),
+        None => format!("group `{}` does not belong to a customer", group.name),
     };
-    Err(Problem::invalid_field(field, message).with_reason("wrong_customer"))
+    Err(wrong_customer_error("customer", &message))
+}
+
+fn wrong_customer_error(field: &str, message: &str) -> Problem {
+    Problem::invalid_field(field, message).with_reason("wrong_customer")
 }
 
 const fn state_from_proto(state: TokenState) -> Option<warren_store::TokenState> {

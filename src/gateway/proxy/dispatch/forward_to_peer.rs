@@ -59,29 +59,29 @@ pub(super) struct PeerRejection {
     failed: AttemptError,
 }
 
-pub(super) fn new_forwarder<'a>(
-    dispatcher: &'a Dispatcher,
-    recorder: &'a SessionRecorder,
-    access: &'a Access,
-    until: tokio::time::Instant,
-    options: SessionOpenOptions<'a>,
-) -> SessionForwarder<'a> {
-    SessionForwarder {
-        dispatcher,
-        recorder,
-        access,
-        until,
-        open_timeout: if options.is_best_effort {
-            options.open_timeout
-        } else {
-            RELAYED_OPEN_TIMEOUT
-        },
-        preface: options.preface,
-        only_agent: None,
+impl<'a> SessionForwarder<'a> {
+    pub(super) fn new(
+        dispatcher: &'a Dispatcher,
+        recorder: &'a SessionRecorder,
+        access: &'a Access,
+        until: tokio::time::Instant,
+        options: SessionOpenOptions<'a>,
+    ) -> Self {
+        Self {
+            dispatcher,
+            recorder,
+            access,
+            until,
+            open_timeout: if options.is_best_effort {
+                options.open_timeout
+            } else {
+                RELAYED_OPEN_TIMEOUT
+            },
+            preface: options.preface,
+            only_agent: None,
+        }
     }
-}
 
-impl SessionForwarder<'_> {
     /// Tries the reachable peers in order until one accepts the session. Returns an error if a
     /// peer's rejection is final. Cancel safe.
     pub(super) async fn try_peers(
@@ -99,25 +99,7 @@ impl SessionForwarder<'_> {
                 break;
             }
 
-            let start = SystemTime::now();
-            let started = Instant::now();
-            let mut session_id = None;
-            let opened = self.open_on_peer(&peer, &mut session_id).await;
-            let result = match &opened {
-                Ok(_) => OpenResult::Ok.as_str(),
-                Err(failed) => failed.as_str(),
-            };
-            let took = started.elapsed();
-            let attempt = ForwardAttempt {
-                to: gateway,
-                session_id,
-                result,
-                start,
-                took,
-            };
-            self.recorder.record_forward_attempt(&attempt);
-
-            let failed = match opened {
+            let failed = match self.open_and_record(&peer).await {
                 Ok((session, permit)) => {
                     if peers.throttle().lift(&self.access.request.key) {
                         registry.notify_group_changed(group);
@@ -207,6 +189,30 @@ impl SessionForwarder<'_> {
             }
             _ => false,
         }
+    }
+
+    /// Makes one attempt, and emits its span.
+    async fn open_and_record(
+        &self,
+        peer: &PeerGateway,
+    ) -> Result<(SessionStream, Permit<Tenant>), AttemptError> {
+        let start = SystemTime::now();
+        let started = Instant::now();
+        let mut session_id = None;
+        let opened = self.open_on_peer(peer, &mut session_id).await;
+
+        let result = match &opened {
+            Ok(_) => OpenResult::Ok.as_str(),
+            Err(failed) => failed.as_str(),
+        };
+        self.recorder.record_forward_attempt(&ForwardAttempt {
+            to: peer.gateway,
+            session_id,
+            result,
+            start,
+            took: started.elapsed(),
+        });
+        opened
     }
 
     async fn open_on_peer(

@@ -24,7 +24,7 @@ use super::{
     attempt::{AttemptError, AttemptTunnel, try_open},
     caller_session::logs_in_after_greeting,
     early_data::{EarlyData, EarlyDataSource},
-    forward_to_peer::{ForwardOutcome, ForwardedSession, SessionForwarder, new_forwarder},
+    forward_to_peer::{ForwardOutcome, ForwardedSession, SessionForwarder},
     greeting::wait_for_refusal,
     preface_len,
     select::{SelectedRoute, select_agent, select_route},
@@ -113,7 +113,7 @@ pub(super) async fn open_with_retries(
         recorder,
         access,
         options,
-        forwarder: new_forwarder(
+        forwarder: SessionForwarder::new(
             dispatcher,
             recorder,
             access,

@@ -290,26 +290,9 @@ impl CheckLayout {
             self.section_heading = Some(section_heading);
         }
 
-        let mut text = match &check.subject {
-            Some(subject)
-                if !is_gateway_check(check.name) && !mentions_address(&check.message, subject) =>
-            {
-                format!("{subject}: {}", check.message)
-            }
-            _ => check.message.clone(),
-        };
-        // The message of the disk latency check already contains its duration.
-        if check.name != CheckKind::DiskLatency
-            && let Some(duration) = check.duration
-        {
-            text.push_str(&format!(" ({:.1} ms)", duration.as_secs_f64() * 1_000.0));
-        }
-        if check.status != CheckStatus::Ok
-            && let Some(hint) = &check.hint
-        {
-            text.push_str(&format!("\nhint: {hint}"));
-        }
+        let text = describe_check(check);
 
+        // Only the first line has the status and the name.
         let mut labels = (check.status.into_str(), check.name.into_str());
         for line in text.lines() {
             let (status, name) = std::mem::take(&mut labels);
@@ -321,6 +304,31 @@ impl CheckLayout {
         }
         lines
     }
+}
+
+/// Returns a check's message with its subject and duration, and its hint on another line.
+fn describe_check(check: &CheckResult) -> String {
+    let mut text = match &check.subject {
+        Some(subject)
+            if !is_gateway_check(check.name) && !mentions_address(&check.message, subject) =>
+        {
+            format!("{subject}: {}", check.message)
+        }
+        _ => check.message.clone(),
+    };
+
+    // The message of the disk latency check already contains its duration.
+    if check.name != CheckKind::DiskLatency
+        && let Some(duration) = check.duration
+    {
+        text.push_str(&format!(" ({:.1} ms)", duration.as_secs_f64() * 1_000.0));
+    }
+    if check.status != CheckStatus::Ok
+        && let Some(hint) = &check.hint
+    {
+        text.push_str(&format!("\nhint: {hint}"));
+    }
+    text
 }
 
 /// Whether `subject` is a `host:port` that the message already contains.
