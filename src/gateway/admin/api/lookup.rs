@@ -226,24 +226,38 @@ impl ScopedApi {
             return Ok(agent.id.to_string());
         };
 
-        let store = self.store.checked_for_group(&group)?;
-        let is_online = self
-            .context
-            .registry
-            .is_agent_connected(agent.group, agent.id)
-            || store.is_shared()
-                && store
-                    .connected_agents()
-                    .filter_connected(vec![agent.id])
-                    .await?
-                    .contains(&agent.id);
-
+        let is_online = self.is_agent_online(agent, &group).await?;
         let state = match agent.history.last_seen_s {
             _ if is_online => "online".to_owned(),
             Some(seen_s) => format!("offline, last seen {}", format_timestamp(seen_s)),
             None => "offline, never connected".to_owned(),
         };
         Ok(format!("{} ({state}; group {})", agent.id, group.label()))
+    }
+
+    /// Whether the agent has a tunnel to this gateway or to a peer.
+    async fn is_agent_online(
+        &self,
+        agent: &AgentRecord,
+        group: &GroupRecord,
+    ) -> Result<bool, Problem> {
+        let store = self.store.checked_for_group(group)?;
+        if self
+            .context
+            .registry
+            .is_agent_connected(agent.group, agent.id)
+        {
+            return Ok(true);
+        }
+        if !store.is_shared() {
+            return Ok(false);
+        }
+
+        let connected = store
+            .connected_agents()
+            .filter_connected(vec![agent.id])
+            .await?;
+        Ok(connected.contains(&agent.id))
     }
 
     /// Finds a registration token by ID, and its group.

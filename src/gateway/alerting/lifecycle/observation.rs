@@ -44,6 +44,15 @@ pub(crate) struct ObservedStatus {
     pub message: String,
 }
 
+/// How current a gateway's view of a group is, from least to most.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Authority {
+    NoTunnel,
+    /// It has tunnels, but only to agents that have not joined the group.
+    JoiningAgents,
+    JoinedAgent,
+}
+
 /// What all live gateways observe of one group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ObservedGroup {
@@ -109,8 +118,14 @@ impl GroupReport {
     }
 
     /// Only a gateway with a tunnel to an agent that has joined has a current view of the group.
-    fn authority(&self) -> Option<bool> {
-        self.agents.values().copied().max()
+    fn authority(&self) -> Authority {
+        if self.agents.values().any(|has_joined| *has_joined) {
+            Authority::JoinedAgent
+        } else if self.has_tunnels() {
+            Authority::JoiningAgents
+        } else {
+            Authority::NoTunnel
+        }
     }
 
     fn resource_status(&self, name: &Name, revision: u64) -> ObservedStatus {
@@ -131,8 +146,8 @@ impl ObservedGroup {
             *agents.entry(*id).or_default() |= *has_joined;
         }
 
-        let authority = reports.iter().filter_map(|report| report.authority()).max();
-        reports.retain(|report| report.authority() == authority);
+        let highest = reports.iter().map(|report| report.authority()).max();
+        reports.retain(|report| Some(report.authority()) == highest);
 
         let mut conditions: KeyedConditions = reports
             .iter()
