@@ -157,13 +157,13 @@ impl MainListener {
         if let Some(gateway) = &client.gateway {
             return self.peer_listener.is_authorized(gateway).await;
         }
-        match (
-            Callers::has_authorization_header(headers),
-            &client.info.identity,
-        ) {
-            (true, _) => self.callers.is_authenticated(headers, &client.info).await,
-            (false, Ok(identity)) => self.tunnels.is_authorized(identity).await,
-            (false, Err(_)) => false,
+        if Callers::has_authorization_header(headers) {
+            return self.callers.is_authenticated(headers, &client.info).await;
+        }
+
+        match &client.info.identity {
+            Ok(identity) => self.tunnels.is_authorized(identity).await,
+            Err(_) => false,
         }
     }
 
