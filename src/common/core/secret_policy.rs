@@ -43,8 +43,8 @@ pub struct SecretPolicy {
     /// Servers that may receive the secret or anything derived from it. Each pattern has a port.
     #[serde(rename = "for")]
     pub servers: Vec<DestinationPattern>,
-    /// What the secret may be used as. If the site lists nothing, [`ValueKind::default_uses`]
-    /// applies.
+    /// What the secret may be used as. If the agent's config file lists nothing, this is empty until
+    /// the value has been read, and then has its [`ValueKind::default_uses`].
     #[serde(rename = "use")]
     pub uses: Vec<SecretUse>,
     /// Allowed `Host` and TLS server names. If empty, only the target's own host is allowed.
@@ -250,13 +250,27 @@ impl SecretPolicy {
 
     /// Returns whether a session to `target` that began under the policy `old` may continue under
     /// this one. The requirements for TLS are not compared, since they protect the value, which has
-    /// been sent already.
+    /// been sent already. `old` must list the uses that the session depends on.
     pub fn still_allows(&self, old: &Self, target: &Target) -> bool {
-        let has_uses =
-            self.uses.is_empty() || old.uses.iter().all(|usage| self.uses.contains(usage));
-        has_uses
+        old.uses.iter().all(|usage| self.may_allow_use(usage))
             && self.limits.includes(&old.limits)
             && (self.allows_server(target) || !old.allows_server(target))
+    }
+
+    /// Returns whether `usage` is listed or, if nothing is, is a default for some kind of value.
+    pub fn may_allow_use(&self, usage: &SecretUse) -> bool {
+        if !self.uses.is_empty() {
+            return self.uses.contains(usage);
+        }
+
+        let has_token_url = self.token_url.is_some();
+        [
+            ValueKind::PrivateKey,
+            ValueKind::Certificates,
+            ValueKind::Opaque,
+        ]
+        .into_iter()
+        .any(|kind| kind.default_uses(has_token_url).contains(usage))
     }
 }
 

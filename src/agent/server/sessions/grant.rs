@@ -71,14 +71,16 @@ impl SessionGrant {
     /// Records what a session is about to use. The caller adds the address once it has connected.
     pub(super) fn new(resource: Name, kind: &ResourceKind, rules: CurrentRules<'_>) -> Self {
         let secrets = kind
-            .credential_secrets()
+            .credential_uses()
             .into_iter()
-            .filter_map(|name| {
+            .filter_map(|(name, usage)| {
+                let mut policy = (rules.secret_policy)(name)?;
+
+                // The session depends on this one use. If that is not allowed even now, the session
+                // must stay open to tell its caller why.
+                policy.uses = Vec::from_iter(policy.may_allow_use(&usage).then_some(usage));
                 // Certificates are large, and matter only during a handshake.
-                let policy = SecretPolicy {
-                    server_ca: None,
-                    ..(rules.secret_policy)(name)?
-                };
+                policy.server_ca = None;
                 Some((name.clone(), policy))
             })
             .collect();
@@ -172,5 +174,67 @@ impl ServiceGrant {
             Self::Commands(name) => ResourceKind::Commands(name.clone()),
         };
         Err(GrantError::LocalService(withdrawn.to_string()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_core::config::GroupDocument;
+
+    use super::*;
+
+    const POSTGRES: &str = "postgres: {user: app, password: {secret: s}}";
+    const API_KEY: &str = "http: {auth: {header: {name: x-key, value: {secret: s}}}}";
+
+    /// Returns whether a session with a resource that has `login` outlives a change of its secret's uses.
+    fn outlives(login: &str, before: &[&str], after: &[&str]) -> bool {
+        let text = format!("resources: {{app: {{target: 'app.corp:80', {login}}}}}");
+        let group = GroupDocument::parse("test", &text).unwrap().config;
+        let name: Name = "app".parse().unwrap();
+        let [before, after] = [before, after].map(|uses| SecretPolicy {
+            servers: vec!["app.corp:80".parse().unwrap()],
+            uses: uses.iter().map(|usage| usage.parse().unwrap()).collect(),
+            ..SecretPolicy::default()
+        });
+
+        let rules = CurrentRules {
+            is_paused: false,
+            group: &group,
+            site: &ReloadableConfig::default(),
+            denied_names: &ResolvedNames::default(),
+            secret_policy: &|_| Some(before.clone()),
+        };
+        let mut grant = SessionGrant::new(name.clone(), &group.resources[&name].kind, rules);
+        grant.address = Some([10, 0, 0, 1].into());
+
+        let changed = CurrentRules {
+            secret_policy: &|_| Some(after.clone()),
+            ..rules
+        };
+        match grant.check(changed) {
+            Ok(()) => true,
+            Err(GrantError::Secret(_)) => false,
+            Err(error) => panic!("{error}"),
+        }
+    }
+
+    #[test]
+    fn session_ends_when_its_secret_loses_the_use() {
+        assert!(!outlives(POSTGRES, &[], &["authorization"]));
+        assert!(!outlives(POSTGRES, &["database"], &["authorization"]));
+        assert!(!outlives(API_KEY, &["header:x-key"], &[]));
+    }
+
+    #[test]
+    fn session_outlives_a_change_of_other_uses() {
+        assert!(outlives(POSTGRES, &[], &["database"]));
+        assert!(outlives(POSTGRES, &["database"], &[]));
+        assert!(outlives(
+            POSTGRES,
+            &["database", "authorization"],
+            &["database"]
+        ));
+        assert!(outlives(API_KEY, &["header:x-key"], &["header:x-key"]));
+        assert!(outlives(API_KEY, &[], &[]));
     }
 }

@@ -432,16 +432,9 @@ impl Application {
         credentials: &HttpCredentials,
         virtual_hosts: &'a [&'a str],
     ) -> SecretPurpose<'a> {
-        let usage = match credentials {
-            HttpCredentials::Basic { .. }
-            | HttpCredentials::Bearer(_)
-            | HttpCredentials::Ntlm { .. } => SecretUse::Authorization,
-            HttpCredentials::Header { name, .. } => SecretUse::Header(name.clone()),
-            HttpCredentials::OAuth(_) => SecretUse::OAuthClient,
-        };
         SecretPurpose {
             recipient: Recipient::Server(&self.key.target),
-            usage,
+            usage: credentials.secret_use(),
             virtual_hosts,
             method: auth_method(credentials),
         }

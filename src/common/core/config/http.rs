@@ -3,7 +3,7 @@
 use thiserror::Error;
 
 use super::{AllowedOrigin, login::AccountName, oauth::OAuthConfig};
-use crate::{id::Name, net::destination::Target};
+use crate::{id::Name, net::destination::Target, secret_policy::SecretUse};
 
 /// Target ports on which TLS is enabled by default.
 const TLS_PORTS: [u16; 2] = [443, 8443];
@@ -141,6 +141,15 @@ impl HttpCredentials {
             | Self::Bearer(secret)
             | Self::Header { value: secret, .. } => secret,
             Self::OAuth(account) => &account.client_secret,
+        }
+    }
+
+    /// Returns the use that the policy of [`Self::secret`] must allow.
+    pub fn secret_use(&self) -> SecretUse {
+        match self {
+            Self::Basic { .. } | Self::Bearer(_) | Self::Ntlm { .. } => SecretUse::Authorization,
+            Self::Header { name, .. } => SecretUse::Header(name.clone()),
+            Self::OAuth(_) => SecretUse::OAuthClient,
         }
     }
 }

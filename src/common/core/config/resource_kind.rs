@@ -3,7 +3,7 @@
 use std::{fmt, str::FromStr};
 
 use super::{DatabaseUse, HttpConfig, KeywordError, LoginConfig, LoginProtocol, Policy, Protocol};
-use crate::{id::Name, net::destination::Target};
+use crate::{id::Name, net::destination::Target, secret_policy::SecretUse};
 
 /// The type of a resource, without its settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -101,6 +101,24 @@ impl ResourceKind {
             Self::Http(_, http) => http.secret_names().collect(),
             Self::Tcp(_) | Self::Folder(_) | Self::Commands(_) => Vec::new(),
         }
+    }
+
+    /// The [credential secrets](Self::credential_secrets), each with what agents use it as.
+    pub fn credential_uses(&self) -> Vec<(&Name, SecretUse)> {
+        let mut uses = Vec::new();
+        match self {
+            Self::Login(server) => uses.push((&server.login.password, SecretUse::Database)),
+            Self::Http(_, http) => {
+                if let Some(certificate) = &http.client_certificate {
+                    uses.push((certificate, SecretUse::ClientCertificate));
+                }
+                if let Some(credentials) = &http.credentials {
+                    uses.push((credentials.secret(), credentials.secret_use()));
+                }
+            }
+            Self::Tcp(_) | Self::Folder(_) | Self::Commands(_) => {}
+        }
+        uses
     }
 }
 
