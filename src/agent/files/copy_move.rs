@@ -377,7 +377,8 @@ fn copy_tree(
             copy_to_new_file(dir, &from, &to, &metadata)?;
         } else {
             limits.check_write(dir, 0)?;
-            dir.create_dir(&to)?;
+            create_dir_like(dir, &to, &metadata)?;
+            dead_properties::copy(dir, &from, &to);
             if operation == CopyMoveKind::ShallowCopy {
                 break;
             }
@@ -397,6 +398,21 @@ fn copy_tree(
         sync_parent_dir(dir, &to)?;
     }
     Ok(())
+}
+
+/// Creates a directory that is no more open to others than `source`, whose contents it will get.
+#[cfg(unix)]
+fn create_dir_like(dir: &Dir, path: &Path, source: &Metadata) -> io::Result<()> {
+    use cap_std::fs::{DirBuilder, DirBuilderExt, PermissionsExt};
+
+    // The owner must be able to fill it, even if the source is read-only.
+    let mode = (source.permissions().mode() & 0o777) | 0o700;
+    dir.create_dir_with(path, DirBuilder::new().mode(mode))
+}
+
+#[cfg(not(unix))]
+fn create_dir_like(dir: &Dir, path: &Path, _source: &Metadata) -> io::Result<()> {
+    dir.create_dir(path)
 }
 
 /// Copies the file at `from`, whose metadata is `source`, with its permissions, properties and

@@ -579,6 +579,30 @@ async fn written_files_lose_setuid_bit() {
     );
 }
 
+#[cfg(unix)]
+#[tokio::test]
+async fn copy_of_a_private_directory_is_private() {
+    use std::os::unix::fs::PermissionsExt;
+
+    let temp = tempfile::tempdir().unwrap();
+    let folder = folder_config(temp.path(), true);
+    let [open, private] = ["a", "a/private"].map(|name| temp.path().join(name));
+    fs::create_dir_all(&private).unwrap();
+    fs::write(private.join("file"), "").unwrap();
+    fs::set_permissions(&private, fs::Permissions::from_mode(0o700)).unwrap();
+
+    assert_eq!(
+        request_status(&folder, "COPY", "/a", &[("destination", "/b")], "").await,
+        201
+    );
+
+    let copies = ["b", "b/private"].map(|name| temp.path().join(name));
+    let [copied, original] = [copies, [open, private]]
+        .map(|paths| paths.map(|path| path.metadata().unwrap().permissions()));
+    assert_eq!(copied, original);
+    assert!(temp.path().join("b/private/file").exists());
+}
+
 /// Every entry below `root` as `PATH=CONTENT`, sorted. Directories and symbolic links have no
 /// content.
 pub(crate) fn snapshot_tree(root: &Path) -> Vec<String> {
