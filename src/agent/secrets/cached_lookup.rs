@@ -56,11 +56,11 @@ pub struct SecretStore {
     config: CurrentConfig,
     sealed: SealedSecrets,
     /// The last value of each file or variable, for an outage of its source.
-    cache: Arc<Mutex<BTreeMap<Name, CachedValue>>>,
+    last_good: Arc<Mutex<BTreeMap<Name, CachedValue>>>,
     commands: Arc<Mutex<BTreeMap<Name, Arc<CommandCache>>>>,
-    /// A cache of sealed secrets that have been decrypted, with their counters. Decryption costs
-    /// about as much as 100 cache lookups.
-    decrypted: Arc<Mutex<BTreeMap<Name, (Secret, u64)>>>,
+    /// A cache of sealed secrets that have been decrypted. Decryption costs about as much as 100
+    /// cache lookups.
+    decrypted: Arc<Mutex<BTreeMap<Name, Decrypted>>>,
     observer: SecretObserver,
     pub vault_client: VaultClient,
 }
@@ -109,6 +109,12 @@ struct CachedValue {
     source: SecretSource,
 }
 
+struct Decrypted {
+    secret: Secret,
+    /// The counter of the sealed value that `secret` came from.
+    counter: u64,
+}
+
 impl SecretStore {
     /// Creates the store. It calls `config` for the settings on every lookup, so a reload applies
     /// at once.
@@ -120,7 +126,7 @@ impl SecretStore {
         Self {
             config: Arc::new(config),
             sealed,
-            cache: Arc::default(),
+            last_good: Arc::default(),
             commands: Arc::default(),
             decrypted: Arc::default(),
             observer: SecretObserver::default(),
@@ -223,7 +229,7 @@ impl SecretStore {
         source: SecretSource,
     ) -> Result<SecretValue, SourceError> {
         let result = source.read().await;
-        let mut cache = self.cache.lock();
+        let mut last_good = self.last_good.lock();
         let cause = match result {
             Ok(value) => {
                 let value = SecretValue::from(value);
@@ -231,7 +237,7 @@ impl SecretStore {
                     value: value.clone(),
                     source,
                 };
-                cache.insert(name.clone(), cached);
+                last_good.insert(name.clone(), cached);
                 return Ok(value);
             }
             Err(cause) => cause,
@@ -240,10 +246,10 @@ impl SecretStore {
         // Deleting the file withdraws the secret. Any other failure is an outage of its source.
         if matches!(&cause, SourceError::Io(_, error) if error.kind() == std::io::ErrorKind::NotFound)
         {
-            cache.remove(name);
+            last_good.remove(name);
         }
 
-        let Some(cached) = cache.get(name).filter(|cached| cached.source == source) else {
+        let Some(cached) = last_good.get(name).filter(|cached| cached.source == source) else {
             return Err(cause);
         };
         warn_of_fallback(name, &cause);
@@ -257,17 +263,17 @@ impl SecretStore {
             .clone()
             .ok_or_else(|| SecretError::NoSiteKey(name.clone()))?;
 
-        let mut cache = self.decrypted.lock();
-        let cached = cache.get(name);
-        if !cached.is_some_and(|(secret, _)| secret.is_decrypted_from(&sealed, key.public())) {
+        let mut decrypted = self.decrypted.lock();
+        let is_current = decrypted
+            .get(name)
+            .is_some_and(|cached| cached.secret.is_decrypted_from(&sealed, key.public()));
+        if !is_current {
             let counter = counter_of(&sealed.text);
-            cache.insert(
-                name.clone(),
-                (self.sealed.decrypt(name, sealed, &key)?, counter),
-            );
+            let secret = self.sealed.decrypt(name, sealed, &key)?;
+            decrypted.insert(name.clone(), Decrypted { secret, counter });
         }
 
-        let (secret, counter) = &cache[name];
+        let Decrypted { secret, counter } = &decrypted[name];
         match self.sealed.counters.admit(name, *counter) {
             Ok(()) => Ok(secret.clone()),
             Err(CounterRefusal::Unreadable) => Err(SecretError::CountersUnreadable(name.clone())),
@@ -457,7 +463,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn file_secret_is_reread_and_survives_deletion() {
+    async fn file_secret_is_reread_and_withdrawn_by_deletion() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("db");
         let (secrets, name) = secrets(&format!("file:{}", path.display()));
