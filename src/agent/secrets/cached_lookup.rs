@@ -17,7 +17,7 @@ use crate::{
     config::{CurrentConfig, LocalSecret, SecretSource, SecretsConfig},
     local_sources::SourceError,
     release::{SealedOrigin, Secret, SecretEvent, SecretObserver, SecretValue},
-    sealed_counters::{CounterRefusal, SealedCounters, counter_of},
+    sealed_counters::{CounterRefusal, MAX_NAMES, SealedCounters, counter_of},
     vault::VaultClient,
 };
 
@@ -40,6 +40,10 @@ pub enum SecretError {
         "cannot check that secret `{0}` is current: `secrets.counters` in the agent's data directory is unreadable; repair or delete it, and restart the agent"
     )]
     CountersUnreadable(Name),
+    #[error(
+        "cannot check that secret `{0}` is current: `secrets.counters` in the agent's data directory has reached its limit of {MAX_NAMES} names; remove the names of deleted secrets from it while the agent is stopped"
+    )]
+    CountersFull(Name),
     #[error("failed to decrypt secret `{name}`: {source}")]
     Decrypt { name: Name, source: SiteKeyError },
     #[error("failed to read secret `{name}` from {source_kind}: {cause}")]
@@ -277,9 +281,8 @@ impl SecretStore {
         match self.sealed.counters.admit(name, *counter) {
             Ok(()) => Ok(secret.clone()),
             Err(CounterRefusal::Unreadable) => Err(SecretError::CountersUnreadable(name.clone())),
-            Err(CounterRefusal::Full | CounterRefusal::RolledBack) => {
-                Err(SecretError::RolledBack(name.clone()))
-            }
+            Err(CounterRefusal::Full) => Err(SecretError::CountersFull(name.clone())),
+            Err(CounterRefusal::RolledBack) => Err(SecretError::RolledBack(name.clone())),
         }
     }
 }
@@ -383,6 +386,24 @@ mod tests {
         let store = SecretStore::new(move || config.clone(), sealed);
         let found = store.get(&"sealed".parse().unwrap()).await;
         assert!(matches!(found, Err(SecretError::CountersUnreadable(_))));
+    }
+
+    #[tokio::test]
+    async fn full_counters_refuse_a_new_name() {
+        let key = Arc::new(SiteKey::from_text(&SiteKey::generate()).unwrap());
+        let sealed = sealed_secrets(Some(&key));
+        for number in 0..MAX_NAMES {
+            let name: Name = format!("old{number}").parse().unwrap();
+            sealed.counters.admit(&name, 0).unwrap();
+        }
+        let config = Arc::new(SecretsConfig {
+            site_key: Some(key),
+            ..SecretsConfig::default()
+        });
+
+        let store = SecretStore::new(move || config.clone(), sealed);
+        let found = store.get(&"sealed".parse().unwrap()).await;
+        assert!(matches!(found, Err(SecretError::CountersFull(_))));
     }
 
     #[tokio::test]

@@ -14,7 +14,7 @@ use warren_identity::owner_only_file;
 use warren_net::offload;
 
 /// No name is ever forgotten, so beyond this many, secrets with new names are refused.
-const MAX_NAMES: usize = 50_000;
+pub(crate) const MAX_NAMES: usize = 50_000;
 
 /// Why a sealed value must not be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
