@@ -5,6 +5,7 @@
 
 use std::{
     collections::BTreeMap,
+    iter,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -23,14 +24,13 @@ const MAX_VALUE_LEN: usize = 32 << 10;
 /// A command defined in the agent's config file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommandSpec {
-    /// The executable and its arguments, as configured.
-    argv: Vec<CommandArgument>,
-    /// The parsed form of each argument after the executable.
-    templates: Vec<ArgumentTemplate>,
+    /// An absolute path.
+    executable: String,
+    arguments: Vec<Argument>,
     /// A description for users and MCP clients.
     pub description: String,
-    /// The regular expression that each parameter's entire value must match, by parameter name.
-    parameters: BTreeMap<String, String>,
+    /// Each parameter's pattern, by name.
+    parameters: BTreeMap<String, Pattern>,
     /// Whether the process keeps running and reads calls from stdin.
     persistent: bool,
     pub limits: CommandLimits,
@@ -54,6 +54,72 @@ impl From<&str> for CommandArgument {
         }
     }
 }
+
+/// A parsed argument after the executable.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Argument {
+    /// The argument as configured, with placeholders intact.
+    source: String,
+    template: ArgumentTemplate,
+    /// A parameter that must not be empty for the argument to be passed.
+    condition: Option<String>,
+}
+
+impl Argument {
+    fn parse(
+        argument: CommandArgument,
+        parameters: &BTreeMap<String, String>,
+    ) -> Result<Self, CommandSpecError> {
+        let CommandArgument { value, condition } = argument;
+        let template = ArgumentTemplate::parse(&value, |name| parameters.contains_key(name))
+            .map_err(|DoubledBraces(name)| CommandSpecError::DoubledBraces(name))?;
+
+        Ok(Self {
+            source: value,
+            template,
+            condition,
+        })
+    }
+
+    fn depends_on(&self, parameter: &str) -> bool {
+        self.condition.as_deref() == Some(parameter)
+    }
+
+    fn uses(&self, parameter: &str) -> bool {
+        self.depends_on(parameter) || self.template.placeholders().any(|name| name == parameter)
+    }
+}
+
+/// A regular expression that a parameter's entire value must match.
+#[derive(Debug, Clone)]
+struct Pattern {
+    /// The expression as configured, without anchors.
+    source: String,
+    regex: Regex,
+}
+
+impl Pattern {
+    fn compile(source: String) -> Result<Self, regex_lite::Error> {
+        // Compile the pattern alone first: an unbalanced parenthesis could escape the anchored
+        // group.
+        Regex::new(&source)?;
+
+        let regex = Regex::new(&format!(r"\A(?:{source})\z"))?;
+        Ok(Self { source, regex })
+    }
+
+    fn matches(&self, value: &str) -> bool {
+        self.regex.is_match(value)
+    }
+}
+
+impl PartialEq for Pattern {
+    fn eq(&self, other: &Self) -> bool {
+        self.source == other.source
+    }
+}
+
+impl Eq for Pattern {}
 
 /// The limits and execution environment of a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -182,73 +248,41 @@ impl CommandSpec {
             }
         }
 
-        let templates = argv[1..]
-            .iter()
-            .map(|argument| {
-                ArgumentTemplate::parse(&argument.value, |name| parameters.contains_key(name))
-            })
-            .collect::<Result<Vec<_>, _>>()
-            .map_err(|DoubledBraces(name)| CommandSpecError::DoubledBraces(name))?;
+        let mut argv = argv.into_iter();
+        let executable = argv.next().expect("the list has an executable").value;
+        let arguments = argv
+            .map(|argument| Argument::parse(argument, &parameters))
+            .collect::<Result<Vec<_>, _>>()?;
+        let parameters = compile_parameters(parameters, &arguments, persistent)?;
 
         let command = Self {
-            argv,
-            templates,
+            executable,
+            arguments,
             description,
             parameters,
             persistent,
             limits: CommandLimits::default(),
         };
-        command.check_parameters()?;
         command.check_optional_options()?;
         Ok(command)
-    }
-
-    /// Checks each parameter's name and pattern. The arguments must use every parameter, or none if
-    /// the command is persistent.
-    fn check_parameters(&self) -> Result<(), CommandSpecError> {
-        for (name, pattern) in &self.parameters {
-            if name.is_empty() || name.contains(['{', '}', '!']) {
-                return Err(CommandSpecError::InvalidParameterName(name.clone()));
-            }
-            compile_anchored(pattern).map_err(|cause| CommandSpecError::InvalidPattern {
-                name: name.clone(),
-                cause: cause.to_string(),
-            })?;
-
-            let is_used = self.uses_parameter(name);
-            if is_used && self.persistent {
-                return Err(CommandSpecError::PlaceholderInPersistent(name.clone()));
-            }
-            if !is_used && !self.persistent {
-                return Err(CommandSpecError::UnusedParameter(name.clone()));
-            }
-        }
-
-        Ok(())
-    }
-
-    fn uses_parameter(&self, name: &str) -> bool {
-        self.arguments().any(|(argument, template)| {
-            argument.condition.as_deref() == Some(name)
-                || template.placeholders().any(|used| used == name)
-        })
     }
 
     /// Rejects an option whose attached value may be empty. That would turn `-o{file}` into `-o`,
     /// which takes the next argument as its value.
     fn check_optional_options(&self) -> Result<(), CommandSpecError> {
         // No argument follows the last one.
-        for (argument, template) in self.arguments().rev().skip(1) {
-            let is_option = argument.value.starts_with('-') && !argument.value.contains('=');
+        for argument in self.arguments.iter().rev().skip(1) {
+            let Argument {
+                source, template, ..
+            } = argument;
+            let is_option = source.starts_with('-') && !source.contains('=');
             let has_attached_value = is_option && template.placeholders().next().is_some();
             if has_attached_value
                 && template
                     .placeholders()
                     .all(|name| self.may_be_empty(name, argument))
             {
-                return Err(CommandSpecError::OptionalOptionValue(
-                    argument.value.clone(),
-                ));
+                return Err(CommandSpecError::OptionalOptionValue(source.clone()));
             }
         }
 
@@ -256,23 +290,24 @@ impl CommandSpec {
     }
 
     /// Returns whether `argument` can be passed while the parameter `name` is empty.
-    fn may_be_empty(&self, name: &str, argument: &CommandArgument) -> bool {
-        argument.condition.as_deref() != Some(name) && matches_pattern(&self.parameters[name], "")
-    }
-
-    /// Returns each argument after the executable, with its parsed form.
-    fn arguments(&self) -> impl DoubleEndedIterator<Item = (&CommandArgument, &ArgumentTemplate)> {
-        self.argv[1..].iter().zip(&self.templates)
+    fn may_be_empty(&self, name: &str, argument: &Argument) -> bool {
+        !argument.depends_on(name) && self.parameters[name].matches("")
     }
 
     /// Returns the executable and its arguments, with placeholders intact.
-    pub fn argv(&self) -> &[CommandArgument] {
-        &self.argv
+    pub fn argv(&self) -> Vec<CommandArgument> {
+        let arguments = self.arguments.iter().map(|argument| CommandArgument {
+            value: argument.source.clone(),
+            condition: argument.condition.clone(),
+        });
+        iter::once(CommandArgument::from(self.executable()))
+            .chain(arguments)
+            .collect()
     }
 
-    /// Returns each parameter's pattern, by name.
-    pub fn parameters(&self) -> &BTreeMap<String, String> {
-        &self.parameters
+    /// Returns the names of the parameters, in sorted order.
+    pub fn parameter_names(&self) -> impl Iterator<Item = &str> {
+        self.parameters.keys().map(String::as_str)
     }
 
     /// Returns whether the process keeps running between calls.
@@ -282,7 +317,7 @@ impl CommandSpec {
 
     /// Returns the absolute path of the executable.
     pub fn executable(&self) -> &str {
-        &self.argv[0].value
+        &self.executable
     }
 
     /// Substitutes validated values into the command's arguments.
@@ -299,15 +334,20 @@ impl CommandSpec {
     ) -> Result<Vec<String>, ParameterError> {
         let mut arguments = Vec::new();
         let mut len_without_omitted = 0;
-        for (argument, template) in self.arguments() {
-            if let Some(condition) = &argument.condition
+        for Argument {
+            source,
+            template,
+            condition,
+        } in &self.arguments
+        {
+            if let Some(condition) = condition
                 && is_unset(values, condition)
             {
                 continue;
             }
 
             let filled = template.fill(values);
-            if filled.starts_with('-') && !argument.value.starts_with('-') {
+            if filled.starts_with('-') && !source.starts_with('-') {
                 let name = template
                     .placeholders()
                     .find(|name| !is_unset(values, name))
@@ -319,7 +359,7 @@ impl CommandSpec {
             let has_value = template
                 .placeholders()
                 .any(|name| values.contains_key(name));
-            if has_value || !filled.is_empty() || argument.value.is_empty() {
+            if has_value || !filled.is_empty() || source.is_empty() {
                 len_without_omitted = arguments.len() + 1;
             }
             arguments.push(filled);
@@ -365,9 +405,10 @@ impl CommandSpec {
         let mut properties = Map::new();
         let mut required = Vec::new();
         for (name, pattern) in &self.parameters {
-            let property = json!({ "type": "string", "pattern": format!("^(?:{pattern})$") });
+            let anchored = format!("^(?:{})$", pattern.source);
+            let property = json!({ "type": "string", "pattern": anchored });
             properties.insert(name.clone(), property);
-            if !matches_pattern(pattern, "") {
+            if !pattern.matches("") {
                 required.push(name);
             }
         }
@@ -394,6 +435,39 @@ impl CommandSpec {
     }
 }
 
+/// Checks each parameter's name and compiles its pattern. The arguments must use every parameter,
+/// or none if the command is persistent.
+fn compile_parameters(
+    sources: BTreeMap<String, String>,
+    arguments: &[Argument],
+    persistent: bool,
+) -> Result<BTreeMap<String, Pattern>, CommandSpecError> {
+    let mut parameters = BTreeMap::new();
+    for (name, source) in sources {
+        if name.is_empty() || name.contains(['{', '}', '!']) {
+            return Err(CommandSpecError::InvalidParameterName(name));
+        }
+
+        let pattern =
+            Pattern::compile(source).map_err(|cause| CommandSpecError::InvalidPattern {
+                name: name.clone(),
+                cause: cause.to_string(),
+            })?;
+
+        let is_used = arguments.iter().any(|argument| argument.uses(&name));
+        if is_used && persistent {
+            return Err(CommandSpecError::PlaceholderInPersistent(name));
+        }
+        if !is_used && !persistent {
+            return Err(CommandSpecError::UnusedParameter(name));
+        }
+
+        parameters.insert(name, pattern);
+    }
+
+    Ok(parameters)
+}
+
 /// Whether the caller has omitted the parameter `name`, or left it empty.
 fn is_unset(values: &BTreeMap<String, String>, name: &str) -> bool {
     values.get(name).is_none_or(String::is_empty)
@@ -404,28 +478,22 @@ pub(crate) fn json_to_text(value: &RawValue) -> String {
     serde_json::from_str(value.get()).unwrap_or_else(|_| value.get().to_owned())
 }
 
-fn validate_value(name: &str, pattern: &str, value: Option<&str>) -> Result<(), ParameterError> {
+fn validate_value(
+    name: &str,
+    pattern: &Pattern,
+    value: Option<&str>,
+) -> Result<(), ParameterError> {
     match value {
         Some(value) if value.len() > MAX_VALUE_LEN || value.contains('\0') => {
             Err(ParameterError::Unrepresentable(name.to_owned()))
         }
-        _ if matches_pattern(pattern, value.unwrap_or_default()) => Ok(()),
+        _ if pattern.matches(value.unwrap_or_default()) => Ok(()),
         Some(_) => Err(ParameterError::Mismatch {
             name: name.to_owned(),
-            pattern: pattern.to_owned(),
+            pattern: pattern.source.clone(),
         }),
         None => Err(ParameterError::Missing(name.to_owned())),
     }
-}
-
-fn compile_anchored(pattern: &str) -> Result<Regex, regex_lite::Error> {
-    // Compile the pattern alone first: an unbalanced parenthesis could escape the anchored group.
-    Regex::new(pattern)?;
-    Regex::new(&format!(r"\A(?:{pattern})\z"))
-}
-
-fn matches_pattern(pattern: &str, value: &str) -> bool {
-    compile_anchored(pattern).is_ok_and(|pattern| pattern.is_match(value))
 }
 
 #[cfg(test)]

@@ -470,8 +470,8 @@ impl Call<'_> {
         } = *self;
 
         let mut parameters = command.validate_parameters(self.values)?;
-        for name in command.parameters().keys() {
-            parameters.entry(name.clone()).or_default();
+        for name in command.parameter_names() {
+            parameters.entry(name.to_owned()).or_default();
         }
 
         let _permit = self.acquire_permit().await?;

@@ -120,7 +120,7 @@ impl WorkerPool {
 
         let key = WorkerKey {
             name: name.to_owned(),
-            argv: command.argv().to_vec(),
+            argv: command.argv(),
             working_dir: command.limits.working_dir.clone(),
             user: command.limits.user.clone(),
         };
