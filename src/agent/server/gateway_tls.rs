@@ -48,11 +48,20 @@ pub struct HandshakeObserver(Arc<Mutex<ObservedHandshake>>);
 struct ObservedHandshake {
     /// The certificate chain that the server presented, leaf first, whether or not it was trusted.
     chain: Vec<CertificateDer<'static>>,
-    is_trusted: bool,
-    /// The certificate is one that the gateway would not have presented to this agent.
-    has_foreign_certificate: bool,
+    /// `None` until the server has presented its certificate.
+    peer: Option<Peer>,
     /// The server requested a client certificate without naming any CA, as every gateway does.
     has_gateway_certificate_request: bool,
+}
+
+/// Who is at the other end of a handshake.
+#[derive(Debug, Clone)]
+enum Peer {
+    Gateway,
+    /// A proxy or load balancer that terminates TLS with a trusted certificate.
+    Middlebox,
+    /// A server whose certificate failed verification.
+    Untrusted(Error),
 }
 
 impl GatewayTls {
@@ -145,9 +154,7 @@ impl HandshakeObserver {
     /// Returns whether the server had a trusted certificate but is not a gateway. The handshake has
     /// then failed.
     pub fn is_terminated(&self) -> bool {
-        let observed = self.0.lock();
-        observed.is_trusted
-            && (observed.has_foreign_certificate || !observed.has_gateway_certificate_request)
+        matches!(self.0.lock().peer, Some(Peer::Middlebox))
     }
 
     /// Describes the TLS termination and its remedy, if the connection was terminated.
@@ -189,6 +196,21 @@ impl HandshakeObserver {
         ))
     }
 
+    fn record_peer(
+        &self,
+        peer: Peer,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+    ) {
+        let mut observed = self.0.lock();
+        observed.peer = Some(peer);
+        observed.chain = [leaf]
+            .into_iter()
+            .chain(intermediates)
+            .map(|der| der.clone().into_owned())
+            .collect();
+    }
+
     fn issuer(&self) -> String {
         let issuer = self
             .0
@@ -228,6 +250,56 @@ struct RecordingVerifier {
     observer: HandshakeObserver,
 }
 
+impl RecordingVerifier {
+    /// Decides who the server is, from its certificate and the CertificateRequest before it.
+    fn identify_peer(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Peer {
+        let verified = self
+            .gateway_cas
+            .verify_server_cert(leaf, intermediates, name, ocsp, now);
+        let error = match verified {
+            Ok(_) if self.behaves_like_gateway(leaf) => return Peer::Gateway,
+            Ok(_) => return Peer::Middlebox,
+            Err(error) => error,
+        };
+
+        // `BadSignature` means a CA with the same name but a different key.
+        let has_other_ca = matches!(
+            error,
+            Error::InvalidCertificate(
+                CertificateError::UnknownIssuer | CertificateError::BadSignature
+            )
+        );
+        if has_other_ca && let Some(extra_cas) = &self.extra_cas {
+            return match extra_cas.verify_server_cert(leaf, intermediates, name, ocsp, now) {
+                Ok(_) => Peer::Middlebox,
+                Err(error) => Peer::Untrusted(error),
+            };
+        }
+
+        Peer::Untrusted(error)
+    }
+
+    /// Returns whether a server with the trusted certificate `leaf` has done what a gateway would.
+    fn behaves_like_gateway(&self, leaf: &CertificateDer<'_>) -> bool {
+        // A gateway presents its internal certificate to every client that names its CA.
+        let has_named_ca = self.root_hint_subjects().is_some();
+        if has_named_ca
+            && !issuer_name(leaf).is_ok_and(|issuer| issuer.contains(ca::ROOT_NAME_PREFIX))
+        {
+            return false;
+        }
+
+        self.observer.0.lock().has_gateway_certificate_request
+    }
+}
+
 impl ServerCertVerifier for RecordingVerifier {
     fn root_hint_subjects(&self) -> Option<&[DistinguishedName]> {
         self.gateway_cas.root_hint_subjects()
@@ -241,37 +313,14 @@ impl ServerCertVerifier for RecordingVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let mut result = self
-            .gateway_cas
-            .verify_server_cert(leaf, intermediates, name, ocsp, now);
-        // A gateway presents its internal certificate to every client that names its CA.
-        let mut is_foreign = self.root_hint_subjects().is_some()
-            && !issuer_name(leaf).is_ok_and(|issuer| issuer.contains(ca::ROOT_NAME_PREFIX));
+        let peer = self.identify_peer(leaf, intermediates, name, ocsp, now);
+        self.observer.record_peer(peer.clone(), leaf, intermediates);
 
-        // `BadSignature` means a CA with the same name but a different key.
-        if let Err(Error::InvalidCertificate(
-            CertificateError::UnknownIssuer | CertificateError::BadSignature,
-        )) = result
-            && let Some(extra_cas) = &self.extra_cas
-        {
-            result = extra_cas.verify_server_cert(leaf, intermediates, name, ocsp, now);
-            is_foreign = true;
+        match peer {
+            Peer::Gateway => Ok(ServerCertVerified::assertion()),
+            Peer::Middlebox => Err(CertificateError::ApplicationVerificationFailure.into()),
+            Peer::Untrusted(error) => Err(error),
         }
-
-        let mut observed = self.observer.0.lock();
-        observed.chain = [leaf]
-            .into_iter()
-            .chain(intermediates)
-            .map(|der| der.clone().into_owned())
-            .collect();
-        observed.is_trusted = result.is_ok();
-        observed.has_foreign_certificate = is_foreign;
-        drop(observed);
-
-        if self.observer.is_terminated() {
-            return Err(CertificateError::ApplicationVerificationFailure.into());
-        }
-        result
     }
 
     warren_core::forward_signature_checks!(|this| this.gateway_cas);
