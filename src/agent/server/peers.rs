@@ -19,7 +19,7 @@ pub(crate) use dialer::TlsPeerDialer;
 pub(crate) use inbound::InboundConnections;
 pub(crate) use listener::PeerListener;
 pub(crate) use paths::PeerPaths;
-pub(crate) use relay_endpoint::RelayEndpoint;
+pub(crate) use relay_endpoint::{RelayEndpoint, RelayedStream};
 
 /// The ALPN protocols of peer connections. gRPC requires HTTP/2.
 const ALPN: &[&str] = &["h2"];

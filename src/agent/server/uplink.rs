@@ -88,9 +88,41 @@ pub(crate) struct TunnelContext {
     pub(crate) draining: CancellationToken,
     /// The number of dials so far, from which each connection gets the sequence number in its
     /// hello.
-    pub(crate) dial_count: Arc<AtomicU64>,
+    dial_count: Arc<AtomicU64>,
     /// Notified whenever a gateway rejects the agent's certificate, which a renewal may fix.
     pub(crate) certificate_rejected: watch::Sender<()>,
+}
+
+impl TunnelContext {
+    /// Returns the context, and a channel that changes whenever a gateway rejects the agent's
+    /// certificate. The gateway list, the bundles and the identity are those of `control`.
+    pub(crate) fn new(
+        connector: Arc<dyn Connector>,
+        tls: GatewayTls,
+        sessions: SessionHandler,
+        control: ControlContext,
+        relay: Option<RelayEndpoint>,
+        instance: AgentInstance,
+        generation: Generation,
+    ) -> (Self, watch::Receiver<()>) {
+        let (certificate_rejected, rejections) = watch::channel(());
+        let context = Self {
+            gateways: control.gateways.clone(),
+            bundles: control.tunnels.clone(),
+            identity: control.identity.clone(),
+            connector,
+            tls,
+            sessions,
+            control,
+            relay,
+            instance,
+            generation,
+            draining: CancellationToken::new(),
+            dial_count: Arc::default(),
+            certificate_rejected,
+        };
+        (context, rejections)
+    }
 }
 
 /// The set of connected tunnels, used to drain and close them.

@@ -12,12 +12,12 @@ use std::{
 
 use thiserror::Error;
 use tokio::sync::{Semaphore, mpsc, watch};
-use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use warren_agent_config::{
     AgentConfig, RegistrationToken, ReloadableConfig, token_claims::claimed_group,
 };
 use warren_agent_records::{
-    audit_log::{AuditEntry, AuditLog},
+    audit_log::{AuditEntry, AuditLog, entry::LockSet},
     metrics,
 };
 use warren_agent_targets::{
@@ -30,7 +30,7 @@ use warren_agent_targets::{
 };
 use warren_core::{
     condition::ConditionKind,
-    group::{instance::AgentInstance, state::Revision},
+    group::{instance::AgentInstance, signed_config::SignedConfig, state::Revision},
     trace::Tracer,
 };
 use warren_fs::text_file;
@@ -51,7 +51,7 @@ use super::{
 };
 use crate::{
     agent::status::{AgentInfo, StatusReader},
-    control_service::{ControlContext, MAX_ON_DEMAND_PROBES},
+    control_service::{ControlContext, MAX_ON_DEMAND_PROBES, log_buffer::LogBuffer},
     gateway_list::{GatewayConnector, GatewayList},
     gateway_tls::GatewayTls,
     identity::{
@@ -62,13 +62,13 @@ use crate::{
         warn_if_not_saved,
     },
     membership::{
-        advertise_address::{AddressDetector, initial_peer_address},
+        advertise_address::{AddressDetector, PeerAddress, initial_peer_address},
         declaration_task::DeclarationTask,
         membership_task::MembershipTask,
-        pause::{PauseRequest, PauseState, PauseTask},
+        pause::PauseTask,
         self_decommission::Decommission,
     },
-    peers::{PeerListener, PeerPaths, RelayEndpoint, TlsPeerDialer},
+    peers::{PeerListener, PeerPaths, RelayEndpoint, RelayedStream, TlsPeerDialer},
     sessions::{
         MAX_PENDING_DIALS, SessionHandler, SessionLimits, SessionRecorders,
         bandwidth::BandwidthTask,
@@ -78,8 +78,8 @@ use crate::{
         BandwidthTimeouts, ControlServiceTimeouts, DecommissionTimeouts, DiskTimeouts,
         HandoverTimeouts, MembershipTimeouts, ShutdownTimeouts, UpdateTimeouts,
     },
-    update::{RestartRequest, UpdateProgress, UpdateTask},
-    uplink::{self, TunnelContext, Uplink, UplinkStatus},
+    update::{RestartRequest, UpdateProgress, UpdateTask, Updates},
+    uplink::{self, ConnectedTunnels, TunnelContext, Uplink, UplinkStatus},
 };
 
 /// The agent failed to start.
@@ -139,206 +139,83 @@ pub(super) async fn build(
         listeners,
         takeover,
     } = hooks;
-    let (inherited_generation, released) = takeover.unzip();
+    let (inherited, released) = takeover.unzip();
     let released = released.unwrap_or_default();
     inherit_dns_answers(&released.dns_answers);
 
-    let data_dir = open_data_dir(&config)?;
-    config.proxy.log_routes(&config.gateways);
-    let extra_ca = load_extra_ca(&config)?;
-
-    // Bind before enrolling, so that a fatal port conflict does not use up the token.
-    let (socket, peer_bound) =
-        bind_peer_listener(&listeners, &config, &data_dir, &conditions)?.unzip();
-    let login_state = login_state::start(&config.data_dir, conditions.clone()).await;
-    let identity =
-        Arc::new(load_or_enroll(&config, &data_dir, extra_ca.as_ref(), &conditions).await?);
-
-    let (peer_address, address_detector) =
-        initial_peer_address(&config, &data_dir, peer_bound).await;
-    let info = AgentInfo {
-        id: identity.ids.agent,
-        group: identity.ids.group,
-        group_name: identity.ids.group_name.clone(),
-        peer_address: peer_address.encode(),
-    };
-    record_info_metrics(&info, &config.name);
+    let enrolled = Enrolled::establish(&config, &listeners, &conditions).await?;
 
     let (live, _) = watch::channel(Arc::new(config.reloadable.clone()));
     let egress = EgressPolicy::inherit(live.subscribe(), released.denied_names);
-    let (relay, relayed_streams) = config
-        .peer_relay
-        .then(|| RelayEndpoint::new(live.subscribe()))
-        .unzip();
-    let peer_paths = PeerPaths::new(relay.clone());
-    let dialer = TlsPeerDialer::new(&identity, egress.clone(), &peer_address)?
-        .with_paths(peer_paths.clone());
-
-    let (update_progress, updates) = UpdateProgress::load(
-        &config.data_dir,
-        config.update_obstacle,
-        inherited_generation.is_some(),
-    );
-    let group = open_group(&config, &info, dialer, update_progress.is_on_trial.clone()).await?;
-    login_state::share_with(&group);
-
-    let initial_config = group.watch_view().borrow().state.signed_config.clone();
-    let audit_log = open_audit_log(&config, initial_config.revision())?;
+    let (routes, relayed_streams) = PeerRoutes::new(&config, &live);
+    let dialer = TlsPeerDialer::new(&enrolled.identity, egress.clone(), &enrolled.peer_address)?
+        .with_paths(routes.paths.clone());
+    let opened = OpenedGroup::open(&config, &enrolled.info, dialer, inherited.is_some()).await?;
 
     let shared = Shared {
         config: &config,
         live: &live,
-        info: &info,
-        group: &group,
+        data_dir: &enrolled.data_dir,
+        identity: &enrolled.identity,
+        info: &enrolled.info,
+        group: &opened.group,
         conditions: &conditions,
-        audit_log: &audit_log,
+        audit_log: &opened.audit_log,
     };
 
     // The pause must be in effect before anything can be dialed or served.
     let pause = shared.load_pause()?;
-    let targets = shared.target_dialer(egress.clone(), &pause, peer_bound);
-    let locks = targets.locks().current.subscribe();
-    let DataPath {
-        sessions,
-        health_checker,
-        health_report,
-        vault_client,
-        sealed_counters,
-    } = shared.data_path(targets, tracer).await;
+    let targets = shared.target_dialer(egress.clone(), &pause, enrolled.peer_bound);
+    let data_path = shared.data_path(targets, tracer).await;
 
-    let (instance, generation) = identify_process(
-        &data_dir,
-        inherited_generation.as_ref(),
-        &sessions,
+    let process = identify_process(
+        shared.data_dir,
+        inherited.as_ref(),
+        &data_path.sessions,
         released.first_session_number,
     );
-
-    let GatewayAccess {
-        gateways,
-        connector,
-        tunnel_tls,
-        client,
-        client_without_certificate,
-    } = GatewayAccess::new(&config, &identity, extra_ca, &instance, egress)?;
-    let bundles = tunnel_bundles(&config);
-
-    let (certificate_rejected, rejections) = watch::channel(());
-    let (renewal, renewed) = shared.renewal_task(
-        &identity,
-        client.clone(),
-        client_without_certificate,
-        rejections,
-    );
-
-    let (update, restart_requests) = shared.update_task(update_progress, &sessions, &health_report);
-    let bandwidth = shared.bandwidth_task(&sessions);
-    let disk_monitor = shared.disk_monitor(&data_dir, &identity, &instance);
-
-    let (usage_monitor, usage) = UsageMonitor::new(config.data_dir.clone());
-    let (expected_agents_tx, expected_agents) = watch::channel(0);
-    let control = ControlContext {
-        group: group.clone(),
-        identity: identity.clone(),
-        sessions: sessions.watch_open_count(),
-        usage,
-        health: health_report.clone(),
-        expected_agents: expected_agents_tx,
-        started_at: Instant::now(),
-        prober: health_checker.prober(),
-        tunnels: bundles.clone(),
-        probe_permits: Arc::new(Semaphore::new(MAX_ON_DEMAND_PROBES)),
+    let access = GatewayAccess::new(
+        &config,
+        shared.identity,
+        enrolled.extra_ca,
+        &process.instance,
+        egress,
+    )?;
+    let link = shared.gateway_link(
+        access,
+        &process,
+        &data_path,
+        &routes,
+        opened.updates,
         log_buffer,
-        audit_log: audit_log.clone(),
-        conditions: conditions.subscribe(),
-        peer_paths: peer_paths.clone(),
-        gateways: gateways.clone(),
-        updates,
-        config: live.subscribe(),
-        timeouts: ControlServiceTimeouts::DEFAULT,
-    };
+    );
+    let listener = PeerListener::new(enrolled.peer_socket, relayed_streams, shared.identity)?;
 
-    let tunnel_context = TunnelContext {
-        gateways: gateways.clone(),
-        connector,
-        tls: tunnel_tls,
-        sessions: sessions.clone(),
-        control,
-        relay,
-        bundles,
-        instance,
-        generation,
-        identity: identity.clone(),
-        draining: CancellationToken::new(),
-        dial_count: Arc::default(),
-        certificate_rejected,
-    };
-    let (uplink, tunnels, uplink_status) =
-        Uplink::new(tunnel_context, config.tunnels..=config.max_tunnels);
-
-    let membership = shared.membership_task(client.clone(), address_detector, &uplink_status);
-    let declaration = shared.declaration_task(&uplink_status);
-    let decommission = shared.decommission(client, data_dir);
-
-    let listener = PeerListener::new(socket, relayed_streams, &identity)?;
-    let status_reader = StatusReader {
-        inbound_peers: listener.inbound_connections(),
-        info,
-        gateways,
-        view: group.watch_view(),
-        config: live.subscribe(),
-        outage: uplink.watch_gateway_outage(),
-        conditions: conditions.subscribe(),
-        health_results: health_checker.watch_results(),
-        health_report,
-        targets: health_checker.prober().targets,
-        sessions: sessions.clone(),
-    };
-
-    let phase = match inherited_generation {
-        Some(_) => Phase::Starting,
-        None => Phase::Owner,
-    };
-    let handover = AgentHandover {
-        generation,
-        phase: watch::Sender::new(phase),
-        group: group.clone(),
-        identity: identity.clone(),
-        sessions,
-        tunnels,
-        uplink: uplink_status.clone(),
-        conditions: conditions.clone(),
-        pause_files: pause.files_lock.clone(),
-        released: Arc::default(),
-        restart_requests: Arc::new(restart_requests.into()),
-        timeouts: &HandoverTimeouts::DEFAULT,
-    };
+    let (update, restart_requests) = shared.update_task(opened.update_progress, &data_path);
+    let status_reader = shared.status_reader(&listener, &data_path, &link);
+    let handover = shared.handover(&process, &data_path, &link, &pause, restart_requests);
+    let decommission = shared.decommission(link.client.clone());
 
     let background = BackgroundTasks {
-        condition_task: ConditionTask::new(
-            conditions,
-            group.watch_view(),
-            uplink_status,
-            uplink.watch_gateway_outage(),
-            expected_agents,
-        ),
+        bandwidth: shared.bandwidth_task(&data_path.sessions),
+        disk_monitor: shared.disk_monitor(&process.instance),
+        membership: shared.membership_task(link.client, enrolled.address_detector, &link.status),
+        declaration: shared.declaration_task(&link.status),
+        condition_task: shared.condition_task(&link.uplink, link.status, link.expected_agents),
         listener,
-        peer_paths,
-        uplink,
-        renewed,
-        health_checker,
-        usage_monitor,
-        bandwidth,
-        disk_monitor,
-        membership,
-        declaration,
-        renewal,
-        vault_client,
-        sealed_counters,
-        login_state,
+        peer_paths: routes.paths,
+        uplink: link.uplink,
+        renewal: link.renewal,
+        renewed: link.renewed,
+        usage_monitor: link.usage_monitor,
+        health_checker: data_path.health_checker,
+        vault_client: data_path.vault_client,
+        sealed_counters: data_path.sealed_counters,
+        locks: data_path.locks,
+        login_state: enrolled.login_state,
         pause,
         update,
-        initial_config,
-        locks,
+        initial_config: opened.initial_config,
     };
 
     Ok(Agent {
@@ -346,21 +223,123 @@ pub(super) async fn build(
         reloadable_config: live,
         decommission,
         status_reader,
-        audit_log,
+        audit_log: opened.audit_log,
         handover,
         background,
         timeouts: ShutdownTimeouts::DEFAULT,
     })
 }
 
-/// What most components are built from.
-struct Shared<'a> {
-    config: &'a AgentConfig,
-    live: &'a watch::Sender<Arc<ReloadableConfig>>,
-    info: &'a AgentInfo,
-    group: &'a Group,
-    conditions: &'a ProcessConditions,
-    audit_log: &'a AuditLog,
+/// The agent's identity, and the address at which its peers reach it.
+struct Enrolled {
+    data_dir: DataDir,
+    extra_ca: Option<Arc<TrustStore>>,
+    identity: Arc<AgentIdentity>,
+    info: AgentInfo,
+    peer_socket: Option<Listener>,
+    /// The local address of `peer_socket`.
+    peer_bound: Option<SocketAddr>,
+    /// The address that the agent advertises.
+    peer_address: PeerAddress,
+    address_detector: Option<AddressDetector>,
+    login_state: AbortOnDropHandle<()>,
+}
+
+impl Enrolled {
+    /// Opens the data directory, binds the peer port, and loads the identity or enrolls.
+    async fn establish(
+        config: &AgentConfig,
+        listeners: &ListenerTable,
+        conditions: &ProcessConditions,
+    ) -> Result<Self, StartError> {
+        let data_dir = open_data_dir(config)?;
+        config.proxy.log_routes(&config.gateways);
+        let extra_ca = load_extra_ca(config)?;
+
+        // Bind before enrolling, so that a fatal port conflict does not use up the token.
+        let (peer_socket, peer_bound) =
+            bind_peer_listener(listeners, config, &data_dir, conditions)?.unzip();
+        let login_state = login_state::start(&config.data_dir, conditions.clone()).await;
+        let identity = load_or_enroll(config, &data_dir, extra_ca.as_ref(), conditions).await?;
+
+        let (peer_address, address_detector) =
+            initial_peer_address(config, &data_dir, peer_bound).await;
+        let info = AgentInfo {
+            id: identity.ids.agent,
+            group: identity.ids.group,
+            group_name: identity.ids.group_name.clone(),
+            peer_address: peer_address.encode(),
+        };
+        record_info_metrics(&info, &config.name);
+
+        Ok(Self {
+            data_dir,
+            extra_ca,
+            identity: Arc::new(identity),
+            info,
+            peer_socket,
+            peer_bound,
+            peer_address,
+            address_detector,
+            login_state,
+        })
+    }
+}
+
+/// The routes to peers: direct, or through a gateway's relay.
+struct PeerRoutes {
+    /// `None` if the relay is turned off.
+    relay: Option<RelayEndpoint>,
+    paths: PeerPaths,
+}
+
+impl PeerRoutes {
+    /// Returns the routes, and the streams that peers open through the relay.
+    fn new(
+        config: &AgentConfig,
+        live: &watch::Sender<Arc<ReloadableConfig>>,
+    ) -> (Self, Option<mpsc::Receiver<RelayedStream>>) {
+        let (relay, relayed_streams) = config
+            .peer_relay
+            .then(|| RelayEndpoint::new(live.subscribe()))
+            .unzip();
+        let paths = PeerPaths::new(relay.clone());
+        (Self { relay, paths }, relayed_streams)
+    }
+}
+
+/// The Raft group, and the stored state that is opened with it.
+struct OpenedGroup {
+    group: Group,
+    initial_config: Arc<SignedConfig>,
+    audit_log: AuditLog,
+    update_progress: UpdateProgress,
+    updates: Updates,
+}
+
+impl OpenedGroup {
+    async fn open(
+        config: &AgentConfig,
+        info: &AgentInfo,
+        dialer: TlsPeerDialer,
+        is_successor: bool,
+    ) -> Result<Self, StartError> {
+        let (update_progress, updates) =
+            UpdateProgress::load(&config.data_dir, config.update_obstacle, is_successor);
+        let group = open_group(config, info, dialer, update_progress.is_on_trial.clone()).await?;
+        login_state::share_with(&group);
+
+        let initial_config = group.watch_view().borrow().state.signed_config.clone();
+        let audit_log = open_audit_log(config, initial_config.revision())?;
+
+        Ok(Self {
+            group,
+            initial_config,
+            audit_log,
+            update_progress,
+            updates,
+        })
+    }
 }
 
 /// The components that connect to targets.
@@ -370,30 +349,52 @@ struct DataPath {
     health_report: watch::Receiver<HealthReport>,
     vault_client: VaultClient,
     sealed_counters: SealedCounters,
+    locks: watch::Receiver<LockSet>,
+}
+
+/// The IDs by which gateways know this process, and its initial phase in a hot restart.
+struct Process {
+    instance: AgentInstance,
+    generation: Generation,
+    phase: Phase,
+}
+
+/// The components that connect to gateways and report to them.
+struct GatewayLink {
+    gateways: GatewayList,
+    client: FailoverClient,
+    uplink: Uplink,
+    tunnels: ConnectedTunnels,
+    status: watch::Receiver<UplinkStatus>,
+    renewal: RenewalTask,
+    renewed: mpsc::Receiver<()>,
+    usage_monitor: UsageMonitor,
+    expected_agents: watch::Receiver<u32>,
+}
+
+/// What most components are built from.
+struct Shared<'a> {
+    config: &'a AgentConfig,
+    live: &'a watch::Sender<Arc<ReloadableConfig>>,
+    data_dir: &'a DataDir,
+    identity: &'a Arc<AgentIdentity>,
+    info: &'a AgentInfo,
+    group: &'a Group,
+    conditions: &'a ProcessConditions,
+    audit_log: &'a AuditLog,
 }
 
 impl Shared<'_> {
-    /// Loads the saved pause, and applies any request that was made while the agent was stopped.
     fn load_pause(&self) -> Result<PauseTask, StartError> {
-        let data_dir = &self.config.data_dir;
-        let stored = PauseState::load(data_dir).map_err(StartError::Pause)?;
-
-        let mut pause = PauseTask {
-            data_dir: data_dir.clone(),
-            name: self.config.name.clone(),
-            group_id: self.info.group,
-            group: self.group.clone(),
-            config: self.live.subscribe(),
-            conditions: self.conditions.clone(),
-            audit_log: self.audit_log.clone(),
-            is_paused: watch::Sender::new(false),
-            state: stored.clone(),
-            stored,
-            applied: None,
-            files_lock: Arc::default(),
-        };
-        pause.update(PauseRequest::pending(data_dir));
-        Ok(pause)
+        PauseTask::load(
+            self.config,
+            self.live.subscribe(),
+            self.info.group,
+            self.group.clone(),
+            self.conditions.clone(),
+            self.audit_log.clone(),
+        )
+        .map_err(StartError::Pause)
     }
 
     fn target_dialer(
@@ -421,35 +422,138 @@ impl Shared<'_> {
         targets
     }
 
-    /// Returns the task, and a channel that reports each renewal.
-    fn renewal_task(
+    fn gateway_link(
         &self,
-        identity: &Arc<AgentIdentity>,
-        client: FailoverClient,
-        late_client: FailoverClient,
-        rejections: watch::Receiver<()>,
-    ) -> (RenewalTask, mpsc::Receiver<()>) {
-        let (renewed_tx, renewed) = mpsc::channel(1);
-        let task = RenewalTask {
-            identity: identity.clone(),
-            client,
-            late_client,
-            token: self.config.token.clone(),
-            name: self.config.name.clone(),
-            rejections,
-            conditions: self.conditions.clone(),
-            renewed: renewed_tx,
-            swept: CancellationToken::new(),
+        access: GatewayAccess,
+        process: &Process,
+        data_path: &DataPath,
+        routes: &PeerRoutes,
+        updates: Updates,
+        log_buffer: LogBuffer,
+    ) -> GatewayLink {
+        let bundles = tunnel_bundles(self.config);
+        let (usage_monitor, usage) = UsageMonitor::new(self.config.data_dir.clone());
+        let (expected_agents_tx, expected_agents) = watch::channel(0);
+        let control = ControlContext {
+            group: self.group.clone(),
+            identity: self.identity.clone(),
+            sessions: data_path.sessions.watch_open_count(),
+            usage,
+            health: data_path.health_report.clone(),
+            expected_agents: expected_agents_tx,
+            started_at: Instant::now(),
+            prober: data_path.health_checker.prober(),
+            tunnels: bundles,
+            probe_permits: Arc::new(Semaphore::new(MAX_ON_DEMAND_PROBES)),
+            log_buffer,
+            audit_log: self.audit_log.clone(),
+            conditions: self.conditions.subscribe(),
+            peer_paths: routes.paths.clone(),
+            gateways: access.gateways.clone(),
+            updates,
+            config: self.live.subscribe(),
+            timeouts: ControlServiceTimeouts::DEFAULT,
         };
-        (task, renewed)
+
+        let (context, rejections) = TunnelContext::new(
+            access.connector,
+            access.tunnel_tls,
+            data_path.sessions.clone(),
+            control,
+            routes.relay.clone(),
+            process.instance.clone(),
+            process.generation,
+        );
+        let (uplink, tunnels, status) =
+            Uplink::new(context, self.config.tunnels..=self.config.max_tunnels);
+
+        let (renewal, renewed) = RenewalTask::new(
+            self.config,
+            self.identity.clone(),
+            access.client.clone(),
+            access.client_without_certificate,
+            rejections,
+            self.conditions.clone(),
+        );
+
+        GatewayLink {
+            gateways: access.gateways,
+            client: access.client,
+            uplink,
+            tunnels,
+            status,
+            renewal,
+            renewed,
+            usage_monitor,
+            expected_agents,
+        }
+    }
+
+    fn status_reader(
+        &self,
+        listener: &PeerListener,
+        data_path: &DataPath,
+        link: &GatewayLink,
+    ) -> StatusReader {
+        StatusReader {
+            inbound_peers: listener.inbound_connections(),
+            info: self.info.clone(),
+            gateways: link.gateways.clone(),
+            view: self.group.watch_view(),
+            config: self.live.subscribe(),
+            outage: link.uplink.watch_gateway_outage(),
+            conditions: self.conditions.subscribe(),
+            health_results: data_path.health_checker.watch_results(),
+            health_report: data_path.health_report.clone(),
+            targets: data_path.health_checker.prober().targets,
+            sessions: data_path.sessions.clone(),
+        }
+    }
+
+    fn handover(
+        &self,
+        process: &Process,
+        data_path: &DataPath,
+        link: &GatewayLink,
+        pause: &PauseTask,
+        restart_requests: mpsc::Receiver<RestartRequest>,
+    ) -> AgentHandover {
+        AgentHandover {
+            generation: process.generation,
+            phase: watch::Sender::new(process.phase),
+            group: self.group.clone(),
+            identity: self.identity.clone(),
+            sessions: data_path.sessions.clone(),
+            tunnels: link.tunnels.clone(),
+            uplink: link.status.clone(),
+            conditions: self.conditions.clone(),
+            pause_files: pause.files_lock.clone(),
+            released: Arc::default(),
+            restart_requests: Arc::new(restart_requests.into()),
+            timeouts: &HandoverTimeouts::DEFAULT,
+        }
+    }
+
+    fn condition_task(
+        &self,
+        uplink: &Uplink,
+        status: watch::Receiver<UplinkStatus>,
+        expected_agents: watch::Receiver<u32>,
+    ) -> ConditionTask {
+        ConditionTask::new(
+            self.conditions.clone(),
+            self.group.watch_view(),
+            status,
+            uplink.watch_gateway_outage(),
+            expected_agents,
+        )
     }
 
     /// Returns the task, and the channel on which it requests hot restarts.
     fn update_task(
         &self,
         state: UpdateProgress,
-        sessions: &SessionHandler,
-        health: &watch::Receiver<HealthReport>,
+        data_path: &DataPath,
     ) -> (UpdateTask, mpsc::Receiver<RestartRequest>) {
         let (restarts, restart_requests) = mpsc::channel(1);
         let task = UpdateTask {
@@ -457,9 +561,9 @@ impl Shared<'_> {
             restarts,
             config: self.live.subscribe(),
             config_file: self.config.clone(),
-            shaper: sessions.shapers().inbound(),
+            shaper: data_path.sessions.shapers().inbound(),
             view: self.group.watch_view(),
-            health: health.clone(),
+            health: data_path.health_report.clone(),
             conditions: self.conditions.clone(),
             audit_log: self.audit_log.clone(),
             timeouts: UpdateTimeouts::DEFAULT,
@@ -477,15 +581,10 @@ impl Shared<'_> {
         }
     }
 
-    fn disk_monitor(
-        &self,
-        data_dir: &DataDir,
-        identity: &Arc<AgentIdentity>,
-        instance: &AgentInstance,
-    ) -> DiskMonitor {
+    fn disk_monitor(&self, instance: &AgentInstance) -> DiskMonitor {
         DiskMonitor {
-            data_dir: data_dir.clone(),
-            identity: identity.clone(),
+            data_dir: self.data_dir.clone(),
+            identity: self.identity.clone(),
             instance: instance.clone(),
             audit_log: self.audit_log.clone(),
             conditions: self.conditions.clone(),
@@ -522,11 +621,11 @@ impl Shared<'_> {
         }
     }
 
-    fn decommission(&self, enrollment_client: FailoverClient, data_dir: DataDir) -> Decommission {
+    fn decommission(&self, enrollment_client: FailoverClient) -> Decommission {
         Decommission {
             group: self.group.clone(),
             enrollment_client,
-            data_dir,
+            data_dir: self.data_dir.clone(),
             agent_id: self.info.id,
             timeouts: DecommissionTimeouts::DEFAULT,
         }
@@ -545,6 +644,8 @@ impl Shared<'_> {
     }
 
     async fn data_path(&self, targets: TargetDialer, tracer: Tracer) -> DataPath {
+        let locks = targets.locks().current.subscribe();
+
         let data_dir = &self.config.data_dir;
         let sealed_counters = SealedCounters::load(data_dir.join("secrets.counters")).await;
         let secrets = self.secret_store(sealed_counters.clone());
@@ -587,6 +688,7 @@ impl Shared<'_> {
             health_report: probe_channels.report,
             vault_client,
             sealed_counters,
+            locks,
         }
     }
 }
@@ -639,28 +741,38 @@ impl GatewayAccess {
     }
 }
 
-/// Returns the IDs by which gateways know this process. After a hot restart, they must take it for
-/// the one that it replaces, so it also holds its sessions and continues their numbering.
+/// Identifies this process. After a hot restart, gateways must take it for the one that it
+/// replaces, so it also holds its sessions and continues their numbering.
 fn identify_process(
     data_dir: &DataDir,
     inherited: Option<&Generation>,
     sessions: &SessionHandler,
     first_session_number: u64,
-) -> (AgentInstance, Generation) {
-    let instance = match inherited {
+) -> Process {
+    let (instance, phase) = match inherited {
         Some(generation) => {
             sessions.set_on_hold(true);
             sessions.number_sessions_from(first_session_number);
-            data_dir.inherited_instance(generation.boot_id)
+            (
+                data_dir.inherited_instance(generation.boot_id),
+                Phase::Starting,
+            )
         }
-        None => data_dir.next_instance(SystemTime::now(), rand::random()),
+        None => (
+            data_dir.next_instance(SystemTime::now(), rand::random()),
+            Phase::Owner,
+        ),
     };
 
     let generation = Generation {
         boot_id: instance.boot_id,
         number: inherited.map_or(0, |generation| generation.number),
     };
-    (instance, generation)
+    Process {
+        instance,
+        generation,
+        phase,
+    }
 }
 
 fn open_data_dir(config: &AgentConfig) -> Result<DataDir, StartError> {

@@ -16,7 +16,7 @@ use tokio::{
     time::sleep,
 };
 use tokio_util::sync::CancellationToken;
-use warren_agent_config::RegistrationToken;
+use warren_agent_config::{AgentConfig, RegistrationToken};
 use warren_agent_records::metrics;
 use warren_api::v1;
 use warren_core::{
@@ -63,6 +63,30 @@ pub(crate) struct RenewalTask {
 }
 
 impl RenewalTask {
+    /// Returns the task, and a channel that reports each renewal.
+    pub(crate) fn new(
+        config: &AgentConfig,
+        identity: Arc<AgentIdentity>,
+        client: FailoverClient,
+        late_client: FailoverClient,
+        rejections: watch::Receiver<()>,
+        conditions: ProcessConditions,
+    ) -> (Self, mpsc::Receiver<()>) {
+        let (renewed, renewals) = mpsc::channel(1);
+        let task = Self {
+            identity,
+            client,
+            late_client,
+            token: config.token.clone(),
+            name: config.name.clone(),
+            rejections,
+            conditions,
+            renewed,
+            swept: CancellationToken::new(),
+        };
+        (task, renewals)
+    }
+
     pub(crate) async fn run(self) {
         tokio::select! {
             () = self.swept.cancelled() => {}

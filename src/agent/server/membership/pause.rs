@@ -16,7 +16,7 @@ use tokio::{
     sync::{Mutex, watch},
     time::sleep,
 };
-use warren_agent_config::ReloadableConfig;
+use warren_agent_config::{AgentConfig, ReloadableConfig};
 use warren_agent_records::audit_log::{AuditEntry, AuditLog};
 use warren_core::{
     condition::ConditionKind,
@@ -57,19 +57,19 @@ pub struct PauseState {
 /// The task that owns the agent's [`PauseState`].
 #[derive(Debug)]
 pub(crate) struct PauseTask {
-    pub(crate) data_dir: PathBuf,
-    pub(crate) name: String,
-    pub(crate) group_id: GroupId,
-    pub(crate) group: Group,
-    pub(crate) config: watch::Receiver<Arc<ReloadableConfig>>,
-    pub(crate) conditions: ProcessConditions,
-    pub(crate) audit_log: AuditLog,
+    data_dir: PathBuf,
+    name: String,
+    group_id: GroupId,
+    group: Group,
+    config: watch::Receiver<Arc<ReloadableConfig>>,
+    conditions: ProcessConditions,
+    audit_log: AuditLog,
     pub(crate) is_paused: watch::Sender<bool>,
-    pub(crate) state: PauseState,
+    state: PauseState,
     /// What the data directory has. It lags behind `state` while the disk is unwritable.
-    pub(crate) stored: PauseState,
+    stored: PauseState,
     /// The request that has been applied, but whose file is still there.
-    pub(crate) applied: Option<PauseRequest>,
+    applied: Option<PauseRequest>,
     /// Held while the files are in use. A hot restart holds it to leave them to the successor.
     pub(crate) files_lock: Arc<Mutex<()>>,
 }
@@ -128,6 +128,35 @@ impl PauseState {
 }
 
 impl PauseTask {
+    /// Loads the saved pause, and applies any request that was made while the agent was stopped.
+    pub(crate) fn load(
+        config: &AgentConfig,
+        live: watch::Receiver<Arc<ReloadableConfig>>,
+        group_id: GroupId,
+        group: Group,
+        conditions: ProcessConditions,
+        audit_log: AuditLog,
+    ) -> io::Result<Self> {
+        let stored = PauseState::load(&config.data_dir)?;
+
+        let mut task = Self {
+            data_dir: config.data_dir.clone(),
+            name: config.name.clone(),
+            group_id,
+            group,
+            config: live,
+            conditions,
+            audit_log,
+            is_paused: watch::Sender::new(false),
+            state: stored.clone(),
+            stored,
+            applied: None,
+            files_lock: Arc::default(),
+        };
+        task.update(PauseRequest::pending(&config.data_dir));
+        Ok(task)
+    }
+
     /// Follows requests and the group.
     pub(crate) async fn run(mut self) {
         let (notice_tx, notice) = watch::channel(self.state.ledger.notice().clone());
@@ -172,7 +201,7 @@ impl PauseTask {
     }
 
     /// Applies the group's notices and `request`, and tells the rest of the agent.
-    pub(crate) fn update(&mut self, request: Option<PauseRequest>) {
+    fn update(&mut self, request: Option<PauseRequest>) {
         let view = current_view(&self.group);
         // Notices come first, so that a request sees the pauses of the other members.
         self.state.ledger.merge(view.state.pause_notices.values());

@@ -29,7 +29,7 @@ pub(crate) struct RelayEndpoint {
 }
 
 /// A stream that a peer has opened, and the means to authenticate it.
-pub(super) type RelayedStream = (SessionStream, SiteKeyBinding);
+pub(crate) type RelayedStream = (SessionStream, SiteKeyBinding);
 
 impl RelayEndpoint {
     /// Also returns the streams that peers open, which are not authenticated yet.
