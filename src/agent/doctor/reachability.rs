@@ -24,9 +24,7 @@ async fn try_route(gateway: &GatewayUrl, connector: &dyn Connector) -> Option<bo
         .await
         .ok()?;
 
-    let (tls, _) = GatewayTls::unverified(None, uplink::ALPN)
-        .ok()?
-        .client_config(gateway);
+    let (tls, _) = GatewayTls::unverified(None, uplink::ALPN).client_config(gateway);
     let stream = probe_tls(&url, tls, socket).await.ok()?;
     // At such a URL, a load balancer responds.
     if gateway.is_websocket() {

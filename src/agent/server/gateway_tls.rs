@@ -71,10 +71,10 @@ impl GatewayTls {
         gateway_cas: Arc<TrustStore>,
         extra_cas: Option<Arc<TrustStore>>,
         client_cert: Option<Arc<SwappableKey>>,
-        alpn: &[&str],
+        alpn: &str,
     ) -> Result<Self, TlsError> {
         Ok(Self {
-            config: tls::agent_client_config(gateway_cas.clone(), client_cert, alpn)?,
+            config: tls::agent_client_config(gateway_cas.clone(), client_cert, &[alpn])?,
             gateway_cas: Some(gateway_cas),
             extra_cas,
         })
@@ -82,13 +82,14 @@ impl GatewayTls {
 
     /// Creates a configuration that accepts any gateway. Use it only to download the CA
     /// certificate, or for a connection that carries nothing secret.
-    pub fn unverified(extra_cas: Option<Arc<TrustStore>>, alpn: &[&str]) -> Result<Self, TlsError> {
-        let config = warren_net::tls::client_config(&CertVerification::None, alpn.first().copied());
-        Ok(Self {
-            config: Arc::new(config.map_err(|_| TlsError::NoRoots)?),
+    pub fn unverified(extra_cas: Option<Arc<TrustStore>>, alpn: &str) -> Self {
+        let config = warren_net::tls::client_config(&CertVerification::None, Some(alpn))
+            .expect("no CA certificates are needed, and the provider supports TLS 1.2 and 1.3");
+        Self {
+            config: Arc::new(config),
             gateway_cas: None,
             extra_cas,
-        })
+        }
     }
 
     /// Returns the settings for one connection to `gateway`, and the observer of its handshake.

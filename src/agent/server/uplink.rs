@@ -32,8 +32,8 @@ mod tunnel;
 
 use tunnel::{TunnelEvent, TunnelTask, TunnelUpdate};
 
-/// The ALPN protocols of tunnel connections, which start as an HTTP/1.1 WebSocket upgrade.
-pub const ALPN: &[&str] = &["http/1.1"];
+/// The ALPN protocol of tunnel connections, which start as an HTTP/1.1 WebSocket upgrade.
+pub const ALPN: &str = "http/1.1";
 /// Capacity of the tunnel event queue. Each tunnel sends only a few events, and waits if the queue
 /// is full.
 const EVENT_QUEUE_LEN: usize = 64;

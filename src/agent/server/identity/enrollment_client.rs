@@ -34,8 +34,8 @@ pub(crate) const REVOKED: &str = "revoked";
 const IDENTITY_CLONED: &str = "identity_cloned";
 /// Reason code: an operator must approve the agent first.
 const AWAITING_APPROVAL: &str = "awaiting_approval";
-/// The ALPN protocols of connections to the Enrollment service. gRPC requires HTTP/2.
-pub(crate) const ALPN: &[&str] = &["h2"];
+/// The ALPN protocol of connections to the Enrollment service. gRPC requires HTTP/2.
+pub(crate) const ALPN: &str = "h2";
 
 /// A request to the gateway's Enrollment service failed.
 #[derive(Debug, Error)]

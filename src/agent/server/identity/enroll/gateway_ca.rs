@@ -102,7 +102,7 @@ async fn fetch_by_fingerprint(
     load_balancer_cas: Option<Arc<TrustStore>>,
 ) -> Result<String, EnrollError> {
     let connector = config.proxy.connector(&load_balancer_cas);
-    let tls = GatewayTls::unverified(load_balancer_cas, ALPN)?;
+    let tls = GatewayTls::unverified(load_balancer_cas, ALPN);
 
     let mut error = EnrollError::CaUnavailable("no gateways are configured".to_owned());
     for gateway in &config.gateways {
