@@ -5,8 +5,7 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use parking_lot::Mutex;
-use tokio::time::timeout;
+use tokio::{sync::watch, time::timeout};
 use tokio_util::task::{AbortOnDropHandle, task_tracker::TaskTrackerToken};
 use tracing::debug;
 use warren_access::{Access, AccessRequest, Credential, EntryPoint, Principal};
@@ -140,26 +139,23 @@ async fn serve_forwarded_session(
     };
 
     let origin = incoming.accept();
-    let retirement_reason = Arc::new(Mutex::new(None));
-    let _retiring = if access
-        .request
-        .protocol
-        .is_some_and(Protocol::tracks_transactions)
-    {
+    let protocol = access.request.protocol;
+    let requester = if protocol.is_some_and(Protocol::tracks_transactions) {
         let triggers = RetirementTriggers::new(&dispatcher, &opened, access, None);
-        let task = request_retirement(
+        Some(RetirementRequester::spawn(
             triggers,
             origin.retirement_handle(),
-            retirement_reason.clone(),
-        );
-        Some(AbortOnDropHandle::new(tokio::spawn(task)))
+        ))
     } else {
         None
     };
 
     let OpenedSession { session, slot } = opened;
     let (outcome, detail) = tokio::select! {
-        end = relay(origin, session) => outcome_of_relay(end, retirement_reason.lock().take()),
+        end = relay(origin, session) => {
+            let retirement_reason = requester.as_ref().and_then(RetirementRequester::reason);
+            outcome_of_relay(end, retirement_reason)
+        }
         denial = access.revoked() => (SessionOutcome::Reset(ResetReason::Revoked), denial.to_string()),
     };
 
@@ -199,7 +195,9 @@ fn outcome_of_relay(
     match (end, retirement_reason) {
         (RelayOutcome::Finished, Some(reason)) => (SessionOutcome::Retired, reason),
         (RelayOutcome::Finished, None) => (SessionOutcome::Closed, String::new()),
-        // That is how it retires a replication stream.
+        // The first gateway cannot close a replication stream between transactions, so it resets
+        // the session with our reason as the detail. The protocol has no reset reason that means
+        // only retirement, so the echoed text is what identifies the reset as the one we requested.
         (RelayOutcome::FirstReset(reset), Some(reason)) if reset.detail == reason => {
             (SessionOutcome::Retired, reason)
         }
@@ -209,11 +207,34 @@ fn outcome_of_relay(
     }
 }
 
-/// Tells the gateway that has forwarded a session when to retire it, and keeps the reason in `sent`.
+/// Tells the gateway that has forwarded a session when to retire it. As a separate task, it adds no
+/// work to copying.
+struct RetirementRequester {
+    reason: watch::Receiver<Option<String>>,
+    _task: AbortOnDropHandle<()>,
+}
+
+impl RetirementRequester {
+    fn spawn(triggers: RetirementTriggers, origin: RetirementHandle) -> Self {
+        let (sender, reason) = watch::channel(None);
+        let task = tokio::spawn(request_retirement(triggers, origin, sender));
+
+        Self {
+            reason,
+            _task: AbortOnDropHandle::new(task),
+        }
+    }
+
+    /// Returns the reason of the last request, unless there is none or it has been canceled.
+    fn reason(&self) -> Option<String> {
+        self.reason.borrow().clone()
+    }
+}
+
 async fn request_retirement(
     mut triggers: RetirementTriggers,
     origin: RetirementHandle,
-    sent: Arc<Mutex<Option<String>>>,
+    reason: watch::Sender<Option<String>>,
 ) {
     let mut plan = triggers.plan();
     while plan.stage == RetirementStage::Keep {
@@ -224,7 +245,7 @@ async fn request_retirement(
     // From now on, even a cancellation is repeated, because any one frame may be lost.
     loop {
         origin.request_from_peer(plan.stage, &plan.reason);
-        *sent.lock() = (plan.stage != RetirementStage::Keep).then_some(plan.reason);
+        reason.send_replace((plan.stage != RetirementStage::Keep).then_some(plan.reason));
 
         let _ = timeout(RECHECK_INTERVAL, triggers.changed(plan.next_check)).await;
         plan = triggers.plan();
