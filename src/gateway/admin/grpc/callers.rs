@@ -56,6 +56,41 @@ enum CallerWrite<'a> {
     Rotate(&'a CallerRecord),
 }
 
+/// A validated request for a caller or a lease.
+pub(super) struct NewCaller {
+    pub(super) name: Name,
+    pub(super) scope: Scope,
+    pub(super) allow: Vec<ResourceGrant>,
+    pub(super) created_s: u64,
+    pub(super) expires_s: Option<u64>,
+    pub(super) is_lease: bool,
+    pub(super) dedicated_port: Option<SourceAcl>,
+}
+
+impl NewCaller {
+    pub(super) fn into_record(
+        self,
+        api: &ScopedApi,
+        token: &str,
+        scram_verifier: Option<String>,
+    ) -> CallerRecord {
+        CallerRecord {
+            id: CallerId::from_random(rand::random()),
+            name: self.name,
+            scope: self.scope,
+            allow: self.allow,
+            created_s: self.created_s,
+            token_hash: bearer_secret::hash_secret(token),
+            is_token_declared: false,
+            is_lease: self.is_lease,
+            scram_verifier,
+            expires_s: self.expires_s,
+            creator: Some(Creator::from(&api.user)),
+            dedicated_port: self.dedicated_port,
+        }
+    }
+}
+
 impl Callers for AdminServices {
     async fn create(&self, request: Request<CreateCallerRequest>) -> RpcResult<CallerToken> {
         self.run_change(request, create_caller, |params| params.name.clone())
@@ -128,30 +163,33 @@ async fn create_caller(
     let dedicated_port = parse_port_sources(params.dedicated_port, &params.allowed_networks)?;
     caller_token_expiry(&api, params.ttl, None, now_s())?;
 
-    let mut groups = find_groups_granted_by_id(&api, &params.allow).await?;
+    let groups = find_groups_granted_by_id(&api, &params.allow).await?;
     let scope = find_caller_scope(&api, &params.customer, &groups).await?;
-    let allow = parse_grants(&api, &params.allow, &scope, &mut groups).await?;
-    let (mut caller, token) = new_caller(&api, name, scope, allow, params.ttl)?;
-    caller.dedicated_port = dedicated_port;
+    let mut resolver = GrantResolver::new(&api, &scope, groups);
+    let allow = resolver.resolve_all(&params.allow).await?;
+    let groups = resolver.into_groups();
 
+    let created_s = now_s();
+    let new = NewCaller {
+        name,
+        scope,
+        allow,
+        created_s,
+        expires_s: caller_token_expiry(&api, params.ttl, None, created_s)?,
+        is_lease: false,
+        dedicated_port,
+    };
     api.check_quota(Quota::Callers, 1).await?;
-    caller.scram_verifier = Some(derive_scram_verifier(&api, &token).await?);
 
-    let ports = save_new_caller(&api, &caller, &params.allow, &|ports| {
-        let response = build_token_response(&api, &caller, &groups, ports, token.clone());
-        api.stage_response(&response, ChangeKind::Administration);
-    })
-    .await?;
-    Ok(build_token_response(
-        &api,
-        &caller,
-        &groups,
-        &ports_of(&ports),
-        token,
-    ))
+    let token = bearer_secret::generate_secret();
+    let scram_verifier = derive_scram_verifier(&api, &token).await?;
+    let caller = new.into_record(&api, &token, Some(scram_verifier));
+
+    let (response, _) = save_new_caller(&api, &caller, &params.allow, &groups, token).await?;
+    Ok(response)
 }
 
-pub(super) fn ports_of(records: &[PortRecord]) -> Vec<DedicatedPort> {
+fn ports_of(records: &[PortRecord]) -> Vec<DedicatedPort> {
     records.iter().map(|record| record.port.clone()).collect()
 }
 
@@ -165,41 +203,15 @@ pub(super) fn parse_caller_name(name: &str) -> Result<Name, Problem> {
     validate::parse_field("name", name)
 }
 
-/// Returns a caller without dedicated ports or a SCRAM verifier, and its token.
-pub(super) fn new_caller(
-    api: &ScopedApi,
-    name: Name,
-    scope: Scope,
-    allow: Vec<ResourceGrant>,
-    ttl: Option<time::Duration>,
-) -> Result<(CallerRecord, String), Problem> {
-    let token = bearer_secret::generate_secret();
-    let created_s = now_s();
-    let caller = CallerRecord {
-        id: CallerId::from_random(rand::random()),
-        name,
-        scope,
-        allow,
-        created_s,
-        token_hash: bearer_secret::hash_secret(&token),
-        is_token_declared: false,
-        is_lease: false,
-        scram_verifier: None,
-        expires_s: caller_token_expiry(api, ttl, None, created_s)?,
-        creator: Some(Creator::from(&api.user)),
-        dedicated_port: None,
-    };
-    Ok((caller, token))
-}
-
 /// Creates `caller` with its audit entry, which quotes `grants` as the request had them. See
-/// [`save_caller`].
+/// [`save_with_token`].
 pub(super) async fn save_new_caller(
     api: &ScopedApi,
     caller: &CallerRecord,
     grants: &[String],
-    before_save: &(dyn Fn(&[DedicatedPort]) + Sync),
-) -> Result<Vec<PortRecord>, Problem> {
+    groups: &BTreeMap<GroupId, GroupRecord>,
+    token: String,
+) -> Result<(CallerToken, Vec<PortRecord>), Problem> {
     api.audit.set_scope(&caller.scope);
     api.audit.record_new_value(format_args!(
         "caller {}, {}",
@@ -215,7 +227,7 @@ pub(super) async fn save_new_caller(
             .record_new_value(format_args!("dedicated ports, sources {sources}"));
     }
 
-    let saved = save_caller(api, CallerWrite::Create, caller, before_save).await;
+    let saved = save_with_token(api, CallerWrite::Create, caller, groups, token).await;
     saved.map_err(|mut problem| {
         if problem.code == Code::AlreadyExists {
             problem.message = format!("caller `{}` already exists", caller.label());
@@ -244,8 +256,10 @@ async fn update_caller(api: ScopedApi, params: UpdateCallerRequest) -> Result<Ca
         api.audit.record_old_value(format_args!("allow {grant}"));
     }
 
-    let mut groups = find_groups_granted_by_id(&api, &params.allow).await?;
-    caller.allow = parse_grants(&api, &params.allow, &caller.scope, &mut groups).await?;
+    let groups = find_groups_granted_by_id(&api, &params.allow).await?;
+    let mut resolver = GrantResolver::new(&api, &previous.scope, groups);
+    caller.allow = resolver.resolve_all(&params.allow).await?;
+    let groups = resolver.into_groups();
 
     // A token that predates the maximum lifetime must not gain access that lasts longer.
     let expires_s = cap_expiry(
@@ -297,18 +311,9 @@ async fn rotate_caller(
     api.audit
         .record_new_value(describe_expiry(caller.expires_s));
 
-    let ports = save_caller(&api, CallerWrite::Rotate(&previous), &caller, &|ports| {
-        let response = build_token_response(&api, &caller, &groups, ports, token.clone());
-        api.stage_response(&response, ChangeKind::Administration);
-    })
-    .await?;
-    Ok(build_token_response(
-        &api,
-        &caller,
-        &groups,
-        &ports_of(&ports),
-        token,
-    ))
+    let write = CallerWrite::Rotate(&previous);
+    let (response, _) = save_with_token(&api, write, &caller, &groups, token).await?;
+    Ok(response)
 }
 
 async fn delete_caller(
@@ -332,6 +337,31 @@ pub(super) fn prepare_deletion<'a>(
     api.audit
         .record_old_value(format_args!("caller {}", caller.id));
     Ok(store)
+}
+
+/// Saves a caller that has a new token, and returns the response and the caller's dedicated ports.
+///
+/// The response is staged before each attempt, so that a retried request receives the same token.
+async fn save_with_token(
+    api: &ScopedApi,
+    write: CallerWrite<'_>,
+    caller: &CallerRecord,
+    groups: &BTreeMap<GroupId, GroupRecord>,
+    token: String,
+) -> Result<(CallerToken, Vec<PortRecord>), Problem> {
+    let ports = save_caller(api, write, caller, &|ports| {
+        let kind = if caller.is_lease {
+            ChangeKind::Lease
+        } else {
+            ChangeKind::Administration
+        };
+        let response = build_token_response(api, caller, groups, ports, token.clone());
+        api.stage_response(&response, kind);
+    })
+    .await?;
+
+    let response = build_token_response(api, caller, groups, &ports_of(&ports), token);
+    Ok((response, ports))
 }
 
 /// Saves `caller`, and returns its dedicated ports. Calls `before_save` with the new ports before
@@ -420,7 +450,7 @@ async fn visible_ports(
 ///
 /// # Errors
 /// Fails if `ttl` exceeds the gateway's maximum.
-fn caller_token_expiry(
+pub(super) fn caller_token_expiry(
     api: &ScopedApi,
     ttl: Option<time::Duration>,
     default_s: Option<u64>,
@@ -475,78 +505,108 @@ pub(super) async fn find_caller_scope(
     }
 }
 
-/// Parses a caller's `GROUP/RESOURCE` grants, and adds their groups to `groups`. Fails if a group is
-/// outside `scope` or a resource does not exist.
-async fn parse_grants(
-    api: &ScopedApi,
-    entries: &[String],
-    scope: &Scope,
-    groups: &mut BTreeMap<GroupId, GroupRecord>,
-) -> Result<Vec<ResourceGrant>, Problem> {
-    if entries.is_empty() || entries.len() > MAX_GRANTS {
-        let message = format!("must have between 1 and {MAX_GRANTS} entries");
-        return Err(Problem::invalid_field("allow", message));
-    }
-    let mut grants = Vec::new();
-    for (index, text) in entries.iter().enumerate() {
-        let field = format!("allow[{index}]");
-        grants.push(parse_grant(api, &field, text, scope, groups).await?);
-    }
-    Ok(grants)
+/// Resolves one caller's `GROUP/RESOURCE` grants, and collects their groups.
+pub(super) struct GrantResolver<'a> {
+    api: &'a ScopedApi,
+    /// The caller's scope, which must contain every granted group.
+    scope: &'a Scope,
+    groups: BTreeMap<GroupId, GroupRecord>,
 }
 
-/// Like [`parse_grants`], for one grant in the request's `field`.
-pub(super) async fn parse_grant(
-    api: &ScopedApi,
-    field: &str,
-    text: &str,
-    scope: &Scope,
-    groups: &mut BTreeMap<GroupId, GroupRecord>,
-) -> Result<ResourceGrant, Problem> {
-    let (group, resource) = match text.rsplit_once('/') {
-        Some((group, resource)) if !group.is_empty() => (group, resource),
-        _ => {
-            let message = format!("expected GROUP/RESOURCE or GROUP/*, got `{text}`");
+impl<'a> GrantResolver<'a> {
+    /// A grant that names one of `groups` by ID needs no lookup.
+    pub(super) fn new(
+        api: &'a ScopedApi,
+        scope: &'a Scope,
+        groups: BTreeMap<GroupId, GroupRecord>,
+    ) -> Self {
+        Self { api, scope, groups }
+    }
+
+    /// Resolves the request's `allow` field.
+    async fn resolve_all(&mut self, entries: &[String]) -> Result<Vec<ResourceGrant>, Problem> {
+        if entries.is_empty() || entries.len() > MAX_GRANTS {
+            let message = format!("must have between 1 and {MAX_GRANTS} entries");
+            return Err(Problem::invalid_field("allow", message));
+        }
+
+        let mut grants = Vec::new();
+        for (index, text) in entries.iter().enumerate() {
+            let field = format!("allow[{index}]");
+            grants.push(self.resolve(&field, text).await?);
+        }
+        Ok(grants)
+    }
+
+    /// Resolves the grant in the request's `field`.
+    ///
+    /// # Errors
+    /// Fails if the group is outside the caller's scope or the resource does not exist.
+    pub(super) async fn resolve(
+        &mut self,
+        field: &str,
+        text: &str,
+    ) -> Result<ResourceGrant, Problem> {
+        let (group, resource) = split_grant(field, text)?;
+
+        let group = self.find_group(group).await?;
+        if !self.scope.contains_group(&group) {
+            let message = format!(
+                "group `{}` does not belong to the same customer as the caller",
+                group.label()
+            );
             return Err(Problem::invalid_field(field, message));
         }
-    };
 
-    let group = match group.parse().ok().and_then(|id| groups.get(&id)) {
-        Some(known) => known.clone(),
-        None => find_granted_group(api, group, scope).await?,
-    };
-    // The lookup assigned the audit entry to the group, whose users must not see the other
-    // grants.
-    api.audit.set_scope(scope);
+        let resource = match resource {
+            "*" => None,
+            name => Some(validate::parse_field::<Name>(field, name)?),
+        };
 
-    if !scope.contains_group(&group) {
-        let message = format!(
-            "group `{}` does not belong to the same customer as the caller",
-            group.label()
-        );
-        return Err(Problem::invalid_field(field, message));
+        // Any name is accepted before the group's first agent, which may declare the resource.
+        let table = routing_table(self.api, &group);
+        if let Some(name) = &resource
+            && !table.resources.contains_key(name)
+            && !table.members.is_empty()
+        {
+            return Err(Problem::not_found("resource", text));
+        }
+
+        let grant = ResourceGrant {
+            group: group.id,
+            resource,
+        };
+        self.groups.insert(group.id, group);
+        Ok(grant)
     }
 
-    let resource = match resource {
-        "*" => None,
-        name => Some(validate::parse_field::<Name>(field, name)?),
-    };
-
-    // Any name is accepted before the group's first agent, which may declare the resource.
-    let table = routing_table(api, &group);
-    if let Some(name) = &resource
-        && !table.resources.contains_key(name)
-        && !table.members.is_empty()
-    {
-        return Err(Problem::not_found("resource", text));
+    /// Returns the initial groups and those of all resolved grants.
+    pub(super) fn into_groups(self) -> BTreeMap<GroupId, GroupRecord> {
+        self.groups
     }
 
-    let grant = ResourceGrant {
-        group: group.id,
-        resource,
-    };
-    groups.insert(group.id, group);
-    Ok(grant)
+    /// Finds a group, and leaves the audit entry in the caller's scope.
+    async fn find_group(&self, text: &str) -> Result<GroupRecord, Problem> {
+        let group = match text.parse().ok().and_then(|id| self.groups.get(&id)) {
+            Some(known) => known.clone(),
+            None => find_granted_group(self.api, text, self.scope).await?,
+        };
+
+        // A lookup assigns the audit entry to the group, whose users must not see the other grants.
+        self.api.audit.set_scope(self.scope);
+        Ok(group)
+    }
+}
+
+/// Splits a grant into its group and its resource.
+fn split_grant<'a>(field: &str, text: &'a str) -> Result<(&'a str, &'a str), Problem> {
+    match text.rsplit_once('/') {
+        Some((group, resource)) if !group.is_empty() => Ok((group, resource)),
+        _ => {
+            let message = format!("expected GROUP/RESOURCE or GROUP/*, got `{text}`");
+            Err(Problem::invalid_field(field, message))
+        }
+    }
 }
 
 /// Finds a group, preferring one of the caller's own customer. Many customers use the same group
@@ -568,7 +628,7 @@ async fn find_granted_group(
     api.find_group(text).await
 }
 
-pub(super) fn build_token_response(
+fn build_token_response(
     api: &ScopedApi,
     caller: &CallerRecord,
     groups: &BTreeMap<GroupId, GroupRecord>,

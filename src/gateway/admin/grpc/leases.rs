@@ -18,19 +18,20 @@ use warren_core::{
     status::SessionEvent,
 };
 use warren_fleet::metrics::{LeaseResult, count_lease_request};
+use warren_identity::bearer_secret;
 use warren_problem::{
     IDEMPOTENCY_KEY_IN_USE, NO_PORT_AVAILABLE, Problem, QUOTA_EXCEEDED, RpcResult,
 };
 use warren_store::{
-    CallerChange, CallerRecord, CommittedRows, GroupRecord, IdempotencyState, ResourceGrant,
-    StoreError, clock::now_ms,
+    CallerChange, CommittedRows, GroupRecord, IdempotencyState, ResourceGrant, StoreError,
+    clock::{now_ms, now_s},
 };
 
 use super::{
     AdminServices,
     callers::{
-        build_token_response, derive_scram_verifier, find_caller_scope, find_groups_granted_by_id,
-        new_caller, parse_caller_name, parse_grant, parse_port_sources, ports_of, prepare_deletion,
+        GrantResolver, NewCaller, caller_token_expiry, derive_scram_verifier, find_caller_scope,
+        find_groups_granted_by_id, parse_caller_name, parse_port_sources, prepare_deletion,
         save_new_caller,
     },
 };
@@ -154,8 +155,7 @@ fn report_exceeded_quota(api: &ScopedApi, grant: &ResourceGrant, problem: &Probl
 
 /// A lease that has not been saved yet.
 struct NewLease {
-    record: CallerRecord,
-    token: String,
+    caller: NewCaller,
     grant: ResourceGrant,
     groups: BTreeMap<GroupId, GroupRecord>,
 }
@@ -172,19 +172,27 @@ async fn prepare_lease(api: &ScopedApi, params: &CreateLeaseRequest) -> Result<N
     }
 
     let resources = slice::from_ref(&params.resource);
-    let mut groups = match api.find_cached_group(&params.resource).await? {
+    let groups = match api.find_cached_group(&params.resource).await? {
         Some(group) => BTreeMap::from([(group.id, group)]),
         None => find_groups_granted_by_id(api, resources).await?,
     };
     let scope = find_caller_scope(api, &params.customer, &groups).await?;
-    let grant = parse_grant(api, "resource", &params.resource, &scope, &mut groups).await?;
+    let mut resolver = GrantResolver::new(api, &scope, groups);
+    let grant = resolver.resolve("resource", &params.resource).await?;
+    let groups = resolver.into_groups();
 
-    let (mut record, token) = new_caller(api, name, scope, vec![grant.clone()], params.ttl)?;
-    record.is_lease = true;
-    record.dedicated_port = parse_port_sources(params.dedicated_port, &params.allowed_networks)?;
+    let created_s = now_s();
+    let caller = NewCaller {
+        name,
+        scope,
+        allow: vec![grant.clone()],
+        created_s,
+        expires_s: caller_token_expiry(api, params.ttl, None, created_s)?,
+        is_lease: true,
+        dedicated_port: parse_port_sources(params.dedicated_port, &params.allowed_networks)?,
+    };
     Ok(NewLease {
-        record,
-        token,
+        caller,
         grant,
         groups,
     })
@@ -196,26 +204,19 @@ async fn save_lease(
     new: NewLease,
     resource: &String,
 ) -> Result<WithRows<CallerToken>, Problem> {
-    let NewLease {
-        record: mut lease,
-        token,
-        grant,
-        groups,
-    } = new;
     api.check_quota(Quota::Callers, 1).await?;
 
+    let token = bearer_secret::generate_secret();
     // PBKDF2 would be the largest cost of any other lease.
-    if may_be_postgres(api, &grant) {
-        lease.scram_verifier = Some(derive_scram_verifier(api, &token).await?);
-    }
+    let scram_verifier = if may_be_postgres(api, &new.grant) {
+        Some(derive_scram_verifier(api, &token).await?)
+    } else {
+        None
+    };
+    let lease = new.caller.into_record(api, &token, scram_verifier);
 
-    let ports = save_new_caller(api, &lease, slice::from_ref(resource), &|ports| {
-        let response = build_token_response(api, &lease, &groups, ports, token.clone());
-        api.stage_response(&response, ChangeKind::Lease);
-    })
-    .await?;
-
-    let response = build_token_response(api, &lease, &groups, &ports_of(&ports), token);
+    let grants = slice::from_ref(resource);
+    let (response, ports) = save_new_caller(api, &lease, grants, &new.groups, token).await?;
     let caller = Some(CallerChange::Created(lease));
     Ok((response, Some(CommittedRows { caller, ports })))
 }
