@@ -1,9 +1,7 @@
 //! Why a caller may not use a resource.
 
 use thiserror::Error;
-use warren_records::{
-    REASON_INVALID_TOKEN, REASON_LOCKED, REASON_NOT_ALLOWED, REASON_TOKEN_EXPIRED, SessionFailure,
-};
+use warren_records::{RejectionReason, SessionFailure};
 
 /// Why a caller may not use a resource. Both the caller and the resource's customer see these
 /// messages.
@@ -43,10 +41,10 @@ impl Denial {
             | Self::TokenRequired
             | Self::PortClosed
             | Self::TypeChanged => SessionFailure::CallerDenied,
-            Self::TokenExpired => SessionFailure::Rejected(REASON_TOKEN_EXPIRED),
-            Self::TokenRevoked => SessionFailure::Rejected(REASON_INVALID_TOKEN),
-            Self::NotGranted => SessionFailure::Rejected(REASON_NOT_ALLOWED),
-            Self::Locked(_) => SessionFailure::Rejected(REASON_LOCKED),
+            Self::TokenExpired => SessionFailure::Rejected(RejectionReason::TokenExpired),
+            Self::TokenRevoked => SessionFailure::Rejected(RejectionReason::InvalidToken),
+            Self::NotGranted => SessionFailure::Rejected(RejectionReason::NotAllowed),
+            Self::Locked(_) => SessionFailure::Rejected(RejectionReason::Locked),
             Self::ResourceDeleted => SessionFailure::UnknownResource,
             Self::Isolated => SessionFailure::Stopping,
         }

@@ -453,7 +453,7 @@ impl Scrape<'_> {
         let group = ("group", group.unwrap_or_default());
 
         // Every result gets a series up front, because `rate()` misses a new one's first increment.
-        let mut results = SessionOutcome::terminal_outcome_codes();
+        let mut results = SessionOutcome::final_outcome_codes();
         results.extend(totals.ended.keys());
         for result in results {
             let count = totals.ended.get(result).copied().unwrap_or_default();

@@ -54,7 +54,7 @@ pub mod traffic;
 pub use access_log::AccessLog;
 pub use advice::advice_for_outcome;
 pub use filter::{CallerFilter, SessionFilter, SessionListPosition};
-pub use outcome::{SessionFailure, SessionOutcome, UnknownOutcome};
+pub use outcome::{RejectionReason, SessionFailure, SessionOutcome, UnknownOutcome};
 pub use record::{SessionAttempt, SessionRecord, SessionUsage};
 pub use record_updater::SessionRecorder;
 pub use rejected::{

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
+use strum::{EnumIter, IntoEnumIterator};
 use warren_protocols::http::status_for_open_result;
 use warren_tunnel::{OpenResult, ResetReason};
 
@@ -25,9 +26,10 @@ pub enum SessionOutcome {
 }
 
 /// Why a session never reached its target.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, EnumIter)]
 pub enum SessionFailure {
     /// The last agent that was tried rejected the session with this result.
+    #[strum(disabled)]
     AgentRejected(OpenResult),
     /// The tunnel broke during the attempt. Early data may have reached the target.
     TunnelLost,
@@ -42,11 +44,47 @@ pub enum SessionFailure {
     /// The caller's address is not in the resource's allowed networks.
     CallerDenied,
     /// The gateway rejected the connection for this reason, before it looked for an agent.
-    Rejected(&'static str),
+    #[strum(disabled)]
+    Rejected(RejectionReason),
     /// The gateway has reached its session limit.
     SessionLimit,
     /// The gateway is shutting down.
     Stopping,
+}
+
+/// Why the gateway rejected a connection before it looked for an agent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RejectionReason {
+    /// The token is unknown or revoked.
+    InvalidToken,
+    /// The token has expired.
+    TokenExpired,
+    /// The caller has no grant for the resource.
+    NotAllowed,
+    /// An operator's lock applies.
+    Locked,
+    /// The code of a rejection that a listener has answered itself, and only records.
+    Recorded(&'static str),
+}
+
+impl RejectionReason {
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::InvalidToken => REASON_INVALID_TOKEN,
+            Self::TokenExpired => REASON_TOKEN_EXPIRED,
+            Self::NotAllowed => REASON_NOT_ALLOWED,
+            Self::Locked => REASON_LOCKED,
+            Self::Recorded(code) => code,
+        }
+    }
+
+    fn http_status(self) -> StatusCode {
+        match self {
+            Self::InvalidToken | Self::TokenExpired => StatusCode::UNAUTHORIZED,
+            Self::NotAllowed | Self::Locked => StatusCode::FORBIDDEN,
+            Self::Recorded(_) => status_for_open_result(OpenResult::Denied),
+        }
+    }
 }
 
 impl SessionFailure {
@@ -67,10 +105,8 @@ impl SessionFailure {
     /// Returns the status for the caller of an HTTP request, including `CONNECT`.
     pub fn http_status(self) -> StatusCode {
         match self {
-            Self::Rejected(REASON_INVALID_TOKEN | REASON_TOKEN_EXPIRED) => StatusCode::UNAUTHORIZED,
-            Self::Rejected(REASON_LOCKED | REASON_NOT_ALLOWED) | Self::CallerDenied => {
-                StatusCode::FORBIDDEN
-            }
+            Self::Rejected(reason) => reason.http_status(),
+            Self::CallerDenied => StatusCode::FORBIDDEN,
             Self::AgentTimeout => StatusCode::GATEWAY_TIMEOUT,
             _ => status_for_open_result(self.open_result()),
         }
@@ -86,7 +122,7 @@ impl SessionFailure {
             Self::UnknownResource => "unknown_resource",
             Self::CallerDisconnected => "caller_disconnected",
             Self::CallerDenied => "caller_denied",
-            Self::Rejected(reason) => reason,
+            Self::Rejected(reason) => reason.as_str(),
             Self::SessionLimit => "session_limit",
             Self::Stopping => "stopping",
         }
@@ -126,28 +162,19 @@ impl SessionOutcome {
         )
     }
 
-    /// Returns the codes of all final outcomes, except for rejections with a custom reason.
-    pub(crate) fn terminal_outcome_codes() -> BTreeSet<&'static str> {
+    /// Returns the codes of all final outcomes, except for [`SessionFailure::Rejected`].
+    pub(crate) fn final_outcome_codes() -> BTreeSet<&'static str> {
         Self::final_outcomes().map(Self::as_str).collect()
     }
 
     fn final_outcomes() -> impl Iterator<Item = Self> {
-        let rejected = OpenResult::ALL
+        let failed = OpenResult::ALL
             .iter()
-            .filter(|result| **result != OpenResult::Ok);
-        let failed = rejected
-            .map(|result| SessionFailure::AgentRejected(*result))
-            .chain([
-                SessionFailure::AgentRejected(OpenResult::Other(u8::MAX)),
-                SessionFailure::TunnelLost,
-                SessionFailure::AgentTimeout,
-                SessionFailure::NoAgent,
-                SessionFailure::UnknownResource,
-                SessionFailure::CallerDisconnected,
-                SessionFailure::CallerDenied,
-                SessionFailure::SessionLimit,
-                SessionFailure::Stopping,
-            ]);
+            .copied()
+            .filter(|result| *result != OpenResult::Ok)
+            .chain([OpenResult::Other(u8::MAX)])
+            .map(SessionFailure::AgentRejected)
+            .chain(SessionFailure::iter());
         let reset = ResetReason::ALL.iter().map(|reason| Self::Reset(*reason));
         failed
             .map(Self::NotOpened)
@@ -171,6 +198,8 @@ impl TryFrom<String> for SessionOutcome {
     type Error = UnknownOutcome;
 
     /// Parses a code. If several outcomes share it, returns the first.
+    ///
+    /// The codes of [`SessionFailure::Rejected`] do not parse. Rejections are never saved.
     fn try_from(code: String) -> Result<Self, UnknownOutcome> {
         Self::final_outcomes()
             .find(|end| end.as_str() == code)
@@ -189,7 +218,7 @@ mod tests {
             "/../../../docs/reference/status-codes.md"
         );
         let page = std::fs::read_to_string(page).unwrap();
-        let ends = SessionOutcome::terminal_outcome_codes();
+        let ends = SessionOutcome::final_outcome_codes();
         assert!(
             ends.contains("closed") && ends.contains("no_agent_available") && !ends.contains("ok"),
             "{ends:?}"

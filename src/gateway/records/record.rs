@@ -159,7 +159,7 @@ pub(super) fn attempt_error(result: ResultCode) -> Option<ResultCode> {
 
 fn deserialize_result_code<'de, D: Deserializer<'de>>(from: D) -> Result<ResultCode, D::Error> {
     let text = String::deserialize(from)?;
-    let known = SessionOutcome::terminal_outcome_codes()
+    let known = SessionOutcome::final_outcome_codes()
         .get(text.as_str())
         .copied();
     Ok(known.unwrap_or(if text == "ok" { "ok" } else { "other" }))

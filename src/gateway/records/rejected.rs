@@ -15,7 +15,7 @@ use warren_core::{
 };
 use warren_fleet::resource_key::ResourceKey;
 
-use super::{SessionFailure, SessionLog, SessionOutcome, SessionRecord};
+use super::{RejectionReason, SessionFailure, SessionLog, SessionOutcome, SessionRecord};
 
 /// The placeholder group ID in the record of a rejected connection that named no known resource.
 /// Only users with global scope see such records.
@@ -124,9 +124,10 @@ impl SessionLog {
         }
 
         // The record is built before the log is locked, and gets its ID afterward.
+        let failure = SessionFailure::Rejected(RejectionReason::Recorded(reason));
         let mut record = Box::new(SessionRecord::new(0, key, from, rand::random()));
         record.closed = Some(record.opened);
-        record.outcome = SessionOutcome::NotOpened(SessionFailure::Rejected(reason));
+        record.outcome = SessionOutcome::NotOpened(failure);
         record.detail = detail.to_owned();
         record.caller_name = caller_name.map(Into::into);
 
