@@ -14,6 +14,7 @@ use warren_protocols::{
     http::{SESSION_HEADER, error_header_value},
     s3::{self, BUCKET_HEADER, REQUEST_ID, Signature},
 };
+use warren_records::REASON_TOKEN_EXPIRED;
 
 use super::{CallerError, HttpConnection, draining_body::DrainingBody, request_authority};
 
@@ -106,7 +107,7 @@ pub(super) async fn to_s3_error(response: Response<Body>, path: &str) -> Respons
     // S3 sends `ExpiredToken` with 400, and clients cannot follow a redirect with the same
     // signature.
     head.status = match head.status {
-        _ if reason == "token_expired" => StatusCode::BAD_REQUEST,
+        _ if reason == REASON_TOKEN_EXPIRED => StatusCode::BAD_REQUEST,
         StatusCode::UNAUTHORIZED | StatusCode::TEMPORARY_REDIRECT => StatusCode::FORBIDDEN,
         status => status,
     };
