@@ -111,8 +111,16 @@ enum RequestError {
     Unsafe(#[from] UnsafeRequest),
     #[error(transparent)]
     Login(#[from] LoginFailure),
-    #[error("{0}")]
-    Upstream(String),
+    #[error("{}", describe_error(.0))]
+    Transport(hyper::Error),
+    #[error("the upstream connection is closed")]
+    ConnectionClosed,
+    #[error(transparent)]
+    Ntlm(#[from] ntlm::NtlmLoginError),
+    #[error("the server asked for NTLM only after reading a body too large to resend")]
+    BodyTooLarge,
+    #[error("the response has a Transfer-Encoding other than chunked")]
+    UnsupportedCoding,
     /// Its handshake would need one upstream connection for as long as the caller's own lasts.
     #[error(
         "a caller's own NTLM login needs a TCP resource; or set `ntlm=on` to use a site account"
@@ -140,6 +148,20 @@ impl ProxyState {
             connection: Some(connection),
             ..Self::default()
         }
+    }
+
+    /// Keeps the connection from carrying another request. This cannot be undone.
+    const fn mark_for_close(&mut self) {
+        self.must_close = true;
+    }
+
+    /// Returns whether the session must end after the current response.
+    fn is_closing(&self) -> bool {
+        self.must_close
+            || self
+                .connection
+                .as_ref()
+                .is_some_and(UpstreamConnection::is_expired)
     }
 }
 
@@ -297,27 +319,8 @@ impl HttpSessionProxy {
             .unwrap_or(first_id);
         let sampler = failed_session_sampler(head.headers.contains_key(CALLER_HEADER));
 
-        if let Some(rewriter) = &self.fallback_rewriter {
-            rewriter.readdress_request(&mut head, self.is_http2);
-        }
-
         let is_first = !std::mem::replace(&mut self.state.lock().has_served_request, true);
-        let secrets = if is_first {
-            self.secrets.clone()
-        } else {
-            self.reload_secrets().await?
-        };
-
-        if let Some(audit) = &self.audit {
-            audit.record_request(head.method.as_str(), head.uri.path());
-        }
-
-        let has_ntlm = self
-            .upstream
-            .application()
-            .is_some_and(|app| app.http.has_ntlm());
-        self.state.lock().must_close |=
-            has_ntlm || !self.may_pool || uses_connection_bound_auth(&head.headers);
+        let secrets = self.begin_request(&mut head, is_first).await?;
 
         // The gateway keeps no copy of a session's first body.
         let may_resend = !is_first || (head.method.is_safe() && body.is_end_stream());
@@ -332,10 +335,9 @@ impl HttpSessionProxy {
             Err(refusal) => Err(refusal.into()),
         };
 
-        let mut must_close = self.state.lock().must_close;
-        let mut response = match result {
-            Ok(response) if !has_ntlm && ntlm::has_challenge(response.headers()) => {
-                must_close = true;
+        let response = match result {
+            Ok(response) if !self.has_ntlm() && ntlm::has_challenge(response.headers()) => {
+                self.state.lock().mark_for_close();
                 RequestError::CallerNtlm.to_response(&self.upstream)
             }
             Ok(mut response) => {
@@ -344,7 +346,6 @@ impl HttpSessionProxy {
                     sampled!(in sampler, info, %session, target = %self.upstream, status, "request failed");
                 }
 
-                must_close |= uses_connection_bound_auth(response.headers());
                 self.prepare_response(&mut response);
                 response.map(BodyExt::boxed_unsync)
             }
@@ -355,26 +356,62 @@ impl HttpSessionProxy {
             }
         };
 
+        Ok(self.finish_response(response))
+    }
+
+    /// Readdresses and audits a request, and returns the secrets to send it with.
+    async fn begin_request(
+        &self,
+        head: &mut request::Parts,
+        is_first: bool,
+    ) -> Result<ResourceSecrets, StaleSession> {
+        if let Some(rewriter) = &self.fallback_rewriter {
+            rewriter.readdress_request(head, self.is_http2);
+        }
+
+        let secrets = if is_first {
+            self.secrets.clone()
+        } else {
+            self.reload_secrets().await?
+        };
+
+        if let Some(audit) = &self.audit {
+            audit.record_request(head.method.as_str(), head.uri.path());
+        }
+
+        if self.has_ntlm() || !self.may_pool || uses_connection_bound_auth(&head.headers) {
+            self.state.lock().mark_for_close();
+        }
+
+        Ok(secrets)
+    }
+
+    /// Counts a response, and adds `Connection: close` if it is the session's last.
+    fn finish_response(&self, mut response: Response<Body>) -> Response<Body> {
         self.counters.record(response.status());
-        let is_last = must_close
-            || self
-                .state
-                .lock()
-                .connection
-                .as_ref()
-                .is_some_and(UpstreamConnection::is_expired);
+
+        let is_last = self.state.lock().is_closing();
         if is_last && response.status() != StatusCode::SWITCHING_PROTOCOLS {
             response
                 .headers_mut()
                 .insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
 
-        self.state.lock().must_close = must_close;
-        Ok(response)
+        response
+    }
+
+    fn has_ntlm(&self) -> bool {
+        self.upstream
+            .application()
+            .is_some_and(|app| app.http.has_ntlm())
     }
 
     /// Adjusts an upstream response for the gateway, and acts on what its status says.
     fn prepare_response(&self, response: &mut Response<Incoming>) {
+        if uses_connection_bound_auth(response.headers()) {
+            self.state.lock().mark_for_close();
+        }
+
         if let Some(rewriter) = &self.fallback_rewriter {
             rewriter.make_redirects_relative(response.headers_mut());
         }
@@ -422,7 +459,7 @@ impl HttpSessionProxy {
             .as_mut()
             .and_then(|idle| idle.reuse(self.time_limit));
         if !self.applications.is_current_address(key, unchecked).await {
-            self.state.lock().must_close = true;
+            self.state.lock().mark_for_close();
             return Err(StaleSession);
         }
 
@@ -477,9 +514,11 @@ impl HttpSessionProxy {
         let retry_head = may_retry.then(|| head.clone());
         let was_recently_used = connection.is_recently_used();
 
-        self.state.lock().must_close |= prepared
-            .as_ref()
-            .is_some_and(|prepared| prepared.closes_connection);
+        if let Some(prepared) = &prepared
+            && prepared.closes_connection
+        {
+            self.state.lock().mark_for_close();
+        }
 
         let result = self
             .send_with_site_credentials(&mut connection, head, body, secrets, authority)
@@ -505,10 +544,8 @@ impl HttpSessionProxy {
         };
 
         if has_unsupported_transfer_coding(response.headers()) {
-            self.state.lock().must_close = true;
-            return Err(RequestError::Upstream(
-                "the response has a Transfer-Encoding other than chunked".to_owned(),
-            ));
+            self.state.lock().mark_for_close();
+            return Err(RequestError::UnsupportedCoding);
         }
 
         self.state.lock().connection = Some(connection);
@@ -522,9 +559,7 @@ impl HttpSessionProxy {
         secrets: &ResourceSecrets,
     ) -> Result<UpstreamConnection, RequestError> {
         let connection = self.state.lock().connection.take();
-        let connection = connection.ok_or_else(|| {
-            RequestError::Upstream("the upstream connection is closed".to_owned())
-        })?;
+        let connection = connection.ok_or(RequestError::ConnectionClosed)?;
 
         let pool = &self.applications.pool;
         if !connection.is_used()
@@ -599,10 +634,9 @@ impl HttpSessionProxy {
             }
 
             drop(response);
-            let text = "the server asked for NTLM only after reading a body too large to resend";
             body = recorder
                 .replay()
-                .ok_or_else(|| RequestError::Upstream(text.to_owned()))?
+                .ok_or(RequestError::BodyTooLarge)?
                 .boxed_unsync();
 
             *connection = self
@@ -658,8 +692,7 @@ impl HttpSessionProxy {
                 let login = Box::pin(ntlm::log_in(connection, head, &account, was_refused));
                 let value = timeout(self.time_limit, login)
                     .await
-                    .unwrap_or(Err(ntlm::NtlmLoginError::Timeout))
-                    .map_err(|error| RequestError::Upstream(error.to_string()))?;
+                    .unwrap_or(Err(ntlm::NtlmLoginError::Timeout))?;
 
                 match value {
                     Some(value) => Some(CredentialHeader::Value(header::AUTHORIZATION, value)),
@@ -691,7 +724,7 @@ impl HttpSessionProxy {
         }
 
         let sent = connection.send(Request::from_parts(head, body)).await;
-        let mut response = sent.map_err(|error| RequestError::Upstream(describe_error(&error)))?;
+        let mut response = sent.map_err(RequestError::Transport)?;
 
         if let Some(credential) = &credential {
             // Some servers copy request headers into the response. This goes by name, because
@@ -764,7 +797,7 @@ fn was_closed_by_server(result: &Result<Response<Incoming>, RequestError>) -> bo
             response.status() == StatusCode::REQUEST_TIMEOUT
                 && response.headers().contains_key(header::CONNECTION)
         }
-        Err(error) => matches!(error, RequestError::Upstream(_)),
+        Err(error) => error.is_upstream_failure(),
     }
 }
 
@@ -789,6 +822,19 @@ fn describe_error(error: &hyper::Error) -> String {
 }
 
 impl RequestError {
+    /// Returns whether the exchange with the server failed, which can mean that a reused
+    /// connection was no longer usable.
+    const fn is_upstream_failure(&self) -> bool {
+        match self {
+            Self::Transport(_)
+            | Self::ConnectionClosed
+            | Self::Ntlm(_)
+            | Self::BodyTooLarge
+            | Self::UnsupportedCoding => true,
+            Self::Unsafe(_) | Self::Login(_) | Self::CallerNtlm | Self::Stale(_) => false,
+        }
+    }
+
     fn to_response(&self, upstream: &Upstream) -> Response<Body> {
         let (status, reason) = match self {
             Self::Unsafe(UnsafeRequest::Method) => (StatusCode::METHOD_NOT_ALLOWED, "application"),
@@ -801,9 +847,13 @@ impl RequestError {
             Self::Login(failure) if failure.open_result() == OpenResult::Timeout => {
                 (StatusCode::GATEWAY_TIMEOUT, "application")
             }
-            Self::Login(_) | Self::Upstream(_) | Self::Stale(_) => {
-                (StatusCode::BAD_GATEWAY, "application")
-            }
+            Self::Login(_)
+            | Self::Transport(_)
+            | Self::ConnectionClosed
+            | Self::Ntlm(_)
+            | Self::BodyTooLarge
+            | Self::UnsupportedCoding
+            | Self::Stale(_) => (StatusCode::BAD_GATEWAY, "application"),
         };
 
         let text = format!("upstream request to {upstream} failed: {self}\n");
