@@ -53,6 +53,27 @@ struct Progress {
     sessions: v1::ListSessionsResponse,
 }
 
+/// Decides, from successive polls, when a drain is over. It does no I/O and reads no clock.
+struct DrainWait {
+    started: Instant,
+    /// The length of the drain, if the command has set it.
+    timeout: Option<Duration>,
+    /// When the drain ends. Without a `timeout`, this is unknown until a poll shows the drain.
+    deadline: Option<Instant>,
+    /// Whether the last poll that showed the drain found no sessions, and none has failed since.
+    was_complete: bool,
+}
+
+/// What one poll says about a drain.
+enum Step {
+    Drained,
+    Canceled,
+    /// Gateways may still disagree, so the result needs another poll before it is reported.
+    Unconfirmed,
+    /// Sessions remain, or could not be listed. The text describes which.
+    Pending(String),
+}
+
 pub(super) async fn run(
     api: &AdminClient,
     args: DrainArgs,
@@ -96,46 +117,96 @@ async fn wait_until_drained(
     name: &str,
     timeout: Option<Duration>,
 ) -> anyhow::Result<()> {
-    let started = Instant::now();
-    let mut deadline = timeout.map(|timeout| started + timeout);
+    let mut wait = DrainWait::new(Instant::now(), timeout);
     let mut reported = None;
-    let mut was_complete = false;
 
     loop {
-        let report = match Progress::fetch(api, id).await {
-            // A load balancer may have picked a gateway that has yet to learn of the drain.
-            Ok(Progress { drain: None, .. }) if started.elapsed() < GRACE_PERIOD => {
-                sleep(POLL_INTERVAL).await;
-                continue;
-            }
-            Ok(Progress { drain: None, .. }) => bail!("the drain of agent {name} was canceled"),
-            // Other gateways may learn of the drain a moment later, so one empty result is not enough.
-            Ok(progress) if progress.is_complete() && was_complete => return Ok(()),
-            Ok(progress) => {
-                // This host's clock may differ from the gateway's, so a known length comes first.
-                if timeout.is_none() {
-                    deadline = Some(started + progress.time_left(now_ms(), started.elapsed()));
+        let polled = Progress::fetch(api, id).await;
+        match wait.observe(polled, Instant::now(), now_ms())? {
+            Step::Drained => return Ok(()),
+            Step::Canceled => bail!("the drain of agent {name} was canceled"),
+            Step::Unconfirmed => {}
+            Step::Pending(report) => {
+                if reported.as_ref() != Some(&report) {
+                    print_stderr(format_args!("Waiting for {name} to drain. {report}\n"));
+                    reported = Some(report);
                 }
-                if progress.is_complete() {
-                    was_complete = true;
-                    sleep(POLL_INTERVAL).await;
-                    continue;
-                }
-                progress.describe(now_ms())
-            }
-            Err(error) if error.exit_code() == Exit::Unreachable => describe_failure(&error),
-            Err(error) => return Err(error.into()),
-        };
-        was_complete = false;
 
-        if reported.as_ref() != Some(&report) {
-            print_stderr(format_args!("Waiting for {name} to drain. {report}\n"));
-            reported = Some(report);
+                if wait.is_overdue(Instant::now()) {
+                    bail!(
+                        "timed out waiting for agent {name} to drain; the agent will continue draining"
+                    );
+                }
+            }
         }
-        if deadline.is_some_and(|deadline| Instant::now() >= deadline + GRACE_PERIOD) {
-            bail!("timed out waiting for agent {name} to drain; the agent will continue draining");
-        }
+
         sleep(POLL_INTERVAL).await;
+    }
+}
+
+impl DrainWait {
+    fn new(started: Instant, timeout: Option<Duration>) -> Self {
+        Self {
+            started,
+            timeout,
+            deadline: timeout.map(|timeout| started + timeout),
+            was_complete: false,
+        }
+    }
+
+    /// Takes the result of a poll that ended at `now`, which is `now_ms` in Unix time. Passes on
+    /// any error other than an unreachable gateway.
+    fn observe(
+        &mut self,
+        polled: Result<Progress, RpcError>,
+        now: Instant,
+        now_ms: u64,
+    ) -> Result<Step, RpcError> {
+        match polled {
+            Ok(progress) => Ok(self.observe_progress(&progress, now, now_ms)),
+            Err(error) if error.exit_code() == Exit::Unreachable => {
+                self.was_complete = false;
+                Ok(Step::Pending(describe_failure(&error)))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    fn observe_progress(&mut self, progress: &Progress, now: Instant, now_ms: u64) -> Step {
+        let waited = now.duration_since(self.started);
+        let Some(drain) = progress.drain else {
+            // A load balancer may have picked a gateway that has yet to learn of the drain.
+            return if waited < GRACE_PERIOD {
+                Step::Unconfirmed
+            } else {
+                Step::Canceled
+            };
+        };
+
+        // This host's clock may differ from the gateway's, so a known length comes first.
+        if self.timeout.is_none() {
+            let end = Duration::from_millis(time::to_millis(drain.end_time));
+            let start_to_end = (end + waited).saturating_sub(Duration::from_millis(now_ms));
+            self.deadline = Some(self.started + start_to_end);
+        }
+
+        if !progress.is_complete() {
+            self.was_complete = false;
+            return Step::Pending(progress.describe(now_ms));
+        }
+
+        // Other gateways may learn of the drain a moment later, so one empty result is not enough.
+        if self.was_complete {
+            return Step::Drained;
+        }
+
+        self.was_complete = true;
+        Step::Unconfirmed
+    }
+
+    fn is_overdue(&self, now: Instant) -> bool {
+        self.deadline
+            .is_some_and(|deadline| now >= deadline + GRACE_PERIOD)
     }
 }
 
@@ -164,12 +235,6 @@ impl Progress {
 
     const fn is_complete(&self) -> bool {
         self.sessions.sessions.is_empty() && self.sessions.unreachable.is_empty()
-    }
-
-    /// Returns the time from the start of the wait, which was `waited` ago, to the drain's end.
-    fn time_left(&self, now_ms: u64, waited: Duration) -> Duration {
-        let end_ms = time::to_millis(self.drain.unwrap_or_default().end_time);
-        (Duration::from_millis(end_ms) + waited).saturating_sub(Duration::from_millis(now_ms))
     }
 
     /// Says which sessions remain, and what happens next. The text changes only with those.
