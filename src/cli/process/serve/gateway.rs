@@ -25,6 +25,7 @@ use warren_terminal::{
     signals::ShutdownSignals,
 };
 
+use self::key_rotation::KeyOperation;
 use super::{
     GatewayArgs, GatewaySettings,
     data_dir_lock::DataDirLock,
@@ -55,6 +56,60 @@ struct GatewayReadyFile {
     token: PathBuf,
 }
 
+/// What one invocation of `warren gateway` does.
+#[derive(Debug, Clone, Copy)]
+enum Operation<'a> {
+    DumpConfig,
+    Export(&'a Path),
+    Import(&'a Path),
+    Maintain(Maintenance<'a>),
+    Serve,
+}
+
+/// An operation that runs in place of the gateway, as the same user.
+#[derive(Debug, Clone, Copy)]
+enum Maintenance<'a> {
+    NewAdminToken,
+    AcceptRestore,
+    MoveStoreFrom(&'a Path),
+    CheckStore,
+    Keys(KeyOperation<'a>),
+}
+
+impl<'a> Operation<'a> {
+    /// Returns the operation that the flags request. If they request several, the first one here
+    /// wins.
+    fn from_args(args: &'a GatewayArgs) -> Self {
+        if args.dump_config {
+            Self::DumpConfig
+        } else if let Some(file) = &args.export {
+            Self::Export(file)
+        } else if let Some(file) = &args.import {
+            Self::Import(file)
+        } else if args.new_admin_token {
+            Self::Maintain(Maintenance::NewAdminToken)
+        } else if args.accept_restore {
+            Self::Maintain(Maintenance::AcceptRestore)
+        } else if let Some(file) = &args.move_from {
+            Self::Maintain(Maintenance::MoveStoreFrom(file))
+        } else if args.check_store {
+            Self::Maintain(Maintenance::CheckStore)
+        } else if let Some(operation) = KeyOperation::from_args(&args.keys) {
+            Self::Maintain(Maintenance::Keys(operation))
+        } else {
+            Self::Serve
+        }
+    }
+}
+
+/// The parts of a serving process that exist before its gateway does.
+struct ServerProcess {
+    ready_file: Option<PathBuf>,
+    restart: HotRestart,
+    signals: ShutdownSignals,
+    telemetry: Telemetry,
+}
+
 /// Runs a gateway until it has drained or is stopped.
 pub fn run(args: &GatewayArgs, format: OutputFormat) -> anyhow::Result<()> {
     hot_restart::run_detached(
@@ -68,25 +123,35 @@ fn run_with_config(
     config: GatewayConfig,
     format: OutputFormat,
 ) -> anyhow::Result<()> {
-    if args.dump_config {
-        return output::print(&config.dump());
+    match Operation::from_args(args) {
+        Operation::DumpConfig => output::print(&config.dump()),
+        Operation::Export(file) => {
+            import_export::export(&config.store, state_path(&config)?, file, format)
+        }
+        Operation::Import(file) => {
+            import_export::import(&config.store, state_path(&config)?, file, format)
+        }
+        Operation::Maintain(maintenance) => {
+            become_owner(state_path(&config)?)?;
+            runtime::run_server(
+                config.threads,
+                run_maintenance(maintenance, &config, format),
+            )
+        }
+        Operation::Serve => {
+            become_owner(state_path(&config)?)?;
+            runtime::run_server(config.threads, serve(args, config))
+        }
     }
+}
 
-    // The process runs as the user who controls the gateway's state. That is the data directory,
-    // or else the SQLite store if no such user controls the directory.
-    let state_path = match &config.store {
-        StoreLocation::Sqlite(file) if find_owner(&config.data_dir)?.is_none() => file,
-        _ => &config.data_dir,
-    };
-    if let Some(file) = &args.export {
-        return import_export::export(&config.store, state_path, file, format);
+/// Returns the path whose owner the process runs as: the user who controls the gateway's state.
+/// That is the data directory, or else the SQLite store if no such user controls the directory.
+fn state_path(config: &GatewayConfig) -> anyhow::Result<&Path> {
+    match &config.store {
+        StoreLocation::Sqlite(file) if find_owner(&config.data_dir)?.is_none() => Ok(file),
+        _ => Ok(&config.data_dir),
     }
-    if let Some(file) = &args.import {
-        return import_export::import(&config.store, state_path, file, format);
-    }
-
-    become_owner(state_path)?;
-    runtime::run_server(config.threads, serve(args, config, format))
 }
 
 fn load_config(args: &GatewayArgs) -> anyhow::Result<GatewayConfig> {
@@ -103,15 +168,47 @@ fn load_config(args: &GatewayArgs) -> anyhow::Result<GatewayConfig> {
     Ok(GatewayConfig::load(args.config.as_deref(), &overrides)?)
 }
 
-async fn serve(
-    args: &GatewayArgs,
-    config: GatewayConfig,
-    format: OutputFormat,
-) -> anyhow::Result<()> {
-    if run_maintenance(args, &config, format).await? {
+async fn serve(args: &GatewayArgs, config: GatewayConfig) -> anyhow::Result<()> {
+    let mut process = start_process(args, &config).await?;
+
+    let (conditions, conditions_rx) = watch::channel(not_accepting(STARTING));
+    let probes = ReadinessProbes::default();
+    let metrics_server = start_metrics(&config, &process, conditions_rx, &probes)?;
+    let metrics = metrics_server.as_ref().map(|server| server.address);
+
+    // Lock first, so that no migration changes the store under a gateway that is still draining.
+    let is_first_generation = process.restart.generation().is_none();
+    if is_first_generation && !lock_data_dir(&config, &conditions, &process.signals.drain).await? {
         return Ok(());
     }
 
+    let (tracer, exporter) = otlp::init();
+    let building = Gateway::build(
+        config,
+        tracer,
+        process.restart.listeners(),
+        process.restart.generation(),
+    );
+    let gateway = tokio::select! {
+        built = building => built?,
+        () = process.signals.drain.cancelled() => return Ok(()),
+    };
+    process.telemetry.set_group_metrics(gateway.group_metrics());
+    let gateway = gateway.with_readiness_probes(probes);
+
+    let server = Server::Gateway(gateway.handover());
+    process.restart.wait_for_release().await?;
+    process.restart.take_over(&server).await?;
+
+    let running = run_until_stopped(process, gateway, server, conditions, exporter, metrics);
+    Box::pin(running).await
+}
+
+/// Sets up telemetry, signals, process limits and hot restarts, and removes a stale ready file.
+async fn start_process(
+    args: &GatewayArgs,
+    config: &GatewayConfig,
+) -> anyhow::Result<ServerProcess> {
     let telemetry = Telemetry::start(TelemetryOptions {
         log_filter: &config.log.filter,
         log_format: config.log.format,
@@ -124,62 +221,68 @@ async fn serve(
     process_limits::raise_open_files();
     process_limits::keep_memory_private();
 
-    let mut restart = HotRestart::start(config.data_dir.clone(), config.store.to_string()).await?;
-    let generation = restart.generation();
+    let restart = HotRestart::start(config.data_dir.clone(), config.store.to_string()).await?;
     if args.stop_with_stdin {
         restart.stop_with_stdin(&signals)?;
     }
 
     let ready_file = config.ready_file.clone();
-    if generation.is_none() {
+    if restart.generation().is_none() {
         remove_ready_file(ready_file.as_deref())?;
     }
 
-    let (conditions, conditions_rx) = watch::channel(not_accepting(STARTING));
-    let probes = ReadinessProbes::default();
-    let metrics_state = MetricsState {
-        telemetry: telemetry.clone(),
-        conditions: conditions_rx,
+    Ok(ServerProcess {
+        ready_file,
+        restart,
+        signals,
+        telemetry,
+    })
+}
+
+/// Starts the metrics server, if the config has an address for it.
+fn start_metrics(
+    config: &GatewayConfig,
+    process: &ServerProcess,
+    conditions: watch::Receiver<ConditionSet>,
+    probes: &ReadinessProbes,
+) -> anyhow::Result<Option<MetricsServer>> {
+    let Some(address) = config.metrics else {
+        return Ok(None);
+    };
+
+    let state = MetricsState {
+        telemetry: process.telemetry.clone(),
+        conditions,
         probes: probes.clone(),
-        restart: restart.status(),
+        restart: process.restart.status(),
     };
-
+    let listeners = process.restart.listeners();
     let proxies = Some(config.trusted_proxies.clone());
-    let metrics_server = config
-        .metrics
-        .map(|address| {
-            MetricsServer::start(
-                restart.listeners(),
-                address,
-                metrics_state,
-                Router::new(),
-                proxies,
-            )
-        })
-        .transpose()?;
-    let metrics = metrics_server.as_ref().map(|server| server.address);
+    MetricsServer::start(listeners, address, state, Router::new(), proxies).map(Some)
+}
 
-    // Lock first, so that no migration changes the store under a gateway that is still draining.
-    if generation.is_none() && !lock_data_dir(&config, &conditions, &signals.drain).await? {
-        return Ok(());
-    }
-
-    let (tracer, exporter) = otlp::init();
+/// Runs the gateway to its end, and then flushes its spans. Once it is serving, announces that and
+/// accepts hot restarts.
+async fn run_until_stopped(
+    process: ServerProcess,
+    gateway: Gateway,
+    server: Server,
+    conditions: watch::Sender<ConditionSet>,
+    exporter: Option<otlp::SpanExporter>,
+    metrics: Option<SocketAddr>,
+) -> anyhow::Result<()> {
+    let ServerProcess {
+        telemetry,
+        signals,
+        restart,
+        ready_file,
+    } = process;
     let stop = signals.stop.clone();
-    let gateway = tokio::select! {
-        built = Gateway::build(config, tracer, restart.listeners(), generation) => built?,
-        () = signals.drain.cancelled() => return Ok(()),
-    };
-
-    telemetry.set_group_metrics(gateway.group_metrics());
-    let gateway = gateway.with_readiness_probes(probes);
-    let server = Server::Gateway(gateway.handover());
-    restart.wait_for_release().await?;
-    restart.take_over(&server).await?;
 
     let info = GatewayReadyFile::new(&gateway, metrics);
     let attributes = [("service.instance.id", info.id.clone())];
     let exporter = exporter.map(|exporter| exporter.start("warren-gateway", attributes));
+
     let mut readiness = gateway.readiness();
     let _conditions_task = AbortOnDropHandle::new(tokio::spawn(forward_conditions(
         gateway.watch_conditions(),
@@ -204,36 +307,32 @@ async fn serve(
     Ok(())
 }
 
-/// Runs the maintenance operation that the flags request. Returns `false` if they request none.
 async fn run_maintenance(
-    args: &GatewayArgs,
+    maintenance: Maintenance<'_>,
     config: &GatewayConfig,
     format: OutputFormat,
-) -> anyhow::Result<bool> {
-    if args.new_admin_token {
-        let path = warren_gateway::setup::reset_admin_token(config).await?;
-        output::print_stderr(
-            "Created a new token for user `admin`. The previous token is no longer valid.",
-        );
-        output::print(&format!("{}\n", absolute(path).display()))?;
-        return Ok(true);
+) -> anyhow::Result<()> {
+    match maintenance {
+        Maintenance::NewAdminToken => {
+            let path = warren_gateway::setup::reset_admin_token(config).await?;
+            output::print_stderr(
+                "Created a new token for user `admin`. The previous token is no longer valid.",
+            );
+            output::print(&format!("{}\n", absolute(path).display()))?;
+        }
+        Maintenance::AcceptRestore => import_export::accept_restore(&config.store).await?,
+        Maintenance::MoveStoreFrom(file) => {
+            Box::pin(warren_gateway::setup::move_store(config, file)).await?;
+            output::print_stderr("Moved the store. Restart the gateway to use the new one.");
+            Box::pin(warren_gateway::setup::check_store(config)).await?;
+        }
+        Maintenance::CheckStore => {
+            Box::pin(warren_gateway::setup::check_store(config)).await?;
+        }
+        Maintenance::Keys(operation) => operation.run(config, format).await?,
     }
 
-    if args.accept_restore {
-        import_export::accept_restore(&config.store).await?;
-        return Ok(true);
-    }
-
-    if let Some(file) = &args.move_from {
-        Box::pin(warren_gateway::setup::move_store(config, file)).await?;
-        output::print_stderr("Moved the store. Restart the gateway to use the new one.");
-    }
-    if args.check_store || args.move_from.is_some() {
-        Box::pin(warren_gateway::setup::check_store(config)).await?;
-        return Ok(true);
-    }
-
-    key_rotation::run_if_requested(&args.keys, config, format).await
+    Ok(())
 }
 
 /// Locks the data directory until the exit. Returns `false` if a drain starts first.

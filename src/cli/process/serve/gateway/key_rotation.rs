@@ -15,31 +15,62 @@ use warren_terminal::{
 
 use super::super::flags::{CaRotationStep, KeyRotationArgs};
 
-/// Runs the key operation that the flags request. Returns `false` if they request none.
-pub(super) async fn run_if_requested(
-    args: &KeyRotationArgs,
-    config: &GatewayConfig,
-    format: OutputFormat,
-) -> anyhow::Result<bool> {
-    if let Some(step) = args.rotate_ca {
-        rotate_ca(config, step, format).await?;
-    } else if let Some(path) = &args.add_operator_key {
-        let key = setup::add_operator_key(config, path).await?;
-        let message = format!("Added operator key {key}. Restart each gateway with the new key.");
-        format.show_result(&OperatorKeyOutput { operator_key: &key }, message)?;
-    } else if args.drop_other_operator_keys {
-        let key = setup::drop_other_operator_keys(config).await?;
-        let message = format!("Secrets are now encrypted only with operator key {key}.");
-        format.show_result(&OperatorKeyOutput { operator_key: &key }, message)?;
-    } else if let Some(path) = &args.rotate_keys {
-        rotate_keys(config, path, args.revoke_tokens, format).await?;
-    } else if args.caller_ca {
-        print(&setup::caller_ca(config).await?)?;
-    } else {
-        return Ok(false);
+/// A maintenance operation on the gateway's CA or keys.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum KeyOperation<'a> {
+    RotateCa(CaRotationStep),
+    AddOperatorKey(&'a Path),
+    DropOtherOperatorKeys,
+    RotateKeys { path: &'a Path, revoke_tokens: bool },
+    PrintCallerCa,
+}
+
+impl<'a> KeyOperation<'a> {
+    /// Returns the operation that the flags request, if any.
+    pub(super) fn from_args(args: &'a KeyRotationArgs) -> Option<Self> {
+        if let Some(step) = args.rotate_ca {
+            Some(Self::RotateCa(step))
+        } else if let Some(path) = &args.add_operator_key {
+            Some(Self::AddOperatorKey(path))
+        } else if args.drop_other_operator_keys {
+            Some(Self::DropOtherOperatorKeys)
+        } else if let Some(path) = &args.rotate_keys {
+            Some(Self::RotateKeys {
+                path,
+                revoke_tokens: args.revoke_tokens,
+            })
+        } else if args.caller_ca {
+            Some(Self::PrintCallerCa)
+        } else {
+            None
+        }
     }
 
-    Ok(true)
+    pub(super) async fn run(
+        self,
+        config: &GatewayConfig,
+        format: OutputFormat,
+    ) -> anyhow::Result<()> {
+        match self {
+            Self::RotateCa(step) => rotate_ca(config, step, format).await,
+            Self::AddOperatorKey(path) => {
+                let key = setup::add_operator_key(config, path).await?;
+                let message =
+                    format!("Added operator key {key}. Restart each gateway with the new key.");
+                format.show_result(&OperatorKeyOutput { operator_key: &key }, message)
+            }
+            Self::DropOtherOperatorKeys => {
+                let key = setup::drop_other_operator_keys(config).await?;
+                let message = format!("Secrets are now encrypted only with operator key {key}.");
+                format.show_result(&OperatorKeyOutput { operator_key: &key }, message)
+            }
+            Self::RotateKeys {
+                path,
+                revoke_tokens,
+            } => rotate_keys(config, path, revoke_tokens, format).await,
+            Self::PrintCallerCa => print(&setup::caller_ca(config).await?),
+        }
+    }
 }
 
 async fn rotate_ca(
