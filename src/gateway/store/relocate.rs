@@ -4,9 +4,9 @@ use std::path::Path;
 
 use crate::{
     Result, Store,
-    db::{Database, WriteLock, sql},
+    db::{Database, Transaction, WriteLock, sql},
     import_export::{TABLES, export_tables, import_store},
-    restore::position_file::PositionFile,
+    restore::{MARK_KEY, position_file::PositionFile},
 };
 
 const OPERATION: &str = "move the store";
@@ -18,7 +18,8 @@ const OPERATION: &str = "move the store";
 ///
 /// Fails like [`import_store`]. This store then remains writable.
 pub async fn move_store(store: &Store, target: &Store, own_file: &Path) -> Result<()> {
-    // The signs of an earlier restore do not move along.
+    // The position file and the mark apply only to this database, so the target could not detect an
+    // earlier restore. Record one now, so that the export includes the record.
     PositionFile::new(store, own_file)
         .detect_restore(store)
         .await?;
@@ -26,27 +27,42 @@ pub async fn move_store(store: &Store, target: &Store, own_file: &Path) -> Resul
 
     // Unlike after a restore, clients may still be retrying their requests.
     let tables = [&TABLES[..], &["idempotency_keys"]].concat();
-    let mut tx = store.database.begin(OPERATION, WriteLock::None).await?;
 
-    // The triggers commit only after the import has succeeded.
-    for table in &tables {
-        for event in ["INSERT", "UPDATE", "DELETE"] {
-            let trigger = format!(
-                "CREATE TRIGGER moved_{table}_{event} BEFORE {event} ON {table} \
-                 BEGIN SELECT RAISE(ABORT, 'the store has moved to another database'); END"
-            );
-            sql(OPERATION, trigger).execute(&mut tx).await?;
-        }
-    }
+    // On SQLite, every write transaction starts with `BEGIN IMMEDIATE`, whatever its `WriteLock`.
+    // Other writers therefore wait until this one ends.
+    let mut tx = store.database.begin(OPERATION, WriteLock::None).await?;
+    reject_future_writes(&mut tx, &tables).await?;
 
     let mut export = export_tables(store, &tables).await?;
     // Nothing is lost, so the target must not take itself for a restored copy.
     export
         .rows
-        .retain(|(table, row)| *table != "settings" || row["key"] != "mark");
+        .retain(|(table, row)| *table != "settings" || row["key"] != MARK_KEY);
 
+    // The triggers commit only after the import has succeeded.
     let imported = import_store(target, &export).await;
-    tx.continue_if_ok(imported).await?.0.commit().await
+    let (tx, _) = tx.continue_if_ok(imported).await?;
+    tx.commit().await
+}
+
+/// Creates triggers that abort every change to `tables` once `tx` has committed.
+async fn reject_future_writes(tx: &mut Transaction, tables: &[&str]) -> Result<()> {
+    for table in tables {
+        for event in ["INSERT", "UPDATE", "DELETE"] {
+            let name = trigger_name(table, event);
+            let trigger = format!(
+                "CREATE TRIGGER {name} BEFORE {event} ON {table} \
+                 BEGIN SELECT RAISE(ABORT, 'the store has moved to another database'); END"
+            );
+            sql(OPERATION, trigger).execute(&mut *tx).await?;
+        }
+    }
+
+    Ok(())
+}
+
+fn trigger_name(table: &str, event: &str) -> String {
+    format!("moved_{table}_{event}")
 }
 
 /// Returns whether [`move_store`] has succeeded for this store.
@@ -58,7 +74,10 @@ pub(crate) async fn is_moved(db: &Database) -> Result<bool> {
     if !db.is_sqlite() {
         return Ok(false);
     }
-    let text = "SELECT name FROM sqlite_schema WHERE name = 'moved_settings_INSERT'";
-    let trigger = sql(OPERATION, text).fetch_optional_row(db);
-    Ok(trigger.await?.is_some())
+
+    // The triggers commit together, so one stands for all.
+    let name = trigger_name("settings", "INSERT");
+    let text = format!("SELECT name FROM sqlite_schema WHERE name = '{name}'");
+    let trigger = sql(OPERATION, text).fetch_optional_row(db).await?;
+    Ok(trigger.is_some())
 }

@@ -37,7 +37,7 @@ const RESTORED_KEY: &str = "restored_s";
 const HANDLED_KEY: &str = "restore_handled_ms";
 /// See [`RestoreDoubt::restores`].
 const COUNT_KEY: &str = "restores_in_doubt";
-const MARK_KEY: &str = "mark";
+pub(crate) const MARK_KEY: &str = "mark";
 
 /// Why the store may have gone back in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
