@@ -30,7 +30,7 @@ use warren_protocols::postgres::SCRAM_USER_PREFIX;
 use warren_store::UserRole;
 
 use crate::{
-    external_values::source_of,
+    external_values::ExternalSource,
     patch::ConfigTree,
     rules::{MAX_GRANTS, parse_description, parse_event_types},
 };
@@ -732,9 +732,9 @@ fn resolve(
     reference: &Value,
     values: &ExternalValues<'_>,
 ) -> Option<String> {
-    let error = match source_of(reference) {
+    let error = match ExternalSource::from_reference(reference) {
         None => "expected {file: PATH} or {env: NAME}".to_owned(),
-        Some(source) => match values.by_source.get(source.as_str()) {
+        Some(source) => match values.by_source.get(source.to_string().as_str()) {
             Some(found) if !values.try_charge(found) => {
                 format!(
                     "the document's references exceed {} MiB in total",

@@ -1,7 +1,12 @@
 //! Reads the files and environment variables that a document refers to. Only the process that has
 //! read the document does this, so an API client cannot make a gateway read anything.
 
-use std::{env, fs::File, io, path::Path};
+use std::{
+    env, fmt,
+    fs::File,
+    io,
+    path::{Path, PathBuf},
+};
 
 use serde_json::Value;
 use warren_api::v1::ExternalValue;
@@ -11,10 +16,64 @@ use warren_fs::text_file;
 /// Maximum size of a token or key file, in bytes.
 const MAX_VALUE_BYTES: u64 = 64 << 10;
 
-/// Returns `file:PATH` or `env:NAME` for each token, key and webhook value that `document` refers
-/// to.
-pub fn list_external_sources(document: &str) -> Vec<String> {
-    let root = parse_yaml("document", document).unwrap_or_default();
+/// Where a value that a document refers to is kept.
+#[derive(Debug, Clone)]
+pub enum ExternalSource {
+    /// A file, with its path as the document has it.
+    File(PathBuf),
+    /// The environment variable with this name.
+    Env(String),
+}
+
+impl ExternalSource {
+    /// Parses `{file: PATH}` or `{env: NAME}`. Returns `None` for any other value.
+    pub(crate) fn from_reference(reference: &Value) -> Option<Self> {
+        let map = reference.as_object()?;
+        if map.len() != 1 {
+            return None;
+        }
+
+        let (kind, name) = map.iter().next()?;
+        let name = name.as_str()?;
+        match kind.as_str() {
+            "file" => Some(Self::File(name.into())),
+            "env" => Some(Self::Env(name.to_owned())),
+            _ => None,
+        }
+    }
+
+    #[allow(clippy::disallowed_methods, reason = "blocking API")]
+    fn read(&self, directory: &Path) -> io::Result<String> {
+        match self {
+            Self::File(path) => {
+                text_file::read_limited(File::open(directory.join(path))?, MAX_VALUE_BYTES)
+            }
+            // The error of a variable that is not Unicode would quote it.
+            Self::Env(name) => {
+                env::var(name).map_err(|_| io::Error::other("the variable is not set"))
+            }
+        }
+    }
+}
+
+/// Writes the form that [`ExternalValue::source`] has in the API.
+impl fmt::Display for ExternalSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::File(path) => write!(f, "file:{}", path.display()),
+            Self::Env(name) => write!(f, "env:{name}"),
+        }
+    }
+}
+
+/// Returns the source of each token, key and webhook value that `document` refers to.
+///
+/// Invalid YAML has no sources. The gateway parses the document again when it plans the changes, and
+/// reports the syntax error then.
+pub fn list_external_sources(document: &str) -> Vec<ExternalSource> {
+    let Ok(root) = parse_yaml("document", document) else {
+        return Vec::new();
+    };
 
     let holders = entries_of(&root["callers"]).chain(entries_of(&root["users"]));
     let tokens = holders.map(|holder| &holder["token"]);
@@ -27,7 +86,7 @@ pub fn list_external_sources(document: &str) -> Vec<String> {
     tokens
         .chain(webhooks)
         .chain(rules.map(|rule| &rule["keys"]))
-        .filter_map(source_of)
+        .filter_map(ExternalSource::from_reference)
         .collect()
 }
 
@@ -38,46 +97,17 @@ fn entries_of(section: &Value) -> impl Iterator<Item = &Value> {
 
 /// Reads each of `sources`. Relative paths start at `directory`, and surrounding whitespace is
 /// removed.
-pub fn read_external_values(sources: &[String], directory: &Path) -> Vec<ExternalValue> {
+pub fn read_external_values(sources: &[ExternalSource], directory: &Path) -> Vec<ExternalValue> {
     let values = sources.iter().map(|source| {
-        let (value, error) = match read_source(source, directory) {
+        let (value, error) = match source.read(directory) {
             Ok(value) => (value.trim().to_owned(), String::new()),
             Err(error) => (String::new(), error.to_string()),
         };
         ExternalValue {
-            source: source.clone(),
+            source: source.to_string(),
             value,
             error,
         }
     });
     values.collect()
-}
-
-#[allow(clippy::disallowed_methods, reason = "blocking API")]
-fn read_source(source: &str, directory: &Path) -> io::Result<String> {
-    match source.split_once(':') {
-        Some(("file", path)) => {
-            text_file::read_limited(File::open(directory.join(path))?, MAX_VALUE_BYTES)
-        }
-        // The error of a variable that is not Unicode would quote it.
-        Some(("env", name)) => {
-            env::var(name).map_err(|_| io::Error::other("the variable is not set"))
-        }
-        _ => Err(io::ErrorKind::InvalidInput.into()),
-    }
-}
-
-/// Returns the source that `{file: PATH}` or `{env: NAME}` names, or `None` for any other value.
-pub(crate) fn source_of(reference: &Value) -> Option<String> {
-    let (kind, name) = reference
-        .as_object()
-        .filter(|map| map.len() == 1)?
-        .iter()
-        .next()?;
-    if kind != "file" && kind != "env" {
-        return None;
-    }
-
-    let name = name.as_str()?;
-    Some(format!("{kind}:{name}"))
 }

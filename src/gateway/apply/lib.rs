@@ -25,5 +25,5 @@ pub mod rules;
 pub mod schema;
 
 pub use default_owner::default_owner;
-pub use external_values::{list_external_sources, read_external_values};
+pub use external_values::{ExternalSource, list_external_sources, read_external_values};
 pub use resource_metadata::ResourceMetadata;

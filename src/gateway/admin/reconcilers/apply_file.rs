@@ -21,7 +21,7 @@ use tokio::{
 use tracing::{info, warn};
 use warren_api::{enum_names::ApiEnum, v1::ApplyRequest};
 use warren_apply::{
-    conflicts::Section, default_owner, list_external_sources, read_external_values,
+    ExternalSource, conflicts::Section, default_owner, list_external_sources, read_external_values,
 };
 use warren_core::{
     condition::ConditionKind, group::timing::millis, id::UserId, limits::backoff::Backoff,
@@ -68,6 +68,8 @@ pub async fn run(context: AdminContext, first_attempt: oneshot::Sender<()>) {
 /// The setup file as it was read at one time.
 struct FileContent {
     request: ApplyRequest,
+    /// The sources that the request's document refers to.
+    sources: Vec<ExternalSource>,
     /// The file's modification time, in Unix milliseconds.
     modified_ms: u64,
 }
@@ -78,6 +80,8 @@ struct FileWatcher {
     path: PathBuf,
     /// The version that was read last. Its document is empty at first.
     latest: ApplyRequest,
+    /// The sources that the document of `latest` refers to.
+    sources: Vec<ExternalSource>,
     /// When the document was last seen to change, in Unix milliseconds.
     changed_ms: Option<u64>,
     /// The sections that a run of `latest` has skipped.
@@ -98,6 +102,7 @@ impl FileWatcher {
             state: ApiState::new(context),
             path,
             latest,
+            sources: Vec::new(),
             changed_ms: None,
             incomplete: None,
             backoff: Backoff::SLOW,
@@ -108,7 +113,8 @@ impl FileWatcher {
 
     /// Reads the file, and applies it if it has changed or a retry is due.
     async fn poll(&mut self) {
-        let result = match read_request(self.path.clone(), self.latest.clone()).await {
+        let read = read_request(self.path.clone(), self.latest.clone(), self.sources.clone());
+        let result = match read.await {
             Ok(content) if self.needs_apply(&content.request) => self.apply_version(content).await,
             Ok(_) => return,
             Err(cause) => Err(ApplyFileError::Read {
@@ -126,6 +132,7 @@ impl FileWatcher {
     async fn apply_version(&mut self, content: FileContent) -> Result<(), ApplyFileError> {
         let FileContent {
             request,
+            sources,
             modified_ms,
         } = content;
         if request != self.latest {
@@ -133,6 +140,7 @@ impl FileWatcher {
             self.incomplete = None;
         }
         let previous = std::mem::replace(&mut self.latest, request);
+        self.sources = sources;
         let has_changed = previous.document != self.latest.document;
 
         // A rollback may bring back the old time too, as `mv` does.
@@ -215,7 +223,11 @@ fn to_single_line(error: &str) -> String {
 /// Reads the document and the values that it refers to. Parses it only if it differs from
 /// `previous`.
 #[allow(clippy::disallowed_methods, reason = "runs off the runtime")]
-async fn read_request(path: PathBuf, previous: ApplyRequest) -> io::Result<FileContent> {
+async fn read_request(
+    path: PathBuf,
+    previous: ApplyRequest,
+    previous_sources: Vec<ExternalSource>,
+) -> io::Result<FileContent> {
     spawn_blocking(move || {
         // In this order, a file that is replaced meanwhile does not lend its time to the old text.
         let modified = fs::metadata(&path)?.modified()?;
@@ -223,11 +235,7 @@ async fn read_request(path: PathBuf, previous: ApplyRequest) -> io::Result<FileC
         let document = text_file::read(&path)?;
 
         let sources = if document == previous.document {
-            previous
-                .values
-                .into_iter()
-                .map(|value| value.source)
-                .collect()
+            previous_sources
         } else {
             list_external_sources(&document)
         };
@@ -242,6 +250,7 @@ async fn read_request(path: PathBuf, previous: ApplyRequest) -> io::Result<FileC
         };
         Ok(FileContent {
             request,
+            sources,
             modified_ms,
         })
     })
