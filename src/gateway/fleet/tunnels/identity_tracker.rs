@@ -4,7 +4,7 @@
 //! `classify` module compares them with the store's record. This module gathers the evidence, and
 //! saves and reports the result. It also records every other [`IdentityEvent`].
 
-use std::{error::Error, net::SocketAddr};
+use std::{error::Error, net::SocketAddr, time::UNIX_EPOCH};
 
 use futures_util::future::join_all;
 use tokio::time::timeout;
@@ -83,17 +83,17 @@ impl IdentityTracker {
                 .disconnect_agent(agent.group, agent.id, CloseReason::Fenced);
         }
 
-        let unrecorded = certificate.filter(|certificate| {
+        let newer_certificate = certificate.filter(|certificate| {
             serial_sequence(&certificate.serial) > serial_sequence(&agent.serial)
         });
-        if decision.record != *agent || unrecorded.is_some() {
+        if decision.record != *agent || newer_certificate.is_some() {
             let tracker = self.clone();
             let agent = agent.clone();
-            let unrecorded = unrecorded.cloned();
+            let newer_certificate = newer_certificate.cloned();
 
             // The save has a task of its own, so that it goes on if the request stops waiting.
             let saving = tokio::spawn(async move {
-                let save = Box::pin(tracker.save(&agent, &presented, unrecorded.as_ref()));
+                let save = Box::pin(tracker.save(&agent, &presented, newer_certificate.as_ref()));
                 if let Err(error) = save.await {
                     debug!(agent = %agent.id, error = &error as &dyn Error, "failed to record the agent's process and certificate");
                 }
@@ -220,41 +220,65 @@ impl IdentityTracker {
         &self,
         agent: &AgentRecord,
         presented: &PresentedIdentity,
-        unrecorded: Option<&PeerIdentity>,
+        newer_certificate: Option<&PeerIdentity>,
     ) -> Result<()> {
-        let agents = self.store.agents();
-        if let Some(certificate) = unrecorded {
-            let expires = certificate
-                .validity
-                .not_after
-                .duration_since(std::time::UNIX_EPOCH);
-            let expires_s = expires.unwrap_or_default().as_secs();
-            let adopt = |store: Store| async move {
-                store
-                    .agents()
-                    .adopt_certificate(agent, &certificate.serial, expires_s)
-                    .await
-            };
-            if is_unrecorded_serial(&certificate.serial) {
-                adopt(self.store.clone()).await?;
-            } else {
-                let event = IdentityEvent::CertificateAdopted;
-                let detail = "adopted a valid certificate that is newer than the store's record";
-                self.record(event, agent.subject(), detail, adopt).await?;
-            }
+        if let Some(certificate) = newer_certificate {
+            self.adopt_certificate(agent, certificate).await?;
         }
 
-        // Another request may change the record first, and the decision is then made again.
+        self.save_decision(agent, presented).await
+    }
+
+    /// Records a certificate that is newer than the one in `agent`.
+    async fn adopt_certificate(
+        &self,
+        agent: &AgentRecord,
+        certificate: &PeerIdentity,
+    ) -> Result<()> {
+        let expires = certificate.validity.not_after.duration_since(UNIX_EPOCH);
+        let expires_s = expires.unwrap_or_default().as_secs();
+        let adopt = |store: Store| async move {
+            store
+                .agents()
+                .adopt_certificate(agent, &certificate.serial, expires_s)
+                .await
+        };
+
+        // The serial says whether the certificate was issued while the store could not record it.
+        // Its absence is then expected. Otherwise the store has lost it, which is a sign of a restore.
+        if is_unrecorded_serial(&certificate.serial) {
+            adopt(self.store.clone()).await?;
+        } else {
+            let event = IdentityEvent::CertificateAdopted;
+            let detail = "adopted a valid certificate that is newer than the store's record";
+            self.record(event, agent.subject(), detail, adopt).await?;
+        }
+
+        Ok(())
+    }
+
+    /// Saves the decision on a request, and decides again if another request has changed the record
+    /// first.
+    async fn save_decision(
+        &self,
+        agent: &AgentRecord,
+        presented: &PresentedIdentity,
+    ) -> Result<()> {
         let mut agent = agent.clone();
         for _ in 0..MAX_SWAP_ATTEMPTS {
             if self.try_save(&agent, presented).await? {
-                break;
+                return Ok(());
             }
-            let Some(latest) = agents.get(agent.id).await? else {
-                break;
+
+            let Some(latest) = self.store.agents().get(agent.id).await? else {
+                return Ok(());
             };
             agent = latest;
         }
+
+        // The request's access does not depend on the save, and the process's next request brings
+        // the same evidence.
+        debug!(agent = %agent.id, "gave up recording the agent's process after repeated conflicts");
         Ok(())
     }
 
