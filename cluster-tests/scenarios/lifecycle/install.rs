@@ -56,7 +56,7 @@ restart | reload) stop; start ;;
 esac
 "#;
 
-/// A directory that stands in for a machine's root file system.
+/// A directory that acts as a machine's root file system.
 pub(crate) struct FakeMachine<'a> {
     site: &'a Site,
     pub(crate) root: PathBuf,

@@ -314,7 +314,7 @@ fn add_approved_targets(config: &mut AgentConfig, root: &SectionReader<'_>) {
 
     let reloadable = &mut config.reloadable;
     reloadable.allow_list_source = AllowListSource::Startup;
-    // Approvals extend the site's choice of a policy. They do not stand in for it.
+    // Approvals extend the site's choice of a policy. They do not replace it.
     if reloadable.egress_section.allow.is_empty() {
         return;
     }

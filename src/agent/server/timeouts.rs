@@ -61,7 +61,7 @@ timeouts! {
         bundle_poll_interval = Duration::from_secs(1),
         /// Maximum sleep before checking the wall clock again, since it can jump.
         clock_check_interval = Duration::from_secs(10),
-        /// Delay before a gateway is told again that the new certificate is in use.
+        /// Delay before notifying a gateway again that the new certificate is in use.
         confirm_retry_delay = Duration::from_secs(5),
     }
 }

@@ -277,7 +277,7 @@ impl HealthChecker {
         self.start_due_probes();
     }
 
-    /// Keeps the value of a deleted secret from standing in for a later secret of the same name.
+    /// Keeps the value of a deleted secret from being used for a later secret of the same name.
     fn forget_deleted_secrets(&self) {
         let view = self.view.borrow().clone();
         let config = self.config.borrow().clone();

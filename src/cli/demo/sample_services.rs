@@ -1,4 +1,4 @@
-//! The demo's sample services: an echo server and a web server, which stand in for private targets.
+//! The demo's sample services: an echo server and a web server, which act as private targets.
 
 use std::net::SocketAddr;
 

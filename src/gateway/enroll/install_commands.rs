@@ -21,7 +21,7 @@ const EGRESS_CHOICE: &str =
 const EGRESS_INSTRUCTIONS: &str = " First set WARREN_EGRESS_ALLOW to the destinations that the agent may connect to, such as db.corp:5432,10.20.0.0/16.";
 const LOOPBACK_WARNING: &str =
     " The gateway's URL is a loopback address, which other hosts and containers cannot reach.";
-/// The site cannot verify the gateway yet, so the checksum stands in for TLS verification.
+/// The site cannot verify the gateway yet, so the checksum replaces TLS verification.
 const CURL_OPTIONS: &str = "-sSk --connect-timeout 10 --retry 2 -w '%{http_code}'";
 const WRONG_CHECKSUM: &str =
     "the download was changed on its way; exempt the gateway from TLS inspection";

@@ -93,7 +93,7 @@ impl ActiveSession {
     }
 
     /// Returns why the session never reached its target, as an event of its resource. `error` is
-    /// the message. Whoever sees the session open, and its first response, reports those.
+    /// the message. The opening of a session and its first response are reported separately.
     pub(super) fn failure_event<'a>(&self, error: &'a str) -> Option<SessionEvent<'a>> {
         use SessionFailure::{
             AgentRejected, CallerDenied, CallerDisconnected, Rejected, SessionLimit, Stopping,

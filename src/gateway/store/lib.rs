@@ -150,7 +150,7 @@ impl Store {
         &self.change_feed
     }
 
-    /// Returns the gateway's store state. Whoever talks to its peers keeps that up to date.
+    /// Returns the gateway's store state. The peering code keeps it up to date.
     pub const fn state(&self) -> &watch::Sender<StoreState> {
         &self.state
     }

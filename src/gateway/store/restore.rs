@@ -9,7 +9,7 @@
 //! A copy cannot prove that it is the latest, so each sign has the same effect, a [`RestoreDoubt`]:
 //! a group's config cannot change until its agents have reported theirs, and new ports come from a
 //! reserve. Nothing waits for another group. One restore usually leaves several signs, at several
-//! gateways, and only the first counts. What was lost is repaired by whoever has it:
+//! gateways, and only the first counts. Lost data is repaired by the component that has it:
 //! `warren-control` for configs and revocations, and enrollment for the records of agents.
 
 use std::time::UNIX_EPOCH;

@@ -1,4 +1,4 @@
-//! Runs generated pyarrow and s3fs calls on a folder, and on moto, which stands in for Amazon S3.
+//! Runs generated pyarrow and s3fs calls on a folder, and on moto, which emulates Amazon S3.
 
 use std::{
     io::{BufRead, BufReader, Write},

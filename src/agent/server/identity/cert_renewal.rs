@@ -94,8 +94,8 @@ impl RenewalTask {
         }
     }
 
-    /// Finds a configured URL whose CA has replaced this agent's. Whoever has stolen the previous
-    /// one could otherwise keep the agent at another URL.
+    /// Finds a configured URL whose CA has replaced this agent's. An attacker who has stolen the
+    /// previous one could otherwise keep the agent at another URL.
     async fn find_new_ca(&self) -> Option<FailoverClient> {
         let own = self.identity.peer_cas.roots();
         for client in self.late_client.for_each_bypassed_url() {

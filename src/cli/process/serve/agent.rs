@@ -64,7 +64,7 @@ pub fn run(args: &AgentArgs) -> anyhow::Result<()> {
 fn load_agent_config(args: &AgentArgs) -> anyhow::Result<AgentConfig> {
     hot_restart::run_current_release(args)?;
 
-    // Whoever controls the config file chooses the files that it names.
+    // The config file's owner can make it name any file.
     if let Some(path) = args.config.as_deref() {
         become_owner(path)?;
     }

@@ -161,7 +161,7 @@ fn load_config(args: &GatewayArgs) -> anyhow::Result<GatewayConfig> {
         "apply.prune": args.apply_prune.then_some(true),
     }));
 
-    // Whoever controls the config file chooses the files that it names.
+    // The config file's owner can make it name any file.
     if let Some(path) = args.config.as_deref() {
         become_owner(path)?;
     }

@@ -130,7 +130,9 @@ pub fn assess_group(
     site: StateReason,
     resources: impl Iterator<Item = StateReason>,
 ) -> StateReason {
-    let (mut failing, mut degraded, mut at_risk) = (0, 0, 0);
+    let mut failing = 0;
+    let mut degraded = 0;
+    let mut at_risk = 0;
     let mut are_all_down = true;
     for resource in resources {
         let state = resource.state();

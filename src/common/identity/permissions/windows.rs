@@ -31,7 +31,7 @@ pub fn create_private_dir(path: &Path) -> io::Result<()> {
     fs::create_dir_all(path)
 }
 
-/// Does nothing: whoever created the directory controls its ACL.
+/// Does nothing: the directory's creator controls its ACL.
 pub fn restrict_dir_to_owner(_path: &Path) -> io::Result<()> {
     Ok(())
 }

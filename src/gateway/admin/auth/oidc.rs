@@ -81,7 +81,7 @@ struct CallbackQuery {
     error_description: String,
 }
 
-/// What the console is told about a sign-in.
+/// The information about a sign-in that the console receives.
 #[derive(Clone, Copy)]
 enum SignInResult<'a> {
     Session {

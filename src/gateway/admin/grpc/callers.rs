@@ -400,7 +400,8 @@ async fn save_caller(
     match write {
         CallerWrite::Create if caller.is_lease => {
             // Without a port, the quarantine does not matter.
-            let (port, quarantine_s) = (None, 0);
+            let port = None;
+            let quarantine_s = 0;
             store.create_lease(caller, port, quarantine_s).await?;
         }
         CallerWrite::Create => callers.create(caller).await?,

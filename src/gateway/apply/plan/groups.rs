@@ -402,7 +402,7 @@ impl Planner<'_> {
         // A token does not name its group, so a tenant could otherwise claim another tenant's pods.
         let may_change = self.user.role == UserRole::Admin && self.user.scope == Scope::All;
         let rules = match rules {
-            // Whoever cannot change the rules must not come to own them either.
+            // A user who cannot change the rules must not become their owner either.
             Some(rules) if !may_change => {
                 draft.ownership.keep(key.setting("service_accounts"));
                 rules

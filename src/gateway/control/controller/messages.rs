@@ -1,4 +1,4 @@
-//! What a [`GroupController`] is told, and what it asks for.
+//! The inputs and outputs of a [`GroupController`].
 
 use std::{collections::BTreeSet, sync::Arc};
 

@@ -113,7 +113,8 @@ impl PeerConnector {
         });
         let bundles = outbound.bundles.clone();
 
-        let (connection_seq, slot) = (0, 0);
+        let connection_seq = 0;
+        let slot = 0;
         let hello = Hello {
             gateway_id: own.number(),
             ..Hello::for_generation(generation, connection_seq, slot)

@@ -25,7 +25,7 @@ use super::{
     tunnel::TunnelCondition,
 };
 
-/// Stands in for the revision of an agent at a peer gateway, so that it never counts as behind.
+/// The assumed revision of an agent at a peer gateway, so that it never counts as behind.
 const ASSUMED_CURRENT: Revision = Revision::MAX;
 
 /// The inputs for routing one session.

@@ -359,7 +359,8 @@ impl Dispatcher {
         meters: &Arc<SessionMeters>,
         purpose: &SessionPurpose,
     ) -> SessionRecorder {
-        let (key, from) = (&access.request.key, access.request.from);
+        let key = &access.request.key;
+        let from = access.request.from;
         let recorder = if purpose.is_internal() {
             self.sessions.begin_internal(key, meters, from)
         } else {

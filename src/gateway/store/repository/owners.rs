@@ -37,7 +37,7 @@ impl OwnerRepository<'_> {
         Ok(count.await?.unwrap_or_default())
     }
 
-    /// Gives `keys` to `owner`, whoever has them now. This may take several transactions.
+    /// Gives `keys` to `owner`, regardless of their current owner. This may take several transactions.
     pub async fn claim(self, owner: &SetupOwner, keys: &[OwnedKey]) -> Result<()> {
         for keys in keys.chunks(KEYS_PER_WRITE) {
             let text = format!(

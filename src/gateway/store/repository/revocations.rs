@@ -305,7 +305,7 @@ pub(super) async fn apply(tx: &mut Transaction, revocation: &Revocation) -> Resu
             callers::limit_lifetime(tx, *id, revocation.effective_s).await?
         }
         Credential::Webhook(id) => webhooks::delete_row(tx, *id).await?,
-        // The new values are lost, and whoever has the old URL must get no more events.
+        // The new values are lost, and the old URL must get no more events.
         Credential::WebhookDestination(id) => {
             if !webhooks::pause(tx, *id).await? {
                 return Ok(None);

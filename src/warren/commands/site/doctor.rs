@@ -75,7 +75,7 @@ pub(crate) fn run(args: DoctorArgs, format: OutputFormat) -> anyhow::Result<()> 
         service_environment::enter(unit, file)?;
     }
 
-    // Whoever controls the config file chooses the files that it names.
+    // The config file's owner can make it name any file.
     file.as_deref().map_or(Ok(()), become_owner)?;
     // Do not wait for a thread that is still blocked on a DNS lookup.
     run_command_without_joining(diagnose(args, file, unit, format))

@@ -63,7 +63,7 @@ impl View for GatewayDoctorReport {
 }
 
 pub(super) async fn run(args: &GatewayDoctorArgs, format: OutputFormat) -> anyhow::Result<()> {
-    // Whoever controls the config file chooses the files that it names. This thread reads them.
+    // The config file's owner can make it name any file. This thread reads those files.
     warren_fs::path_owner::become_owner(&args.config)?;
     let config = GatewayConfig::load(Some(&args.config), &Default::default())?;
     print_warnings(&config);

@@ -42,7 +42,7 @@ impl Container {
 /// Maximum length of an indexed path, so that one huge key with many children cannot exhaust
 /// memory.
 const MAX_PATH_LEN: usize = 512;
-/// Stands in for a longer path, as the parent of that node's children.
+/// Replaces a longer path, as the parent of that node's children.
 const ELIDED_PATH: &str = "...";
 
 impl LineIndex {

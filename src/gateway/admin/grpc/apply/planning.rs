@@ -139,7 +139,7 @@ fn build_plan(api: &ScopedApi, input: PlanInput) -> Result<Planned, ConfigError>
         .any(|path| conflicts.section_at(path) == Section::Global);
 
     let conflicts = conflicts.into_found();
-    // Whoever has to edit the document anyway should learn of all its errors.
+    // If the document must be edited anyway, report all its errors at once.
     if !problems.is_empty() {
         for conflict in conflicts.values().flatten() {
             problems.report(&conflict.path, &conflict.message);

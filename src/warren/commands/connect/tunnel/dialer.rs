@@ -88,7 +88,8 @@ impl ClientTunnelDialer {
         );
 
         // Use random IDs, so that no other process can resume this process's sessions.
-        let (connection_seq, slot) = (0, 0);
+        let connection_seq = 0;
+        let slot = 0;
         let hello = Hello {
             gateway_id: rand::random(),
             ..Hello::new(rand::random(), connection_seq, slot)
