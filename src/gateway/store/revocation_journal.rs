@@ -129,6 +129,12 @@ impl RevocationJournal {
         agent
     }
 
+    /// Like [`Self::correct_agent`], for a list.
+    pub(crate) fn correct_agents(&self, agents: Vec<AgentRecord>) -> Vec<AgentRecord> {
+        let agents = agents.into_iter();
+        agents.map(|agent| self.correct_agent(agent)).collect()
+    }
+
     /// Takes away the grants and lifetimes that a database has brought back, which matters until it
     /// accepts the repair. `read_at` is `None` for the local copy, which cannot show what it lacks.
     pub(crate) fn correct_callers(&self, callers: &mut [CallerRecord], read_at: Option<Instant>) {

@@ -60,10 +60,12 @@ impl AgentRepository<'_> {
             "list agents",
             format!("{SELECT} ORDER BY a.enrolled_s, a.id"),
         );
-        query.fetch_all(self.db, agent_from_row).await
+        let agents = query.fetch_all(self.db, agent_from_row).await?;
+        Ok(self.db.journal().correct_agents(agents))
     }
 
-    /// Lists the agents of `groups` in no order, including revoked agents and deleted groups.
+    /// Lists the agents of `groups` in no order, including revoked agents and deleted groups. They
+    /// are as stored, without the journal's revocations.
     pub async fn list_changed(self, groups: &Keys<GroupId>) -> Result<Vec<AgentRecord>> {
         let query = sql("read agent records", "SELECT * FROM agents WHERE true");
         query
@@ -85,10 +87,9 @@ impl AgentRepository<'_> {
     /// Lists one group's agents in order of enrollment, including revoked agents.
     pub async fn list_in_group(self, group: GroupId) -> Result<Vec<AgentRecord>> {
         let text = format!("{SELECT} WHERE a.group_id = $1 ORDER BY a.enrolled_s, a.id");
-        sql("list agents", text)
-            .bind(group)
-            .fetch_all(self.db, agent_from_row)
-            .await
+        let query = sql("list agents", text).bind(group);
+        let agents = query.fetch_all(self.db, agent_from_row).await?;
+        Ok(self.db.journal().correct_agents(agents))
     }
 
     /// Records a certificate issued by the given CA `generation`. Returns `false` if the agent is
@@ -287,7 +288,8 @@ impl Store {
         let read = self.agents().list_in_group(group).await;
         self.view().or_cached(read, |records| {
             let agents = records.agents_of(records.group(group)?.id).iter();
-            Some(agents.map(|agent| AgentRecord::clone(agent)).collect())
+            let agents = agents.map(|agent| AgentRecord::clone(agent)).collect();
+            Some(self.revocations().journal().correct_agents(agents))
         })
     }
 }

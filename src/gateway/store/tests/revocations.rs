@@ -428,6 +428,8 @@ pub(super) async fn journal_keeps_agents_out_before_the_store_is_repaired(fixtur
     let site = create_group(store, 1).await;
     let token = create_registration_token(store, 1, &site).await;
     let known = enroll_agent(store, 3, &site, token).await;
+    // This one is never revoked.
+    enroll_agent(store, 4, &site, token).await;
     let backup = export_store(store).await.unwrap();
     let id = enroll_agent(store, 1, &site, token).await;
     for agent in [known, id] {
@@ -438,6 +440,11 @@ pub(super) async fn journal_keeps_agents_out_before_the_store_is_repaired(fixtur
     // The commits have written the journal, and it applies before any sync.
     let restored = restore(&fixture, &backup, &path).await;
     let agents = restored.store.agents();
+    for listed in [agents.list().await, agents.list_in_group(site.id).await] {
+        let listed = listed.unwrap();
+        let revoked = listed.iter().filter(|agent| agent.is_revoked());
+        assert_eq!(Vec::from_iter(revoked.map(|agent| agent.id)), [known]);
+    }
     assert!(agents.get(known).await.unwrap().unwrap().is_revoked());
     assert_eq!(
         agents
