@@ -30,9 +30,16 @@ pub(crate) enum CounterRefusal {
 /// The highest counters, by secret. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct SealedCounters {
-    highest: Arc<Mutex<BTreeMap<Name, u64>>>,
+    counters: Arc<Mutex<Counters>>,
     path: PathBuf,
     is_unreadable: bool,
+}
+
+#[derive(Debug, Default)]
+struct Counters {
+    highest: BTreeMap<Name, u64>,
+    /// The last counter of each secret that was in the future when it was admitted. Not saved.
+    future: BTreeMap<Name, u64>,
 }
 
 impl SealedCounters {
@@ -50,29 +57,41 @@ impl SealedCounters {
 
         Self {
             is_unreadable: loaded.is_err(),
-            highest: Arc::new(Mutex::new(loaded.unwrap_or_default())),
+            counters: Arc::new(Mutex::new(Counters {
+                highest: loaded.unwrap_or_default(),
+                future: BTreeMap::new(),
+            })),
             path,
         }
     }
 
     /// Records the counter of a value, and checks that the value may be used.
     pub(crate) fn admit(&self, name: &Name, counter: u64) -> Result<(), CounterRefusal> {
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+        let now_ms = now.as_millis().try_into().unwrap_or(u64::MAX);
+        self.admit_at(name, counter, now_ms)
+    }
+
+    fn admit_at(&self, name: &Name, counter: u64, now_ms: u64) -> Result<(), CounterRefusal> {
         if self.is_unreadable {
             return Err(CounterRefusal::Unreadable);
         }
 
-        let mut counters = self.highest.lock();
-        if counters.len() >= MAX_NAMES && !counters.contains_key(name) {
+        let Counters { highest, future } = &mut *self.counters.lock();
+        if highest.len() >= MAX_NAMES && !highest.contains_key(name) {
             return Err(CounterRefusal::Full);
         }
 
-        // A counter is the time of sealing, and anyone can seal a value. Capping it at the current
-        // time keeps a value from the far future from blocking all later ones. It still supersedes
-        // those that were sealed before it was last admitted.
-        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
-        let now_ms = now.as_millis().try_into().unwrap_or(u64::MAX);
-        let highest = counters.entry(name.clone()).or_default();
-        *highest = counter.min(now_ms).max(*highest);
+        let highest = highest.entry(name.clone()).or_default();
+        if counter <= now_ms {
+            *highest = counter.max(*highest);
+        } else if future.get(name) != Some(&counter) {
+            // A counter is the time of sealing, and anyone can seal a value. One from the future
+            // counts as sealed when it arrived, so that it cannot block all later ones. Counting
+            // each use would block a replacement that was sealed while it was still in use.
+            future.insert(name.clone(), counter);
+            *highest = now_ms.max(*highest);
+        }
 
         if counter < *highest {
             return Err(CounterRefusal::RolledBack);
@@ -100,8 +119,8 @@ impl SealedCounters {
                 let _ = self.admit(name, counter_of(&secret.text));
             }
 
-            let json =
-                serde_json::to_vec(&*self.highest.lock()).expect("names serialize as JSON keys");
+            let json = serde_json::to_vec(&self.counters.lock().highest)
+                .expect("names serialize as JSON keys");
             let path = self.path.clone();
             match offload!(owner_only_file::write_private(&path, &json)).await {
                 Ok(()) => saved = secrets,
@@ -118,4 +137,34 @@ impl SealedCounters {
 /// Returns the counter of a sealed value. A malformed one gets the lowest, so it supersedes none.
 pub(crate) fn counter_of(sealed: &str) -> u64 {
     SealedSecret::parse(sealed).map_or(0, |sealed| sealed.counter)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn future_dated_value_supersedes_only_those_sealed_before_it_arrived() {
+        let counters = SealedCounters::default();
+        let name = "db".parse().unwrap();
+        let admit = |counter, now_ms| counters.admit_at(&name, counter, now_ms);
+
+        // It arrives at 100, and is still in use after its replacement has been sealed at 200.
+        assert_eq!(admit(900, 100), Ok(()));
+        assert_eq!(admit(900, 300), Ok(()));
+
+        assert_eq!(admit(99, 400), Err(CounterRefusal::RolledBack));
+        assert_eq!(admit(200, 400), Ok(()));
+    }
+
+    #[test]
+    fn future_dated_value_counts_in_full_once_its_time_has_come() {
+        let counters = SealedCounters::default();
+        let name = "db".parse().unwrap();
+        let admit = |counter, now_ms| counters.admit_at(&name, counter, now_ms);
+
+        assert_eq!(admit(900, 100), Ok(()));
+        assert_eq!(admit(900, 1_000), Ok(()));
+        assert_eq!(admit(899, 1_000), Err(CounterRefusal::RolledBack));
+    }
 }
