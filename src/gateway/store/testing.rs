@@ -142,3 +142,12 @@ pub async fn set_trusted_time(store: &Store, trusted_s: u64) {
     saved.expect("the store is writable");
     *store.retention_clock.lock() = Default::default();
 }
+
+/// Makes every later update of `table` in a SQLite store fail.
+pub async fn reject_updates(store: &Store, table: &str) {
+    let text = format!(
+        "CREATE TRIGGER reject BEFORE UPDATE ON {table} BEGIN SELECT RAISE(ABORT, 'rejected'); END"
+    );
+    let statement = crate::db::sql("create a trigger", text);
+    statement.execute(&store.database).await.unwrap();
+}

@@ -102,7 +102,17 @@ pub async fn reset_admin_token(config: &GatewayConfig) -> Result<PathBuf, SetupE
     }
     let store = Store::open_existing(&config.store).await?;
     let token_path = config.data_dir.join(TOKEN_FILE);
-    replace_admin_token(&store, write_new_token(&token_path)?).await?;
+
+    // The store must not get a token that cannot be saved. And until the store has the new token,
+    // the file may be the only copy of the one that works.
+    let new_path = token_path.with_added_extension("new");
+    let hash = write_new_token(&new_path)?;
+    if let Err(error) = replace_admin_token(&store, hash).await {
+        drop(fs::remove_file(&new_path));
+        return Err(error.into());
+    }
+    fs::rename(&new_path, &token_path).map_err(io_error("replace", &token_path))?;
+
     store.close().await;
     Ok(token_path)
 }

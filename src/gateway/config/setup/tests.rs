@@ -171,6 +171,21 @@ async fn admin_token_can_be_reset_while_gateway_runs() {
 }
 
 #[tokio::test]
+async fn failed_reset_keeps_the_admin_token_that_still_works() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = test_config(dir.path());
+    let running = GatewayState::open(&config, SystemTime::now())
+        .await
+        .unwrap();
+    let token = fs::read_to_string(&running.token_path).unwrap();
+
+    warren_store::testing::reject_updates(&running.store, "users").await;
+    reset_admin_token(&config).await.unwrap_err();
+
+    assert_eq!(fs::read_to_string(&running.token_path).unwrap(), token);
+}
+
+#[tokio::test]
 async fn wrong_or_missing_operator_key_fails_startup() {
     let dir = tempfile::tempdir().unwrap();
     let config = test_config(dir.path());
