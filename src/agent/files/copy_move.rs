@@ -27,7 +27,7 @@ use super::{
     FileInfo, FolderFs, OverwriteError, TEMP_PREFIX, TempFile, WriteKind, WriteLimits,
     dead_properties, file_or_dir_metadata, is_reserved_temp_name, locks::LockError, modified_time,
     overwrite::check_writable, permissions_without_setuid, relative_path, sync_parent_dir,
-    to_fs_error, unicode_names,
+    sync_parent_dirs, to_fs_error, unicode_names,
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -271,6 +271,7 @@ fn copy_or_move(
 
     if operation == CopyMoveKind::Move {
         rename_with_rollback(dir, from, to, mode)?;
+        sync_parent_dirs(dir, [to, from])?;
     } else {
         copy_atomically(dir, from, to, mode, operation, folder.limits)?;
     }

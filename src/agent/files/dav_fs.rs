@@ -26,7 +26,8 @@ use tokio::{
 use super::{
     FileInfo, FolderFs, ListedEntry, OverwriteError, PutContext, RequestLocks, TEMP_PREFIX,
     TempFile, UploadError, UploadMeter, WriteKind, dead_properties, file_or_dir_metadata,
-    ignore_not_found, is_reserved_temp_name, modified_time, remove_temp_if_abandoned, to_fs_error,
+    ignore_not_found, is_reserved_temp_name, modified_time, remove_temp_if_abandoned,
+    sync_parent_dir, to_fs_error,
 };
 
 /// The number of entries in a listing whose properties are read, and that are sent, at a time.
@@ -229,9 +230,9 @@ impl DavFileSystem for FolderFs {
     fn create_dir<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, ()> {
         let limits = self.limits;
         Box::pin(self.run_blocking_write(path, move |dir, path| {
-            limits
-                .check_write(dir, 0)
-                .and_then(|()| dir.create_dir(path))
+            limits.check_write(dir, 0)?;
+            dir.create_dir(path)?;
+            sync_parent_dir(dir, path)
         }))
     }
 

@@ -73,7 +73,7 @@ pub use identity::{FolderRecord, MARKER_FILE, forget_folder};
 use locks::{RequestLocks, WriteKind};
 use overwrite::{OverwriteError, permissions_without_setuid};
 pub use protected_path_check::{OverlapError, ProtectedPath};
-use temp_file::{TempFile, sync_parent_dir};
+use temp_file::{TempFile, sync_parent_dir, sync_parent_dirs};
 use upload_checksum::ChecksumVerifier;
 use write_limits::UploadMeter;
 pub use write_limits::WriteLimits;

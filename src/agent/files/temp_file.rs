@@ -1,6 +1,7 @@
 //! Atomic file replacement: write a temporary file, then rename it.
 
 use std::{
+    collections::BTreeSet,
     io,
     path::{Path, PathBuf},
     sync::Arc,
@@ -9,7 +10,7 @@ use std::{
 use cap_std::fs::{Dir, Metadata, OpenOptions};
 use tokio::runtime::Handle;
 
-use super::{TEMP_PREFIX, dead_properties, overwrite};
+use super::{TEMP_PREFIX, dead_properties, ignore_not_found, overwrite};
 use crate::overwrite::parent_or_dot;
 
 /// A temporary file that is removed on drop, unless it has been renamed into place.
@@ -116,6 +117,31 @@ pub(crate) fn sync_parent_dir(dir: &Dir, path: &Path) -> io::Result<()> {
             | io::ErrorKind::PermissionDenied => Ok(()),
             _ => Err(error),
         })
+}
+
+/// Like [`sync_parent_dir`], for entries that may have been removed. Syncs each directory once.
+pub(crate) fn sync_parent_dirs(
+    dir: &Dir,
+    paths: impl IntoIterator<Item: AsRef<Path>>,
+) -> io::Result<()> {
+    let mut synced = BTreeSet::new();
+    for path in paths {
+        for entry in path.as_ref().ancestors() {
+            let parent = parent_or_dot(entry);
+            if !synced.insert(parent.to_owned()) {
+                break;
+            }
+
+            // This request or a concurrent one may have removed the parent with its last entry.
+            if !dir.is_dir(parent) {
+                continue;
+            }
+            if ignore_not_found(sync_parent_dir(dir, entry))?.is_some() {
+                break;
+            }
+        }
+    }
+    Ok(())
 }
 
 impl Drop for TempFile {

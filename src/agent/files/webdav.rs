@@ -22,7 +22,7 @@ use super::{
     RequestLocks, UploadError,
     copy_move::{CopyMoveFs, CopyMoveKind},
     dav_fs::LISTING_BATCH_SIZE,
-    mark_as_error, modified_time,
+    mark_as_error, modified_time, sync_parent_dirs,
 };
 use crate::doctype::may_have_doctype;
 
@@ -84,6 +84,21 @@ async fn serve(
         Method::PUT | Method::PATCH => {
             let message = "partial updates are not supported; upload the entire file";
             return Err(Refusal::new(StatusCode::NOT_IMPLEMENTED, message));
+        }
+        Method::DELETE => {
+            let path = DavPath::new(request.uri().path());
+            let response = serve_xml_request(handler, config, request).await?;
+            // One sync covers a whole tree, whose entries dav-server removes one by one.
+            if let Ok(path) = path
+                && response.status().is_success()
+            {
+                let synced = files.run_blocking(&path, |dir, path| sync_parent_dirs(dir, [path]));
+                synced.await.map_err(|_| {
+                    let message = "failed to write the deletion to disk";
+                    Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, message)
+                })?;
+            }
+            response
         }
         _ => serve_xml_request(handler, config, request).await?,
     };

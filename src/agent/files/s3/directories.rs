@@ -15,7 +15,7 @@ use std::{io, path::Path};
 
 use cap_std::fs::Dir;
 
-use super::super::{FolderFs, WriteKind, dead_properties::attribute};
+use super::super::{FolderFs, WriteKind, dead_properties::attribute, sync_parent_dir};
 
 /// Is [`IMPLICIT`] or [`MARKER`]. The site's directories lack it.
 const ORIGIN_ATTRIBUTE: &str = "user.warren.implicit";
@@ -57,7 +57,7 @@ pub(super) fn create_marker(dir: &Dir, path: &Path) -> io::Result<()> {
             Err(_) if dir.is_dir(path) => {}
             Err(error) => return Err(error),
         }
-        Ok(())
+        sync_parent_dir(dir, path)
     })
 }
 
@@ -98,6 +98,8 @@ fn create_parents(dir: &Dir, path: &Path) -> io::Result<()> {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             Err(error) => return Err(error),
         }
+        // An upload syncs only its own directory, and would be lost together with it.
+        sync_parent_dir(dir, parent)?;
     }
     Ok(())
 }

@@ -21,7 +21,7 @@ use warren_protocols::s3::percent_encode_object_key;
 use super::{
     super::{
         FileInfo, FolderFs, FolderHandler, FolderResponse, TempFile, WriteKind,
-        file_or_dir_metadata, mark_as_error, sync_parent_dir, unicode_names,
+        file_or_dir_metadata, mark_as_error, sync_parent_dir, sync_parent_dirs, unicode_names,
     },
     S3Request, S3Result, directories, empty_response,
     error::S3Error,
@@ -480,6 +480,21 @@ pub(super) async fn delete_object(
     key: &str,
     if_match: Option<String>,
 ) -> Result<(), S3Error> {
+    let path = remove_object(fs, key, if_match).await?;
+    sync_removals(fs, vec![path]).await
+}
+
+async fn sync_removals(fs: &FolderFs, paths: Vec<PathBuf>) -> Result<(), S3Error> {
+    let dir = fs.dir.clone();
+    run_blocking(move || Ok(sync_parent_dirs(&dir, paths)?)).await
+}
+
+/// Like [`delete_object`], without the sync. Returns the object's path on disk.
+async fn remove_object(
+    fs: &FolderFs,
+    key: &str,
+    if_match: Option<String>,
+) -> Result<PathBuf, S3Error> {
     fs.check_writable()?;
     let KeyPath { path, is_dir } = key_to_path(key)?;
     check_locks(fs, &path, WriteKind::Entry).await?;
@@ -496,7 +511,7 @@ pub(super) async fn delete_object(
     }
 
     let owned_fs = fs.clone();
-    fs.run_blocking_at(path, move |dir, path| {
+    let removing = fs.run_blocking_at(path, move |dir, path| {
         use io::ErrorKind::{DirectoryNotEmpty, IsADirectory, NotADirectory, NotFound};
 
         let removed = if is_dir {
@@ -505,23 +520,17 @@ pub(super) async fn delete_object(
             dir.remove_file(path)
         };
         match removed {
-            Ok(()) => {
-                directories::remove_empty_parents(&owned_fs, path);
-                Ok(())
-            }
+            Ok(()) => directories::remove_empty_parents(&owned_fs, path),
             Err(error)
                 if matches!(
                     error.kind(),
                     NotFound | NotADirectory | IsADirectory | DirectoryNotEmpty
-                ) =>
-            {
-                Ok(())
-            }
-            Err(error) => Err(error),
+                ) => {}
+            Err(error) => return Err(error),
         }
-    })
-    .await?;
-    Ok(())
+        Ok(path.to_owned())
+    });
+    Ok(removing.await?)
 }
 
 pub(super) async fn delete_objects(fs: &FolderFs, body: S3Body) -> S3Result {
@@ -543,6 +552,7 @@ pub(super) async fn delete_objects(fs: &FolderFs, body: S3Body) -> S3Result {
     let is_quiet = options.get("Quiet").is_some_and(|quiet| quiet == "true");
     let mut result = XmlWriter::new("DeleteResult");
     let mut has_errors = false;
+    let mut removed = Vec::new();
     for file in files {
         let key = file.get("Key").map(String::as_str).unwrap_or_default();
         let unsupported = ["Size", "LastModifiedTime", "VersionId"]
@@ -553,13 +563,17 @@ pub(super) async fn delete_objects(fs: &FolderFs, body: S3Body) -> S3Result {
             });
         let deleted = match unsupported {
             Some(name) => Err(S3Error::unsupported(name)),
-            None => delete_object(fs, key, file.get("ETag").cloned()).await,
+            None => remove_object(fs, key, file.get("ETag").cloned()).await,
         };
 
         has_errors |= deleted.is_err();
         match deleted {
-            Ok(()) if is_quiet => {}
-            Ok(()) => result.add_nested("Deleted", |deleted| deleted.add_element("Key", key)),
+            Ok(path) => {
+                removed.push(path);
+                if !is_quiet {
+                    result.add_nested("Deleted", |deleted| deleted.add_element("Key", key));
+                }
+            }
             Err(error) => result.add_nested("Error", |xml| {
                 xml.add_element("Key", key);
                 xml.add_element("Code", error.code);
@@ -567,6 +581,9 @@ pub(super) async fn delete_objects(fs: &FolderFs, body: S3Body) -> S3Result {
             }),
         }
     }
+
+    // A sync for each key could outlast the client's timeout.
+    sync_removals(fs, removed).await?;
 
     let mut response = xml_response(result.finish());
     if has_errors {
