@@ -315,6 +315,11 @@ impl TargetDialer {
             .dial_for_caller(target, source.as_ref(), time_limit)
             .await;
 
+        // These refusals say nothing about the target, and the mark would outlast them.
+        if let Err(DialFailure::Paused | DialFailure::Locked | DialFailure::Unaudited) = result {
+            return result;
+        }
+
         if let (HealthCheckMode::Off, Some(outcomes)) = (resource.probe, &self.outcomes) {
             let failure = result.as_ref().err().map(ToString::to_string);
             // Dropping an outcome is harmless when the queue is already full of them.

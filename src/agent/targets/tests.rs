@@ -102,6 +102,28 @@ async fn listener() -> (TcpListener, SocketAddr) {
 }
 
 #[tokio::test]
+async fn only_a_dial_that_the_site_has_let_through_is_a_passive_check() {
+    let target = closed_port().to_string();
+    let mut targets = fixture(&target, EgressRules::default(), EgressRules::default()).targets;
+    let (pause, is_paused) = watch::channel(true);
+    let (outcomes_tx, mut outcomes) = mpsc::channel(1);
+    targets.site.is_paused = is_paused;
+    let targets = targets.with_passive_checks(outcomes_tx);
+
+    let name = "db".parse().unwrap();
+    let mut resource = Resource::new(target.parse().unwrap());
+    resource.probe = HealthCheckMode::Off;
+    let dial = || targets.connect_resource(&name, Some(&resource), CALLER, TEST_TIMEOUT);
+
+    assert!(matches!(dial().await, Err(DialFailure::Paused)));
+    assert!(outcomes.try_recv().is_err());
+
+    pause.send_replace(false);
+    assert!(matches!(dial().await, Err(DialFailure::Refused { .. })));
+    assert!(outcomes.try_recv().unwrap().failure.is_some());
+}
+
+#[tokio::test]
 async fn target_is_reached_by_address_and_hostname() {
     let (_listener, address) = listener().await;
     for target in [address.to_string(), format!("localhost:{}", address.port())] {
