@@ -66,6 +66,7 @@ pub(crate) static METHODS: [MethodSpec; 84] = [
     viewer_method("Customers/Get").with_fanout(),
     viewer_method("Customers/GetUsage"),
     admin_method("Customers/Update")
+        .with_fanout()
         .with_dry_run()
         .with_min_scope(ScopeLevel::All),
     admin_method("Customers/Delete")
@@ -427,6 +428,7 @@ mod tests {
     #[test]
     fn methods_have_expected_role_and_routing() {
         for (method, role, target, fans_out) in [
+            ("Customers/Update", UserRole::Admin, None, true),
             ("Groups/List", UserRole::Viewer, None, true),
             (
                 "Groups/GetStatus",
