@@ -35,8 +35,8 @@ use crate::identity::{
 const SWEPT: &str = "swept";
 /// Minimum interval between renewals, however short the certificate's lifetime.
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
-/// Longest pause after a renewal that a rejected certificate has caused.
-const MAX_REJECTION_PAUSE: Duration = Duration::from_secs(300);
+/// The pause after a renewal that a rejected certificate has caused.
+const REJECTION_PAUSE: Backoff = Backoff::new(MIN_RENEWAL_INTERVAL, Duration::from_secs(300));
 /// Number of attempts to confirm a renewal. If all fail, the next tunnel's handshake confirms it.
 const CONFIRM_ATTEMPTS: u32 = 3;
 
@@ -116,8 +116,7 @@ impl RenewalTask {
 
     async fn renew_loop(&self) {
         let mut rejections = self.rejections.clone();
-        // If new certificates are rejected too, renewing faster will not help.
-        let mut pause = Backoff::new(MIN_RENEWAL_INTERVAL, MAX_REJECTION_PAUSE);
+        let mut pause = REJECTION_PAUSE;
         let mut checked_at = tokio::time::Instant::now();
 
         while let Some(schedule) = self.compute_renewal_schedule() {
@@ -132,9 +131,7 @@ impl RenewalTask {
                 self.conditions.clear(ConditionKind::CertificateExpired);
                 rejections.mark_unchanged();
                 self.confirm_renewal().await;
-                if trigger == RenewalTrigger::Rejected {
-                    sleep(pause.next_delay(rand::random())).await;
-                }
+                sleep(pause_after_renewal(trigger, &mut pause, rand::random())).await;
             }
 
             sleep(MIN_RENEWAL_INTERVAL).await;
@@ -404,6 +401,18 @@ impl RenewalTask {
     }
 }
 
+fn pause_after_renewal(trigger: RenewalTrigger, backoff: &mut Backoff, random: u64) -> Duration {
+    match trigger {
+        // If new certificates are rejected too, renewing faster will not help.
+        RenewalTrigger::Rejected => backoff.next_delay(random),
+        // The last certificate was accepted until its renewal, so earlier rejections are over.
+        RenewalTrigger::Due => {
+            *backoff = REJECTION_PAUSE;
+            Duration::ZERO
+        }
+    }
+}
+
 /// Sleeps for `wait`. Returns `true` as soon as a gateway rejects the certificate.
 async fn sleep_unless_rejected(wait: Duration, rejections: &mut watch::Receiver<()>) -> bool {
     tokio::select! {
@@ -548,6 +557,18 @@ mod tests {
             Some(7 * DAY / 2 - 7 * DAY / 10)
         );
         assert_eq!(latest.time_until_due(now + 4 * DAY), None);
+    }
+
+    #[test]
+    fn pause_grows_with_rejections_until_a_certificate_lasts() {
+        let mut backoff = REJECTION_PAUSE;
+        let mut pause = |trigger| pause_after_renewal(trigger, &mut backoff, u64::MAX);
+
+        let first = pause(RenewalTrigger::Rejected);
+        assert!(pause(RenewalTrigger::Rejected) > first);
+
+        assert_eq!(pause(RenewalTrigger::Due), Duration::ZERO);
+        assert_eq!(pause(RenewalTrigger::Rejected), first);
     }
 
     #[test]
