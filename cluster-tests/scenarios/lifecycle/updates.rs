@@ -419,7 +419,7 @@ fn release_that_the_vendor_has_not_signed_as_that_version_never_runs() {
     fs::write(other_platform.with_added_extension("minisig"), "").unwrap();
     fs::write(other_platform, "").unwrap();
     set_version(&site, NEXT);
-    wait_for_failure(&site, "refused", "a gateway cannot read");
+    wait_for_failure(&site, "interrupted", "a gateway cannot read");
     fs::write(vendor.signature(NEXT), "").unwrap();
     assert_refused("no valid signature file");
 

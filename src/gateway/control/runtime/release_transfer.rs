@@ -13,7 +13,7 @@ use tokio::{
 };
 use tonic::transport::Channel;
 use warren_api::v1::{InstallReleaseRequest, control_client::ControlClient};
-use warren_core::release::{BinaryName, rollout::UpdateState};
+use warren_core::release::BinaryName;
 
 use super::Releases;
 use crate::timeouts::RolloutTimeouts;
@@ -29,7 +29,7 @@ pub(super) struct ReleaseTransfer {
     pub(super) timeouts: RolloutTimeouts,
 }
 
-/// Why the agent was not asked to start its trial.
+/// Why the agent was not asked to start its trial. Each cause can pass, so another attempt follows.
 #[derive(Debug, Error)]
 pub(super) enum TransferError {
     #[error("a gateway cannot read {0} or its signature: {1}")]
@@ -39,15 +39,6 @@ pub(super) enum TransferError {
     /// Both fields are in bytes. `sent` counts only this attempt.
     #[error("the transfer has paused with {} KiB to go", remaining.div_ceil(1 << 10))]
     Incomplete { sent: u64, remaining: u64 },
-}
-
-impl TransferError {
-    pub(super) const fn update_state(&self) -> UpdateState {
-        match self {
-            Self::Unreadable(..) => UpdateState::Refused,
-            Self::NoResponse | Self::Incomplete { .. } => UpdateState::Interrupted,
-        }
-    }
 }
 
 impl ReleaseTransfer {

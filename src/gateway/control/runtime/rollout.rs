@@ -239,7 +239,10 @@ impl RolloutTask {
         let attempt_report = report.map(attempt_report_from_proto);
         let Some((state, reason)) = attempt.judge(attempt_report.as_ref(), now_s) else {
             let error = self.undelivered.get(&attempt.id)?;
-            return Some(AttemptOutcome::new(error.update_state(), error.to_string()));
+            return Some(AttemptOutcome::new(
+                UpdateState::Interrupted,
+                error.to_string(),
+            ));
         };
 
         if report.is_none() && self.stable_since.elapsed() < self.timeouts.report_grace {
