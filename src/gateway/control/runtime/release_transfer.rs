@@ -3,7 +3,10 @@
 //! One part is in flight at a time. The agent's responses therefore set the pace, little is lost
 //! with a tunnel, and sessions on a thin link never queue behind much.
 
-use std::io::{self, SeekFrom};
+use std::{
+    error::Error,
+    io::{self, SeekFrom},
+};
 
 use thiserror::Error;
 use tokio::{
@@ -11,7 +14,7 @@ use tokio::{
     io::{AsyncReadExt, AsyncSeekExt},
     time::{Instant, timeout},
 };
-use tonic::transport::Channel;
+use tonic::{Status, transport::Channel};
 use warren_api::v1::{InstallReleaseRequest, control_client::ControlClient};
 use warren_core::release::BinaryName;
 
@@ -36,9 +39,21 @@ pub(super) enum TransferError {
     Unreadable(BinaryName, io::Error),
     #[error("the agent did not respond")]
     NoResponse,
+    #[error("the agent did not accept the transfer: {0}")]
+    Rejected(String),
     /// Both fields are in bytes. `sent` counts only this attempt.
     #[error("the transfer has paused with {} KiB to go", remaining.div_ceil(1 << 10))]
     Incomplete { sent: u64, remaining: u64 },
+}
+
+impl From<Status> for TransferError {
+    fn from(status: Status) -> Self {
+        // A status that the agent has sent has no source, unlike that of a failed connection.
+        match status.source() {
+            Some(_) => Self::NoResponse,
+            None => Self::Rejected(status.message().to_owned()),
+        }
+    }
 }
 
 impl ReleaseTransfer {
@@ -54,15 +69,16 @@ impl ReleaseTransfer {
             .await
             .map_err(|error| TransferError::Unreadable(name.clone(), error))?;
         let size = first.size;
-        let missing = self.send(first).await.ok_or(TransferError::NoResponse)?;
+        // A modified agent could claim to lack more, and so appear to make progress.
+        let missing = self.send(first).await?.min(size);
 
         let deadline = Instant::now() + self.timeouts.turn_time;
-        let mut remaining = missing.min(size);
+        let mut remaining = missing;
         let mut length = MIN_PART_BYTES;
         while is_wanted() && Instant::now() < deadline {
             if remaining == 0 {
                 // Whether or not a response arrives, the agent's report has the outcome.
-                self.send(InstallReleaseRequest::default()).await;
+                drop(self.send(InstallReleaseRequest::default()).await);
                 return Ok(());
             }
 
@@ -71,7 +87,7 @@ impl ReleaseTransfer {
                 .await
                 .map_err(|error| TransferError::Unreadable(name.clone(), error))?;
             let sent_at = Instant::now();
-            let Some(wanted) = self.send(part).await else {
+            let Ok(wanted) = self.send(part).await else {
                 break;
             };
 
@@ -102,11 +118,12 @@ impl ReleaseTransfer {
         Ok((first, file))
     }
 
-    /// Returns how many bytes the agent still wants, or `None` if it does not respond.
-    async fn send(&mut self, mut request: InstallReleaseRequest) -> Option<u64> {
+    /// Returns how many bytes the agent still wants.
+    async fn send(&mut self, mut request: InstallReleaseRequest) -> Result<u64, TransferError> {
         request.attempt = self.attempt;
         let response = timeout(self.timeouts.part, self.client.install_release(request)).await;
-        Some(response.ok()?.ok()?.get_ref().remaining)
+        let response = response.map_err(|_| TransferError::NoResponse)??;
+        Ok(response.get_ref().remaining)
     }
 }
 
@@ -118,4 +135,19 @@ async fn read_part(file: &mut File, offset: u64, length: u64) -> io::Result<Inst
         data: data.into(),
         ..Default::default()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejection_is_told_apart_from_a_lost_connection() {
+        let busy = TransferError::from(Status::unavailable("another update is in progress"));
+        assert!(busy.to_string().contains("another update"), "{busy}");
+
+        let reset = io::Error::from(io::ErrorKind::ConnectionReset);
+        let lost = TransferError::from(Status::from_error(reset.into()));
+        assert!(matches!(lost, TransferError::NoResponse), "{lost}");
+    }
 }
