@@ -7,7 +7,7 @@ use warren_terminal::output::print_stderr;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Long enough for the host of a gateway or an agent to reboot.
-const OUTAGE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+pub(super) const OUTAGE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// The consecutive failures of one request.
 #[derive(Debug, Default)]

@@ -18,7 +18,7 @@ use warren_terminal::{
 };
 
 use super::AgentSelector;
-use crate::commands::polling::POLL_INTERVAL;
+use crate::commands::polling::{OUTAGE_TIMEOUT, POLL_INTERVAL};
 
 /// The largest page that the gateway returns.
 const PAGE_SIZE: u32 = 1_000;
@@ -110,7 +110,7 @@ pub(super) async fn run(
 ///
 /// # Errors
 /// Fails if the drain ends or is canceled first, or if the gateway rejects a request. Connection
-/// errors are retried.
+/// errors are retried until the drain ends, or for [`OUTAGE_TIMEOUT`] while its end is unknown.
 async fn wait_until_drained(
     api: &AdminClient,
     id: &str,
@@ -155,7 +155,7 @@ impl DrainWait {
     }
 
     /// Takes the result of a poll that ended at `now`, which is `now_ms` in Unix time. Passes on
-    /// any error other than an unreachable gateway.
+    /// an error that ends the wait.
     fn observe(
         &mut self,
         polled: Result<Progress, RpcError>,
@@ -165,6 +165,11 @@ impl DrainWait {
         match polled {
             Ok(progress) => Ok(self.observe_progress(&progress, now, now_ms)),
             Err(error) if error.exit_code() == Exit::Unreachable => {
+                // Only a gateway can say when the drain ends, so nothing else would end the wait.
+                if self.deadline.is_none() && now >= self.started + OUTAGE_TIMEOUT {
+                    return Err(error);
+                }
+
                 self.was_complete = false;
                 Ok(Step::Pending(describe_failure(&error)))
             }
@@ -441,5 +446,21 @@ mod tests {
         });
         assert!(!progress.is_complete());
         assert!(progress.describe(0).contains("Gateway gw-2 is unreachable"));
+    }
+
+    #[test]
+    fn wait_outlasts_an_outage_only_if_the_end_of_the_drain_is_known() {
+        let started = Instant::now();
+        let keeps_waiting = |wait: &mut DrainWait, elapsed| {
+            let unreachable = tonic::Status::unavailable("").into();
+            wait.observe(Err(unreachable), started + elapsed, 0).is_ok()
+        };
+
+        let mut wait = DrainWait::new(started, None);
+        assert!(keeps_waiting(&mut wait, OUTAGE_TIMEOUT / 2));
+        assert!(!keeps_waiting(&mut wait, OUTAGE_TIMEOUT));
+
+        let mut wait = DrainWait::new(started, Some(2 * OUTAGE_TIMEOUT));
+        assert!(keeps_waiting(&mut wait, OUTAGE_TIMEOUT));
     }
 }
