@@ -175,7 +175,7 @@ pub(crate) async fn run(
             let response =
                 with_deadline(api.agents().approve(v1::ApproveAgentRequest { agent })).await?;
             let message = format_args!(
-                "Approved agent {}. It will join its group within 20 seconds.",
+                "Approved agent {}. If it is running and was waiting for approval, it will try again within 20 seconds.",
                 selector.agent
             );
             format.show_result(&response, message)
