@@ -279,9 +279,9 @@ async fn terminate_session(
     Ok(TerminateSessionResponse {})
 }
 
-/// Converts a filter's Unix time in milliseconds. The epoch itself means no bound.
-fn time_bound(unix_ms: u64) -> Option<SystemTime> {
-    (unix_ms > 0).then(|| SystemTime::UNIX_EPOCH + Duration::from_millis(unix_ms))
+/// Converts a filter's Unix time in milliseconds.
+fn time_bound(unix_ms: u64) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_millis(unix_ms)
 }
 
 async fn terminate_batch(
@@ -343,8 +343,8 @@ async fn build_session_filter(
         caller: (!request.caller.is_empty()).then(|| CallerFilter::new(&request.caller)),
         outdated_in: request.outdated.then(|| api.context.registry.clone()),
         failed: request.failed,
-        since: since_ms.and_then(time_bound),
-        until: until_ms.and_then(time_bound),
+        since: since_ms.map(time_bound),
+        until: until_ms.map(time_bound),
         outcome: (!request.outcome.is_empty()).then(|| request.outcome.clone()),
         omit_open: request.omit_open,
         ended: request.include_closed

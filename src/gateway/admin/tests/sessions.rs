@@ -242,14 +242,14 @@ async fn filters_and_counts_cover_all_gateways() {
         .await,
         "2"
     );
-    assert_eq!(
-        traces(ListSessionsRequest {
-            until_time: time::from_seconds(1),
+    for seconds in [0, 1] {
+        let until_time = Some(time::Timestamp { seconds, nanos: 0 });
+        let request = ListSessionsRequest {
+            until_time,
             ..all()
-        })
-        .await,
-        ""
-    );
+        };
+        assert_eq!(traces(request).await, "", "{seconds}");
+    }
 
     let request = ListSessionsRequest {
         count_interval: Some(time::seconds(3_600)),

@@ -60,10 +60,8 @@ pub(crate) async fn run(
     let request = v1::ListAuditRequest {
         page_size: args.limit,
         page_token: args.before.map(|id| id.to_string()).unwrap_or_default(),
-        since_time: args.since.and_then(to_api_timestamp),
-        until_time: args
-            .until
-            .map(|until| to_api_timestamp(until).unwrap_or_default()),
+        since_time: args.since.map(to_api_timestamp),
+        until_time: args.until.map(to_api_timestamp),
         search: args.search.unwrap_or_default(),
         actor: args.actor.unwrap_or_default(),
         action: args.action.unwrap_or_default(),
@@ -86,7 +84,8 @@ pub(crate) async fn run(
     format.show(&response)
 }
 
-/// Converts `at` to an API timestamp. Returns `None` for a time before 1970.
-pub(crate) fn to_api_timestamp(at: Timestamp) -> Option<time::Timestamp> {
-    time::from_millis(at.as_millisecond().try_into().ok()?)
+/// Converts `at` to an API timestamp. A time before 1970, which the API rejects, becomes the epoch.
+pub(crate) fn to_api_timestamp(at: Timestamp) -> time::Timestamp {
+    let millis = at.as_millisecond().try_into().unwrap_or(0);
+    time::from_millis(millis).unwrap_or_default()
 }
