@@ -5,7 +5,7 @@
 //! nonce, the AES-256-GCM ciphertext and its tag. Each purpose has its own AES key, derived with
 //! HKDF-SHA256 (RFC 5869). The version, KEY and purpose are the associated data.
 
-use std::{fmt, path::Path};
+use std::{fmt, io, path::Path};
 
 use aws_lc_rs::{
     aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey},
@@ -98,7 +98,13 @@ impl OperatorKey {
             return Self::from_text(&text);
         }
 
-        Self::from_bytes(&owner_only_file::read_private(path)?.unwrap_or_default())
+        // Another process has created the file, or `path` is a link whose target is missing.
+        let bytes = owner_only_file::read_private(path)?.ok_or_else(|| KeyFileError::Io {
+            operation: "open",
+            path: path.to_owned(),
+            source: io::ErrorKind::NotFound.into(),
+        })?;
+        Self::from_bytes(&bytes)
     }
 
     /// Returns a short, non-secret identifier of the key. Every sealed value includes it.
@@ -327,6 +333,18 @@ mod tests {
             operator.open("ca key", "hello"),
             Err(SealError::NotSealed { .. })
         ));
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn dangling_link_is_reported_as_a_missing_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("operator.key");
+        std::os::unix::fs::symlink("unmounted", &path).unwrap();
+
+        let error = OperatorKey::load_or_create(&path).unwrap_err();
+        let message = warren_core::message_formatting::error_chain(&error);
+        assert!(message.contains("operator.key"), "{message}");
     }
 
     #[test]
