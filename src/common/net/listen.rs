@@ -40,10 +40,17 @@ pub fn bind_with(
     configure: impl Fn(&Socket) -> io::Result<()>,
 ) -> io::Result<TcpListener> {
     match open_listener(address, &configure) {
-        Err(error) if may_fall_back_to_ipv4(address, &error) => open_listener(
-            SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), address.port()),
-            &configure,
-        ),
+        Err(error) if may_fall_back_to_ipv4(address, &error) => {
+            let ipv4 = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), address.port());
+            let listener = open_listener(ipv4, &configure)?;
+            sampled!(
+                info,
+                %address,
+                error = &error as &dyn Error,
+                "IPv6 is unavailable, listening on IPv4 only"
+            );
+            Ok(listener)
+        }
         opened => opened,
     }
 }

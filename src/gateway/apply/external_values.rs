@@ -49,9 +49,12 @@ impl ExternalSource {
                 text_file::read_limited(File::open(directory.join(path))?, MAX_VALUE_BYTES)
             }
             // The error of a variable that is not Unicode would quote it.
-            Self::Env(name) => {
-                env::var(name).map_err(|_| io::Error::other("the variable is not set"))
-            }
+            Self::Env(name) => env::var(name).map_err(|error| {
+                io::Error::other(match error {
+                    env::VarError::NotPresent => "the variable is not set",
+                    env::VarError::NotUnicode(_) => "the variable is not valid UTF-8",
+                })
+            }),
         }
     }
 }

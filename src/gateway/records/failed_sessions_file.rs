@@ -36,7 +36,11 @@ pub(super) fn load_and_open(
                     .filter_map(|line| parse_line(line, now)),
             ),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => warn_not_saved(path, &error),
+            Err(error) => warn!(
+                path = %file.display(),
+                error = &error as &dyn Error,
+                "cannot read the history of failed sessions; earlier sessions will not be listed"
+            ),
         }
     }
 
