@@ -46,7 +46,7 @@ impl LogBufferFilter {
         // The last default level wins, and `debug` would be less than `trace`.
         let is_tracing = directives
             .split(',')
-            .any(|directive| directive.trim() == "trace");
+            .any(|directive| matches!(directive.trim().parse(), Ok(Level::TRACE)));
         let filter = if *debug_enabled && !is_tracing {
             format!("{directives},debug")
         } else {
@@ -93,4 +93,28 @@ pub(super) fn build_layer<S: Subscriber + for<'a> LookupSpan<'a>>(
         layer.with_filter(filter_layer.and(may_leave_site)).boxed(),
         control,
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn remote_debug_logging_never_lowers_the_level() {
+        for (directives, expected) in [("info", "debug"), ("trace", "trace"), ("TRACE", "trace")] {
+            let applied = Arc::new(Mutex::new(String::new()));
+            let reloaded = applied.clone();
+            let control = LogBufferFilter {
+                state: Mutex::new(FilterState {
+                    directives: String::new(),
+                    debug_enabled: true,
+                }),
+                reload: Box::new(move |filter| *reloaded.lock() = filter.to_string()),
+            };
+
+            control.set_directives(directives);
+            let applied = applied.lock();
+            assert!(applied.split(',').any(|part| part == expected), "{applied}");
+        }
+    }
 }
