@@ -117,7 +117,8 @@ impl CommandBuilder<'_> {
     /// egress policy. The site can append flags to the function's arguments. The download goes
     /// next to the installed binary, because /tmp may be `noexec`.
     fn linux(&self) -> InstallCommand {
-        let arguments = format!("--gateway {}", quote_posix(&self.url));
+        // If the command is saved as a script, `$@` has its flags. At a prompt, it is empty.
+        let arguments = format!(r#"--gateway {} "$@""#, quote_posix(&self.url));
         let secrets = self.posix_secrets();
 
         let cases: Vec<_> = self
@@ -516,6 +517,23 @@ mod tests {
                 assert!(has_secret(&output.stdout), "{command}");
                 assert!(!has_secret(&output.stderr), "{command}");
             }
+        }
+    }
+
+    #[test]
+    fn linux_command_takes_appended_flags_and_those_of_its_script() {
+        let config = "{public_url: 'https://gw.example:8443'}";
+        let command = commands(config, 0, None).linux.unwrap().command;
+        let script = format!(r#"warren() {{ printf '<%s>' "$@"; }}; {command} --appended"#);
+
+        for (flags, end) in [
+            (&[][..], "443><--appended>"),
+            (&["--name", "a b"], "443><--name><a b><--appended>"),
+        ] {
+            let mut shell = Command::new("sh");
+            shell.args(["-c", &script, "install-agent.sh"]).args(flags);
+            let output = String::from_utf8(shell.output().unwrap().stdout).unwrap();
+            assert!(output.ends_with(end), "{output}");
         }
     }
 
