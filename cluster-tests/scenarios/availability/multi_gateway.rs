@@ -257,6 +257,40 @@ fn policies_tiers_retries_and_counts_include_agents_at_peer_gateways() {
 
 #[test]
 #[ignore = "needs PostgreSQL"]
+fn resource_test_includes_agents_at_peer_gateways() {
+    let mut cluster = GatewayCluster::without_agents(Postgres::start(&[]), 3);
+    cluster.site.add_agent("a", &[]);
+    let mut remote = cluster.add_agent_at_second_gateway("b", "127.0.0.1:0");
+    cluster.site.create_resource("echo", target::echo());
+
+    // The third gateway has no agent, so it forwards the request to one that has only half of them.
+    let mut urls = vec![cluster.site.url()];
+    urls.extend(cluster.others.iter().map(|other| other.url.clone()));
+    for url in &urls {
+        wait_for_test_results(&cluster.site, url, ["ok", "ok"]);
+    }
+
+    remote.process.kill();
+    for url in &urls {
+        wait_for_test_results(&cluster.site, url, ["ok", "no_tunnel"]);
+    }
+}
+
+/// Tests the resource `echo` at the gateway `url`, until the agents report these results.
+fn wait_for_test_results(site: &Site, url: &str, expected: [&str; 2]) {
+    eventually(&format!("{url} reports {expected:?}"), TIMEOUT, || {
+        let command = ["resources", "test", "echo", "--group", GROUP];
+        let output = site.run_with_env(&command, &[("WARREN_API", url)]);
+        let response: Value = serde_json::from_str(&output.stdout).ok()?;
+
+        let results = response["results"].as_array()?;
+        let results: Vec<_> = results.iter().map(|result| &result["result"]).collect();
+        (results == expected).then_some(())
+    });
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
 fn gateway_without_a_route_to_any_agent_is_not_ready() {
     let postgres = Postgres::start(&[]);
     let store = postgres.create_database("warren");

@@ -6043,7 +6043,7 @@ pub struct ProbeResult {
     /// The agent's name.
     #[prost(string, tag = "2")]
     pub agent_name: ::prost::alloc::string::String,
-    /// `ok`, or an error code such as `refused` or `timeout`. `no_tunnel` means that the agent is not connected to this gateway.
+    /// `ok`, or an error code such as `refused` or `timeout`. `no_tunnel` means that the agent is not connected to a gateway.
     /// If only the gateway would refuse a session, this is the resource's `reason`, such as `port_unavailable`.
     #[prost(string, tag = "3")]
     pub result: ::prost::alloc::string::String,

@@ -98,7 +98,8 @@ pub(crate) async fn forward_middleware(
 /// Adds a [`FanoutContext`] if the service also has to query peer gateways or older processes.
 fn attach_fanout(request: Request, spec: &MethodSpec, peers: &PeerGateways) -> Request {
     let is_forwarded = request.headers().contains_key(FORWARDED_HEADER);
-    let needs_peers = (spec.fans_out && !is_forwarded) || spec.counts_sessions;
+    let needs_peers =
+        (spec.fans_out && !is_forwarded) || spec.counts_sessions || spec.needs_all_agents;
     let includes_peers = needs_peers && !peers.is_standalone();
     let includes_predecessors =
         (spec.concerns_sessions || spec.counts_sessions) && !peers.predecessors().is_empty();

@@ -23,6 +23,8 @@ pub(crate) struct MethodSpec {
     pub(crate) concerns_sessions: bool,
     /// Whether the method asks all gateways for the sessions that it leaves on an old target.
     pub(crate) counts_sessions: bool,
+    /// Whether the method needs every agent of a group, including those at other gateways.
+    pub(crate) needs_all_agents: bool,
     /// Whether the method can change state.
     pub(crate) is_mutating: bool,
     /// Whether the method only takes access away, which gives it a reserve beyond the quotas.
@@ -123,6 +125,7 @@ pub(crate) static METHODS: [MethodSpec; 84] = [
     operator_method("Resources/Test")
         .of_kind(MethodKind::Test)
         .routed_by(RoutingTarget::Group)
+        .needing_all_agents()
         .read_only(),
     admin_method("Tokens/Create").with_dry_run(),
     viewer_method("Tokens/List"),
@@ -244,6 +247,7 @@ const fn viewer_method(method: &'static str) -> MethodSpec {
         fans_out: false,
         concerns_sessions: false,
         counts_sessions: false,
+        needs_all_agents: false,
         is_mutating: false,
         removes_access: false,
         has_dry_run: false,
@@ -301,6 +305,13 @@ impl MethodSpec {
     const fn counting_sessions(self) -> Self {
         Self {
             counts_sessions: true,
+            ..self
+        }
+    }
+
+    const fn needing_all_agents(self) -> Self {
+        Self {
+            needs_all_agents: true,
             ..self
         }
     }

@@ -207,7 +207,8 @@ impl ScopedApi {
     }
 }
 
-async fn fetch_from_peer<A: Message + Default>(
+/// Repeats a request at one peer gateway, and waits up to `limit` for its response.
+pub(crate) async fn fetch_from_peer<A: Message + Default>(
     peer: &PeerGateway,
     head: &Parts,
     body: Bytes,

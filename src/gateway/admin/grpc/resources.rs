@@ -42,7 +42,7 @@ mod warnings;
 
 pub(crate) use describe::resource_to_proto;
 use list::list_resources;
-use probe::test_resource;
+use probe::{Test, test_resource};
 
 /// Maximum length of a description, in bytes.
 pub(crate) const MAX_DESCRIPTION_BYTES: usize = 1_000;
@@ -96,9 +96,9 @@ impl Resources for AdminServices {
 
     async fn test(&self, request: Request<TestResourceRequest>) -> RpcResult<TestResourceResponse> {
         let api = self.scoped_api(&request)?;
-        Ok(Response::new(
-            test_resource(&api, request.into_inner()).await?,
-        ))
+        let test = Test::of_request(request.metadata());
+        let response = test_resource(&api, request.into_inner(), test).await?;
+        Ok(Response::new(response))
     }
 }
 

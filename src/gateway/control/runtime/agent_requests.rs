@@ -84,11 +84,12 @@ fn is_undecided(response: &v1::ProposeResponse) -> bool {
 }
 
 /// Has the connected members that a resource selects probe it concurrently, and returns their
-/// results.
+/// results. All gateways that take part in one test must pass the same `test_id`.
 pub async fn probe_resource(
     registry: &Registry,
     group: GroupId,
     resource: &Name,
+    test_id: u64,
 ) -> Vec<(AgentId, v1::ProbeResponse)> {
     let started = Instant::now();
     let mut controls =
@@ -96,7 +97,6 @@ pub async fn probe_resource(
     let table = registry.routing_table(group);
     controls.retain(|(member, _)| table.selects(*member, resource));
 
-    let test_id = rand::random();
     let probes = controls.into_iter().map(async |(member, mut client)| {
         let request = v1::ProbeRequest {
             resource: resource.to_string(),
