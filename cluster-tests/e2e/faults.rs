@@ -24,6 +24,12 @@ pub(crate) struct FaultsArgs {
     /// Row numbers [default: all rows that this command measures]
     #[arg(value_parser = parse_row)]
     rows: Vec<u8>,
+    /// Skip the rows before this one
+    #[arg(long, value_name = "ROW", default_value_t = 1)]
+    from: u8,
+    /// Skip the rows after this one
+    #[arg(long, value_name = "ROW", default_value_t = u8::MAX)]
+    to: u8,
     /// Number of runs of each row
     #[arg(long, default_value_t = 20)]
     rounds: usize,
@@ -45,7 +51,8 @@ pub(crate) struct FaultsArgs {
 pub(crate) fn run_command(args: &FaultsArgs) -> ExitCode {
     let mut rows_by_result: BTreeMap<&str, Vec<u8>> = BTreeMap::new();
     for case in FAULT_CASES {
-        if args.rows.is_empty() || args.rows.contains(&case.number) {
+        let is_named = args.rows.is_empty() || args.rows.contains(&case.number);
+        if is_named && (args.from..=args.to).contains(&case.number) {
             rows_by_result
                 .entry(run_row(args, case))
                 .or_default()
