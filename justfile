@@ -160,11 +160,15 @@ test-deb: build-debug
 test-rpm: build-debug
     packaging/rpm/test-package
 
-# Test the installer and the production guide under systemd (root)
+# Run the guides' commands, and compare their output with what the guides show (root)
+[group("end-to-end")]
+test-guides *args: build-debug
+    cluster-tests/guides/test-guides "$@"
+
+# Test the installer under systemd (root)
 [group("end-to-end")]
 test-systemd: build-debug
     packaging/systemd/test-install
-    packaging/systemd/test-production-guide
     packaging/systemd/test-updates
 
 # Test the image and the Compose file on Docker

@@ -11,4 +11,4 @@ alerting:
 
 scrape_configs:
   - job_name: warren
-    static_configs: [{targets: ["127.0.0.1:9100"]}]
+    static_configs: [{targets: ["127.0.0.1:9190"]}]

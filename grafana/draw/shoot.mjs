@@ -5,7 +5,7 @@ import { extname, join, normalize } from 'node:path';
 import { chromium } from 'playwright-core';
 
 const frames = process.env.FRAMES ?? 'frames.json';
-const pictures = process.env.PICTURES ?? '../pictures';
+const pictures = process.env.PICTURES ?? '../../docs/pictures/grafana';
 const types = { '.html': 'text/html', '.js': 'text/javascript', '.css': 'text/css', '.json': 'application/json' };
 
 const server = createServer(async ({ url }, answer) => {

@@ -62,12 +62,10 @@ class Deployment:
 
     def _install_gateway(self, values):
         CLOUD.install("gateway", "warren-gateway", values)
-        # The part of a cloud's load balancer. CoreDNS has this address, and kube-proxy routes it.
-        status = json.dumps({"status": {"loadBalancer": {"ingress": [{"ip": "10.99.0.100"}]}}})
-        CLOUD.kubectl("patch", "service", GATEWAY, "--subresource", "status", "--type", "merge", "--patch", status)
+        assign_load_balancer()
 
     def _install_as_remote_site(self, values):
-        """Follows "Agents in another cluster" in docs/guides/kubernetes.md."""
+        """Installs the agents as if they were in another cluster."""
         issuer = json.loads(run("kubectl", "get", "--raw", "/.well-known/openid-configuration"))["issuer"]
         keys = json.loads(run("kubectl", "get", "--raw", "/openid/v1/jwks"))
         group = {**GROUP, "service_accounts": [{"namespace": SITE.name, "name": AGENTS, "issuer": issuer, "keys": keys}]}
@@ -141,6 +139,12 @@ class Deployment:
 
         eventually("the group's members are the pods", is_complete)
         eventually("a query succeeds", lambda: query(CLOUD.service_address("site-1-db")))
+
+
+def assign_load_balancer():
+    """Plays a cloud's load balancer. CoreDNS has this address, and kube-proxy routes it."""
+    status = json.dumps({"status": {"loadBalancer": {"ingress": [{"ip": "10.99.0.100"}]}}})
+    CLOUD.kubectl("patch", "service", GATEWAY, "--subresource", "status", "--type", "merge", "--patch", status)
 
 
 def new_revision():

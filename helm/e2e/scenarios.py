@@ -6,21 +6,20 @@ import json
 import os
 import re
 import signal
-import subprocess
 import sys
 import threading
 import time
 import traceback
 from contextlib import contextmanager
 from datetime import datetime
-from pathlib import Path
 
 import cluster
 from cluster import CHARTS, WORK, CommandError, Namespace, eventually, failure_of, http_get, run
 from deployment import (
     AGENT_VALUES, AGENTS, CLOUD, GATEWAY, GATEWAY_VALUES, SITE, Deployment, assert_no_restarts, create_store,
-    postgres_values, render, start_postgres, wait_for_pods,
+    postgres_values, render, wait_for_pods,
 )
+from kubernetes_guide import follow_guide
 from load import EchoTarget, query
 from monitoring import duplicate_legends, prometheus
 
@@ -235,51 +234,10 @@ def apply():
 
 @scenario(store=None)
 def guide():
-    """The Kubernetes guide leads to a verified login. A removed caller is refused, and an SDK's customer stays."""
+    """The Kubernetes guide's commands print what it shows. A removed caller is refused, and an SDK's customer stays."""
     warren.remove()
     warren.store = "broken"
-    text = Path("docs/guides/kubernetes.md").read_text().replace("registry.example.com/warren", "warren")
-    # The node's port 5432 is the echo target.
-    text = text.replace("db.internal:5432", "db.internal:5433")
-    # It has no load balancer either, so this takes the guide's way for agents in the same cluster.
-    text = text.replace("https://gateway.example.com", f"https://{GATEWAY}.warren")
-    text = text.replace("\napply:\n", "\nservice: {type: ClusterIP}\napply:\n")
-    files = dict(re.findall(r"```yaml\n# (\S+)\n(.*?)```", text, re.DOTALL))
-    _, _, gateway, agents, login, _, _, upgrade, _ = re.findall(r"```sh\n(.*?)```", text, re.DOTALL)
-    directory = WORK / "guide"
-    directory.mkdir()
-    (directory / "helm").symlink_to(Path(CHARTS).resolve())
-    for name, content in {**files, "db.password": "of-the-site"}.items():
-        (directory / name).write_text(content)
-    start_postgres()
-    sql = ("-c", "alter role app password 'of-the-site'", "-c", "create database shop")
-    run("psql", "-h", "10.99.0.1", "-p", 5433, "-U", "postgres", *sql)
-
-    def follow(commands):
-        return run("bash", "-ec", f"cd {directory}\n{commands}")
-
-    follow(gateway)
-    follow(agents)
-    # The node does not use the cluster's DNS.
-    login = f"export PGHOSTADDR={CLOUD.service_address('site-1-db')[0]}\n{login.strip()} -Atc 'select current_user'"
-    for host in ("site-1-db.warren", "site-1-db.warren.svc", "site-1-db.warren.svc.cluster.local"):
-        assert follow(login.replace("site-1-db.warren", host)) == "app\n"
-
-    token = warren.cli_json("users", "create", "app", "--role", "admin")["token"]
-    forward = ["kubectl", "port-forward", "--namespace", "warren", f"service/{GATEWAY}", "8443:443"]
-    with subprocess.Popen(forward, stdout=subprocess.PIPE) as forwarding:
-        try:
-            assert b"Forwarding" in forwarding.stdout.readline()
-            settings = ("WARREN_API=https://localhost:8443", f"WARREN_CA={directory}/ca.pem", f"WARREN_TOKEN={token}")
-            sign_up = "from warren_sdk import Warren; Warren().customers.create(name='signed-up')"
-            run("env", *settings, f"PYTHONPATH=sdk/python:{os.environ['SDK_LIBRARIES']}", sys.executable, "-c", sign_up)
-        finally:
-            forwarding.terminate()
-    values = files["gateway.yaml"]
-    (directory / "gateway.yaml").write_text(values[: values.index("      etl: ")])
-    follow(upgrade)
-    assert "FATAL" in failure_of(follow, login)
-    assert "signed-up" in warren.cli("customers", "list")
+    follow_guide()
 
 
 @scenario()

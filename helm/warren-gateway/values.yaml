@@ -152,7 +152,7 @@ resources:
   limits: {memory: 2Gi}
 
 metrics:
-  # With thousands of groups, consider `config.metrics_group_labels: false`. See docs/guides/monitoring.md.
+  # With thousands of groups, consider `config.metrics_group_labels: false`. See docs/reference/metrics.md.
   # serviceMonitor and alerts require the Prometheus Operator CRDs.
   serviceMonitor:
     enabled: false

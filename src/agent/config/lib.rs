@@ -221,7 +221,7 @@ pub struct ReloadableConfig {
     pub command_sections: BTreeMap<Name, BTreeMap<Name, commands::CommandSection>>,
     #[serde(rename = "folders")]
     pub folder_sections: BTreeMap<Name, folders::FolderSection>,
-    /// Allow [compression](../guides/compression.md) for the resources that enable it.
+    /// Allow [compression](../guides/slow-links.md#compress-sessions) for the resources that enable it.
     #[default(true)]
     pub allow_compression: bool,
     /// Public keys of the vendor's releases. If set, the agent accepts
@@ -230,7 +230,7 @@ pub struct ReloadableConfig {
     /// Allow operators to read the agent's log through the gateway.
     #[default(true)]
     pub remote_logs: bool,
-    /// Who can view the [status page](../guides/monitoring.md): `off`, `local` (this host only)
+    /// Who can view the [status page](../guides/logs.md#enable-the-agent-status-page): `off`, `local` (this host only)
     /// or `public`.
     pub status_page: StatusPageAccess,
     /// The site's egress policy, which applies whatever the group's config says. Cloud metadata
@@ -266,7 +266,7 @@ pub struct AgentLimits {
     #[default(16_384)]
     #[serde(with = "IntegerRange::<1, 1_000_000>")]
     pub sessions: usize,
-    /// [Bandwidth limit](../guides/bandwidth.md) of this agent, such as `50Mbit` or
+    /// [Bandwidth limit](../guides/slow-links.md#limit-bandwidth) of this agent, such as `50Mbit` or
     /// `outbound=20Mbit,inbound=100Mbit`. The group's config cannot raise it.
     bandwidth: BandwidthLimit,
 }

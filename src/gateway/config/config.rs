@@ -103,7 +103,7 @@ pub struct GatewayConfig {
     /// Address for `/metrics`, `/livez` and `/readyz`.
     pub metrics: Option<SocketAddr>,
     /// If `false`, metrics [describe all groups
-    /// together](../guides/monitoring.md#limit-the-number-of-series), so the number of series
+    /// together](../reference/metrics.md#limit-the-number-of-series), so the number of series
     /// does not grow with the number of groups.
     #[default(true)]
     pub metrics_group_labels: bool,
@@ -160,16 +160,16 @@ pub struct GatewayConfig {
     #[serde(with = "DurationRange::<DAY, { 3650 * DAY }>")]
     pub audit_retention: Duration,
     /// A file to which the gateway also appends its
-    /// [audit entries](../guides/monitoring.md#review-the-audit-log), as JSON lines.
+    /// [audit entries](../guides/logs.md#review-the-audit-log), as JSON lines.
     #[schemars(extend("format" = "path"))]
     pub audit_log: Option<PathBuf>,
-    /// The limit of a [quota](../guides/quotas.md), such as `quotas.callers`, for every
+    /// The limit of a [quota](../guides/onboarding.md#set-quotas), such as `quotas.callers`, for every
     /// customer that does not have its own. Default: Depends on the quota.
     #[serde(rename = "quotas")]
     #[schemars(with = "BTreeMap<String, IntegerRange<1, MAX_LIMIT>>")]
     pub quota_limits: BTreeMap<Quota, Option<u64>>,
     /// How long the gateway uses its [local copy of a PostgreSQL
-    /// store](../concepts/high-availability.md#the-local-copy-of-the-store) during an outage.
+    /// store](../reference/recovery.md#the-local-copy-of-the-store) during an outage.
     /// `0s` disables the copy.
     #[default(Duration::from_hours(24))]
     #[serde(with = "DurationRange::<0, { 90 * DAY }>")]
@@ -200,7 +200,7 @@ pub struct GatewayConfig {
     #[serde(rename = "notify")]
     pub notify_sections: Vec<notify::ReceiverSection>,
     pub webhooks: WebhooksConfig,
-    /// Where to write the [access log](../guides/monitoring.md): a file path, `log` (the
+    /// Where to write the [access log](../guides/logs.md#enable-the-access-log): a file path, `log` (the
     /// gateway's own log) or `off`.
     #[default(AccessLogTarget::Off)]
     #[schemars(extend("format" = "access-log"))]
