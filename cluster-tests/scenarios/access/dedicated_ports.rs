@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use warren_testkit::{
     ExtraGateway, FakeClock, GROUP, Postgres, Relay, Site, caller, eventually,
     faults::relay::Direction,
@@ -24,6 +24,8 @@ use warren_testkit::{
     target,
     wait::sleep_until,
 };
+
+use crate::lifecycle::hot_restart::{upgrade, wait_for_one_process};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -295,6 +297,36 @@ impl TwoGateways {
             postgres,
         }
     }
+}
+
+/// Both processes of the restarting gateway learn of each lease, and either may bind its port first.
+#[test(heavy)]
+#[ignore = "needs PostgreSQL"]
+fn port_that_is_leased_during_a_hot_restart_resets_no_caller() {
+    let TwoGateways { site, second, .. } = &TwoGateways::start(200);
+    site.create_token_resource("echo", target::echo());
+    let request = json!({"resource": "site/echo", "ttl": "60s", "dedicated_port": true});
+
+    thread::scope(|scope| {
+        let restarts = scope.spawn(|| {
+            for _ in 0..3 {
+                upgrade(&second.process);
+                wait_for_one_process(&second.process);
+            }
+        });
+
+        while !restarts.is_finished() {
+            let lease = site.api.post("leases", &request);
+            let address = at_second_gateway(endpoint_address(&lease));
+            // The second gateway may not have heard of the lease yet.
+            let (mut session, _) = eventually("the port accepts connections", TIMEOUT, || {
+                caller::connect(address).ok()
+            });
+
+            caller::round_trip(&mut session, b"hello").unwrap();
+            site.run_json(&["callers", "delete", lease["caller"]["id"].as_str().unwrap()]);
+        }
+    });
 }
 
 #[test]

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use socket2::{SockRef, Socket};
 use tokio::{
     net::{TcpListener, TcpStream},
-    sync::{RwLock, RwLockReadGuard, watch},
+    sync::{Notify, RwLock, RwLockReadGuard, watch},
 };
 
 use crate::listen;
@@ -33,6 +33,8 @@ struct Table {
     sharing: watch::Sender<Sharing>,
     /// Each [`ExportedSockets`] holds this for reading.
     exports: RwLock<()>,
+    /// Has a permit if a socket has been bound since [`ListenerTable::wait_for_new_socket`] returned.
+    new_socket: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -126,9 +128,20 @@ impl ListenerTable {
         }
     }
 
+    /// Waits until there may be more to export. Only one task may call this.
+    pub async fn wait_for_new_socket(&self) {
+        self.0.new_socket.notified().await;
+    }
+
     /// Keeps a predecessor's socket for [`Self::bind`].
     pub fn inherit(&self, key: SocketKey, socket: std::net::TcpListener) {
         self.0.sockets.lock().inherited.insert(key, socket);
+    }
+
+    /// Returns whether a predecessor's socket for `address` is waiting for [`Self::bind`].
+    pub fn is_unclaimed(&self, address: SocketAddr) -> bool {
+        let sockets = self.0.sockets.lock();
+        sockets.inherited.keys().any(|key| key.requested == address)
     }
 
     /// Closes the inherited sockets that nothing has asked for.
@@ -171,6 +184,7 @@ impl ListenerTable {
         sockets
             .bound
             .insert(id, (key.clone(), Arc::downgrade(&socket)));
+        self.0.new_socket.notify_one();
 
         let table = self.clone();
         Listener {

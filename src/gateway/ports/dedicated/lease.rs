@@ -239,6 +239,14 @@ impl Ingress {
                 .allocator
                 .choose_dedicated(&request, self.host, skipped)?;
             let address = SocketAddr::new(self.host, port);
+
+            // The old process has bound it, probably for a lease that this one has yet to read. A
+            // request that took the socket would lose the port in the store, and then close it.
+            if self.table.is_unclaimed(address) {
+                skipped.insert(port);
+                continue;
+            }
+
             match self.bind_port(address) {
                 Ok(socket) => {
                     let dedicated = DedicatedPort {

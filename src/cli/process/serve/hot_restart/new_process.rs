@@ -9,16 +9,17 @@ use std::{
         unix::process::CommandExt,
     },
     path::{Path, PathBuf},
+    pin::pin,
     process::Command,
     sync::Arc,
     time::Duration,
 };
 
 use anyhow::{Context, anyhow, bail, ensure};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use warren_net::{
     handover::{Generation, ReleasedState},
-    listener::{ListenerTable, Sharing},
+    listener::{ListenerTable, Sharing, SocketKey},
 };
 
 use super::{
@@ -201,13 +202,47 @@ impl Takeover {
         // Other threads accept connections at once, and their sessions need the inherited state.
         server.take_over(&self.released);
         self.listeners.set_sharing(Sharing::Exclusive);
+        Ok(())
+    }
 
-        // An unclaimed socket still listens, so its callers would hang instead of being refused.
-        let listeners = self.listeners.clone();
-        tokio::spawn(async move {
-            sleep(UNCLAIMED_SOCKET_TIMEOUT).await;
-            listeners.close_unclaimed();
-        });
+    /// Keeps the sockets that the old process binds after the handover, until that process exits.
+    ///
+    /// Closes those that this process does not ask for. They still listen, so their callers would
+    /// hang instead of being refused.
+    pub(super) async fn inherit_late_sockets(self) {
+        loop {
+            let mut receiving = pin!(self.channel.receive());
+            let received = match timeout(UNCLAIMED_SOCKET_TIMEOUT, &mut receiving).await {
+                Ok(received) => received,
+                Err(_) => {
+                    self.listeners.close_unclaimed();
+                    receiving.await
+                }
+            };
+
+            let Ok(Some((ToSuccessor::Sockets(keys), sockets))) = received else {
+                break;
+            };
+            if let Err(error) = self.inherit(keys, sockets) {
+                tracing::warn!(%error, "failed to inherit a new port");
+            }
+        }
+
+        sleep(UNCLAIMED_SOCKET_TIMEOUT).await;
+        self.listeners.close_unclaimed();
+    }
+
+    fn inherit(&self, keys: Vec<SocketKey>, sockets: Vec<OwnedFd>) -> anyhow::Result<()> {
+        // The kernel drops the descriptors that exceed the open file limit, and `zip` would hide
+        // that.
+        ensure!(
+            keys.len() == sockets.len(),
+            "failed to receive the listening sockets; raise the open file limit"
+        );
+
+        for (key, socket) in keys.into_iter().zip(sockets) {
+            self.listeners.inherit(key, socket.into());
+        }
         Ok(())
     }
 
@@ -226,18 +261,7 @@ impl Takeover {
                 .await
                 .context("failed to read from the old process")?
             {
-                Some((ToSuccessor::Sockets(keys), sockets)) => {
-                    // The kernel drops the descriptors that exceed the open file limit, and `zip`
-                    // would hide that.
-                    ensure!(
-                        keys.len() == sockets.len(),
-                        "failed to receive the listening sockets; raise the open file limit"
-                    );
-
-                    for (key, socket) in keys.into_iter().zip(sockets) {
-                        self.listeners.inherit(key, socket.into());
-                    }
-                }
+                Some((ToSuccessor::Sockets(keys), sockets)) => self.inherit(keys, sockets)?,
                 Some((ToSuccessor::Predecessor(info), descriptors)) => {
                     let socket: OwnedFd = descriptors
                         .into_iter()

@@ -167,6 +167,7 @@ impl Owner {
             // The old process reports success when it receives this. The mark is already held, so
             // an `upgrade` that follows at once finds this process.
             takeover.send(FromSuccessor::Serving).await;
+            tokio::spawn(takeover.inherit_late_sockets());
         }
 
         let Some(prepared) = self.wait_for_successor(&mut signals).await else {
@@ -176,7 +177,7 @@ impl Owner {
         };
         let PreparedRestart {
             started_ms,
-            successor,
+            mut successor,
             successor_requests,
         } = prepared;
 
@@ -184,12 +185,13 @@ impl Owner {
         // which no longer acts on SIGUSR2.
         drop((mark, supervising));
         let committing = async {
-            let outcome = self.commit(successor).await;
+            let outcome = self.commit(&successor).await;
             let result = UpgradeResult {
                 started_ms,
                 outcome,
             };
             result.store(&self.data_dir).await;
+            successor.pass_on_late_sockets(&self.listeners).await;
         };
 
         // The successor starts to supervise this process's sessions before it confirms the
@@ -376,7 +378,7 @@ impl Owner {
     }
 
     /// From here on, there is no way back.
-    async fn commit(&self, successor: Successor) -> Result<Upgrade, String> {
+    async fn commit(&self, successor: &Successor) -> Result<Upgrade, String> {
         let StartedProcess { pid, version } = successor.started.clone().unwrap_or_default();
 
         // systemd must follow the successor before this process can exit, or it stops the service.
@@ -385,6 +387,8 @@ impl Owner {
         // New connections wait in the listen backlog, which the successor shares, so none is
         // refused in between.
         self.listeners.set_sharing(Sharing::Standby);
+        // These are left from the previous hot restart, and would keep the successor from their ports.
+        self.listeners.close_unclaimed();
         self.server.commit();
         self.status.role.send_replace(Role::Lingering);
 
@@ -468,6 +472,16 @@ impl Successor {
                 .await?;
         }
         Ok(())
+    }
+
+    /// Sends the sockets that this process binds after the handover, until the successor exits.
+    ///
+    /// This process still finishes requests and follows the store, so it can be the first to bind
+    /// a new port. It accepts no connection there, and the successor could not bind the port.
+    async fn pass_on_late_sockets(&mut self, listeners: &ListenerTable) {
+        while self.send_new_sockets(listeners).await.is_ok() {
+            listeners.wait_for_new_socket().await;
+        }
     }
 
     /// Kills it and waits until it has exited. Returns `error`, or a more specific cause.
