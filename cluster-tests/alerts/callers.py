@@ -1,5 +1,9 @@
-"""What callers send. A request is a function of an Endpoint that returns whether it got the expected answer."""
+"""What callers send. A request is a function of an Endpoint that returns whether it got the expected answer.
+
+It may also raise a Failure that says what it got instead.
+"""
 import contextlib
+import http.client
 import itertools
 import socket
 import ssl
@@ -7,7 +11,7 @@ import subprocess
 import time
 from collections import namedtuple
 
-from system import POSTGRES_BIN, Failure, start_thread
+from system import POSTGRES_BIN, Failure, require, start_thread
 
 TIMEOUT = 10
 TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -29,11 +33,12 @@ class Caller:
     `access` is "token" for one long-lived token, "lease" for a lease per request, or "open" for no credential.
     A plain TCP connection cannot carry a token, so there the token or lease has a dedicated port.
     """
+    lease_seconds = 3600
 
     def __init__(self, deployment, resource, kind, port, access):
         self.deployment, self.resource, self.kind, self.port, self.access = deployment, resource, kind, port, access
         self.name = resource.split("/")[-1]
-        self.results, self.is_stopped = [], False
+        self.results, self.errors, self.is_stopped, self.interval = [], [], False, None
         self.grant = self.create_token() if access == "token" else {}
 
     def create_token(self, *flags):
@@ -43,7 +48,7 @@ class Caller:
 
     @contextlib.contextmanager
     def lease(self, host):
-        request = {"resource": self.resource, "ttl": "3600s", "dedicated_port": self.kind == "tcp"}
+        request = {"resource": self.resource, "ttl": f"{self.lease_seconds}s", "dedicated_port": self.kind == "tcp"}
         lease = self.deployment.api(host, "POST", "/v1/leases", request)
         try:
             yield lease
@@ -56,8 +61,10 @@ class Caller:
             with self.lease(host) if self.access == "lease" else contextlib.nullcontext(self.grant) as grant:
                 dedicated = grant.get("caller", {}).get("dedicated_ports")
                 port = dedicated[0]["port"] if dedicated else self.port
-                is_expected = request(Endpoint(host, port, grant.get("token"), self.kind == "http"))
-        except (OSError, Failure):
+                require(request(Endpoint(host, port, grant.get("token"), self.kind == "http")), "unexpected answer")
+            is_expected = True
+        except (OSError, Failure, http.client.HTTPException) as error:
+            self.errors.append((time.time(), f"through {host}: {error!r}"))
             is_expected = False
         self.results.append(is_expected)
         return is_expected
@@ -67,9 +74,9 @@ class Caller:
         def loop():
             while not self.is_stopped and not self.deployment.is_closed:
                 start_thread(self.call, next(self.requests))
-                time.sleep(every)
+                time.sleep(self.interval)
 
-        self.requests = itertools.cycle(requests)
+        self.requests, self.interval = itertools.cycle(requests), every
         start_thread(loop)
 
     def change_to(self, *requests):
@@ -84,7 +91,7 @@ def fails(request):
     def opposite(endpoint):
         try:
             return not request(endpoint)
-        except OSError:
+        except (OSError, Failure):
             return True
     return opposite
 
@@ -100,10 +107,12 @@ def send(line, answer=b"+OK", wait=TIMEOUT, half_close=False):
             try:
                 received = connection.recv(4096)
             except TimeoutError:
-                return answer is None
+                require(answer is None, f"no answer within {wait} s")
+                return True
             except ConnectionResetError:
                 received = b""
-            return received.startswith(answer) if answer else received == answer
+            require(received.startswith(answer) if answer else received == answer, f"received {received}")
+            return True
     return request
 
 
@@ -157,7 +166,8 @@ def postgres_client(program, *args, says, **environment):
         login = {"PGHOST": endpoint.host, "PGPORT": str(endpoint.port), "PGUSER": "app", "PGPASSWORD": endpoint.token,
                  "PGDATABASE": "postgres", "PGSSLMODE": "require", "PGCONNECT_TIMEOUT": str(TIMEOUT)}
         done = subprocess.run([POSTGRES_BIN / program, *args], env=login | environment, capture_output=True, text=True)
-        return says in done.stdout + done.stderr
+        require(says in done.stdout + done.stderr, f"{program} printed: {done.stdout}{done.stderr}")
+        return True
     return request
 
 

@@ -147,12 +147,17 @@ class Deployment:
 
 
 class Site:
-    """A group and its agents. With `has_uplink`, the first agent connects through the relays in `uplink`."""
+    """A group and its agents. With `has_uplink`, the first agent connects through the relays in `uplink`.
 
-    def __init__(self, deployment, group, agents=1, has_uplink=False, token_flags=()):
+    `settings` are extra agent settings.
+    """
+    niceness = None
+
+    def __init__(self, deployment, group, agents=1, has_uplink=False, token_flags=(), settings=None):
+        self.settings = settings or {}
         self.deployment, self.group, self.edit_lock = deployment, group, threading.Lock()
         self.customer, name = group.split("/")
-        self.labels = {"customer": self.customer, "group": group, "plan": PLANS[self.customer]}
+        self.labels = {"customer": self.customer, "group": group, "plan": PLANS.get(self.customer)}
         deployment.cli("groups", "create", name, f"--customer={self.customer}", f"--expected-agents={agents}")
         self.token = self.cli("tokens", "create", *token_flags)
 
@@ -169,9 +174,11 @@ class Site:
     def start_agent(self, name, gateways):
         peer_port = next(PORTS)
         config = {"name": name, "gateways": [f"https://{host}:{port}" for host, port in gateways], "pin_gateways": True,
+                  "peer_listen": f"127.0.0.1:{peer_port}",
                   "egress": {"allow": ["127.0.0.1"]}, "health_check": {"interval": f"{max(3, 10 / system.speed):.0f}s"}}
-        agent = Node(self.deployment.directory / name, "agent", config, f"--peer-listen=127.0.0.1:{peer_port}",
-                     f"--token={self.token['token']}", f"--site-key={self.deployment.site_key}", "--raft-profile=wan")
+        agent = Node(self.deployment.directory / name, "agent", config | self.settings,
+                     f"--token={self.token['token']}", f"--site-key={self.deployment.site_key}", "--raft-profile=wan",
+                     niceness=self.niceness)
         agent.peer_port = peer_port
         agent.start()
         return agent

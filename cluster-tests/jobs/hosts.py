@@ -128,12 +128,12 @@ class Deployment:
         self.postgres.stop()
         self.postgres.start()
 
-    def start_mariadb(self):
+    def start_mariadb(self, address=LOCAL):
         # The names of temporary files hold process IDs, which are the same in every case.
         options = ["--no-defaults", f"--datadir={os.getcwd()}/mariadb", f"--tmpdir={os.getcwd()}",
                    "--innodb-log-file-size=4M", "--innodb-flush-method=nosync"]
         run("mariadb-install-db", *options, "--skip-test-db", "--auth-root-authentication-method=normal")
-        start_process("mariadb", "/usr/sbin/mariadbd", *options, "--user=root", f"--bind-address={LOCAL}",
+        start_process("mariadb", "/usr/sbin/mariadbd", *options, "--user=root", f"--bind-address={address}",
                       "--port=3307", "--socket=socket", "--skip-name-resolve", "--log-bin=binlog")
         wait_for("MariaDB", lambda: self.query_mariadb("select 1"))
         self.query_mariadb(f"create database app; grant all on *.* to app identified by '{PASSWORD}'")

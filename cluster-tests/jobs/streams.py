@@ -13,6 +13,7 @@ class Streams:
 
     def __init__(self, site):
         self.site, self.written, self.rows = site, 0, {"postgres": set(), "mysql": set()}
+        self.readers, self.interruptions, self.is_stopped = {}, [], False
         self.writers = [psql(site.postgres.url).query, site.query_mariadb]
         site.postgres.query("create schema app", "create table app.events (id int)",
                             "select pg_create_logical_replication_slot('events', 'test_decoding')")
@@ -26,12 +27,17 @@ class Streams:
             for query in self.writers:
                 query(f"insert into app.events values ({row})")
             self.written = row
+            if self.is_stopped:
+                return
             time.sleep(0.5)
 
     def read_postgres(self):
         """pg_recvlogical reconnects by itself."""
         reader = spawn("pg_recvlogical", f"--dbname={self.site.dsn()}", "--slot=events", "--start", "--file=-")
+        self.readers["postgres"] = reader
         for line in reader.stdout:
+            if line.startswith("pg_recvlogical:"):
+                self.interruptions.append((time.time(), line.strip()))
             if row := re.match(r"table app.events: INSERT: id\[integer\]:(\d+)", line):
                 self.rows["postgres"].add(int(row[1]))
 
@@ -39,14 +45,25 @@ class Streams:
         """Like a replica, resumes after the last transaction that it has received."""
         position = "4"
         for host in itertools.cycle(self.site.entries):
-            for line in spawn("stdbuf", "-oL", "mariadb-binlog", *self.site.mysql_options(host), "--stop-never",
-                              "--read-from-remote-server", f"--start-position={position}", "binlog.000001").stdout:
+            reader = spawn("stdbuf", "-oL", "mariadb-binlog", *self.site.mysql_options(host), "--stop-never",
+                           "--read-from-remote-server", f"--start-position={position}", "binlog.000001")
+            self.readers["mysql"] = reader
+            for line in reader.stdout:
                 if header := re.search(r"\tGTID (\d+-\d+-\d+)", line):
                     transaction = header[1]
                 if row := re.match(r"insert into app.events values \((\d+)\)", line):
                     self.rows["mysql"].add(int(row[1]))
                     position = transaction
+
+            if self.is_stopped:
+                return
+            self.interruptions.append((time.time(), f"mariadb-binlog exited with code {reader.wait()}"))
             time.sleep(1)
+
+    def stop(self):
+        self.is_stopped = True
+        for reader in self.readers.values():
+            reader.kill()
 
     def require_all_rows(self):
         """Includes a row that is yet to be written."""
