@@ -429,6 +429,11 @@ impl<'a> HealthRegistry<'a> {
         if was_raised == detail.is_some() {
             return;
         }
+        // A process that has handed over has no agents, so every group looks faulty to it. Its
+        // successor writes to the same log, and knows better.
+        if self.registry.is_lingering() {
+            return;
+        }
 
         let subject = match subject {
             ConditionSubject::Group => entry.label().to_string(),
