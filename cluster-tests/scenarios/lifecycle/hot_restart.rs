@@ -17,6 +17,7 @@ use std::{
 };
 
 use rustix::process::Signal;
+use warren_api::v1;
 use warren_testkit::{
     GROUP, LaunchEnv, Postgres, Process, Site, caller, eventually,
     faults::{netns, relay::CloseMode},
@@ -546,4 +547,38 @@ fn two_gateways_are_upgraded_with_forwarded_sessions() {
     [&site.gateway, other]
         .into_iter()
         .for_each(wait_for_one_process);
+}
+
+/// The admin's connection stays with the old process for a while, but callers reach the new one.
+#[test]
+fn change_that_the_old_gateway_acknowledges_is_in_effect_at_the_new_one() {
+    let site = Site::with_agents(1);
+    let admin = site.admin_client();
+    let set_access = |access: v1::CallerAccess| {
+        let request = v1::Resource {
+            group: GROUP.into(),
+            name: "echo".into(),
+            callers: access.into(),
+            ..Default::default()
+        };
+        admin.call::<_, v1::Resource>("Resources/Update", request, TIMEOUT)
+    };
+    let echo = site.create_resource("echo", target::echo());
+
+    for _ in 0..3 {
+        eventually("the port is open", TIMEOUT, || {
+            set_access(v1::CallerAccess::Open).ok()?;
+            caller::open_echo(echo).ok()
+        });
+
+        upgrade(&site.gateway);
+        eventually("the port is closed", TIMEOUT, || {
+            set_access(v1::CallerAccess::Token).ok()
+        });
+        assert!(
+            caller::open_echo(echo).is_err(),
+            "a caller got in without a token"
+        );
+        wait_for_one_process(&site.gateway);
+    }
 }

@@ -165,8 +165,13 @@ impl Store {
 
     /// Leaves the revocation journal's file and the outage file to this process's successor.
     pub async fn hand_over_files(&self) {
-        self.has_successor.store(true, Relaxed);
+        self.hand_over();
         self.database.journal().close_file().await;
+    }
+
+    /// Records that a successor now serves this gateway's callers.
+    pub fn hand_over(&self) {
+        self.has_successor.store(true, Relaxed);
     }
 
     /// Waits for running statements and closes the store, for all clones.

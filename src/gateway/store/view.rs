@@ -270,6 +270,14 @@ impl View<'_> {
         result.is_ok()
     }
 
+    /// After a hot restart, waits until the successor would not serve a caller without the changes
+    /// so far. This process cannot notify it, but by then its view either has them or is stale.
+    pub async fn wait_for_successor(self) {
+        if self.store.has_successor.load(Relaxed) {
+            tokio::time::sleep(self.state.timeouts.max_age).await;
+        }
+    }
+
     /// Gives a stale view a moment to learn of access that has been removed.
     pub async fn wait_if_stale(self) {
         if self.is_stale() {

@@ -311,10 +311,10 @@ impl Server {
         }
     }
 
-    fn take_over(&self, predecessor: &ReleasedState) {
+    async fn take_over(&self, predecessor: &ReleasedState) {
         match self {
             Self::Agent(agent) => agent.take_over(),
-            Self::Gateway(gateway) => gateway.take_over(predecessor),
+            Self::Gateway(gateway) => gateway.take_over(predecessor).await,
         }
     }
 

@@ -29,8 +29,8 @@ pub(crate) async fn refresh_own_view(store: &Store, rows: Option<&CommittedRows>
     };
 
     // A stale view may lack what the rows refer to.
-    if is_applied && !view.is_stale() {
-        return true;
-    }
-    view.try_refresh().await
+    let is_current = (is_applied && !view.is_stale()) || view.try_refresh().await;
+
+    view.wait_for_successor().await;
+    is_current
 }

@@ -94,6 +94,7 @@ impl GatewayHandover {
     /// ended.
     pub fn commit(&self) {
         let components = &self.0.components;
+        components.state.store.hand_over();
         components.inbound_peers.announce_handover();
         components.tunnels.announce_handover();
         components.callers.announce_handover();
@@ -108,7 +109,10 @@ impl GatewayHandover {
 
     /// Continues from where the predecessor left off. Call this before
     /// [`Gateway::run`](super::Gateway::run).
-    pub fn take_over(&self, predecessor: &ReleasedState) {
+    pub async fn take_over(&self, predecessor: &ReleasedState) {
+        // The predecessor has acknowledged changes until now, without waiting for this process.
+        self.0.components.state.store.view().try_refresh().await;
+
         self.0
             .components
             .sessions

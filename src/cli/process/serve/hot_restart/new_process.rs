@@ -200,7 +200,7 @@ impl Takeover {
         }
 
         // Other threads accept connections at once, and their sessions need the inherited state.
-        server.take_over(&self.released);
+        server.take_over(&self.released).await;
         self.listeners.set_sharing(Sharing::Exclusive);
         Ok(())
     }
