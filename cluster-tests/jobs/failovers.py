@@ -21,6 +21,9 @@ def time_failover(node, fault, _, is_forwarded=False):
     first = psql(site.dsn())
     first.query("begin; update account set balance = 1")
     site.require_route()
+    # The agent's host delays its ACK of the answer. Until that arrives, the server retransmits instead of sending
+    # keepalives, which is the slower case that docs/reference/databases.md describes.
+    time.sleep(0.5)
 
     started = time.monotonic()
     if fault == "killed":
