@@ -163,15 +163,14 @@ impl Store {
         }
     }
 
-    /// Leaves the revocation journal's file and the outage file to this process's successor.
-    pub async fn hand_over_files(&self) {
-        self.hand_over();
-        self.database.journal().close_file().await;
-    }
-
-    /// Records that a successor now serves this gateway's callers.
+    /// Records that a successor now serves this gateway's callers and keeps its outage file.
     pub fn hand_over(&self) {
         self.has_successor.store(true, Relaxed);
+    }
+
+    /// Leaves the revocation journal's file to this process's successor.
+    pub async fn close_journal_file(&self) {
+        self.database.journal().close_file().await;
     }
 
     /// Waits for running statements and closes the store, for all clones.

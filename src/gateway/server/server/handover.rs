@@ -162,7 +162,7 @@ impl GatewayHandover {
             shutdown,
             ..
         } = &self.0.components;
-        state.store.hand_over_files().await;
+        state.store.close_journal_file().await;
         sleep(MIN_LINGER_TIME).await;
 
         let logins = async {
