@@ -411,6 +411,13 @@ impl Ingress {
         let _ = timeout(self.timeouts.close, closed).await;
     }
 
+    /// Returns whether the old process of a hot restart has bound `address`, probably for a change
+    /// that this one has yet to read. A request that took the socket would lose the port in the
+    /// store, and then close it with its owner's callers in the backlog.
+    fn is_bound_by_predecessor(&self, address: SocketAddr) -> bool {
+        self.table.is_unclaimed(address)
+    }
+
     fn bind_port(&self, address: SocketAddr) -> Result<Listener, IngressError> {
         bind::bind_resource_port(&self.table, address, self.dead_peer_timeout)
     }

@@ -437,10 +437,11 @@ impl PortBinder {
         }
 
         while let Some(port) = self.next_candidate(host) {
-            if self.allocator.may_be_lost(port) {
+            let address = SocketAddr::new(host, port);
+            if self.allocator.may_be_lost(port) || self.ingress.is_bound_by_predecessor(address) {
                 continue;
             }
-            match self.bind_exact(owner, (host, port).into(), rules) {
+            match self.bind_exact(owner, address, rules) {
                 Err(
                     IngressError::InUse { .. }
                     | IngressError::UsedByResource { .. }

@@ -39,13 +39,16 @@ struct IngressFixture {
 
 impl IngressFixture {
     async fn new(ports: PortRange) -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let registry = Registry::default();
-        let config = IngressConfig {
-            host: LOOPBACK,
+        Self::with_config(IngressConfig {
             ports,
             ..GatewayConfig::default().ingress
-        };
+        })
+        .await
+    }
+
+    async fn with_config(config: IngressConfig) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let registry = Registry::default();
         let store = open_test_store(&dir).await;
         let context = super::testing::echo_context(store, registry.clone());
         let ingress = Ingress::new(&config, context, CancellationToken::new());
@@ -113,6 +116,12 @@ impl IngressFixture {
             .reserve(&owner, address, rules)
     }
 
+    /// Receives a socket from the old process of a hot restart.
+    async fn inherit(&self, socket: Listener) {
+        let (key, socket) = socket.into_std().await.unwrap();
+        self.ingress.table.inherit(key, socket);
+    }
+
     fn address(&self, resource: &str) -> Option<SocketAddr> {
         self.ingress.address(test_group_id(), &name(resource))
     }
@@ -124,6 +133,18 @@ fn setting(resource: &str, listen: &str) -> Setting {
         Resource::new("db:1".parse().unwrap()),
         listen.parse().unwrap(),
     )
+}
+
+/// Binds `port` as the old process of a hot restart would. Returns the range of only that port too.
+fn bind_in_old_process(port: u16) -> (Listener, PortRange) {
+    let table = ListenerTable::default();
+    let address = SocketAddr::new(LOOPBACK, port);
+    let socket = bind::bind_resource_port(&table, address, Duration::from_secs(60)).unwrap();
+    let range = PortRange {
+        low: port,
+        high: port,
+    };
+    (socket, range)
 }
 
 async fn echoes_data(address: SocketAddr) -> bool {
@@ -257,6 +278,43 @@ async fn reservation_errors_have_specific_reasons() {
         taken.to_string().contains("used by resource `db`"),
         "{taken}"
     );
+}
+
+#[tokio::test]
+async fn inherited_port_is_kept_for_the_resource_that_has_it() {
+    let (socket, range) = bind_in_old_process(21_900);
+    let mut fixture = IngressFixture::new(range).await;
+    fixture.inherit(socket).await;
+
+    let other = fixture.listen("other", ":0").await;
+    assert_eq!(other.unwrap_err().reason(), "no_port_available");
+
+    let address = fixture.listen("db", ":21900").await.unwrap();
+    assert!(TcpStream::connect(address).await.is_ok());
+}
+
+#[tokio::test]
+async fn inherited_port_is_not_leased_until_it_has_been_closed() {
+    let (socket, range) = bind_in_old_process(21_901);
+    let fixture = IngressFixture::with_config(IngressConfig {
+        ports: WIDE_RANGE,
+        dedicated_ports: range,
+        ..GatewayConfig::default().ingress
+    })
+    .await;
+    fixture.inherit(socket).await;
+    let key = ResourceKey {
+        group: test_group_id(),
+        resource: name("db"),
+    };
+    let ingress = &fixture.ingress;
+
+    let refused = ingress.reserve_dedicated_port(&key, &mut Default::default());
+    assert!(matches!(refused, Err(LeaseError::Exhausted { .. })));
+
+    ingress.table.close_unclaimed();
+    let leased = ingress.reserve_dedicated_port(&key, &mut Default::default());
+    assert_eq!(leased.unwrap().0.port, 21_901);
 }
 
 #[tokio::test]

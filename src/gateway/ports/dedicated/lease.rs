@@ -192,7 +192,7 @@ impl Ingress {
     }
 
     /// Binds a port for a resource. Adds the ports that other processes use to `skipped`.
-    fn reserve_dedicated_port(
+    pub(crate) fn reserve_dedicated_port(
         self: &Arc<Self>,
         key: &ResourceKey,
         skipped: &mut BTreeSet<u16>,
@@ -240,9 +240,7 @@ impl Ingress {
                 .choose_dedicated(&request, self.host, skipped)?;
             let address = SocketAddr::new(self.host, port);
 
-            // The old process has bound it, probably for a lease that this one has yet to read. A
-            // request that took the socket would lose the port in the store, and then close it.
-            if self.table.is_unclaimed(address) {
+            if self.is_bound_by_predecessor(address) {
                 skipped.insert(port);
                 continue;
             }
