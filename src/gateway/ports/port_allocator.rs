@@ -10,7 +10,8 @@
 //! ports that were assigned after its backup, and their clients still use them. So while the store
 //! is in doubt, new ports come only from the reserve, of which each customer gets its share. A
 //! backup from that time lacks ports of the reserve too, so each restore gets only half of what the
-//! previous ones have left.
+//! previous ones have left. If a gateway's whole disk is reverted twice, nothing remembers the first
+//! time. Those ports are therefore chosen at random, and no tenant can name one.
 //!
 //! For listen addresses, users with global scope are exempt from these rules, and from the limits
 //! that leave ports for other tenants.
@@ -18,6 +19,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
+    ops::Range,
     time::Duration,
 };
 
@@ -47,13 +49,21 @@ const MIN_RESERVE_SHARE: u64 = 5;
 const CLOCK_TOLERANCE_S: u64 = 1;
 
 pub(super) fn is_reserve(range: PortRange, port: u16) -> bool {
-    range.contains(port) && usize::from(range.high - port) < range.size() / RANGE_PER_RESERVE
+    range.contains(port) && reserve_offsets(range).contains(&usize::from(port - range.low))
 }
 
-fn rotated(mut ports: Vec<u16>, random: u16) -> Vec<u16> {
-    let start = usize::from(random) % ports.len().max(1);
-    ports.rotate_left(start);
-    ports
+/// Returns the reserve as offsets into `range`.
+fn reserve_offsets(range: PortRange) -> Range<usize> {
+    range.size() - range.size() / RANGE_PER_RESERVE..range.size()
+}
+
+/// Returns the ports at `offsets` into `range`, from a random one on.
+fn rotated(range: PortRange, offsets: Range<usize>, random: u16) -> impl Iterator<Item = u16> {
+    let ports = (range.low..=range.high)
+        .skip(offsets.start)
+        .take(offsets.len());
+    let start = usize::from(random) % offsets.len().max(1);
+    ports.clone().skip(start).chain(ports.take(start))
 }
 
 /// Which ports of the reserve the store cannot have lost.
@@ -66,14 +76,19 @@ pub(super) struct SafeReserve {
 }
 
 impl SafeReserve {
+    /// Returns the latest restore's part of the reserve, as offsets into `range`.
+    fn offsets(&self, range: PortRange) -> Range<usize> {
+        let reserve = reserve_offsets(range);
+
+        // Each restore takes half of what the earlier ones have left, from the top of the range.
+        let left_before = reserve.len().unbounded_shr(self.restores - 1);
+        let left_after = reserve.len().unbounded_shr(self.restores);
+        reserve.start + left_after..reserve.start + left_before
+    }
+
     /// Returns whether `port` is in the latest restore's part of the reserve.
     fn includes(&self, range: PortRange, port: u16) -> bool {
-        // Each restore takes half of what the earlier ones have left, from the top of the range.
-        let reserve = range.size() / RANGE_PER_RESERVE;
-        let start = reserve - reserve.unbounded_shr(self.restores - 1);
-        let end = reserve - reserve.unbounded_shr(self.restores);
-
-        range.contains(port) && (start..end).contains(&usize::from(range.high - port))
+        range.contains(port) && self.offsets(range).contains(&usize::from(port - range.low))
     }
 }
 
@@ -168,11 +183,8 @@ impl PortAllocator {
     /// Returns the free ports on `host`: first those that were never used, then those retired
     /// longest ago. The reserve comes just before those in quarantine.
     pub(super) fn candidate_ports(&self, host: IpAddr, random: u16) -> Vec<u16> {
-        let PortRange { low, high } = self.range;
-        let (reserve, regular) = (low..=high).partition(|port| self.is_reserve(*port));
-
         // The sort is stable, so gateways start at different ports among those that were never used.
-        let mut free = [rotated(regular, random), rotated(reserve, random)].concat();
+        let mut free = Vec::from_iter(self.ports_from(random));
         free.retain(|port| !self.is_used((host, *port).into()));
         free.sort_by_cached_key(|port| {
             let uses = self.overlapping((host, *port).into());
@@ -242,14 +254,20 @@ impl PortAllocator {
             return Err(IngressError::StoreRestored);
         }
 
-        // A restore could lose a reserve port that was named. After one, a customer could name the
-        // port that it suspects another to have.
         let is_own = self
             .overlapping(address)
             .any(|(previous, _)| previous.tenant == owner.tenant);
-        let is_customer = matches!(owner.tenant, Tenant::Customer(_));
-        if is_customer && self.is_reserve(port) && !is_own {
+        if is_own || !self.is_reserve(port) {
+            return Ok(());
+        }
+
+        // A restore could lose a reserve port that was named.
+        if matches!(owner.tenant, Tenant::Customer(_)) {
             return Err(IngressError::InReserve { port });
+        }
+        // After one, any tenant could name the port that it suspects another to have.
+        if self.doubt.is_some() {
+            return Err(IngressError::StoreRestored);
         }
         Ok(())
     }
@@ -457,15 +475,20 @@ impl PortAllocator {
         self.now_s < retired_s + self.quarantine_s
     }
 
-    /// Returns the whole range from a random port on, so that gateways do not all take the same. The
-    /// reserve comes last.
+    /// Returns the ports that can be assigned, from a random one on, so that gateways do not all
+    /// take the same. The reserve comes last.
     fn ports_from(&self, random: u16) -> impl Iterator<Item = u16> {
-        let PortRange { low, high } = self.range;
-        let start = low + random % (high - low).saturating_add(1);
-        let all = (start..=high).chain(low..start);
-        let range = self.range;
-        let regular = all.clone().filter(move |port| !is_reserve(range, *port));
-        regular.chain(all.filter(move |port| is_reserve(range, *port)))
+        let mut reserve = reserve_offsets(self.range);
+        let mut regular = 0..reserve.start;
+
+        // A start outside the restore's part would always lead to that part's lowest ports, which
+        // are then the ones that a second restore of the same backup has lost.
+        if let Some(safe) = &self.doubt {
+            reserve = safe.offsets(self.range);
+            regular = 0..0;
+        }
+
+        rotated(self.range, regular, random).chain(rotated(self.range, reserve, random))
     }
 
     /// Returns when `owner` retired each of its ports on `host`, and which.
@@ -618,6 +641,42 @@ mod tests {
 
         ports.doubt = after_restores(1, []);
         assert_eq!(may_name(&ports), [false, false, true]);
+    }
+
+    #[test]
+    fn group_without_a_customer_can_name_the_reserve_except_after_a_restore() {
+        let group = PortOwner {
+            tenant: Tenant::Group(GroupId::from_random(1)),
+            ..owner(1, "db")
+        };
+        let mut ports = allocator(20, &[retired(19, group.clone(), 0)], 0);
+        ports.check_named(&group, (HOST, 20).into()).unwrap();
+
+        ports.doubt = after_restores(1, []);
+        let refused = ports.check_named(&group, (HOST, 20).into());
+        assert!(matches!(refused, Err(IngressError::StoreRestored)));
+        ports.check_named(&group, (HOST, 19).into()).unwrap();
+    }
+
+    #[test]
+    fn every_port_of_a_restores_part_is_equally_likely() {
+        let mut ports = allocator(100, &[], 0);
+        ports.doubt = after_restores(2, []);
+
+        let mut listen_ports = BTreeMap::new();
+        let mut dedicated_ports = BTreeMap::new();
+        for random in 0..100 {
+            let mut candidates = ports.candidate_ports(HOST, random).into_iter();
+            let listen = candidates.find(|port| !ports.may_be_lost(*port));
+            *listen_ports.entry(listen.unwrap()).or_insert(0) += 1;
+
+            let dedicated = ports.choose_dedicated(&request(1, random), HOST, &BTreeSet::new());
+            *dedicated_ports.entry(dedicated.unwrap()).or_insert(0) += 1;
+        }
+
+        let even = BTreeMap::from_iter((86..=90).map(|port| (port, 20)));
+        assert_eq!(listen_ports, even);
+        assert_eq!(dedicated_ports, even);
     }
 
     #[test]
