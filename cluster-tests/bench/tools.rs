@@ -56,7 +56,7 @@ impl ToolFinder {
     pub(crate) fn find_or_build(
         &self,
         program: &str,
-        build: impl FnOnce(&Path) -> Command,
+        build: impl FnOnce(&Path) -> Result<Command>,
     ) -> Result<PathBuf> {
         let missing = match self.find(program) {
             Ok(path) => return Ok(path),
@@ -65,7 +65,7 @@ impl ToolFinder {
         if !self.install {
             return Err(missing);
         }
-        let mut command = build(&self.install_root);
+        let mut command = build(&self.install_root)?;
         eprintln!("building {program}, once: {command:?}");
         let output = command
             .output()
@@ -82,6 +82,40 @@ impl ToolFinder {
             );
         }
         self.find(program)
+    }
+
+    /// Like [`Self::find_or_build`], with `go build` and `args` in `module`, which is
+    /// `PATH@VERSION`. `go install` would reject a module that has `replace` directives.
+    pub(crate) fn find_or_build_go(
+        &self,
+        program: &str,
+        module: &str,
+        args: &[&str],
+    ) -> Result<PathBuf> {
+        self.find_or_build(program, |root| {
+            let mut go = Command::new("go");
+            go.current_dir(download_go_module(module)?)
+                .env("CGO_ENABLED", "0")
+                .args(["build", "-o"])
+                .arg(root.join("bin").join(program))
+                .args(args);
+            Ok(go)
+        })
+    }
+}
+
+/// Returns the directory of `module` in Go's module cache.
+fn download_go_module(module: &str) -> Result<PathBuf> {
+    let output = Command::new("go")
+        .args(["mod", "download", "-json", module])
+        .output()
+        .context("failed to start go")?;
+    let download: serde_json::Value = serde_json::from_slice(&output.stdout)
+        .with_context(|| format!("failed to download {module}"))?;
+
+    match download["Dir"].as_str() {
+        Some(dir) => Ok(dir.into()),
+        None => bail!("failed to download {module}: {}", download["Error"]),
     }
 }
 

@@ -1,6 +1,6 @@
 //! chisel, from the Go module proxy.
 
-use std::{path::Path, process::Command};
+use std::process::Command;
 
 use anyhow::Result;
 use warren_testkit::ports;
@@ -11,7 +11,8 @@ use crate::{
     tools::{ToolFinder, program_version},
 };
 
-const MODULE: &str = "github.com/jpillora/chisel@v1.11.3";
+const MODULE: &str = "github.com/jpillora/chisel";
+const VERSION: &str = "1.11.3";
 
 pub(super) const PEER: Peer = Peer {
     name: "chisel",
@@ -22,37 +23,15 @@ pub(super) const PEER: Peer = Peer {
 };
 
 fn find(tools: &ToolFinder) -> Result<PeerBinaries> {
-    let program = tools.find_or_build("chisel", |root: &Path| {
-        let mut go = Command::new("go");
-        go.args(["install", MODULE]).env("GOBIN", root.join("bin"));
-        go
-    })?;
+    // Otherwise, `--version` prints 0.0.0.
+    let set_version = format!("-ldflags=-X {MODULE}/share.BuildVersion={VERSION}");
+    let module = format!("{MODULE}@v{VERSION}");
+    let program = tools.find_or_build_go("chisel", &module, &[&set_version])?;
+
     Ok(PeerBinaries {
-        version: format!("chisel {}", module_version(&program)?),
+        version: format!("chisel {}", program_version(&program, &["--version"])?),
         programs: vec![program],
     })
-}
-
-/// Reads the module version from the Go build info. `--version` only works in official releases.
-fn module_version(program: &Path) -> Result<String> {
-    let build_info = Command::new("go")
-        .args(["version", "-m"])
-        .arg(program)
-        .output()
-        .ok();
-    let build_info = build_info
-        .map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
-        .unwrap_or_default();
-    let module = build_info
-        .lines()
-        .find_map(|line| line.trim().strip_prefix("mod\t"));
-    match module
-        .and_then(|module| module.split('\t').nth(1))
-        .filter(|version| version.starts_with('v'))
-    {
-        Some(version) => Ok(version.to_owned()),
-        None => program_version(program, &["--version"]),
-    }
 }
 
 fn start(tool: &PeerBinaries, env: &BenchEnv) -> Result<RunningPeer> {

@@ -11,6 +11,8 @@ use crate::{
     tools::{ToolFinder, program_version},
 };
 
+const MODULE: &str = "github.com/fatedier/frp@v0.70.1";
+
 pub(super) const MUX: Peer = Peer {
     name: "frp",
     description: "tls.force, tcpMux",
@@ -28,7 +30,11 @@ pub(super) const NO_MUX: Peer = Peer {
 };
 
 fn find(tools: &ToolFinder) -> Result<PeerBinaries> {
-    let programs = vec![tools.find("frps")?, tools.find("frpc")?];
+    // The module lacks the files of the web dashboard.
+    let programs = vec![
+        tools.find_or_build_go("frps", MODULE, &["-tags=frps,noweb", "./cmd/frps"])?,
+        tools.find_or_build_go("frpc", MODULE, &["-tags=frpc,noweb", "./cmd/frpc"])?,
+    ];
     tools.find("openssl")?;
     Ok(PeerBinaries {
         version: format!("frp {}", program_version(&programs[0], &["--version"])?),

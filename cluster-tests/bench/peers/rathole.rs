@@ -27,7 +27,7 @@ fn find(tools: &ToolFinder) -> Result<PeerBinaries> {
         cargo
             .args(["install", "rathole", "--version", VERSION, "--root"])
             .arg(root);
-        cargo
+        Ok(cargo)
     })?;
     tools.find("openssl")?;
     let output = String::from_utf8(Command::new(&program).arg("--version").output()?.stdout)?;
