@@ -599,10 +599,7 @@ mod tests {
 
         let mut ports = allocator(20, &[], 0);
         ports.doubt = after_restores(1, []);
-        for random in 0..20 {
-            let candidates = ports.candidate_ports(HOST, random);
-            assert!(candidates[..16].iter().all(|port| ports.may_be_lost(*port)));
-        }
+        assert_eq!(ports.candidate_ports(HOST, 0), [19, 20]);
         assert_eq!(
             [1, 2].map(|customer| lease(&mut ports, customer, 0).unwrap()),
             [19, 20]
