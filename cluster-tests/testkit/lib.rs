@@ -11,12 +11,9 @@
 //! and all processes exit with the test.
 
 pub mod caller;
-#[cfg(feature = "cluster")]
 mod deployment;
-#[cfg(feature = "cluster")]
 mod extra_gateway;
 pub mod faults;
-#[cfg(feature = "cluster")]
 pub mod history;
 pub mod http;
 pub mod load;
@@ -24,12 +21,9 @@ pub mod ports;
 mod process;
 pub mod release_fixtures;
 pub mod requirements;
-#[cfg(feature = "cluster")]
 mod rest;
-#[cfg(feature = "cluster")]
 pub mod rpc;
 pub mod servers;
-#[cfg(feature = "cluster")]
 mod site;
 pub mod status_oracle;
 pub mod target;
@@ -38,9 +32,7 @@ pub mod tls;
 pub mod tunnel;
 pub mod wait;
 
-#[cfg(feature = "cluster")]
 pub use deployment::Deployment;
-#[cfg(feature = "cluster")]
 pub use extra_gateway::ExtraGateway;
 pub use faults::clock::FakeClock;
 pub use faults::relay::Relay;
@@ -49,7 +41,6 @@ pub use process::empty_release::with_empty_release;
 pub use process::launch_env::LaunchEnv;
 pub use process::timers::measure_in_real_time;
 pub use process::{Process, child::ChildGuard, usage};
-#[cfg(feature = "cluster")]
 pub use rest::RestClient;
 pub use servers::kubernetes::FakeKubernetesApi;
 pub use servers::mariadb::{MariaDb, is_mysql, mysql_client, mysql_shell_command};
@@ -57,6 +48,5 @@ pub use servers::pgbouncer::PgBouncer;
 pub use servers::postgres::Postgres;
 pub use servers::sqlserver::{SqlClient, SqlLogin, SqlServer, SqlServerOptions, SqlSession};
 pub use servers::vault::VaultServer;
-#[cfg(feature = "cluster")]
 pub use site::{AgentProcess, CliOutput, GROUP, Site, SiteBuilder, raise_open_file_limit};
 pub use wait::{assert_holds, eventually, poll_until, uninterrupted};
