@@ -4,7 +4,7 @@
 #   docker build --tag warren --build-arg PROGRAM=prebuilt .    (uses the output of packaging/image/prebuild in target/image)
 #
 # The image is built for the host architecture (amd64 or arm64). Building for another --platform requires emulation.
-ARG RUST=rust:1.95-bookworm
+ARG RUST=rust:1.100-bookworm
 ARG PROGRAM=built
 
 FROM ${RUST} AS built

@@ -23,10 +23,10 @@ jobs:
         with:
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
-      - run: rustup toolchain install 1.95 --profile minimal --component rustfmt,clippy
+      - run: rustup toolchain install 1.100 --profile minimal --component rustfmt,clippy
       - run: .ci/run lint
         env:
-          RUSTUP_TOOLCHAIN: "1.95"
+          RUSTUP_TOOLCHAIN: "1.100"
 
   unit-tests:
     runs-on: ubuntu-24.04
@@ -35,17 +35,17 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: rustup toolchain install 1.95 --profile minimal
+      - run: rustup toolchain install 1.100 --profile minimal
       - run: .ci/run unit-tests
         env:
-          RUSTUP_TOOLCHAIN: "1.95"
+          RUSTUP_TOOLCHAIN: "1.100"
 
   scenarios:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     # The tests need Debian's packages, root, and network and mount namespaces.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4
@@ -58,7 +58,7 @@ jobs:
   rustdoc:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v4
         with:

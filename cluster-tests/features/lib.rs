@@ -5,6 +5,9 @@
 //! it. This crate is a default member of the workspace and has no code. `--package warren` builds
 //! without it.
 
+// Otherwise, cargo reports it as unused.
+use warren_process as _;
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;

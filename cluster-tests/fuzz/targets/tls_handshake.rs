@@ -5,6 +5,7 @@ use std::sync::{Arc, LazyLock};
 
 use rustls::{
     ClientConfig, ClientConnection, RootCertStore, ServerConfig,
+    crypto::aws_lc_rs::default_provider,
     server::{ClientHello, WebPkiClientVerifier},
 };
 use rustls_pki_types::PrivateKeyDer;
@@ -31,11 +32,16 @@ fn server_config() -> Result<ServerConfig, Box<dyn std::error::Error>> {
     let certificate = rcgen::CertificateParams::new(["localhost".to_owned()])?.self_signed(&key)?;
     let mut roots = RootCertStore::empty();
     roots.add(certificate.der().clone())?;
-    let verifier = WebPkiClientVerifier::builder(roots.into()).build()?;
+    let verifier =
+        WebPkiClientVerifier::builder_with_provider(roots.into(), default_provider().into())
+            .build()?;
     let key = PrivateKeyDer::try_from(key.serialize_der())?;
-    Ok(ServerConfig::builder()
-        .with_client_cert_verifier(verifier)
-        .with_single_cert(vec![certificate.into()], key)?)
+    Ok(
+        ServerConfig::builder_with_provider(default_provider().into())
+            .with_safe_default_protocol_versions()?
+            .with_client_cert_verifier(verifier)
+            .with_single_cert(vec![certificate.into()], key)?,
+    )
 }
 
 fn check(input: &[u8]) -> bool {
@@ -78,7 +84,9 @@ fn check(input: &[u8]) -> bool {
 
 fn seeds() -> Vec<Vec<u8>> {
     let seed = |max_fragment_size| {
-        let mut config = ClientConfig::builder()
+        let mut config = ClientConfig::builder_with_provider(default_provider().into())
+            .with_safe_default_protocol_versions()
+            .expect("aws-lc supports these versions")
             .with_root_certificates(RootCertStore::empty())
             .with_no_client_auth();
         config.max_fragment_size = max_fragment_size;

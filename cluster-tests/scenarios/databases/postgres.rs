@@ -643,9 +643,9 @@ fn agent_crashes_fail_only_logins_in_flight() {
             })
         })
         .collect();
-    for number in 0..2 {
+    for agent in &mut fixture.site.agents[..2] {
         assert_holds("the load runs", Duration::from_secs(2), || true);
-        fixture.site.agents[number].process.kill();
+        agent.process.kill();
     }
     let mut succeeded = 0;
     let mut failed = Vec::new();

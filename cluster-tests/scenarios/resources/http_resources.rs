@@ -510,9 +510,9 @@ fn no_request_fails_when_agents_are_killed() {
     let callers: Vec<_> = (0..8)
         .map(|_| thread::spawn(move || send_requests_until(address, until)))
         .collect();
-    for number in 0..2 {
+    for agent in &mut site.agents[..2] {
         assert_holds("the load runs", Duration::from_secs(2), || true);
-        site.agents[number].process.kill();
+        agent.process.kill();
     }
     let response_count: usize = callers
         .into_iter()

@@ -69,9 +69,8 @@ impl BulkTarget {
             socket.set_read_timeout(Some(IO_TIMEOUT))?;
             socket.set_write_timeout(Some(IO_TIMEOUT))?;
             socket.read_exact(&mut header)?;
-            let mut words = header
-                .chunks_exact(8)
-                .map(|word| u64::from_be_bytes(word.try_into().unwrap_or_default()));
+            let (words, _) = header.as_chunks();
+            let mut words = words.iter().copied().map(u64::from_be_bytes);
             let mut next = || words.next().unwrap_or_default();
             let seed = next();
             let sizes = TransferSizes {

@@ -3,9 +3,11 @@
 use std::{
     env,
     path::{Path, PathBuf},
-    process::Command,
+    process::{Command, Stdio},
     sync::OnceLock,
 };
+
+use serde_json::Value;
 
 use crate::{
     LaunchEnv,
@@ -91,22 +93,27 @@ pub fn cargo() -> Command {
 /// this package must do it.
 fn build_warren() -> PathBuf {
     let mut cargo = cargo();
-    cargo.args(["build", "--quiet"]);
+    cargo.args([
+        "build",
+        "--quiet",
+        "--message-format=json-render-diagnostics",
+    ]);
     if !cfg!(debug_assertions) {
         cargo.args(["--release", "--package", "warren"]);
     }
-    let status = cargo.status().expect("run cargo");
-    assert!(status.success(), "cargo build of the warren binary failed");
-    // Test binaries are in <target>/<profile>/deps. This package's other binaries are in
-    // <target>/<profile>.
-    let executable = env::current_exe().expect("path of the test binary");
-    let dir = executable.parent().expect("binary has a parent directory");
-    let profile = if dir.ends_with("deps") {
-        dir.parent().expect("deps has a parent directory")
-    } else {
-        dir
-    };
-    profile.join("warren")
+    let output = cargo.stderr(Stdio::inherit()).output().expect("run cargo");
+    assert!(
+        output.status.success(),
+        "cargo build of the warren binary failed"
+    );
+
+    // Where cargo puts its files depends on its version and settings.
+    let messages = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Value>();
+    messages
+        .map(|message| message.expect("cargo prints JSON"))
+        .filter(|message| message["target"]["name"] == "warren")
+        .find_map(|message| message["executable"].as_str().map(PathBuf::from))
+        .expect("cargo names the binary")
 }
 
 #[cfg(test)]
@@ -121,10 +128,12 @@ mod tests {
     fn nested_cargo_inherits_no_variable_that_triggers_rebuild() {
         let executable = env::current_exe().unwrap();
         let cargo = cargo();
-        let scripts = fs::read_dir(executable.ancestors().nth(2).unwrap().join("build")).unwrap();
-        let outputs = scripts
-            .filter_map(|script| fs::read_to_string(script.unwrap().path().join("output")).ok());
-        let outputs: String = outputs.collect();
+        // This test is in build/PACKAGE/HASH/out.
+        let packages = fs::read_dir(executable.ancestors().nth(4).unwrap()).unwrap();
+        let outputs: String = packages
+            .flat_map(|package| fs::read_dir(package.unwrap().path()).unwrap())
+            .filter_map(|unit| fs::read_to_string(unit.unwrap().path().join("run/stdout")).ok())
+            .collect();
         let watched: Vec<_> = outputs
             .lines()
             .filter_map(|line| line.split_once(":rerun-if-env-changed="))

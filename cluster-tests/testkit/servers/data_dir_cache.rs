@@ -10,7 +10,7 @@ use std::{
 };
 
 /// Fills `data_dir` as `initialize` would. That runs only once for each build of `server`, for all
-/// test processes that share the target directory.
+/// processes of a test binary.
 pub(super) fn fill(data_dir: &Path, server: &Path, initialize: impl FnOnce()) {
     let mut key = DefaultHasher::new();
     let installed = fs::metadata(server).and_then(|metadata| metadata.modified());

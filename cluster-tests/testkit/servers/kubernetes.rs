@@ -15,7 +15,7 @@ use std::{
 };
 
 use rcgen::{CertifiedKey, generate_simple_self_signed};
-use rustls::{ServerConfig, ServerConnection, StreamOwned};
+use rustls::{ServerConfig, ServerConnection, StreamOwned, crypto::aws_lc_rs::default_provider};
 use rustls_pki_types::PrivateKeyDer;
 
 /// The token that pods must send.
@@ -41,7 +41,9 @@ impl FakeKubernetesApi {
         fs::write(account_dir.join("token"), TOKEN).expect("write service account file");
         fs::write(account_dir.join("ca.crt"), cert.pem()).expect("write service account file");
         let key = PrivateKeyDer::try_from(signing_key.serialize_der()).expect("valid private key");
-        let tls = ServerConfig::builder()
+        let tls = ServerConfig::builder_with_provider(default_provider().into())
+            .with_safe_default_protocol_versions()
+            .expect("aws-lc supports these versions")
             .with_no_client_auth()
             .with_single_cert(vec![cert.der().clone()], key)
             .expect("certificate and key are a pair");

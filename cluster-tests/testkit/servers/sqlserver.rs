@@ -13,7 +13,7 @@ use std::{
     thread,
 };
 
-use rustls::{ServerConfig, version::TLS12};
+use rustls::{ServerConfig, crypto::aws_lc_rs::default_provider, version::TLS12};
 use rustls_pki_types::PrivateKeyDer;
 
 use crate::thread_group::lock;
@@ -81,11 +81,17 @@ impl SqlServer {
         let certified = certified.expect("a certificate");
         let key = PrivateKeyDer::try_from(certified.signing_key.serialize_der()).expect("a key");
         let chain = vec![certified.cert.der().clone()];
-        let tls12 = ServerConfig::builder_with_protocol_versions(&[&TLS12]).with_no_client_auth();
+        let tls12 = ServerConfig::builder_with_provider(default_provider().into())
+            .with_protocol_versions(&[&TLS12])
+            .expect("aws-lc supports these versions")
+            .with_no_client_auth();
         let tls12 = tls12
             .with_single_cert(chain.clone(), key.clone_key())
             .expect("certificate matches key");
-        let tls = ServerConfig::builder().with_no_client_auth();
+        let tls = ServerConfig::builder_with_provider(default_provider().into())
+            .with_safe_default_protocol_versions()
+            .expect("aws-lc supports these versions")
+            .with_no_client_auth();
         let mut tls = tls
             .with_single_cert(chain, key)
             .expect("certificate matches key");

@@ -79,41 +79,59 @@ macro_rules! id {
 
 id!(
     /// A customer.
-    CustomerId, "cus", "a customer"
+    CustomerId,
+    "cus",
+    "a customer"
 );
 id!(
     /// A group: the agents of one site. A group that is deleted and created again gets a new ID.
-    GroupId, "grp", "a group"
+    GroupId,
+    "grp",
+    "a group"
 );
 id!(
     /// An enrolled agent. The number is also its Raft node ID.
-    AgentId, "agt", "an agent"
+    AgentId,
+    "agt",
+    "an agent"
 );
 id!(
     /// A gateway. The ID persists across restarts.
-    GatewayId, "gwy", "a gateway"
+    GatewayId,
+    "gwy",
+    "a gateway"
 );
 id!(
     /// A registration token.
-    TokenId, "tok", "a token"
+    TokenId,
+    "tok",
+    "a token"
 );
 id!(
     /// A user of the admin API.
-    UserId, "usr", "a user"
+    UserId,
+    "usr",
+    "a user"
 );
 
 id!(
     /// A client that may use resources.
-    CallerId, "clr", "a caller"
+    CallerId,
+    "clr",
+    "a caller"
 );
 
 id!(
     /// A lock, which suspends access until it is removed.
-    LockId, "lck", "a lock"
+    LockId,
+    "lck",
+    "a lock"
 );
 id!(
     /// An endpoint that receives lifecycle events.
-    WebhookId, "whk", "a webhook"
+    WebhookId,
+    "whk",
+    "a webhook"
 );
 
 /// The unit that a gateway's shared capacity is charged to: a customer, or a group that has no

@@ -79,7 +79,7 @@ impl Budget {
             return false;
         }
 
-        let reserved = self.0.grown.fetch_update(Relaxed, Relaxed, |grown| {
+        let reserved = self.0.grown.try_update(Relaxed, Relaxed, |grown| {
             grown.checked_add(bytes).filter(|sum| *sum <= half)
         });
         if reserved.is_err() {

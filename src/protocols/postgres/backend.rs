@@ -716,7 +716,8 @@ async fn read_sasl_message(stream: &mut TargetStream, expected: u32) -> Result<B
 }
 
 fn parse_error(body: &Bytes) -> ServerError {
-    let [code, text] = [b'C', b'M'].map(|field| message::error_field(body, field));
+    let code = message::error_field(body, b'C');
+    let text = message::error_field(body, b'M');
     let is_pooler_rejection = POOLER_PASSWORD_MESSAGES
         .iter()
         .any(|known| known.eq_ignore_ascii_case(&text));

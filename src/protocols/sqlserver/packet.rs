@@ -133,11 +133,7 @@ pub(super) fn encode_utf16(text: &str) -> Vec<u8> {
 }
 
 pub(super) fn decode_utf16(bytes: &[u8]) -> String {
-    let units: Vec<u16> = bytes
-        .chunks_exact(2)
-        .map(|pair| u16::from_le_bytes([pair[0], pair[1]]))
-        .collect();
-    String::from_utf16_lossy(&units)
+    String::from_utf16le_lossy(bytes)
 }
 
 impl ByteReader<'_> {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rustls::{ServerConfig, version::TLS12};
+use rustls::{ServerConfig, crypto::aws_lc_rs::default_provider, version::TLS12};
 use rustls_pki_types::PrivateKeyDer;
 use tokio::{
     io::{AsyncWriteExt, duplex},
@@ -402,7 +402,10 @@ async fn server(
 fn tls() -> Arc<ServerConfig> {
     let certified = rcgen::generate_simple_self_signed(["db.corp".to_owned()]).unwrap();
     let key = PrivateKeyDer::try_from(certified.signing_key.serialize_der()).unwrap();
-    let tls = ServerConfig::builder_with_protocol_versions(&[&TLS12]).with_no_client_auth();
+    let tls = ServerConfig::builder_with_provider(default_provider().into())
+        .with_protocol_versions(&[&TLS12])
+        .unwrap()
+        .with_no_client_auth();
     Arc::new(
         tls.with_single_cert(vec![certified.cert.der().clone()], key)
             .unwrap(),

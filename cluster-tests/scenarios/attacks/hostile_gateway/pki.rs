@@ -7,6 +7,7 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 use rustls::{
     DigitallySignedStruct, DistinguishedName, Error, ServerConfig, SignatureScheme,
     client::danger::HandshakeSignatureValid,
+    crypto::aws_lc_rs::default_provider,
     server::danger::{ClientCertVerified, ClientCertVerifier},
 };
 use rustls_pki_types::{CertificateDer, UnixTime};
@@ -88,8 +89,10 @@ impl Pki {
         let Leaf {
             certificate, key, ..
         } = self.0.get(&identity)?;
-        let builder =
-            ServerConfig::builder().with_client_cert_verifier(Arc::new(AcceptAnyClientCert));
+        let builder = ServerConfig::builder_with_provider(default_provider().into())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_client_cert_verifier(Arc::new(AcceptAnyClientCert));
         let key = key.serialize_der().try_into().unwrap();
         let mut config = builder
             .with_single_cert(vec![certificate.der().clone()], key)

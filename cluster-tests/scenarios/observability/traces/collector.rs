@@ -17,7 +17,7 @@ use opentelemetry_proto::tonic::{
     trace::v1::{Span as Message, span::SpanKind, status::StatusCode},
 };
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
-use rustls::{ServerConfig, pki_types::PrivateKeyDer};
+use rustls::{ServerConfig, crypto::aws_lc_rs::default_provider, pki_types::PrivateKeyDer};
 use tokio::{
     net::{TcpListener, TcpStream},
     runtime::Runtime,
@@ -213,7 +213,9 @@ fn server_config(root: &Path) -> ServerConfig {
         .signed_by(&key, &issuer)
         .unwrap();
     let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
-    let mut config = ServerConfig::builder()
+    let mut config = ServerConfig::builder_with_provider(default_provider().into())
+        .with_safe_default_protocol_versions()
+        .unwrap()
         .with_no_client_auth()
         .with_single_cert(vec![leaf.der().clone()], key)
         .unwrap();

@@ -8,7 +8,9 @@ use std::{
     sync::Arc,
 };
 
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use rustls::{
+    ClientConfig, ClientConnection, RootCertStore, StreamOwned, crypto::aws_lc_rs::default_provider,
+};
 use rustls_pki_types::{CertificateDer, ServerName, pem::PemObject};
 
 use super::{
@@ -78,7 +80,9 @@ impl SqlClient<'_> {
                 .add(root.map_err(io::Error::other)?)
                 .map_err(io::Error::other)?;
         }
-        let mut tls = ClientConfig::builder()
+        let mut tls = ClientConfig::builder_with_provider(default_provider().into())
+            .with_safe_default_protocol_versions()
+            .map_err(io::Error::other)?
             .with_root_certificates(roots)
             .with_no_client_auth();
         tls.alpn_protocols = vec![b"tds/8.0".to_vec()];

@@ -53,9 +53,8 @@ pub(super) fn serve(server: &ServerInner, socket: TcpStream) -> io::Result<()> {
 }
 
 fn prelogin_option(prelogin: &[u8], wanted: u8) -> Option<u8> {
-    let found = prelogin
-        .chunks_exact(5)
-        .take_while(|option| option[0] != 255);
+    let (options, _) = prelogin.as_chunks::<5>();
+    let found = options.iter().take_while(|option| option[0] != 255);
     let found = found.into_iter().find(|option| option[0] == wanted)?;
     prelogin
         .get(usize::from(u16::from_be_bytes([found[1], found[2]])))

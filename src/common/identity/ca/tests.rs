@@ -110,7 +110,7 @@ fn import_rejects_wrong_operator_key_or_certificate() {
 
 #[test]
 fn names_and_usages_in_csr_are_ignored() {
-    let pair = KeyPair::generate().unwrap();
+    let pair = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut malicious = CertificateParams::default();
     malicious.subject_alt_names = vec![
         SanType::URI(

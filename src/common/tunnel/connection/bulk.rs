@@ -61,7 +61,7 @@ impl Bundles {
             }
         };
         let Some((hello, peer)) = hellos else {
-            return pending().await;
+            pending().await
         };
 
         // One tunnel dials for its whole bundle.
@@ -91,7 +91,7 @@ impl Bundles {
             tokio::select! {
                 Ok(()) = counts.changed() => {}
                 Some(()) = slots.next() => {}
-                else => return pending().await,
+                else => pending().await,
             }
         }
     }

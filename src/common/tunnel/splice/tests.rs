@@ -391,24 +391,24 @@ async fn stalled_session_resumes_reading_on_socket_error() {
 #[test]
 fn splice_yields_when_coop_budget_is_exhausted() {
     let scenario = async {
-        let (near, far, _agent) = session().await;
+        let (near, _far, _agent) = session().await;
         let (mut caller, ingress) = socket_pair().await;
-        let mut spliced = splice(near, ingress, ResetReason::CallerDisconnected);
-        tokio::spawn(poll_fn(move |cx| {
-            // The coop budget is 128 units.
-            (0..127).for_each(|_| assert!(pin!(consume_budget()).poll(cx).is_ready()));
-            spliced.as_mut().poll(cx)
-        }));
-        // Long enough for the short-read recheck to complete.
-        sleep(Duration::from_millis(200)).await;
-        caller
-            .write_all(&test_bytes(4 * MIN_READ_SIZE))
-            .await
-            .unwrap();
-        let mut count = 0;
-        while count < 4 * MIN_READ_SIZE {
-            count += far.recv_bytes().await.unwrap().unwrap().len();
+        let (mut read, write) = ingress.into_split();
+        let writer = SocketWriter::attach(near, write);
+        let eof = Notify::new();
+        let mut copying = pin!(copy_from_socket(&writer, &mut read, &eof));
+
+        // Long enough for the short-read recheck to complete, and then for the byte to arrive.
+        let settle = Duration::from_millis(200);
+        timeout(settle, &mut copying).await.unwrap_err();
+        caller.write_all(b"a").await.unwrap();
+        sleep(settle).await;
+
+        while tokio::task::coop::has_budget_remaining() {
+            consume_budget().await;
         }
+        let polled = poll_fn(|cx| Poll::Ready(copying.as_mut().poll(cx))).await;
+        assert!(polled.is_pending());
     };
     let (done, is_done) = mpsc::channel();
     thread::spawn(move || {

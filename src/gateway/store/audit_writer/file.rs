@@ -74,5 +74,5 @@ fn format_time(time: SystemTime) -> String {
 }
 
 fn push_line(line: &Value, text: &mut Vec<u8>) {
-    text.extend(line.to_string().bytes().chain([b'\n']));
+    text.extend(line.to_string().bytes().chain(*b"\n"));
 }

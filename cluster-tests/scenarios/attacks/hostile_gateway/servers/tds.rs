@@ -17,8 +17,9 @@ const ENCRYPT_NOT_SUPPORTED: u8 = 2;
 
 pub(super) async fn serve(mut connection: Connection, mut socket: TcpStream) -> io::Result<()> {
     let prelogin = read_packet(&mut socket).await?;
-    let option = prelogin
-        .chunks_exact(5)
+    let (options, _) = prelogin.as_chunks::<5>();
+    let option = options
+        .iter()
         .find(|option| option[0] == 1)
         .ok_or(io::ErrorKind::InvalidData)?;
     let requested = prelogin.get(usize::from(u16::from_be_bytes([option[1], option[2]])));

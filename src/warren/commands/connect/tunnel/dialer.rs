@@ -129,10 +129,10 @@ impl ClientTunnelDialer {
     async fn dial_bulk_connections(&self, tunnel: &TunnelHandle) -> Infallible {
         // The gateway has already accepted the token.
         let Ok(authorization) = self.authorization() else {
-            return std::future::pending().await;
+            std::future::pending().await
         };
         let Ok(gateway) = tunnel.ready().await else {
-            return std::future::pending().await;
+            std::future::pending().await
         };
         let selector = GatewaySelector::sender_of(&gateway);
         self.bundles
