@@ -674,7 +674,7 @@ impl From<String> for RegistrationToken {
 }
 
 impl FromStr for RegistrationToken {
-    type Err = std::convert::Infallible;
+    type Err = !;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         Ok(Self(text.to_owned()))

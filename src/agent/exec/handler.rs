@@ -1,7 +1,7 @@
 //! The HTTP API of a command set: `GET /` lists the commands, `POST /NAME` runs one, and
 //! `POST /mcp` serves MCP.
 
-use std::{convert::Infallible, fmt::Display, time::Instant};
+use std::{fmt::Display, time::Instant};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -43,7 +43,7 @@ const EVENT_STREAM: &str = "text/event-stream";
 const MCP_SESSION_HEADER: HeaderName = HeaderName::from_static("mcp-session-id");
 const NOT_RUN: &str = "not run";
 
-pub(crate) type CommandResponse = Response<UnsyncBoxBody<Bytes, Infallible>>;
+pub(crate) type CommandResponse = Response<UnsyncBoxBody<Bytes, !>>;
 
 /// The reason why a call produced no result.
 #[derive(Debug, thiserror::Error)]
@@ -371,10 +371,7 @@ fn with_header(
 }
 
 /// Creates a response whose body ends with the command's result in a trailer.
-fn streamed_response(
-    media_type: &'static str,
-    body: UnsyncBoxBody<Bytes, Infallible>,
-) -> CommandResponse {
+fn streamed_response(media_type: &'static str, body: UnsyncBoxBody<Bytes, !>) -> CommandResponse {
     let mut response = Response::new(body);
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));

@@ -1,6 +1,6 @@
 //! Streams the response to an MCP tool call as server-sent events.
 
-use std::{convert::Infallible, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, future::BoxFuture, stream};
@@ -28,7 +28,7 @@ pub(crate) struct ToolReply {
 pub(crate) fn event_stream_body(
     call: BoxFuture<'static, ToolReply>,
     progress_token: Option<Value>,
-) -> UnsyncBoxBody<Bytes, Infallible> {
+) -> UnsyncBoxBody<Bytes, !> {
     let started_at = Instant::now();
     let events = stream::unfold(Some((call, progress_token)), move |state| async move {
         let (mut call, progress_token) = state?;

@@ -1,6 +1,6 @@
 //! Streams the output of a running command as newline-delimited JSON.
 
-use std::{convert::Infallible, fmt, time::Instant};
+use std::{fmt, time::Instant};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
@@ -36,7 +36,7 @@ impl RunningCommand {
 
     /// Returns a body with one JSON line for each piece of output, and a final line with the exit
     /// status.
-    pub(crate) fn into_ndjson_body(self) -> UnsyncBoxBody<Bytes, Infallible> {
+    pub(crate) fn into_ndjson_body(self) -> UnsyncBoxBody<Bytes, !> {
         let start = Some((self, CharacterJoiner::default(), CharacterJoiner::default()));
         let lines = stream::unfold(start, async |state| {
             let (mut running, mut stdout, mut stderr) = state?;

@@ -10,7 +10,7 @@
 //! The gateway verifies the SigV4 signature, and the agent decodes the body. The `s3s` crate is not
 //! used because it does both in one place.
 
-use std::{collections::BTreeMap, convert::Infallible, io, time::Duration};
+use std::{collections::BTreeMap, io, time::Duration};
 
 use bytes::Bytes;
 use dav_server::fs::DavMetaData;
@@ -448,7 +448,7 @@ fn with_xml_body(body: UnsyncBoxBody<Bytes, io::Error>) -> FolderResponse {
 
 fn full_body(bytes: Bytes) -> UnsyncBoxBody<Bytes, io::Error> {
     Full::new(bytes)
-        .map_err(|never: Infallible| match never {})
+        .map_err(|never: !| match never {})
         .boxed_unsync()
 }
 

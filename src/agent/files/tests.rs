@@ -1,7 +1,7 @@
 //! Tests that send complete requests. Each request gets a new handler that shares only the disk
 //! with the others, as if it had been routed to a different agent.
 
-use std::{convert::Infallible, fs, time::Instant};
+use std::{fs, time::Instant};
 
 use dav_server::fs::{DavFileSystem, OpenOptions as DavOptions, ReadDirMeta};
 use futures_util::future::join_all;
@@ -55,7 +55,7 @@ async fn open_response(
 ) -> Response<Incoming> {
     let service = service_fn(move |request| {
         let handler = handler.clone();
-        async move { Ok::<_, Infallible>(handler.handle("drop", request).await) }
+        async move { Ok::<_, !>(handler.handle("drop", request).await) }
     });
     let (connection, server_io) = tokio::io::duplex(256 << 10);
     let serving =

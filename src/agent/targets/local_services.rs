@@ -4,7 +4,7 @@
 //! port. A resource of type `folder` or `commands` refers to it by name. The group's config
 //! therefore controls who may call it, but never what is run or read.
 
-use std::{convert::Infallible, error::Error, path::Path, sync::Arc, time::Duration};
+use std::{error::Error, path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use hyper::{Request, Response, body::Incoming, server::conn::http1, service::service_fn};
@@ -171,7 +171,7 @@ where
     let (client_io, server_io) = duplex(BUFFER_SIZE);
     let service = service_fn(move |request| {
         let response = handle(request);
-        async move { Ok::<_, Infallible>(response.await) }
+        async move { Ok::<_, !>(response.await) }
     });
     tokio::spawn(async move {
         drop(

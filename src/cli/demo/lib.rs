@@ -10,7 +10,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "one-shot command")]
 
-use std::{convert::Infallible, net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, time::Duration};
 
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::Args;
@@ -216,7 +216,7 @@ fn print_result(
 }
 
 /// Restarts the agents that the user kills. Fails if the gateway exits.
-async fn restart_killed_agents(demo: &DemoCluster<'_>) -> anyhow::Result<Infallible> {
+async fn restart_killed_agents(demo: &DemoCluster<'_>) -> anyhow::Result<!> {
     let mut restarts = FuturesUnordered::new();
     loop {
         tokio::select! {

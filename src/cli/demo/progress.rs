@@ -2,7 +2,6 @@
 
 use std::{
     cell::RefCell,
-    convert::Infallible,
     io::{Write, stderr, stdout},
     time::{Duration, Instant},
 };
@@ -104,7 +103,7 @@ impl ProgressOutput {
 
     /// Prints the current step from time to time if there is no spinner, so that a log shows
     /// progress too.
-    pub(super) async fn report_slow_steps(&self) -> Infallible {
+    pub(super) async fn report_slow_steps(&self) -> ! {
         loop {
             sleep(TICK).await;
             if let Some(step) = self.step.borrow_mut().as_mut()

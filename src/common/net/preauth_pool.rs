@@ -4,7 +4,7 @@
 //! [`warren_core::limits::preauth_admission`] decides whom to evict. This module notifies the
 //! evicted task.
 
-use std::{convert::Infallible, future::pending, net::IpAddr, sync::Arc};
+use std::{future::pending, net::IpAddr, sync::Arc};
 
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
@@ -23,7 +23,7 @@ pub struct Pool(Arc<PoolInner>);
 
 #[derive(Debug)]
 struct PoolInner {
-    admission: Mutex<Admission<oneshot::Sender<Infallible>>>,
+    admission: Mutex<Admission<oneshot::Sender<!>>>,
     /// The number of tickets that were evicted but not yet dropped. It is briefly negative if a
     /// drop is counted before its eviction.
     closing: watch::Sender<isize>,
@@ -34,7 +34,7 @@ struct PoolInner {
 pub struct Ticket {
     pool: Pool,
     id: EntryId,
-    eviction: oneshot::Receiver<Infallible>,
+    eviction: oneshot::Receiver<!>,
 }
 
 impl Pool {

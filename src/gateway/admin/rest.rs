@@ -9,7 +9,6 @@
 //! authenticated.
 
 use std::{
-    convert::Infallible,
     io,
     sync::{Arc, LazyLock, OnceLock},
 };
@@ -110,7 +109,7 @@ pub(super) fn router(grpc: &Router, state: &ApiState) -> Router {
         .method_not_allowed_fallback(method_not_allowed)
 }
 
-async fn serve_openapi(request: Request) -> Result<Response, Infallible> {
+async fn serve_openapi(request: Request) -> Result<Response, !> {
     // The document needs no authentication, so render it only once.
     static ROUTE: LazyLock<MethodRouter> = LazyLock::new(|| {
         let document = openapi::build_document(&operations::list_all());
@@ -191,7 +190,7 @@ async fn transcode(
     };
 
     let request = Request::from_parts(head, Body::from_stream(stream::once(message)));
-    let result: Result<Response, Infallible> = grpc.oneshot(request).await;
+    let result: Result<Response, !> = grpc.oneshot(request).await;
     let Ok(response) = result;
 
     let outcome = match request_error.get() {

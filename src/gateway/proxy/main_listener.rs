@@ -8,7 +8,6 @@
 //! authentication also has a deadline.
 
 use std::{
-    convert::Infallible,
     error::Error,
     fmt, io,
     net::SocketAddr,
@@ -349,7 +348,7 @@ impl MainListener {
             service_client.has_sent_request.store(true, Relaxed);
             let server = server.clone();
             let client = service_client.clone();
-            async move { Ok::<_, Infallible>(server.route_request(request, &client).await) }
+            async move { Ok::<_, !>(server.route_request(request, &client).await) }
         });
 
         let mut connection =

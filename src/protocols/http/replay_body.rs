@@ -160,8 +160,6 @@ fn total_len(chunks: &VecDeque<Bytes>) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
-
     use http_body_util::{BodyExt, StreamBody};
 
     use super::*;
@@ -170,7 +168,7 @@ mod tests {
     async fn replay_after(chunks: &[&[u8]], sent: usize) -> Option<Bytes> {
         let frames = chunks
             .iter()
-            .map(|chunk| Ok::<_, Infallible>(Frame::data(Bytes::copy_from_slice(chunk))));
+            .map(|chunk| Ok::<_, !>(Frame::data(Bytes::copy_from_slice(chunk))));
         let (mut body, recorder) = record_body(StreamBody::new(futures_util::stream::iter(frames)));
         for _ in 0..sent {
             body.frame().await;

@@ -2,7 +2,6 @@
 //! what the application receives and what the client receives.
 
 use std::{
-    convert::Infallible,
     fs,
     net::SocketAddr,
     sync::{Arc, Mutex},
@@ -51,7 +50,7 @@ struct Script {
 struct Http2Client {
     runtime: Runtime,
     address: SocketAddr,
-    sender: http2::SendRequest<BoxBody<Bytes, Infallible>>,
+    sender: http2::SendRequest<BoxBody<Bytes, !>>,
 }
 
 #[test]
@@ -372,7 +371,7 @@ impl Http2Client {
                 .into_iter()
                 .chain(trailers.map(Frame::trailers))
                 .collect();
-            StreamBody::new(stream::iter(frames.into_iter().map(Ok::<_, Infallible>))).boxed()
+            StreamBody::new(stream::iter(frames.into_iter().map(Ok::<_, !>))).boxed()
         } else {
             Full::new(data).boxed()
         };

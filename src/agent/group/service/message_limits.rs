@@ -4,7 +4,6 @@
 //! messages, learners only proposals, and other enrolled agents nothing larger than a join request.
 
 use std::{
-    convert::Infallible,
     future::ready,
     task::{Context, Poll},
 };
@@ -66,10 +65,10 @@ impl NamedService for SizeLimitedPeerService {
 
 impl Service<http::Request<Body>> for SizeLimitedPeerService {
     type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+    type Error = !;
+    type Future = BoxFuture<'static, Result<Self::Response, !>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

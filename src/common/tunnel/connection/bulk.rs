@@ -1,7 +1,7 @@
 //! Dials and accepts bulk connections. The state machine decides how many there are, and what they
 //! carry.
 
-use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
+use std::{future::pending, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use tokio::{
@@ -45,7 +45,7 @@ impl Bundles {
     /// Opens bulk connections to the peer of `tunnel` whenever either side needs them. `dial` must
     /// connect and authenticate as it did for the tunnel. Poll this for as long as the tunnel is
     /// open. The connections close on their own.
-    pub async fn dial_bulk_connections<F, D>(&self, tunnel: &TunnelHandle, dial: F) -> Infallible
+    pub async fn dial_bulk_connections<F, D>(&self, tunnel: &TunnelHandle, dial: F) -> !
     where
         F: Fn() -> D,
         D: Future<Output = Result<DialedStream, DialError>>,

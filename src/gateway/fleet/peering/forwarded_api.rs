@@ -1,6 +1,6 @@
 //! Serves admin API requests that a peer gateway forwards over a control session.
 
-use std::{convert::Infallible, net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, time::Duration};
 
 use axum::{Router, body::Body};
 use hyper::{Request, body::Incoming as RequestBody, server::conn::http2, service::service_fn};
@@ -34,7 +34,7 @@ pub async fn serve_request(incoming: IncomingSession, api: Router) {
         let api = api.clone();
         async move {
             let response = api.oneshot(request.map(Body::new)).await;
-            Ok::<_, Infallible>(response.unwrap_or_else(|never| match never {}))
+            Ok::<_, !>(response.unwrap_or_else(|never| match never {}))
         }
     });
 

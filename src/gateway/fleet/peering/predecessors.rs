@@ -4,10 +4,7 @@
 //! and the tunnels on which those sessions resume are forwarded to it. It is never given a new
 //! session. It receives no health reports, so this process sends it the state of each drain.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    convert::Infallible,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::time::sleep;
 use tracing::debug;
@@ -61,7 +58,7 @@ impl PeerGatewayDialer {
         gateway: GatewayId,
         generation: u32,
         port: u16,
-    ) -> Infallible {
+    ) -> ! {
         let url = format!("https://127.0.0.1:{port}");
         let predecessors = &self.peers.inner.predecessors;
         predecessors.write().register(generation, url.clone());
@@ -96,7 +93,7 @@ impl PeerGatewayDialer {
     }
 }
 
-async fn report_drains(predecessor: &PeerGateway, registry: &Registry) -> Infallible {
+async fn report_drains(predecessor: &PeerGateway, registry: &Registry) -> ! {
     loop {
         predecessor
             .report_drains(registry.list_stranded_resources())

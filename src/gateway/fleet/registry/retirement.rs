@@ -5,7 +5,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    convert::Infallible,
     pin::pin,
     sync::Arc,
     time::{Duration, Instant},
@@ -193,7 +192,7 @@ impl GroupEntry {
 
     /// Resets the sessions on `tunnel` at the end of each drain of its agent for which an operator has
     /// asked for that.
-    pub(crate) async fn reset_at_end_of_drain(&self, tunnel: &AgentTunnel) -> Infallible {
+    pub(crate) async fn reset_at_end_of_drain(&self, tunnel: &AgentTunnel) -> ! {
         loop {
             let drain = self.operator_drain(tunnel.agent);
             let mut changed = pin!(self.operator_drain_changed(tunnel.agent, drain));

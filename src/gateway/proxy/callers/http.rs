@@ -3,7 +3,6 @@
 //! Tokens are accepted only over TLS. The [`browser`] module has the rules for browsers.
 
 use std::{
-    convert::Infallible,
     error::Error,
     net::{IpAddr, SocketAddr},
     pin::pin,
@@ -459,7 +458,7 @@ impl HttpConnection {
                         .headers_mut()
                         .insert(header::CONNECTION, HeaderValue::from_static("close"));
                 }
-                Ok::<_, Infallible>(response)
+                Ok::<_, !>(response)
             }
         });
 

@@ -4,7 +4,6 @@
 //! agent, the request uses it instead of opening a new one.
 
 use std::{
-    convert::Infallible,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -53,7 +52,7 @@ pub(crate) struct ReusableSession {
 impl Dispatcher {
     /// Gives a request on a reused session the deadline that opening a session has. Otherwise, it
     /// would wait until the resume timeout if its agent is frozen. Never returns.
-    pub(crate) async fn enforce_open_timeout(&self, request: &RequestSession) -> Infallible {
+    pub(crate) async fn enforce_open_timeout(&self, request: &RequestSession) -> ! {
         let detail = "the agent did not accept the request in time";
         let resetter = &request.reusable.resetter;
         resetter

@@ -3,7 +3,7 @@
 //! A broken or unresponsive connection is replaced without waiting for it to close. Notifications
 //! can be lost meanwhile, so the feed is also polled.
 
-use std::{convert::Infallible, io, sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use sqlx::postgres::PgListener;
@@ -91,7 +91,7 @@ async fn listen(
     url: &PostgresUrl,
     timeouts: ListenerTimeouts,
     notifications: &watch::Sender<u64>,
-) -> sqlx::Result<Infallible> {
+) -> sqlx::Result<!> {
     // A shared pool would hold on to a dropped listener's connection until the server responds,
     // possibly forever.
     let pool = postgres::single_connection_pool(url).await?;

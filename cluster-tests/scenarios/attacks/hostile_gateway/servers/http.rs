@@ -2,7 +2,6 @@
 //! TLS.
 
 use std::{
-    convert::Infallible,
     io,
     sync::atomic::{AtomicBool, Ordering::Relaxed},
 };
@@ -54,7 +53,7 @@ async fn respond(
     mut connection: Connection,
     request: Request<Incoming>,
     follows_body: bool,
-) -> Result<Response<String>, Infallible> {
+) -> Result<Response<String>, !> {
     let (head, body) = request.into_parts();
     let body = body
         .collect()

@@ -1,7 +1,6 @@
 //! Dials the tunnel, reconnects it, and switches it to new tokens.
 
 use std::{
-    convert::Infallible,
     error::Error as _,
     sync::Arc,
     time::{Duration, Instant},
@@ -126,7 +125,7 @@ impl ClientTunnelDialer {
     }
 
     /// Opens bulk connections for `tunnel` as they are needed, with the current token.
-    async fn dial_bulk_connections(&self, tunnel: &TunnelHandle) -> Infallible {
+    async fn dial_bulk_connections(&self, tunnel: &TunnelHandle) -> ! {
         // The gateway has already accepted the token.
         let Ok(authorization) = self.authorization() else {
             std::future::pending().await
@@ -301,7 +300,7 @@ impl ClientTunnelDialer {
 
     /// Offers each new token to the gateway, which then extends the sessions that the token allows.
     /// In between, dials the tunnel's bulk connections, which need the current token.
-    async fn renew_token_on_change(&mut self, tunnel: &TunnelHandle) -> Infallible {
+    async fn renew_token_on_change(&mut self, tunnel: &TunnelHandle) -> ! {
         let mut reporter = DedupReporter::default();
         loop {
             let token = tokio::select! {
