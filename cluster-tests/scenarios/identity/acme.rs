@@ -19,6 +19,8 @@ use warren_testkit::{
 };
 
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// The curve secp256r1, in DER (RFC 5480, section 2.1.1.1).
+const P256_OID: [u8; 10] = [0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07];
 const HOST: &str = "gateway.example.com";
 const CERTIFICATE_LIFETIME_S: u32 = 9;
 
@@ -90,6 +92,10 @@ fn public_certificate(gateway: SocketAddr) -> Option<Vec<u8>> {
         let stream = tls::connect(socket, HOST, &CertVerification::None, None).await;
         stream.unwrap().peer_certificates().unwrap()[0].to_vec()
     });
+
+    let is_p256 = leaf.windows(P256_OID.len()).any(|bytes| bytes == P256_OID);
+    assert!(is_p256, "not every client supports the certificate's key");
+
     issuer_name(&leaf)
         .unwrap()
         .contains("Pebble")

@@ -7,6 +7,7 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
+use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls::{ServerConfig, crypto::aws_lc_rs, pki_types::PrivatePkcs8KeyDer};
 use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
 use tokio_rustls::TlsAcceptor;
@@ -201,13 +202,15 @@ async fn negotiate_tls(
 /// `error`. Clients with `sslmode=require` show no error that arrives without TLS. No password is
 /// requested.
 async fn reject_over_tls(client: &mut DynStream, error: &[u8]) -> Option<()> {
-    let identity = rcgen::generate_simple_self_signed(["localhost".to_owned()]).ok()?;
-    let key = PrivatePkcs8KeyDer::from(identity.signing_key.serialize_der());
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).ok()?;
+    let params = CertificateParams::new(["localhost".to_owned()]).ok()?;
+    let certificate = params.self_signed(&key).ok()?;
+    let key = PrivatePkcs8KeyDer::from(key.serialize_der());
     let config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
         .ok()?
         .with_no_client_auth()
-        .with_single_cert(vec![identity.cert.der().clone()], key.into())
+        .with_single_cert(vec![certificate.into()], key.into())
         .ok()?;
 
     client.write_all(b"S").await.ok()?;

@@ -46,19 +46,20 @@ impl Canary {
                 marker: password.into_bytes(),
             };
         }
-        let pair = rcgen::generate_simple_self_signed(["site".to_owned()]).unwrap();
-        let key = pair.signing_key.serialize_pem();
+        let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+        let params = rcgen::CertificateParams::new(["site".to_owned()]).unwrap();
+        let certificate = params.self_signed(&pair).unwrap();
+        let key = pair.serialize_pem();
         let value = if content == Content::KeyPair {
-            pair.cert.pem() + &key
+            certificate.pem() + &key
         } else {
             key.replace('\n', " ")
         };
-        let marker =
-            pair.signing_key.serialize_der()[SCALAR_OFFSET..][..2 * HALF_CANARY_LEN].to_vec();
+        let marker = pair.serialize_der()[SCALAR_OFFSET..][..2 * HALF_CANARY_LEN].to_vec();
         Self {
             value,
             access_token,
-            certificate: Some(pair.cert.der().to_vec()),
+            certificate: Some(certificate.der().to_vec()),
             marker,
         }
     }

@@ -60,8 +60,8 @@ enum AcmeError {
     Client(#[from] instant_acme::Error),
     #[error("the ACME server did not complete the order in time")]
     Timeout,
-    #[error("failed to create the response to a challenge")]
-    Challenge(#[from] rcgen::Error),
+    #[error("failed to create a certificate request, or the response to a challenge")]
+    Generate(#[from] rcgen::Error),
     #[error("the issued certificate is unusable")]
     Unusable(#[from] TlsError),
     #[error("the issued certificate is malformed")]
@@ -227,7 +227,7 @@ impl AcmeTask {
                 result?;
             }
         }
-        let issued = order.complete().await?;
+        let issued = order.complete(&self.names).await?;
         self.seal(issued)
     }
 

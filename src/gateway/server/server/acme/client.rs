@@ -11,7 +11,9 @@ use instant_acme::{
     Account, AuthorizationStatus, BodyWrapper, BytesResponse, ChallengeType, Error, HttpClient,
     Identifier, Key, NewOrder, Order, OrderStatus, RetryPolicy,
 };
-use rcgen::{CertificateParams, CustomExtension, KeyPair};
+use rcgen::{
+    CertificateParams, CustomExtension, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256,
+};
 use rustls::{
     crypto::aws_lc_rs::sign::any_ecdsa_type, pki_types::PrivatePkcs8KeyDer, sign::CertifiedKey,
 };
@@ -72,8 +74,8 @@ impl AcmeOrder {
         Ok(digests)
     }
 
-    /// Has the server validate the challenges, and gets the certificate for a new key.
-    pub(super) async fn complete(mut self) -> Result<IssuedPem, AcmeError> {
+    /// Has the server validate the challenges, and gets the certificate for `names` and a new key.
+    pub(super) async fn complete(mut self, names: &[String]) -> Result<IssuedPem, AcmeError> {
         let mut authorizations = self.0.authorizations();
         while let Some(mut authorization) = authorizations.next().await.transpose()? {
             if authorization.status == AuthorizationStatus::Pending
@@ -94,10 +96,24 @@ impl AcmeOrder {
             }
         }
 
-        let key = self.0.finalize().await?;
+        let key = generate_key()?;
+        let mut params = CertificateParams::new(names)?;
+        params.distinguished_name = DistinguishedName::new();
+        let request = params.serialize_request(&key)?;
+        self.0.finalize_csr(request.der()).await?;
+
         let chain = self.0.poll_certificate(&POLLING).await?;
-        Ok(IssuedPem { chain, key })
+        Ok(IssuedPem {
+            chain,
+            key: key.serialize_pem(),
+        })
     }
+}
+
+/// Generates a P-256 key, which every TLS 1.3 client supports (RFC 8446, section 9.1). The
+/// libraries' default can change (`findings/rcgen-default-curve.sh`).
+fn generate_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }
 
 /// Creates the self-signed certificate that proves control of `name`.
@@ -105,7 +121,7 @@ pub(super) fn build_challenge_response(
     name: &str,
     digest: &[u8; 32],
 ) -> Result<Arc<CertifiedKey>, AcmeError> {
-    let key = KeyPair::generate()?;
+    let key = generate_key()?;
     let mut params = CertificateParams::new([name.to_owned()])?;
     params.custom_extensions = vec![CustomExtension::new_acme_identifier(digest)];
     let chain = vec![params.self_signed(&key)?.der().clone()];
