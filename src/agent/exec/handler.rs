@@ -290,7 +290,8 @@ impl McpRequest {
     /// Returns the key of the request `id` among all of the caller's requests.
     fn cancel_key(&self, id: &Value) -> Option<HeaderValue> {
         let session = self.session.as_ref()?.to_str().ok()?;
-        json!([session, id]).to_string().parse().ok()
+        // The ID need not be ASCII.
+        HeaderValue::from_bytes(json!([session, id]).to_string().as_bytes()).ok()
     }
 }
 
@@ -623,4 +624,21 @@ fn json_text_response(status: StatusCode, text: String) -> CommandResponse {
         HeaderValue::from_static("application/json"),
     );
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn call_with_an_id_that_is_not_ascii_can_be_canceled() {
+        let request = McpRequest {
+            text: String::new(),
+            message: Value::Null,
+            caller: String::new(),
+            session: Some(HeaderValue::from_static("1")),
+            accepts_events: true,
+        };
+        assert!(request.cancel_key(&json!("K\u{f6}ln")).is_some());
+    }
 }

@@ -418,9 +418,9 @@ async fn run_blocking<T: Send + 'static>(
     spawn_blocking(task).await.map_err(aborted_error)?
 }
 
-/// Sets a response header, unless `value` is not a valid header value.
+/// Sets a response header, unless `value` has control characters. It need not be ASCII.
 fn set_header<B>(response: &mut Response<B>, name: HeaderName, value: &str) {
-    if let Ok(value) = HeaderValue::from_str(value) {
+    if let Ok(value) = HeaderValue::from_bytes(value.as_bytes()) {
         response.headers_mut().insert(name, value);
     }
 }

@@ -46,7 +46,7 @@ pub(crate) async fn send_request_to(
     (status, String::from_utf8(text.to_vec()).unwrap())
 }
 
-async fn open_response(
+pub(crate) async fn open_response(
     handler: FolderHandler,
     method: &str,
     path: &str,
@@ -68,7 +68,7 @@ async fn open_response(
         .uri(path)
         .header(BUCKET_HEADER, "drop");
     let request = headers.iter().fold(request, |request, (name, value)| {
-        request.header(*name, *value)
+        request.header(*name, value.as_bytes())
     });
     let request = request
         .body(Full::new(Bytes::from(body.to_owned())))

@@ -385,7 +385,7 @@ mod tests {
         );
         let mut response = Response::builder().status(status);
         for (name, value) in headers {
-            response = response.header(*name, *value);
+            response = response.header(*name, value.as_bytes());
         }
         let (mut head, ()) = response.body(()).unwrap().into_parts();
         rewriter.rewrite_response(&mut head);

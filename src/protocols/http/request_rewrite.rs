@@ -167,7 +167,7 @@ mod tests {
     fn rewrite_request(rewriter: &OriginRewriter, headers: &[(&str, &str)]) -> request::Parts {
         let mut request = Request::post("https://gw.example.com:18080/a?b");
         for (name, value) in headers {
-            request = request.header(*name, *value);
+            request = request.header(*name, value.as_bytes());
         }
         let (mut head, ()) = request.body(()).unwrap().into_parts();
         rewriter.rewrite_request(

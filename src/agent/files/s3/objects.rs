@@ -154,7 +154,7 @@ fn to_dav_request(request: &S3Request, size: u64) -> Result<Request<Empty<Bytes>
         get = if name == header::RANGE && is_whole_file {
             get.header(name, "bytes=0-")
         } else if name == header::IF_MATCH || name == header::IF_NONE_MATCH {
-            get.header(name, quote_etags(&etag_text(value)))
+            get.header(name, quote_etags(&etag_text(value)).as_bytes())
         } else {
             get.header(name, value)
         };

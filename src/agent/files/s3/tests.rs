@@ -7,7 +7,7 @@ use warren_protocols::s3::PATH_PREFIX;
 
 use super::super::{
     FolderShared, MAX_CONCURRENT_COPIES,
-    tests::{folder_config, send_request, send_request_to},
+    tests::{folder_config, open_response, send_request, send_request_to},
 };
 
 #[tokio::test]
@@ -134,6 +134,21 @@ async fn multipart_uploads_are_listed_in_pages() {
 }
 
 #[tokio::test]
+async fn download_can_be_given_a_name_that_is_not_ascii() {
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join("a"), "content").unwrap();
+    let config = folder_config(folder.path(), false);
+    let handler = config.create_handler(Arc::default()).unwrap();
+
+    let query = "response-content-disposition=attachment%3Bfilename%3DK%C3%B6ln";
+    let path = format!("{PATH_PREFIX}/drop/a?{query}");
+    let response = open_response(handler, "GET", &path, &[], "").await;
+
+    let disposition = response.headers()["content-disposition"].as_bytes();
+    assert_eq!(disposition, "attachment;filename=K\u{f6}ln".as_bytes());
+}
+
+#[tokio::test]
 async fn empty_file_etag_does_not_look_like_md5() {
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("empty"), "").unwrap();
@@ -213,6 +228,7 @@ async fn conditions_ranges_and_directory_keys_are_honored_or_refused() {
         ("GET", "a", ("if-match", etag), 200),
         ("GET", "a", ("if-match", "stale"), 412),
         ("GET", "a", ("if-none-match", etag), 304),
+        ("GET", "a", ("if-none-match", "\u{f6}"), 200),
         ("GET", "a", ("range", "bytes=-500"), 206),
         ("PUT", "b/", ("x-amz-copy-source", "/drop/a"), 400),
         ("PUT", "b", ("x-amz-copy-source", "/drop/a/"), 404),

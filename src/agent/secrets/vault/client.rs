@@ -185,7 +185,7 @@ async fn send_once(
         // Vault Agent and Vault Proxy can be configured to require this header.
         .header("X-Vault-Request", "true");
     if let Some(namespace) = &config.namespace {
-        request = request.header("X-Vault-Namespace", namespace);
+        request = request.header("X-Vault-Namespace", namespace.as_bytes());
     }
     if let Some(token) = token {
         let mut token = HeaderValue::from_str(token).map_err(|_| {

@@ -949,7 +949,8 @@ fn tls_required_response<B>(request: &Request<B>, host: &str) -> Response<Body> 
         .uri()
         .path_and_query()
         .map_or("/", |path| path.as_str());
-    let Ok(location) = HeaderValue::from_str(&format!("https://{host}{path}")) else {
+    // curl does not escape a path that is not ASCII.
+    let Ok(location) = HeaderValue::from_bytes(format!("https://{host}{path}").as_bytes()) else {
         return rejection_response(StatusCode::FORBIDDEN, "tls_required", text);
     };
 
