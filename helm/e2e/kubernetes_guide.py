@@ -147,4 +147,4 @@ def sign_up_with_sdk(reader):
     program = "from warren_sdk import Warren; Warren().customers.create(name='signed-up')"
 
     with port_forward(f"kubectl port-forward --namespace warren service/{GATEWAY} 8443:443"):
-        run("env", *settings, f"PYTHONPATH={os.environ['SDK_LIBRARIES']}", sys.executable, "-c", program)
+        run("env", *settings, os.environ["SDK_PYTHON"], "-c", program)
