@@ -44,6 +44,11 @@ with_internet workstation 'npm install'
 for program in 'python query.py' 'node query.mjs'; do run workstation "$program"; done
 
 run gateway-1 'systemctl stop warren-gateway'
+# A reader takes longer than the agents to get here. A gateway's decisions list only agents that it has seen.
+has_seen_both_agents() {
+    [ "$(on gateway-2 journalctl --unit warren-gateway | grep -o 'tunnel established .* agent=[^ ]*' | sort -u | wc -l)" = 2 ]
+}
+until_true 60 'the agents did not move to the second gateway' has_seen_both_agents
 run agent-1 'systemctl stop warren-agent'
 for program in 'python query.py' 'node query.mjs'; do run workstation "$program"; done
 repeat 60 workstation 'warren status#2'
