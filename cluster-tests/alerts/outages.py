@@ -398,7 +398,9 @@ def store_stalled(case):
     store.query("alter system reset synchronous_standby_names", "select pg_reload_conf()")
 
 
-@service_outage(lambda _: {"ingress": {"dedicated_ports": "30000-30009"}}, access="lease")
+# With the default quota, the customer would be refused before it has used up the gateway's ports.
+@service_outage(lambda _: {"ingress": {"dedicated_ports": "30000-30009"}, "quotas": {"dedicated_ports": 100}},
+                access="lease")
 def lease_ports_exhausted(case):
     case.serve(TCP)
     # Twice as many as there are ports, because a port that was just released cannot be taken yet.
