@@ -36,10 +36,10 @@ const theme = createTheme({ colors: { mode: 'light' } });
 /** The legend's text with the series' labels filled in. */
 const named = (legend: string, labels: Record<string, string>) => legend.replace(/\{\{(\w+)\}\}/g, (_, label) => labels[label] ?? '');
 
-/** One point per second, as Grafana has for Prometheus data. A missing sample is a gap in the line. */
-function spaced(samples: Array<[number, number]>, { from, to }: TimeRange): Array<[number, number | null]> {
+/** One point for each time at which any series has a sample. A missing sample is a gap in the line. */
+function spaced(samples: Array<[number, number]>, times: number[]): Array<[number, number | null]> {
   const values = new Map(samples);
-  return Array.from({ length: to.unix() - from.unix() }, (_, second) => [from.unix() + second, values.get(from.unix() + second) ?? null]);
+  return times.map((time) => [time, values.get(time) ?? null]);
 }
 
 /** All series that have samples, with their legend text. */
@@ -51,9 +51,11 @@ function namedSeries(frames: Frames[]) {
 /** The time of the last sample. An instant query returns only the series that exist at that time. */
 const lastTime = (frames: Frames[]) => Math.max(...namedSeries(frames).map(({ samples }) => samples.at(-1)![0]));
 
-function lines({ panel, frames, range }: Props): DataFrame[] {
-  return namedSeries(frames).map(({ name, samples }, index) => {
-    const points = spaced(samples, range);
+function lines({ panel, frames }: Props): DataFrame[] {
+  const series = namedSeries(frames);
+  const times = [...new Set(series.flatMap(({ samples }) => samples.map(([time]) => time)))].sort((a, b) => a - b);
+  return series.map(({ name, samples }, index) => {
+    const points = spaced(samples, times);
     const config = { ...overridden(panel, name), displayName: name };
     const frame = toDataFrame({
       fields: [
@@ -145,7 +147,7 @@ export function Drawing(props: Props) {
     case 'stat':
       return <Stat {...props} />;
     case 'table':
-      return <TableNG data={table(props)} initialSortBy={props.panel.options.sortBy} width={props.width} height={props.height} enableVirtualization={false} />;
+      return <TableNG data={table(props)} sortBy={props.panel.options.sortBy} width={props.width} height={props.height} enableVirtualization={false} />;
     default:
       return <Lines {...props} />;
   }
