@@ -7,6 +7,7 @@ import { Agent, request } from 'node:https';
 import type { Duplex } from 'node:stream';
 import { text } from 'node:stream/consumers';
 import { setTimeout as sleep } from 'node:timers/promises';
+import type { TLSSocket } from 'node:tls';
 import { dial, startTls } from './dial.js';
 import { TransportError, apiError, isTransient, messageOf } from './errors.js';
 import type { Settings } from './settings.js';
@@ -32,7 +33,8 @@ export class Transport {
   constructor(readonly settings: Settings) {
     this.#agent = Object.assign(new Agent({ keepAlive: true }), {
       createConnection(_: unknown, done: (error: unknown, socket?: Duplex) => void) {
-        dial(settings, AbortSignal.timeout(settings.timeoutMs)).then((socket) => done(null, startTls(settings, socket)), done);
+        const signal = AbortSignal.timeout(settings.timeoutMs);
+        dial(settings, signal).then((socket) => done(null, expectHandshake(startTls(settings, socket))), done);
       },
     });
   }
@@ -102,6 +104,19 @@ export class Transport {
   close(): void {
     this.#agent.destroy();
   }
+}
+
+/**
+ * Node.js fails a request with "socket hang up" if its socket has unread bytes, which it takes for a stale response. On a
+ * new connection, they are a fast gateway's handshake. This suspends that check until the handshake is complete.
+ */
+function expectHandshake(socket: TLSSocket): TLSSocket {
+  const handle = (socket as { _handle?: { hasPendingRead?: () => boolean } })._handle;
+  if (!handle?.hasPendingRead) return socket;
+
+  const { hasPendingRead } = handle;
+  handle.hasPendingRead = () => false;
+  return socket.once('secureConnect', () => Object.assign(handle, { hasPendingRead }));
 }
 
 export function encodeSegment(value: string): string {

@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { randomBytes } from 'node:crypto';
 import { once } from 'node:events';
 import { writeFileSync } from 'node:fs';
-import { createServer, type IncomingHttpHeaders } from 'node:http';
+import { ClientRequest, createServer, type IncomingHttpHeaders } from 'node:http';
 import { connect, type AddressInfo, type Socket } from 'node:net';
 import { buffer } from 'node:stream/consumers';
 import { afterEach, test } from 'node:test';
@@ -111,6 +111,16 @@ test('untrusted gateway is refused', async () => {
   await using local = await client.forward(ECHO);
   await assert.rejects(buffer(open(local)), RESET);
   assert.match(String(local.lastError), /certificate/);
+});
+
+test('new connection is used if the gateway responds before the request is sent', async (context) => {
+  // Stalls the event loop right after the ClientHello has been written.
+  const { onSocket } = ClientRequest.prototype;
+  context.mock.method(ClientRequest.prototype, 'onSocket', function (this: ClientRequest, socket: Socket) {
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 300);
+    onSocket.call(this, socket);
+  });
+  await new sdk.Warren({ maxRetries: 0, logger }).users.whoami();
 });
 
 test('change is applied once if its response is lost', async () => {
