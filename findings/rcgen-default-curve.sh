@@ -2,8 +2,7 @@
 # rcgen 0.14.10 and 0.14.12: a patch release changes the curve of `KeyPair::generate()` from P-256 to P-384.
 #
 # One would guess that `cargo update` within 0.14 keeps the kind of key that a program creates. The same source compiles
-# without a warning, and `generate_simple_self_signed` changes too. A rustls client whose certificate has the new curve
-# sends none, and reports no error, to a server that asks only for P-256 signatures.
+# without a warning, and `generate_simple_self_signed` changes too.
 #
 # Seen: 0.14.10 PKCS_ECDSA_P256_SHA256, 0.14.12 PKCS_ECDSA_P384_SHA384.
 # Fails when this output changes.
