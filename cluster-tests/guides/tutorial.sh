@@ -10,7 +10,8 @@ hand_over
 open_page docs/getting-started.md
 # The steps leave processes in the background, so they need one shell that keeps running.
 steps=('mktemp -d' 'warren login' 'warren groups create' 'for n in' '3/3' initdb 'resources create'
-    'hello through Warren' 'kill -9' 'still here' 'At risk' 'sessions show' 'cat gateway/admin.token' 'pg_ctl -D pgdata stop')
+    'hello through Warren' 'kill -9' 'still here' 'At risk' 'sessions list' 'sessions show' 'cat gateway/admin.token'
+    'pg_ctl -D pgdata stop')
 for index in "${!steps[@]}"; do
     printf '{\n%s\n} >~/output-%s 2>&1\n' "$(guide block "${steps[index]}")" "$index"
 done | append laptop /srv/tutorial.sh
