@@ -1,11 +1,11 @@
 // Measures page load time with a cold cache: `node first_view.mjs URL TOKEN NAME=PAGE…`
 
-import { chromium } from 'playwright-core';
+import { launchChromium } from './chromium.mjs';
 
 const RUNS = Number(process.env.TIMES ?? 5);
 const WINDOW_STARTUP_MS = 1500;
 const [url, token, ...pages] = process.argv.slice(2);
-const browser = await chromium.launch({ executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium', args: ['--no-sandbox'] });
+const browser = await launchChromium();
 
 // Returns the milliseconds until the page is fully rendered, and the bytes transferred.
 async function measureLoad(at) {
